@@ -18,43 +18,55 @@ class ConversationDocument(WebDocument):
     Images of the user are conditions, and images of the assistant are targets. The texts refer to
     the images, so a row fails as ``rejected_image`` unless `WebImages` has kept all of them. Other
     types of row errors are ``no_response``, ``unsupported`` for an image in a system message, and
-    those of `WebDocument` and `move_coordinates`.
+    the error types of `WebDocument` and `move_coordinates`.
     """
 
     task: ClassVar[str] = "conversation"
     version: ClassVar[int] = 2
 
-    coordinates: Unit = "auto"  # of boxes and points in the texts whose notation has no unit
+    # Unit of boxes and points in the texts, if their notation does not define one. Coordinates are
+    # adjusted to the cropped image, unless this is `ignore`.
+    coordinates: Unit = "auto"
 
     def _segments(
         self, sample: pa.Scalar, page: pa.Scalar, images: pa.Scalar, page_images: pa.Scalar
     ) -> list[dict[str, Any]]:
+        """Return a conversation's text and image segments. A DecodeError fails its row.
+
+        Args:
+            sample: The sample's id.
+            page: The conversation as JSON (see `web_page`).
+            images: The verdict of `WebImages` on each image.
+            page_images: The image files.
+        """
         verdicts = {image["place"]: image for image in images.as_py()}
         for verdict in verdicts.values():
             if not verdict["kept"]:
                 raise TextError("rejected_image", f"{verdict['name'][:200]}: {verdict['reason']}")
+
         parts = parse(page.as_py())
         files = {file["place"].as_py(): file for file in page_images.values or ()}
         cropped = {
             name: self._cropper.of_file(read_file(files[place], verdicts[place]))
             for place, name in wanted_images(parts, len(verdicts))
         }
-        texts = move_coordinates(
-            [p.text or "" for p in parts], [*cropped.values()], self.coordinates
-        )
+        original_texts = [part.text or "" for part in parts]
+        texts = move_coordinates(original_texts, list(cropped.values()), self.coordinates)
+
         segments: list[dict[str, Any]] = []
         for part, text in zip(parts, texts, strict=True):
-            shared = {
+            common = {
                 "loss": part.role == "assistant" and part.has_loss,
                 "sample_id": sample.as_py(),
             }
             if part.image is None:
-                segments.append({"kind": "text", "text": text, "role": part.role} | shared)
+                segments.append({"kind": "text", "text": text, "role": part.role} | common)
             elif part.role == "system":
                 raise TextError("unsupported", "the system message contains an image")
             else:
                 role = "target" if part.role == "assistant" else "condition"
-                segments.append({"kind": "image", "role": role} | cropped[part.image] | shared)
+                segments.append({"kind": "image", "role": role} | cropped[part.image] | common)
+
         if not any(segment["loss"] for segment in segments):
             raise TextError("no_response", "none of the messages is a response")
         return segments

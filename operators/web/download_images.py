@@ -1,7 +1,8 @@
 """Download the images whose names are URLs, and write them to the workspace.
 
-Many images are in one file, because object stores are slow for many small files. Later
-phases read them by byte range, like the members of a tar.
+Many images are concatenated into one file, because object stores are slow with small files. Later
+phases read them by byte range, like the members of a tar. Downloads are incremental: a row keeps
+the downloads from its previous version.
 """
 
 import asyncio
@@ -41,7 +42,7 @@ DOWNLOAD = pa.struct(
 )
 LOCATION = ["uri", "offset", "length"]
 FILE_BYTES = 128 << 20
-"""Images are written when they exceed this size together, which limits the memory."""
+"""Buffered images are written to a file once they exceed this size, which limits memory use."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,8 +54,8 @@ class DownloadImages(HttpOptions):
     `operators.web.http_images.Download`. A web document fails if no image can be downloaded, so
     that it can be retried. Names that are not URLs do not change.
 
-    With a ``blocklist``, no listed URL is requested, also not after a redirect, and no listed image
-    is written. One such image fails its row, with the error of `Blocklist`.
+    With a ``blocklist``, no listed URL is requested, even after a redirect, and no listed image is
+    written. A single listed image fails its row, with the error of `Blocklist`.
     """
 
     reads: ClassVar[tuple[str, ...]] = (*LOCATION, "files", "bytes", "metadata", "error")
@@ -63,7 +64,8 @@ class DownloadImages(HttpOptions):
     )
     version: ClassVar[int] = 1
     sends_requests: ClassVar[bool] = True
-    # The other options decide which images may be used. Rows that fail for these can be retried.
+    # These options only affect failures that can be retried. The others decide which images may be
+    # used, and so belong in the fingerprint.
     not_in_output: ClassVar[tuple[str, ...]] = (
         "connections",
         "per_host",
@@ -73,71 +75,90 @@ class DownloadImages(HttpOptions):
         "blocklist",
     )
 
-    max_images: int = 100  # number of images of a web document to download
-    workspace: str = ""  # where the images are written; the recipe sets it
-    blocklist: Blocklist | None = None  # the recipe sets it
+    max_images: int = 100  # Maximum number of images to download per web document.
+    workspace: str = ""  # Workspace to which the images are written. Set by the recipe.
+    blocklist: Blocklist | None = None  # URLs and images that are never stored. Set by the recipe.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        errors, pairs = batch["error"].to_pylist(), batch["files"].to_pylist()
-        if matcher := self.blocklist.open() if self.blocklist else None:
-            kinds = map(matcher.match_metadata, batch["metadata"].to_pylist())
-            errors = [listed_error(k) if k else e for k, e in zip(kinds, errors, strict=True)]
-        names = [
-            [] if error else _image_names(uri.as_py(), files, page.as_py(), self.max_images)
-            for error, uri, files, page in zip(
-                errors, batch["uri"], pairs, batch["bytes"], strict=True
-            )
-        ]
+        """Download the batch's images, and point each image or pair to its stored files."""
+        errors = batch["error"].to_pylist()
+        pair_files = batch["files"].to_pylist()  # Only pairs have a list of files.
+        pages = batch["bytes"]  # Only web documents have bytes.
+
+        matcher = self.blocklist.open() if self.blocklist else None
+        if matcher:
+            for row, metadata in enumerate(batch["metadata"].to_pylist()):
+                kind = matcher.match_metadata(metadata)
+                if kind:
+                    errors[row] = listed_error(kind)
+
+        names: list[list[str]] = []
+        for error, uri, files, page in zip(errors, batch["uri"], pair_files, pages, strict=True):
+            if error:
+                names.append([])
+            else:
+                names.append(_image_names(uri.as_py(), files, page.as_py(), self.max_images))
         results = self._download_missing(names, previous_rows(batch), matcher)
-        places = {}
-        for i, (row, page) in enumerate(zip(results, batch["bytes"], strict=True)):
-            failed = [image for image in row if image["status"] != "ok"]
-            if listed := [image["message"] for image in failed if image["status"] == BLOCKED]:
-                errors[i] = listed_error(listed[0])
-            elif failed and (len(failed) == len(row) or not page.is_valid):
-                message = f"{failed[0]['url'][:1000]}: {failed[0]['message']}"
-                errors[i] = {"stage": "download", "type": failed[0]["status"], "message": message}
-            if not row or page.is_valid:
+
+        locations = {}
+        for row, (downloads, page) in enumerate(zip(results, pages, strict=True)):
+            errors[row] = _download_error(downloads, is_page=page.is_valid) or errors[row]
+            if not downloads or page.is_valid:
                 continue
-            if pairs[i]:
-                stored = (image for image in row if image["status"] == "ok")
-                moved = {image["url"]: {n: image[n] for n in LOCATION} for image in stored}
-                pairs[i] = [file | moved.get(file["uri"], {}) for file in pairs[i]]
-            elif errors[i] is None:
-                [places[i]] = row
-        batch = move_samples(batch, places)
+            if pair_files[row]:
+                pair_files[row] = _move_files(pair_files[row], downloads)
+            elif errors[row] is None:
+                [locations[row]] = downloads
+
+        batch = move_samples(batch, locations)
         index = batch.column_names.index("files")
-        batch = batch.set_column(index, "files", pa.array(pairs, batch["files"].type))
+        batch = batch.set_column(index, "files", pa.array(pair_files, batch["files"].type))
         return append_results(batch, self.writes, {"downloads": results}, errors)
 
     def _download_missing(
         self, names: list[list[str]], previous: list[dict[str, Any]], matcher: Matcher | None
     ) -> list[list[dict[str, Any]]]:
-        """Return the `DOWNLOAD` of each URL of each row. A row keeps those that it already has."""
-        urls = [list(filter(is_url, row)) for row in names]
-        known = [{image["url"]: image for image in row.get("downloads") or ()} for row in previous]
-        rows = list(zip(urls, known, strict=True))
-        missing = {url for wanted, stored in rows for url in wanted if url not in stored}
-        new = run_coroutine(self._download(missing, matcher)) if missing else {}
-        return [[stored.get(url) or new[url] for url in wanted] for wanted, stored in rows]
+        """Download the URLs that rows do not have yet, and return a `DOWNLOAD` per row and URL.
+
+        Args:
+            names: Each row's image names. Names that are not URLs are ignored.
+            previous: Each row's previous version, whose ``downloads`` are reused.
+            matcher: The opened blocklists, if there are any.
+        """
+        rows = []
+        missing_urls: set[str] = set()
+        for row_names, previous_row in zip(names, previous, strict=True):
+            urls = [name for name in row_names if is_url(name)]
+            stored = {download["url"]: download for download in previous_row.get("downloads") or ()}
+            missing_urls.update(url for url in urls if url not in stored)
+            rows.append((urls, stored))
+
+        fetched = run_coroutine(self._download(missing_urls, matcher)) if missing_urls else {}
+
+        results = []
+        for urls, stored in rows:
+            results.append([stored.get(url) or fetched[url] for url in urls])
+        return results
 
     async def _download(
         self, urls: Iterable[str], matcher: Matcher | None
     ) -> dict[str, dict[str, Any]]:
-        """Download the images and write them to files. Returns the `DOWNLOAD` of each URL."""
-        from nextscale.operators.web.http_images import Downloader  # needs the extra `download`
+        """Download images concurrently into the workspace, and return a `DOWNLOAD` for each URL."""
+        # The import is late, because it needs the extra `download`.
+        from nextscale.operators.web.http_images import Downloader
 
         downloads: dict[str, dict[str, Any]] = {}
-        images: dict[str, bytes] = {}  # that are not written yet
+        buffered: dict[str, bytes] = {}  # These images are downloaded, but not written yet.
 
-        def write() -> None:
-            for url in _find_forgotten(self.workspace, images):
+        def flush() -> None:
+            """Write the buffered images to one file, except for images under a takedown."""
+            for url in _find_forgotten(self.workspace, buffered):
                 downloads[url] |= {"status": FORGOTTEN, "message": forgotten.ERROR["message"]}
-                del images[url]
-            places = write_images(self.workspace, images.values()) if images else []
-            for url, place in zip(images, places, strict=True):
-                downloads[url] |= place
-            images.clear()
+                del buffered[url]
+            locations = write_images(self.workspace, buffered.values()) if buffered else []
+            for url, location in zip(buffered, locations, strict=True):
+                downloads[url] |= location
+            buffered.clear()
 
         async def download(url: str) -> None:
             started_s = time.time()
@@ -146,19 +167,49 @@ class DownloadImages(HttpOptions):
             seconds = time.time() - started_s
             downloads[url] = {"url": url, "unix_s": started_s, "seconds": seconds, **result}
             if data is not None:
-                images[url] = data
-                if sum(map(len, images.values())) > FILE_BYTES:
-                    write()
+                buffered[url] = data
+                if sum(map(len, buffered.values())) > FILE_BYTES:
+                    flush()
 
         async with Downloader(self, matcher) as downloader:
-            await asyncio.gather(*map(download, urls))
-        if images:
-            write()
+            tasks = [download(url) for url in urls]
+            await asyncio.gather(*tasks)
+        if buffered:
+            flush()
         return downloads
 
 
+def _download_error(downloads: list[dict[str, Any]], *, is_page: bool) -> dict[str, str] | None:
+    """Return the error of a row with these downloads, or None if the row is usable.
+
+    A blocked image always fails its row. Other failures only fail a web page if it has no
+    successful download.
+    """
+    failed = [download for download in downloads if download["status"] != "ok"]
+    for download in failed:
+        if download["status"] == BLOCKED:
+            return listed_error(download["message"])
+
+    if not failed or (is_page and len(failed) < len(downloads)):
+        return None
+    first = failed[0]
+    message = f"{first['url'][:1000]}: {first['message']}"
+    return {"stage": "download", "type": first["status"], "message": message}
+
+
+def _move_files(
+    files: list[dict[str, Any]], downloads: list[dict[str, Any]]
+) -> list[dict[str, Any]]:
+    """Return a pair's files, with each downloaded URL replaced by its location in the workspace."""
+    locations = {}
+    for download in downloads:
+        if download["status"] == "ok":
+            locations[download["url"]] = {name: download[name] for name in LOCATION}
+    return [file | locations.get(file["uri"], {}) for file in files]
+
+
 def _find_forgotten(workspace: str, images: Mapping[str, bytes]) -> list[str]:
-    """Return the URLs of the images that were removed on request, and must not be stored again."""
+    """Return the URLs of images that a takedown has removed, and that must not be stored again."""
     storage = Storage(workspace)
     if not forgotten.exist(storage):
         return []
@@ -168,18 +219,18 @@ def _find_forgotten(workspace: str, images: Mapping[str, bytes]) -> list[str]:
 
 
 def previous_rows(batch: pa.Table) -> list[dict[str, Any]]:
-    """Return the values that each row had in the previous version of the samples, if any."""
+    """Return each row's values from the previous version of the samples table, if there is one."""
     if PREVIOUS not in batch.column_names:
         return [{} for _ in range(len(batch))]
     return batch[PREVIOUS].to_pylist()
 
 
 def write_images(workspace: str, images: Collection[bytes]) -> list[dict[str, Any]]:
-    """Write images to one file of the workspace. Returns the uri, offset and length of each."""
+    """Concatenate images into one workspace file, and return each one's uri, offset and length."""
     content = b"".join(images)
     uri = f"media/{content_digest(content)}.bin"
     Storage(workspace).write(uri, content)
-    ends = itertools.accumulate(map(len, images))
+    ends = itertools.accumulate(len(image) for image in images)
     return [
         {"uri": WORKSPACE + uri, "offset": end - len(image), "length": len(image)}
         for image, end in zip(images, ends, strict=True)
@@ -187,7 +238,7 @@ def write_images(workspace: str, images: Collection[bytes]) -> list[dict[str, An
 
 
 def move_samples(batch: pa.Table, places: Mapping[int, Mapping[str, Any]]) -> pa.Table:
-    """Return ``batch`` with new locations (uri, offset, length) of the rows in ``places``."""
+    """Point rows to new files. ``places`` maps a row index to its new uri, offset and length."""
     for name in LOCATION:
         values = batch[name].to_pylist()
         for row, place in places.items():
@@ -198,19 +249,19 @@ def move_samples(batch: pa.Table, places: Mapping[int, Mapping[str, Any]]) -> pa
 
 
 def is_url(name: str) -> bool:
-    """Return whether an image has to be downloaded."""
+    """Return whether an image's name is an HTTP(S) or scheme-relative URL to download."""
     return re.match(r"\s*(https?:/|//)", name, re.IGNORECASE) is not None
 
 
 def _image_names(
     uri: str, files: list[dict[str, Any]] | None, page: bytes | None, max_images: int
 ) -> list[str]:
-    """Return the names of the images of a pair or a web document, or the name of an image."""
+    """Return a sample's image paths or URLs from a pair's ``files``, a ``page``, or its ``uri``."""
     if files:
         return [file["uri"] for file in files]
     if page is None:
         return [uri]
     try:
         return [name for _, name in wanted_images(parse(page), max_images)]
-    except TextError:  # later operators report it
+    except TextError:  # Later operators report the invalid page.
         return []

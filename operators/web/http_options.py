@@ -14,23 +14,25 @@ class HttpOptions:
     """How images are requested. All limits apply to each worker."""
 
     user_agent: str = "nextscale"
-    """Sent with each request, and looked up in robots.txt. Add how to contact you, for example
-    "my-lab (+https://my-lab.org/bot)"."""
+    """The User-Agent that is sent with each request and looked up in robots.txt. Include how to
+    contact you, such as "my-lab (+https://my-lab.org/bot)"."""
 
     connections: int = 128
-    """Simultaneous requests."""
+    """Maximum number of simultaneous requests per worker."""
 
     per_host: int = 4
-    """Simultaneous requests to one host. A delay that robots.txt asks for is kept, too."""
+    """Maximum number of simultaneous requests from a worker to one host. A crawl delay in
+    robots.txt is respected too."""
 
     timeout_s: float = 20.0
-    """Limit for one request with its body."""
+    """Seconds that one request may take, including the download of its body."""
 
     retries: int = 2
-    """Further attempts after lost connections and the status 429 or 5xx, but not after timeouts."""
+    """Number of retries after a lost connection or the HTTP status 429 or 5xx. Timeouts are not
+    retried."""
 
     max_bytes: int = 20_000_000
-    """Larger images fail."""
+    """Maximum size of an image file, in bytes. Larger downloads fail."""
 
     robots: bool = True
     """Whether to obey robots.txt."""

@@ -1,4 +1,4 @@
-"""Find the conversations and web pages that contain an image of a benchmark."""
+"""Decontamination of conversations and web pages: find samples that contain a benchmark's image."""
 
 from dataclasses import dataclass
 from typing import ClassVar
@@ -10,39 +10,45 @@ from nextscale.operators.columns import append_rows
 from nextscale.operators.embeddings.reference_images import ReferenceImages
 from nextscale.operators.operator import Operator, apply
 
-_DECODED_IMAGES = 64  # in memory at the same time
+_DECODED_IMAGES = 64  # At most this many decoded images are in memory at the same time.
 
 
 @dataclass(frozen=True)
 class PageReferences:
     """Write the columns of `ReferenceImages` for the first image of a sample that matches.
 
-    A recipe adds this operator. Images that cannot be decoded are left to `WebImages`.
+    Recipes add this operator automatically. Images that cannot be decoded are skipped here, and
+    rejected by `WebImages`.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("page_images", "error")
     writes: ClassVar[pa.Schema] = ReferenceImages.writes
     version: ClassVar[int] = 1
 
-    operator: ReferenceImages
-    scorers: tuple[Operator, ...]  # compute the compared columns from a file
+    operator: ReferenceImages  # The operator that compares single images with the references.
+    scorers: tuple[Operator, ...]  # Operators that compute an image file's hashes and embedding.
 
     @property
     def needs_device(self) -> bool | None:
-        """It only gets a GPU if its pool asks for one, because decoding takes most of its time."""
+        """None (the pool decides about a GPU) if an encoder runs, because decoding dominates."""
         return None if "embedding" in self.operator.by else False
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        files = [
-            (row, file["data"])
-            for row, page in enumerate(batch["page_images"])
-            if not batch["error"][row].is_valid
-            for file in page.values or ()
-            if file["data"].is_valid
-        ]
+        """Compare all images of each page with the references, and append the first match."""
+        files = []
+        file_rows = []
+        for row, page in enumerate(batch["page_images"]):
+            if batch["error"][row].is_valid:
+                continue
+            for file in page.values or ():
+                if file["data"].is_valid:
+                    files.append(file["data"])
+                    file_rows.append(row)
+
         matches: dict[int, dict[str, str]] = {}
         for start in range(0, len(files), _DECODED_IMAGES):
-            rows, data = zip(*files[start : start + _DECODED_IMAGES], strict=True)
+            rows = file_rows[start : start + _DECODED_IMAGES]
+            data = files[start : start + _DECODED_IMAGES]
             errors = pa.nulls(len(rows), ERROR_TYPE)
             images = pa.table({"bytes": pa.array(data, pa.large_binary()), "error": errors})
             for step in (*self.scorers, self.operator):

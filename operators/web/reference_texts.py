@@ -1,6 +1,8 @@
-"""Find texts that quote a benchmark, by the n-grams that they contain.
+"""Text decontamination: find texts that quote a benchmark, by the word n-grams that they contain.
 
-This is the decontamination of GPT-3 (T. Brown et al., arXiv:2005.14165, appendix C).
+The method follows GPT-3 (T. Brown et al., arXiv:2005.14165, appendix C). All n-grams of the
+benchmarks are indexed, and each position of a text is looked up. N-grams that mostly consist of an
+instruction that many benchmark rows have in common are left out, because they identify no row.
 """
 
 import re
@@ -23,36 +25,40 @@ from nextscale.operators.text import text_probe
 from nextscale.operators.vectors import FittedFile
 from nextscale.operators.web import web_page
 
-# Chinese and Japanese have no spaces, so that each of their characters counts as a word.
+# Chinese and Japanese have no spaces, so each of their characters counts as a word.
 _WORD = re.compile(r"[\u3040-\u30ff\u3400-\u9fff]|[^\W_\u3040-\u30ff\u3400-\u9fff]+")
-_PASSAGE_WORDS = 60  # a longer text that some rows share is a passage, and not an instruction
+# A text with this many words that only some rows contain is a reading passage, not an instruction.
+_PASSAGE_WORDS = 60
 Words = tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class ReferenceTexts:
-    """Write ``reference``: the file and row of the first reference that the text quotes, or null.
+    """Find texts that quote a benchmark for decontamination, and write the match to ``reference``.
 
-    Case, punctuation and white space are ignored. A text quotes a reference if it contains
-    ``words`` consecutive words of it, or all of a shorter one. The rule ``reference IS NULL``
-    excludes the matches.
+    The value is the file and row of the first quoted reference, or null. The rule
+    ``reference IS NULL`` excludes the matches. A text quotes a reference if it contains ``words``
+    consecutive words of it, or all of a shorter one. Case, punctuation and white space are ignored.
 
-    An instruction that many rows of a path share does not count, so most of these words must be
-    the row's own. Raises ConfigError for invalid parameters.
+    An instruction that occurs in many rows of a benchmark does not count, so most of the matching
+    words must be specific to the row. Raises ConfigError for invalid parameters.
     """
 
     version: ClassVar[int] = 2
 
-    # Each is a benchmark: a file, folder or pattern with tables, archives or lines of plain text.
+    # One path per benchmark: a file, folder or glob pattern with tables, archives or lines of text.
     paths: tuple[FilePath, ...]
-    fields: tuple[str, ...] = ()  # of tables; default: all texts, also nested ones
-    words: int = 13
-    min_words: int = 5  # shorter references are ignored, because many texts contain them
-    of: Literal["content", "caption"] = "content"  # the text, chat or page; or the given captions
-    column: str = "reference"
-    # A phrase in more rows than this, or in more than a quarter of them, is an instruction.
+    # Fields to read from the benchmarks' tables. Default: all text fields, including nested ones.
+    fields: tuple[str, ...] = ()
+    words: int = 13  # Number of consecutive words that a text must quote from a reference.
+    min_words: int = 5  # References with fewer words are ignored, because many texts contain them.
+    # What to search: the `content` of a text, chat or page, or a sample's given `caption` texts.
+    of: Literal["content", "caption"] = "content"
+    column: str = "reference"  # Name of the column to write.
+    # A phrase is ignored as a common instruction if it occurs in more rows of a benchmark than
+    # this, or in more than a quarter of them.
     max_shared: int = 10
-    references: FittedFile | None = None  # set by the pipeline
+    references: FittedFile | None = None  # File with the benchmarks' texts. Set by the pipeline.
 
     def __post_init__(self) -> None:
         if not self.paths:
@@ -71,83 +77,120 @@ class ReferenceTexts:
         return make_schema(column(self.column, pa.string(), "", meaning))
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        errors, rows = batch["error"].to_pylist(), batch.select(self.reads[:-1]).to_pylist()
+        errors = batch["error"].to_pylist()
+        rows = batch.select([name for name in self.reads if name != "error"]).to_pylist()
         names = compute_rows(errors, "reference", rows, self._find)
         return append_results(batch, self.writes, {self.column: names}, errors)
 
     def _find(self, row: dict[str, Any]) -> str | None:
+        """Return the name of the first benchmark row that a sample quotes, or None."""
         words = split_words(_captions(row) if self.of == "caption" else _content(row))
-        ngrams, lengths = _load_ngrams(self)
+        ngrams, lengths_by_prefix = _load_ngrams(self)
         for start in range(len(words)):
-            for length in lengths.get(words[start : start + self.min_words], ()):
-                if name := ngrams.get(words[start : start + length]):
+            prefix = words[start : start + self.min_words]
+            for length in lengths_by_prefix.get(prefix, ()):
+                name = ngrams.get(words[start : start + length])
+                if name:
                     return name
         return None
 
 
 @cache_models(2)
 def _load_ngrams(operator: ReferenceTexts) -> tuple[dict[Words, str], dict[Words, set[int]]]:
-    """Return the reference of each n-gram, and the lengths of the n-grams with each start."""
+    """Build the index of benchmark n-grams in which texts are looked up, once per process.
+
+    Returns:
+        A map from each n-gram to the name of its benchmark row, and a map from each prefix of
+        ``min_words`` words to the lengths of the n-grams that start with it.
+    """
     if operator.references is None:
         raise ConfigError("`reference_texts` are read by `nextscale curate`: use a recipe")
+
     benchmarks: dict[int, dict[tuple[Words, ...], str]] = defaultdict(dict)
-    for row in operator.references.read().to_pylist():  # equal rows count once
-        benchmarks[row["path"]].setdefault(tuple(map(split_words, row["texts"])), row["name"])
+    for row in operator.references.read().to_pylist():
+        texts = tuple(split_words(text) for text in row["texts"])
+        benchmarks[row["path"]].setdefault(texts, row["name"])  # Equal rows count once.
+
     ngrams: dict[Words, str] = {}
-    lengths: dict[Words, set[int]] = defaultdict(set)
+    lengths_by_prefix: dict[Words, set[int]] = defaultdict(set)
     for rows in benchmarks.values():
-        counts = Counter(
-            phrase
-            for texts in rows
-            for phrase in {p for words in texts for p in _windows(words, operator.min_words)}
-        )
+        rows_per_phrase: Counter[Words] = Counter()
+        for texts in rows:
+            phrases: set[Words] = set()
+            for words in texts:
+                phrases.update(_windows(words, operator.min_words))
+            rows_per_phrase.update(phrases)
+
         for texts, name in rows.items():
-            own = [n for words in texts for n in _own_ngrams(operator, words, counts, len(rows))]
-            for ngram in own or [max(texts, key=len)]:
+            row_ngrams = []
+            for words in texts:
+                row_ngrams += _specific_ngrams(operator, words, rows_per_phrase, len(rows))
+            if not row_ngrams:  # All phrases are common, so the longest text must match in full.
+                row_ngrams = [max(texts, key=len)]
+            for ngram in row_ngrams:
                 ngrams.setdefault(ngram, name)
-                lengths[ngram[: operator.min_words]].add(len(ngram))
-    return ngrams, lengths
+                lengths_by_prefix[ngram[: operator.min_words]].add(len(ngram))
+    return ngrams, lengths_by_prefix
 
 
-def _own_ngrams(
-    operator: ReferenceTexts, words: Words, counts: Counter[Words], num_rows: int
+def _specific_ngrams(
+    operator: ReferenceTexts, words: Words, rows_per_phrase: Counter[Words], num_rows: int
 ) -> list[Words]:
-    """Return the n-grams of a reference that do not mainly consist of a shared instruction.
+    """Return the n-grams that identify a benchmark text, ignoring instructions common to many rows.
 
-    ``counts`` contains the number of rows with each phrase of ``min_words`` words.
+    Args:
+        operator: The settings, such as the n-gram length.
+        words: The words of one text in a benchmark row.
+        rows_per_phrase: How many benchmark rows contain each phrase of ``min_words`` words.
+        num_rows: The number of distinct rows in the benchmark.
     """
-    limit = max(min(operator.max_shared, num_rows // 4), 1 if num_rows <= 2 else 2)
-    phrases = [counts[phrase] for phrase in _windows(words, operator.min_words)]
-    is_own = [True] * len(words)
-    if len(words) < _PASSAGE_WORDS or not limit < min(phrases) <= num_rows / 2:
-        for start in (start for start, count in enumerate(phrases) if count > limit):
-            is_own[start : start + operator.min_words] = [False] * operator.min_words
-    if not any(is_own):
+    # A phrase in more than `max_rows` rows belongs to an instruction.
+    lowest_limit = 1 if num_rows <= 2 else 2
+    max_rows = max(min(operator.max_shared, num_rows // 4), lowest_limit)
+    counts = [rows_per_phrase[phrase] for phrase in _windows(words, operator.min_words)]
+    # The exception is a long passage about which several rows ask questions.
+    is_passage = len(words) >= _PASSAGE_WORDS and max_rows < min(counts) <= num_rows / 2
+
+    is_specific = [True] * len(words)
+    if not is_passage:
+        for start, count in enumerate(counts):
+            if count > max_rows:
+                is_specific[start : start + operator.min_words] = [False] * operator.min_words
+    if not any(is_specific):
         return []
+
     length = operator.words
-    windows = enumerate(_windows(words, length))
-    ngrams = [ngram for at, ngram in windows if sum(is_own[at : at + length]) > length / 2]
+    ngrams = []
+    for start, ngram in enumerate(_windows(words, length)):
+        if sum(is_specific[start : start + length]) > length / 2:
+            ngrams.append(ngram)
+
     # A short problem may be quoted without the instruction before or after it.
-    problem = words[is_own.index(True) : len(words) - is_own[::-1].index(True)]
+    positions = [position for position, specific in enumerate(is_specific) if specific]
+    problem = words[positions[0] : positions[-1] + 1]
     if operator.min_words <= len(problem) < length:
         ngrams.append(problem)
     return ngrams or [words]
 
 
 def _windows(words: Words, length: int) -> Iterator[Words]:
+    """Yield every sequence of ``length`` consecutive words."""
     return (words[start : start + length] for start in range(len(words) - length + 1))
 
 
 def _captions(row: dict[str, Any]) -> str:
-    """Return the caption, and the lists in the metadata, which contain the further ones."""
+    """Join a sample's caption with all lists in its metadata, which may hold further captions."""
+    texts = [row["caption"] or ""]
     metadata = parse_metadata(row["metadata"])
-    values = metadata.values() if isinstance(metadata, dict) else ()
-    items = (item for value in values if isinstance(value, list) for item in value)
-    return "\n".join([row["caption"] or "", *(text_at(item, []) for item in items)])
+    if isinstance(metadata, dict):
+        for value in metadata.values():
+            if isinstance(value, list):
+                texts.extend(text_at(item, path=[]) for item in value)
+    return "\n".join(texts)
 
 
 def _content(row: dict[str, Any]) -> str:
-    """Return the text of a sample. Raises TextError for a damaged one."""
+    """Return all text of a plain text, chat or web page. Raises TextError if it is damaged."""
     if row["media"] == "text":
         return "\n".join(turn.text for turn in text_probe.parse(row["bytes"]))
     if row["media"] not in ("web", "conversation"):

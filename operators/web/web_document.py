@@ -45,32 +45,44 @@ class WebDocument:
     task: ClassVar[str] = TASK
     version: ClassVar[int] = 3
 
-    level: int = 256  # of the images: 64, 128, 256, 512 or 1024
-    jpeg_quality: int = 95  # JPEG quality of the images, 1 to 100
-    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
-    originals: bool = False  # for exports: whole images instead of those at the level
+    level: int = 256  # Resolution level of the images: 64, 128, 256, 512 or 1024.
+    jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
+    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    sizes: tuple[Size, ...] = ()
+    originals: bool = False  # Whether to keep whole images at their original size, for exports.
 
     def __post_init__(self) -> None:
-        _ = self._cropper  # checks the parameters
+        _ = self._cropper  # Creating the cropper validates the parameters.
 
     @property
     def _cropper(self) -> LevelImage | OriginalImage:
         if self.originals:
             return OriginalImage()
-        return LevelImage(self.level, self.jpeg_quality, 1.0, self.sizes)
+        # Cropping is not limited here, because `WebImages` decides which images are too elongated.
+        return LevelImage(self.level, self.jpeg_quality, max_cropped=1.0, sizes=self.sizes)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
-        columns = (batch[name] for name in ("sample_id", "bytes", "images", "page_images"))
-        rows = zip(*columns, strict=True)
+        rows = zip(
+            batch["sample_id"], batch["bytes"], batch["images"], batch["page_images"], strict=True
+        )
         documents = compute_rows(errors, "documents", rows, lambda row: self._segments(*row))
         return append_documents(batch, documents, errors)
 
     def _segments(
         self, sample: pa.Scalar, page: pa.Scalar, images: pa.Scalar, page_images: pa.Scalar
     ) -> list[dict[str, Any]]:
+        """Return a page's merged texts and kept images as segments. A DecodeError fails its row.
+
+        Args:
+            sample: The sample's id.
+            page: The page as JSON (see `web_page`).
+            images: The verdict of `WebImages` on each image.
+            page_images: The image files.
+        """
         kept = {image["place"]: image for image in images.as_py() if image["kept"]}
         files = {file["place"].as_py(): file for file in page_images.values or ()}
+
         segments: list[dict[str, Any]] = []
         for part in parse(page.as_py()):
             if part.text is not None:
@@ -82,6 +94,7 @@ class WebDocument:
                 segments.append({"kind": "image", "role": "target", "loss": True} | image)
         if not segments:
             raise TextError("empty", "the document contains neither texts nor kept images")
+
         for segment in segments:
             if segment["kind"] == "text":
                 segment["text"] = BETWEEN.join(segment.pop("texts"))
@@ -89,7 +102,15 @@ class WebDocument:
 
 
 def read_file(file: pa.Scalar, verdict: Mapping[str, Any]) -> bytes:
-    """Return the bytes of a kept image. Raises DecodeError if it is missing or has changed."""
+    """Return the bytes of a page's image, after checking that it is the file that was scored.
+
+    Args:
+        file: An item of the column ``page_images``.
+        verdict: The result of `WebImages` for this image, with its SHA-256.
+
+    Raises:
+        DecodeError: The file could not be read, or has changed.
+    """
     error = file["error"].as_py()
     if error is not None:
         raise DecodeError(error["type"], f"place {verdict['place']}: {error['message']}")

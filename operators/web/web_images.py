@@ -40,17 +40,19 @@ IMAGE_VERDICT = pa.struct(
     ]
 )
 
-_DECODED_IMAGES = 64  # in memory at the same time; a document can have thousands
-_NAME_CHARS = 1_024  # stored of a name, which can be megabytes long; S3 has the same limit
+_DECODED_IMAGES = 64  # Only this many are in memory at once, because a page can have thousands.
+_NAME_CHARS = 1_024  # Names can be megabytes long, so they are truncated to S3's limit for keys.
 _REJECTED = {"stage": "web", "type": "rejected", "message": "operators skip a rejected image"}
 
 
 @dataclass(eq=False)
 class _Image:
-    document: int
-    verdict: dict[str, Any]  # the fields of IMAGE_VERDICT
-    data: pa.Scalar | None = None
-    original: "_Image | None" = None  # an earlier image of the document with equal name or bytes
+    """One image of a document while it is being checked."""
+
+    document: int  # The document's row in the batch.
+    verdict: dict[str, Any]  # The fields of `IMAGE_VERDICT`.
+    data: pa.Scalar | None = None  # The encoded file, if it has to be decoded.
+    original: "_Image | None" = None  # An earlier image in the document with equal name or bytes.
 
     def reject(self, reason: str) -> None:
         self.verdict |= {"kept": False, "reason": reason}
@@ -86,21 +88,27 @@ class WebImages:
     )
     version: ClassVar[int] = 4
 
-    probe: Probe = field(default_factory=Probe)  # decoder of the images
-    clarity: Clarity | None = field(default_factory=Clarity)  # sharpness score; null: not computed
-    aesthetics: Aesthetics | None = None  # aesthetic score; default: not computed
-    nsfw: ImageClassifier | None = None  # classifier with a column `nsfw`; default: not computed
-    # Minimum short side in pixels. Default: no limit, as for the following limits.
-    min_side: int | None = None
-    max_ratio: float | None = None  # maximum ratio of the long side to the short side
-    min_clarity: float | None = None  # minimum clarity
-    min_aesthetic: float | None = None  # minimum aesthetic score
-    max_nsfw: float | None = None  # maximum NSFW score
-    max_images: int = 100  # number of images of a document to read
-    keep_repeated: bool = False  # whether to keep later copies of an image, as conversations do
-    level: int | None = None  # level of the documents, for the limits on size and shape
-    max_cropped: float = MAX_CROPPED  # share of an image that cropping to the level may remove
-    sizes: tuple[Size, ...] = ()  # to which images are cropped; see `LevelImage`
+    probe: Probe = field(default_factory=Probe)  # Settings for decoding the images.
+    # Settings of the sharpness score. If null, it is not computed.
+    clarity: Clarity | None = field(default_factory=Clarity)
+    aesthetics: Aesthetics | None = None  # Settings of the aesthetic score. Default: not computed.
+    # An image classifier that writes a column `nsfw`. Default: not computed.
+    nsfw: ImageClassifier | None = None
+    min_side: int | None = None  # Minimum short side of an image, in pixels. Default: no limit.
+    # Maximum ratio of an image's long side to its short side. Default: no limit.
+    max_ratio: float | None = None
+    min_clarity: float | None = None  # Minimum sharpness score, from 0 to 1. Default: no limit.
+    min_aesthetic: float | None = None  # Minimum aesthetic score, from 1 to 10. Default: no limit.
+    max_nsfw: float | None = None  # Maximum NSFW probability, from 0 to 1. Default: no limit.
+    max_images: int = 100  # Maximum number of images per document. Later images are rejected.
+    # Whether to keep an image that already occurred in the same document, as conversations do.
+    keep_repeated: bool = False
+    # Resolution level of the documents. Images that are too small or too elongated for it are
+    # rejected. Default: not checked.
+    level: int | None = None
+    max_cropped: float = MAX_CROPPED  # Maximum fraction of an image that cropping may remove.
+    # The tokenizer's image sizes at this level, as (height, width). Default: the paper's sizes.
+    sizes: tuple[Size, ...] = ()
 
     def __post_init__(self) -> None:
         check_range(self, ("min_side", "max_ratio"), 1)
@@ -114,29 +122,45 @@ class WebImages:
                 raise ConfigError(f"{limit} needs a score: add `{operator}`, or set it to null")
         if self.nsfw is not None and "nsfw" not in self.nsfw.columns:
             raise ConfigError("nsfw has no column `nsfw`: add it to its `columns`")
-        _ = self._cropper  # checks the level
+        _ = self._cropper  # Creating the cropper validates the level.
 
     @property
     def _cropper(self) -> LevelImage | None:
-        return (
-            None if self.level is None else LevelImage(self.level, 95, self.max_cropped, self.sizes)
+        """The cropper that selects an image's size at the level. It never encodes an image here."""
+        if self.level is None:
+            return None
+        return LevelImage(
+            self.level, jpeg_quality=95, max_cropped=self.max_cropped, sizes=self.sizes
         )
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
         rows = zip(range(len(batch)), batch["bytes"], batch["page_images"], strict=True)
         documents = compute_rows(errors, "web", rows, lambda row: self._read(*row))
-        self._judge([image for document in documents if document for image in document[1]])
-        results = [document and _summarize(*document) for document in documents]
+
+        # Score the images of all documents together, so that the models get full batches.
+        all_images = []
+        for document in documents:
+            if document:
+                _, images = document
+                all_images += images
+        self._judge(all_images)
+
+        results = [_summarize(*document) if document else None for document in documents]
         return append_rows(batch, self.writes, results, errors)
 
     def _read(
         self, row: int, page: pa.Scalar, files: pa.Scalar
     ) -> tuple[list[PagePart], list[_Image]]:
-        """Return the parts and images of a document. Rejects images that cannot be read."""
+        """Parse the page in a batch's ``row``, and pair each image that it names with its file.
+
+        Images that are unreadable or beyond ``max_images`` are rejected. An image with a repeated
+        name is linked to its first occurrence.
+        """
         parts = parse(page.as_py())
         files_by_place = {file["place"].as_py(): file for file in (files.values or ())}
         places = {name: place for place, name in wanted_images(parts, self.max_images)}
+
         images: list[_Image] = []
         originals: dict[str, _Image] = {}
         for part in parts:
@@ -161,40 +185,58 @@ class WebImages:
 
     @property
     def needs_device(self) -> bool | None:
-        """It only gets a GPU if its pool asks for one, because decoding takes most of its time."""
+        """None (the pool decides about a GPU) if a model runs, because decoding dominates."""
         return False if self.aesthetics is None and self.nsfw is None else None
 
     def _judge(self, images: Sequence[_Image]) -> None:
-        """Complete the verdicts of all images in a batch."""
+        """Decide for each image whether it is kept, and write this into its ``verdict``."""
         originals: dict[tuple[int, str], _Image] = {}
         readable = [image for image in images if image.data is not None]
         for start in range(0, len(readable), _DECODED_IMAGES):
             self._score(readable[start : start + _DECODED_IMAGES], originals)
+
+        # A repeated image inherits the scores of its first occurrence.
         for image in images:
             if image.original is not None:
                 verdict = image.original.verdict
-                own = {name: image.verdict[name] for name in ("place", "name")}
-                image.verdict = verdict | own
+                location = {name: image.verdict[name] for name in ("place", "name")}
+                image.verdict = verdict | location
                 if not self.keep_repeated:
                     image.reject(verdict["reason"] or "repeated")
 
     def _score(self, images: Sequence[_Image], originals: dict[tuple[int, str], _Image]) -> None:
-        """Decode and score images. ``originals`` maps (document, SHA-256) to the first image."""
+        """Decode and score images, and reject any that are damaged or outside a limit.
+
+        ``originals`` maps (document, SHA-256) to the first image with these bytes, and is extended
+        here. Later copies are linked to that image instead of being scored.
+        """
         files = [None if image.data is None else image.data.as_py() for image in images]
         no_errors = pa.nulls(len(images), ERROR_TYPE)
         table = pa.table({"bytes": pa.array(files, pa.large_binary()), "error": no_errors})
         table = self.probe(table)
+
         rows = table.select(["width", "height", "sha256", "error"]).to_pylist()
         for image, row in zip(images, rows, strict=True):
-            if (error := row.pop("error")) is not None:
+            error = row.pop("error")
+            if error is not None:
                 image.reject(error["type"])
                 continue
             image.verdict |= row
             original = originals.setdefault((image.document, row["sha256"]), image)
             if original is not image:
                 image.original = original
-            elif (reason := self._size_problem(row["height"], row["width"])) is not None:
+                continue
+            reason = self._size_problem(row["height"], row["width"])
+            if reason is not None:
                 image.reject(reason)
+
+        self._apply_score_limits(images, table)
+
+    def _apply_score_limits(self, images: Sequence[_Image], table: pa.Table) -> None:
+        """Compute clarity, aesthetics and NSFW in turn, and reject images outside their limits.
+
+        ``table`` has the decoded pixels, with one row per image.
+        """
         for operator, name, minimum, maximum, reason in (
             (self.clarity, "clarity", self.min_clarity, None, "blurred"),
             (self.aesthetics, "aesthetic", self.min_aesthetic, None, "not_aesthetic"),
@@ -202,22 +244,29 @@ class WebImages:
         ):
             if operator is None:
                 continue
-            is_open = [image.original is None and image.verdict["kept"] for image in images]
-            errors = pa.array([None if kept else _REJECTED for kept in is_open], ERROR_TYPE)
+
+            # An error makes the operator skip images that are repeated or already rejected.
+            needs_score = [image.original is None and image.verdict["kept"] for image in images]
+            errors = pa.array(
+                [None if is_needed else _REJECTED for is_needed in needs_score], ERROR_TYPE
+            )
             table = table.set_column(table.column_names.index("error"), "error", errors)
             encoder = encoder_of(operator)
             if encoder is not None and encoder.column not in table.column_names:
                 table = encoder(table)
             scores = operator(table)[name].to_pylist()
-            for image, score, kept in zip(images, scores, is_open, strict=True):
+
+            has_limit = minimum is not None or maximum is not None
+            for image, score, is_needed in zip(images, scores, needs_score, strict=True):
                 image.verdict[name] = score
-                if not kept or minimum is maximum is None:
+                if not is_needed or not has_limit:
                     continue
                 if score is None or not math.isfinite(score):
                     image.reject(f"{name}:missing")
-                elif (minimum is not None and score < minimum) or (
-                    maximum is not None and score > maximum
-                ):
+                    continue
+                is_too_low = minimum is not None and score < minimum
+                is_too_high = maximum is not None and score > maximum
+                if is_too_low or is_too_high:
                     image.reject(reason)
 
     def _size_problem(self, height: int, width: int) -> str | None:
@@ -227,23 +276,28 @@ class WebImages:
             return "too_small"
         if self.max_ratio is not None and long > self.max_ratio * short:
             return "extreme_shape"
-        if (cropper := self._cropper) is None:
+
+        cropper = self._cropper
+        if cropper is None:
             return None
         try:
-            target = cropper.target(height, width)
+            target_height, target_width = cropper.target(height, width)
         except DecodeError as error:
             return error.type
-        ratio, level_ratio = height / width, target[0] / target[1]
+
+        ratio = height / width
+        level_ratio = target_height / target_width
         cropped = 1 - min(ratio / level_ratio, level_ratio / ratio)
         return "too_elongated" if cropped > self.max_cropped else None
 
 
 def _summarize(parts: Sequence[PagePart], images: Sequence[_Image]) -> dict[str, Any]:
-    """Return the columns of a document."""
+    """Return a document's output columns: the image verdicts, their counts and a content hash."""
     verdicts = [image.verdict for image in images]
+    image_hashes = {verdict["place"]: verdict["sha256"] for verdict in verdicts}
     return {
         "images": verdicts,
         "num_images": len(verdicts),
         "num_images_kept": sum(verdict["kept"] for verdict in verdicts),
-        "sha256": content_hash(parts, {v["place"]: v["sha256"] for v in verdicts}),
+        "sha256": content_hash(parts, image_hashes),
     }

@@ -2,9 +2,9 @@
 
 A sample is a JSON object {"texts": [...], "images": [...]}, as in OmniCorpus (Q. Li et al.,
 arXiv:2406.08418) and OBELICS (H. Laurençon et al., arXiv:2306.16527). The lists have equal lengths,
-and each place contains a text or an image name. If a place contains both, the text comes first.
-Blank places are skipped. A conversation has two more lists, ``roles`` and ``losses``, with the
-role of each place's message, and whether it may be predicted.
+and an index into them is called a *place*. Each place contains a text or an image name. If it has
+both, the text comes first. Blank places are skipped. A conversation has two more lists: ``roles``
+has the role of each place's message, and ``losses`` states whether the model may be trained on it.
 """
 
 import hashlib
@@ -26,26 +26,29 @@ PAGE_IMAGE_TYPE = pa.struct(
 class PagePart(NamedTuple):
     """The text and the image name at one place of a document. One of them can be None."""
 
-    place: int
+    place: int  # The index in the document's lists.
     text: str | None
     image: str | None
-    role: str | None = None  # in a conversation
+    role: str | None = None  # Only conversations have roles.
     has_loss: bool = True
 
 
 def parse(data: bytes | None) -> list[PagePart]:
-    """Return the parts of a document that are not blank, in order. Raises TextError."""
+    """Parse a web document's JSON into its non-blank parts. Raises TextError if it is invalid."""
     if data is None:
         raise TextError("missing_bytes", "the row has no bytes")
     try:
         tree = json.loads(data)
     except (ValueError, RecursionError) as error:
         raise TextError("bad_json", f"the document is not JSON: {error}") from None
-    texts, images = (_parse_list(tree, name) for name in ("texts", "images"))
+
+    texts = _parse_list(tree, "texts")
+    images = _parse_list(tree, "images")
     if len(texts) != len(images):
         raise TextError(
             "bad_document", f"`texts` has {len(texts):,} items, but `images` has {len(images):,}"
         )
+
     parts = [
         PagePart(place, text if text.strip() else None, name if name.strip() else None)
         for place, (text, name) in enumerate(zip(texts, images, strict=True))
@@ -55,6 +58,7 @@ def parse(data: bytes | None) -> list[PagePart]:
         parts = [part._replace(role=role, has_loss=loss) for part, role, loss in messages]
         for part in parts:
             check_role(part.role, "a message")
+
     parts = [part for part in parts if part.text or part.image]
     if not parts:
         raise TextError("empty", "the document contains neither texts nor images")
@@ -65,7 +69,10 @@ def parse(data: bytes | None) -> list[PagePart]:
 
 
 def _parse_list(tree: object, name: str) -> list[str]:
-    """Return a list of the document, with empty texts for nulls."""
+    """Return the list of strings under ``name`` in a document's JSON, with "" for each null.
+
+    Raises TextError if the list is missing, or contains anything but valid strings and nulls.
+    """
     values = tree.get(name) if isinstance(tree, dict) else None
     if not isinstance(values, list):
         raise TextError("bad_document", f"the document has no list `{name}`")
@@ -82,14 +89,16 @@ def _parse_list(tree: object, name: str) -> list[str]:
 
 
 def wanted_images(parts: Sequence[PagePart], max_images: int) -> list[tuple[int, str]]:
-    """Return (place, name) of the first ``max_images`` images, without repeated names."""
-    named = [(part.place, part.image) for part in parts if part.image][:max_images]
-    first_places = {name: place for place, name in reversed(named)}
+    """Return (position, name) for the distinct names among a page's first ``max_images`` images."""
+    images = [(part.place, part.image) for part in parts if part.image]
+    first_places: dict[str, int] = {}
+    for place, name in images[:max_images]:
+        first_places.setdefault(name, place)
     return sorted((place, name) for name, place in first_places.items())
 
 
 def content_hash(parts: Sequence[PagePart], image_hashes: Mapping[int, str | None]) -> str:
-    """Return the SHA-256 of the texts and images of a document as hex.
+    """Return the hex SHA-256 of a document's texts and images, for exact deduplication.
 
     ``image_hashes`` contains hashes of image files by place. An image without a hash is represented
     by its name. Texts are normalized.

@@ -17,7 +17,7 @@ from nextscale.operators.text.text_probe import TextProbe
 from nextscale.operators.web.web_page import PagePart, parse
 
 BETWEEN = "\n\n"
-"""Separator of the texts, which are paragraphs."""
+"""The separator between a document's texts, each of which is a paragraph."""
 
 _COUNTS = ("num_chars", "num_words", "num_lines")
 _NO_TEXT = {"stage": "web", "type": "no_text", "message": "the document contains only images"}
@@ -25,66 +25,88 @@ _NO_TEXT = {"stage": "web", "type": "no_text", "message": "the document contains
 
 @dataclass(frozen=True)
 class WebText:
-    """Measure all texts together: ``num_texts``, and as `TextProbe`, `Minhash` and `Language`.
+    """Join a web document's texts, and measure them with `TextProbe`, `Minhash` and `Language`.
 
-    A document without texts has counts of 0 and nulls. Row errors have the stage ``web`` and the
-    type of a `TextError`.
+    In a document without texts, the counts are 0 and the other measures are null. Row errors have
+    the stage ``web`` and the type of a `TextError`.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "error")
     version: ClassVar[int] = 4
 
-    # Language identification. Null: not computed.
+    # Settings for language identification. If null, the language is not identified.
     language: Language | None = field(default_factory=Language)
-    probe: TextProbe = field(default_factory=TextProbe)  # lengths and quality measures
+    probe: TextProbe = field(default_factory=TextProbe)  # Measures the text's length and quality.
 
     @property
     def writes(self) -> pa.Schema:
         num_texts = column("num_texts", pa.int32(), "count", "texts that are not blank")
         num_coordinates = column("num_coordinates", pa.int32(), "count", "boxes and points")
         # A document has its own kind and hash (see `WebImages`), and its texts are not turns.
-        probed = [f for f in self.probe.writes if f.name not in ("kind", "sha256", "num_turns")]
+        excluded = ("kind", "sha256", "num_turns")
+        probed = [measure for measure in self.probe.writes if measure.name not in excluded]
         language = self.language.writes if self.language else ()
         return pa.schema([num_texts, num_coordinates, *probed, *Minhash.writes, *language])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Run the text operators on each page's joined texts, and append their columns."""
         errors = batch["error"].to_pylist()
         pages = compute_rows(errors, "web", batch["bytes"], lambda page: parse(page.as_py()))
-        counts = [sum(bool(part.text) for part in page) if page else None for page in pages]
+        text_counts = [_count_texts(page) if page else None for page in pages]
+
+        # An error makes the text operators skip a page without texts. The page does not fail.
+        skipped = list(errors)
+        for row, count in enumerate(text_counts):
+            if count == 0:
+                skipped[row] = _NO_TEXT
         texts = [_as_text(page or ()) for page in pages]
-        skipped = [e or (None if n else _NO_TEXT) for e, n in zip(errors, counts, strict=True)]
         measured = pa.table(
             {"bytes": pa.array(texts, pa.large_binary()), "error": pa.array(skipped, ERROR_TYPE)}
         )
-        measured = Minhash()(self.probe(measured))
+        measured = self.probe(measured)
+        measured = Minhash()(measured)
         if self.language is not None:
             measured = self.language(measured)
+
         columns: dict[str, list[Any]] = {
-            name: measured[name].to_pylist() for name in self.writes.names[2:]
+            "num_texts": text_counts,
+            "num_coordinates": [None] * len(pages),
         }
-        columns["num_coordinates"] = [
-            count_coordinates([part.text or "" for part in page]) if page else None
-            for page in pages
-        ]
-        columns["minhash"] = list(map(_with_images, columns["minhash"], pages))
-        for name in _COUNTS:
-            columns[name] = [0 if n == 0 else v for v, n in zip(columns[name], counts, strict=True)]
-        return append_results(batch, self.writes, columns | {"num_texts": counts}, errors)
+        for name in self.writes.names:
+            if name not in columns:
+                columns[name] = measured[name].to_pylist()
+
+        for row, page in enumerate(pages):
+            if not page:
+                continue
+            columns["num_coordinates"][row] = count_coordinates([part.text or "" for part in page])
+            columns["minhash"][row] = _with_images(columns["minhash"][row], page)
+            if text_counts[row] == 0:
+                for name in _COUNTS:
+                    columns[name][row] = 0
+        return append_results(batch, self.writes, columns, errors)
+
+
+def _count_texts(page: Sequence[PagePart]) -> int:
+    return sum(1 for part in page if part.text)
 
 
 def _as_text(page: Sequence[PagePart]) -> bytes:
-    """Return the texts of a document as a sample of `text_probe`."""
+    """Encode a document's texts as the JSON that text operators read: a chat or a plain text."""
     parts = [part for part in page if part.text]
     if parts and parts[0].role:
-        return json.dumps(
-            {"messages": [{"role": p.role, "content": p.text} for p in parts]}
-        ).encode()
+        messages = [{"role": part.role, "content": part.text} for part in parts]
+        return json.dumps({"messages": messages}).encode()
     return json.dumps({"text": BETWEEN.join(str(part.text) for part in parts)}).encode()
 
 
-def _with_images(signature: bytes | None, page: Sequence[PagePart] | None) -> bytes | None:
-    """Return a signature by which equal conversations about different images are not similar."""
-    names = [part.image for part in page or () if part.role and part.image]
+def _with_images(signature: bytes | None, page: Sequence[PagePart]) -> bytes | None:
+    """Mix a conversation's image names into its MinHash signature. Web pages are not changed.
+
+    Conversations with equal texts about different images then do not count as near-duplicates.
+    """
+    names = [part.image for part in page if part.role and part.image]
     if signature is None or not names:
         return signature
-    return combine([signature, hashlib.shake_128("\n".join(names).encode()).digest(len(signature))])
+    image_signature = hashlib.shake_128("\n".join(names).encode()).digest(len(signature))
+    return combine([signature, image_signature])
