@@ -172,7 +172,7 @@ def test_printed_tables(recipe: Recipe, curate_here: Callable[[Recipe], None]) -
     assert "score min ~5% ~25% ~50% ~75% ~95% max missing" in lines
     assert any(re.fullmatch(r"faces( 1){7} [1-9]\d*", line) for line in lines)
     assert "faces float" in lines
-    assert "aspect float height/width ratio, as in the schedules" in lines
+    assert "aspect float height/width aspect ratio of the image" in lines
     assert any(line.startswith("JPEG") for line in lines)
     # A rule that was changed in the recipe has no effect until `curate` runs.
     assert STALE in stats_lines(replace(recipe, decide=Decide()))
