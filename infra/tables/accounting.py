@@ -1,4 +1,4 @@
-"""Which recipe a run belongs to, what its processes use, and what that costs."""
+"""Cost accounting: count the resources that a run uses, and charge them to its recipe."""
 
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
@@ -9,7 +9,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 
 USED: defaultdict[str, float] = defaultdict(float)
-"""What this process has used since `take_used`, by the names in `USES`."""
+"""The resource counters of this process since the last `take_used`. `USES` explains the keys."""
 
 USES = {
     "images": "images that operators have read",
@@ -26,31 +26,34 @@ USES = {
 
 
 def take_used() -> dict[str, float]:
-    """Return what this process has used since the last call."""
+    """Return the resource counters of this process, and reset them."""
     return {name: USED.pop(name, 0.0) for name in USES}
 
 
 def count_padding(num_rows: int, batch_rows: int) -> None:
-    """Add the rows that a network computes for ``num_rows`` inputs, in batches of a fixed size."""
+    """Count the computed rows and the padding when ``num_rows`` inputs fill fixed-size batches."""
     padding = -num_rows % batch_rows
     USED["network_rows"] += num_rows + padding
     USED["padded_rows"] += padding
 
 
 def padded_fraction(used: Mapping[str, float]) -> float:
-    """Return the share of padding in what networks have computed. Old runs have no counts."""
+    """Return the fraction of the networks' input rows that were padding, or 0 without any rows."""
     return used.get("padded_rows", 0) / (used.get("network_rows") or 1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Prices:
-    """What a run costs, in any currency."""
+    """The prices from which the cost of a run is computed, in any currency."""
 
-    cpu_hour: float = 0.0  # of a CPU that workers reserve
-    gpu_hour: float = 0.0  # of a GPU that workers reserve
-    million_tokens: float = 0.0  # that an endpoint reads or writes for captions
-    thousand_images: float = 0.0  # that an endpoint generates
-    budget: float | None = None  # at which a run stops, with its interrupted attempts
+    cpu_hour: float = 0.0  # Price of one CPU that workers reserve for an hour.
+    gpu_hour: float = 0.0  # Price of one GPU that workers reserve for an hour.
+    # Price of a million tokens that a captioning endpoint reads or writes.
+    million_tokens: float = 0.0
+    thousand_images: float = 0.0  # Price of a thousand images that an endpoint generates.
+    # A run stops when its cost, including its interrupted attempts, reaches this amount. With null,
+    # there is no limit.
+    budget: float | None = None
 
     def __post_init__(self) -> None:
         check_range(self, ("cpu_hour", "gpu_hour", "million_tokens", "thousand_images"), 0)
@@ -58,17 +61,20 @@ class Prices:
             raise ConfigError(f"budget is {self.budget}: use more than 0")
 
     def cost(self, used: Mapping[str, float]) -> float:
-        """Return the price of reserved CPUs and GPUs, answers and generated images."""
-        hours = used["reserved_cpu_s"] * self.cpu_hour + used["gpu_s"] * self.gpu_hour
-        answers = used["vlm_tokens"] * self.million_tokens / 1e6
-        return hours / 3600 + answers + used["generated_images"] * self.thousand_images / 1e3
+        """Return the total price of the resource counters in ``used`` (see `USES`)."""
+        worker_cost = (
+            used["reserved_cpu_s"] * self.cpu_hour + used["gpu_s"] * self.gpu_hour
+        ) / 3600
+        token_cost = used["vlm_tokens"] * self.million_tokens / 1e6
+        image_cost = used["generated_images"] * self.thousand_images / 1e3
+        return worker_cost + token_cost + image_cost
 
 
 @dataclass(frozen=True)
 class Account:
-    """What records and metrics of a run are grouped by."""
+    """The recipe and dataset to which a run's records, metrics and costs are attributed."""
 
-    recipe: str = ""  # its file or name
+    recipe: str = ""  # The recipe's file, or the name of a built-in recipe.
     dataset: str = ""
     prices: Prices = field(default_factory=Prices)
 
@@ -77,14 +83,15 @@ _accounts = [Account()]
 
 
 def current_account() -> Account:
-    """Return the account of the innermost `charge_to`."""
+    """Return the account that work is charged to, as set by the innermost `charge_to` block."""
     return _accounts[-1]
 
 
 @contextmanager
 def charge_to(account: Account) -> Iterator[None]:
-    """Assign all tables that the block computes to a recipe."""
-    USED.clear()  # the program may have called operators itself, which the recipe must not pay for
+    """Charge all tables that are computed inside the ``with`` block to an account."""
+    # The program may have called operators directly, and the recipe must not pay for that.
+    USED.clear()
     _accounts.append(account)
     try:
         yield

@@ -1,8 +1,9 @@
 """Show the current parts in the folder of each table, for programs that do not read its record.
 
 The files of all versions are in ``<table>/_parts`` and never move, so that running readers keep
-them. The folder itself only has links to those of the current version. Therefore, a glob such as
-``decisions/photos/*.parquet`` finds each row once. nextscale never reads these links.
+them. At the end of a run, the table's folder gets a link to each part of the current version.
+A glob such as ``decisions/photos/*.parquet`` therefore finds each row once. nextscale itself never
+reads the links.
 """
 
 import os
@@ -20,28 +21,33 @@ _TOO_LARGE_TO_COPY = (Tables.FRAMES, Tables.DOCUMENTS, Tables.TOKENS)
 
 
 def show_current_files(storage: Storage, table: str, record: TableRecord | None) -> None:
-    """Update the links of a table, whose ``record`` is None if it is hidden or incomplete.
+    """Make the links in a table's folder point to the parts of its current version.
 
-    Stores without links get copies, except of the largest tables. Outdated files are removed
-    first, so that an interruption never leaves two versions.
+    Stores without symbolic links get copies instead, except for the largest kinds of tables.
+    ``record`` is None for a hidden or incomplete table, which then has no links.
     """
-    wanted = {
-        f"current.{number:05d}.{digest(part.file, part.version)[:12]}.parquet": part.file
-        for number, part in enumerate(record.parts if record else ())
-        if part.file.startswith(f"{PARTS}/")  # unlike packs
-    }
-    existing = set(filter(_NAME.fullmatch, storage.names(table)))
-    for name in existing - wanted.keys():
-        with suppress(FileNotFoundError):  # another run does the same
+    parts = record.parts if record else ()
+    targets_by_link = {}
+    for number, part in enumerate(parts):
+        if part.file.startswith(f"{PARTS}/"):  # Packs are stored elsewhere, and get no links.
+            part_hash = digest(part.file, part.version)[:12]
+            targets_by_link[f"current.{number:05d}.{part_hash}.parquet"] = part.file
+
+    # Outdated links are removed first, so that an interruption never leaves two versions.
+    existing_links = set(filter(_NAME.fullmatch, storage.names(table)))
+    for name in existing_links - targets_by_link.keys():
+        with suppress(FileNotFoundError):  # Another run may have removed it.
             storage.fs.rm_file(storage.path(f"{table}/{name}"))
-    for name in sorted(wanted.keys() - existing):
-        is_linked = storage.is_local and _link(wanted[name], storage.path(f"{table}/{name}"))
+
+    for name in sorted(targets_by_link.keys() - existing_links):
+        target = targets_by_link[name]
+        is_linked = storage.is_local and _link(target, storage.path(f"{table}/{name}"))
         if not is_linked and parse_table(table).kind not in _TOO_LARGE_TO_COPY:
-            storage.copy(f"{table}/{wanted[name]}", f"{table}/{name}")
+            storage.copy(f"{table}/{target}", f"{table}/{name}")
 
 
 def is_current_file(path: str) -> bool:
-    """Return whether a path is a link or a copy of `show_current_files`."""
+    """Return whether a path names a link or copy that `show_current_files` has created."""
     return bool(_NAME.fullmatch(path.rpartition("/")[2]))
 
 

@@ -1,4 +1,4 @@
-"""Samples that were removed on request, and must not return while their source contains them.
+"""The takedown list, which keeps removed samples out of later runs, even if a source has them.
 
 ``forgotten/<name>.json`` contains salted hashes of their ids and of their content, from which
 neither can be read. All files have the same salt, so that a value is hashed once for any number of
@@ -23,88 +23,105 @@ from nextscale.infra.store.storage import Storage
 
 FOLDER = "forgotten"
 PENDING = "removal.json"
-"""Contains the ids while a removal is in progress, so that an interrupted one can resume."""
+"""This file holds the ids during a takedown, so that an interrupted takedown can resume."""
 UNFINISHED = "a removal of samples is not finished: run `nextscale forget RECIPE` without options"
 TOMBSTONE = "forgotten://"
-"""The start of the key and the uri of a tombstone."""
+"""The prefix of a tombstone's key and URI."""
 ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was removed on request"}
 
 
 def require_finished(storage: Storage) -> None:
-    """Raise ConfigError if the workspace may still contain samples whose removal has started."""
+    """Raise ConfigError if an unfinished takedown may have left its samples in the workspace."""
     if storage.exists(PENDING):
         raise ConfigError(f"{storage.root}: {UNFINISHED}")
 
 
 def add(storage: Storage, values: Iterable[str]) -> None:
-    """Add ids of samples and hashes of their content to the list. Needs `leases.lock_workspace`."""
-    salt = next(iter(_hashes(storage)), None) or secrets.token_hex(16)
+    """Add sample ids and content hashes to the takedown list, as salted hashes.
+
+    The caller must hold `leases.lock_workspace`.
+    """
+    existing_salt = next(iter(_hashes(storage)), None)
+    salt = existing_salt or secrets.token_hex(16)
     hashes = sorted(_hash(salt, value) for value in values)
     storage.write_json(f"{FOLDER}/{digest(salt, *hashes)}.json", {"salt": salt, "hashes": hashes})
 
 
 def copy_list(source: Storage, target: Storage) -> None:
-    """Keep the same samples out of another workspace."""
+    """Copy the takedown list to another workspace, so that it excludes the same samples."""
     for name in source.names(FOLDER):
         target.write(f"{FOLDER}/{name}", source.read(f"{FOLDER}/{name}"))
 
 
 def exist(storage: Storage) -> bool:
-    """Return whether any sample was removed on request."""
+    """Return whether the workspace has a takedown list."""
     return bool(storage.names(FOLDER))
 
 
 def find(storage: Storage, values: Iterable[str | None]) -> set[str]:
-    """Return the ids or content hashes that are on the list."""
+    """Return the given sample ids or content hashes that are on the takedown list."""
     return set(tombstone_keys(storage, values))
 
 
 def tombstone_keys(storage: Storage, values: Iterable[str | None]) -> dict[str, str]:
-    """Return the listed ids or content hashes, each with a key that does not reveal it."""
+    """Map each given id or content hash that is on the takedown list to an anonymous key."""
     return _tombstone_keys(_hashes(storage), values)
 
 
-def _tombstone_keys(lists: dict[str, set[str]], values: Iterable[str | None]) -> dict[str, str]:
+def _tombstone_keys(
+    hashes_by_salt: dict[str, set[str]], values: Iterable[str | None]
+) -> dict[str, str]:
+    """Map each value whose salted hash is on the takedown list to the key of its tombstone."""
+    if not hashes_by_salt:
+        return {}
+
     keys = {}
-    for value in filter(None, values if lists else ()):
-        for salt, listed in lists.items():
-            salted = _hash(salt, value)
-            if salted in listed:
-                keys[value] = TOMBSTONE + salted
+    for value in filter(None, values):
+        for salt, listed_hashes in hashes_by_salt.items():
+            salted_hash = _hash(salt, value)
+            if salted_hash in listed_hashes:
+                keys[value] = TOMBSTONE + salted_hash
     return keys
 
 
 def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
-    """Return rows of `samples` in the same order, with a tombstone in place of each listed one."""
-    lists = _hashes(storage)
-    if not lists:
+    """Replace each sample on the takedown list by an anonymous row, and keep the row order."""
+    hashes_by_salt = _hashes(storage)
+    if not hashes_by_salt:
         return samples
-    listed_ids = list(_tombstone_keys(lists, samples["sample_id"].to_pylist()))
-    listed_hashes = list(_tombstone_keys(lists, samples["content_hash"].to_pylist()))
+
+    listed_ids = list(_tombstone_keys(hashes_by_salt, samples["sample_id"].to_pylist()))
+    listed_hashes = list(_tombstone_keys(hashes_by_salt, samples["content_hash"].to_pylist()))
     masks = (
         pc.is_in(samples["sample_id"], pa.array(listed_ids, pa.string())),
         pc.is_in(samples["content_hash"], pa.array(listed_hashes, pa.string())),
         pc.starts_with(samples["key"], TOMBSTONE),  # The listing of a folder already hides names.
     )
     positions = np.flatnonzero(reduce(pc.or_, masks))
+
+    erased_columns = dict.fromkeys(set(SAMPLES.names) - {"source", "media"})
     tombstones = []
     for row in samples.take(positions).to_pylist():
-        key = TOMBSTONE + _hash(min(lists), row["sample_id"])
-        tombstone = row | dict.fromkeys(set(SAMPLES.names) - {"source", "media"})
+        key = TOMBSTONE + _hash(min(hashes_by_salt), row["sample_id"])
+        tombstone = row | erased_columns
         tombstone.update(sample_id=sample_id(row["source"], key), key=key, uri=key, error=ERROR)
         tombstones.append(tombstone)
+
+    # Append the tombstones, and then select each at the position of the row that it replaces.
+    combined = pa.concat_tables([samples, pa.Table.from_pylist(tombstones, samples.schema)])
     order = np.arange(len(samples))
     order[positions] = len(samples) + np.arange(len(positions))
-    return pa.concat_tables([samples, pa.Table.from_pylist(tombstones, samples.schema)]).take(order)
+    return combined.take(order)
 
 
 def _hashes(storage: Storage) -> dict[str, set[str]]:
-    """Return the hashes of all files by salt. Files from another workspace may have their own."""
+    """Return the takedown list by salt. A file from another workspace may have another salt."""
     return _read(storage, tuple(storage.names(FOLDER)))
 
 
-@lru_cache(maxsize=4)  # the files never change
+@lru_cache(maxsize=4)  # The names suffice as a cache key, because the files never change.
 def _read(storage: Storage, names: tuple[str, ...]) -> dict[str, set[str]]:
+    """Read the named files of the takedown list, and merge their hashes by salt."""
     hashes: dict[str, set[str]] = {}
     for name in names:
         content = storage.read_json(f"{FOLDER}/{name}")

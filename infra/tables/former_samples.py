@@ -22,7 +22,7 @@ _COLUMNS = ["sample_id", "sha256"]
 def save_former_samples(
     storage: Storage, table: str, deleted: Iterable[str], forgotten: Collection[str] = ()
 ) -> None:
-    """Copy the ids and hashes that only these files contain.
+    """Save the sample ids and file hashes that would be lost by deleting old score files.
 
     Args:
         storage: The workspace.
@@ -33,10 +33,12 @@ def save_former_samples(
     parts = [path for path in deleted if "/_units/" not in path and path.endswith(".parquet")]
     if not (parts and Tables.SCORES.includes(table)):
         return
+
     record = load_record(storage, table)
-    current = map(record.path, range(len(record.parts))) if record else ()
-    current_by_origin = {_without_digest(path): path for path in current}
+    current_paths = record.paths() if record else []
+    current_by_origin = {_without_digest(path): path for path in current_paths}
     excluded = pa.array(forgotten, pa.string())
+
     for path in parts:
         if not _has_hashes(storage, path):
             continue
@@ -44,16 +46,17 @@ def save_former_samples(
         rows = rows.filter(pc.invert(pc.is_in(rows["sample_id"], excluded)))
         successor = current_by_origin.get(_without_digest(path))
         if successor and _has_hashes(storage, successor):
-            rows = rows.join(
-                storage.read_table(successor, _COLUMNS), _COLUMNS, join_type="left anti"
-            )
+            current_rows = storage.read_table(successor, _COLUMNS)
+            rows = rows.join(current_rows, _COLUMNS, join_type="left anti")
         if len(rows):
             data = encode(rows.sort_by("sample_id").combine_chunks())
             storage.write(f"{table}/{FORMER}/{content_digest(data)}.parquet", data)
 
 
 def _without_digest(path: str) -> str:
-    return path.rpartition("/")[2].rpartition("-")[0]
+    """Return a part's file name without the trailing hash, so that all its versions match."""
+    file_name = path.rpartition("/")[2]
+    return file_name.rpartition("-")[0]
 
 
 def _has_hashes(storage: Storage, path: str) -> bool:

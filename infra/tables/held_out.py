@@ -1,4 +1,4 @@
-"""Read which samples a dataset keeps from training (see `pipelines.phases.pack.held_out`)."""
+"""Read which samples are held out from training (see `pipelines.phases.pack.held_out`)."""
 
 import pyarrow as pa
 
@@ -8,7 +8,10 @@ from nextscale.infra.tables.records import load_record
 
 
 def read_held_out(storage: Storage, dataset: str) -> pa.Array:
-    """Return the ids of the held-out samples and of their relatives; none without ``hold_out``."""
+    """Return the ids of the held-out samples and their relatives, such as duplicates.
+
+    The array is empty if the dataset's recipe does not set ``hold_out``.
+    """
     record = load_record(storage, Tables.HELD_OUT.of(dataset))
     if record is None:
         return pa.array([], pa.string())

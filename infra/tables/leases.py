@@ -1,12 +1,14 @@
 """Leases: locks in the workspace that end when their owner dies.
 
-    use_workspace    any number of runs hold it from their start to their end
-    lock_workspace   one process holds it while it deletes files, and only if no run is active
-    hold             one process updates a table, and others wait for the result
+    use_workspace    Shared lock. Every run holds it from its start to its end.
+    lock_workspace   Exclusive lock for deleting files. It is refused while a run is active.
+    hold             Lock of one table. One process updates it, and the others wait for the result.
 
-A lease is a file that only one process can create. Its owner rewrites it every few seconds.
-Another process takes it over if the owner's process has ended. If the owner is only silent, the
-lease of its run is removed first, after which it and its workers cannot write (`store.fence`).
+A lease is a file that only one process can create. Its owner rewrites it every few seconds as a
+heartbeat. Another process takes it over at once only if the owner's process has ended in the same
+PID namespace. If the owner is merely silent for a minute, the lease of the owner's run is removed
+first. `Storage` checks that lease before it changes a file, so a late driver or worker cannot write
+(see `store.fence`).
 """
 
 import getpass
@@ -33,36 +35,40 @@ from nextscale.infra.tables.record_format import check_workspace_format
 logger = logging.getLogger(__name__)
 
 FOLDER = fence.LEASES
-BEAT_S = 10.0
-POLL_S = 0.5
-EXPIRY_S = 60.0  # a lease whose owner is silent for this time has ended
-# Names of leases that are not those of tables
-RUN, REMOVAL, TAKEOVER = "run", "removal", "takeover"
+BEAT_S = 10.0  # The interval between two heartbeats.
+POLL_S = 0.5  # A waiting process reads the lease at this interval.
+EXPIRY_S = 60.0  # A lease expires after this time without a heartbeat.
+
+# The following leases do not belong to a table.
+RUN = "run"
+REMOVAL = "removal"
+TAKEOVER = "takeover"
 TRAINING = "train/"
 """Training runs on packs/NAME hold leases of train/NAME, so that their packs are not removed."""
 
-_held: dict[str, Callable[[], None]] = {}  # the functions that release this process's leases
+# Maps the token of each lease of this process to the function that releases it.
+_held: dict[str, Callable[[], None]] = {}
 
 
 def trainers_of(packs: str) -> str:
-    """Return the name of the leases of training runs on a table of packs."""
+    """Return the lease name that trainers hold on a table of packs. Other names stay unchanged."""
     return TRAINING + Tables.PACKS.name_in(packs) if Tables.PACKS.includes(packs) else packs
 
 
 @dataclass(frozen=True)
 class Lease:
-    """The owner of a lease. ``beat`` increases while it is alive."""
+    """The content of a lease file, which identifies the owner."""
 
     table: str
     user: str
     host: str
     pid: int
     started_unix_s: float
-    token: str = ""  # random, because a process may hold the same lease later
-    beat: int = 0
-    progress: str = ""
-    namespace: str = ""  # in which ``pid`` is valid: see `pid_namespace`
-    run: str = ""  # the file of the lease of the owner's run
+    token: str = ""  # A random id, because the same process may hold the same lease again later.
+    beat: int = 0  # The heartbeat counter, which increases while the owner is alive.
+    progress: str = ""  # The owner's progress line, for `nextscale status`.
+    namespace: str = ""  # The namespace in which ``pid`` is valid (see `pid_namespace`).
+    run: str = ""  # The path of the lease that the owner holds for its whole run.
 
     def __str__(self) -> str:
         started = time.strftime("%H:%M on %Y-%m-%d", time.localtime(self.started_unix_s))
@@ -73,24 +79,24 @@ class Lease:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the owner is known to be dead, which other hosts and containers cannot see."""
+        """Whether the owner is known to be dead. It is False on another host or container."""
         if (self.host, self.namespace) != (socket.gethostname(), pid_namespace()):
             return False
         try:
-            os.kill(self.pid, 0)  # does not send a signal
+            os.kill(self.pid, 0)  # Signal 0 only tests whether the process exists.
         except ProcessLookupError:
             return True
         except PermissionError:
-            pass  # it belongs to another user
+            pass  # The process exists, but belongs to another user.
         return False
 
 
 def pid_namespace() -> str:
-    """Return a name of the processes that this one sees. Containers may share their host's name."""
+    """Identify this process's PID namespace, because containers may share a host name."""
     try:
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
-        return f"{boot} {os.readlink('/proc/self/ns/pid')}"
-    except OSError:  # not Linux
+        boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot_id} {os.readlink('/proc/self/ns/pid')}"
+    except OSError:  # Only Linux has these files.
         return ""
 
 
@@ -102,56 +108,75 @@ def hold(
     wait: Callable[[Lease], None],
     progress: Callable[[], str] = str,
 ) -> Iterator[Callable[[], None]]:
-    """Hold the lease of a table with these parameters while the block runs.
+    """Lock a table during the ``with`` block, and wait if another process holds its lease.
 
-    If another process holds it, call ``wait`` with its lease, and wait until it ends. The result of
-    ``progress`` is stored in the lease now and then. Yields a function that raises LeaseLostError
-    if this process was silent for so long that it has lost the lease. Raises ConfigError if the
-    store does not support leases.
+    Args:
+        storage: The workspace.
+        table: The name of the table, or of a special lease such as `RUN`.
+        row_spec: The hash of the table's operators and parameters. Each value has its own lease.
+        wait: Called with the current owner's lease when this process has to wait for it.
+        progress: Returns a progress line, which is stored in the lease at each heartbeat.
+
+    Yields:
+        A function that raises LeaseLostError if this process has lost the lease, because it
+        missed its heartbeats for too long.
+
+    Raises:
+        ConfigError: The store does not support the conditional writes that leases need.
     """
     path = _path(table, row_spec)
-    owner = user_name(), socket.gethostname(), os.getpid()
-    runs = [f.lease for f in fence.current_fences() if f.root == storage.root]
-    own = Lease(table, *owner, time.time(), uuid.uuid4().hex, namespace=pid_namespace())
-    own = replace(own, run=runs[-1] if runs else "")
-    confirm, is_over = partial(_confirm, storage, path, own.token), threading.Event()
+    run_leases = [active.lease for active in fence.current_fences() if active.root == storage.root]
+    lease = Lease(
+        table=table,
+        user=user_name(),
+        host=socket.gethostname(),
+        pid=os.getpid(),
+        started_unix_s=time.time(),
+        token=uuid.uuid4().hex,
+        namespace=pid_namespace(),
+        run=run_leases[-1] if run_leases else "",
+    )
+    confirm = partial(_confirm, storage, path, lease.token)
+    is_released = threading.Event()
 
-    def beat() -> None:
+    def send_heartbeats() -> None:
         number = 0
-        while not is_over.wait(BEAT_S):
+        while not is_released.wait(BEAT_S):
             number += 1
-            with suppress(*client_errors(storage.root)):  # the next one may succeed
-                content = replace(own, beat=number, progress=progress()).encode()
+            with suppress(*client_errors(storage.root)):  # The next heartbeat may succeed.
+                content = replace(lease, beat=number, progress=progress()).encode()
                 storage.rewrite(path, content, confirm)
 
     def release() -> None:
-        is_over.set()
-        if thread.is_alive():
-            thread.join()
-        with suppress(*client_errors(storage.root)):  # it expires, and must not hide another error
+        is_released.set()
+        if heartbeat_thread.is_alive():
+            heartbeat_thread.join()
+        # A failure here must not hide another error, and the lease expires anyway.
+        with suppress(*client_errors(storage.root)):
             confirm()
             storage.remove(path)
-        _held.pop(own.token, None)
+        _held.pop(lease.token, None)
 
-    thread = threading.Thread(target=beat, daemon=True)
-    _held[own.token] = release
+    heartbeat_thread = threading.Thread(target=send_heartbeats, daemon=True)
+    _held[lease.token] = release
     try:
-        _acquire(storage, path, own, wait)
-        thread.start()
-        if not storage.is_local and not own.run:  # once for each run
-            require_exclusive_create(storage, path, own.encode())
+        _acquire(storage, path, lease, wait)
+        heartbeat_thread.start()
+        if not storage.is_local and not lease.run:  # Only the first lease of a run tests the store.
+            require_exclusive_create(storage, path, lease.encode())
         yield confirm
     finally:
         release()
 
 
 def release_all() -> None:
-    """Release the leases of this process, before it ends without leaving their blocks."""
-    for release in reversed([*_held.values()]):
+    """Release all leases of a process that is about to exit without leaving its ``with`` blocks."""
+    for release in reversed(list(_held.values())):
         release()
 
 
 def _confirm(storage: Storage, path: str, token: str) -> None:
+    """Raise LeaseLostError unless the lease file still contains this owner's token."""
     lease = _parse(_read(storage, path))
     if lease is None or lease.token != token:
         raise LeaseLostError(
@@ -161,7 +186,10 @@ def _confirm(storage: Storage, path: str, token: str) -> None:
 
 
 def require_exclusive_create(storage: Storage, path: str, content: bytes) -> None:
-    """Raise ConfigError if the store creates a file again, which exists with this content."""
+    """Raise ConfigError unless the store refuses to create a file that already exists.
+
+    The file at ``path`` must exist with ``content``, so that overwriting it does no harm.
+    """
     with suppress(FileExistsError):
         storage.create(path, content)
         raise ConfigError(
@@ -175,46 +203,57 @@ def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callab
     """Hold a lease without which this process and its workers cannot change the workspace."""
     check_workspace_format(storage)
     with hold(storage, table, row_spec, _report_removal) as confirm:
-        own = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
-        with fence.fenced([own]):
+        write_fence = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
+        with fence.fenced([write_fence]):
             yield confirm
 
 
 @contextmanager
 def use_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
-    """Keep other processes from deleting files while the block runs. Waits for one that does.
+    """Prevent other processes from deleting files of the workspace during the ``with`` block.
 
-    Yields the function of `hold`.
+    If a deletion is in progress, wait until it ends. Like `hold`, this yields a function that
+    raises LeaseLostError if the lease was lost.
     """
     # Both sides write their lease before they look for the other's, so at least one sees it.
     with _hold_fenced(storage, RUN, uuid.uuid4().hex) as confirm:
-        if abandoned := _wait_for_owner(storage, _path(REMOVAL, ""), _report_removal):
-            _take_over(storage, _path(REMOVAL, ""), abandoned)
+        removal_path = _path(REMOVAL, "")
+        abandoned = _wait_for_owner(storage, removal_path, _report_removal)
+        if abandoned:
+            _take_over(storage, removal_path, abandoned)
         yield confirm
 
 
 @contextmanager
 def lock_workspace(storage: Storage) -> Iterator[None]:
-    """Be the only process that changes the workspace. Raises WorkspaceBusyError during a run.
+    """Lock the workspace exclusively during the ``with`` block, so that files can be deleted.
 
-    Training runs may continue, because they only read packs.
+    Raises WorkspaceBusyError if a run is active. Training runs may continue, because they only
+    read packs.
     """
     with _hold_fenced(storage, REMOVAL, ""):
-        times = {path: time_s for path, _, time_s in storage.ages(FOLDER) if path.endswith(".json")}
-        oldest_s = times.pop(_path(REMOVAL, "")) - 2 * EXPIRY_S  # by the clock of the store
-        ended = {}
-        for path, modified_s in times.items():
-            lease = _parse(_read(storage, path))  # None for a run that is starting
+        modified_by_path = {
+            path: time_s for path, _, time_s in storage.ages(FOLDER) if path.endswith(".json")
+        }
+        # Our own lease was just written, so it shows the current time on the store's clock.
+        store_now_s = modified_by_path.pop(_path(REMOVAL, ""))
+        oldest_s = store_now_s - 2 * EXPIRY_S
+
+        expired_leases = {}
+        for path, modified_s in modified_by_path.items():
+            lease = _parse(_read(storage, path))  # A starting run has not written it yet.
             if lease is None or lease.table == TAKEOVER or lease.table.startswith(TRAINING):
                 continue
             if modified_s > oldest_s and not lease.has_ended:
                 raise WorkspaceBusyError(
                     f"{storage.root} is being updated by {lease}: run the command later"
                 )
-            ended[path] = lease
-        for path in ended:  # if a run was only suspended, it must not continue
+            expired_leases[path] = lease
+
+        # A run may only be suspended. Without its lease, it cannot write when it wakes up.
+        for path in expired_leases:
             storage.remove(path)
-        if not all(lease.has_ended for lease in ended.values()):
+        if not all(lease.has_ended for lease in expired_leases.values()):
             time.sleep(fence.VALID_S)
         yield
 
@@ -224,26 +263,28 @@ def _report_removal(lease: Lease) -> None:
 
 
 def is_held(storage: Storage, table: str) -> bool:
-    """Return whether a process updates a table, with any parameters."""
+    """Return whether any live process holds a lease on the table, whatever its parameters."""
     return bool(list_leases(storage, _folder(table)))
 
 
 def list_leases(storage: Storage, folder: str = FOLDER) -> list[Lease]:
     """Return the leases of processes that are alive."""
-    oldest_s = time.time() - 10 * EXPIRY_S  # the clock of the store may differ
+    oldest_s = time.time() - 10 * EXPIRY_S  # The margin allows for clock skew with the store.
     leases = [
         _parse(_read(storage, path))
         for path, _, modified_s in storage.ages(folder)
-        if path.endswith(".json") and modified_s > oldest_s  # not a file that is being written
+        if path.endswith(".json") and modified_s > oldest_s  # The suffix excludes temporary files.
     ]
     return [lease for lease in leases if lease is not None and not lease.has_ended]
 
 
 def _folder(table: str) -> str:
+    """Return the folder that contains all leases on a table."""
     return f"{FOLDER}/{table.replace('/', '-')}"
 
 
 def _path(table: str, row_spec: str) -> str:
+    """Return the path of the lease file for a table and the hash of its parameters."""
     return f"{_folder(table)}/{row_spec[:12] or 'lease'}.json"
 
 
@@ -260,11 +301,13 @@ def _parse(content: bytes | None) -> Lease | None:
     return Lease(**json.loads(content)) if content else None
 
 
-def _acquire(storage: Storage, path: str, own: Lease, wait: Callable[[Lease], None]) -> None:
+def _acquire(storage: Storage, path: str, lease: Lease, wait: Callable[[Lease], None]) -> None:
+    """Create the lease file, after waiting for its current owner to release it or die."""
     while True:
         with suppress(FileExistsError):
-            return storage.create(path, own.encode())
-        if _read(storage, path) == own.encode():  # the client has repeated a successful request
+            return storage.create(path, lease.encode())
+        # The store's client may have retried a request that had already succeeded.
+        if _read(storage, path) == lease.encode():
             return None
         abandoned = _wait_for_owner(storage, path, wait)
         if abandoned is not None:
@@ -272,7 +315,10 @@ def _acquire(storage: Storage, path: str, own: Lease, wait: Callable[[Lease], No
 
 
 def _take_over(storage: Storage, path: str, abandoned: bytes) -> None:
-    """Remove the lease of a dead or silent owner, and end its run."""
+    """Remove the lease of a dead or silent owner, and stop the owner's run from writing.
+
+    ``abandoned`` is the content that the lease file had. Nothing happens if it has changed since.
+    """
     # Without this lease, a slower process could remove the file of the next owner.
     with hold(storage, TAKEOVER, digest(path, abandoned.decode()), lambda _: None):
         if _read(storage, path) != abandoned:
@@ -285,13 +331,29 @@ def _take_over(storage: Storage, path: str, abandoned: bytes) -> None:
 
 
 def _wait_for_owner(storage: Storage, path: str, wait: Callable[[Lease], None]) -> bytes | None:
-    """Wait until a lease ends. Returns its file if the owner has died without removing it."""
-    seen, silent_s, read_s, is_reported = None, 0.0, time.monotonic(), False
-    while (content := _read(storage, path)) is not None:
-        # The clocks of two hosts differ, so that only changes show that the owner is alive.
-        # During an outage of the store, which delays our request, the owner cannot write either.
-        passed_s, read_s = min(time.monotonic() - read_s, 4 * POLL_S), time.monotonic()
-        seen, silent_s = content, silent_s + passed_s if content == seen else 0.0
+    """Poll a lease until it ends, and call ``wait`` once to report its owner.
+
+    Returns None if the lease was released, and the file's content if its owner is dead or silent.
+    """
+    previous_content = None
+    silent_s = 0.0
+    last_read_s = time.monotonic()
+    is_reported = False
+    while True:
+        content = _read(storage, path)
+        if content is None:
+            return None
+
+        # A slow request counts only in part: during an outage, the owner cannot write either.
+        elapsed_s = min(time.monotonic() - last_read_s, 4 * POLL_S)
+        last_read_s = time.monotonic()
+        # The clocks of two hosts may differ, so only a changed file shows that the owner is alive.
+        if content == previous_content:
+            silent_s += elapsed_s
+        else:
+            silent_s = 0.0
+        previous_content = content
+
         lease = _parse(content)
         if silent_s > EXPIRY_S or (lease is not None and lease.has_ended):
             return content
@@ -299,12 +361,11 @@ def _wait_for_owner(storage: Storage, path: str, wait: Callable[[Lease], None]) 
             wait(lease)
             is_reported = True
         time.sleep(POLL_S)
-    return None
 
 
 def user_name() -> str:
     """Return the name of this process's user."""
     try:
         return getpass.getuser()
-    except (KeyError, OSError):  # a container without an entry in /etc/passwd
+    except (KeyError, OSError):  # In a container, the user may have no entry in /etc/passwd.
         return f"user {os.getuid()}"

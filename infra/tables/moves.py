@@ -3,6 +3,8 @@
 A sample keeps its id when its table is renamed or divided differently, but it may then belong to
 another part. Each update of a source with such samples appends an entry to the log in its record.
 Later tables copy the logs of their inputs, which shows the moves that they have already followed.
+They look for reusable rows and stored answers in the logged parts. Any code that stores something
+by part must allow for such moves.
 """
 
 from collections.abc import Iterable, Sequence
@@ -23,25 +25,34 @@ class Moves(TypedDict):
 
 
 def moves_of(*records: TableRecord) -> list[Moves]:
-    """Return the log entries of these tables, with the oldest of each source first."""
-    entries = (entry for record in records for entry in record.metadata.get("moves", ()))
-    return list({entry["id"]: entry for entry in entries}.values())
+    """Merge the tables' logs of moved samples, with the oldest entry of each source first."""
+    entries_by_id = {}
+    for record in records:
+        for entry in record.metadata.get("moves", ()):
+            entries_by_id[entry["id"]] = entry
+    return list(entries_by_id.values())
 
 
 def with_moves(record: TableRecord, log: list[Moves]) -> TableRecord:
-    """Return the record with this log."""
+    """Return the record with a log of moved samples in its metadata, unless the log is empty."""
     return replace(record, metadata=record.metadata | {"moves": log}) if log else record
 
 
 def add_moves(
     record: TableRecord, previous: TableRecord, origins: Iterable[tuple[str, str]]
 ) -> TableRecord:
-    """Return a new version with its log, given the new and the old origin of the rows."""
+    """Return ``record`` with the previous log of moves, plus an entry for the rows that moved now.
+
+    Args:
+        record: The new version of a source's table.
+        previous: The version that it replaces.
+        origins: Pairs of the part in which a row is now and the part in which it was before.
+    """
     log = moves_of(previous)
     moved: dict[str, list[str]] = {}
-    for new, old in sorted(origins):
-        if new != old:
-            moved.setdefault(new, []).append(old)
+    for new_origin, old_origin in sorted(origins):
+        if new_origin != old_origin:
+            moved.setdefault(new_origin, []).append(old_origin)
     if moved:
         # The ids form a chain, because the same move may be undone and repeated.
         last_id = log[-1]["id"] if log else ""
@@ -50,8 +61,9 @@ def add_moves(
 
 
 def earlier_origins(log: Sequence[Moves], origin: str) -> list[str]:
-    """Return the other parts that may have contained the rows of a part before these moves."""
+    """Follow the log backwards to the other parts that may have held the rows of ``origin``."""
     origins = {origin}
     for entry in reversed(log):
-        origins |= {old for new in origins for old in entry["origins"].get(new, ())}
+        for new_origin in list(origins):
+            origins.update(entry["origins"].get(new_origin, ()))
     return sorted(origins - {origin})

@@ -1,18 +1,24 @@
-"""The names of tables, which are their paths in a workspace: ``<kind>/<name>[/<group>]``."""
+"""The names of tables, which are their paths in a workspace: ``<kind>/<name>[/<group>]``.
+
+This module lists all kinds of tables. No other code should compose or split their paths.
+"""
 
 from enum import StrEnum, auto
 from typing import NamedTuple
 
 
 class Tables(StrEnum):
-    """The kinds of tables, in the order of the data flow. Each is a folder of the workspace."""
+    """The kinds of tables, in the order of the data flow. Each is a folder of the workspace.
 
-    ARCHIVES = auto()  # <source>, like the next four
-    LINKS = auto()
-    VIDEOS = auto()
-    SHOTS = auto()
-    SAMPLES = auto()
-    LABELS = auto()  # <dataset>, like all kinds without a comment
+    A table is named after its dataset, unless a comment shows another pattern.
+    """
+
+    ARCHIVES = auto()  # <source>
+    LINKS = auto()  # <source>
+    VIDEOS = auto()  # <source>
+    SHOTS = auto()  # <source>
+    SAMPLES = auto()  # <source>
+    LABELS = auto()
     CLUSTERS = auto()
     FILTERS = auto()  # <dataset>/<filter>
     REFERENCE_IMAGES = auto()
@@ -41,16 +47,16 @@ class Tables(StrEnum):
         return table.startswith(f"{self}/")
 
     def name_in(self, table: str) -> str:
-        """Return the name of a table of this kind, which a user may write without the kind."""
+        """Strip the kind from a table's name, if present: ``packs/demo`` becomes ``demo``."""
         return table.removeprefix(f"{self}/")
 
 
 class TableName(NamedTuple):
     """The parts of a table's name."""
 
-    kind: str  # one of `Tables`
-    name: str = ""  # of a source, a dataset, a model or an experiment
-    group: str = ""  # only for filters, scores and duplicates
+    kind: str  # A value of `Tables`.
+    name: str = ""  # The name of the source, dataset, model or experiment.
+    group: str = ""  # Only filters, scores and duplicates have a group.
 
 
 def parse_table(table: str) -> TableName:
@@ -60,5 +66,7 @@ def parse_table(table: str) -> TableName:
 
 PINS = "_pins"
 """The folder in a table of packs with the versions that were trained on (see `pins`)."""
-SHARD_LIST_FILE, SHARD_INDEXES = "shards.parquet", "index"
-"""The file and the folder with the two levels of a large index of packs (`packing.index`)."""
+SHARD_LIST_FILE = "shards.parquet"
+"""The file with the first level of a large pack index (see `packing.index`)."""
+SHARD_INDEXES = "index"
+"""The folder with the second level of a large pack index."""

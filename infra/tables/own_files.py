@@ -2,6 +2,9 @@
 
 A workspace may be the folder of a project, in which ``videos/cats`` or ``media`` also contain files
 of the user. The names of our files contain a hash, or start with an underscore.
+
+Add every new kind of file to the patterns here, or it is never deleted. A new top-level folder also
+needs an entry in `pipelines.workspace.forget.purge_versions`.
 """
 
 import re
@@ -15,10 +18,10 @@ _NAMES = (
     r"_(files|former|pairs|state|units|without_media)/.+",
     r"_(settings|pins)/[0-9a-f]{12}\.json",
     r"_versions/[0-9]{13}\.json",
-    r"v-[0-9a-f]{12}/.+",  # a version of packs
+    r"v-[0-9a-f]{12}/.+",  # A version of packs.
     # A part starts with its origin, unlike names that end with a UUID or a time.
     r"(all|[^/]+-[0-9]{5,6}(-[0-9]+of[0-9]+)?)-[0-9a-f]{12}\.(parquet|rows)",
-    r"(all|new)-[0-9a-f]{32}\.parquet",  # answers of a model
+    r"(all|new)-[0-9a-f]{32}\.parquet",  # Stored answers of a model.
     r"[0-9a-f]{12}\.faiss",
     r"_counts\.json|_subset-[0-9a-f]{12}\.tar",
 )
@@ -27,22 +30,22 @@ _DOWNLOADS = re.compile(r"/[0-9a-f]{32}\.bin$")
 
 
 def is_own_file(path: str) -> bool:
-    """Return whether a file in a table, or in a folder such as ``media``, is ours."""
-    names = _DOWNLOADS if path.startswith("media/") else _OWN
-    return bool(names.search(path) or TEMPORARY.search(path))
+    """Return whether nextscale wrote a file in a table or a folder like ``media``, by its name."""
+    pattern = _DOWNLOADS if path.startswith("media/") else _OWN
+    return bool(pattern.search(path) or TEMPORARY.search(path))
 
 
 def own_files(storage: Storage, folder: str) -> list[str]:
-    """Return the files below a folder, without those of the user."""
+    """List the files that nextscale wrote below a folder, and skip the user's files."""
     return [path for path, _, _ in storage.find(folder) if is_own_file(path)]
 
 
 def own_parquet_files(storage: Storage, folder: str) -> list[str]:
-    """Return the Parquet files below a folder, of all versions and unfinished runs."""
+    """List nextscale's Parquet files below a folder, including old versions and unfinished work."""
     return [path for path in own_files(storage, folder) if path.endswith(".parquet")]
 
 
 def parquet_files(storage: Storage, folder: str, column: str) -> list[str]:
-    """Return those of the `own_parquet_files` that have a column."""
+    """List nextscale's Parquet files below a folder that have the given column."""
     files = own_parquet_files(storage, folder)
     return [path for path in files if column in storage.read_rows(path, []).column_names]

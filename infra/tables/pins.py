@@ -2,6 +2,8 @@
 
 A pin is a copy of the packs' record in ``packs/<name>/_pins``, with the name of the run. It does
 not end with the run's checkpoints, because they may have moved, or be on another machine.
+The trainer writes it before its first step. A pinned version never expires, and `load_versions`
+includes it, so that a takedown reaches it.
 """
 
 from collections.abc import Sequence
@@ -14,39 +16,51 @@ from nextscale.infra.tables.records import load_versions
 
 
 def find_table(folder: str) -> tuple[Storage, str] | None:
-    """Return workspace and table for the full path of a folder ``packs/<name>/v-…``, else None."""
-    *root, version = folder.split("/")
-    if len(root) < 3 or root[-2] != Tables.PACKS or not version.startswith("v-"):
+    """Split ``<workspace>/packs/<name>/v-…`` into workspace and table. Other paths give None."""
+    segments = folder.split("/")
+    if len(segments) < 4:
         return None
-    return Storage("/".join(root[:-2]) or "/"), Tables.PACKS.of(root[-1])
+    *root, kind, name, version = segments
+    if kind != Tables.PACKS or not version.startswith("v-"):
+        return None
+    return Storage("/".join(root) or "/"), Tables.PACKS.of(name)
 
 
 def run_name(storage: Storage, output: str) -> str:
-    """Return the name of a run: its output folder, relative to the workspace if it is inside."""
+    """Name a training run by its output folder, relative to the workspace if it lies inside."""
     return Storage(output).root.removeprefix(f"{storage.root}/")
 
 
 def pin_packs(folders: Sequence[str], output: str) -> None:
-    """Pin packs for the run in ``output``. Does nothing if they are not in a workspace.
+    """Protect the packs that a training run reads from garbage collection.
 
-    ``folders`` contains the full paths of their folders, in order. Raises the errors of the store.
+    Packs outside of a workspace are ignored. Errors of the store are not caught.
+
+    Args:
+        folders: The full paths of the packs' version folders (``packs/<name>/v-…``), in order.
+        output: The output folder of the training run, which gives the pin its name.
     """
     location = find_table(folders[0])
     if location is None:
         return
+
     storage, table = location
     run = run_name(storage, output)
-    names = [folder.rpartition("/")[2] for folder in folders]
+    folder_names = [folder.rpartition("/")[2] for folder in folders]
+
+    # Find a version that starts with these folders. More packs may have been appended to it.
     for record in load_versions(storage, table).values():
-        parts = record.parts[: len(names)]
-        if [part.file.partition("/")[0] for part in parts] == names:
+        parts = record.parts[: len(folder_names)]
+        if [part.file.partition("/")[0] for part in parts] == folder_names:
             pin = replace(record, parts=parts, metadata=record.metadata | {"run": run})
-            storage.write_json(f"{table}/{PINS}/{digest(run, *names)[:12]}.json", asdict(pin))
+            storage.write_json(
+                f"{table}/{PINS}/{digest(run, *folder_names)[:12]}.json", asdict(pin)
+            )
             return
 
 
 def list_pins(storage: Storage, table: str) -> dict[str, str]:
-    """Return the name of the run of each pin of a table, by the pin's path."""
+    """Map the path of each pin on a table of packs to the training run that it belongs to."""
     if not Tables.PACKS.includes(table):
         return {}
     paths = (f"{table}/{PINS}/{name}" for name in storage.names(f"{table}/{PINS}"))

@@ -13,7 +13,7 @@ FORMAT = 2
 
 
 def check_record_format(storage: Storage, record: Mapping[str, Any]) -> None:
-    """Raise ConfigError if the JSON of a table's record has another format."""
+    """Raise ConfigError if a table's record, given as parsed JSON, has an unsupported format."""
     if record.get("format", FORMAT) != FORMAT:
         raise ConfigError(
             f"the workspace {storage.root} has the format {record['format']}, but this version "

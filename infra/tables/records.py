@@ -3,11 +3,23 @@
 A table consists of parts, whose files are never changed. The fingerprint of a part identifies how
 it was computed: the specification of its phase, and the versions of the parts that it was computed
 from. Its version identifies its content. A part whose fingerprint still matches is up to date, and
-a part that was computed again with the same content leaves later tables up to date.
+a part that was recomputed with the same content leaves later tables up to date.
+
+    hash         belongs to   covers
+    identity     an operator  what its fields do not show, such as the content of its weights
+    row_spec     a table      its operators, with `version`, `identity` and non-default parameters
+    settings     a table      its `row_spec` and the settings of all earlier tables, but no data
+    fingerprint  a part       the `row_spec`, the gate, and the versions of the parts that it reads
+    version      a part       its content
+
+Device, batch size and pool are not hashed, so tuning them never repeats work. A new parameter with
+a default changes no hash, but a changed default needs a new `version` of the operator. Renaming an
+operator class or field recomputes the tables of all users, so mention it in the changelog.
 
 A new version of a table becomes visible when its record ``<table>/_table.json`` is written, which
 is the last step. Records of earlier versions are in ``<table>/_versions``. If recipes with other
 settings update the same table, ``<table>/_settings`` has the last record of each.
+An example is the documents of one dataset at several levels.
 """
 
 import json
@@ -44,12 +56,12 @@ LIBRARIES = (
 class Part:
     """A file of a table."""
 
-    file: str  # relative to the table
+    file: str  # The path, relative to the table's folder.
     num_rows: int
     num_failed: int = 0
-    origin: str = ""  # part of the source that its rows come from, such as ``photos/00003``
-    fingerprint: str = ""  # digest of the specification and the versions of the input's parts
-    version: str = ""  # digest of the content
+    origin: str = ""  # The source part from which the rows derive, such as ``photos/00003``.
+    fingerprint: str = ""  # A hash of the specification and the versions of the input parts.
+    version: str = ""  # A hash of the content.
 
 
 @dataclass(frozen=True)
@@ -57,12 +69,12 @@ class TableRecord:
     """The record of a complete table. Files that are not listed are not part of the table."""
 
     table: str
-    fingerprint: str  # of all parts
-    row_spec: str  # digest of the operators and the parameters
-    key: str
+    fingerprint: str  # A hash of how all parts were computed.
+    row_spec: str  # A hash of the operators and their parameters.
+    key: str  # The column with the unique id of each row.
     parts: tuple[Part, ...]
     metadata: dict[str, Any] = field(default_factory=dict)
-    inputs: dict[str, str] = field(default_factory=dict)  # `settings` of all earlier tables
+    inputs: dict[str, str] = field(default_factory=dict)  # The `settings` of all earlier tables.
     format: int = FORMAT
 
     @property
@@ -81,21 +93,27 @@ class TableRecord:
     @cached_property
     def settings(self) -> str:
         """Digest of the parameters of this table and of all tables that it depends on."""
-        return digest(self.row_spec, *map("=".join, sorted(self.inputs.items())))
+        input_settings = [f"{table}={settings}" for table, settings in sorted(self.inputs.items())]
+        return digest(self.row_spec, *input_settings)
 
     def has_other_settings(self, earlier: "TableRecord") -> bool:
-        """Return whether this table was computed from other settings of an earlier table."""
+        """Return whether this table was computed from ``earlier``'s table under other settings."""
         return self.inputs.get(earlier.table, earlier.settings) != earlier.settings
 
     def path(self, part: int) -> str:
+        """Return the path of the part with this number, relative to the workspace."""
         return f"{self.table}/{self.parts[part].file}"
+
+    def paths(self) -> list[str]:
+        """Return the paths of all parts, relative to the workspace."""
+        return [self.path(number) for number in range(len(self.parts))]
 
 
 def load_record(storage: Storage, table: str, settings: str = "") -> TableRecord | None:
     """Return the record of a table, or None if it is not complete.
 
-    If recipes with several settings use the table, ``settings`` selects one of them. Without it,
-    and if the table was never computed with them, this is the record that was written last.
+    Recipes with different parameters may share a table. ``settings`` then selects the version with
+    this `TableRecord.settings` hash. If it is empty or unknown, the latest record is returned.
     """
     record = _read_record(storage, f"{table}/_table.json")
     if record is None or settings in ("", record.settings):
@@ -104,10 +122,11 @@ def load_record(storage: Storage, table: str, settings: str = "") -> TableRecord
 
 
 def load_versions(storage: Storage, table: str) -> dict[str, TableRecord]:
-    """Return all records of a table by their path, with those that were replaced or pinned."""
-    folders = (f"{table}/_settings", f"{table}/_versions", f"{table}/{PINS}")
-    paths = [f"{folder}/{name}" for folder in folders for name in storage.names(folder)]
-    records = {path: _read_record(storage, path) for path in (f"{table}/_table.json", *paths)}
+    """Return every record of a table by its path, including replaced and pinned versions."""
+    paths = [f"{table}/_table.json"]
+    for folder in (f"{table}/_settings", f"{table}/_versions", f"{table}/{PINS}"):
+        paths += [f"{folder}/{name}" for name in storage.names(folder)]
+    records = {path: _read_record(storage, path) for path in paths}
     return {path: record for path, record in records.items() if record is not None}
 
 
@@ -116,8 +135,12 @@ def _settings_path(table: str, settings: str) -> str:
 
 
 def lineage(inputs: Iterable[TableRecord]) -> dict[str, str]:
-    """Return the `settings` of these tables and of all tables that they depend on."""
-    return {name: s for r in inputs for name, s in (r.inputs | {r.table: r.settings}).items()}
+    """Map the input tables, and all tables that they depend on, to their `settings` hashes."""
+    settings_by_table: dict[str, str] = {}
+    for record in inputs:
+        settings_by_table.update(record.inputs)
+        settings_by_table[record.table] = record.settings
+    return settings_by_table
 
 
 def record_at(
@@ -125,27 +148,51 @@ def record_at(
 ) -> TableRecord | None:
     """Return the record that a table had at a time, or None if it did not exist or was removed.
 
-    For ``settings``, see `load_record`.
+    Args:
+        storage: The workspace.
+        table: The table's name.
+        unix_s: The time, in seconds since the Unix epoch.
+        settings: Selects among the recipes that share the table, as in `load_record`.
     """
-    names = storage.names(f"{table}/_versions")  # the times at which the versions were replaced
-    num_replaced = sum(int(name.removesuffix(".json")) / 1000 <= unix_s for name in names)
-    paths = [*(f"{table}/_versions/{name}" for name in names), f"{table}/_table.json"]
-    records = (_read_record(storage, path) for path in reversed(paths[: num_replaced + 1]))
-    is_used = (r for r in records if r is None or settings in ("", r.settings))
-    record = next(is_used, None) or load_record(storage, table, settings)
+    names = storage.names(f"{table}/_versions")
+    num_replaced = sum(replaced_unix_s(name) <= unix_s for name in names)
+    paths = [f"{table}/_versions/{name}" for name in names]
+    paths.append(f"{table}/_table.json")
+
+    # Start at the version that was current at that time, and go back until the settings match.
+    record = None
+    for path in reversed(paths[: num_replaced + 1]):
+        candidate = _read_record(storage, path)
+        if candidate is None or settings in ("", candidate.settings):
+            record = candidate
+            break
+    if record is None:
+        record = load_record(storage, table, settings)
     if record is None or num_replaced:
         return record
-    # Earlier versions may have been removed, and the first that remains may be newer.
+
+    # Earlier versions may have been removed, so the oldest remaining version may be too new.
     written = storage.fs.modified(storage.path(f"{table}/_table.json"))
     if not names and written.timestamp() <= unix_s:
         return record
+
+    # The log of runs still shows which version was current.
     row_spec = record.row_spec if settings else ""
     runs = [(end_s, run) for end_s, run in runs_of(storage, table) if row_spec in run["row_spec"]]
-    last = next((run["fingerprint"] for end_s, run in runs if end_s <= unix_s), None)
-    return record if last == record.fingerprint or not runs else None
+    if not runs:
+        return record
+    fingerprint_then = next((run["fingerprint"] for end_s, run in runs if end_s <= unix_s), None)
+    return record if fingerprint_then == record.fingerprint else None
+
+
+def replaced_unix_s(file_name: str) -> float:
+    """Return when a table's version was replaced, given its file name in ``_versions``."""
+    unix_ms = int(file_name.removesuffix(".json"))
+    return unix_ms / 1000
 
 
 def _read_record(storage: Storage, path: str) -> TableRecord | None:
+    """Read a table's record, or return None if it is missing. Another format raises ConfigError."""
     try:
         raw = storage.read_json(path)
     except FileNotFoundError:
@@ -156,8 +203,9 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
 
 
 def _from_json(class_: type[Any], values: Mapping[str, Any]) -> Any:
-    """Return a dataclass without the fields that other versions of nextscale have added."""
-    return class_(**{f.name: values[f.name] for f in fields(class_) if f.name in values})
+    """Build a dataclass from JSON values, ignoring fields that a newer nextscale has added."""
+    known_names = [class_field.name for class_field in fields(class_)]
+    return class_(**{name: values[name] for name in known_names if name in values})
 
 
 def save_record(storage: Storage, record: TableRecord) -> None:
@@ -173,14 +221,16 @@ def save_record(storage: Storage, record: TableRecord) -> None:
 
 
 def hide_table(storage: Storage, table: str) -> None:
-    """Remove a table from the views. Its files stay as long as those of a replaced version."""
-    if current := load_record(storage, table):
+    """Hide a table from readers and SQL views. Its files expire like any replaced version."""
+    current = load_record(storage, table)
+    if current is not None:
         _keep_version(storage, current)
         storage.remove(f"{table}/_table.json")
 
 
 def _keep_version(storage: Storage, record: TableRecord) -> None:
-    name = f"{int(time.time() * 1000):013d}.json"  # when this version was replaced
+    """Archive a record that is being replaced, under the current Unix time in milliseconds."""
+    name = f"{int(time.time() * 1000):013d}.json"
     storage.write_json(f"{record.table}/_versions/{name}", asdict(record))
 
 
@@ -222,44 +272,62 @@ def canonical(value: Any) -> str:
 def describe(value: Any, with_defaults: bool = True) -> Any:
     """Return a specification as JSON values. Operators become class, version and parameters.
 
-    An operator with weights has an ``identity``, the hash of the weights that it would load. Its
-    ``not_in_output`` names the parameters that do not affect values, such as paths and timeouts. If
-    a custom class does not define a ``version``, its module's source is included.
+    Args:
+        value: A dataclass such as an operator, a mapping, a list or a plain value.
+        with_defaults: Whether to include the parameters that have their default value.
+
+    Raises:
+        TypeError: The value contains an object of any other type.
     """
     if is_dataclass(value) and not isinstance(value, type):
-        left_out = getattr(value, "not_in_output", ())
-        described = {}
-        for f in fields(value):
-            if f.name not in left_out:
-                item = describe(getattr(value, f.name), with_defaults)
-                if with_defaults or not _is_default(item, f):
-                    described[f.name] = item
-        for extra in ("version", "identity"):
-            if hasattr(value, extra):
-                described[extra] = getattr(value, extra)
-        class_ = type(value)
-        described["class"] = class_.__name__
-        if not is_built_in(class_):
-            described["class"] = f"{class_.__module__}:{class_.__qualname__}"
-            if "version" not in described:
-                described["source"] = digest(source_of(class_))
-        return described
+        return _describe_dataclass(value, with_defaults=with_defaults)
     if isinstance(value, Mapping):
         return {str(key): describe(item, with_defaults) for key, item in value.items()}
     if isinstance(value, list | tuple):
         return [describe(item, with_defaults) for item in value]
     if isinstance(value, float) and value.is_integer() and not with_defaults:
-        return int(value)  # a program may pass 4 where YAML gives 4.0
+        return int(value)  # A program may pass 4 where YAML gives 4.0, and the hashes must agree.
     if value is None or isinstance(value, str | int | float | bool):
         return as_written(value)
     raise TypeError(f"cannot describe {type(value).__name__} in a fingerprint")
 
 
+def _describe_dataclass(value: Any, *, with_defaults: bool) -> dict[str, Any]:
+    """Return the class, version and parameters of an operator or another dataclass as JSON values.
+
+    An operator with weights has an ``identity``, the hash of the weights that it would load. Its
+    ``not_in_output`` names the parameters that do not affect values, such as paths and timeouts. If
+    a custom class does not define a ``version``, a hash of its module's source is included.
+    """
+    ignored_names = getattr(value, "not_in_output", ())
+    described = {}
+    for parameter in fields(value):
+        if parameter.name in ignored_names:
+            continue
+        item = describe(getattr(value, parameter.name), with_defaults)
+        if with_defaults or not _is_default(item, parameter):
+            described[parameter.name] = item
+
+    for attribute in ("version", "identity"):
+        if hasattr(value, attribute):
+            described[attribute] = getattr(value, attribute)
+
+    class_ = type(value)
+    if is_built_in(class_):
+        described["class"] = class_.__name__
+    else:
+        described["class"] = f"{class_.__module__}:{class_.__qualname__}"
+        if "version" not in described:
+            described["source"] = digest(source_of(class_))
+    return described
+
+
 def _is_default(described: Any, field: Field[Any]) -> bool:
-    """Return whether the description of a field contains nothing but its default."""
-    # Not `is MISSING`, because Ray's pickling of a script's classes copies this constant.
+    """Return whether a field's value, as `describe` returns it, equals the field's default."""
+    # `is MISSING` would fail, because Ray copies that constant when it pickles a script's classes.
     default = field.default_factory() if callable(field.default_factory) else field.default
-    if is_dataclass(default):  # its version and its weights still count
+    if is_dataclass(default):
+        # A default operator with a version or weights must stay in the fingerprint.
         return bool(described == {"class": type(default).__name__})
     return bool(described == json.loads(json.dumps(default, default=repr)))
 
@@ -274,12 +342,21 @@ def finish(
 ) -> TableRecord:
     """Make a finished table visible, and write a JSON record of the run to ``runs/``.
 
-    Returns the record with its ``inputs``. ``work`` contains further values for the record of the
-    run, such as the time of each stage.
+    Args:
+        storage: The workspace.
+        record: The new version of the table, whose parts are all written.
+        spec: The operators and parameters that computed the table.
+        inputs: The tables that it was computed from. The first gives the number of input rows.
+        started_unix_s: When the computation started, in seconds since the Unix epoch.
+        work: Further values to log for the run, such as the time of each stage.
+
+    Returns:
+        The saved record, whose ``inputs`` are now filled in.
     """
     record = replace(record, inputs=lineage(inputs))
     name = f"{int(started_unix_s * 1000):013d}-{record.table.replace('/', '-')}.json"
-    account, work = current_account(), work or {}
+    account = current_account()
+    work = work or {}
     run = {
         "user": user_name(),
         "host": socket.gethostname(),
@@ -289,7 +366,7 @@ def finish(
         "fingerprint": record.fingerprint,
         "row_spec": record.row_spec,
         "config": describe(spec),
-        "inputs": [r.table for r in inputs],
+        "inputs": [input_record.table for input_record in inputs],
         "rows_in": inputs[0].num_rows if inputs else None,
         "rows_out": record.num_rows,
         "rows_failed": record.num_failed,
@@ -302,7 +379,8 @@ def finish(
         "versions": _versions(),
         **work,
     }
-    # The run comes first, because readers of a visible table need it, also after a kill.
+
+    # Readers of a visible table need its run, so write that first in case the process is killed.
     storage.write_json(f"runs/{name}", run)
     save_record(storage, record)
     return record
@@ -310,6 +388,7 @@ def finish(
 
 @cache
 def _versions() -> dict[str, str]:
+    """Return the installed version of each of the `LIBRARIES`, for the log of a run."""
     versions = {}
     for name in LIBRARIES:
         with suppress(metadata.PackageNotFoundError):
@@ -319,6 +398,7 @@ def _versions() -> dict[str, str]:
 
 @cache
 def _git_commit() -> str | None:
+    """Return the commit of nextscale's own checkout, or None if git cannot report one."""
     command = ["git", "-C", str(Path(__file__).parents[2]), "rev-parse", "HEAD"]
     try:
         return subprocess.run(command, capture_output=True, text=True, check=True).stdout.strip()

@@ -25,7 +25,7 @@ from nextscale.infra.tables.former_samples import FORMER, save_former_samples
 from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import load_record, load_versions
+from nextscale.infra.tables.records import load_record, load_versions, replaced_unix_s
 
 KEEP_DAYS = 7.0
 RETENTION = "retention"
@@ -46,13 +46,13 @@ def save_keep_days(storage: Storage, dataset: str, days: float) -> None:
 
 
 def load_keep_days(storage: Storage) -> dict[str, float]:
-    """Return the days of `save_keep_days` by dataset."""
+    """Return for each dataset how many days the replaced versions of its tables are kept."""
     names = storage.names(RETENTION)
     return {name.removesuffix(".json"): storage.read_json(f"{RETENTION}/{name}") for name in names}
 
 
 def remove_expired(storage: Storage, tables: Iterable[str]) -> None:
-    """Remove the versions of these tables that no dataset keeps, unless a run is active."""
+    """Delete the expired versions of the given tables. Do nothing while another run is active."""
     # Datasets may share tables, so the longest time applies.
     days = max(load_keep_days(storage).values(), default=KEEP_DAYS)
     with suppress(WorkspaceBusyError), leases.lock_workspace(storage):
@@ -63,67 +63,110 @@ def remove_expired(storage: Storage, tables: Iterable[str]) -> None:
 def unused_files(
     storage: Storage, table: str, keep_days: float, now_s: float, released: Collection[str] = ()
 ) -> Iterator[Unused]:
-    """Yield the files of a table that no version uses since ``keep_days`` days.
+    """Yield the files of a table that have been unused for at least ``keep_days`` days.
 
-    Remove them in this order: records before their files, and ``.rows`` before ``.parquet``,
-    because a part is complete if they exist. Packs that a process trains on have no unused files.
-    ``released`` contains the paths of pins to ignore, which the caller removes first.
+    Remove them in the order given: records before their files, and ``.rows`` before ``.parquet``.
+    Otherwise, an interruption could leave a part that looks complete. Packs that a process is
+    training on have no unused files.
+
+    Args:
+        storage: The workspace.
+        table: The table's name.
+        keep_days: How long replaced versions and unfinished work are kept.
+        now_s: The current Unix time, in seconds.
+        released: The paths of pins to ignore, which the caller removes first.
     """
     if leases.is_held(storage, leases.trainers_of(table)):
         return
     oldest_s = now_s - keep_days * _DAY_S
-    used: set[str] = set()
-    if storage.exists(f"{table}/_table.json"):
-        record = storage.read_json(f"{table}/_table.json")
-        used |= {"_table.json", "_complete.json", *_files_of(record)}
-    for name in storage.names(f"{table}/_versions"):
-        if int(name.removesuffix(".json")) / 1000 >= oldest_s:  # when the version was replaced
-            record = storage.read_json(f"{table}/_versions/{name}")
-            used |= {f"_versions/{name}", *_files_of(record)}
-    for path, _, modified_s in storage.ages(f"{table}/_settings"):
-        name = path.removeprefix(f"{table}/")
-        is_record = name.endswith(".json")  # not the temporary file of a killed run
-        if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
-            used |= {name, *_files_of(storage.read_json(path))}
-    used |= {PINS, FORMER}
-    for path in list_pins(storage, table):
-        if path not in released:
-            used |= _files_of(storage.read_json(path))
-    files = _own_files(storage, table)[::-1]
-    files.sort(key=lambda file: file[0].split("/")[-2] not in ("_settings", "_versions"))
-    # A resumed run trusts its finished tasks, so their files must go together.
-    worked_s = max((time_s for path, _, time_s in files if "/_units/" in path), default=0.0)
+    used = _used_names(storage, table, oldest_s, released)
+
+    files = _own_files(storage, table)
+    files.reverse()  # This puts `.rows` before `.parquet`.
+    files.sort(key=lambda file: not _is_archived_record(file[0]))
+
+    # A resumed run trusts its finished tasks, so all their files must expire together.
+    last_work_s = max((time_s for path, _, time_s in files if "/_units/" in path), default=0.0)
     for path, size_bytes, modified_s in files:
         name = path.removeprefix(f"{table}/")
-        is_used = name in used or name.partition("/")[0] in used
+        top_folder = name.partition("/")[0]
+        is_used = name in used or top_folder in used
         if name.startswith(("_units/", "_state/")):
-            modified_s = max(modified_s, worked_s)
+            modified_s = max(modified_s, last_work_s)
         if not is_used and modified_s < oldest_s:
             yield Unused(path, size_bytes)
 
 
+def _is_archived_record(path: str) -> bool:
+    """Return whether a file is the record of a replaced version, or of other settings."""
+    parent_folder = path.split("/")[-2]
+    return parent_folder in ("_settings", "_versions")
+
+
+def _used_names(
+    storage: Storage, table: str, oldest_s: float, released: Collection[str]
+) -> set[str]:
+    """Return the files and folders that garbage collection must keep, relative to the table.
+
+    They belong to the current version, to a version that was replaced since the Unix time
+    ``oldest_s``, to settings that are still in use, or to a pin that is not in ``released``.
+    """
+    used: set[str] = set()
+    if storage.exists(f"{table}/_table.json"):
+        record = storage.read_json(f"{table}/_table.json")
+        used |= {"_table.json", "_complete.json", *_files_of(record)}
+
+    for name in storage.names(f"{table}/_versions"):
+        if replaced_unix_s(name) >= oldest_s:
+            record = storage.read_json(f"{table}/_versions/{name}")
+            used |= {f"_versions/{name}", *_files_of(record)}
+
+    for path, _, modified_s in storage.ages(f"{table}/_settings"):
+        name = path.removeprefix(f"{table}/")
+        is_record = name.endswith(".json")  # A killed run may have left a temporary file.
+        if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
+            used |= {name, *_files_of(storage.read_json(path))}
+
+    used |= {PINS, FORMER}
+    for path in list_pins(storage, table):
+        if path not in released:
+            used |= _files_of(storage.read_json(path))
+    return used
+
+
 def _own_files(storage: Storage, folder: str) -> list[tuple[str, int, float]]:
-    """Return path, size and Unix time of the files below a folder, without those of the user."""
+    """Return path, size in bytes and modification time of nextscale's files below a folder."""
     return [file for file in storage.ages(folder) if is_own_file(file[0])]
 
 
 def _is_in_use(storage: Storage, table: str, name: str) -> bool:
     """Return whether decisions, tokens or packs depend on a record in ``_settings``.
 
-    The stages of a training use the documents of one dataset at several levels.
+    For example, training stages may use one dataset's documents at several levels. ``name`` is the
+    record's path, relative to ``table``.
     """
-    kinds = (Tables.DECISIONS, Tables.TOKENS, Tables.PACKS)
-    users = (load_record(storage, kind.of(user)) for kind in kinds for user in storage.names(kind))
-    settings = (user.inputs.get(table, "") for user in users if user is not None)
-    return any(name == f"_settings/{digest[:12]}.json" for digest in settings)
+    for kind in (Tables.DECISIONS, Tables.TOKENS, Tables.PACKS):
+        for consumer_name in storage.names(kind):
+            consumer = load_record(storage, kind.of(consumer_name))
+            if consumer is None:
+                continue
+            settings = consumer.inputs.get(table, "")
+            if name == f"_settings/{settings[:12]}.json":
+                return True
+    return False
 
 
 def _files_of(record: dict[str, Any]) -> set[str]:
     """Return the files and folders that a version of a table uses, relative to the table."""
-    files = [part["file"] for part in record["parts"]]
-    names = {name for file in files for name in (file, f"{file.removesuffix('.parquet')}.rows")}
-    names |= {file.partition("/")[0] for file in files if file.startswith("v-")}  # packs
-    names |= {without_media(f"/{file}")[1:] for file in files}
+    names = set()
+    for part in record["parts"]:
+        file = part["file"]
+        names.add(file)
+        names.add(f"{file.removesuffix('.parquet')}.rows")
+        names.add(without_media(f"/{file}").removeprefix("/"))
+        if file.startswith("v-"):  # Packs use their whole version folder.
+            names.add(file.partition("/")[0])
+
     listed = record["metadata"].get("files", [])
     return names | {path.removeprefix(f"{record['table']}/") for path in listed}
 
@@ -140,33 +183,42 @@ def unused_media(storage: Storage, keep_days: float, now_s: float) -> Iterator[U
 def unused_answers(
     storage: Storage, tables: Iterable[str], keep_days: float, now_s: float
 ) -> Iterator[Unused]:
-    """Yield stored answers of models, older than ``keep_days`` days, about parts without a table.
+    """Yield the files of cached model answers whose part no longer exists in any table version.
 
-    An interrupted run uses them when it resumes, and a changed table does not ask again.
+    The other answers stay, so that a resumed run or a changed table does not ask the model again.
+
+    Args:
+        storage: The workspace.
+        tables: The names of all its tables.
+        keep_days: Younger files are kept, because an interrupted run may still need them.
+        now_s: The current Unix time, in seconds.
     """
     files = _own_files(storage, "responses")
-    used = {
-        f"responses/{record.table}/{part.origin}"
-        for table in (tables if files else ())
-        for record in load_versions(storage, table).values()
-        for part in record.parts
-    }
+    if not files:
+        return
+
+    used_folders: set[str] = set()
+    for table in tables:
+        for record in load_versions(storage, table).values():
+            used_folders.update(f"responses/{record.table}/{part.origin}" for part in record.parts)
+
     for path, size_bytes, modified_s in files:
-        is_used = path.rpartition("/")[0] in used
+        is_used = path.rpartition("/")[0] in used_folders
         if not is_used and modified_s < now_s - keep_days * _DAY_S:
             yield Unused(path, size_bytes)
 
 
 def unused_summaries(storage: Storage) -> Iterator[Unused]:
-    """Yield the files in `SUMMARIES` of killed runs, and those of datasets without decisions."""
+    """Yield the summary files that killed runs have left, or whose dataset has no decisions."""
     for path, size_bytes, _ in _own_files(storage, SUMMARIES):
-        decisions = Tables.DECISIONS.of(path.split("/")[1])
+        dataset = path.split("/")[1]
+        decisions = Tables.DECISIONS.of(dataset)
         if TEMPORARY.search(path) or not storage.exists(f"{decisions}/_table.json"):
             yield Unused(path, size_bytes)
 
 
 def _used_media(storage: Storage) -> set[str]:
-    """Return the files of all samples, also of other versions, recipes and unfinished runs."""
+    """Return the URIs of the downloads that any sample uses, in any version or unfinished run."""
     used: set[str] = set()
     for path, _, _ in storage.find(Tables.SAMPLES):
         if path.endswith(".parquet") and is_own_file(path):
@@ -174,19 +226,20 @@ def _used_media(storage: Storage) -> set[str]:
                 has_downloads = "downloads" in pq.read_schema(file).names
             if has_downloads:
                 rows = storage.read_table(path, ["downloads"])["downloads"].to_pylist()
-                used.update(image["uri"] for row in rows for image in row if image["uri"])
+                for downloads in rows:
+                    used.update(image["uri"] for image in downloads if image["uri"])
     return used
 
 
 def remove_unused(storage: Storage, table: str, keep_days: float, now_s: float) -> int:
-    """Remove the `unused_files` of a table. Returns their size in bytes."""
+    """Delete the files that `unused_files` yields for these arguments. Return the bytes freed."""
     files = list(unused_files(storage, table, keep_days, now_s))
     remove_files(storage, table, files)
     return sum(file.size_bytes for file in files)
 
 
 def remove_files(storage: Storage, folder: str, files: Collection[Unused]) -> None:
-    """Remove unused files of a table or another folder, in their order."""
+    """Delete files of a table or folder in order, after saving the hashes that takedowns need."""
     save_former_samples(storage, folder, (file.path for file in files))
     for file in files:
         storage.remove(file.path)
