@@ -25,6 +25,7 @@ from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGrou
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
+    """Return the score groups of an image recipe without a `scores` section."""
     heuristics = (PerceptualHash(), Clarity(), Borders(), Colour())
     return (
         ScoreGroup(name="heuristics", operators=heuristics),
@@ -36,11 +37,11 @@ def default_scores() -> tuple[ScoreGroup, ...]:
 class Vllm:
     """Resources of vLLM engines in the cluster. The model and its settings are in `Caption`."""
 
-    engines: int = 1  # copies of the model
-    batch_rows: int = 32  # requests per batch
-    batches: int = 8  # batches in an engine at the same time
-    cpu_workers: int = 1  # processes of each of the three stages before the engine
-    accelerator_type: str | None = None  # Ray's name of the GPU
+    engines: int = 1  # Number of vLLM engines. Each loads its own replica of the model.
+    batch_rows: int = 32  # Number of requests per batch.
+    batches: int = 8  # Number of batches that one engine processes concurrently.
+    cpu_workers: int = 1  # Number of processes for each of the three CPU stages before the engine.
+    accelerator_type: str | None = None  # The GPU type that engines require, as Ray names it.
 
     def __post_init__(self) -> None:
         check_range(self, ("engines", "batch_rows", "batches", "cpu_workers"), 1)
@@ -50,27 +51,35 @@ class Vllm:
 class Captions:
     """Where captions come from: the source, an endpoint, or vLLM in the cluster."""
 
-    operator: Caption = field(default_factory=Caption)
-    similarity: CaptionSimilarity | None = None  # scores the new text as `text_similarity`
-    rules: tuple[Rule, ...] = ()  # for captioned samples, over all scores and caption columns
-    vllm: Vllm = field(default_factory=Vllm)
-    pool: Pool = field(default_factory=Pool)
+    operator: Caption = field(default_factory=Caption)  # The captioning engine, model and prompt.
+    # Scores how well the new caption matches its image, in the column `text_similarity`.
+    similarity: CaptionSimilarity | None = None
+    # Rules that filter samples after captioning. They may use all scores and caption columns.
+    rules: tuple[Rule, ...] = ()
+    vllm: Vllm = field(default_factory=Vllm)  # Resources of the vLLM engines in the cluster.
+    pool: Pool = field(default_factory=Pool)  # The workers that compute the captions.
 
 
 @dataclass(frozen=True, kw_only=True)
 class ImageDocuments(LevelDocuments):
     """Documents of one image and its text (see `operators.image.image_document`)."""
 
+    # `t2i` trains generating the image from the text, and `i2t` trains describing the image.
     task: Literal["t2i", "i2t"] = "t2i"
-    inversion: float = 0.0  # share of t2i documents that become i2t; the paper uses 0.1 (6.7)
-    inversion_seed: int = 0
-    prompts: tuple[str, ...] = ()  # questions of i2t documents
-    text: tuple[str, ...] = ("{text}",)  # templates over columns, or `{metadata.name}`
-    reasoning: tuple[str, ...] = ()  # templates of a text between the prompt and the image
-    # Whether a t2i document without text is the image alone, instead of an error. A given caption
-    # that fails a check then counts as missing.
+    # Fraction of the text-to-image documents that become image-to-text documents instead. The paper
+    # uses 0.1 (section 6.7).
+    inversion: float = 0.0
+    inversion_seed: int = 0  # Random seed that selects the documents for `inversion`.
+    prompts: tuple[str, ...] = ()  # Questions that precede the text in image-to-text documents.
+    # Templates for a document's text. `{column}` inserts a column, and `{metadata.name}` inserts a
+    # field of the metadata.
+    text: tuple[str, ...] = ("{text}",)
+    reasoning: tuple[str, ...] = ()  # Templates for a reasoning text between prompt and image.
+    # Whether a text-to-image sample without text becomes a document with only the image, instead of
+    # failing. A caption from the source that fails a check then counts as missing.
     allow_no_text: bool = False
-    coordinates: Unit = "auto"  # of boxes and points in the texts, which follow the crop
+    # Unit of the box and point coordinates in the texts. They are adjusted to the image's crop.
+    coordinates: Unit = "auto"
     # A field of the metadata, such as `face_bboxes`, with boxes [x0, y0, x1, y1] from 0 to 1 or in
     # pixels. They are blurred in documents and exports.
     blur_boxes: str | None = None
@@ -80,11 +89,11 @@ class ImageDocuments(LevelDocuments):
         check_range(self, ("inversion",), 0, 1)
         if self.inversion and self.task != "t2i":
             raise ConfigError(f"inversion is {self.inversion}, but applies to task t2i only")
-        _ = self.operator
+        _ = self.operator  # Building the operator validates its parameters.
 
     @property
     def operator(self) -> ImageText:
-        """The operator without its level and sizes, which depend on the recipe's tokenizer."""
+        """The operator that builds documents. It lacks the level and the image sizes so far."""
         return ImageText(
             jpeg_quality=self.jpeg_quality,
             prompts=self.prompts,
@@ -99,13 +108,14 @@ class ImageDocuments(LevelDocuments):
     @property
     def has_other_text(self) -> bool:
         """Whether the text can come from another column than the caption."""
-        return {*self.operator.text_columns} != {"text"}
+        return set(self.operator.text_columns) != {"text"}
 
     @property
     def tasks(self) -> str:
-        """Identifies which documents exist, because their ids contain the task."""
-        inverted = f", inverted with rate {self.inversion} and seed {self.inversion_seed}"
-        return self.task + (inverted if self.inversion else "")
+        """A description of the task settings. Document ids contain the task, and change with it."""
+        if not self.inversion:
+            return self.task
+        return f"{self.task}, inverted with rate {self.inversion} and seed {self.inversion_seed}"
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -114,16 +124,20 @@ class ImageRecipe(Recipe):
 
     media: ClassVar[str] = "image"
 
-    probe: Probe = field(default_factory=Probe)  # how images are decoded for scores
+    probe: Probe = field(default_factory=Probe)  # How images are decoded for scoring.
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
+    # Where captions come from: the source, a local model, an endpoint, or vLLM in the cluster.
     captions: Captions = field(default_factory=Captions)
+    # How each kept image and its text become a training document.
     documents: ImageDocuments = field(default_factory=ImageDocuments)
 
     def _use_encoder(self) -> None:
+        """Also apply the recipe's encoder and its threshold to the `captions` section."""
         super()._use_encoder()
         similarity = use_encoder(self.captions.similarity, self.encoder)
         model = self.model_of("caption_similarity")
-        if similarity is not None and (encoder := encoder_of(similarity)):
+        encoder = encoder_of(similarity) if similarity is not None else None
+        if encoder:
             model = encoder.model
         rules = with_threshold(self.captions.rules, model)
         captions = replace(self.captions, similarity=similarity, rules=rules)
@@ -137,9 +151,12 @@ class ImageRecipe(Recipe):
     def noise_rates(self) -> tuple[str, ...]:
         # Images are the targets of t2i documents and the conditions of i2t documents.
         documents = self.documents
-        targets = documents.task == "t2i" and documents.inversion < 1
-        conditions = documents.task == "i2t" or documents.inversion > 0
-        return ("rate",) * targets + ("condition_rate",) * conditions
+        names = []
+        if documents.task == "t2i" and documents.inversion < 1:
+            names.append("rate")
+        if documents.task == "i2t" or documents.inversion > 0:
+            names.append("condition_rate")
+        return tuple(names)
 
     @property
     def caption_rules(self) -> tuple[Rule, ...]:
@@ -150,8 +167,11 @@ class ImageRecipe(Recipe):
         return (*super().endpoints, self.captions.operator)
 
     def stored_features(self, group: ScoreGroup) -> set[str]:
-        embedders = (op for op in group.operators if isinstance(op, ImageEmbedding))
-        return {op.encoder.column for op in embedders if op.encoder}
+        """Return the encoder features that later groups can read from this group's embeddings."""
+        embedders = (
+            operator for operator in group.operators if isinstance(operator, ImageEmbedding)
+        )
+        return {operator.encoder.column for operator in embedders if operator.encoder}
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
         return image_operators(self.probe, group.operators)
@@ -160,7 +180,10 @@ class ImageRecipe(Recipe):
 def image_operators(probe: Probe, operators: Sequence[Operator]) -> tuple[Operator, ...]:
     """Return the operators, preceded by the probe that decodes images and by their encoders."""
     # Pixels are not stored, so every group decodes them, but not larger than it needs them.
-    side = probe.short_side
-    needed = max(getattr(operator, "enough_pixels", side) for operator in operators)
-    needed = side if probe.crop_bars else needed  # all groups must find the same bars
-    return (replace(probe, short_side=min(side, needed)), *with_encoders(operators))
+    needed_side = max(
+        getattr(operator, "enough_pixels", probe.short_side) for operator in operators
+    )
+    if probe.crop_bars:
+        needed_side = probe.short_side  # All groups must detect the same letterbox bars.
+    decoder = replace(probe, short_side=min(probe.short_side, needed_side))
+    return (decoder, *with_encoders(operators))

@@ -10,10 +10,10 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 
 
 class Kind(NamedTuple):
-    """What messages state about a kind of file."""
+    """The hints that error messages give about a kind of recipe file."""
 
-    command: str  # that takes it
-    key: str  # typical of it, to suggest the kind for a file without one
+    command: str  # The command that runs such a file.
+    key: str  # A typical key, from which the kind is suggested if a file does not state it.
 
 
 KINDS = {
@@ -32,17 +32,21 @@ TRAININGS = tuple(name for name, kind in KINDS.items() if kind.command == "train
 def check_kind(name: str | Path, *accepted: str) -> str:
     """Return the kind of a file or a built-in recipe.
 
-    Raises ConfigError if the file lacks its ``kind``, or if that is not one of ``accepted``.
+    Raises ConfigError if ``kind`` is unknown, or missing from a file that is not a dataset. If any
+    ``accepted`` kinds are given, it must also be one of them.
     """
     tree = config.read(recipe_path(name))
     kind: str = tree.get("kind", "dataset")
     if not isinstance(kind, str) or kind not in KINDS:
         raise ConfigError(f"{name} has `kind: {kind}`: choose one of {', '.join(KINDS)}")
+
     if "kind" not in tree and "sources" not in tree:
-        for other in (other for other in KINDS if KINDS[other].key in tree):
-            raise ConfigError(
-                f"{name} has `{KINDS[other].key}`, but no `kind`: add the line `kind: {other}`"
-            )
+        for likely_kind, hints in KINDS.items():
+            if hints.key in tree:
+                raise ConfigError(
+                    f"{name} has `{hints.key}`, but no `kind`: add the line `kind: {likely_kind}`"
+                )
+
     if accepted and kind not in accepted:
         fix = f"run `nextscale {KINDS[kind].command} {shlex.quote(str(name))}`"
         if kind == "mixture":
@@ -54,6 +58,6 @@ def check_kind(name: str | Path, *accepted: str) -> str:
 
 
 def find_recipe(name: str | Path, kind: str) -> Path:
-    """Return the path of a file or a built-in recipe, after `check_kind`."""
+    """Return the path of a file or built-in recipe. Raises ConfigError if it has another kind."""
     check_kind(name, kind)
     return recipe_path(name)

@@ -12,7 +12,7 @@ from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES, fin
 
 
 def recipe_class(media: str) -> type[Recipe]:
-    """Return the class of the recipes of a modality. Raises ConfigError."""
+    """Import and return a modality's recipe class. Raises ConfigError for an unknown modality."""
     class_: type[Recipe] = pkgutil.resolve_name(find_modality(media).recipe)
     return class_
 
@@ -20,33 +20,44 @@ def recipe_class(media: str) -> type[Recipe]:
 def load_recipe(name: Recipe | str | os.PathLike[str], overrides: config.Overrides = ()) -> Recipe:
     """Return the recipe in a YAML file, a built-in one such as ``demo``, or the given Recipe.
 
-    ``overrides`` change it: ``{"documents.level": 512}``, or ``["documents.level=512"]`` as on the
-    command line. The key ``media`` selects the recipe's class (default: image). Raises ConfigError.
+    Args:
+        name: The file, name or Recipe. A file's key ``media`` selects the recipe's class, and
+            defaults to images.
+        overrides: Changes to the file's values, such as ``{"documents.level": 512}``, or
+            ``["documents.level=512"]`` as on the command line.
+
+    Raises:
+        ConfigError: The recipe is missing or invalid, or a Recipe object is given with overrides.
     """
     if isinstance(name, Recipe):
-        if overrides:  # its sections already contain values that follow from others
+        if overrides:  # Values that were derived from the overridden ones would not be updated.
             raise ConfigError("overrides change a file: for a Recipe, use dataclasses.replace")
         return name
     if not isinstance(name, str | os.PathLike):
         raise ConfigError(f"the recipe is a {type(name).__name__}: pass a file or a Recipe")
-    return build_recipe(config.read(find_recipe(os.fspath(name), "dataset"), overrides))
+    path = find_recipe(os.fspath(name), "dataset")
+    return build_recipe(config.read(path, overrides))
 
 
 def build_recipe(tree: dict[str, object]) -> Recipe:
-    """Return the recipe of a parsed YAML file. Raises ConfigError."""
+    """Build the recipe of a parsed YAML file. Raises ConfigError if it is invalid."""
     media = str(tree.get("media", DEFAULT_MODALITY))
-    recipe = recipe_class(media)
+    class_ = recipe_class(media)
     sections = {key: value for key, value in tree.items() if key not in ("kind", "media")}
-    known = {field.name for field in fields(recipe)}
-    for key in sections.keys() - known:
-        others = [
-            name for name in MODALITIES if key in {f.name for f in fields(recipe_class(name))}
-        ]
-        if others:
+
+    # A section of another modality gets a more helpful message than an unknown key.
+    for key in sections.keys() - _section_names(class_):
+        modalities = [name for name in MODALITIES if key in _section_names(recipe_class(name))]
+        if modalities:
             raise ConfigError(
-                f"`{key}` is a section of recipes with `media: {others[0]}`, this one has "
+                f"`{key}` is a section of recipes with `media: {modalities[0]}`, this one has "
                 f"`media: {media}`: remove the section, or change `media`"
             )
+
     if "sources" in sections:
         sections["sources"] = with_media(sections["sources"], media)
-    return config.build(recipe, sections)
+    return config.build(class_, sections)
+
+
+def _section_names(class_: type[Recipe]) -> set[str]:
+    return {section.name for section in fields(class_)}

@@ -9,7 +9,7 @@ from nextscale.pipelines.recipes.kinds import check_kind
 
 
 def open_workspace(place: str) -> Storage:
-    """Return the workspace in a folder or prefix, or that of a recipe. Raises ConfigError."""
+    """Open the workspace named by a folder, S3 prefix or recipe. Raises ConfigError if missing."""
     storage = Storage(workspace_path(place))
     if not storage.exists():
         raise ConfigError(
@@ -23,17 +23,20 @@ def find_packs(name: str, workspace: str) -> tuple[str, str]:
     """Return the name of packs and their workspace. ``name`` may be the recipe that wrote them."""
     if not name.endswith(RECIPE_SUFFIXES):
         return name, workspace_path(workspace)
-    kind, tree = check_kind(name, "dataset", "mixture"), config.read(name)
+    kind = check_kind(name, "dataset", "mixture")
+    tree = config.read(name)
     if kind == "mixture":
         return str(tree["name"]), workspace_path(name)
-    from nextscale.pipelines.recipes.load import build_recipe  # imports operators
+
+    # This import is deferred because it loads the operators.
+    from nextscale.pipelines.recipes.load import build_recipe
 
     recipe = build_recipe(tree)
     return recipe.tokens_name, recipe.workspace
 
 
 def workspace_path(place: str) -> str:
-    """Return the workspace of a recipe's file, or else ``place`` itself."""
+    """Return the recipe's workspace if ``place`` names a recipe, and otherwise ``place`` itself."""
     if not is_recipe(place):
         return place
     check_kind(place, "dataset", "mixture")

@@ -1,4 +1,4 @@
-"""The recipe of a mixture: packs with documents of several datasets, in shares of tokens."""
+"""The recipe of a mixture, which packs several datasets together, weighted by tokens."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -20,27 +20,36 @@ from nextscale.pipelines.sources.source import check_name
 from nextscale.tokenize_offline.protocol import NamedTokenizer
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
 
-_UNUSED: dict[str, Any] = {"pack": None, "train": None}  # sections of a dataset's recipe
+# These overrides remove the sections of a dataset's recipe that a mixture does not use.
+_UNUSED: dict[str, Any] = {"pack": None, "train": None}
 
 
 @dataclass(frozen=True, kw_only=True)
 class MixtureComponent:
-    """Documents of one dataset."""
+    """One dataset of a mixture, with its weight and the selection of its documents."""
 
-    name: str
+    name: str  # Name of the component, which must be unique in the mixture.
     # The recipe of the dataset: a file next to the mixture's, another path, or a built-in name. The
     # mixture updates its tables up to the tokens, and ignores its sections `pack` and `train`.
     recipe: str | None = None
-    # Instead of `recipe`, if the sources are not available: a table, such as `photos-512`. It must
-    # match the stored documents.
+    # Name of an existing token table, such as `photos-512`. Use it instead of `recipe` if the
+    # sources are not available. The table must match the stored documents.
     tokens: str | None = None
-    share: float  # of all tokens, relative to the shares of the other components
-    level: int | None = None  # of the images; null: that of the recipe
-    where: str | None = None  # SQL condition over the columns of the recipe's rules; null: all
-    chat: bool = False  # whether prompts are messages of the user, and only responses have loss
-    tasks: tuple[str, ...] = ()  # tasks to include; empty: all
-    max_epochs: int = 1  # maximum number of passes over the documents to reach the share
-    noise_variants: int = 1  # tables with different noise, used in turn by repeated documents
+    # Weight of this component. Its fraction of the tokens is the weight over the sum of weights.
+    share: float
+    level: int | None = (
+        None  # Image resolution, such as 512. With null, the recipe's level is used.
+    )
+    # SQL condition that selects samples, over the columns that the recipe's rules can use. With
+    # null, all kept samples are included.
+    where: str | None = None
+    # Whether prompts are formatted as user messages, with the loss only on the responses.
+    chat: bool = False
+    tasks: tuple[str, ...] = ()  # Document tasks to include, such as `t2i`. Empty means all tasks.
+    max_epochs: int = 1  # Maximum number of passes over the documents to reach the weight `share`.
+    # Number of token tables with different self-correction noise. The repeats of a document use
+    # them in turn.
+    noise_variants: int = 1
 
     def __post_init__(self) -> None:
         check_name("component", self.name)
@@ -48,25 +57,30 @@ class MixtureComponent:
         check_range(self, ("max_epochs", "noise_variants"), 1)
         if (self.recipe is None) == (self.tokens is None):
             raise ConfigError(f"component {self.name} needs either `recipe` or `tokens`: set one")
-        for name in ("level", "where", "chat") if self.tokens else ():
-            if getattr(self, name):
+        for name in ("level", "where", "chat"):
+            if self.tokens and getattr(self, name):
                 raise ConfigError(f"`{name}` needs a `recipe`: name it instead of `tokens`")
-        for task in sorted({*self.tasks} - {*TASKS}):
-            raise ConfigError(f"tasks contains `{task}`: choose from {', '.join(TASKS)}")
+        unknown_tasks = set(self.tasks) - set(TASKS)
+        if unknown_tasks:
+            raise ConfigError(
+                f"tasks contains `{min(unknown_tasks)}`: choose from {', '.join(TASKS)}"
+            )
 
 
 @dataclass(frozen=True, kw_only=True)
 class Mixture(PackOptions):
     """The recipe of ``packs/<name>``, a mixture of the datasets of one workspace."""
 
-    name: str
-    workspace: FilePath  # a folder or an s3:// prefix
-    components: tuple[MixtureComponent, ...]
-    num_tokens: int | None = None  # of all packs; null: as many as shares and max_epochs allow
-    # Recipes of datasets that only later stages use. The mixture curates them, and leaves out the
-    # files of their held-out samples, too.
+    name: str  # Name of the mixture and of its table of packs.
+    workspace: FilePath  # Folder or s3:// prefix with the tables of all components.
+    components: tuple[MixtureComponent, ...]  # The datasets to mix, each with a weight.
+    # Total number of tokens to pack. With null, it is the most that the components' `share` and
+    # `max_epochs` allow.
+    num_tokens: int | None = None
+    # Recipes of datasets that only later training stages use. The mixture curates them, too, and
+    # excludes the files of their held-out samples from its training packs.
     later_recipes: tuple[str, ...] = ()
-    # The visual tokenizer of all components, instead of that of their recipes.
+    # The visual tokenizer for all components. It overrides the tokenizers of their recipes.
     tokenizer: NamedTokenizer | None = None
 
     def __post_init__(self) -> None:
@@ -92,14 +106,16 @@ class Mixture(PackOptions):
 
 
 def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
-    """Return a recipe without packs and training. Raises ConfigError for another workspace."""
+    """Load a dataset's recipe without its `pack` and `train` sections, which a mixture ignores.
+
+    Raises ConfigError if the recipe has a different workspace than the mixture.
+    """
     recipe = build_recipe(config.read(find_recipe(path, "dataset"), _UNUSED))
     if recipe.storage.root != mixture.storage.root:
-        fix = (
-            f"copy it to ./{path.name}, and change it"
-            if path.parent == BUILT_IN
-            else "change either"
-        )
+        if path.parent == BUILT_IN:
+            fix = f"copy it to ./{path.name}, and change it"
+        else:
+            fix = "change either"
         raise ConfigError(
             f"{path} has the workspace {recipe.workspace}, the mixture has {mixture.workspace}: "
             f"{fix}"
@@ -108,19 +124,24 @@ def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:
 
 
 def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: Path) -> Recipe:
-    """Return the recipe in a file as a component uses it. Raises ConfigError.
+    """Load a component's recipe, with the level, tokenizer and noise variants of the mixture.
 
     The documents of another level are cropped from the sources again, so that a high level does
     not take small images or frames from a lower one. Scores and decisions are shared.
+    Raises ConfigError if the recipe is invalid or does not fit the component.
     """
-    own, changes = load_dataset_recipe(mixture, path), dict(_UNUSED)
-    if own.tokenize is None:
-        changes["tokenize"] = {"operator": {"level": own.level}} if own.level else {}
+    recipe = load_dataset_recipe(mixture, path)
+    changes = dict(_UNUSED)
+    if recipe.tokenize is None:
+        changes["tokenize"] = {"operator": {"level": recipe.level}} if recipe.level else {}
     changes["tokenize.noise_variants"] = component.noise_variants
-    if own.level is None and component.level is not None:
+    if recipe.level is None and component.level is not None:
         raise ConfigError(f"level is {component.level}, but {path} has only texts: remove it")
-    if own.level is not None and mixture.tokenizer is not None:
+    if recipe.level is not None and mixture.tokenizer is not None:
         changes["tokenizer"] = mixture.tokenizer
-    if component.level not in (None, own.tokenize.operator.level if own.tokenize else own.level):
-        changes |= dict.fromkeys(("documents.level", "tokenize.operator.level"), component.level)
+
+    recipe_level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level
+    if component.level not in (None, recipe_level):
+        changes["documents.level"] = component.level
+        changes["tokenize.operator.level"] = component.level
     return build_recipe(config.read(path, changes))

@@ -16,11 +16,12 @@ from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGrou
 
 
 def pair_pool() -> Pool:
-    """The images of a pair are often large PNG files."""
+    """Return worker settings with small batches, because pairs often have large PNG files."""
     return Pool(unit_rows=128, batch_rows=16)
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
+    """Return the score groups of a pair recipe without a `scores` section."""
     operators = (PerceptualHash(), PairChanges(), EditTypes())
     return (ScoreGroup(name="heuristics", operators=operators, pool=pair_pool()),)
 
@@ -29,9 +30,13 @@ def default_scores() -> tuple[ScoreGroup, ...]:
 class PairDocuments(LevelDocuments):
     """Documents of pairs. All images are stored at the same level."""
 
-    task: Literal["edit", "subject"] = "edit"  # subject: a new image of the subject in the inputs
-    instruction: str = ""  # a column of `scores` with the instructions; "": those of the source
-    coordinates: Unit = "auto"  # of boxes and points in the instructions, which follow the crop
+    # With `edit`, the output is an edited input. With `subject`, it is a new image of the subject
+    # that the inputs show.
+    task: Literal["edit", "subject"] = "edit"
+    # Name of a score column that contains the instructions. If empty, they come from the source.
+    instruction: str = ""
+    # Unit of the box and point coordinates in the instructions. They are adjusted to the crop.
+    coordinates: Unit = "auto"
     pool: Pool = field(default_factory=pair_pool)
 
 
@@ -43,8 +48,9 @@ class PairRecipe(Recipe):
     images_per_document: ClassVar[int] = 2
     samples_per_part: ClassVar[int] = 1_024
 
-    probe: PairProbe = field(default_factory=PairProbe)  # how images are decoded for scores
+    probe: PairProbe = field(default_factory=PairProbe)  # How images are decoded for scoring.
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
+    # How each kept pair becomes a training document.
     documents: PairDocuments = field(default_factory=PairDocuments)
 
     @property
@@ -56,10 +62,15 @@ class PairRecipe(Recipe):
         return ("rate", "condition_rate")
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """Image operators score the output, unless they need all images."""
-        operators = [
-            FrameScores(op, all_images=True) if needs_all_images(op, group.all_images) else op
-            for op in group.operators
-        ]
+        """Return the group's operators, with the steps that decode a pair for them.
+
+        An image operator scores only the output image, unless it needs all images of the pair.
+        """
+        operators: list[Operator] = []
+        for operator in group.operators:
+            if needs_all_images(operator, group.all_images):
+                operators.append(FrameScores(operator, all_images=True))
+            else:
+                operators.append(operator)
         decoder = DecodedPair(self.probe.probe.short_side)
         return (self.probe, *with_decoder(decoder, operators))

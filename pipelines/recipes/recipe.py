@@ -1,9 +1,16 @@
-"""What recipes of all media have in common. Each media has its own recipe class in this folder.
+"""The base class of dataset recipes, and the sections that all modalities share.
 
-dataset: photos
-workspace: workspace/photos
-sources: [{name: web, kind: webdataset, path: s3://bucket/web}]
-decide: {rules: [{name: small, keep: "least(width, height) >= 256"}]}
+A recipe is a frozen dataclass whose fields are the keys of a YAML file:
+
+    dataset: photos
+    workspace: workspace/photos
+    sources: [{name: web, kind: webdataset, path: s3://bucket/web}]
+    decide: {rules: [{name: small, keep: "least(width, height) >= 256"}]}
+
+Each modality has a subclass in this folder, with its own sections and default scores. If a sample
+has several images, the subclass also names an operator that decodes them into ``all_images``, on
+which `FrameScores` runs any image operator. Other code asks ``recipe.modality`` and never compares
+its name. A feature for particular modalities lists them in a call of `Recipe.require_modality`.
 """
 
 import os
@@ -59,23 +66,27 @@ from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
+_MAX_REPR_WIDTH = 100
+
 
 @dataclass(frozen=True, kw_only=True)
 class ScoreGroup:
     """Operators whose scores form one table per source. A new group never recomputes the others."""
 
-    name: str
-    operators: tuple[NamedOperator, ...]
-    gate: str | None = None  # SQL condition over earlier groups; other samples are not scored
-    # Whether image operators score all images of a clip or pair. Default: only detectors do.
+    name: str  # Name of the score group, which is part of the names of its tables.
+    operators: tuple[NamedOperator, ...]  # The operators that compute the scores.
+    # SQL condition over the scores of earlier groups. Only the samples that pass it are scored.
+    gate: str | None = None
+    # Whether image operators score all images of a clip or pair. By default, only detectors (such
+    # as NSFW classifiers) do.
     all_images: bool | None = None
-    pool: Pool = field(default_factory=Pool)
+    pool: Pool = field(default_factory=Pool)  # The workers that compute this group's scores.
 
     def __post_init__(self) -> None:
         check_name("score group", self.name)
         if not self.operators:
             raise ConfigError(f"score group `{self.name}` has no operators: list at least one")
-        # A program may also use the names and sections of YAML files.
+        # Python callers may also give operators as names or dicts, as in a YAML file.
         operators = convert(self.operators, tuple[NamedOperator, ...], "operators")
         object.__setattr__(self, "operators", operators)
         for operator in self.operators:
@@ -91,10 +102,13 @@ class ScoreGroup:
 class LevelDocuments:
     """Documents whose images are stored at the recipe's highest level."""
 
-    level: int = 256  # the highest level that will be tokenized
-    jpeg_quality: int = 95
-    max_cropped: float = MAX_CROPPED  # reject an image if a larger share of it would be cut off
-    pool: Pool = field(default_factory=Pool)
+    # Resolution at which images are stored, such as 256, 512 or 1024. Choose the highest level that
+    # you will tokenize.
+    level: int = 256
+    jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
+    # An image is rejected if cropping it to a supported aspect ratio removes a larger fraction.
+    max_cropped: float = MAX_CROPPED
+    pool: Pool = field(default_factory=Pool)  # The workers that build the documents.
 
     def __post_init__(self) -> None:
         check_range(self, ("jpeg_quality",), 1, 100)
@@ -103,10 +117,14 @@ class LevelDocuments:
 
 @dataclass(frozen=True, kw_only=True)
 class Tokenize:
-    """Text ids and visual codes of the documents."""
+    """How documents are converted to text ids and visual codes."""
 
+    # Tokenization settings, such as the image level and the self-correction noise.
     operator: ExtractCodes = field(default_factory=ExtractCodes)
-    noise_variants: int = 1  # tables with different noise, used in turn by repeated documents
+    # Number of token tables with different self-correction noise. The repeats of a document use
+    # them in turn.
+    noise_variants: int = 1
+    # The workers that tokenize the documents.
     pool: Pool = field(default_factory=lambda: Pool(unit_rows=64))
 
     def __post_init__(self) -> None:
@@ -117,20 +135,25 @@ class Tokenize:
 class PackOptions:
     """How documents are packed, and for which model their cost is balanced."""
 
-    packing: Packing = field(default_factory=Packing)
-    # A preset, `trained` (the `train` section) or a calibration
+    packing: Packing = field(default_factory=Packing)  # The pack size and the packing strategy.
+    # The model whose compute cost is balanced across packs: the name of a preset, `trained` for the
+    # model in the `train` section, or the path of a calibration file.
     cost_model: PathOrName = "qwen2.5-7b"
-    checkpointing: bool = True  # whether training computes activations twice
-    drop_captions: float = 0.1  # share of generated and edited images without their prompt
-    split_at_images: bool = False  # cut videos and web pages that exceed a pack
+    # Whether the cost model assumes activation checkpointing, which computes activations twice.
+    checkpointing: bool = True
+    # Fraction of the generated and edited images that are packed without their prompt, for
+    # classifier-free guidance.
+    drop_captions: float = 0.1
+    # Whether to split videos and web pages between their images if they do not fit into one pack.
+    split_at_images: bool = False
 
     def __post_init__(self) -> None:
         check_cost_model(self.cost_model)
-        _ = self.slicing
+        _ = self.slicing  # Building the settings validates them.
 
     @property
     def slicing(self) -> Slicing:
-        """Which segments of a document are packed."""
+        """The settings that decide which segments of a document are packed."""
         return Slicing(
             drop_captions=self.drop_captions,
             split_at_images=self.split_at_images,
@@ -142,9 +165,10 @@ class PackOptions:
 class Pack(PackOptions):
     """The packs of one dataset."""
 
-    repeats: int = 1  # how often each document is packed, multiplied by what balancing decides
-    # New documents are appended as new packs, so that a trainer can continue. `rebuild` mixes all
-    # documents again.
+    # Number of times each document is packed. It is multiplied by the repeats from balancing.
+    repeats: int = 1
+    # With `append`, new documents form additional packs, so that a trainer can continue. With
+    # `rebuild`, all documents are shuffled and packed again.
     mode: Literal["append", "rebuild"] = "append"
     # What to do if appended packs contain documents that were since rejected, deleted or changed,
     # or too many repeats: `stop` the run, `remove` them from their packs, `rebuild` all packs, or
@@ -160,83 +184,102 @@ class Pack(PackOptions):
 class Cluster:
     """How runs use a Ray cluster that they join."""
 
-    wait_s: float = 600.0  # how long to wait for nodes on which a worker of each pool fits
+    # Seconds to wait until the cluster has nodes that can run a worker of each pool.
+    wait_s: float = 600.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Downloads:
-    """How images are downloaded whose names are URLs."""
+    """How images are downloaded if a source refers to them by URL."""
 
-    operator: DownloadImages = field(default_factory=DownloadImages)
-    pool: Pool = field(default_factory=lambda: Pool(unit_rows=2048))  # a unit is one batch
+    operator: DownloadImages = field(default_factory=DownloadImages)  # The download settings.
+    # The workers that download images. They process `unit_rows` rows as a single batch.
+    pool: Pool = field(default_factory=lambda: Pool(unit_rows=2048))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Generate:
     """How images are generated from the captions of a source without images."""
 
-    operator: GenerateImages
-    pool: Pool = field(default_factory=lambda: Pool(unit_rows=32))  # a unit is one batch
+    operator: GenerateImages  # The endpoint and the settings for generating images.
+    # The workers that request images. They process `unit_rows` rows as a single batch.
+    pool: Pool = field(default_factory=lambda: Pool(unit_rows=32))
 
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluate:
     """What ``nextscale model evaluate`` measures besides the held-out loss."""
 
-    # Operators that rate an image with its prompt as `caption`, such as `similarity` and `judge`.
-    # Default: `similarity` if the recipe has an encoder.
+    # Operators that rate each generated image, such as `similarity` and `judge`. They receive its
+    # prompt as `caption`. The default is `similarity` if the recipe has an encoder.
     operators: tuple[NamedOperator, ...] | None = None
-    function: str = ""  # "module:name" of f(images, prompts) -> {name: a number for each image}
-    encoder: ImageFeatures | None = None  # for distances; default: the recipe's, or a bundled one
-    num_documents: int = 2_000  # maximum for the losses
-    num_images: int = 200  # maximum number of held-out images, and of samples for their prompts
-    num_training_images: int = 10_000  # maximum among which the nearest image is searched
+    # Import path (`module:name`) of a custom metric. The function receives images and prompts, and
+    # returns a dict that maps each metric's name to one number per image.
+    function: str = ""
+    # The image encoder whose features measure distances between images. The default is the recipe's
+    # encoder, or else a bundled model.
+    encoder: ImageFeatures | None = None
+    num_documents: int = 2_000  # Maximum number of documents on which the losses are computed.
+    # Maximum number of held-out images, and of the images that are generated from their prompts.
+    num_images: int = 200
+    # Maximum number of training images that are searched for a generated image's nearest neighbour.
+    num_training_images: int = 10_000
 
     def __post_init__(self) -> None:
         check_range(self, ("num_documents", "num_images", "num_training_images"), 4)
         if self.function:
-            load(self.function)  # raises ValueError
+            load(self.function)  # This raises ValueError if the import path is wrong.
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class Recipe:
     """All phases of one dataset, from its sources to trained steps."""
 
-    media: ClassVar[str]  # the name of its `Modality`
-    inner_images: ClassVar[str] = "page_images"  # the column that `InnerEmbeddings` reads
-    images_per_document: ClassVar[int] = 1  # a typical number, to size batches of documents
-    # Of documents and tokens. With images of 100 kB, a file has about 200 MB.
+    media: ClassVar[str]  # The name of the recipe's `Modality`.
+    inner_images: ClassVar[str] = "page_images"  # The column that `InnerEmbeddings` reads.
+    images_per_document: ClassVar[int] = 1  # A typical number, which sizes batches of documents.
+    # The size of a part of documents or tokens. With images of 100 kB, a file has about 200 MB.
     samples_per_part: ClassVar[int] = 2_048
 
-    dataset: str  # its name, which is part of the names of its tables
-    workspace: FilePath  # a folder or an s3:// prefix
-    sources: tuple[Source, ...]
-    downloads: Downloads | None = None  # for samples whose images are URLs
-    blocklist: Blocklist | None = None  # images that must never be downloaded, stored or shown
-    generate: Generate | None = None  # for tables of captions without images
-    # For all operators that take an encoder and have none. Without it, they use bundled models.
+    dataset: str  # Name of the dataset, which is part of the names of its tables.
+    workspace: FilePath  # Folder or s3:// prefix to which all tables are written.
+    sources: tuple[Source, ...]  # The folders, buckets or tables with the raw data.
+    downloads: Downloads | None = None  # Downloads the images that sources refer to by URL.
+    # Lists of images that must never be downloaded, stored or shown.
+    blocklist: Blocklist | None = None
+    generate: Generate | None = None  # Generates images for tables that only contain captions.
+    # The default image encoder, such as SigLIP 2, for all operators that do not name their own.
+    # Without it, they use small bundled models.
     encoder: ImageFeatures | None = None
+    # Groups of operators that score the samples. Each group writes one table per source.
     scores: tuple[ScoreGroup, ...] = ()
+    # Deduplication settings. Duplicates are flagged in columns, by which rules can reject them.
     duplicates: Duplicates | None = None
-    decide: Decide = field(default_factory=Decide)
-    # Share of the images, videos and texts whose samples form validation packs. No sample with one
-    # of their files, and no duplicate, is in the training packs, also not in those of mixtures.
+    decide: Decide = field(default_factory=Decide)  # The rules and balancing that select samples.
+    # Fraction of the images, videos and texts that is held out for validation packs. Their
+    # duplicates, and all samples that use the same files, are excluded from the training packs of
+    # this dataset and of mixtures.
     hold_out: float = 0.0
-    # SQL expression over `key`, `source`, `caption` and `metadata`, such as metadata->>'video_id'.
-    # Samples with equal values are held out together. Default: those of one file or video.
+    # The split key: an SQL expression over `key`, `source`, `caption` and `metadata`, such as
+    # metadata->>'video_id'. Samples with equal values are held out together. By default, the
+    # samples of one file or video stay together.
     hold_out_by: str | None = None
-    # The visual tokenizer, to whose sizes the documents are cropped.
+    # The visual tokenizer. The documents' images are cropped to the sizes that it supports.
     tokenizer: NamedTokenizer = field(default_factory=Nextscale)
-    tokenize: Tokenize | None = None
-    pack: Pack | None = None
-    cluster: Cluster = field(default_factory=Cluster)
-    prices: Prices = field(default_factory=Prices)
-    keep_versions_days: float = KEEP_DAYS  # how long replaced versions of tables are kept
-    train: dict[str, Any] | None = None  # the fields of trainer.config.TrainConfig without `packs`
+    tokenize: Tokenize | None = None  # How documents are converted to text ids and visual codes.
+    pack: Pack | None = None  # How tokenized documents are packed into training sequences.
+    cluster: Cluster = field(default_factory=Cluster)  # How runs use a Ray cluster that they join.
+    prices: Prices = field(default_factory=Prices)  # Prices of resources, and the budget of a run.
+    # Number of days for which a replaced version of a table is kept before it is deleted.
+    keep_versions_days: float = KEEP_DAYS
+    # Settings for training on this dataset: all keys of a `decoder_training` recipe except `packs`.
+    train: dict[str, Any] | None = None
+    # What `nextscale model evaluate` measures besides the held-out loss.
     evaluate: Evaluate = field(default_factory=Evaluate)
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "workspace", os.fspath(self.workspace))  # it may be a Path
+        """Validate the recipe, and fill in the settings that follow from others."""
+        object.__setattr__(self, "workspace", os.fspath(self.workspace))  # It may be a Path.
         self._convert_sections()
         check_name("dataset", self.dataset)
         if not self.sources:
@@ -249,11 +292,13 @@ class Recipe:
                     f"source `{source.name}` contains media `{source.media}`, the recipe is for "
                     f"`{self.media}`: set its `media`, or use one recipe per kind of media"
                 )
+
         self._check_media_phase()
         self._use_encoder()
         self._use_tokenizer()
+
         for group in self.scores:
-            self.score_operators(group)  # raises ConfigError if an operator does not suit the media
+            self.score_operators(group)  # This raises if an operator does not suit the modality.
         if self.pack and self.pack.cost_model == "trained" and self.train is None:
             raise ConfigError("pack.cost_model is `trained`: add a `train` section")
         self._check_hold_out()
@@ -263,25 +308,33 @@ class Recipe:
     def __repr__(self) -> str:
         """Return a summary. `dataclasses.asdict` returns all values."""
         lines = [f"{type(self).__name__} {self.dataset!r} in {self.workspace}"]
-        lines += [f"  source {s.name}: {s.kind} {s.path}" for s in self.sources]
-        lines += [f"  scores {g.name}: {', '.join(map(name_of, g.operators))}" for g in self.scores]
+        for source in self.sources:
+            lines.append(f"  source {source.name}: {source.kind} {source.path}")
+        for group in self.scores:
+            operator_names = ", ".join(name_of(operator) for operator in group.operators)
+            lines.append(f"  scores {group.name}: {operator_names}")
         for rule in self.decide.rules:
-            lines.append(f"  rule {rule.name}: {rule.keep or f'top {rule.top} by {rule.by}'}")
-        return "\n".join(line if len(line) <= 100 else f"{line[:99]}…" for line in lines)
+            condition = rule.keep or f"top {rule.top} by {rule.by}"
+            lines.append(f"  rule {rule.name}: {condition}")
+        return "\n".join(
+            line if len(line) <= _MAX_REPR_WIDTH else f"{line[: _MAX_REPR_WIDTH - 1]}…"
+            for line in lines
+        )
 
     def _convert_sections(self) -> None:
-        """Check the sections that a program has passed, which may also be those of YAML files."""
+        """Convert each field to its declared type, because callers may pass dicts as in YAML."""
         if type(self) is Recipe:
             raise ConfigError("Recipe is a base class: use ImageRecipe, TextRecipe or another one")
         hints = get_type_hints(type(self), include_extras=True)
-        for name in (section.name for section in fields(self)):
+        for section in fields(self):
+            name = section.name
             value = getattr(self, name)
             if name == "sources":
                 value = with_media(value, self.media)
             object.__setattr__(self, name, convert(value, hints[name], name))
 
     def _check_media_phase(self) -> None:
-        """Prepare the sources for the workspace, and images that are written to it first."""
+        """Validate `downloads` and `generate`, and pass the workspace's path to every source."""
         changes: dict[str, Any] = {"workspace": self.storage.root}
         if self.generate is not None:
             if self.downloads is not None:
@@ -294,37 +347,46 @@ class Recipe:
             changes["image_column"] = ""
         elif self.downloads is not None and self.modality.image_names_in is None:
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
+
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
 
     def _use_encoder(self) -> None:
-        """Give operators the recipe's encoder, and settings the thresholds of their encoders."""
+        """Pass the recipe's encoder to the operators, and fill in model-specific thresholds."""
 
-        def complete(operator: Operator) -> Operator:
+        def with_recipe_encoder(operator: Operator) -> Operator:
             if isinstance(operator, InnerEmbeddings):
                 model = operator.model or self.encoder
                 return replace(operator, model=model, images=self.inner_images)
             return use_encoder(operator, self.encoder)
 
-        scores = tuple(
-            replace(group, operators=tuple(map(complete, group.operators))) for group in self.scores
-        )
-        object.__setattr__(self, "scores", scores)
+        groups = []
+        for group in self.scores:
+            operators = tuple(with_recipe_encoder(operator) for operator in group.operators)
+            groups.append(replace(group, operators=operators))
+        object.__setattr__(self, "scores", tuple(groups))
+
         rules = with_threshold(self.decide.rules, self.model_of("caption_similarity"))
         object.__setattr__(self, "decide", replace(self.decide, rules=rules))
-        if self.duplicates and (semantic := self.duplicates.semantic) and not semantic.threshold:
+
+        if self.duplicates is None:
+            return
+        semantic = self.duplicates.semantic
+        if semantic and not semantic.threshold:
             setting = "duplicates.semantic.threshold"
             threshold = default_threshold(self.model_of("embedding"), "duplicate", setting)
             duplicates = replace(self.duplicates, semantic=replace(semantic, threshold=threshold))
             object.__setattr__(self, "duplicates", duplicates)
 
     def _use_tokenizer(self) -> None:
-        """Give the recipe's tokenizer to the operator, and check that it has the levels."""
+        """Pass the tokenizer to `tokenize.operator`, and check that it supports the levels."""
         object.__setattr__(self, "tokenizer", in_workspace(self.tokenizer, self.storage.root))
         check_attributes(self.tokenizer, ("schedules", "bitwise"))
+
         levels = {} if self.level is None else {"documents": self.level}
         if self.tokenize:
-            if self.tokenizer == Nextscale() != self.tokenize.operator.tokenizer:
+            default = Nextscale()
+            if self.tokenizer == default and self.tokenize.operator.tokenizer != default:
                 raise ConfigError(
                     "`tokenize.operator.tokenizer` is set: move it to the top of the recipe, as "
                     "`tokenizer`, because it also determines the sizes of the documents"
@@ -337,21 +399,35 @@ class Recipe:
                     f"`chat` is for images and pairs, not for media `{self.media}`: remove it. "
                     "Chats and conversations are messages already"
                 )
-        for place, level in levels.items():
+
+        for section, level in levels.items():
             try:
                 self.tokenizer.schedules.at(level)
             except ConfigError as error:
-                raise ConfigError(f"`{place}`: {error}") from None
+                raise ConfigError(f"`{section}`: {error}") from None
 
     @property
     def image_sizes(self) -> tuple[Size, ...]:
-        """The sizes of the documents' images for `LevelImage`; empty: those of the paper."""
+        """The sizes to which documents crop their images. Empty means the sizes of the paper."""
         schedules = self.tokenizer.schedules
-        return () if self.level is None or schedules is PAPER else schedules.sizes(self.level)
+        if self.level is None or schedules is PAPER:
+            return ()
+        return schedules.sizes(self.level)
+
+    @property
+    def listed_operators(self) -> list[Operator]:
+        """The operators of all score groups as the recipe lists them, without decoding steps."""
+        operators: list[Operator] = []
+        for group in self.scores:
+            operators.extend(group.operators)
+        return operators
 
     def model_of(self, column: str) -> str:
-        """Return the name of the model that computes a score; "" for a bundled one."""
-        for operator in (operator for group in self.scores for operator in group.operators):
+        """Return the name of the encoder, or else the operator, that computes a score column.
+
+        The name is empty for the bundled embedding model, and if no operator writes the column.
+        """
+        for operator in self.listed_operators:
             if column in operator.writes.names:
                 encoder = encoder_of(operator)
                 if encoder is not None:
@@ -365,11 +441,11 @@ class Recipe:
 
     @property
     def media_columns(self) -> tuple[str, ...]:
-        """What operators may read besides the columns of `samples`."""
+        """The columns with loaded content, which operators may read in addition to `samples`."""
         return tuple(self.modality.loaded.names)
 
     def require_modality(self, feature: str, *supported: str) -> None:
-        """Raise ConfigError unless the recipe has one of the media that a feature supports."""
+        """Raise ConfigError, naming ``feature``, unless the recipe has a supported modality."""
         if self.media not in supported:
             plurals = " or ".join(find_modality(name).plural for name in supported)
             raise ConfigError(f"{feature} needs a recipe of {plurals}, not of media `{self.media}`")
@@ -379,7 +455,7 @@ class Recipe:
 
     @cached_property
     def _root(self) -> str:
-        # It is sent with the recipe to workers, which may have another current folder.
+        """The workspace's absolute path, cached for workers that have another current folder."""
         return Storage(self.workspace).root
 
     @property
@@ -392,6 +468,7 @@ class Recipe:
         return self.downloads or self.generate
 
     def _check_hold_out(self) -> None:
+        """Raise ConfigError if the settings of the validation split are invalid."""
         check_range(self, ("hold_out",), 0, 0.5)
         if self.hold_out and not self.scores:
             raise ConfigError(
@@ -407,18 +484,22 @@ class Recipe:
         """Raise ConfigError if several token tables would be equal or are never used."""
         if self.tokenize is None or self.tokenize.noise_variants == 1:
             return
-        noise_variants, operator = self.tokenize.noise_variants, self.tokenize.operator
+
+        noise_variants = self.tokenize.noise_variants
+        operator = self.tokenize.operator
         rates = {name: getattr(operator, name) for name in self.noise_rates}
+        # Each kind of tokenizer has one setting that turns off the noise, whatever the rates are.
         if operator.tokenizer.bitwise and not operator.max_flipped:
             rates = {"max_flipped": 0.0}
         elif not operator.tokenizer.bitwise and operator.top_k == 1:
             rates = {"top_k": 0.0}
         if not any(rates.values()):
-            unused = " and ".join(f"tokenize.operator.{name}" for name in rates) or "the media"
+            cause = " and ".join(f"tokenize.operator.{name}" for name in rates) or "the media"
             raise ConfigError(
-                f"tokenize.noise_variants is {noise_variants}, but {unused} adds no noise, so that "
+                f"tokenize.noise_variants is {noise_variants}, but {cause} adds no noise, so that "
                 "all would be equal: set noise_variants to 1"
             )
+
         if self.pack and self.pack.repeats == 1 and self.decide.balance is None:
             raise ConfigError(
                 f"tokenize.noise_variants is {noise_variants}, but every document is packed once: "
@@ -439,59 +520,76 @@ class Recipe:
         return ("rate",)
 
     def score_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """All operators that run for a group, in order."""
+        """Return all operators that run for a group, with the steps that provide their inputs."""
         if not self.reads_stored(group):
             return self.media_operators(group)
         encoders = encoders_of(group.operators)
-        return (*(StoredFeatures(encoder.column) for encoder in encoders), *group.operators)
+        feature_readers = [StoredFeatures(encoder.column) for encoder in encoders]
+        return (*feature_readers, *group.operators)
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """The operators of a group that reads media, starting with the one that decodes."""
+        """Return a group's operators with the steps that decode the samples for this modality."""
         raise NotImplementedError
 
     def reads_stored(self, group: ScoreGroup) -> bool:
-        """Whether the columns of earlier groups are enough for a group, which opens no file."""
-        earlier = self.scores[: self.scores.index(group)] if group in self.scores else ()
-        known = {*SAMPLES.names, *group.columns.names}
-        for other in earlier:
-            known |= {*score_schema(self.media_operators(other)).names}
-            if other.gate in (None, group.gate):
-                known |= self.stored_features(other)
-        return bool(earlier) and all({*op.reads} <= known for op in group.operators)
+        """Return whether a group needs only stored columns, so that it opens no media files."""
+        earlier_groups = self.scores[: self.scores.index(group)] if group in self.scores else ()
+        available = {*SAMPLES.names, *group.columns.names}
+        for earlier in earlier_groups:
+            available.update(score_schema(self.media_operators(earlier)).names)
+            # With a different gate, the features may be missing for some of this group's samples.
+            if earlier.gate in (None, group.gate):
+                available |= self.stored_features(earlier)
+
+        has_all_inputs = all(available.issuperset(operator.reads) for operator in group.operators)
+        return bool(earlier_groups) and has_all_inputs
 
     def stored_features(self, group: ScoreGroup) -> set[str]:
-        """The features of encoders that later groups can take from a group's `embedding`."""
-        return set()  # the embedding of a clip, for example, is only that of its middle frame
+        """Return the encoder features that later groups can read from this group's embeddings."""
+        # By default there are none. A clip's embedding, for example, only covers its middle frame.
+        return set()
 
     @property
     def caption_rules(self) -> tuple[Rule, ...]:
-        """Rules for captioned samples."""
+        """The rules that filter samples after captioning."""
         return ()
 
     @property
     def endpoints(self) -> tuple[Any, ...]:
         """Operators that send requests to an endpoint."""
-        operators = [operator for group in self.scores for operator in group.operators]
-        judges = [operator for operator in operators if isinstance(operator, Endpoint)]
-        return (*judges, *([self.generate.operator] if self.generate else []))
+        endpoints: list[Any] = [
+            operator for operator in self.listed_operators if isinstance(operator, Endpoint)
+        ]
+        if self.generate:
+            endpoints.append(self.generate.operator)
+        return tuple(endpoints)
 
     @property
     def secrets(self) -> tuple[str, ...]:
-        """Names of the environment variables that workers need: the keys of endpoints."""
-        judges = [op for op in self.evaluate.operators or () if isinstance(op, Endpoint)]
-        return tuple(point.api_key_env for point in (*self.endpoints, *judges) if point.api_key_env)
+        """The names of the environment variables with API keys, which workers need."""
+        endpoints = list(self.endpoints)
+        for operator in self.evaluate.operators or ():
+            if isinstance(operator, Endpoint):
+                endpoints.append(operator)
+        return tuple(endpoint.api_key_env for endpoint in endpoints if endpoint.api_key_env)
 
     @property
     def modules(self) -> tuple[ModuleType, ...]:
         """The modules of all custom code, which a cluster's workers need."""
-        operators = [operator for group in self.scores for operator in group.operators]
-        operators += self.evaluate.operators or ()
-        names = [op.function for op in operators if isinstance(op, FunctionOperator)]
-        names += filter(None, [self.evaluate.function])
-        names += [source.kind for source in self.sources if source.is_custom]
-        objects = [type(self.tokenizer), *map(type, operators), *map(load, names)]
-        modules = {top_module(item): None for item in objects if not is_built_in(item)}
-        return tuple(m for m in modules if m.__name__ != "__main__")  # Ray pickles its classes
+        operators = self.listed_operators + list(self.evaluate.operators or ())
+        import_paths = [
+            operator.function for operator in operators if isinstance(operator, FunctionOperator)
+        ]
+        if self.evaluate.function:
+            import_paths.append(self.evaluate.function)
+        import_paths += [source.kind for source in self.sources if source.is_custom]
+
+        definitions: list[Any] = [type(self.tokenizer)]
+        definitions += [type(operator) for operator in operators]
+        definitions += [load(path) for path in import_paths]
+        modules = dict.fromkeys(top_module(item) for item in definitions if not is_built_in(item))
+        # Ray pickles the classes of the main script by itself.
+        return tuple(module for module in modules if module.__name__ != "__main__")
 
     @property
     def level(self) -> int | None:
@@ -510,7 +608,7 @@ class Recipe:
         return f"{self.tokens_name}-validation"
 
     def pools(self, curate_only: bool = False) -> dict[str, Pool]:
-        """The workers of every phase, by the place in the recipe."""
+        """Return each worker pool by its section's name. ``curate_only`` omits `tokenize`."""
         pools = {f"scores.{group.name}": group.pool for group in self.scores}
         for section in fields(self):
             pool = getattr(getattr(self, section.name), "pool", None)
@@ -520,23 +618,28 @@ class Recipe:
 
 
 def with_threshold(rules: tuple[Rule, ...], model: str) -> tuple[Rule, ...]:
-    """Return rules in which `$caption_threshold` is the model's value. Raises ConfigError."""
-    name = "$caption_threshold"
+    """Replace `$caption_threshold` in the rules by the caption similarity threshold of a model.
+
+    Raises ConfigError if a rule uses the placeholder, but no threshold is known for the model.
+    """
+    placeholder = "$caption_threshold"
 
     def fill(rule: Rule) -> Rule:
-        if rule.keep is None or name not in rule.keep:
+        if rule.keep is None or placeholder not in rule.keep:
             return rule
-        value = default_threshold(model, "caption", f"rule `{rule.name}`: {name}")
-        return replace(rule, keep=rule.keep.replace(name, str(value)))
+        value = default_threshold(model, "caption", f"rule `{rule.name}`: {placeholder}")
+        return replace(rule, keep=rule.keep.replace(placeholder, str(value)))
 
-    return tuple(map(fill, rules))
+    return tuple(fill(rule) for rule in rules)
 
 
 def with_media(sources: object, media: str) -> object:
-    """Return the plain values of a recipe's sources with the recipe's media as their default."""
+    """Add the recipe's ``media`` to each source that is a dict and does not set its own."""
     if not isinstance(sources, list | tuple):
         return sources
-    return [{"media": media, **s} if isinstance(s, dict) else s for s in sources]
+    return [
+        {"media": media, **source} if isinstance(source, dict) else source for source in sources
+    ]
 
 
 def check_unique(kind: str, names: Iterable[str]) -> None:
@@ -549,7 +652,7 @@ def check_unique(kind: str, names: Iterable[str]) -> None:
 
 
 def score_schemas(recipe: Recipe) -> list[pa.Schema]:
-    """Return the columns that each score group stores: those that no earlier group has."""
+    """Return the schema of each score group, without the columns that earlier groups store."""
     schemas: list[pa.Schema] = []
     for group in recipe.scores:
         schemas.append(score_schema(recipe.score_operators(group), schemas))

@@ -15,15 +15,16 @@ from nextscale.trainer.config import ReinforceConfig
 class RewardSource(Endpoint):
     """A server or a function that rates images. Raises ConfigError for invalid values."""
 
-    # Weight of each reward in the sum. Other rewards of the source are ignored.
+    # Maps the name of a reward to its weight in the total reward. Unlisted rewards are ignored.
     weights: dict[str, float]
-    # Instead of `base_url`: import path of a function, which receives a list of images [H, W, 3]
-    # uint8 and their prompts, and returns a list of numbers for each name. If it has a parameter
-    # `inputs`, it also receives the list of input images of each prompt.
+    # Import path of a reward function to use instead of a server at `base_url`. It receives a list
+    # of uint8 images [H, W, 3] and their prompts, and returns a list of numbers for each reward's
+    # name. If it has a parameter `inputs`, it also receives the input images of each prompt.
     function: str = ""
-    # Which prompts it rates: all, or only those with or without input images.
+    # Whether this source rates all prompts, or only the prompts with or without input images.
     applies_to: Literal["all", "with_inputs", "without_inputs"] = "all"
-    # How long to wait for a server that cannot be reached, before its groups are not trained.
+    # Seconds to wait for an unreachable reward server. After that, training skips the groups of
+    # images that it should have rated.
     wait_s: float = 3600.0
 
     def __post_init__(self) -> None:
@@ -34,7 +35,7 @@ class RewardSource(Endpoint):
             raise ConfigError(f"`weights` is {self.weights}, expected at least one number")
 
     def rates(self, has_inputs: bool) -> bool:
-        """Return whether it rates a prompt with, or without, input images."""
+        """Return whether this reward source applies to a prompt with or without input images."""
         return self.applies_to in ("all", "with_inputs" if has_inputs else "without_inputs")
 
     @property
@@ -44,18 +45,24 @@ class RewardSource(Endpoint):
 
 @dataclass(frozen=True, kw_only=True)
 class ReinforceRecipe(ReinforceConfig):
-    """A run with its prompts and rewards."""
+    """A reinforcement learning run, with its prompts and rewards."""
 
     # A text file with a prompt per line, a table WORKSPACE/documents/DATASET, or a list of them,
     # which take turns. A document's prompt is the texts and images before its first target.
     prompts: FilePath | tuple[FilePath, ...]
-    rewards: tuple[RewardSource, ...]  # servers or functions; the sum of their rewards is trained
-    # Whether a prompt, with its images, is a message of the user in ChatML; null: as in training.
+    # The servers or functions that rate images. Training maximises their weighted sum.
+    rewards: tuple[RewardSource, ...]
+    # Whether a prompt and its images are formatted as a ChatML user message. With null, prompts are
+    # formatted as in the model's training.
     chat: bool | None = None
-    aspect: str = "1:1"  # width:height; prompts with input images have that of their target
-    level: int | None = None  # of the images; null: that of the model's training
-    tokenizer: NamedTokenizer | None = None  # null: the built-in one that the model names
-    vocabulary: PathOrName = ""  # text vocabulary; "": that of Qwen2.5
+    # Aspect ratio of the generated images, as width:height. A prompt with input images uses the
+    # ratio of its target image instead.
+    aspect: str = "1:1"
+    # Resolution of the generated images. With null, it is the level that the model was trained on.
+    level: int | None = None
+    # The visual tokenizer. With null, it is the built-in tokenizer that the model names.
+    tokenizer: NamedTokenizer | None = None
+    vocabulary: PathOrName = ""  # The text vocabulary. If empty, the Qwen2.5 vocabulary is used.
 
     def __post_init__(self) -> None:
         super().__post_init__()

@@ -18,26 +18,28 @@ from nextscale.operators.operator import (
 )
 from nextscale.operators.pairs.pair_probe import PairProbe
 
-_COLUMNS = ("bytes", "caption", "text", "error")  # the prompt is both the caption and the text
+_COLUMNS = ("bytes", "caption", "text", "error")  # The prompt is both the caption and the text.
 _PAIR_COLUMNS = ("input_bytes", "mask_bytes", *PairProbe().writes.names)
 
 
 @dataclass(frozen=True, kw_only=True)
 class RewardOperators:
-    """The operators of a server, which run in this order."""
+    """The operators of a reward server."""
 
+    # The operators that rate images, in order. Every numeric column that they write is a reward.
     operators: tuple[NamedOperator, ...]
 
     def __post_init__(self) -> None:
         available = {*_COLUMNS, *_PAIR_COLUMNS}
         for operator in with_encoders(self.operators):
             check_declaration(operator)
-            if missing := set(operator.reads) - available:
+            missing = set(operator.reads) - available
+            if missing:
                 raise ConfigError(
                     f"{name_of(operator)} reads {', '.join(sorted(missing))}: add the operator "
                     "that writes it before this one"
                 )
-            available |= {*operator.writes.names}
+            available.update(operator.writes.names)
         if not self.names:
             raise ConfigError("the operators do not write any numbers: add one that does")
 
@@ -49,19 +51,27 @@ class RewardOperators:
     @property
     def without_inputs(self) -> list[Operator]:
         """The operators that can rate an image without input images."""
-        available, operators = {*_COLUMNS, *Probe.writes.names}, []
+        available = {*_COLUMNS, *Probe.writes.names}
+        operators = []
         for operator in with_encoders(self.operators):
             if available.issuperset(operator.reads):
-                available |= {*operator.writes.names}
-                operators += [operator] if operator in self.operators else []
+                available.update(operator.writes.names)
+                if operator in self.operators:  # This skips the encoders that were inserted.
+                    operators.append(operator)
         return operators
 
     def rate(
         self, images: list[bytes], prompts: list[str], inputs: Sequence[list[bytes]] = ()
     ) -> dict[str, list[float | None]]:
-        """Return the rewards of encoded images; null for images that an operator cannot rate.
+        """Run the operators on generated images, and return their rewards.
 
-        ``inputs`` is empty, or contains at least one input image for each image.
+        Args:
+            images: The encoded image files.
+            prompts: The prompt of each image.
+            inputs: For edits, at least one encoded input image per image. Otherwise, it is empty.
+
+        Returns:
+            One value per image for each reward's name, or None where an operator has failed.
         """
         operators = self.operators if inputs else self.without_inputs
         batch = pa.table(
@@ -77,6 +87,7 @@ class RewardOperators:
                 "input_bytes", pa.array(inputs, pa.list_(pa.large_binary()))
             )
             batch = batch.append_column("mask_bytes", pa.nulls(len(images), pa.large_binary()))
+
         probe: Operator = PairProbe() if inputs else Probe()
         for operator in (probe, *with_encoders(operators)):
             batch = apply(operator, batch)
@@ -84,5 +95,10 @@ class RewardOperators:
 
 
 def _number_columns(operators: Iterable[Operator]) -> list[str]:
-    fields = [field for operator in operators for field in operator.writes]
-    return [f.name for f in fields if pa.types.is_floating(f.type) or pa.types.is_integer(f.type)]
+    """Return the names of the numeric columns that the operators write."""
+    names = []
+    for operator in operators:
+        for column in operator.writes:
+            if pa.types.is_floating(column.type) or pa.types.is_integer(column.type):
+                names.append(column.name)
+    return names

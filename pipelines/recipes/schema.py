@@ -18,7 +18,7 @@ from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
 
-OTHER_RECIPES: dict[str, type] = {  # by `kinds.KINDS`
+OTHER_RECIPES: dict[str, type] = {  # The class for each of `kinds.KINDS`, except datasets.
     "mixture": Mixture,
     "comparison": Experiment,
     "decoder_training": TrainConfig,
@@ -30,7 +30,11 @@ OTHER_RECIPES: dict[str, type] = {  # by `kinds.KINDS`
 
 
 def recipe_schema() -> dict[str, Any]:
-    """Return one schema for the recipes of datasets, mixtures and training runs."""
+    """Return one JSON Schema for the recipes of datasets, mixtures and training runs.
+
+    It is a chain of if/then/else that selects a definition by a file's ``kind``, then by its
+    ``media``. The chain is built from the inside out, starting with the default.
+    """
     schema: dict[str, Any] = {"$ref": f"#/$defs/{DEFAULT_MODALITY}"}
     definitions = {}
     for media in MODALITIES:
@@ -39,6 +43,7 @@ def recipe_schema() -> dict[str, Any]:
         definitions[media]["properties"]["kind"] = {"const": "dataset"}
         has_media = {"properties": {"media": {"const": media}}, "required": ["media"]}
         schema = {"if": has_media, "then": {"$ref": f"#/$defs/{media}"}, "else": schema}
+
     for kind, class_ in OTHER_RECIPES.items():
         definitions[kind] = schema_of(class_)
         definitions[kind]["properties"]["kind"] = {"const": kind}

@@ -13,10 +13,12 @@ from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 
 
 def text_pool() -> Pool:
+    """Return worker settings with large batches, because texts are small."""
     return Pool(unit_rows=4096, batch_rows=256)
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
+    """Return the score groups of a text recipe without a `scores` section."""
     operators = (Language(), Minhash())
     return (ScoreGroup(name="heuristics", operators=operators, pool=text_pool()),)
 
@@ -25,7 +27,9 @@ def default_scores() -> tuple[ScoreGroup, ...]:
 class TextDocuments:
     """Documents of texts, instructions and chats."""
 
+    # Whether the loss covers all tokens, or only the responses of instructions and chats.
     loss_on: Literal["all", "responses"] = "all"
+    # The workers that build the documents.
     pool: Pool = field(default_factory=text_pool)
 
 
@@ -34,10 +38,11 @@ class TextRecipe(Recipe):
     """A recipe whose sources contain texts."""
 
     media: ClassVar[str] = "text"
-    samples_per_part: ClassVar[int] = 65_536  # for pages of 3 kB
+    samples_per_part: ClassVar[int] = 65_536  # This suits texts of about 3 kB.
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None
+    # How each kept text becomes a training document.
     documents: TextDocuments = field(default_factory=TextDocuments)
 
     @property

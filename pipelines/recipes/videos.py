@@ -27,6 +27,7 @@ from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGrou
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
+    """Return the score groups of a video recipe without a `scores` section."""
     return (
         ScoreGroup(name="heuristics", operators=(Clarity(), Motion())),
         ScoreGroup(name="models", operators=(Aesthetics(), Topics())),
@@ -37,10 +38,13 @@ def default_scores() -> tuple[ScoreGroup, ...]:
 class Clips:
     """How videos become clips, and which scores come with them."""
 
-    shots: Shots | None = None  # cuts videos where the scene changes; null keeps files and spans
-    probe: ClipProbe = field(default_factory=ClipProbe)  # which frames are decoded for scores
-    # Score column -> key of the metadata. A given number is used, other clips are scored.
+    # Cuts videos into clips where the scene changes. With null, each file or time span is one clip.
+    shots: Shots | None = None
+    probe: ClipProbe = field(default_factory=ClipProbe)  # Which frames are decoded for scoring.
+    # Maps a score column to a metadata key with precomputed scores. Only the clips without such a
+    # value are scored.
     given: dict[str, str] = field(default_factory=dict)
+    # The workers that cut videos into clips.
     pool: Pool = field(default_factory=lambda: Pool(unit_rows=32, batch_rows=8))
 
 
@@ -48,15 +52,23 @@ class Clips:
 class Frames:
     """Which frames of a clip become images of its document (see `FrameSelection`)."""
 
-    every_s: float = 2.0  # distance of the candidates; the paper uses 0.5 frames per second (5.4)
-    partner_gap_s: float = 0.125  # motion is measured between a candidate and this much later
+    # Seconds between two candidate frames. The paper uses 0.5 frames per second (section 5.4).
+    every_s: float = 2.0
+    # Seconds between a candidate frame and the later frame against which its motion is measured.
+    partner_gap_s: float = 0.125
+    # Maximum number of candidate frames per clip. Longer clips get evenly spaced candidates.
     max_candidates: int = 64
-    max_frames: int | None = None  # null: 5 up to level 512, 3 above
-    min_frames: int = 2
-    flow: Flow = field(default_factory=Flow)
-    dis_first: bool = True  # if `flow` is RAFT on a CPU: use it only where DIS is uncertain
+    # Maximum number of frames per document. With null, it is 5 up to level 512, and 3 above.
+    max_frames: int | None = None
+    min_frames: int = 2  # Minimum number of kept frames. A clip with fewer gets no document.
+    flow: Flow = field(default_factory=Flow)  # The optical flow method that measures motion.
+    # Whether to try the faster DIS optical flow first, and use RAFT only where DIS is uncertain.
+    # This only applies if `flow` is RAFT on a CPU.
+    dis_first: bool = True
+    # The thresholds that classify a candidate frame's motion, which decides whether it is kept.
     rule: MotionRule = field(default_factory=MotionRule)
-    limit_s: float = 60.0  # a clip that takes longer to decode fails
+    limit_s: float = 60.0  # Time limit for decoding one clip, in seconds. A slower clip fails.
+    # The workers that select the frames.
     pool: Pool = field(default_factory=lambda: Pool(unit_rows=16, batch_rows=4))
 
 
@@ -64,8 +76,11 @@ class Frames:
 class TransitionTexts:
     """The texts of a clip's document: its caption, and what happens between its frames."""
 
+    # The engine, model and prompt that describe what happens between two frames.
     operator: Transitions = field(default_factory=Transitions)
-    rules: tuple[Rule, ...] = ()  # for captioned clips, over all scores and caption columns
+    # Rules that filter clips after captioning. They may use all scores and caption columns.
+    rules: tuple[Rule, ...] = ()
+    # The workers that compute the transition texts.
     pool: Pool = field(default_factory=lambda: Pool(unit_rows=64, batch_rows=32))
 
 
@@ -78,14 +93,18 @@ class VideoRecipe(Recipe):
     inner_images: ClassVar[str] = "frames"
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
-    clips: Clips = field(default_factory=Clips)
-    frames: Frames = field(default_factory=Frames)
+    clips: Clips = field(default_factory=Clips)  # How videos are cut into clips and decoded.
+    frames: Frames = field(default_factory=Frames)  # Which frames of a clip enter its document.
+    # Where the texts come from that describe what happens between a clip's frames.
     transitions: TransitionTexts = field(default_factory=TransitionTexts)
+    # The resolution and quality at which documents store their frames.
     documents: LevelDocuments = field(default_factory=LevelDocuments)
 
     def __post_init__(self) -> None:
         self._convert_sections()
-        written = {n for group in self.scores for op in group.operators for n in op.writes.names}
+        written: set[str] = set()
+        for group in self.scores:
+            written.update(group.columns.names)
         for column, key in self.clips.given.items():
             if column not in written:
                 raise ConfigError(
@@ -120,35 +139,44 @@ class VideoRecipe(Recipe):
 
     @property
     def _candidates(self) -> CandidateFrames:
-        """The decoder of the frames among which `frames` selects, at the size for scores."""
-        section, probe = self.frames, self.clips.probe
+        """The operator that decodes every frame that a document might use, at the scoring size."""
+        probe = self.clips.probe
         try:
-            times = ClipProbe(
+            candidate_probe = ClipProbe(
                 short_side=probe.short_side,
                 crop_bars=probe.crop_bars,
-                every_s=section.every_s,
-                max_candidates=section.max_candidates,
+                every_s=self.frames.every_s,
+                max_candidates=self.frames.max_candidates,
                 partner_gap_s=None,
-                limit_s=section.limit_s,
+                limit_s=self.frames.limit_s,
             )
         except ValueError as error:
             raise ConfigError(f"`frames`: {error}") from None
-        return CandidateFrames(times)
+        return CandidateFrames(candidate_probe)
 
     @property
     def _probe(self) -> ClipProbe:
-        """The probe, with both frames of a pair at the size that optical flow needs."""
+        """The clip decoder, with its frames for motion large enough for every optical flow."""
         probe = self.clips.probe
-        flows = [o.flow for g in self.scores for o in g.operators if isinstance(o, Motion)]
-        side = max([probe.partner_short_side, *(flow.short_side for flow in flows)])
-        return replace(probe, partner_short_side=side)
+        short_side = probe.partner_short_side
+        for operator in self.listed_operators:
+            if isinstance(operator, Motion):
+                short_side = max(short_side, operator.flow.short_side)
+        return replace(probe, partner_short_side=short_side)
 
     def _for_clips(self, operator: Operator, group: ScoreGroup) -> Operator:
-        """Image operators run on each frame; operators that read frames or metadata run as is."""
-        keys = [self.clips.given[n] for n in operator.writes.names if n in self.clips.given]
-        given = keys[0] if keys else None
+        """Adapt an operator to clips, and pass it the metadata key of a precomputed score, if any.
+
+        Image operators are wrapped so that they run on frames. Other operators run on the clip.
+        """
+        metadata_keys = [
+            self.clips.given[column]
+            for column in operator.writes.names
+            if column in self.clips.given
+        ]
+        given_key = metadata_keys[0] if metadata_keys else None
         if isinstance(operator, Motion):
-            return replace(operator, given=given)
+            return replace(operator, given=given_key)
         if is_for_images(operator):
-            return FrameScores(operator, given, needs_all_images(operator, group.all_images))
+            return FrameScores(operator, given_key, needs_all_images(operator, group.all_images))
         return operator

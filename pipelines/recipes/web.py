@@ -22,6 +22,7 @@ from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGrou
 
 
 def default_scores() -> tuple[ScoreGroup, ...]:
+    """Return the score groups of a web or conversation recipe without a `scores` section."""
     pool = Pool(unit_rows=64, batch_rows=8)
     return (ScoreGroup(name="pages", operators=(WebText(), WebImages()), pool=pool),)
 
@@ -36,18 +37,22 @@ class WebRecipe(Recipe):
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     duplicates: TextDuplicates | None = None
+    # How each kept page or conversation becomes a training document.
     documents: LevelDocuments = field(default_factory=LevelDocuments)
 
     def __post_init__(self) -> None:
         super().__post_init__()
         if self.selection.level is not None:
             raise ConfigError("`web_images` has a `level`: set documents.level instead")
-        operators = [operator for group in self.scores for operator in group.operators]
-        for operator in filter(is_for_images, operators[: operators.index(self.selection)]):
-            raise ConfigError(
-                f"scores: {name_of(operator)} scores the images that `web_images` keeps: move it "
-                "after this operator, or to a later group"
-            )
+
+        operators = self.listed_operators
+        before_selection = operators[: operators.index(self.selection)]
+        for operator in before_selection:
+            if is_for_images(operator):
+                raise ConfigError(
+                    f"scores: {name_of(operator)} scores the images that `web_images` keeps: move "
+                    "it after this operator, or to a later group"
+                )
 
     @property
     def level(self) -> int:
@@ -72,31 +77,45 @@ class WebRecipe(Recipe):
     @property
     def selection(self) -> WebImages:
         """The operator that decides which images of a page are kept."""
-        return next(op for op in self.images_group.operators if isinstance(op, WebImages))
+        return next(
+            operator for operator in self.images_group.operators if isinstance(operator, WebImages)
+        )
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
-        """The group's operators. Those for images score all that the document will contain."""
+        """Return the group's operators for pages. Image operators score every kept image."""
         decoder = DecodedPage(self.selection.probe.short_side)
-        return with_decoder(decoder, list(map(self._for_pages, group.operators)))
+        operators = [self._for_pages(operator) for operator in group.operators]
+        return with_decoder(decoder, operators)
 
     def _for_pages(self, operator: Operator) -> Operator:
-        if isinstance(operator, WebImages):  # it judges images by the size that documents need
-            level, max_cropped = self.documents.level, self.documents.max_cropped
-            return replace(operator, level=level, max_cropped=max_cropped, sizes=self.image_sizes)
+        """Adapt an operator to web pages, which contain any number of images."""
+        if isinstance(operator, WebImages):  # It judges images by the size that documents need.
+            return replace(
+                operator,
+                level=self.documents.level,
+                max_cropped=self.documents.max_cropped,
+                sizes=self.image_sizes,
+            )
         if isinstance(operator, ReferenceImages):
             return PageReferences(operator, self._reference_scorers(operator))
         return FrameScores(operator, all_images=True) if is_for_images(operator) else operator
 
     def _reference_scorers(self, operator: ReferenceImages) -> tuple[Operator, ...]:
-        """Return the operators for the compared columns, with the recipe's embedding if any."""
-        operators = (each for group in self.scores for each in group.operators)
-        embedding = next((e for e in operators if isinstance(e, ImageEmbedding)), ImageEmbedding())
+        """Return the operators that compute the hashes or embeddings for decontamination.
+
+        If the recipe has an embedding operator, the comparison with the references uses it, too.
+        """
+        embedders = [
+            listed for listed in self.listed_operators if isinstance(listed, ImageEmbedding)
+        ]
+        embedding = embedders[0] if embedders else ImageEmbedding()
         scorers: dict[str, Operator] = {"hash": PerceptualHash(), "embedding": embedding}
         needed = [scorer for method, scorer in scorers.items() if method in operator.by]
         return (self.selection.probe, *with_encoders(needed))
 
     def reads_stored(self, group: ScoreGroup) -> bool:
-        compares_images = any(isinstance(op, ReferenceImages) for op in group.operators)
+        """Return whether stored columns suffice. Decontamination always opens a page's images."""
+        compares_images = any(isinstance(operator, ReferenceImages) for operator in group.operators)
         return not compares_images and super().reads_stored(group)
 
 
@@ -104,7 +123,8 @@ class WebRecipe(Recipe):
 class ConversationDocuments(LevelDocuments):
     """Documents of conversations. All images are stored at the same level."""
 
-    coordinates: Unit = "auto"  # of boxes and points in the messages, which follow the crop
+    # Unit of the box and point coordinates in the messages. They are adjusted to the crop.
+    coordinates: Unit = "auto"
 
 
 @dataclass(frozen=True, kw_only=True, repr=False)
@@ -127,6 +147,7 @@ class ConversationRecipe(WebRecipe):
         return ("rate", "condition_rate")
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:
+        """Return the same operators as for web pages, but keep images that appear repeatedly."""
         return tuple(
             replace(operator, keep_repeated=True) if isinstance(operator, WebImages) else operator
             for operator in super().media_operators(group)

@@ -1,4 +1,8 @@
-"""``nextscale init KIND PATH``: write a commented recipe for a folder of your data."""
+"""``nextscale init KIND PATH``: write a commented recipe for a folder of your data.
+
+Each modality has a template, its *starter*, in ``recipes/starters``. A starter is edited as text
+with regular expressions, so that its comments survive. If you change one, check the patterns here.
+"""
 
 import os
 import re
@@ -20,47 +24,49 @@ from nextscale.pipelines.run import check
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
-from nextscale.pipelines.sources.source import Source, all_modalities, find_modality
+from nextscale.pipelines.sources.source import Modality, Source, all_modalities, find_modality
 from nextscale.pipelines.workspace.caption_count import CaptionCount, count_captions
 from nextscale.pipelines.workspace.key_column import suggest_key_column
 from nextscale.pipelines.workspace.layouts import detect_layout
 
-# What a recipe contains for pairs without a published layout, by the pattern of their files.
+# The line that describes pairs in an unknown layout, by the pattern of their files.
 OTHER_PAIRS = {
     "": "columns: {images: [before, after], instruction: text}",
     "*.tar": 'columns: {tables: "*.tar", images: [input, output], instruction: json.instruction}',
 }
 # Starters with these sections are adapted to the captions that exist.
-CAPTIONS, TRANSITIONS = "\ncaptions:", "\ntransitions:"
+CAPTIONS = "\ncaptions:"
+TRANSITIONS = "\ntransitions:"
 CAPTIONER = """
 captions:
-  operator:                        # seconds per image on a CPU; larger models write better captions
+  operator:                        # Takes seconds per image on a CPU. Larger models write better.
     engine: transformers
     model: HuggingFaceTB/SmolVLM-256M-Instruct
     prompt: caption.txt
     max_tokens: 80
-    keep_given: true               # only write missing captions; false: replace all
-  similarity: {}                   # of the caption and the image
+    keep_given: true               # Only missing captions are written. `false` replaces all.
+  similarity: {}                   # Scores how well each caption matches its image.
   rules:
-    - {name: bad_caption, keep: "len(checks) = 0"}             # no loops, refusals or markup
-    - name: wrong_caption          # the encoder does not know trigger words such as "ohwx"
+    - {name: bad_caption, keep: "len(checks) = 0"}     # Rejects loops, refusals and markup.
+    - name: wrong_caption          # Short captions pass: they may be trigger words such as "ohwx".
       keep: (engine = 'given' AND length(text) < 20) OR text_similarity > $caption_threshold
   pool: {unit_rows: 16}
 """
 # The score group and the rule against unsafe images, which are comments in the starters.
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
-NEEDS_ENCODER = (  # lines and comments of the starter for images
-    r".*(- overlays|- image_embedding|name: (watermark|collage|similar),).*\n| +# this and the .*"
+# The lines and comments of the image starter that only apply with a downloaded encoder.
+NEEDS_ENCODER = (
+    r".*(- overlays|- image_embedding|name: (watermark|collage|similar),).*\n| +# This and the .*"
 )
-MAX_LEFT_OUT = 0.05  # share of images without a caption that is not worth a model
-MAX_WRITTEN = 1_000  # captions that are written without --captions: about two hours on a CPU core
+MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
+MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
 
 
 class NewRecipe(NamedTuple):
     """The file that `create_recipe` has written."""
 
     path: Path
-    notes: list[str]  # what was found in the data, and what the user has to change
+    notes: list[str]  # What was found in the data, and what the user has to change.
 
 
 def create_recipe(
@@ -74,79 +80,61 @@ def create_recipe(
     """Write a commented recipe for your data.
 
     Args:
-        media: images, videos, texts, web, conversations or pairs.
-        path: a folder, a file or a pattern; local, or a URL such as ``s3://bucket/photos``.
-        output: the file to write. Default: ``images.yaml``, for example.
-        offline: use the small bundled models instead of SigLIP 2 and the tokenizer `latent`.
-        captions: whether a small local model writes the missing captions of images. Default: if
-            more than 5% but at most 1,000 are missing.
+        media: The modality: images, videos, texts, web, conversations or pairs.
+        path: The data's folder, file or glob pattern. It may be a URL like ``s3://bucket/photos``.
+        output: The file to write. The default is named after ``media``, such as ``images.yaml``.
+        offline: Whether to use small bundled models instead of SigLIP 2 and the tokenizer `latent`.
+        captions: Whether a small local model writes the missing captions of images. By default, it
+            does if more than 5% but at most 1,000 are missing.
 
-    Raises ConfigError if the file exists, or ``path`` does not contain such data.
+    Returns:
+        The recipe's path, and notes about the data and about what to change.
+
+    Raises:
+        ConfigError: The output file exists, or ``path`` does not contain such data.
     """
-    by_plural = {modality.plural: modality for modality in all_modalities()}
-    if media not in by_plural:
-        for near in get_close_matches(media, by_plural, n=1):
-            command = shlex.join(["nextscale", "init", near, str(path)])
-            raise ConfigError(f"media is {media!r}: did you mean `{command}`?")
-        raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
-    output, notes = Path(output or f"{media}.yaml"), []
+    modality = _modality_by_plural(media, path)
+    output = Path(output or f"{media}.yaml")
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
-    modality = by_plural[media]
     if captions and (offline or CAPTIONS not in modality.starter.read_text(encoding="utf-8")):
         raise ConfigError("--captions is for `init images` without --offline: remove an option")
+
+    notes = []
+    columns: dict[str, str] = {}
     if "pairs" in modality.kinds:
-        kind, columns = detect_format(path), dict[str, str]()
+        kind = detect_format(path)
     else:
-        found, kind, columns = detect_layout(path, modality.name)
-        modality = find_modality(found)
+        detected_media, kind, columns = detect_layout(path, modality.name)
+        modality = find_modality(detected_media)
     if modality.plural != media:
         notes.append(f"{path} has tables of texts with images: using `init {modality.plural}`")
+
     text = modality.starter.read_text(encoding="utf-8")
-    lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
-    text = re.sub(r"path: PATH.*", lambda line: line[0] + lines, text)
-    # Recipes with one name would replace each other's tables.
-    name = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or media
-    values = {
-        "format: KIND": kind,
-        "KIND": kind,
-        "PATH": yaml.safe_dump(_path_from(output, path), allow_unicode=True, width=1e9).partition(
-            "\n"
-        )[0],
-        "RECIPE": str(output),
-        "DATASET": name,
-    }
-    text = re.sub("|".join(values), lambda word: values[word[0]], text)
+    column_lines = "".join(f"\n    {option}: {column}" for option, column in columns.items())
+    text = re.sub(r"path: PATH.*", lambda match: match[0] + column_lines, text)
+    text = _fill_placeholders(text, kind, path, output, default_name=media)
+
     if CAPTIONS in text or TRANSITIONS in text:
         count = CaptionCount()
-        with suppress(ConfigError):  # `check` reports it
+        with suppress(ConfigError):  # `check` reports it below.
             source = {"name": "mine", "kind": kind, "path": path, "media": modality.name}
             count = count_captions(build(Source, source | columns))
-        if CAPTIONS in text:
-            text, outcome = adapt_images(text, count, captions, offline)
-            if count.has_faces:
-                text = re.sub(r"(\ndocuments: \{.*?)\} +#", rf"\1, blur_boxes: {FACES}}}  #", text)
-                notes.append(
-                    f"the faces in `{FACES}` are blurred: to keep them, remove `blur_boxes`"
-                )
-        else:
-            outcome = (
-                "the documents of the others contain only frames. For a model to write texts "
-                f"between the frames, {modality.with_captioner}"
-            )
-        if count.num_samples:
-            is_relevant = count.num_missing or captions
-            notes.append(count.describe(modality.plural) + (f": {outcome}" if is_relevant else ""))
-        if names := ", ".join(count.other_fields):
-            notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
+        text, caption_notes = _adapt_to_captions(
+            text, modality, count, captions=captions, is_offline=offline
+        )
+        notes += caption_notes
     text = use_bundled_models(text) if offline else pin_models(text)
+
     is_table = modality.image_names_in and kind in ("parquet", "jsonl", "csv")
-    if needs_downloads := is_table and has_urls(path, kind, modality.name):
-        section = "downloads: {}                      # downloads the images, which are URLs"
+    needs_downloads = is_table and has_urls(path, kind, modality.name)
+    if needs_downloads:
+        section = "downloads: {}                      # Downloads the images from their URLs."
         text = text.replace("\nscores:", f"\n{section}\n\nscores:", 1)
     if needs_downloads or modality.is_crawled:
-        text, note = enable_safety(text, offline)
+        text, note = enable_safety(text, is_offline=offline)
         notes.append(note)
+
     output.parent.mkdir(parents=True, exist_ok=True)
     output.write_text(text, encoding="utf-8")
     with suppress(ConfigError):  # `check` reports it below.
@@ -159,17 +147,81 @@ def create_recipe(
     return NewRecipe(output, notes)
 
 
+def _modality_by_plural(media: str, path: str) -> Modality:
+    """Return the modality for a name such as "images". A typo raises ConfigError with a hint."""
+    by_plural = {modality.plural: modality for modality in all_modalities()}
+    if media in by_plural:
+        return by_plural[media]
+
+    close_matches = get_close_matches(media, by_plural, n=1)
+    if close_matches:
+        command = shlex.join(["nextscale", "init", close_matches[0], str(path)])
+        raise ConfigError(f"media is {media!r}: did you mean `{command}`?")
+    raise ConfigError(f"media is {media!r}: choose one of {', '.join(by_plural)}")
+
+
+def _fill_placeholders(text: str, kind: str, path: str, output: Path, default_name: str) -> str:
+    """Replace the words KIND, PATH, RECIPE and DATASET in a recipe template."""
+    # The dataset is named after its file, because equal names would replace each other's tables.
+    dataset = re.sub(r"[^a-zA-Z0-9]+", "-", output.stem).strip("-") or default_name
+    path_yaml = yaml.safe_dump(_path_from(output, path), allow_unicode=True, width=1e9)
+    values = {
+        "format: KIND": kind,  # For pairs, ``kind`` is a whole line from `detect_format`.
+        "KIND": kind,
+        "PATH": path_yaml.partition("\n")[0],
+        "RECIPE": str(output),
+        "DATASET": dataset,
+    }
+    return re.sub("|".join(values), lambda match: values[match[0]], text)
+
+
+def _adapt_to_captions(
+    text: str, modality: Modality, count: CaptionCount, *, captions: bool | None, is_offline: bool
+) -> tuple[str, list[str]]:
+    """Adapt an image or video recipe to the captions and face boxes found in the data.
+
+    Returns the new YAML text and notes for the user. See `adapt_images` for the arguments.
+    """
+    notes = []
+    if CAPTIONS in text:
+        text, outcome = adapt_images(text, count, captions=captions, is_offline=is_offline)
+        if count.has_faces:
+            text = _add_documents_option(text, f"blur_boxes: {FACES}")
+            notes.append(f"the faces in `{FACES}` are blurred: to keep them, remove `blur_boxes`")
+    else:
+        outcome = (
+            "the documents of the others contain only frames. For a model to write texts "
+            f"between the frames, {modality.with_captioner}"
+        )
+
+    if count.num_samples:
+        note = count.describe(modality.plural)
+        if count.num_missing or captions:
+            note += f": {outcome}"
+        notes.append(note)
+    names = ", ".join(count.other_fields)
+    if names:
+        notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
+    return text, notes
+
+
+def _add_documents_option(text: str, option: str) -> str:
+    """Append an option to the line ``documents: {...}  # comment`` of a recipe's YAML text."""
+    return re.sub(r"(\ndocuments: \{.*?)\} +#", rf"\1, {option}}}  #", text)
+
+
 def add_key_suggestion(recipe: Path) -> list[str]:
     """Add a ``key_column`` to a new recipe as a comment, and return the notes about it.
 
-    It stays a comment because only the first rows are checked, and a later repeat would fail.
+    It stays a comment because only the first rows are checked, and a later duplicate would fail.
     """
     [source] = load_recipe(str(recipe)).sources
     column = suggest_key_column(source)
     if column is None:
         return []
+
     option = f"# key_column: {column}"
-    line = f"    {option:<30} # identifies a row, instead of its URL, path or content"
+    line = f"    {option:<30} # Identifies a row, instead of its URL, path or content."
     text = recipe.read_text(encoding="utf-8")
     text = re.sub(r"(?m)^    path: .*", rf"\g<0>\n{line}", text, count=1)
     recipe.write_text(text, encoding="utf-8")
@@ -180,48 +232,71 @@ def add_key_suggestion(recipe: Path) -> list[str]:
 
 
 def _path_from(recipe: Path, path: str) -> str:
-    """Return a path of the command line as the file ``recipe`` has to contain it."""
+    """Make a relative path from the command line relative to the folder of the recipe's file."""
     folder = recipe.parent.resolve()
     is_unchanged = "://" in path or os.path.isabs(path) or folder == Path.cwd()
     return path if is_unchanged else os.path.relpath(path, folder)
 
 
 def adapt_images(
-    text: str, count: CaptionCount, captions: bool | None, is_offline: bool
+    text: str, count: CaptionCount, *, captions: bool | None, is_offline: bool
 ) -> tuple[str, str]:
-    """Return the starter for these images, and in words what it does with those without caption."""
+    """Adapt the image recipe so that images without a caption are captioned, dropped or kept.
+
+    Args:
+        text: The recipe's YAML text.
+        count: How many of the source's images have a usable caption.
+        captions: Whether a model writes the missing captions. With None, ``count`` decides.
+        is_offline: Whether to remove the operators and rules that need a downloaded model.
+
+    Returns:
+        The new text, and a note on what happens to the images without a caption.
+    """
     lacks_many = count.num_missing > MAX_LEFT_OUT * count.num_samples
     if captions is None:
         is_small = count.is_complete and count.num_missing <= MAX_WRITTEN
         captions = lacks_many and is_small and not is_offline
+
     if is_offline:
-        text = re.sub(NEEDS_ENCODER, "", text).replace("{semantic: {}}         # and ", "{}  # ")
+        text = re.sub(NEEDS_ENCODER, "", text)
+        text = text.replace("{semantic: {}}         # Also finds", "{}                     # Finds")
     if is_offline or captions or (lacks_many and not count.num_usable):
+        # The source's captions cannot be scored, or are scored later with the generated ones.
         text = re.sub(r".*(- similarity|wrong_caption|caption_similarity).*\n", "", text)
+
     if captions:
-        return re.sub(r"\ncaptions:\n(.+\n)+", CAPTIONER, text), (
+        text = re.sub(r"\ncaptions:\n(.+\n)+", CAPTIONER, text)
+        return text, (
             "a small local model writes the missing ones, in some seconds each on a CPU. "
             "With --no-captions, it does not"
         )
-    option = "use --captions" + " instead of --offline" * is_offline
+
+    option = "use --captions instead of --offline" if is_offline else "use --captions"
     if not lacks_many:
         return text, f"the others are left out. For a model to write theirs, {option}"
+
+    # Comment out the caption rule, and allow documents without text.
     text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
-    text = re.sub(r"(\ndocuments: \{.*?)\} +#", r"\1, allow_no_text: true}  #", text)
+    text = _add_documents_option(text, "allow_no_text: true")
     return text, f"the others are kept without text. For a model to write theirs, {option}"
 
 
 def use_bundled_models(text: str) -> str:
-    """Return a starter without the encoder and the tokenizer that need a download."""
-    bundled = "tokenizer: {use: nextscale}        # only for demonstrations: train with `latent`"
-    return re.sub(r"tokenizer: \{use: latent.*", bundled, re.sub(r"encoder:.*\n.*\n\n", "", text))
+    """Edit a recipe's YAML text so that it needs no download for its encoder and tokenizer."""
+    text = re.sub(r"encoder:.*\n.*\n\n", "", text)
+    bundled = "tokenizer: {use: nextscale}        # This is only for demos. Train with `latent`."
+    return re.sub(r"tokenizer: \{use: latent.*", bundled, text)
 
 
 def pin_models(text: str) -> str:
-    """Return a starter with the commits of its models, so that all machines use the same."""
+    """Pin each model in a recipe's YAML text to a commit, so that all machines load the same.
+
+    Raises ConfigError if the Hugging Face Hub is not reachable.
+    """
 
     def pin(line: re.Match[str]) -> str:
-        return f"{line[1]}{find_checkpoint(line[2]).identity}"
+        prefix, model = line.groups()
+        return f"{prefix}{find_checkpoint(model).identity}"
 
     try:
         return re.sub(r"(?m)^( +model: )(\S+)", pin, text)
@@ -231,17 +306,25 @@ def pin_models(text: str) -> str:
         ) from None
 
 
-def enable_safety(text: str, is_offline: bool) -> tuple[str, str]:
-    """Return a starter whose rule `unsafe` is not a comment, if its model exists, and a note."""
+def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
+    """Uncomment the NSFW classifier and its rule in a recipe's YAML text, if the model exists.
+
+    Returns the new text and a note for the user, which is a warning if the filter stays off.
+    """
+
+    def uncomment(lines: re.Match[str]) -> str:
+        return re.sub(r"(?m)^( +)# ", r"\1", lines[0])
+
     problem = "--offline has no model for it"
     if not is_offline:
-        [model] = re.findall(r"# +model: (\S+)", "".join(SAFETY.findall(text)))
+        safety_lines = "".join(SAFETY.findall(text))
+        [model] = re.findall(r"# +model: (\S+)", safety_lines)
         try:
             text = text.replace(model, find_checkpoint(model).identity)
         except ConfigError as error:
             problem = str(error)
         else:
-            text = SAFETY.sub(lambda lines: re.sub(r"(?m)^( +)# ", r"\1", lines[0]), text)
+            text = SAFETY.sub(uncomment, text)
             return text, (
                 f"the rule `unsafe` uses {model}, which needs seconds per image without a GPU"
             )
@@ -256,7 +339,7 @@ def has_urls(path: str, kind: str, media: str) -> bool:
     source = build(Source, {"name": "mine", "kind": kind, "path": path, "media": media})
     try:
         return find_url(source, list_source(source)) is not None
-    except ConfigError:  # the recipe has to state the columns
+    except ConfigError:  # The columns have unusual names, which the user has to add to the recipe.
         return False
 
 
@@ -273,10 +356,12 @@ def detect_format(path: str) -> str:
         except ConfigError:
             continue
         samples = index_files(source, files_table(tables[:1]))
-        if not next(samples, {"error": "empty"}).get("error"):
+        first_sample = next(samples, None)
+        if first_sample is not None and not first_sample.get("error"):
             return f"format: {name}"
+
     for pattern, line in OTHER_PAIRS.items():
-        columns = PairColumns(images=("?",), tables=pattern)
+        columns = PairColumns(images=("?",), tables=pattern)  # Any name will do for a listing.
         try:
             list_source(Source(name="mine", kind="pairs", columns=columns, path=path))
         except ConfigError:

@@ -1,17 +1,17 @@
 # Instructions and chats without images, for fine-tuning (paper, 3.2.4).
-# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
+# To change paths and rules, copy this file to the current folder. The mixtures then use your copy.
 
 media: text
 dataset: chats
 workspace: workspace/nextflow
 
-sources:                       # columns: messages, or prompt and response
-  - {name: chats, kind: jsonl, path: workspace/chats}     # or parquet
+sources:                       # Rows need `messages`, or `prompt` and `response`.
+  - {name: chats, kind: jsonl, path: workspace/chats}     # Parquet also works.
 
-duplicates: {near_text: {threshold: 0.8}}                 # and equal texts
+duplicates: {near_text: {threshold: 0.8}}                 # Finds similar and identical texts.
 
 decide:
-  rules:                       # applied in order; the first that fails is the reason
+  rules:                       # A sample is rejected by the first rule that it fails.
     - {name: repetition, keep: "repeated_line_fraction < 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 

@@ -1,5 +1,5 @@
-# Clips to interleaved documents with the rules of the paper (5.4), from a table such as Koala-36M's
-# that points into long videos.
+# Turns clips into interleaved documents with the paper's rules (5.4). The source is a table, such
+# as Koala-36M's, that points into long videos.
 #   nextscale run clips workspace=... sources.koala.path=...
 # Scores for aesthetics, clarity and motion are taken from the table (`given`) and computed for clips
 # without them. Our scores have other scales (clarity 0..1, motion in pixels per second at a short
@@ -10,11 +10,11 @@ dataset: clips
 workspace: workspace/nextflow
 
 sources:
-  - name: koala              # part of every sample's id
-    kind: csv                # or parquet, jsonl; a folder or tars of clips need no table
-    path: workspace/koala    # contains the tables, and the videos that their rows name
+  - name: koala              # The name is part of every sample's id.
+    kind: csv                # Parquet and JSONL also work. Folders or tars of clips need no table.
+    path: workspace/koala    # This folder has the tables and the videos that they refer to.
     video_column: videoID
-    start_column: timestamp  # one column may contain both: [start, end]
+    start_column: timestamp  # One column may contain both times, as [start, end].
     end_column: timestamp
 
 clips:
@@ -44,20 +44,20 @@ scores:
           animation: [a cartoon, a video game, computer graphics]
 
 decide:
-  rules:                     # applied in order; the first that fails is the reason
+  rules:                     # A sample is rejected by the first rule that it fails.
     - {name: too_long, keep: "duration_s <= 20"}
-    - {name: aesthetic, keep: "aesthetic > 4.3"}     # keeps the best 30% of the paper's clips
-    - {name: clarity, keep: "clarity > 0.7"}         # and this the clearest 50%
+    - {name: aesthetic, keep: "aesthetic > 4.3"}     # Keeps the best 30% of the paper's clips.
+    - {name: clarity, keep: "clarity > 0.7"}         # Keeps the clearest 50% of them.
     - {name: still, keep: "motion > 4"}
   balance:
     keep_rates: {person: 0.5, television news broadcast: 0.5}
 
-hold_out: 0.0001             # of the videos, with all of their clips
+hold_out: 0.0001             # Holds out this fraction of the videos, with all their clips.
 
-frames:                      # at most 5 frames up to level 512, 3 above
-  every_s: 2                 # 0.5 frames per second
+frames:                      # A document has at most 5 frames up to level 512, and 3 above.
+  every_s: 2                 # This gives 0.5 frames per second.
 
-transitions:                 # what happens between two frames: written by a VLM, or `none`
+transitions:                 # A VLM describes what happens between frames. `engine: none` skips it.
   operator:
     engine: openai
     model: Qwen/Qwen2.5-VL-7B-Instruct
@@ -66,7 +66,7 @@ transitions:                 # what happens between two frames: written by a VLM
 documents:
   level: 512
 
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize:
   operator: {level: 512}
 

@@ -8,16 +8,16 @@ scores:
   - name: models
     operators: [{use: similarity, encoder: {model: google/siglip2-base-patch16-224}}]
     pool: {unit_rows: 64}
-duplicates: {perceptual: null}     # only equal files, because all images of a scene look the same
+duplicates: {perceptual: null}     # Finds only identical files, as a scene's images all look alike.
 hold_out: 0.1
 
 captions: {operator: {engine: given}}
 documents: {level: 64}
 tokenize: {operator: {level: 64, batch_rows: 8}}
-pack: {packing: {tokens_per_pack: 500, token_slack: 1.1}}      # 8 images
+pack: {packing: {tokens_per_pack: 500, token_slack: 1.1}}      # A pack holds 8 images.
 
 train:
-  steps: 400                       # `compare` sets them
+  steps: 400                       # `compare` overrides the number of steps.
   optimizer: muon
   learning_rate: 8e-3
   weight_decay: 0.3

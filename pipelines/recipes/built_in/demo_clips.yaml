@@ -7,7 +7,7 @@ workspace: workspace/demo-clips
 
 sources:
   - name: clips
-    kind: folder             # captions are in sidecar files: a.mp4 and a.json
+    kind: folder             # Captions are in sidecar files: a.mp4 and a.json.
     path: workspace/demo-photos-clips
 
 scores:
@@ -19,12 +19,12 @@ scores:
     pool: {unit_rows: 4}
 
 decide:
-  rules:                     # applied in order; the first that fails is the reason
+  rules:                     # A sample is rejected by the first rule that it fails.
     - {name: too_short, keep: "duration_s >= 2"}
-    - {name: too_long, keep: "duration_s <= 20"}    # the paper's limit (5.4), as the next
-    - {name: still, keep: "motion > 4"}             # pixels per second at a short side of 256
+    - {name: too_long, keep: "duration_s <= 20"}    # This limit and the next are the paper's (5.4).
+    - {name: still, keep: "motion > 4"}             # Motion is in pixels/s at a short side of 256.
 
-frames:                      # a candidate every 2 s; its motion decides
+frames:                      # A frame is considered every 2 s, and kept depending on its motion.
   pool: {unit_rows: 4, batch_rows: 4}
 
 documents:

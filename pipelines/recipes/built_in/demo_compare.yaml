@@ -6,8 +6,8 @@ recipe: demo_captions
 variants:
   baseline: {}
   matching: {decide.rules: [{name: caption, top: 0.5, by: caption_similarity}]}
-  random_half: {decide.rules: [{name: coin, keep: "sample_id < '8'"}]}     # ids are hashes
+  random_half: {decide.rules: [{name: coin, keep: "sample_id < '8'"}]}     # Ids are hashes.
 tokens: 200_000
 seeds: 5
-sampling: {guidance: 1}            # guidance would hide much of what wrong captions do
-measure: colour_and_position       # the share of images that have both as in their prompt
+sampling: {guidance: 1}            # Guidance would hide much of what wrong captions do.
+measure: colour_and_position       # The fraction of images with the prompt's colour and position.

@@ -5,20 +5,20 @@ dataset: shapes
 workspace: workspace/shapes
 sources: [{name: shapes, kind: folder, path: workspace/shapes-images}]
 
-# No rules: those for photographs would reject most of these images.
+# There are no rules, because rules for photographs would reject most of these images.
 scores: [{name: files, operators: [perceptual_hash]}]
-duplicates: {perceptual: null}     # only equal files, because all images of a scene look the same
+duplicates: {perceptual: null}     # Finds only identical files, as a scene's images all look alike.
 hold_out: 0.06
 
 captions: {operator: {engine: given}}
-documents: {level: 128, inversion: 0.25}   # the model also learns to caption
+documents: {level: 128, inversion: 0.25}   # The model also learns to caption.
 tokenize: {operator: {level: 128, batch_rows: 8}}
 
 pack:
-  packing: {tokens_per_pack: 1750, token_slack: 1.1}          # 8 images
+  packing: {tokens_per_pack: 1750, token_slack: 1.1}          # A pack holds 8 images.
   cost_model: trained
   checkpointing: false
-  repeats: 4                        # in other packs, and with other captions dropped
+  repeats: 4                        # Each repeat lands in other packs, and drops other captions.
 
 train:
   steps: 3000
@@ -28,11 +28,11 @@ train:
   weight_decay: 0.3
   warmup_steps: 30
   decay: cosine
-  scale_alpha: 0                   # shapes differ at the fine scales
-  answer_weight: 10                # a caption has 7 tokens, and an image 204
+  scale_alpha: 0                   # Shapes differ at the fine scales.
+  answer_weight: 10                # A caption has 7 tokens, and an image 204.
   zero_stage: 0
   checkpoint_every: 600
-  num_threads: 1                   # `make demo-model` starts two ranks
+  num_threads: 1                   # `make demo-model` starts two ranks.
   restrict_text_vocabulary: true
   prompts: [a green triangle on the left, a blue square at the top, a red triangle on the right]
   model:

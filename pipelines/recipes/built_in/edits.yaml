@@ -10,20 +10,20 @@ workspace: workspace/nextflow
 
 sources:
   - {name: uniworld, kind: pairs, format: uniworld, path: workspace/UniWorld-V1}
-  - {name: realedit, kind: pairs, format: realedit, path: workspace/RealEdit}    # a table with URLs
+  - {name: realedit, kind: pairs, format: realedit, path: workspace/RealEdit}    # It lists URLs.
   - {name: sharegpt4o, kind: pairs, format: sharegpt4o, path: workspace/ShareGPT-4o-Image}
-  - name: synthetic            # Parquet, JSON, JSON Lines or CSV; images may be files or in the table
+  - name: synthetic            # Reads Parquet, JSON, JSONL or CSV, with paths or embedded images.
     kind: pairs
     path: workspace/synthetic-edits
     columns: {images: [input, output], instruction: instruction, edit_type: type}
 
-downloads: {}                  # the images of RealEdit
+downloads: {}                  # Downloads the images of RealEdit.
 
 scores:
-  - name: heuristics           # no models
+  - name: heuristics           # This group needs no models.
     operators: [perceptual_hash, pair_changes, edit_types]
     pool: {unit_rows: 128, batch_rows: 16}
-  - name: judge                # a VLM rates each pair that passes the cheap rules below
+  - name: judge                # A VLM rates each pair that passes the cheap rules below.
     gate: aspect_change < 1.02 AND shift < 1.5 AND changed_fraction >= 0.002
     operators:
       - use: judge
@@ -34,23 +34,24 @@ scores:
     pool: {unit_rows: 128}
 
 decide:
-  rules:                       # applied in order; the first that fails is the reason
+  rules:                       # A sample is rejected by the first rule that it fails.
     - {name: small, keep: "least(width, height, input_width, input_height) >= 512"}
     - {name: other_ratio, keep: "aspect_change < 1.02"}
     - {name: moved, keep: "shift < 1.5 AND abs(zoom - 1) < 0.005 OR edit_category = 'View'"}
     - {name: unchanged, keep: "changed_fraction >= 0.002"}
     - {name: bad_edit, keep: "least(edit_followed, edit_preserved) >= 4"}
-    # `nextscale workspace audit` finds subsets with more than 5% bad pairs, and prints a rule that drops them.
-  balance:                     # public datasets mostly add, remove and replace objects
+    # `nextscale workspace audit` finds subsets with more than 5% bad pairs, and prints a rule that
+    # drops them.
+  balance:                     # Public datasets mostly add, remove and replace objects.
     by: edit_category
     target: {Local: 0.5, Global: 0.2, Style: 0.1, Text: 0.1, View: 0.1}
     max_repeats: 2
 
-hold_out: 0.0001               # of the input images, with all of their edits
+hold_out: 0.0001               # Holds out this fraction of the input images, with all their edits.
 
 documents: {level: 1024, task: edit}
 
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize:
   operator: {level: 1024}
   pool: {batch_rows: 16}

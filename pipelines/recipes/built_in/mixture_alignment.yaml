@@ -1,8 +1,9 @@
-# Alignment: new embeddings alone, level 256: the mixture of the paper's Table 2.
+# Alignment at level 256, which trains only the new embeddings: the mixture of the paper's Table 2.
 #   nextscale pack mixture_alignment
 #
-# Shares are shares of tokens: the table's number of documents times their mean length. The number
-# of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
+# Each `share` is a fraction of the tokens: the table's number of documents times their mean length.
+# The number of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in
+# the paper's totals.
 #
 #   t2i             5M x    961 =      4.8G  49.97%  (100 of the caption + 860 codes + 1)
 #   i2t             5M x    962 =      4.8G  50.03%  (860 codes + 2 + 100 of the caption)
@@ -11,20 +12,20 @@
 kind: mixture
 name: alignment
 workspace: workspace/nextflow
-tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See train_tokenizer_full.
 
 components:
   - {name: t2i, recipe: photos.yaml, level: 256, share: 0.4997, tasks: [t2i]}
   - {name: i2t, recipe: understanding.yaml, level: 256, share: 0.5003}
 
-# The files of their held-out samples must not be trained on here either.
+# Later stages use these datasets. The files of their held-out samples are excluded here, too.
 later_recipes: [conversations.yaml, web_documents.yaml, edits.yaml, subjects.yaml]
 
-num_tokens: 9_600_000_000      # a random part of the data of pre-training
+num_tokens: 9_600_000_000      # Takes a random subset of the pre-training data.
 packing:
   tokens_per_pack: 20480
-  seed: 0                      # another in each stage, so that they select other documents
+  seed: 0                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1             # for classifier-free guidance
-split_at_images: false         # cut clips and pages that exceed a pack
+drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.
+split_at_images: false         # Whether to split clips and pages that do not fit into one pack.

@@ -1,8 +1,9 @@
 # Pre-training at level 1024: the mixture of the paper's Table 2.
 #   nextscale pack mixture_pretrain_1024
 #
-# Shares are shares of tokens: the table's number of documents times their mean length. The number
-# of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
+# Each `share` is a fraction of the tokens: the table's number of documents times their mean length.
+# The number of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in
+# the paper's totals.
 #
 #   text           47M x    470 =     22.1G  12.45%
 #   t2i            10M x  9,726 =     97.3G  54.82%  (100 of the caption + 9,625 codes + 1)
@@ -16,7 +17,7 @@
 kind: mixture
 name: pretrain-1024
 workspace: workspace/nextflow
-tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See train_tokenizer_full.
 
 components:
   - {name: text, recipe: texts.yaml, share: 0.1245}
@@ -25,11 +26,11 @@ components:
   - {name: edit-subjects, recipe: subjects.yaml, level: 1024, share: 0.0435}
   - {name: interleaved-clips, recipe: clips.yaml, level: 1024, share: 0.1096}
 
-num_tokens: 177_400_000_000    # a random part of the selected documents
+num_tokens: 177_400_000_000    # Takes a random subset of the selected documents.
 packing:
-  tokens_per_pack: 32768       # an edit with three inputs fits
-  seed: 3                      # another in each stage, so that they select other documents
+  tokens_per_pack: 32768       # An edit with three input images fits into one pack.
+  seed: 3                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1             # for classifier-free guidance
-split_at_images: true          # cut clips and pages that exceed a pack
+drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.
+split_at_images: true          # Whether to split clips and pages that do not fit into one pack.

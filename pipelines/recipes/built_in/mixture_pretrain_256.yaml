@@ -1,8 +1,9 @@
 # Pre-training at level 256: the mixture of the paper's Table 2.
 #   nextscale pack mixture_pretrain_256
 #
-# Shares are shares of tokens: the table's number of documents times their mean length. The number
-# of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
+# Each `share` is a fraction of the tokens: the table's number of documents times their mean length.
+# The number of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in
+# the paper's totals.
 #
 #   text          662M x    470 =    311.1G   9.74%
 #   t2i         1,891M x    961 =  1,817.3G  56.90%  (100 of the caption + 860 codes + 1)
@@ -11,12 +12,12 @@
 #   together                       3,193.7G          (the paper says 3.4T)
 #
 # A tenth of the photographs are captioning documents (6.7), here and in all later stages. Clips are
-# 8M of the interleaved documents (5.4). The share of conversations is our choice.
+# 8M of the interleaved documents (5.4). The fraction of conversations is our choice.
 
 kind: mixture
 name: pretrain-256
 workspace: workspace/nextflow
-tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See train_tokenizer_full.
 
 components:
   - {name: text, recipe: texts.yaml, share: 0.0974}
@@ -26,14 +27,14 @@ components:
   - {name: interleaved-clips, recipe: clips.yaml, level: 256, share: 0.0096}
   - {name: interleaved-pages, recipe: web_documents.yaml, level: 256, share: 0.1673}
 
-# The files of their held-out samples must not be trained on here either.
+# Later stages use these datasets. The files of their held-out samples are excluded here, too.
 later_recipes: [edits.yaml, subjects.yaml]
 
-num_tokens: null               # as many as possible if each document is used once
+num_tokens: null               # Packs as many tokens as possible without repeating a document.
 packing:
   tokens_per_pack: 20480
-  seed: 1                      # another in each stage, so that they select other documents
+  seed: 1                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1             # for classifier-free guidance
-split_at_images: true          # cut clips and pages that exceed a pack
+drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.
+split_at_images: true          # Whether to split clips and pages that do not fit into one pack.

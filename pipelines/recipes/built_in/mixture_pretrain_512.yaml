@@ -1,8 +1,9 @@
 # Pre-training at level 512: the mixture of the paper's Table 2.
 #   nextscale pack mixture_pretrain_512
 #
-# Shares are shares of tokens: the table's number of documents times their mean length. The number
-# of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
+# Each `share` is a fraction of the tokens: the table's number of documents times their mean length.
+# The number of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in
+# the paper's totals.
 #
 #   text          700M x    470 =    329.0G  18.36%
 #   t2i           345M x  3,620 =  1,248.9G  69.68%  (100 of the caption + 3,519 codes + 1)
@@ -15,7 +16,7 @@
 kind: mixture
 name: pretrain-512
 workspace: workspace/nextflow
-tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See train_tokenizer_full.
 
 components:
   - {name: text, recipe: texts.yaml, share: 0.1836}
@@ -25,11 +26,11 @@ components:
   - {name: interleaved-clips, recipe: clips.yaml, level: 512, share: 0.0202}
   - {name: interleaved-pages, recipe: web_documents.yaml, level: 512, share: 0.0202}
 
-num_tokens: null               # as many as possible if each document is used once
+num_tokens: null               # Packs as many tokens as possible without repeating a document.
 packing:
   tokens_per_pack: 20480
-  seed: 2                      # another in each stage, so that they select other documents
+  seed: 2                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1             # for classifier-free guidance
-split_at_images: true          # cut clips and pages that exceed a pack
+drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.
+split_at_images: true          # Whether to split clips and pages that do not fit into one pack.

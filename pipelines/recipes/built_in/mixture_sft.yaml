@@ -1,8 +1,9 @@
 # Supervised fine-tuning (SFT) at level 1024: the mixture of the paper's Table 2.
 #   nextscale pack mixture_sft
 #
-# Shares are shares of tokens: the table's number of documents times their mean length. The number
-# of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in the paper's totals.
+# Each `share` is a fraction of the tokens: the table's number of documents times their mean length.
+# The number of codes is the mean over the 41 schedules of Table 14. A text has 470 tokens, as in
+# the paper's totals.
 #
 #   text            5M x    470 =      2.4G  16.78%
 #   t2i             1M x  9,726 =      9.7G  69.44%  (100 of the caption + 9,625 codes + 1)
@@ -15,7 +16,7 @@
 kind: mixture
 name: sft
 workspace: workspace/nextflow
-tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # of train_tokenizer_full
+tokenizer: {use: nextscale, weights: model/tokenizer.safetensors}     # See train_tokenizer_full.
 
 components:
   - {name: text, recipe: chats.yaml, share: 0.1678}
@@ -27,11 +28,11 @@ components:
     where: "least(edit_followed, edit_preserved, edit_natural) >= 4.5"
     chat: true
 
-num_tokens: 14_000_000_000     # a random part of the selected documents
+num_tokens: 14_000_000_000     # Takes a random subset of the selected documents.
 packing:
-  tokens_per_pack: 32768       # an edit with three inputs fits
-  seed: 5                      # another in each stage, so that they select other documents
+  tokens_per_pack: 32768       # An edit with three input images fits into one pack.
+  seed: 5                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
-drop_captions: 0.1             # for classifier-free guidance
-split_at_images: false         # cut clips and pages that exceed a pack
+drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.
+split_at_images: false         # Whether to split clips and pages that do not fit into one pack.

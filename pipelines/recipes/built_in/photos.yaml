@@ -1,12 +1,12 @@
 # Images for generation (paper, 5.2), with captions by a VLM. All mixtures of the paper use them, each
 # at its level, and the later stages select the best with a `where`.
-# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
+# To change paths and rules, copy this file to the current folder. The mixtures then use your copy.
 
 dataset: photos
 workspace: workspace/nextflow
 
 sources:
-  - {name: photos, kind: webdataset, path: workspace/photos}     # or folder, parquet
+  - {name: photos, kind: webdataset, path: workspace/photos}     # Folders and Parquet also work.
 
 encoder: {model: google/siglip2-base-patch16-224}
 probe: {crop_bars: true}
@@ -16,22 +16,22 @@ scores:
     operators: [perceptual_hash, clarity, borders, colour]
   - name: models
     gate: least(width, height) >= 256
-    operators: [aesthetics, topics, image_embedding]     # `find-subjects` needs the embeddings
-  - name: ocr                  # the tokenizer is trained more often on images with text
+    operators: [aesthetics, topics, image_embedding]     # `find-subjects` needs the embeddings.
+  - name: ocr                  # The tokenizer is trained more often on images with text.
     gate: aesthetic > 4.3
     operators: [{use: text_in_image, recognize: false}]
 
 duplicates: {}
 
 decide:
-  rules:                       # applied in order; the first that fails is the reason
+  rules:                       # A sample is rejected by the first rule that it fails.
     - {name: small, keep: "least(width, height) >= 256"}
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: aesthetic, keep: "aesthetic > 4.3"}
-  balance: {share: 0.9}        # the largest topics lose a tenth of all images
+  balance: {share: 0.9}        # Drops a tenth of all images, taken from the largest topics.
 
-hold_out: 0.0001               # equal in all datasets, so that they choose the same images
+hold_out: 0.0001               # All datasets use this fraction, so they hold out the same images.
 
 captions:
   operator:
@@ -43,9 +43,9 @@ captions:
   rules: [{name: bad_caption, keep: "len(checks) = 0"}]
 
 documents:
-  level: 1024                  # the tokenizer is trained on these
-  inversion: 0.1               # this share becomes captioning documents (6.7)
+  level: 1024                  # The tokenizer is trained on the images at this level.
+  inversion: 0.1               # This fraction becomes captioning documents (6.7).
 
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize:
   operator: {level: 1024}

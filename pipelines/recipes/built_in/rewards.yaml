@@ -5,5 +5,5 @@ kind: rewards
 operators:
   - aesthetics
   - text_in_image
-  - text_rendering             # whether the image contains the quoted words of its prompt
+  - text_rendering             # Rates whether the image shows the words that its prompt quotes.
   - {use: edit_similarity, encoder: {model: google/siglip2-base-patch16-224}}

@@ -12,14 +12,15 @@ sources:
   - name: found
     kind: pairs
     path: workspace/found-subjects
-    columns: {images: [inputs, output], instruction: ""}     # `judge` writes the instructions
+    columns: {images: [inputs, output], instruction: ""}     # `judge` writes the instructions.
 
 scores:
   - name: judge
     operators:
       - use: judge
-        prompt: judge_same_subject.txt                       # same_subject, subject_instruction
-        images: [input_bytes, image]                         # all inputs, and the output
+        # This prompt writes the columns `same_subject` and `subject_instruction`.
+        prompt: judge_same_subject.txt
+        images: [input_bytes, image]                         # Shows all inputs and the output.
         base_url: http://localhost:8000/v1
         model: Qwen/Qwen3-VL-8B-Instruct
     pool: {unit_rows: 128}
@@ -27,13 +28,13 @@ scores:
 decide:
   rules:
     - {name: small, keep: "least(width, height, input_width, input_height) >= 512"}
-    - {name: other_subject, keep: "same_subject >= 0.5"}     # a local judge gives a probability
+    - {name: other_subject, keep: "same_subject >= 0.5"}     # A local judge gives a probability.
 
 hold_out: 0.0001
 
 documents: {level: 512, task: subject, instruction: subject_instruction}
 
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize:
   operator: {level: 512}
 

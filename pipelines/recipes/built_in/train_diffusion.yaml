@@ -5,15 +5,15 @@
 # tokenize_offline/diffusion/training.py.
 
 kind: diffusion_training
-tokenized_dataset: demo # recipe of images; its tokenizer is used
-output: workspace/decoder # the decoder, its log and its checkpoints
-steps: 50_000 # at the size of the images
-double_steps: 10_000 # then at twice the size, with sources that are large enough
-batch_size: 32 # per GPU
+tokenized_dataset: demo # The recipe that provides the images and the tokenizer.
+output: workspace/decoder # Receives the decoder, its log and its checkpoints.
+steps: 50_000 # Number of steps at the size of the tokenized images.
+double_steps: 10_000 # Number of further steps at twice the size, on large enough source images.
+batch_size: 32 # Number of images per GPU.
 learning_rate: 0.0002
-sample_every: 2_000 # steps between sample images in TensorBoard
+sample_every: 2_000 # Number of steps between sample images in TensorBoard.
 
-decoder: # this small network is trained in full
+decoder: # This small network is trained in full.
   channels: [128, 256, 384]
   num_layers: 3
   # With LoRA instead, on a pretrained network (folder or hub id), which also reads the captions:

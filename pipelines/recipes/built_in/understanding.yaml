@@ -1,12 +1,13 @@
 # Images for captioning (paper, 5.1): also documents, charts and scene text, whose captions a VLM
 # rewrites. Their looks do not matter, so no rule uses the aesthetic score.
-# For your own paths and rules, copy this file to the current folder: the mixtures then use the copy.
+# To change paths and rules, copy this file to the current folder. The mixtures then use your copy.
 
 dataset: understanding
 workspace: workspace/nextflow
 
 sources:
-  - {name: captioned, kind: webdataset, path: workspace/captioned-images}     # or folder, parquet
+  # Folders and Parquet also work.
+  - {name: captioned, kind: webdataset, path: workspace/captioned-images}
 
 scores:
   - name: heuristics
@@ -15,7 +16,7 @@ scores:
 duplicates: {}
 
 decide:
-  rules:                       # applied in order; the first that fails is the reason
+  rules:                       # A sample is rejected by the first rule that it fails.
     - {name: small, keep: "least(width, height) >= 256"}
     - {name: blurred, keep: "clarity > 0.3"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
@@ -27,11 +28,11 @@ captions:
     engine: openai
     base_url: http://localhost:8000/v1
     model: Qwen/Qwen3-VL-8B-Instruct
-    prompt: refine.txt         # corrects and completes the given caption
+    prompt: refine.txt         # Corrects and completes the given caption.
   rules: [{name: bad_caption, keep: "len(checks) = 0"}]
 
 documents: {level: 256, task: i2t}
 
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize:
   operator: {level: 256}

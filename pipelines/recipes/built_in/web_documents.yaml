@@ -11,47 +11,50 @@ dataset: pages
 workspace: workspace/nextflow
 
 sources:
-  - name: pages              # part of every sample's id
-    kind: jsonl              # or parquet, with two columns of lists
+  - name: pages              # The name is part of every sample's id.
+    kind: jsonl              # Parquet with two list columns also works.
     path: workspace/web-pages
 
 scores:
   - name: pages
     operators:
       - web_text
-      - use: web_images      # selects images; a column states why each of the others is rejected
-        min_side: 150        # pixels, and at most 2:1, as OBELICS filters its pages
+      - use: web_images      # Selects a page's images, and records why it rejects the others.
+        min_side: 150        # Like OBELICS, require 150 pixels and an aspect ratio up to 2:1.
         max_ratio: 2.0
         min_clarity: 0.3
-        aesthetics: {}       # a model's score, for images that pass the limits above
+        aesthetics: {}       # A model scores the images that pass the limits above.
         min_aesthetic: 4.0
-        max_images: 30       # per page; later images are ignored
+        max_images: 30       # Further images of a page are ignored.
     pool: {unit_rows: 64, batch_rows: 16}
 
-duplicates:                  # pages with equal texts and images, or with similar texts
+duplicates:                  # Finds pages with identical texts and images, or with similar texts.
   near_text: {threshold: 0.8}
   prefer: [num_images_kept]
 
 decide:
-  rules:                     # applied in order; the first that fails is the reason
+  rules:                     # A sample is rejected by the first rule that it fails.
     - {name: images, keep: "num_images_kept BETWEEN 1 AND 30"}
-    - {name: lost_images, keep: "num_images_kept >= 0.5 * num_images"}  # the text refers to them
+    # A page must keep half of its images, because its text refers to them.
+    - {name: lost_images, keep: "num_images_kept >= 0.5 * num_images"}
     - {name: words, keep: "num_words BETWEEN 20 AND 20000"}
-    - {name: words_per_image, keep: "num_words >= 10 * num_images_kept"}  # galleries have few words
+    # Galleries have few words.
+    - {name: words_per_image, keep: "num_words >= 10 * num_images_kept"}
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
-    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}  # Gopher
+    # The repetition limits are from Gopher.
+    - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
 hold_out: 0.0001
 
 documents:
-  level: 256                 # an image that is too small for it is removed, the page stays
+  level: 256                 # Images that are too small for this level are removed from the page.
   pool: {unit_rows: 64, batch_rows: 16}
 
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize:
   operator: {level: 256}
 
 pack:
   packing: {tokens_per_pack: 20480}
-  split_at_images: true      # a page longer than a pack is cut between its images
+  split_at_images: true      # A page longer than a pack is cut between its images.

@@ -3,35 +3,35 @@
 
 media: conversation
 dataset: DATASET
-workspace: workspace/DATASET       # or s3://bucket/folder
+workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
 
 sources:
-  - name: mine                     # part of every sample's id: do not change it later
-    kind: KIND                     # jsonl (also JSON arrays) or parquet
+  - name: mine                     # The name is part of every sample's id. Do not change it later.
+    kind: KIND                     # Choose jsonl (which also reads JSON arrays) or parquet.
     path: PATH
-    # image_folder: images         # if the paths of the images start in another folder
+    # image_folder: images         # Set this if the image paths are relative to another folder.
 
-# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+# blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 
 scores:
   - name: turns
-    operators: [web_text, web_images]          # measure the texts, and each image
+    operators: [web_text, web_images]          # They measure the texts and each image.
     pool: {unit_rows: 64, batch_rows: 16}
-  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   operators:
-  #     - use: image_classifier    # the highest score of all images
+  #     - use: image_classifier    # Reports the highest score among all images.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-duplicates: {}                     # equal texts about equal images
+duplicates: {}                     # Finds conversations with identical texts and images.
 
 decide:
-  rules:                           # applied in order
-    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
-    - {name: images, keep: "num_images_kept = num_images"}     # the texts need all of them
+  rules:                           # A sample is rejected by the first rule that it fails.
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
+    - {name: images, keep: "num_images_kept = num_images"}     # The texts need all their images.
     - {name: copy, keep: "NOT exact_duplicate"}
 
-documents: {level: 256}            # smaller images are rejected
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+documents: {level: 256}            # Images that are too small for this resolution are rejected.
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}}

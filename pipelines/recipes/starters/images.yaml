@@ -3,69 +3,71 @@
 #   nextscale pack RECIPE       when you are satisfied with the selection
 
 dataset: DATASET
-workspace: workspace/DATASET       # or s3://bucket/folder
+workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
 
 sources:
-  - name: mine                     # part of every sample's id: do not change it later
-    kind: KIND                     # folder, webdataset, parquet or csv
+  - name: mine                     # The name is part of every sample's id. Do not change it later.
+    kind: KIND                     # Choose folder, webdataset, parquet or csv.
     path: PATH
 
-# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+# blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 
-encoder:                           # a hub id or a folder
-  model: google/siglip2-base-patch16-224  # 1.5 GB, downloaded once
+encoder:                           # The model is a Hugging Face Hub id or a folder.
+  model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
 
-probe: {crop_bars: true}           # remove the bars of letterboxed and padded images
+probe: {crop_bars: true}           # Remove the bars of letterboxed and padded images.
 
-scores:                            # one table per group; adding a group recomputes no other
-  - name: heuristics               # no models: runs on every image
+scores:                            # Each group has its own table. Adding one recomputes no other.
+  - name: heuristics               # This group needs no models, and scores every image.
     operators: [perceptual_hash, clarity, borders, colour]
   - name: models
-    gate: least(width, height) >= 256          # SQL over earlier groups
-    operators:                     # add your own: {use: my_module:MyOperator}
+    gate: least(width, height) >= 256          # Only images that pass this SQL test are scored.
+    operators:                     # Add your own: {use: my_module:MyOperator}.
       - aesthetics
-      - signature                  # reads text at the top and the bottom edge
-      - topics                     # this and the following share one pass of the encoder
-      - overlays                   # watermarks and collages
-      - similarity                 # of the image and its caption
-      - image_embedding            # for semantic duplicates, search and learned scores
-    pool: {unit_rows: 64}          # uses all GPUs, or else all cores
-  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+      - signature                  # Reads text at the top and bottom edges.
+      - topics                     # This and the following operators share one encoder pass.
+      - overlays                   # Detects watermarks and collages.
+      - similarity                 # Scores how well the caption matches the image.
+      - image_embedding            # Enables semantic deduplication, search and learned scores.
+    pool: {unit_rows: 64}          # The workers use all GPUs, or else all cores.
+  # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: least(width, height) >= 256
   #   operators:
-  #     - use: image_classifier    # sexual content; add the class `low` for suggestive images
+  #     - use: image_classifier    # Detects sexual content. Add `low` for suggestive images.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-duplicates: {semantic: {}}         # and exact and perceptual; the best that passes the rules stays
+# Among duplicates, the best image that passes the other rules stays.
+duplicates: {semantic: {}}         # Also finds exact and perceptual copies.
 
 decide:
-  rules:                           # applied in order; a new threshold needs seconds, not a GPU
-    - name: small                  # also before img2dataset has enlarged the image
+  rules:                           # Rules apply in order. A new threshold takes seconds and no GPU.
+    - name: small                  # Also checks the size before img2dataset enlarged the image.
       keep: >-
         least(width, height, (metadata ->> 'original_width')::INT,
         (metadata ->> 'original_height')::INT) >= 256
-    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: blurred, keep: "clarity > 0.3"}
-    - {name: watermark, keep: "watermark < 0.75"}      # for SigLIP 2, as the next
+    - {name: watermark, keep: "watermark < 0.75"}      # This limit and the next suit SigLIP 2.
     - {name: collage, keep: "collage < 0.3"}
-    - {name: signature, keep: "signature < 0.7"}       # also addresses and date stamps
+    - {name: signature, keep: "signature < 0.7"}       # Also rejects addresses and date stamps.
     - {name: frame, keep: "border_fraction < 0.02"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
-    - {name: similar, keep: "NOT semantic_duplicate"}  # cropped or mirrored, or a very similar shot
-    # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # such as "image removed"
+    - {name: similar, keep: "NOT semantic_duplicate"}  # Rejects crops, flips and very close shots.
+    # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # Rejects "image removed".
     - {name: aesthetic, keep: "aesthetic > 3.9"}
-    - name: wrong_caption          # the encoder does not know trigger words such as "ohwx"
+    - name: wrong_caption          # Short captions pass: they may be trigger words such as "ohwx".
       keep: caption IS NULL OR length(caption) < 20 OR caption_similarity > $caption_threshold
-  # balance: {cap: 10000}          # at most this many images per topic
+  # balance: {cap: 10000}          # Keeps at most this many images per topic.
 
 captions:
   operator:
-    engine: given                  # of the source; `transformers` or `openai`: a model writes them
-    keep_given: true               # a model only writes missing captions; false: it replaces all
-  rules: [{name: bad_caption, keep: "len(checks) = 0"}]        # no loops, file names or markup
+    # `given` uses the source's captions. With `transformers` or `openai`, a model writes them.
+    engine: given
+    keep_given: true               # A model only writes missing captions. `false` replaces all.
+  rules: [{name: bad_caption, keep: "len(checks) = 0"}]  # Rejects loops, file names and markup.
 
-documents: {level: 256}            # 256, 512 or 1024: images are stored at this size
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+documents: {level: 256}            # Images are stored at this resolution: 256, 512 or 1024.
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}}

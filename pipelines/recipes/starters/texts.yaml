@@ -3,22 +3,22 @@
 
 media: text
 dataset: DATASET
-workspace: workspace/DATASET       # or s3://bucket/folder
+workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
 
 sources:
-  - name: mine                     # part of every sample's id: do not change it later
-    kind: KIND                     # jsonl or parquet
-    path: PATH                     # columns: text, or messages, or prompt and response
+  - name: mine                     # The name is part of every sample's id. Do not change it later.
+    kind: KIND                     # Choose jsonl or parquet.
+    path: PATH                     # Rows need `text`, or `messages`, or `prompt` and `response`.
 
-duplicates: {near_text: {threshold: 0.8}}                      # and equal texts
+duplicates: {near_text: {threshold: 0.8}}                      # Finds similar and identical texts.
 
 decide:
-  rules:                           # applied in order
+  rules:                           # A sample is rejected by the first rule that it fails.
     - {name: english, keep: "language = 'en' AND language_score > 0.5"}
-    - {name: words, keep: "num_words BETWEEN 50 AND 100000"}   # limits of Gopher, as the next
+    - {name: words, keep: "num_words BETWEEN 50 AND 100000"}   # This and the next follow Gopher.
     - {name: repetition, keep: "repeated_line_fraction < 0.3 AND top_2gram_fraction < 0.2"}
     - {name: copy, keep: "NOT (exact_duplicate OR near_text_duplicate)"}
 
-documents: {loss_on: all}          # responses: no loss on questions
+documents: {loss_on: all}          # With `responses`, the questions get no loss.
 tokenize: {}
 pack: {packing: {tokens_per_pack: 20480}}

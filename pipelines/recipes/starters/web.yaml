@@ -3,35 +3,35 @@
 
 media: web
 dataset: DATASET
-workspace: workspace/DATASET       # or s3://bucket/folder
+workspace: workspace/DATASET       # All tables go here. s3://bucket/folder also works.
 
 sources:
-  - name: mine                     # part of every sample's id: do not change it later
-    kind: KIND                     # jsonl or parquet
-    path: PATH                     # columns: texts and images, two lists of equal length
+  - name: mine                     # The name is part of every sample's id. Do not change it later.
+    kind: KIND                     # Choose jsonl or parquet.
+    path: PATH                     # Rows need `texts` and `images`, two lists of equal length.
 
-# blocklist: {domains: domains.txt, md5: md5.txt}     # also urls, sha256 and pdq
+# blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
 
 scores:
   - name: pages
     operators:
       - web_text
-      - {use: web_images, min_side: 150, max_ratio: 2.0, min_clarity: 0.3}   # selects images
+      - {use: web_images, min_side: 150, max_ratio: 2.0, min_clarity: 0.3}   # Selects the images.
     pool: {unit_rows: 64, batch_rows: 16}
-  # - name: safety                 # for the rule `unsafe`; seconds per image without a GPU
+  # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   operators:
-  #     - use: image_classifier    # the highest score of the kept images
+  #     - use: image_classifier    # Reports the highest score among the kept images.
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
 decide:
-  rules:                           # applied in order
-    # - {name: unsafe, keep: "nsfw < 0.5"}     # needs the score group `safety`
+  rules:                           # A sample is rejected by the first rule that it fails.
+    # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: images, keep: "num_images_kept BETWEEN 1 AND 30"}
     - {name: words, keep: "num_words BETWEEN 20 AND 20000"}
     - {name: english, keep: "language = 'en' AND language_score > 0.3"}
 
 documents: {level: 256}
-tokenizer: {use: latent}           # codes of a published autoencoder (0.3 GB, downloaded once)
+tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}
