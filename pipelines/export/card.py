@@ -1,5 +1,6 @@
 """The dataset card of an export: its features, sources, captions, rules, models and licences."""
 
+import itertools
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -17,21 +18,21 @@ from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.export.examples import ALL_FIELDS, Inputs, Settings
 from nextscale.pipelines.export.formats import IMAGE, SPLIT_FOLDERS, file_columns
 from nextscale.pipelines.export.shards import LISTS
-from nextscale.pipelines.export.summaries import Counts
+from nextscale.pipelines.export.summaries import Counts, count_split
 from nextscale.pipelines.phases.summary.funnel import NOT_SAMPLES, funnel
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import LICENCE_KEYS
 
-MAX_ROWS = 50  # of the tables of licences and domains
+MAX_ROWS = 50  # The card lists at most this many licences and domains.
 _FILES = {"webdataset": "**/*.tar", "parquet": "**/*.parquet", "imagefolder": "**"}
-_EXAMPLES = {  # the task on Hugging Face, and the plural
+_EXAMPLES = {  # The Hugging Face task and the plural noun for each kind of example.
     "image": ("text-to-image", "images"),
     "edit": ("image-to-image", "edits"),
     "clip": ("text-to-video", "clips"),
     "messages": ("image-text-to-text", "documents with messages"),
 }
 _SPELLINGS = (str.lower, str.upper, str.title)
-# The rows of a source that is an export have their fields in `metadata`.
+# If a source is itself an export, the original fields are nested under the key `metadata`.
 _FIELDS = (
     "coalesce(try_cast(try_cast(metadata AS JSON) ->> '$.metadata' AS JSON), "
     "try_cast(metadata AS JSON))"
@@ -44,64 +45,92 @@ Rows = list[tuple[Any, ...]]
 
 
 def write_card(recipe: Recipe, export: Storage, inputs: Inputs, counts: Counts) -> None:
-    """Write README.md, whose header gives Hugging Face's `datasets` the files and their types."""
+    """Write the dataset card README.md, whose header lets Hugging Face `datasets` load the export.
+
+    Args:
+        recipe: The exported dataset.
+        export: The export's folder, in which all shards are already written.
+        inputs: The export's settings and the schema of its rows.
+        counts: The numbers of exported rows, from `count_rows`.
+    """
     settings = inputs.settings
-    train, validation = (sum(counts.get(split, {}).values()) for split in SPLIT_FOLDERS)
-    rules = [
-        (rule.name, f"`{rule.keep}`" if rule.keep else f"the best {rule.top:.0%} by `{rule.by}`")
-        for rule in (*recipe.decide.rules, *recipe.caption_rules)
+    num_train = count_split(counts, "train")
+    num_validation = count_split(counts, "validation")
+    _, plural = _EXAMPLES[settings.example]
+
+    rules = []
+    for rule in (*recipe.decide.rules, *recipe.caption_rules):
+        condition = f"`{rule.keep}`" if rule.keep else f"the best {rule.top:.0%} by `{rule.by}`"
+        rules.append((rule.name, condition))
+    models = [
+        (name_of(operator), _model(encoder_of(operator) or operator))
+        for operator in recipe.listed_operators
     ]
-    operators = [operator for group in recipe.scores for operator in group.operators]
-    models = [(name_of(op), _model(encoder_of(op) or op)) for op in operators]
-    steps = [s for s in funnel(recipe.storage, recipe.dataset) if not s[0].startswith(NOT_SAMPLES)]
-    steps += [("exported for training, with repeats", train), ("for validation", validation)]
+
+    steps = [
+        (step, count)
+        for step, count in funnel(recipe.storage, recipe.dataset)
+        if not step.startswith(NOT_SAMPLES)
+    ]
+    steps.append(("exported for training, with repeats", num_train))
+    steps.append(("for validation", num_validation))
+
     with catalog.connect(recipe.storage, views=False) as con:
         _create_exported(con, recipe, export)
-        licences, texts, domains = _licences(con), _texts(con, recipe), _domains(con)
+        licences = _count_licences(con)
+        texts = _count_text_authors(con, recipe)
+        domains = _count_domains(con)
+
     sections = [
         f"---\n{yaml.safe_dump(_header(settings, inputs.schema, counts), sort_keys=False)}---",
         f"# {recipe.dataset}",
-        f"{train:,} {_EXAMPLES[settings.example][1]} for training, including repeats, and "
-        f"{validation:,} for validation, selected with nextscale. {_describe(recipe, settings)}",
-        _table("Sources", ("source", "licence", "samples"), licences),
-        _table("Main domains", ("domain", "samples"), domains),
-        _table("Texts", ("origin", "samples"), texts),
-        _table("Selection", ("step", "samples"), steps),
-        _table("Rules", ("rule", "keeps"), rules),
-        _table("Scores and models", ("operator", "downloaded model"), models),
+        f"{num_train:,} {plural} for training, including repeats, and {num_validation:,} for "
+        f"validation, selected with nextscale. {_describe(recipe, settings)}",
+        _markdown_table("Sources", ("source", "licence", "samples"), licences),
+        _markdown_table("Main domains", ("domain", "samples"), domains),
+        _markdown_table("Texts", ("origin", "samples"), texts),
+        _markdown_table("Selection", ("step", "samples"), steps),
+        _markdown_table("Rules", ("rule", "keeps"), rules),
+        _markdown_table("Scores and models", ("operator", "downloaded model"), models),
     ]
-    export.write("README.md", ("\n\n".join(filter(None, sections)) + "\n").encode())
+    card = "\n\n".join(section for section in sections if section)
+    export.write("README.md", f"{card}\n".encode())
 
 
 def _header(settings: Settings, schema: pa.Schema, counts: Counts) -> dict[str, Any]:
-    header: dict[str, Any] = {"task_categories": [_EXAMPLES[settings.example][0]]}
+    """Return the dataset card's YAML header: the task, the files of each split and the columns."""
+    task, _ = _EXAMPLES[settings.example]
+    header: dict[str, Any] = {"task_categories": [task]}
     if settings.format not in _FILES:
         return header
+
     columns = [*file_columns(settings.example), *schema]
     if settings.format == "webdataset":
         texts = [pa.field(name, pa.string()) for name in ("txt", "__key__", "__url__")]
         columns = [pa.field("jpg", IMAGE), pa.field("json", pa.struct(schema)), *texts]
+
     splits = [
         {"split": split, "path": _paths(settings.format, split, by_stem)}
         for split, by_stem in counts.items()
         if any(by_stem.values())
     ]
+    features = [{"name": column.name} | _feature(column.type) for column in columns]
     return header | {
         "configs": [{"config_name": "default", "data_files": splits}],
-        # Otherwise, `datasets` infers the types from the first rows.
-        "dataset_info": {"features": [{"name": c.name} | _feature(c.type) for c in columns]},
+        # Without explicit features, `datasets` would infer the types from the first rows.
+        "dataset_info": {"features": features},
     }
 
 
 def _paths(format_: str, split: str, counts: Mapping[str, int]) -> str | list[str]:
-    """Return a pattern for the files of a split, or list them if `datasets` must skip a tar."""
+    """Return a glob for a split's files, or list them if `datasets` has to skip an empty tar."""
     if all(counts.values()):
         return f"{SPLIT_FOLDERS[split]}/{_FILES[format_]}"
     return [f"{stem}.tar" for stem, count in counts.items() if count]
 
 
 def _feature(type_: pa.DataType) -> dict[str, Any]:
-    """Return a type in the notation of dataset cards."""
+    """Convert an Arrow type to the feature notation of Hugging Face dataset cards."""
     if type_ == IMAGE:
         return {"dtype": "image"}
     if pa.types.is_struct(type_):
@@ -113,28 +142,37 @@ def _feature(type_: pa.DataType) -> dict[str, Any]:
 
 
 def _describe(recipe: Recipe, settings: Settings) -> str:
-    """Return what was done to the files and the metadata."""
-    size = f"have the size of level {recipe.level}" if settings.images == "level" else ""
-    fields = ", ".join(f"`{field}`" for field in settings.fields) or "none"
-    boxes = getattr(getattr(recipe, "documents", None), "blur_boxes", "")
+    """Return the dataset card's sentences about image size, metadata and blurring."""
+    size = f"the size of level {recipe.level}" if settings.images == "level" else "their full size"
+    if settings.fields == ALL_FIELDS:
+        fields = "all"
+    else:
+        fields = ", ".join(f"`{field}`" for field in settings.fields) or "none"
+    documents = getattr(recipe, "documents", None)
+    boxes = getattr(documents, "blur_boxes", "")
     return " ".join(
         [
-            f"The files {size or 'have their full size'}, without EXIF data or other tags.",
+            f"The files have {size}, without EXIF data or other tags.",
             "`key` is the name of a sample in its source.",
-            f"Fields of the metadata: {'all' if settings.fields == ALL_FIELDS else fields}.",
+            f"Fields of the metadata: {fields}.",
             f"The boxes in `{boxes}` are blurred." if boxes else "No faces are blurred.",
         ]
     )
 
 
 def _model(operator: object) -> str:
-    name, revision = getattr(operator, "model", ""), getattr(operator, "revision", "")
-    return f"{name} ({revision})" if name and revision else name or ""
+    """Return the name and revision of an operator's or encoder's model, or "" if it has none."""
+    name = getattr(operator, "model", "")
+    revision = getattr(operator, "revision", "")
+    if not name:
+        return ""
+    return f"{name} ({revision})" if revision else name
 
 
 def _create_exported(con: duckdb.DuckDBPyConnection, recipe: Recipe, export: Storage) -> None:
-    """Create the view ``exported``: each exported sample once, with its ``urls``."""
-    storage, selects = recipe.storage, []
+    """Create the SQL view ``exported``, with the source, metadata and URLs of exported samples."""
+    storage = recipe.storage
+    selects = []
     for source in recipe.sources:
         rows = scan(storage, load_existing(storage, Tables.SAMPLES.of(source.name)))
         has_downloads = "downloads" in con.sql(f"FROM {rows}").columns
@@ -142,15 +180,20 @@ def _create_exported(con: duckdb.DuckDBPyConnection, recipe: Recipe, export: Sto
         selects.append(
             f"SELECT sample_id, source, {_FIELDS} AS fields, {urls}::VARCHAR[] AS urls FROM {rows}"
         )
+
+    # The connection may only read the workspace, so the export's ids are copied into it.
     con.execute("CREATE TEMP TABLE ids (sample_id VARCHAR)")
-    for name in export.names(LISTS):  # the database can only read the workspace
+    for name in export.names(LISTS):
         con.from_arrow(export.read_table(f"{LISTS}/{name}", ["sample_id"])).insert_into("ids")
+
     samples = " UNION ALL ".join(selects)
     con.execute(f"CREATE TEMP VIEW exported AS FROM ({samples}) SEMI JOIN ids USING (sample_id)")
 
 
-def _licences(con: duckdb.DuckDBPyConnection) -> Rows:
-    keys = [spell(key) for key in (*LICENCE_KEYS, "licensename") for spell in _SPELLINGS]
+def _count_licences(con: duckdb.DuckDBPyConnection) -> Rows:
+    """Count the exported samples by source and by the licence that their metadata states."""
+    names = (*LICENCE_KEYS, "licensename")
+    keys = [spell(name) for name, spell in itertools.product(names, _SPELLINGS)]
     values = ", ".join(f"fields ->> '$.{key}'" for key in keys)
     return con.execute(
         f"SELECT source, left(coalesce({values}, 'not stated'), 200), count(*) AS n "
@@ -158,7 +201,7 @@ def _licences(con: duckdb.DuckDBPyConnection) -> Rows:
     ).fetchall()
 
 
-def _domains(con: duckdb.DuckDBPyConnection) -> Rows:
+def _count_domains(con: duckdb.DuckDBPyConnection) -> Rows:
     """Count the samples that were downloaded from each domain, or whose metadata name it."""
     stated = "[fields ->> '$.url', fields ->> '$.URL', fields ->> '$.general_metadata.url']"
     return con.execute(f"""
@@ -168,14 +211,15 @@ def _domains(con: duckdb.DuckDBPyConnection) -> Rows:
     """).fetchall()
 
 
-def _texts(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
-    """Count the samples by the origins of their texts."""
+def _count_text_authors(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
+    """Count the exported samples whose text comes from the source, from a model, or is missing."""
     documents = getattr(recipe, "documents", None)
     captions = load_record(recipe.storage, Tables.CAPTIONS.of(recipe.dataset))
     if captions is None:
         column = getattr(documents, "instruction", "")
-        origin = f"written by the operator of the score `{column}`" if column else _GIVEN
-        return con.execute("SELECT ?, count(*) FROM exported", [origin]).fetchall()
+        author = f"written by the operator of the score `{column}`" if column else _GIVEN
+        return con.execute("SELECT ?, count(*) FROM exported", [author]).fetchall()
+
     # A model only writes the transitions of a clip, and never its caption.
     has_given = "text IS NOT NULL" if recipe.modality.example == "clip" else "engine = 'given'"
     [(model, *counts)] = con.execute(f"""
@@ -189,20 +233,28 @@ def _texts(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
             FROM exported LEFT JOIN {scan(recipe.storage, captions)} USING (sample_id)
         )
     """).fetchall()
-    origins = (_GIVEN, f"written by {model or 'a model'}", "no caption")
-    rows: Rows = [(origin, count) for origin, count in zip(origins, counts, strict=True) if count]
+
+    authors = (_GIVEN, f"written by {model or 'a model'}", "no caption")
+    rows: Rows = [(author, count) for author, count in zip(authors, counts, strict=True) if count]
     if documents is not None and getattr(documents, "has_other_text", False):
         rows.append((f"all texts are filled into the templates {[*documents.text]}", ""))
     return rows
 
 
-def _table(title: str, names: tuple[str, ...], rows: Iterable[Sequence[object]]) -> str:
-    """Return a section with a table, or "" without rows."""
+def _markdown_table(title: str, names: tuple[str, ...], rows: Iterable[Sequence[object]]) -> str:
+    """Return a Markdown section with a title and a table, or "" if there are no rows."""
+    lines = [_markdown_row(row) for row in rows]
+    if not lines:
+        return ""
+    separator = "|---" * len(names) + "|"
+    return "\n".join([f"## {title}\n", _markdown_row(names), separator, *lines])
 
-    def line(values: Sequence[object]) -> str:
-        texts = (f"{value:,}" if isinstance(value, int) else str(value) for value in values)
-        return "| " + " | ".join(" ".join(t.replace("|", "\\|").split()) for t in texts) + " |"
 
-    lines = [*map(line, rows)]
-    heading = [f"## {title}\n", line(names), "|---" * len(names) + "|"]
-    return "\n".join([*heading, *lines]) if lines else ""
+def _markdown_row(values: Sequence[object]) -> str:
+    """Format one row of a Markdown table, whose cells must not contain pipes or line breaks."""
+    cells = []
+    for value in values:
+        text = f"{value:,}" if isinstance(value, int) else str(value)
+        escaped = text.replace("|", "\\|")
+        cells.append(" ".join(escaped.split()))
+    return "| " + " | ".join(cells) + " |"

@@ -1,4 +1,4 @@
-"""The clips of an export, as MP4 files of their spans."""
+"""Cut the clips of an export out of their videos, as MP4 files."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -26,32 +26,39 @@ def read_clips(
 ) -> Iterator[tuple[str, bytes, int, int]]:
     """Yield id, MP4 file, width and height of each row of `samples`, in their order.
 
-    A clip may take ``probe.limit_s`` for each of its seconds. Raises StorageError if a video cannot
-    be read any more.
+    The time limit for cutting a clip is ``probe.limit_s`` per second of video. Raises StorageError
+    if a video can no longer be read.
     """
     for row in read_media(source, samples).to_pylist():
         try:
             if row["error"]:
                 raise DecodeError(row["error"]["type"], row["error"]["message"])
-            clip = _read_clip(row["file"], probe)
+            data, width, height = _read_clip(row["file"], probe)
         except DecodeError as error:
             advice = "restore the file, or run `nextscale curate` again"
             if error.type == "timeout":
                 advice = "increase `clips.probe.limit_s`"
             raise StorageError(f'source "{source.name}", {row["key"]}: {error}: {advice}') from None
-        yield row["sample_id"], *clip
+        yield row["sample_id"], data, width, height
 
 
-def _read_clip(place: dict[str, Any], probe: ClipProbe) -> tuple[bytes, int, int]:
+def _read_clip(location: dict[str, Any], probe: ClipProbe) -> tuple[bytes, int, int]:
+    """Cut a clip out of its video, crop detected bars, and return the MP4, width and height.
+
+    Decoding runs in a child process, which can be killed if it exceeds the time limit.
+    """
     process = worker_process()
-    file = VideoFile.from_location(place)
+    file = VideoFile.from_location(location)
     duration_s = process.call(decode.probe, file, limit_s=probe.limit_s).duration_s
-    start_s, end_s = decode.span_in_file(duration_s, place["start_s"], place["end_s"])
-    metadata, _ = process.call(open_clip, probe, place, limit_s=probe.limit_s)
+    start_s, end_s = decode.span_in_file(duration_s, location["start_s"], location["end_s"])
+    metadata, _ = process.call(open_clip, probe, location, limit_s=probe.limit_s)
     crop = Bars.parse(metadata["crop"]).crop if metadata["crop"] else None
     limit_s = min(probe.limit_s * (1 + metadata["duration_s"]), _MAX_LIMIT_S)
-    # FFmpeg needs a file to move the index. This process removes it, as the child may be killed.
+
+    # FFmpeg needs a real file to move the MP4 index. We own the file, as the child may be killed.
     with TemporaryDirectory(prefix="nextscale-") as folder:
         path = Path(folder, "clip.mp4")
-        size = process.call(cut_clip, file, str(path), start_s, end_s, crop, limit_s=limit_s)
-        return path.read_bytes(), *size
+        width, height = process.call(
+            cut_clip, file, str(path), start_s, end_s, crop, limit_s=limit_s
+        )
+        return path.read_bytes(), width, height

@@ -1,7 +1,9 @@
 """Read the documents of one part as examples: rows of texts and values, with their files.
 
-For the original images, the operator of the documents runs again without reducing them. Texts,
-crops of bars and blurred boxes are therefore those of the documents, for every modality.
+To export images at full size, the operator that built the documents runs again with ``originals``.
+Texts, cropped bars and blurred boxes therefore match the documents, for every modality. The images
+become *portable* files, which have no metadata and which plain Pillow decodes as we do (see
+`infra.image.portable`).
 """
 
 import hashlib
@@ -28,13 +30,13 @@ from nextscale.pipelines.sources.look_up import CREDIT_KEYS, LICENCE_KEYS
 from nextscale.pipelines.sources.source import Source
 
 ALL_FIELDS = ("all",)
-# Users of a dataset need them to credit its authors. Others may contain names or locations.
+# These metadata fields are needed to credit authors. Other fields may reveal names or locations.
 DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url")
-# A user with a password, and the query of a signed URL
+# Matches the credentials in a URL, and the query string of a signed URL.
 _URL_SECRETS = re.compile(r"(?<=://)[^/?#]*@|\?(?=.*(sig|token|credential|key)\w*=).*", re.I)
 # A key with a URL or an absolute path may contain secrets, or names that `fields` leaves out.
 _PRIVATE_KEY = re.compile(r":/|(^|\s)/")
-_READ_ROWS = 64  # documents in memory at the same time
+_READ_ROWS = 64  # The number of documents that are in memory at a time.
 
 _SIZE = [("width", pa.int32()), ("height", pa.int32())]
 _CAPTION = [("caption", pa.string()), *_SIZE]
@@ -44,45 +46,45 @@ COLUMNS = {
     "clip": [*_CAPTION, ("transitions", pa.list_(pa.string()))],
     "messages": [("messages", MESSAGES)],
 }
-"""The columns of each `Modality.example`, besides those that all have."""
+"""The columns that are specific to each kind of example (`Modality.example`)."""
 
 Row = dict[str, Any]
 
 
 @dataclass(frozen=True)
 class Settings:
-    """What an export contains."""
+    """The options of an export, which `export_dataset` documents."""
 
     dataset: str
-    example: str  # a key of `COLUMNS`
+    example: str  # The kind of example, which is a key of `COLUMNS`.
     format: str
-    images: str  # original or level
+    images: str  # Either "original" or "level".
     by_size: bool
     one_caption: bool
     scores: tuple[str, ...]
-    fields: tuple[str, ...]  # of the metadata
+    fields: tuple[str, ...]  # The metadata fields to export.
     seed: int
 
 
 @dataclass(frozen=True)
 class Inputs:
-    """What all shards of an export are made from."""
+    """The inputs that all shards of an export have in common."""
 
     storage: Storage
     settings: Settings
-    schema: pa.Schema  # of the rows
-    phase: PhaseSpec  # of the documents
-    probe: ClipProbe | None  # for clips
-    held_out: tuple[str, ...]  # files
-    not_kept: frozenset[str]  # samples with a document whose tokens have failed
+    schema: pa.Schema  # The schema of the exported rows.
+    phase: PhaseSpec  # The phase that computes the documents.
+    probe: ClipProbe | None  # The video decoder's settings, if clips are exported.
+    held_out: tuple[str, ...]  # The files that list the held-out samples.
+    not_kept: frozenset[str]  # The ids of the samples whose document failed to tokenize.
 
 
 @dataclass(frozen=True)
 class ExportJob:
-    """The files of the workspace from which a shard is made."""
+    """The Parquet files of the workspace from which one shard is written."""
 
-    number: int  # of the shard, and of the part of the documents
-    version: str  # of these files and the settings
+    number: int  # The shard's number, which equals the part number of its documents.
+    version: str  # A hash of the input files and the export's settings.
     source: Source
     documents: str
     samples: str
@@ -91,6 +93,7 @@ class ExportJob:
 
     @property
     def list_name(self) -> str:
+        """The name of the file that lists the shard's rows. It changes with the shard's inputs."""
         return f"{self.number:06d}-{self.version[:12]}.parquet"
 
 
@@ -100,48 +103,64 @@ class Example(NamedTuple):
     doc_id: str
     task: str
     row: Row
-    files: list[bytes]  # in the order of the document: the inputs of an edit come first
-    split: str  # train or validation
+    files: list[bytes]  # The encoded media in document order, so an edit's inputs come first.
+    split: str  # Either "train" or "validation".
     repeats: int
 
 
 def row_schema(settings: Settings, scores: Iterable[pa.Field]) -> pa.Schema:
-    """Return the columns of the rows. ``scores`` are the fields of ``settings.scores``."""
+    """Return the schema of the exported rows, with the given score columns at the end."""
     texts = [(name, pa.string()) for name in ("source", "key", "metadata")]
     values = [(field.name, field.type) for field in scores]
     return pa.schema([("sample_id", pa.string()), *COLUMNS[settings.example], *texts, *values])
 
 
 def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
-    """Yield the examples in the order of their files. Raises StorageError if one has changed."""
-    settings, samples = inputs.settings, _read_samples(inputs, job)
+    """Yield the examples of one shard, in the order in which their media are stored.
+
+    Raises StorageError if a source file has changed or can no longer be read.
+    """
+    settings = inputs.settings
+    samples = _read_samples(inputs, job)
     if settings.example == "clip":
         documents = _clip_documents(inputs, job, samples)
     elif settings.images == "original":
         documents = _original_documents(inputs, job, samples)
     else:
-        documents = _stored_documents(inputs.storage, job, None)
+        documents = _stored_documents(inputs.storage, job, columns=None)
+
     for document in documents:
-        for id_, turn in itertools.groupby(document["segments"], lambda s: s["sample_id"]):
-            if (sample := samples.get(id_)) is None:
+        # A multi-turn edit is one document with several samples. Each becomes its own example.
+        turns = itertools.groupby(document["segments"], key=lambda segment: segment["sample_id"])
+        for sample_id, turn in turns:
+            sample = samples.get(sample_id)
+            if sample is None:
                 continue
+
             segments = list(turn)
             values = sample | _content(settings.example, document["task"], segments)
             values["metadata"] = _select_fields(sample["metadata"], settings.fields)
             if _PRIVATE_KEY.search(sample["key"]):
                 values["key"] = digest(sample["key"])
-            row = {name: values.get(name) for name in inputs.schema.names}  # a gate omits scores
+            # A score is missing if the sample did not pass the gate of its score group.
+            row = {name: values.get(name) for name in inputs.schema.names}
             files = [segment["image"] for segment in segments if segment["kind"] == "image"]
-            doc_id, task = document["doc_id"], document["task"]
-            yield Example(doc_id, task, row, files, sample["split"], sample["repeats"])
+            yield Example(
+                doc_id=document["doc_id"],
+                task=document["task"],
+                row=row,
+                files=files,
+                split=sample["split"],
+                repeats=sample["repeats"],
+            )
 
 
 def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     """Return the values, the split and the repeats of the samples to export, by their ids."""
     storage = inputs.storage
     documents = storage.read_table(job.documents, ["sample_ids", "error"])
-    ids = pc.list_flatten(documents.filter(documents["error"].is_null())["sample_ids"])
-    ids = pc.unique(ids)
+    valid_documents = documents.filter(documents["error"].is_null())
+    ids = pc.unique(pc.list_flatten(valid_documents["sample_ids"]))
 
     def read(path: str, *names: str) -> dict[str, Row]:
         table = storage.read_table(path, ["sample_id", *names])
@@ -149,41 +168,61 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
         return {row["sample_id"]: row for row in rows}
 
     samples = read(job.samples, "source", "key", "metadata", "group", "turn")
-    # A source notices changes of its own files, but not of those that its tables name.
-    hashes = () if job.source.lists_media else ("sha256", "input_hashes")
-    names = (*inputs.settings.scores, *hashes)
-    scores = (read(path, *dict.fromkeys(names)) for path in job.scores if names)
-    for values in read(job.decisions, "repeats"), *scores:
-        for id_, row in values.items():
-            samples[id_] |= row
-    roles = {id_: row["role"] for p in inputs.held_out for id_, row in read(p, "role").items()}
-    return {
-        id_: sample
-        | ({"split": "validation", "repeats": 1} if id_ in roles else {"split": "train"})
-        for id_, sample in samples.items()
-        if id_ not in inputs.not_kept and roles.get(id_) != "related"
-    }
+    for sample_id, decision in read(job.decisions, "repeats").items():
+        samples[sample_id] |= decision
+
+    # A source notices changes to its own files, but not to the images that its tables refer to.
+    # Such images are compared with their hashes instead.
+    hash_columns = () if job.source.lists_media else ("sha256", "input_hashes")
+    score_columns = list(dict.fromkeys((*inputs.settings.scores, *hash_columns)))
+    if score_columns:
+        for path in job.scores:
+            for sample_id, scores in read(path, *score_columns).items():
+                samples[sample_id] |= scores
+
+    held_out_roles = {}
+    for path in inputs.held_out:
+        for sample_id, row in read(path, "role").items():
+            held_out_roles[sample_id] = row["role"]
+
+    exported = {}
+    for sample_id, sample in samples.items():
+        # Relatives of held-out samples, such as their duplicates, belong to neither split.
+        if sample_id in inputs.not_kept or held_out_roles.get(sample_id) == "related":
+            continue
+        if sample_id in held_out_roles:
+            exported[sample_id] = sample | {"split": "validation", "repeats": 1}
+        else:
+            exported[sample_id] = sample | {"split": "train"}
+    return exported
 
 
 def _stored_documents(storage: Storage, job: ExportJob, columns: list[str] | None) -> Iterator[Row]:
+    """Yield the stored documents of a shard that did not fail. ``columns=None`` reads all."""
     with storage.open(job.documents) as file:
         for batch in pq.ParquetFile(file).iter_batches(_READ_ROWS, columns=columns):
             yield from (document for document in batch.to_pylist() if not document["error"])
 
 
 def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
-    storage, phase = inputs.storage, inputs.phase
+    """Rebuild the samples' documents from the source files, with their images at full size."""
+    storage = inputs.storage
+    phase = inputs.phase
     stored = storage.read_table(job.documents, ["doc_id", "sample_ids"]).to_pylist()
-    wanted = [row["doc_id"] for row in stored if not samples.keys().isdisjoint(row["sample_ids"])]
+    doc_ids = [row["doc_id"] for row in stored if not samples.keys().isdisjoint(row["sample_ids"])]
     rows = phase.input.rows(storage, job.number)
-    rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(wanted, pa.string())))
-    # The operators of pages compare the hashes themselves.
-    is_checked = job.source.modality.is_image and any("sha256" in row for row in samples.values())
+    rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(doc_ids, pa.string())))
+
+    # Web pages need no check here, because their operators compare the hashes themselves.
+    must_check_hashes = job.source.modality.is_image and any(
+        "sha256" in row for row in samples.values()
+    )
     operator: Any = phase.operators[0]
     operator = replace(operator, originals=True)
+
     for start in range(0, len(rows), _READ_ROWS):
         batch = phase.input.load(storage, rows.slice(start, _READ_ROWS))
-        if is_checked:
+        if must_check_hashes:
             _require_scored(batch, samples)
         batch = operator(batch)
         for document in batch.select(["doc_id", "task", "segments", "error"]).to_pylist():
@@ -194,17 +233,22 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
 
 
 def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
-    """Raise StorageError if an image or edit has other files than those that were scored."""
+    """Raise StorageError if a loaded image no longer has the SHA-256 with which it was scored."""
     if "turns" in batch.column_names:
         turns = itertools.chain.from_iterable(batch["turns"].to_pylist())
         files = [(turn["sample_id"], turn["images"]) for turn in turns]
     else:
         rows = batch.select(["sample_id", "bytes"]).to_pylist()
         files = [(row["sample_id"], [row["bytes"]]) for row in rows]
-    for id_, images in files:
-        sample = samples.get(id_, {})
-        scored = [*(sample.get("input_hashes") or ()), sample.get("sha256")]
-        if sample and all(images) and scored != [hashlib.sha256(i).hexdigest() for i in images]:
+
+    for sample_id, images in files:
+        sample = samples.get(sample_id)
+        if not sample or not all(images):  # It is not exported, or an image failed to load.
+            continue
+        input_hashes = sample.get("input_hashes") or ()
+        scored_hashes = [*input_hashes, sample.get("sha256")]
+        current_hashes = [hashlib.sha256(image).hexdigest() for image in images]
+        if current_hashes != scored_hashes:
             raise StorageError(
                 f"an image of {sample['key']} has changed since it was scored: restore it, or "
                 "`touch` the table that names it and run `nextscale curate` again"
@@ -213,55 +257,77 @@ def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
 
 def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
     """Yield documents that have the video of their clip in place of its frames."""
-    from nextscale.pipelines.export.clips import read_clips  # needs the extra `video`
+    from nextscale.pipelines.export.clips import read_clips  # This needs the extra `video`.
 
     assert inputs.probe is not None
-    segments = [f"segments.list.element.{name}" for name in ("kind", "text", "sample_id")]
-    stored = _stored_documents(inputs.storage, job, ["doc_id", "task", "error", *segments])
+    segment_columns = [f"segments.list.element.{name}" for name in ("kind", "text", "sample_id")]
+    stored = _stored_documents(inputs.storage, job, ["doc_id", "task", "error", *segment_columns])
     documents = {document["segments"][0]["sample_id"]: document for document in stored}
     rows = inputs.storage.read_table(job.samples)
     rows = rows.filter(pc.is_in(rows["sample_id"], pa.array(samples, pa.string())))
-    for id_, data, width, height in read_clips(job.source, rows, inputs.probe):
-        first, *others = documents[id_]["segments"]
-        video = {"kind": "image", "image": data, "width": width, "height": height, "sample_id": id_}
+
+    for sample_id, data, width, height in read_clips(job.source, rows, inputs.probe):
+        first, *others = documents[sample_id]["segments"]
+        video = {
+            "kind": "image",
+            "image": data,
+            "width": width,
+            "height": height,
+            "sample_id": sample_id,
+        }
         caption = [first] if first["kind"] == "text" else []
         transitions = [segment for segment in others if segment["kind"] == "text"]
-        yield documents[id_] | {"segments": [*caption, video, *transitions]}
+        yield documents[sample_id] | {"segments": [*caption, video, *transitions]}
 
 
 def _content(example: str, task: str, segments: list[Row]) -> Row:
-    """Return the values of `COLUMNS` that the segments of one sample contain."""
+    """Convert a sample's document segments to exported columns, such as caption and image size."""
     if example == "messages":
         return {"messages": to_messages(segments, is_conversation=task == "conversation")}
+
     texts = [segment for segment in segments if segment["kind"] == "text"]
-    *_, image = (segment for segment in segments if segment["kind"] == "image")
-    values = {"width": image["width"], "height": image["height"]}
+    images = [segment for segment in segments if segment["kind"] == "image"]
+    output_image = images[-1]
+    values = {"width": output_image["width"], "height": output_image["height"]}
+
     if example == "clip":
+        transitions = [segment["text"] for segment in texts]
         has_caption = segments[0]["kind"] == "text"
-        transitions = [text["text"] for text in texts[has_caption:]]
-        caption = texts[0]["text"] if has_caption else " ".join(transitions)
+        caption = transitions.pop(0) if has_caption else " ".join(transitions)
         return values | {"caption": caption, "transitions": transitions}
-    # A prompt may be followed by reasoning, and a description preceded by a question.
-    text: Row = texts[-1 if task == "i2t" else 0] if texts else {"text": ""}
-    choices = text.get(CHOICES) or [{"text": text["text"], "weight": 1.0}] * bool(texts)
-    total = sum(choice["weight"] for choice in choices)
+    if not texts:
+        return values | {"caption": "", SEVERAL: [], WEIGHTS: []}
+
+    # In i2t, a question may precede the caption. In other tasks, reasoning may follow it.
+    text = texts[-1] if task == "i2t" else texts[0]
+    choices = text.get(CHOICES) or [{"text": text["text"], "weight": 1.0}]
+    total_weight = sum(choice["weight"] for choice in choices)
     return values | {
         "caption": text["text"],
         SEVERAL: [choice["text"] for choice in choices],
-        WEIGHTS: [choice["weight"] / total for choice in choices],
+        WEIGHTS: [choice["weight"] / total_weight for choice in choices],
     }
 
 
 def _select_fields(metadata: str | None, fields: tuple[str, ...]) -> str:
-    """Return the chosen fields as JSON. It is never null, which readers could not give a type."""
-    values = metadata and parse_metadata(metadata)
+    """Return the chosen fields of a sample's metadata as a JSON object.
+
+    Credentials are removed from the URL, unless all fields are requested. The result is never
+    null, because readers could not infer a type for it.
+    """
+    values = parse_metadata(metadata) if metadata else None
     if not isinstance(values, dict):
         return "{}"
-    earlier = values.get("metadata")  # if the source is an export
-    if isinstance(earlier, str) and isinstance(earlier := parse_metadata(earlier), dict):
-        values = {name: value for name, value in values.items() if name != "metadata"} | earlier
+
+    # If the source is itself an export, the original fields are nested under `metadata`.
+    nested_json = values.get("metadata")
+    nested = parse_metadata(nested_json) if isinstance(nested_json, str) else None
+    if isinstance(nested, dict):
+        values = {name: value for name, value in values.items() if name != "metadata"} | nested
+
     if fields != ALL_FIELDS:
         values = {name: value for name, value in values.items() if name.lower() in fields}
         for name in values.keys() & {"url", "URL"}:
-            values[name] = values[name] and _URL_SECRETS.sub("", str(values[name]))
+            if values[name]:
+                values[name] = _URL_SECRETS.sub("", str(values[name]))
     return json.dumps(values, ensure_ascii=False)

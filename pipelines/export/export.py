@@ -1,4 +1,9 @@
-"""``nextscale export``: the kept samples with their texts, for any trainer."""
+"""``nextscale export``: write the kept samples with their texts, for any trainer.
+
+Each part of the documents becomes one shard, which a task writes (see `shards` and `formats`).
+Exports are incremental: a shard is only rewritten if its inputs have changed or its files are
+missing. The files that describe all shards, such as the dataset card, are written at the end.
+"""
 
 import json
 import logging
@@ -44,7 +49,7 @@ from nextscale.pipelines.export.shards import (
     remember_export,
     write_shards,
 )
-from nextscale.pipelines.export.summaries import count_rows, write_summaries
+from nextscale.pipelines.export.summaries import count_rows, count_split, write_summaries
 from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.phases.pack.held_out import held_out_table
 from nextscale.pipelines.phases.summary.funnel import lost_later
@@ -58,17 +63,18 @@ from nextscale.pipelines.sources.source import all_modalities
 
 logger = logging.getLogger(__name__)
 
-VERSION = 3  # of the files; increase it if the same settings give other ones
-MAX_TASKS = 1_000  # each receives the records of all parts, so more would take quadratic time
+VERSION = 3  # Increase it whenever the same settings produce different files.
+MAX_TASKS = 1_000  # Each task receives the records of all parts, so the cost grows quadratically.
+_MAX_CHOICES_CHARS = 500  # An error message truncates its list of metadata fields to this length.
 
 
 class Export(NamedTuple):
     """What `export_dataset` has written."""
 
     path: str
-    num_examples: int  # for training, with repeats
+    num_examples: int  # The training examples, including repeats.
     num_validation: int
-    num_left_out: int  # samples that pass the rules, but do not have a document
+    num_left_out: int  # The samples that pass the rules, but have no document.
 
 
 def export_dataset(
@@ -90,27 +96,35 @@ def export_dataset(
     """Write the kept images, edits, clips, conversations or pages of a dataset, for any trainer.
 
     Args:
-        recipe: of a dataset whose documents are up to date.
-        format: webdataset, parquet, imagefolder, infinity or folder. Default: webdataset for
-            images, and otherwise folder.
-        output: the folder to write, which must be new or an export. Default: in the workspace.
-        images: "original" for the full size, or "level" for the JPEGs of the documents.
-        by_size: write a folder for each size of ``images="level"``.
-        one_caption: write only one of several captions to a text file of the format `folder`.
-        scores: columns to add.
-        fields: of the metadata, or ``["all"]``. Default: licence, author and URL.
-        seed: of the order.
-        ray_address, num_cpus: as for `run`.
-        yes: whether to replace an export that has other options, or files that were edited.
-        name: the recipe's file, for messages.
+        recipe: The dataset to export. Its documents must be up to date.
+        format: One of webdataset, parquet, imagefolder, infinity and folder. The default is
+            webdataset for images, and folder for other modalities.
+        output: The folder to write, which must be new or contain an earlier export. The default is
+            a folder below ``exports`` in the workspace.
+        images: "original" exports images at full size, and "level" exports the documents' JPEGs.
+        by_size: Whether to write one folder per image size. It needs ``images="level"``.
+        one_caption: Whether a text file of the format `folder` gets only one of several captions.
+        scores: The score columns to add to each row.
+        fields: The metadata fields to export, or ``["all"]``. The default is licence, author and
+            URL.
+        seed: The random seed for the order of the examples within a shard.
+        ray_address: The address of a Ray cluster to run on. By default, this machine is used.
+        num_cpus: The number of CPUs to use on this machine.
+        yes: Whether to replace an export that has other options, or files that were edited.
+        name: The recipe's file name, which error messages use in suggested commands.
 
-    Raises ConfigError, ConfirmationError if the export needs ``yes``, and StorageError if the file
-    of a sample cannot be read any more.
+    Returns:
+        The export's path and its numbers of examples.
+
+    Raises:
+        ConfigError: An option is invalid, or the dataset is outdated or empty.
+        ConfirmationError: The export would replace something, and ``yes`` is not set.
+        StorageError: The file of a sample can no longer be read.
     """
-    recipe.require_modality(
-        "export", *(modality.name for modality in all_modalities() if modality.example)
-    )
-    example, storage = recipe.modality.example, recipe.storage
+    exportable = [modality.name for modality in all_modalities() if modality.example]
+    recipe.require_modality("export", *exportable)
+    example = recipe.modality.example
+    storage = recipe.storage
     settings = Settings(
         dataset=recipe.dataset,
         example=example,
@@ -122,11 +136,13 @@ def export_dataset(
         fields=DEFAULT_FIELDS if fields is None else tuple(field.lower() for field in fields),
         seed=seed,
     )
+
     _check_settings(recipe, settings)
     folder = f"{EXPORTS}/{recipe.dataset}-{settings.format}"
     export = Storage(os.fspath(output or storage.path(folder)))
     _check_output(recipe, export)
     listings = _check_dataset(recipe, name)
+
     with leases.use_workspace(storage), fenced_too(export.root):
         forgotten.require_finished(storage)
         inputs, jobs = _plan(recipe, settings, listings, export)
@@ -139,36 +155,61 @@ def export_dataset(
             )
         outdated = files_except(export, set(list_names) - incomplete.keys())
         edited = set(edited_files(export))
+
+        # The round trip turns tuples into lists, so that the values compare with a stored marker.
         marker = json.loads(json.dumps(asdict(settings)))
         marker["workspace"] = digest(storage.root) if output else ""
         if not yes:
             _protect_export(export, marker, sorted(edited.intersection(outdated)))
         marker["edited"] = sorted(edited.difference(outdated))
+
         if output:
             export.check(writable=True)
             remember_export(storage, export)
         export.write_json(MARKER, marker)
         for path in outdated:
             export.remove(path)
-        written = {*export.names(LISTS)}
-        if missing := [job for job in jobs if job.list_name not in written]:
-            tasks = [missing[start::MAX_TASKS] for start in range(min(MAX_TASKS, len(missing)))]
+
+        written = set(export.names(LISTS))
+        missing = [job for job in jobs if job.list_name not in written]
+        if missing:
             with lazy_session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
-                progress = Progress(folder, len(missing), "shards")
-                for count in parallel_map(write_shards, ((inputs, export, some) for some in tasks)):
-                    progress.add(count)
-                progress.close()
+                _write_in_parallel(inputs, export, missing, progress_title=folder)
+
         counts = count_rows(export, settings, list_names)
         write_summaries(export, settings, list_names, counts)
         write_card(recipe, export, inputs, counts)
         export.write_json(MARKER, marker | {"is_complete": True})
+
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
-    train, validation = (sum(counts.get(split, {}).values()) for split in ("train", "validation"))
-    return Export(export.root, train, validation, documents.num_failed)
+    return Export(
+        path=export.root,
+        num_examples=count_split(counts, "train"),
+        num_validation=count_split(counts, "validation"),
+        num_left_out=documents.num_failed,
+    )
+
+
+def _write_in_parallel(
+    inputs: Inputs, export: Storage, jobs: Sequence[ExportJob], progress_title: str
+) -> None:
+    """Write the shards of the jobs, distributed round-robin over at most `MAX_TASKS` tasks."""
+    num_tasks = min(MAX_TASKS, len(jobs))
+    arguments = ((inputs, export, jobs[task::num_tasks]) for task in range(num_tasks))
+    progress = Progress(progress_title, len(jobs), "shards")
+    for num_written in parallel_map(write_shards, arguments):
+        progress.add(num_written)
+    progress.close()
 
 
 def _protect_export(export: Storage, marker: dict[str, Any], edited: Sequence[str]) -> None:
-    """Raise ConfirmationError if the export is another one, or would lose ``edited`` files."""
+    """Raise ConfirmationError before overwriting a different export, or files that a user edited.
+
+    Args:
+        export: The output folder.
+        marker: The dataset, workspace and options of the new export.
+        edited: The edited files that the new export would replace.
+    """
     if not export.exists(MARKER):
         return
     stored = export.read_json(MARKER)
@@ -177,6 +218,7 @@ def _protect_export(export: Storage, marker: dict[str, Any], edited: Sequence[st
             f"this would replace {export.root}, the export of dataset {stored['dataset']} that "
             "another recipe has written"
         )
+
     changes = [
         f"--{name.replace('_', '-')} {stored[name]} instead of {value}"
         for name, value in marker.items()
@@ -197,7 +239,8 @@ def _check_settings(recipe: Recipe, settings: Settings) -> None:
     """Raise ConfigError if the options do not fit each other or the modality."""
     convert(settings.format, Literal[*WRITERS], "format")
     convert(settings.images, Literal["original", "level"], "images")
-    plural, formats = recipe.modality.plural, FORMATS[settings.example]
+    plural = recipe.modality.plural
+    formats = FORMATS[settings.example]
     if settings.format not in formats:
         raise ConfigError(
             f"--format {settings.format} is not for {plural}: use {' or '.join(formats)}"
@@ -210,25 +253,34 @@ def _check_settings(recipe: Recipe, settings: Settings) -> None:
         raise ConfigError("--by-size needs the few sizes of a level: add --images level")
     if settings.one_caption and settings.format != "folder":
         raise ConfigError("--one-caption is for text files: add --format folder, or remove it")
+
     known = _score_fields(recipe, settings)
-    for score in (score for score in settings.scores if score not in known):
-        raise ConfigError(f"--scores has `{score}`: choose from {', '.join(known)}")
+    for score in settings.scores:
+        if score not in known:
+            raise ConfigError(f"--scores has `{score}`: choose from {', '.join(known)}")
 
 
 def _score_fields(recipe: Recipe, settings: Settings) -> dict[str, pa.Field]:
-    """Return the scores that rows can contain, by name."""
-    taken = {"error", "images", *row_schema(settings, ()).names}
-    fields = (field for schema in score_schemas(recipe) for field in schema)
-    return {f.name: f for f in fields if f.name not in taken and "binary" not in str(f.type)}
+    """Return the exportable score columns by name, without binary columns and reserved names."""
+    reserved_names = {"error", "images", *row_schema(settings, scores=()).names}
+    exportable = {}
+    for schema in score_schemas(recipe):
+        for field in schema:
+            if field.name not in reserved_names and "binary" not in str(field.type):
+                exportable[field.name] = field
+    return exportable
 
 
 def _check_output(recipe: Recipe, export: Storage) -> None:
     """Raise ConfigError if the folder has other files, or a source would read the export."""
     if export.is_file() or (export.names() and not export.exists(MARKER)):
         raise ConfigError(f"{export.root} contains other files than an export: choose a new folder")
-    for source in (source for source in recipe.sources if not source.is_custom):
-        is_inside = f"{source.storage.root}/".startswith(f"{export.root}/")
-        if is_inside or is_in_source(source)(export.path("train/0.jpg")):
+    for source in recipe.sources:
+        if source.is_custom:
+            continue
+        is_inside_export = f"{source.storage.root}/".startswith(f"{export.root}/")
+        typical_file = export.path("train/0.jpg")
+        if is_inside_export or is_in_source(source)(typical_file):
             raise ConfigError(
                 f"{export.root} overlaps with source `{source.name}`, which would read the export: "
                 "choose a folder outside of it"
@@ -236,7 +288,7 @@ def _check_output(recipe: Recipe, export: Storage) -> None:
 
 
 def _check_dataset(recipe: Recipe, name: str) -> Listings:
-    """Return the files of the sources. Raises ConfigError."""
+    """Return the sources' file listings. Raises ConfigError if the dataset is outdated or empty."""
     listings, outdated = check(recipe, with_tokens=False)
     if outdated:
         raise ConfigError(f"the dataset is not up to date: run `nextscale curate {name}` first")
@@ -246,70 +298,92 @@ def _check_dataset(recipe: Recipe, name: str) -> Listings:
 
 
 def _check_fields(storage: Storage, samples: Sequence[TableRecord], settings: Settings) -> None:
-    """Raise ConfigError if no sample has one of the chosen fields, as after a typo."""
+    """Raise ConfigError if a requested metadata field occurs in no sample, as after a typo."""
     if settings.fields in (DEFAULT_FIELDS, ALL_FIELDS, ()):
         return
-    keys = " UNION ".join(
+
+    query = " UNION ".join(
         f"SELECT DISTINCT lower(unnest(json_keys(metadata))) FROM {scan(storage, record)}"
         for record in samples
     )
     with catalog.connect(storage, views=False) as con:
-        known = sorted(key for (key,) in con.execute(keys).fetchall())
-    for field in (field for field in settings.fields if field not in known):
-        choices = ", ".join((*ALL_FIELDS, *known))[:500]
-        raise ConfigError(f"--fields has `{field}`, which no sample has: choose from {choices}")
+        known = sorted(key for (key,) in con.execute(query).fetchall())
+    for field in settings.fields:
+        if field not in known:
+            choices = ", ".join((*ALL_FIELDS, *known))[:_MAX_CHOICES_CHARS]
+            raise ConfigError(f"--fields has `{field}`, which no sample has: choose from {choices}")
 
 
 def _plan(
     recipe: Recipe, settings: Settings, listings: Listings, export: Storage
 ) -> tuple[Inputs, list[ExportJob]]:
-    storage, phases, tables = recipe.storage, dict[str, Any](), dict[str, TableRecord]()
+    """Return the inputs that all shards of an export have in common, and one job per shard."""
+    storage = recipe.storage
+    phases: dict[str, Any] = {}
+    tables: dict[str, TableRecord] = {}
 
     def load(storage: Storage, table: Table) -> TableRecord:
         phases[table.table] = table
         return tables.setdefault(table.table, load_stored(storage, table))
 
+    # With `load` in place of `materialize`, the pipeline only collects its stored tables.
     documents = curate(recipe, load, listings)
     phase = phases[documents.table]
-    _check_fields(storage, [tables[Tables.SAMPLES.of(s.name)] for s in recipe.sources], settings)
+    sample_tables = [tables[Tables.SAMPLES.of(source.name)] for source in recipe.sources]
+    _check_fields(storage, sample_tables, settings)
+
     held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
     with catalog.connect(storage, views=False) as con:
-        sql = (
-            f"SELECT sample_id FROM ({lost_later(storage, recipe.dataset)}) WHERE place <> 'later'"
-        )
-        not_kept = frozenset(id_ for (id_,) in con.execute(sql).fetchall())
+        # The place is a token table if tokenization has failed, and 'later' for all other losses.
+        lost = lost_later(storage, recipe.dataset)
+        query = f"SELECT sample_id FROM ({lost}) WHERE place <> 'later'"
+        not_kept = frozenset(sample_id for (sample_id,) in con.execute(query).fetchall())
+
     probe = None
     if settings.example == "clip":
         assert isinstance(recipe, VideoRecipe)
         probe = recipe.clips.probe
+    score_fields = _score_fields(recipe, settings)
     inputs = Inputs(
         storage=storage,
         settings=settings,
-        schema=row_schema(settings, map(_score_fields(recipe, settings).get, settings.scores)),
+        schema=row_schema(settings, [score_fields[name] for name in settings.scores]),
         phase=phase,
         probe=probe,
         held_out=tuple(record.path(0) for record in held_out),
         not_kept=not_kept,
     )
-    version = digest(str(VERSION), canonical(settings), export.root, phase.row_spec)
+
+    # A shard's version covers only its own inputs, so that changes elsewhere do not rewrite it.
+    export_version = digest(str(VERSION), canonical(settings), export.root, phase.row_spec)
     held_out_versions = held_out[0].metadata[HELD_OUT_VERSIONS] if held_out else {}
     sample_files = [part.samples.path(part.part) for part in phase.input.parts]
     not_kept_rows = find_rows(storage, sample_files, {"sample_id": Ids(not_kept)})
+    decisions = tables[Tables.DECISIONS.of(recipe.dataset)]
     jobs = []
     for number, part in enumerate(phase.input.parts):
-        groups = (tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores)
-        read = [
-            (documents, number),
-            (part.samples, part.part),
-            (tables[Tables.DECISIONS.of(recipe.dataset)], part.index),
-            *((group, part.part) for group in groups),
+        score_tables = [
+            tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores
         ]
-        versions = digest(
-            version,
-            *(record.parts[index].version for record, index in read),
-            held_out_versions.get(part.samples.parts[part.part].origin, ""),
-            *map(str, not_kept_rows.get(sample_files[number], ())),
+        samples_part = part.samples.parts[part.part]
+        versions = [
+            export_version,
+            documents.parts[number].version,
+            samples_part.version,
+            decisions.parts[part.index].version,
+        ]
+        versions += [record.parts[part.part].version for record in score_tables]
+        versions.append(held_out_versions.get(samples_part.origin, ""))
+        versions += [str(row) for row in not_kept_rows.get(sample_files[number], ())]
+
+        job = ExportJob(
+            number=number,
+            version=digest(*versions),
+            source=part.source,
+            documents=documents.path(number),
+            samples=sample_files[number],
+            decisions=decisions.path(part.index),
+            scores=tuple(record.path(part.part) for record in score_tables),
         )
-        first, second, third, *scores = (record.path(index) for record, index in read)
-        jobs.append(ExportJob(number, versions, part.source, first, second, third, tuple(scores)))
+        jobs.append(job)
     return inputs, jobs

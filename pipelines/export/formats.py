@@ -1,6 +1,6 @@
 """Write the examples of a shard in the formats that other trainers read.
 
-A writer gets an iterator, and yields an `ExportedRow` for each row that it has written.
+Each of the `WRITERS` consumes examples, and yields an `ExportedRow` for every row that it writes.
 """
 
 import io
@@ -21,49 +21,58 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.choices import choice_of
 from nextscale.pipelines.export.examples import Example, Row, Settings
-from nextscale.pipelines.export.messages import as_page, with_marks, without_marks
+from nextscale.pipelines.export.messages import as_page, escape_placeholders, with_placeholders
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 
-ROWS_PER_GROUP = 100  # of Parquet files, as Hugging Face recommends for images
-SPLIT_FOLDERS = {"train": "data", "validation": "validation"}  # of all formats but `folder`
-IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])  # as `datasets` stores it
-_SUFFIXES = {b"\xff\xd8": "jpg", b"\x89P": "png", b"RI": "webp"}  # by the first bytes
+ROWS_PER_GROUP = 100  # Hugging Face recommends this size of Parquet row groups for images.
+SPLIT_FOLDERS = {"train": "data", "validation": "validation"}  # All formats but `folder` use them.
+IMAGE = pa.struct([("bytes", pa.binary()), ("path", pa.string())])  # The image type of `datasets`.
+_SUFFIXES = {b"\xff\xd8": "jpg", b"\x89P": "png", b"RI": "webp"}  # The keys are magic bytes.
 
 
 class ExportedRow(NamedTuple):
-    """A row of the export, as the list of its shard contains it."""
+    """An entry of a shard's list, which records where one exported row is stored."""
 
     split: str
-    stem: str  # the tar or Parquet file without extension, or the folder, that contains it
+    stem: str  # The row's folder, or its tar or Parquet file without the extension.
     sample_id: str
     files: list[str]  # The shard is only complete if these files exist.
-    line: str | None = None  # JSON for a file that lists the rows of all shards
+    line: str | None = None  # The row's JSON, if the format lists all rows in a JSONL file.
 
 
 @dataclass(frozen=True)
 class Shard:
-    """Where examples are written."""
+    """The destination and the settings of one shard of an export."""
 
     export: Storage
     settings: Settings
-    schema: pa.Schema  # of the rows
+    schema: pa.Schema  # The schema of the exported rows.
     number: int
-    has_gaps: bool  # whether scores or captions may be missing in all rows
+    has_gaps: bool  # Whether a score or the captions may be missing in all rows of the shard.
 
     def stem(self, example: Example) -> str:
+        """Return the example's file without extension, or its folder, such as ``data/000003``."""
         size = "{width}x{height}/".format_map(example.row) if self.settings.by_size else ""
         return f"{SPLIT_FOLDERS[example.split]}/{size}{self.number:06d}"
 
 
-Copy = tuple[Example, int]  # and its number
+Repeat = tuple[Example, int]
+"""One use of an example, with the 0-based number of this use."""
 
 
 def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
-    """All images are called .jpg, because readers need equal names and recognise the content."""
+    """Write shuffled examples to WebDataset tars, with an image, a caption and a JSON file each.
+
+    Every image is named .jpg, whatever its format. Readers need the same extensions for all
+    samples, and detect the format from the content.
+    """
     # An empty tar keeps the numbers consecutive, for patterns such as {000000..000009}.tar.
-    always = () if shard.settings.by_size else (f"data/{shard.number:06d}",)
-    for stem, repeats in _shuffle(shard, examples, always):
-        with shard.export.writing(f"{stem}.tar") as file, tarfile.open(None, "w|", file) as tar:
+    required_stems = () if shard.settings.by_size else (f"data/{shard.number:06d}",)
+    for stem, repeats in _shuffle(shard, examples, required_stems):
+        with (
+            shard.export.writing(f"{stem}.tar") as file,
+            tarfile.open(fileobj=file, mode="w|") as tar,
+        ):
             for number, (example, repeat) in enumerate(repeats):
                 members = {
                     "jpg": example.files[0],
@@ -78,8 +87,9 @@ def _webdataset(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedR
 
 
 def file_columns(example: str) -> list[pa.Field]:
-    """Return the columns of a Parquet file that contain the images of a `Modality.example`."""
-    image, images = pa.field("image", IMAGE), pa.list_(IMAGE)
+    """Return the Parquet columns that hold the images for a kind of example, such as "edit"."""
+    image = pa.field("image", IMAGE)
+    images = pa.list_(IMAGE)
     by_example = {
         "image": [image],
         "edit": [image, pa.field("inputs", images)],
@@ -89,7 +99,9 @@ def file_columns(example: str) -> list[pa.Field]:
 
 
 def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
-    columns, image = file_columns(shard.settings.example), {"_type": "Image"}
+    """Write shuffled examples to Parquet files, with images embedded as Hugging Face expects."""
+    columns = file_columns(shard.settings.example)
+    image = {"_type": "Image"}
     features = {field.name: image if field.type == IMAGE else [image] for field in columns}
     metadata = {"huggingface": json.dumps({"info": {"features": features}})}
     schema = pa.schema([*columns, *shard.schema], metadata)
@@ -97,25 +109,31 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]
     def to_row(example: Example) -> Row:
         cells = [{"bytes": data} for data in example.files]
         if shard.settings.example == "messages":
-            messages = without_marks(example.row["messages"])
+            messages = escape_placeholders(example.row["messages"])
             return example.row | {"messages": messages, "images": cells}
         return example.row | {"image": cells[-1], "inputs": cells[:-1]}
 
     for stem, repeats in _shuffle(shard, examples):
-        with shard.export.writing(f"{stem}.parquet") as file, pq.ParquetWriter(file, schema) as out:
-            while group := [example for example, _ in itertools.islice(repeats, ROWS_PER_GROUP)]:
-                out.write_table(pa.Table.from_pylist([*map(to_row, group)], schema))
+        path = f"{stem}.parquet"
+        with shard.export.writing(path) as file, pq.ParquetWriter(file, schema) as writer:
+            while True:
+                group = [example for example, _ in itertools.islice(repeats, ROWS_PER_GROUP)]
+                if not group:
+                    break
+                writer.write_table(
+                    pa.Table.from_pylist([to_row(example) for example in group], schema)
+                )
                 for example in group:
-                    yield ExportedRow(
-                        example.split, stem, example.row["sample_id"], [f"{stem}.parquet"]
-                    )
+                    yield ExportedRow(example.split, stem, example.row["sample_id"], [path])
 
 
 def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
+    """Write a Hugging Face image folder: each image once, and a metadata row for each repeat."""
     for stem, repeats in _shuffle(shard, _write_images(shard, examples)):
-        some = [example for example, _ in repeats]
-        rows = [example.row for example in some]
+        shuffled = [example for example, _ in repeats]
+        rows = [example.row for example in shuffled]
         # `datasets` 5.2 takes the types of an image folder from one file, and not from the card.
+        # JSON would leave a column without any values untyped, so Parquet is used in that case.
         if shard.has_gaps:
             schema = shard.schema.insert(0, pa.field("file_name", pa.string()))
             path = f"{stem}/metadata.parquet"
@@ -124,12 +142,13 @@ def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Exported
             lines = "".join(json.dumps(row) + "\n" for row in rows)
             path = f"{stem}/metadata.jsonl"
             shard.export.write(path, lines.encode())
-        for example in some:
+        for example in shuffled:
             files = [path, f"{stem}/{example.row['file_name']}"]
             yield ExportedRow(example.split, stem, example.row["sample_id"], files)
 
 
 def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
+    """Write the images, and yield a JSON line per repeat for the trainer of the Infinity model."""
     for stem, repeats in _shuffle(shard, _write_images(shard, examples)):
         for example, repeat in repeats:
             row = dict(example.row)
@@ -137,7 +156,7 @@ def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow
             values = {
                 "image_path": shard.export.path(path),
                 "h_div_w": row["height"] / row["width"],
-                "text": "",  # the short caption, without which its loader fails
+                "text": "",  # Infinity's loader fails without this key for a short caption.
                 "long_caption": _caption_of(example, repeat),
                 "long_caption_type": "nextscale",
             }
@@ -147,27 +166,43 @@ def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow
 
 
 def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
-    """Each repeat has its own files, because these trainers use every file equally often."""
-    has_messages = shard.settings.example == "messages"
+    """Write the examples as loose files, for trainers such as kohya's scripts and LLaMA-Factory.
+
+    Each repeat of an image, edit or clip gets its own files, because the trainers use every file
+    equally often. A conversation or page only repeats its line in the JSONL file.
+    """
     for example in examples:
-        split, id_ = example.split, example.row["sample_id"]
-        name = f"{shard.number:06d}_{id_}"
-        if has_messages:
+        sample_id = example.row["sample_id"]
+        name = f"{shard.number:06d}_{sample_id}"
+        if shard.settings.example == "messages":
             line = _write_messages(shard, example, name)
             written = [(line, line["images"])] * example.repeats
         else:
-            names = (f"{name}_{repeat}" if repeat else name for repeat in range(example.repeats))
-            written = [_write_captioned(shard, example, *each) for each in enumerate(names)]
-        yield from (
-            ExportedRow(split, split, id_, files, json.dumps(line)) for line, files in written
-        )
+            written = []
+            for repeat in range(example.repeats):
+                repeat_name = f"{name}_{repeat}" if repeat else name
+                written.append(_write_captioned(shard, example, repeat, repeat_name))
+
+        for line, files in written:
+            yield ExportedRow(
+                split=example.split,
+                stem=example.split,
+                sample_id=sample_id,
+                files=files,
+                line=json.dumps(line),
+            )
 
 
 def _write_captioned(
     shard: Shard, example: Example, repeat: int, name: str
 ) -> tuple[Row, list[str]]:
-    """Write an image, edit or clip with sidecars. Returns its line for musubi-tuner and paths."""
-    export, row, stem = shard.export, example.row, f"{example.split}/{name}"
+    """Write one repeat of an image, edit or clip, with sidecar files for caption and metadata.
+
+    Returns its JSONL entry for the trainer musubi-tuner, and the paths of all written files.
+    """
+    export = shard.export
+    row = example.row
+    stem = f"{example.split}/{name}"
     *inputs, output = example.files
     is_clip = shard.settings.example == "clip"
     path = f"{stem}.{'mp4' if is_clip else _suffix(output)}"
@@ -176,36 +211,45 @@ def _write_captioned(
         "video_path" if is_clip else "image_path": path,
         "caption": _caption_of(example, repeat),
     }
+
+    # Trainers call the input images of an edit "control images".
     controls = []
     for number, data in enumerate(inputs):
-        controls.append(f"{example.split}_control_{number + 1}/{name}.{_suffix(data)}")
-        export.write_quickly(controls[-1], data)
-        line[f"control_path_{number}"] = controls[-1]
+        control_path = f"{example.split}_control_{number + 1}/{name}.{_suffix(data)}"
+        export.write_quickly(control_path, data)
+        line[f"control_path_{number}"] = control_path
+        controls.append(control_path)
     if inputs:
         line |= {"inputs": controls, "group": row["group"], "turn": row["turn"]}
     files = [path, *controls]
+
     captions = row.get(SEVERAL) or [row["caption"]]
     chosen = [line["caption"]] if shard.settings.one_caption else captions
-    # Each line is a caption, and kohya's scripts stop at an empty file.
-    if text := "\n".join(" ".join(caption.splitlines()) for caption in chosen):
+    text = "\n".join(" ".join(caption.splitlines()) for caption in chosen)  # One caption per line.
+    if text:  # kohya's scripts stop at an empty caption file.
+        export.write_quickly(f"{stem}.txt", text.encode())
         files.append(f"{stem}.txt")
-        export.write_quickly(files[-1], text.encode())
+
+    # A JSON file is only written if the text file does not hold everything.
     has_values = row["metadata"] != "{}" or shard.settings.scores or row.get("transitions")
     if has_values or captions != [text]:
         values = json.loads(row["metadata"]) | row
         del values["metadata"]
+        export.write_quickly(f"{stem}.json", json.dumps(values).encode())
         files.append(f"{stem}.json")
-        export.write_quickly(files[-1], json.dumps(values).encode())
     return line, files
 
 
 def _write_messages(shard: Shard, example: Example, name: str) -> Row:
     """Write the images of a conversation or page, and return its line for LLaMA-Factory."""
-    paths = [f"{example.split}/{name}_{n}.{_suffix(data)}" for n, data in enumerate(example.files)]
+    paths = [
+        f"{example.split}/{name}_{number}.{_suffix(data)}"
+        for number, data in enumerate(example.files)
+    ]
     for path, data in zip(paths, example.files, strict=True):
         shard.export.write_quickly(path, data)
     messages = example.row["messages"]
-    line = example.row | {"messages": with_marks(messages), "images": paths}
+    line = example.row | {"messages": with_placeholders(messages), "images": paths}
     return line if example.task == "conversation" else line | as_page(messages, paths)
 
 
@@ -226,11 +270,12 @@ FORMATS = {
 
 
 def _suffix(image: bytes) -> str:
+    """Return the file extension of an encoded image, which its first two bytes identify."""
     return _SUFFIXES[image[:2]]
 
 
 def _caption_of(example: Example, repeat: int) -> Any:
-    """Return the caption that this repeat also has in the packs."""
+    """Choose among an example's weighted captions exactly as packing does for this repeat."""
     weights = example.row.get(WEIGHTS, ())
     if len(weights) < 2:
         return example.row["caption"]
@@ -238,7 +283,7 @@ def _caption_of(example: Example, repeat: int) -> Any:
 
 
 def _write_images(shard: Shard, examples: Iterable[Example]) -> Iterator[Example]:
-    """Write each image once, and yield its example with a ``file_name`` instead."""
+    """Write each image to a file, and yield its example with a ``file_name`` and without bytes."""
     for example in examples:
         [image] = example.files
         name = f"{example.row['sample_id']}.{_suffix(image)}"
@@ -247,24 +292,31 @@ def _write_images(shard: Shard, examples: Iterable[Example]) -> Iterator[Example
 
 
 def _shuffle(
-    shard: Shard, examples: Iterable[Example], always: Iterable[str] = ()
-) -> Iterator[tuple[str, Iterator[Copy]]]:
-    """Yield each stem, also those in ``always``, with the repeats of its examples in random order.
+    shard: Shard, examples: Iterable[Example], required_stems: Iterable[str] = ()
+) -> Iterator[tuple[str, Iterator[Repeat]]]:
+    """Group examples by output file, and yield each file's stem with its shuffled repeats.
 
-    Sources are only fast in their own order, so the examples wait in a temporary file.
+    Sources are only fast to read in their own order, so the examples are spilled to a temporary
+    file and read back in random order. The ``required_stems`` are yielded even without examples.
     """
-    places: dict[str, list[tuple[str, int, int]]] = defaultdict(list, {s: [] for s in always})
+    entries_by_stem: dict[str, list[tuple[str, int, int]]] = defaultdict(list)
+    for stem in required_stems:
+        entries_by_stem[stem] = []
+
     with tempfile.TemporaryFile() as file:
         for example in examples:
             for repeat in range(example.repeats):
-                order = digest(example.row["sample_id"], str(repeat), str(shard.settings.seed))
-                places[shard.stem(example)].append((order, file.tell(), repeat))
+                sort_key = digest(example.row["sample_id"], str(repeat), str(shard.settings.seed))
+                entries_by_stem[shard.stem(example)].append((sort_key, file.tell(), repeat))
             pickle.dump(example, file)
-        for stem, some in places.items():
-            yield stem, ((_load(file, offset), repeat) for _, offset, repeat in sorted(some))
+
+        for stem, entries in entries_by_stem.items():
+            repeats = ((_load(file, offset), repeat) for _, offset, repeat in sorted(entries))
+            yield stem, repeats
 
 
 def _load(file: BinaryIO, offset: int) -> Example:
+    """Read back the example that `_shuffle` has pickled at this byte offset."""
     file.seek(offset)
     example: Example = pickle.load(file)
     return example

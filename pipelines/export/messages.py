@@ -16,15 +16,16 @@ MESSAGES = pa.list_(
 )
 """Typed content, as in TRL. ``weight`` is 1 for a message with loss, as in OpenAI's format."""
 
-MARK = "<image>"
-_MARKS = re.compile("<(image|video|audio)>")  # LLaMA-Factory stops if one of them has no file
+IMAGE_PLACEHOLDER = "<image>"
+# LLaMA-Factory stops if a text contains such a placeholder without a matching file.
+_PLACEHOLDERS = re.compile("<(image|video|audio)>")
 
 
-def to_messages(segments: Sequence[dict[str, Any]], is_conversation: bool) -> list[Message]:
-    """Return the segments of a document as `MESSAGES`, in their order.
+def to_messages(segments: Sequence[dict[str, Any]], *, is_conversation: bool) -> list[Message]:
+    """Convert the text and image segments of a document to chat messages (see `MESSAGES`).
 
-    In a page, the user shows images and the assistant writes the texts. An empty message is added
-    where a page would not start with the user, or not end with the assistant.
+    A conversation keeps its roles. In a web page, the user shows the images and the assistant
+    writes the texts. Empty messages make a page start with the user and end with the assistant.
     """
 
     def role_of(segment: dict[str, Any]) -> str:
@@ -34,43 +35,71 @@ def to_messages(segments: Sequence[dict[str, Any]], is_conversation: bool) -> li
         return "user" if is_image else "assistant"
 
     messages: list[Message] = []
-    for before, segment in zip([None, *segments], segments, strict=False):
+    previous_role = None
+    previous_kind = None
+    for segment in segments:
         role = role_of(segment)
-        # As in the tokens of a document, a text after a text starts a new message.
-        if not before or role != role_of(before) or segment["kind"] == before["kind"] == "text":
+        kind = segment["kind"]
+        # As in tokenization, a text that directly follows a text starts a new message.
+        if role != previous_role or kind == previous_kind == "text":
             messages.append({"role": role, "content": [], "weight": 0})
-        messages[-1]["content"].append({"type": segment["kind"], "text": segment["text"]})
-        messages[-1]["weight"] |= role == "assistant" and segment["loss"]
+        messages[-1]["content"].append({"type": kind, "text": segment["text"]})
+        if role == "assistant" and segment["loss"]:
+            messages[-1]["weight"] = 1
+        previous_role = role
+        previous_kind = kind
+
     if not is_conversation:
         empty = {"content": [{"type": "text", "text": ""}], "weight": 0}
-        first = [{"role": "user"} | empty] * (messages[0]["role"] != "user")
-        last = [{"role": "assistant"} | empty] * (messages[-1]["role"] != "assistant")
-        messages = [*first, *messages, *last]
+        if messages[0]["role"] != "user":
+            messages.insert(0, {"role": "user"} | empty)
+        if messages[-1]["role"] != "assistant":
+            messages.append({"role": "assistant"} | empty)
     return messages
 
 
-def without_marks(messages: Sequence[Message]) -> list[Message]:
-    """Escape `MARK` in texts, which the processors of LLaVA and SmolVLM would take for an image."""
+def escape_placeholders(messages: Sequence[Message]) -> list[Message]:
+    """Escape ``<image>`` in texts, which LLaVA's and SmolVLM's processors take for an image."""
 
     def escape(part: dict[str, Any]) -> dict[str, Any]:
-        return part | {"text": part["text"] and part["text"].replace(MARK, "&lt;image&gt;")}
+        if not part["text"]:
+            return part
+        return part | {"text": part["text"].replace(IMAGE_PLACEHOLDER, "&lt;image&gt;")}
 
-    return [message | {"content": [*map(escape, message["content"])]} for message in messages]
+    escaped = []
+    for message in messages:
+        content = [escape(part) for part in message["content"]]
+        escaped.append(message | {"content": content})
+    return escaped
 
 
-def with_marks(messages: Sequence[Message]) -> list[Message]:
-    """Return messages whose content is one text, with a `MARK` for each image."""
+def with_placeholders(messages: Sequence[Message]) -> list[Message]:
+    """Flatten each message to one text, in which the placeholder ``<image>`` stands for an image.
+
+    Placeholders that the original texts happen to contain are escaped.
+    """
 
     def text_of(part: dict[str, Any]) -> str:
-        return MARK if part["type"] == "image" else _MARKS.sub(r"&lt;\1&gt;", part["text"])
+        if part["type"] == "image":
+            return IMAGE_PLACEHOLDER
+        return _PLACEHOLDERS.sub(r"&lt;\1&gt;", part["text"])
 
-    return [
-        message | {"content": "".join(map(text_of, message["content"]))} for message in messages
-    ]
+    flattened = []
+    for message in messages:
+        content = "".join(text_of(part) for part in message["content"])
+        flattened.append(message | {"content": content})
+    return flattened
 
 
 def as_page(messages: Sequence[Message], paths: Sequence[str]) -> dict[str, list[str | None]]:
-    """Return the two lists of OBELICS, with a text or the path of an image at each place."""
-    parts = (part for message in messages for part in message["content"])
-    texts, remaining = [part["text"] for part in parts if part["text"] != ""], iter(paths)
-    return {"texts": texts, "page_images": [None if text else next(remaining) for text in texts]}
+    """Convert a web page's messages to two parallel lists, as in the OBELICS dataset.
+
+    Each position has either a text or the next of the image ``paths``, and None in the other list.
+    """
+    texts = []
+    for message in messages:
+        # An image has the text None and stays. Only empty texts are dropped.
+        texts += [part["text"] for part in message["content"] if part["text"] != ""]
+    remaining_paths = iter(paths)
+    images = [None if text else next(remaining_paths) for text in texts]
+    return {"texts": texts, "page_images": images}

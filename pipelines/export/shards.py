@@ -21,11 +21,14 @@ from nextscale.pipelines.export.examples import ExportJob, Inputs, Settings, rea
 from nextscale.pipelines.export.formats import WRITERS, ExportedRow, Shard
 from nextscale.pipelines.sources.formats.folder import IMAGES
 
-EXPORTS, LISTS = "exports", "_shards"
-MARKER = "_export.json"  # written first and last; other folders are not ours
-_ELSEWHERE = f"{EXPORTS}/_elsewhere"  # a file for each export in a folder of the user's choice
-# Other files are the user's, such as the latents that a trainer stores next to the images.
-_IMAGE, _SIZED = "|".join(sorted(IMAGES)), r"(?:data|validation)/(?:\d+x\d+/)?"
+EXPORTS = "exports"
+LISTS = "_shards"
+MARKER = "_export.json"  # It identifies a folder as our export, and is written first and last.
+_ELSEWHERE = f"{EXPORTS}/_elsewhere"  # It has a note for each export that was given an `output`.
+
+# Files that match none of the patterns below belong to the user, such as a trainer's latents.
+_IMAGE = "|".join(sorted(IMAGES))
+_SIZED = r"(?:data|validation)/(?:\d+x\d+/)?"
 _SHARD = re.compile(
     rf"{_SIZED}(\d{{6,}})(?:\.tar|\.parquet|/metadata\.(?:jsonl|parquet)"
     rf"|/[0-9a-f]{{32}}\.(?:{_IMAGE}))"
@@ -45,22 +48,23 @@ _ENTRIES = pa.schema(
 
 
 def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> int:
-    """Write shards with their lists, and return their number.
+    """Write each job's shard and then the list of its rows. Return the number of shards.
 
-    Raises StorageError if an original cannot be read any more.
+    Raises StorageError if a source file can no longer be read.
     """
     may_lack_captions = getattr(inputs.phase.operators[0], "allow_no_text", False)
     has_gaps = may_lack_captions or bool(inputs.settings.scores)
     for job in jobs:
         shard = Shard(export, inputs.settings, inputs.schema, job.number, has_gaps)
-        entries = WRITERS[inputs.settings.format](shard, read_examples(inputs, job))
+        write_shard = WRITERS[inputs.settings.format]
+        entries = write_shard(shard, read_examples(inputs, job))
         listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
         export.write_rows(f"{LISTS}/{job.list_name}", listed)
     return len(jobs)
 
 
 def is_export_file(path: str) -> bool:
-    """Return whether a path in the folder of an export has one of our names."""
+    """Return whether nextscale wrote a file in an export's folder, judging by its name."""
     is_record = path == MARKER or path.startswith(f"{LISTS}/")
     return is_record or bool(
         _SHARD.fullmatch(path) or _SUMMARY.fullmatch(path) or TEMPORARY.search(path)
@@ -74,14 +78,15 @@ def shard_of_file(path: str) -> str | None:
 
 
 def shard_of_list(path: str) -> str:
-    """Return the padded number of a shard, given the name or path of its list."""
-    return path.rpartition("/")[2].partition("-")[0]
+    """Return the zero-padded shard number in a list's path, as in ``000003-<hash>.parquet``."""
+    file_name = path.rpartition("/")[2]
+    return file_name.partition("-")[0]
 
 
 def incomplete_shards(
     export: Storage, settings: Settings, list_names: Collection[str]
 ) -> dict[str, str]:
-    """Return a missing file of each written shard that has lost files, by the name of its list."""
+    """Find written shards that have lost files. Map each shard's list name to one missing file."""
     existing = {path for path, _, _ in export.find()}
     incomplete = {}
     for name in list_names:
@@ -98,53 +103,62 @@ def incomplete_shards(
 
 
 def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
-    """Return our files of the export, except those of the shards with these lists.
+    """Return the export's files to delete if only the shards with the given lists should stay.
 
-    Remove them in this order, because a shard is complete if its list exists.
+    The user's files are not included. Delete in the returned order, which starts with the lists,
+    because a shard counts as complete while its list exists.
     """
     names = export.names(LISTS)
     files = [f"{LISTS}/{name}" for name in names if name not in list_names]
-    numbers = {shard_of_list(name) for name in names if name in list_names}
+    kept_shards = {shard_of_list(name) for name in names if name in list_names}
     for path, _, _ in export.find():
         shard = shard_of_file(path)
-        if _SUMMARY.fullmatch(path) or TEMPORARY.search(path) or (shard and shard not in numbers):
+        is_other_shard = shard is not None and shard not in kept_shards
+        if is_other_shard or _SUMMARY.fullmatch(path) or TEMPORARY.search(path):
             files.append(path)
     return files
 
 
 def edited_files(export: Storage) -> list[str]:
-    """Return our files that are newer than the list of their shard, or than the whole export.
+    """Return the exported files that someone has modified since nextscale wrote them.
 
-    `forget` writes lists again, so it notes the files that were edited until then in the marker.
+    A file counts as edited if it is newer than its shard's list, or, for files about all shards,
+    newer than the export's marker. A takedown rewrites the lists, so it first records the edited
+    files in the marker.
     """
     if not export.exists(MARKER):
         return []
     marker = export.read_json(MARKER)
-    noted = set(marker.get("edited", ()))
-    times = {path: unix_s for path, _, unix_s in export.ages()}
-    ends = {shard_of_list(name): times[f"{LISTS}/{name}"] for name in export.names(LISTS)}
-    last = times[MARKER] if marker.get("is_complete") else math.inf
+    known_edits = set(marker.get("edited", ()))
+    modified_s = {path: unix_s for path, _, unix_s in export.ages()}
+    shard_finished_s = {
+        shard_of_list(name): modified_s[f"{LISTS}/{name}"] for name in export.names(LISTS)
+    }
+    export_finished_s = modified_s[MARKER] if marker.get("is_complete") else math.inf
 
-    def end_of(path: str) -> float:
+    def finished_s(path: str) -> float:
         if _SUMMARY.fullmatch(path):
-            return last
-        return ends.get(shard_of_file(path) or "", math.inf)
+            return export_finished_s
+        return shard_finished_s.get(shard_of_file(path) or "", math.inf)
 
-    return [path for path in times if path in noted or times[path] > end_of(path)]
+    return [
+        path for path in modified_s if path in known_edits or modified_s[path] > finished_s(path)
+    ]
 
 
 def remember_export(storage: Storage, export: Storage) -> None:
-    """Note the place of an export in the workspace, so that `forget` finds it."""
+    """Record an export's location in the workspace, so that a takedown finds it."""
     storage.write_json(f"{_ELSEWHERE}/{digest(export.root)}.json", {"path": export.root})
 
 
 def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
-    """Return the folders of the user's choice with exports, and whether these still exist.
+    """Map each export that was written to a custom folder to whether it still exists.
 
-    Raises StorageError if a store does not tell, because its export may still contain samples.
+    Raises StorageError if a store cannot be checked, because its export may still contain samples.
     """
     exports = {}
-    for note in (f"{_ELSEWHERE}/{name}" for name in storage.names(_ELSEWHERE)):
+    for name in storage.names(_ELSEWHERE):
+        note = f"{_ELSEWHERE}/{name}"
         export = Storage(storage.read_json(note)["path"])
         errors: tuple[type[Exception], ...] = (ConfigError, *client_errors(export.root))
         try:

@@ -8,41 +8,59 @@ from contextlib import ExitStack
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.export.examples import Settings
-from nextscale.pipelines.export.shards import LISTS
+from nextscale.pipelines.export.shards import LISTS, shard_of_list
 
-# Height / width, from `dynamic_resolution.py` of github.com/FoundationVision/Infinity
+# The height/width ratios are from `dynamic_resolution.py` of github.com/FoundationVision/Infinity.
 _TALL = (1.25, 1.333, 1.5, 1.75, 2.0, 2.5, 3.0)
-INFINITY_RATIOS = (1.0, *_TALL, *(int(1000 / ratio) / 1000 for ratio in _TALL))
-# As data/README.md of github.com/hiyouga/LlamaFactory describes OpenAI's format
+_WIDE = tuple(int(1000 / ratio) / 1000 for ratio in _TALL)  # They are truncated to three decimals.
+INFINITY_RATIOS = (1.0, *_TALL, *_WIDE)
+# This declares OpenAI's message format, as in data/README.md of github.com/hiyouga/LlamaFactory.
 _SHAREGPT = {
     "formatting": "sharegpt",
     "columns": {"messages": "messages", "images": "images"},
-    "tags": {"role_tag": "role", "content_tag": "content"}
-    | {f"{role}_tag": role for role in ("user", "assistant", "system")},
+    "tags": {
+        "role_tag": "role",
+        "content_tag": "content",
+        "user_tag": "user",
+        "assistant_tag": "assistant",
+        "system_tag": "system",
+    },
 }
 
 Counts = Mapping[str, Mapping[str, int]]
-"""The number of rows by split and stem."""
+"""The number of rows by split, and then by output file or folder (`ExportedRow.stem`)."""
 
 
 def count_rows(export: Storage, settings: Settings, list_names: Sequence[str]) -> Counts:
-    """Count the rows in the lists of the shards. Empty tars have the count 0."""
+    """Count the exported rows by split and output file. An empty tar has the count 0."""
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for name in list_names:
         if settings.format == "webdataset" and not settings.by_size:
-            counts["train"].update({f"data/{name.partition('-')[0]}": 0})
+            counts["train"].setdefault(f"data/{shard_of_list(name)}", 0)
         rows = export.read_table(f"{LISTS}/{name}", ["split", "stem"])
         for row in rows.group_by(["split", "stem"]).aggregate([([], "count_all")]).to_pylist():
             counts[row["split"]][row["stem"]] += row["count_all"]
     return dict(sorted(counts.items()))
 
 
+def count_split(counts: Counts, split: str) -> int:
+    """Return the number of exported rows in the split "train" or "validation"."""
+    return sum(counts.get(split, {}).values())
+
+
 def write_summaries(
     export: Storage, settings: Settings, list_names: Sequence[str], counts: Counts
 ) -> None:
-    """Write the files of the format that describe all shards."""
-    # Infinity gives each rank a range of lines, which should contain all sources.
-    list_names = sorted(list_names, key=lambda name: digest(name.partition("-")[0]))
+    """Write the index files that the export's format needs, such as sizes.json or train.jsonl.
+
+    Args:
+        export: The export's folder.
+        settings: The export's options, which include the format.
+        list_names: The names of the files that list the rows of each shard.
+        counts: The numbers of exported rows, from `count_rows`.
+    """
+    # Infinity gives each rank a range of lines. Shuffled shards mix the sources in every range.
+    list_names = sorted(list_names, key=lambda name: digest(shard_of_list(name)))
 
     def lines(split: str) -> Iterator[bytes]:
         for name in list_names:
@@ -54,37 +72,40 @@ def write_summaries(
             _write_sizes(export, by_stem)
         elif settings.format == "infinity":
             num_lines = Counter(map(_infinity_ratio, lines(split)))
-            _write_by_ratio(
-                export, "" if split == "train" else f"{split}/", num_lines, lines(split)
-            )
+            folder = "" if split == "train" else f"{split}/"
+            _write_by_ratio(export, folder, num_lines, lines(split))
         elif settings.format == "folder":
             with export.writing(f"{split}.jsonl") as file:
                 has_messages = settings.example == "messages"
-                first = _lines_with_types(lines(split)) if has_messages else {}
-                file.writelines(first.values())
-                file.writelines(line for n, line in enumerate(lines(split)) if n not in first)
+                first_lines = _lines_with_types(lines(split)) if has_messages else {}
+                file.writelines(first_lines.values())
+                file.writelines(
+                    line for number, line in enumerate(lines(split)) if number not in first_lines
+                )
+
     if (settings.format, settings.example) == ("folder", "messages"):
         datasets = {split: {"file_name": f"{split}.jsonl"} | _SHAREGPT for split in counts}
         export.write_json("dataset_info.json", datasets)
 
 
 def _lines_with_types(lines: Iterator[bytes]) -> dict[int, bytes]:
-    """Return the lines in which a field has its first value, by their numbers.
+    """Return the JSON lines in which some field first has a value, by line number.
 
-    LLaMA-Factory reads with `datasets`, which takes the types from the first 10 MB. It fails at the
-    first image if these contain only conversations without images.
+    They must go to the top of the file, because LLaMA-Factory reads it with `datasets`, which
+    infers the types from the first 10 MB. If no conversation there has an image, a later one fails.
     """
-    known, found = set[str](), {}
+    seen_fields: set[str] = set()
+    first_lines = {}
     for number, line in enumerate(lines):
         fields = {name for name, value in json.loads(line).items() if value not in (None, [])}
-        if not fields <= known:
-            known |= fields
-            found[number] = line
-    return found
+        if not fields <= seen_fields:
+            seen_fields |= fields
+            first_lines[number] = line
+    return first_lines
 
 
 def _write_sizes(export: Storage, counts: Mapping[str, int]) -> None:
-    """Write the number of rows of each tar next to it, where open_clip reads it."""
+    """Write a sizes.json per folder, from which open_clip reads the number of rows of each tar."""
     folders: dict[str, dict[str, int]] = defaultdict(dict)
     for stem, count in counts.items():
         folder, _, name = stem.rpartition("/")
@@ -94,6 +115,7 @@ def _write_sizes(export: Storage, counts: Mapping[str, int]) -> None:
 
 
 def _infinity_ratio(line: bytes) -> float:
+    """Return Infinity's aspect ratio bucket (height / width) for the image of a JSON line."""
     ratio = json.loads(line)["h_div_w"]
     return min(INFINITY_RATIOS, key=lambda known: abs(known - ratio))
 
@@ -101,7 +123,7 @@ def _infinity_ratio(line: bytes) -> float:
 def _write_by_ratio(
     export: Storage, folder: str, counts: Mapping[float, int], lines: Iterator[bytes]
 ) -> None:
-    """Write ``<ratio>_<rows>.jsonl`` for each ratio that is the nearest one of some images."""
+    """Write the lines to one ``<ratio>_<rows>.jsonl`` per aspect ratio bucket, for Infinity."""
     with ExitStack() as stack:
         files = {
             ratio: stack.enter_context(export.writing(f"{folder}{ratio:.3f}_{count:09d}.jsonl"))
