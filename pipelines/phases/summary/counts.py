@@ -1,4 +1,9 @@
-"""The exact counts of a funnel. Those of a large dataset are stored for each of its parts."""
+"""Count exactly how many samples of a dataset were kept, were rejected or failed, and why.
+
+Above 100,000 samples, a run ends by storing these counts for each part in ``summaries/<dataset>``.
+They are keyed by the versions of their tables, so outdated counts are never read, and only changed
+parts are recounted.
+"""
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -21,22 +26,28 @@ MAX_EXACT_ROWS = 100_000
 """Datasets with more samples are large: commands read their stored counts and a subset."""
 REASON = "if(starts_with(reason, 'balance:'), 'balance:', reason)"
 """SQL for the reason of a decision without its topic, of which there may be thousands."""
-_TOTALS = {"frames": "num_kept", "tokens": "if(error IS NULL, num_tokens, 0)"}
+_TOTALS = {"frames": "num_kept", "tokens": "if(error IS NULL, num_tokens, 0)"}  # SQL to sum up.
 
 
 class Counts(NamedTuple):
     """What has happened to the samples of some parts."""
 
-    ends: list[tuple[str, str | None, int]]  # status and reason of the decisions, samples
-    lost: list[tuple[str, int, int]]  # step, `number` of `lost_sql`, selected samples
-    totals: dict[str, int]  # kept frames or positions, by table
+    decisions: list[tuple[str, str | None, int]]  # Each item is (status, reason, sample count).
+    # The selected samples that were lost later, as (funnel step, table number, sample count).
+    lost: list[tuple[str, int, int]]
+    totals: dict[str, int]  # The number of kept frames or of tokens in each table.
 
 
 def outcome_tables(storage: Storage, dataset: str) -> list[TableRecord]:
     """Return the decisions of a dataset, and its later tables up to the tokens, in order."""
-    kinds = (Tables.DECISIONS, Tables.CAPTIONS, Tables.CAPTION_DECISIONS, Tables.DOCUMENTS)
-    decisions, *later = (load_record(storage, kind.of(dataset)) for kind in kinds)
-    tables = (decisions, *frames_of(storage, dataset), *later, *tokens_of(storage, dataset))
+    tables = [
+        load_record(storage, Tables.DECISIONS.of(dataset)),
+        *frames_of(storage, dataset),
+        load_record(storage, Tables.CAPTIONS.of(dataset)),
+        load_record(storage, Tables.CAPTION_DECISIONS.of(dataset)),
+        load_record(storage, Tables.DOCUMENTS.of(dataset)),
+        *tokens_of(storage, dataset),
+    ]
     return [record for record in tables if record is not None]
 
 
@@ -51,6 +62,7 @@ def tokens_of(storage: Storage, dataset: str) -> list[TableRecord]:
 
 
 def _by_level(storage: Storage, kind: Tables, dataset: str) -> list[TableRecord]:
+    """Return the complete tables named ``<kind>/<dataset>-<level>``, in order of their levels."""
     names = [name.rpartition("-") for name in storage.names(kind)]
     levels = [int(level) for name, _, level in names if name == dataset and level.isdigit()]
     tables = (load_record(storage, kind.of(f"{dataset}-{level}")) for level in sorted(levels))
@@ -58,44 +70,44 @@ def _by_level(storage: Storage, kind: Tables, dataset: str) -> list[TableRecord]
 
 
 def is_large(record: TableRecord) -> bool:
+    """Return whether a table is so large that reports use stored counts and a random subset."""
     return record.num_rows > MAX_EXACT_ROWS
 
 
 def lost_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
     """Return the query for samples that the decisions select, but that are not kept.
 
-    Its columns are sample_id, status, reason, and the ``place`` and the ``number`` of the first
-    table that has lost the sample. Unlike the view `results`, it does not join complete tables.
+    Unlike the view `results`, the query does not join complete tables.
+
+    Args:
+        storage: The workspace.
+        outcomes: The dataset's decisions and later tables, from `outcome_tables`.
+
+    Returns:
+        SQL with the columns sample_id, status, reason, place and number. The last two describe the
+        first table that lost the sample: ``place`` is its name if it is a token table and "later"
+        otherwise, and ``number`` is its position in the data flow.
     """
-    kinds = ("frames", "captions", "caption_decisions", "documents", "tokens")
-    frames, captions, judged, documents, tokens = (
-        [record for record in outcomes if Tables(kind).includes(record.table)] for kind in kinds
-    )
-    # Documents contain the errors of frames and captions. If captions were judged, the failed ones
-    # do not become documents. Tokens may be those of other documents, such as of another level.
-    tables = [
-        *([] if documents else frames),
-        *(captions if judged or not documents else []),
-        *judged,
-        *documents,
-        *(r for r in tokens if not any(map(r.has_other_settings, documents))),
-    ]
+    # This empty query names the columns.
     selects = [
         "SELECT '' AS sample_id, '' AS status, '' AS reason, '' AS place, 0 AS number WHERE false"
     ]
-    for index, record in enumerate(tables):
+    for index, record in enumerate(_tables_with_losses(outcomes)):
         place = literal(record.table if Tables.TOKENS.includes(record.table) else "later")
-        if record in judged and record.parts:
-            values, is_lost = "sample_id, status, reason", "status = 'rejected'"
+        if Tables.CAPTION_DECISIONS.includes(record.table) and record.parts:
+            values = "sample_id, status, reason"
+            is_lost = "status = 'rejected'"
         elif record.num_failed:
-            id_ = "unnest(sample_ids)" if record.key == "doc_id" else "sample_id"
+            id_column = "unnest(sample_ids)" if record.key == "doc_id" else "sample_id"
             status = f"if({is_rejection('error')}, 'rejected', 'failed')"
-            values, is_lost = f"{id_}, {status}, error.stage || ':' || error.type", "error NOTNULL"
+            values = f"{id_column}, {status}, error.stage || ':' || error.type"
+            is_lost = "error NOTNULL"
         else:
             continue
         selects.append(
             f"SELECT {values}, {place}, {index} FROM {scan(storage, record)} WHERE {is_lost}"
         )
+
     if len(selects) == 1:
         return selects[0]
     return (
@@ -105,11 +117,37 @@ def lost_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
     )
 
 
+def _tables_with_losses(outcomes: Sequence[TableRecord]) -> list[TableRecord]:
+    """Return the tables to search for samples that were lost after the decisions, in order."""
+
+    def tables_of(kind: Tables) -> list[TableRecord]:
+        return [record for record in outcomes if kind.includes(record.table)]
+
+    caption_decisions = tables_of(Tables.CAPTION_DECISIONS)
+    documents = tables_of(Tables.DOCUMENTS)
+
+    # Documents inherit the errors of frames and captions. With caption rules, however, a failed
+    # caption does not become a document.
+    tables = []
+    if not documents:
+        tables += tables_of(Tables.FRAMES)
+    if caption_decisions or not documents:
+        tables += tables_of(Tables.CAPTIONS)
+    tables += caption_decisions
+    tables += documents
+
+    # A token table may come from other documents, for example at another level.
+    for tokens in tables_of(Tables.TOKENS):
+        if not any(tokens.has_other_settings(record) for record in documents):
+            tables.append(tokens)
+    return tables
+
+
 def count_rows(
     con: duckdb.DuckDBPyConnection, storage: Storage, outcomes: Sequence[TableRecord]
 ) -> Counts:
-    """Count all rows of these `outcome_tables`."""
-    ends = con.execute(
+    """Count the decisions, later losses, frames and tokens in a dataset's `outcome_tables`."""
+    decisions = con.execute(
         f"SELECT status, {REASON}, count(*) FROM {scan(storage, outcomes[0])} "
         "GROUP BY ALL ORDER BY ALL"
     ).fetchall()
@@ -117,61 +155,88 @@ def count_rows(
         "SELECT concat_ws(' ', status, place, reason) AS step, min(number), count(*) "
         f"FROM ({lost_sql(storage, outcomes)}) GROUP BY step ORDER BY step"
     ).fetchall()
+
     totals = {}
     for record in outcomes:
-        if (column := _TOTALS.get(parse_table(record.table).kind)) and record.parts:
+        column = _TOTALS.get(parse_table(record.table).kind)
+        if column and record.parts:
             query = f"SELECT coalesce(sum({column}), 0) FROM {scan(storage, record)}"
-            [(totals[record.table],)] = con.execute(query).fetchall()
-    return Counts(ends, lost, totals)
+            [(total,)] = con.execute(query).fetchall()
+            totals[record.table] = total
+    return Counts(decisions, lost, totals)
 
 
 def split_by_origin(tables: Sequence[TableRecord]) -> dict[str, list[TableRecord]]:
-    """Return all tables for each part of a source, with only the files that come from it."""
-    parts: dict[str, list[list[Part]]] = {}
+    """Split tables by the source part from which their rows derive, such as ``photos/00003``.
+
+    Each origin maps to one record per table, which lists only the files from this origin.
+    """
+    parts_by_origin: dict[str, list[list[Part]]] = {}
     for number, record in enumerate(tables):
         for part in record.parts:
-            origin = "/".join(part.origin.split("/")[:2])  # without its slice
-            parts.setdefault(origin, [[] for _ in tables])[number].append(part)
-    return {
-        origin: [replace(r, parts=tuple(p), metadata={}) for r, p in zip(tables, own, strict=True)]
-        for origin, own in parts.items()
-    }
+            origin = "/".join(part.origin.split("/")[:2])  # This drops the name of a slice.
+            parts_per_table = parts_by_origin.setdefault(origin, [[] for _ in tables])
+            parts_per_table[number].append(part)
+
+    tables_by_origin = {}
+    for origin, parts_per_table in parts_by_origin.items():
+        tables_by_origin[origin] = [
+            replace(record, parts=tuple(parts), metadata={})
+            for record, parts in zip(tables, parts_per_table, strict=True)
+        ]
+    return tables_by_origin
 
 
 class CountedPart(NamedTuple):
     """A part of a dataset with its counts."""
 
-    origin: str  # "" for the whole dataset
+    origin: str  # It is empty if the counts cover the whole dataset.
     outcomes: list[TableRecord]
     counts: Counts
 
 
 def count_parts(
-    storage: Storage, outcomes: Sequence[TableRecord], saves: bool = False
+    storage: Storage, outcomes: Sequence[TableRecord], *, save: bool = False
 ) -> Iterator[CountedPart]:
-    """Yield the counts of each part. Tasks count those that were not saved in this version."""
-    parts = split_by_origin(outcomes)
-    if not all(tables[0].parts for tables in parts.values()):
+    """Yield the funnel counts of each part of a dataset, reusing stored counts where possible.
+
+    Args:
+        storage: The workspace.
+        outcomes: The dataset's decisions and later tables, from `outcome_tables`.
+        save: Whether to store the newly computed counts for later calls.
+    """
+    tables_by_origin = split_by_origin(outcomes)
+    if not all(tables[0].parts for tables in tables_by_origin.values()):
         # After `workspace compact`, older tables have the same samples in other parts.
-        parts = {"": list(outcomes)}
-    path, stored = f"{SUMMARIES}/{parse_table(outcomes[0].table).name}/_counts.json", {}
+        tables_by_origin = {"": list(outcomes)}
+
+    dataset = parse_table(outcomes[0].table).name
+    path = f"{SUMMARIES}/{dataset}/_counts.json"
+    stored = {}
     with suppress(FileNotFoundError):
         stored = storage.read_json(path)
-    versions = {origin: version_of(tables) for origin, tables in parts.items()}
-    missing = {version: parts[o] for o, version in versions.items() if version not in stored}
+
+    versions = {origin: version_of(tables) for origin, tables in tables_by_origin.items()}
+    missing = {
+        version: tables_by_origin[origin]
+        for origin, version in versions.items()
+        if version not in stored
+    }
     counted = parallel_map(_count_in_task, ((storage, tables) for tables in missing.values()))
     stored |= dict(zip(missing, counted, strict=True))
-    if saves and missing:
+    if save and missing:
         storage.write_json(path, {version: stored[version] for version in versions.values()})
+
     for origin, version in versions.items():
-        yield CountedPart(origin, parts[origin], Counts(*stored[version]))
+        yield CountedPart(origin, tables_by_origin[origin], Counts(*stored[version]))
 
 
 def version_of(tables: Sequence[TableRecord]) -> str:
     """Return a digest of the settings and the content of tables."""
-    return digest(*(f"{r.table} {r.settings} {r.version}" for r in tables))
+    return digest(*(f"{record.table} {record.settings} {record.version}" for record in tables))
 
 
 def _count_in_task(storage: Storage, outcomes: Sequence[TableRecord]) -> Counts:
+    """Run `count_rows` with a single-threaded connection, as one of many parallel tasks."""
     with catalog.connect(storage, threads=1, views=False) as con:
         return count_rows(con, storage, outcomes)

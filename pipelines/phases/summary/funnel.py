@@ -32,28 +32,28 @@ from nextscale.pipelines.phases.summary.counts import (
 NOT_SAMPLES = ("frames ", "tokens ", "packs ")
 """Prefixes of funnel steps that do not count samples."""
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
-MAX_CELL = 100  # characters
+MAX_CELL = 100  # Cells of text tables are truncated to this many characters.
 STALE = "note: samples, scores or rules have changed since these decisions: run `nextscale curate`"
 
 
 class Distribution(NamedTuple):
-    """A numeric score of the samples that did not fail."""
+    """The distribution of a numeric score over the samples that did not fail."""
 
     column: str
     low: float | None
-    quantiles: tuple[float, ...]  # approximate, see `QUANTILES`
+    quantiles: tuple[float, ...]  # The approximate values at `QUANTILES`.
     high: float | None
     missing: int
 
 
 class TopicCount(NamedTuple):
-    """Samples of a topic."""
+    """The number of samples with one topic, at each step of the selection."""
 
     topic: str
-    passed: int  # pass all rules
-    selected: int  # after balancing
-    kept: int  # are in the dataset
-    repeats: int  # how often those are used
+    passed: int  # The samples that pass all rules.
+    selected: int  # The samples that remain after balancing.
+    kept: int  # The samples that end up in the dataset.
+    repeats: int  # The total number of uses of the kept samples.
 
 
 def funnel(
@@ -61,11 +61,18 @@ def funnel(
 ) -> list[tuple[str, int]]:
     """Return (step, count) of a dataset in the order of the data flow. Step names are unique.
 
-    ``seen`` samples are ``failed <stage>:<type>``, ``rejected <rule>`` (the first rule that they
-    fail) or ``selected`` by rules and balancing. These may be ``failed later`` or ``rejected
-    later``. The others are ``kept``, as in the view `results`, and form the ``documents``.
-    ``frames <table>`` counts kept frames, ``tokens <table>`` positions, and ``packs <table>``
-    packs. Raises ConfigError without decisions.
+    The steps are:
+
+        seen                          all samples
+        failed <stage>:<type>         samples with an error before the decisions
+        rejected <rule>               samples for which this rule is the first that they fail
+        selected                      samples that remain after rules and balancing
+        failed later, rejected later  selected samples that a later phase has lost
+        kept                          the remaining samples, as in the view `results`
+        documents                     the documents that they form
+        frames, tokens, packs <name>  the kept frames, the tokens and the packs of each table
+
+    An open DuckDB connection ``con`` is reused. Raises ConfigError if there are no decisions.
     """
     rules = [rule.name for rule in snapshot.rules(storage, dataset)]
     outcomes = outcome_tables(storage, dataset)
@@ -74,49 +81,77 @@ def funnel(
     else:
         with nullcontext(con) if con else catalog.connect(storage, views=False) as con:
             parts = [count_rows(con, storage, outcomes)]
-    ends, totals = Counter[tuple[str, str | None]](), Counter[str]()
-    lost, first_table = Counter[str](), dict[str, int]()
+
+    decisions: Counter[tuple[str, str | None]] = Counter()
+    totals: Counter[str] = Counter()
+    lost: Counter[str] = Counter()
+    first_table: dict[str, int] = {}
     for counts in parts:
-        ends.update({(status, reason): count for status, reason, count in counts.ends})
+        for status, reason, count in counts.decisions:
+            decisions[status, reason] += count
         totals.update(counts.totals)
         for step, number, count in counts.lost:
             lost[step] += count
             first_table[step] = min(number, first_table.get(step, number))
-    steps = steps_of(rules, ends)
-    num_kept = steps[-1][1] - lost.total()
-    steps += sorted(lost.items(), key=lambda step: (first_table[step[0]], -step[1], step[0]))
-    steps.append(("kept", num_kept))
+
+    steps = steps_of(rules, decisions)
+    _, num_selected = steps[-1]
+    for step in sorted(lost, key=lambda name: (first_table[name], -lost[name], name)):
+        steps.append((step, lost[step]))
+    steps.append(("kept", num_selected - lost.total()))
+
     for record in outcomes:
+        step = record.table.replace("/", " ", 1)
         if Tables.DOCUMENTS.includes(record.table):
             steps.append(("documents", record.num_rows - record.num_failed))
-        elif (step := record.table.replace("/", " ", 1)).startswith(NOT_SAMPLES):
+        elif step.startswith(NOT_SAMPLES):
             steps.append((step, totals[record.table]))
-    return steps + [(p.table.replace("/", " ", 1), p.num_rows) for p in packs_of(storage, dataset)]
+    for packs in packs_of(storage, dataset):
+        steps.append((packs.table.replace("/", " ", 1), packs.num_rows))
+    return steps
 
 
 def steps_of(
     rules: Sequence[str], counts: Counter[tuple[str, str | None]]
 ) -> list[tuple[str, int]]:
-    """Return the steps up to ``selected``, given the number of samples by status and reason."""
-    ends = sorted(((*end, n) for end, n in counts.items()), key=lambda e: (-e[2], e[1] or ""))
-    steps = [("seen", sum(count for *_, count in ends))]
-    steps += [(f"failed {reason}", n) for status, reason, n in ends if status == "failed"]
-    rejected = {reason or "": n for status, reason, n in ends if status == "rejected"}
+    """Return the funnel's steps from ``seen`` to ``selected``, with their sample counts.
+
+    Args:
+        rules: The names of the rules, in the order in which they apply.
+        counts: The number of samples for each status and reason of a decision.
+    """
+
+    def most_frequent_first(decision: tuple[str, str | None]) -> tuple[int, str]:
+        _, reason = decision
+        return -counts[decision], reason or ""
+
+    steps = [("seen", sum(counts.values()))]
+    rejected = {}
+    num_selected = 0
+    for status, reason in sorted(counts, key=most_frequent_first):
+        count = counts[status, reason]
+        if status == "failed":
+            steps.append((f"failed {reason}", count))
+        elif status == "rejected":
+            rejected[reason or ""] = count
+        elif status == "kept":
+            num_selected += count
+
     if FORGOTTEN in rejected:
         steps.append((f"rejected {FORGOTTEN}", rejected[FORGOTTEN]))
     for rule in rules:
         steps.append((f"rejected {rule}", rejected.get(rule, 0)))
         if f"{rule}:missing" in rejected:
             steps.append((f"rejected {rule}:missing", rejected[f"{rule}:missing"]))
-    balanced = sum(n for reason, n in rejected.items() if reason.startswith("balance:"))
-    if balanced:
-        steps.append(("rejected balance", balanced))
-    steps.append(("selected", sum(n for status, _, n in ends if status == "kept")))
+    num_dropped = sum(count for reason, count in rejected.items() if reason.startswith("balance:"))
+    if num_dropped:
+        steps.append(("rejected balance", num_dropped))
+    steps.append(("selected", num_selected))
     return steps
 
 
 def lost_later(storage: Storage, dataset: str) -> str:
-    """Return `lost_sql` of a dataset."""
+    """Return SQL for the samples that were selected, but lost in a later phase (see `lost_sql`)."""
     return lost_sql(storage, outcome_tables(storage, dataset))
 
 
@@ -126,51 +161,55 @@ def is_kept(storage: Storage, dataset: str) -> str:
     return f"(status = 'kept' AND sample_id NOT IN ({lost}))"
 
 
-def _tables(storage: Storage, kind: str, dataset: str) -> list[TableRecord]:
-    record = records.load_record(storage, Tables(kind).of(dataset))
-    return [] if record is None else [record]
-
-
 def packs_of(storage: Storage, dataset: str) -> list[TableRecord]:
     """Return the packs that contain tokens of a dataset, by name."""
-    tokens = {record.table for record in tokens_of(storage, dataset)}
-    packs = [
-        record for name in storage.names(Tables.PACKS) for record in _tables(storage, "packs", name)
-    ]
-    inputs = [(records.run_of(storage, record) or {}).get("inputs", ()) for record in packs]
-    return [record for record, tables in zip(packs, inputs, strict=True) if tokens & set(tables)]
+    token_tables = {record.table for record in tokens_of(storage, dataset)}
+    packs = []
+    for name in storage.names(Tables.PACKS):
+        record = records.load_record(storage, Tables.PACKS.of(name))
+        if record is None:
+            continue
+        run = records.run_of(storage, record) or {}
+        if token_tables.intersection(run.get("inputs", ())):
+            packs.append(record)
+    return packs
 
 
 def distributions(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Distribution]:
-    """Return every numeric score of a dataset, from one table_scan."""
+    """Return the range, quantiles and missing count of every numeric score, in a single scan."""
     names = [field.name for field in decided.columns(con) if _is_quantity(field.type)]
     if not names:
         return []
+
     values = ", ".join(
         f"CASE WHEN isfinite({name}::DOUBLE) THEN {name} END AS {name}"
         for name in map(quote, names)
     )
     # Exact quantiles would hold all values in memory.
-    quantiles = f"approx_quantile(COLUMNS(*), {list(QUANTILES)})"
+    quantiles_sql = f"approx_quantile(COLUMNS(*), {list(QUANTILES)})"
     [[num_rows, *row]] = con.execute(
-        f"SELECT count(*), min(COLUMNS(*)), {quantiles}, max(COLUMNS(*)), count(COLUMNS(*)) "
+        f"SELECT count(*), min(COLUMNS(*)), {quantiles_sql}, max(COLUMNS(*)), count(COLUMNS(*)) "
         f"FROM (SELECT {values} FROM ({decided.scores}) WHERE error IS NULL)"
     ).fetchall()
-    aggregates = (row[start :: len(names)] for start in range(len(names)))  # four of each column
-    return [
-        Distribution(name, low, tuple(quantiles or ()), high, num_rows - count)
-        for name, (low, quantiles, high, count) in zip(names, aggregates, strict=True)
-    ]
+
+    # The row has all minima, then all quantiles, then all maxima, and then all counts.
+    results = []
+    for index, name in enumerate(names):
+        low, quantiles, high, count = row[index :: len(names)]
+        results.append(Distribution(name, low, tuple(quantiles or ()), high, num_rows - count))
+    return results
 
 
 def _is_quantity(type_: pa.DataType) -> bool:
+    """Return whether statistics make sense for a column of this type."""
     is_number = pa.types.is_integer(type_) or pa.types.is_floating(type_)
-    return is_number and type_ != pa.uint64()  # a hash
+    return is_number and type_ != pa.uint64()  # Columns of uint64 contain hashes.
 
 
 def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]:
-    """Return topics before and after balancing, the most frequent first; at most 100."""
-    [record] = _tables(decided.storage, "decisions", decided.dataset)
+    """Count the samples of the 100 most frequent topics, before and after balancing."""
+    record = records.load_record(decided.storage, Tables.DECISIONS.of(decided.dataset))
+    assert record is not None
     counts = con.execute(
         "SELECT topic, count(*) AS passed, count(*) FILTER (status = 'kept'), "
         "count(*) FILTER (is_kept), sum(if(is_kept, repeats, 0))::BIGINT "
@@ -183,25 +222,34 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
 
 
 def funnel_lines(steps: Sequence[tuple[str, int]]) -> list[str]:
-    """Format the funnel as a table, with shares of steps that count samples."""
-    seen = max(steps[0][1], 1)
-    rows = [
-        (step, f"{n:,}", "" if step.startswith(NOT_SAMPLES) else f"{n / seen:.1%}")
-        for step, n in steps
-    ]
+    """Format the funnel as a text table. Sample counts also get their percentage of all samples."""
+    _, num_seen = steps[0]
+    rows = []
+    for step, count in steps:
+        percentage = "" if step.startswith(NOT_SAMPLES) else f"{count / max(num_seen, 1):.1%}"
+        rows.append((step, f"{count:,}", percentage))
     return text_table(("step", "count", "of seen"), rows)
 
 
 def text_table(
     heads: Sequence[str], rows: Sequence[Sequence[str]], right: bool = True
 ) -> list[str]:
-    """Align cells in columns: the first to the left, the others to the right if ``right``."""
-    cells = [[" ".join(str(cell).split())[:MAX_CELL] for cell in row] for row in (heads, *rows)]
-    widths = [max(len(row[i]) for row in cells) for i in range(len(heads))]
-    return [
-        "  ".join(
-            cell.rjust(width) if i and right else cell.ljust(width)
-            for i, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ).rstrip()
-        for row in cells
-    ]
+    """Return the lines of a plain-text table with aligned columns.
+
+    Args:
+        heads: The column headings.
+        rows: The cells. Their whitespace is collapsed, and long cells are truncated.
+        right: Whether to right-align all columns except the first.
+    """
+    table = []
+    for row in (heads, *rows):
+        table.append([" ".join(str(cell).split())[:MAX_CELL] for cell in row])
+    widths = [max(map(len, column)) for column in zip(*table, strict=True)]
+
+    lines = []
+    for cells in table:
+        padded = []
+        for index, (cell, width) in enumerate(zip(cells, widths, strict=True)):
+            padded.append(cell.rjust(width) if right and index > 0 else cell.ljust(width))
+        lines.append("  ".join(padded).rstrip())
+    return lines

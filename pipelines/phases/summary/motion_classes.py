@@ -3,6 +3,7 @@
 from collections import Counter
 from typing import NamedTuple
 
+import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
@@ -13,7 +14,7 @@ KEPT = "candidates.list.element.kept"
 
 
 class ClassCount(NamedTuple):
-    """Candidates of a motion class ("" if they have none), and how many of them are kept."""
+    """The number of candidate and kept frames in a motion class. The class "" means none."""
 
     class_: str
     candidates: int
@@ -21,15 +22,23 @@ class ClassCount(NamedTuple):
 
 
 def class_counts(storage: Storage, record: TableRecord) -> list[ClassCount]:
-    """Count the candidates of each class, the most frequent first, without reading images."""
-    # DuckDB would read the images, too: it always reads complete structs.
+    """Count the candidate and kept frames of each motion class, the most frequent class first."""
+    # This uses PyArrow, because DuckDB always reads complete structs, including their images.
     candidates: Counter[str] = Counter()
     kept: Counter[str] = Counter()
-    for part in range(len(record.parts)):
-        lists = storage.read_table(record.path(part), [CLASS, KEPT])["candidates"]
-        frames = lists.combine_chunks().flatten()
-        for counts, rows in ((candidates, frames), (kept, frames.filter(frames.field("kept")))):
-            for entry in pc.value_counts(rows.field("class")).to_pylist():
-                counts[entry["values"] or ""] += entry["counts"]
+    for path in record.paths():
+        frames_per_clip = storage.read_table(path, [CLASS, KEPT])["candidates"]
+        frames = frames_per_clip.combine_chunks().flatten()
+        candidates += _count_classes(frames)
+        kept += _count_classes(frames.filter(frames.field("kept")))
+
     order = sorted(candidates, key=lambda name: (-candidates[name], name))
     return [ClassCount(name, candidates[name], kept[name]) for name in order]
+
+
+def _count_classes(frames: pa.StructArray) -> Counter[str]:
+    """Count frames by motion class, with "" for the frames that have none."""
+    counts: Counter[str] = Counter()
+    for entry in pc.value_counts(frames.field("class")).to_pylist():
+        counts[entry["values"] or ""] += entry["counts"]
+    return counts

@@ -1,7 +1,8 @@
-"""The last lines of a run: how many samples are kept, and why most were lost, if they were."""
+"""The summary at the end of a run: how many samples were kept, and how to fix major losses."""
 
 import re
 from collections.abc import Iterator
+from typing import NamedTuple
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_without_media
@@ -16,9 +17,8 @@ from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 
-"""Exit status of a command that keeps no sample, unless the user passes --allow-empty."""
-MAX_MESSAGE = 300  # characters
-MAX_CROP_PARTS = 8  # of the documents; each run reads them, also if it has computed nothing
+MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
+MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
 _PHOTOGRAPHIC = re.compile(r"\b(aesthetic|border_fraction|clarity)\b")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
@@ -51,6 +51,16 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
 }
 
 
+class _Loss(NamedTuple):
+    """A step of the funnel at which samples failed or were rejected."""
+
+    status: str
+    reason: str
+    num_lost: int
+    num_total: int  # The size of the population.
+    population: str  # Either "samples" or "selected samples".
+
+
 def count_kept(recipe: Recipe) -> int:
     """Return the number of documents of a dataset that did not fail."""
     documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
@@ -58,58 +68,81 @@ def count_kept(recipe: Recipe) -> int:
 
 
 def loss_lines(recipe: Recipe) -> list[str]:
-    """Return the number of kept samples, and why most of all or of the selected ones are lost.
+    """Return the lines that summarise a run: the number of kept samples, and the major losses.
 
-    Without any document, also return the most frequent reason.
+    A reason is reported, with an example and a fix, if it affects more than half of all samples or
+    of the selected samples. If nothing was kept, at least the most frequent reason is reported.
     """
     with open_subset(recipe.storage, recipe.dataset) as subset:
         return _loss_lines(recipe, subset)
 
 
 def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
-    storage, dataset = recipe.storage, recipe.dataset
+    """Build the summary of `loss_lines`. Estimates and examples come from the random subset."""
+    storage = recipe.storage
+    dataset = recipe.dataset
     steps = funnel(storage, dataset)
-    num_seen, num_kept, num_documents = steps[0][1], dict(steps)["kept"], count_kept(recipe)
-    in_words = f"{num_kept:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
-    lines = [f"{dataset}: {in_words}" if num_documents else f"no sample of {dataset} was kept"]
-    lines += _image_losses(recipe, subset) if "page_images" in recipe.media_columns else []
+    counts = dict(steps)
+    num_seen = counts["seen"]
+    num_documents = count_kept(recipe)
+
+    summary = f"{counts['kept']:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
+    lines = [f"{dataset}: {summary}" if num_documents else f"no sample of {dataset} was kept"]
+    if "page_images" in recipe.media_columns:
+        lines += _image_losses(recipe, subset)
     lines += _archive_losses(recipe)
     if num_documents and recipe.modality.with_captioner:
         lines += _missing_texts(recipe, subset)
     lines += _crop_lines(recipe)
-    num_selected = dict(steps)["selected"]
-    decided = steps.index(("selected", num_selected))
-    losses = [
-        (
-            count,
-            (num_seen, "samples") if number < decided else (num_selected, "selected samples"),
-            match,
-        )
-        for number, (step, count) in enumerate(steps)
-        if count and (match := _LOSS.fullmatch(step))
-    ]
-    losses.sort(key=lambda loss: loss[0], reverse=True)
-    frequent = [loss for loss in losses if loss[0] > loss[1][0] / 2]
-    for count, (total, samples), match in frequent or losses[: 0 if num_documents else 1]:
-        status, reason = match.groups()
+
+    losses = _list_losses(steps)
+    reported = [loss for loss in losses if loss.num_lost > loss.num_total / 2]
+    if not reported and not num_documents:
+        reported = losses[:1]
+    for status, reason, num_lost, num_total, population in reported:
         example = _example(subset.examples, dataset, reason) or _example(storage, dataset, reason)
         assert example is not None, f"no sample of {dataset} has the reason {reason}"
         key, message = example
-        lines.append(f"{count:,} of {total:,} {samples} of {dataset} {status}: {reason}")
-        lines.append(f"  example: {key}" + (f" ({message[:MAX_MESSAGE]})" if message else ""))
+        detail = f" ({message[:MAX_MESSAGE]})" if message else ""
+        lines.append(f"{num_lost:,} of {num_total:,} {population} of {dataset} {status}: {reason}")
+        lines.append(f"  example: {key}{detail}")
         lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
-    return lines + _rule_lines(recipe, dict(steps), num_seen)
+    return lines + _rule_lines(recipe, counts, num_seen)
+
+
+def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:
+    """Return the funnel steps at which samples failed or were rejected, the largest loss first."""
+    _, num_total = steps[0]
+    population = "samples"
+    losses = []
+    for step, count in steps:
+        if step == "selected":  # Later losses are measured against the selected samples.
+            num_total = count
+            population = "selected samples"
+        match = _LOSS.fullmatch(step)
+        if match and count:
+            status, reason = match.groups()
+            losses.append(_Loss(status, reason, count, num_total, population))
+    return sorted(losses, key=lambda loss: loss.num_lost, reverse=True)
 
 
 def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[str]:
-    """Return which rules reject most samples together, and whether they are for photographs."""
+    """Return a breakdown by rule if the rules together reject more than half of the samples.
+
+    A hint follows if most rejections come from scores that only suit photographs.
+    """
     counts = {rule: steps.get(f"rejected {rule.name}", 0) for rule in recipe.decide.rules}
-    rules = sorted(filter(counts.__getitem__, counts), key=lambda rule: -counts[rule])
-    if (num_rejected := sum(counts.values())) <= num_seen / 2:
+    num_rejected = sum(counts.values())
+    if num_rejected <= num_seen / 2:
         return []
-    listed = ", ".join(f"{rule.name} {counts[rule] / num_seen:.0%}" for rule in rules)
-    lines = [f"rules reject {num_rejected / num_seen:.0%} of {recipe.dataset}: {listed}"]
-    lines = lines if len(rules) > 1 else []  # a single rule is named already
+
+    rules = [rule for rule, count in counts.items() if count]
+    rules.sort(key=lambda rule: -counts[rule])
+    lines = []
+    if len(rules) > 1:  # A single rule has already been reported as a major loss.
+        listed = ", ".join(f"{rule.name} {counts[rule] / num_seen:.0%}" for rule in rules)
+        lines.append(f"rules reject {num_rejected / num_seen:.0%} of {recipe.dataset}: {listed}")
+
     for_photographs = [rule for rule in rules if _PHOTOGRAPHIC.search(rule.expression)]
     if sum(counts[rule] for rule in for_photographs) > num_rejected / 2:
         names = " and ".join(f"`{rule.name}`" for rule in for_photographs)
@@ -121,7 +154,7 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
 
 
 def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
-    """Yield how many documents have no caption or transitions, because this does not fail them."""
+    """Yield a note on documents without text. They do not fail, so the funnel omits them."""
     storage = subset.storage
     captions = load_existing(storage, Tables.CAPTIONS.of(recipe.dataset))
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
@@ -140,16 +173,17 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
 
 
 def _estimated(subset: Subset) -> str:
+    """Return the remark that labels a number as estimated from a subset, or "" if it is exact."""
     return "" if subset.is_exact else f" (estimated from {subset})"
 
 
 def _crop_lines(recipe: Recipe) -> list[str]:
-    """Return how many documents lack a large part of an image, if there are any."""
+    """Return a note on how many documents have a strongly cropped image, if there are any."""
     documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
     if documents is None or recipe.level is None:
         return []
     num_cropped, num_checked, _ = strong_crops(recipe.storage, documents, MAX_CROP_PARTS)
-    checked = "checked " * (len(documents.parts) > MAX_CROP_PARTS)
+    checked = "checked " if len(documents.parts) > MAX_CROP_PARTS else ""
     line = (
         f"{num_cropped:,} of {num_checked:,} {checked}documents of {recipe.dataset} lack more than "
         f"{STRONG_CROP:.0%} of an image, which their text may describe: see `nextscale report`, "
@@ -159,18 +193,23 @@ def _crop_lines(recipe: Recipe) -> list[str]:
 
 
 def _archive_losses(recipe: Recipe) -> Iterator[str]:
-    """Yield the archives whose images cannot be read, because no sample has their error."""
+    """Yield a note on each unreadable image archive, whose error no sample would show."""
     for source in recipe.sources:
         record = load_record(recipe.storage, Tables.ARCHIVES.of(source.name))
-        for number, part in enumerate(record.parts if record else ()):
-            if record and part.num_failed:
+        if record is None:
+            continue
+        for number, part in enumerate(record.parts):
+            if part.num_failed:
                 errors = recipe.storage.read_table(record.path(number), ["error"])[0].drop_null()
                 for error in errors.to_pylist():
                     yield f"images of {source.name} are missing: {error['message'][:MAX_MESSAGE]}"
 
 
 def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
-    """Return why most images of web documents were lost, because this does not fail a document."""
+    """Return a note if one reason rejects most images in web documents.
+
+    The funnel does not show this loss, because a page is kept without its rejected images.
+    """
     with catalog.connect(subset.storage, query="scores") as con:
         rows = con.execute(
             "SELECT i.reason, any_value(i.name), count(*) AS n, sum(n) OVER () FROM "
@@ -188,41 +227,46 @@ def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
 
 
 def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None] | None:
-    """Return the place of a sample that was lost for a reason, and the message of its error."""
-    decided = "sample_id", "if(starts_with(reason, 'balance:'), 'balance', reason)"
-    error = "error.stage || ':' || error.type"
-    places = {"decisions": decided, "caption_decisions": decided, "captions": ("sample_id", error)}
-    records = [load_record(storage, Tables(kind).of(dataset)) for kind in (*places, "documents")]
+    """Find a sample that was lost for ``reason``. Return its row or key, and its error message."""
+    decision_reason = "if(starts_with(reason, 'balance:'), 'balance', reason)"
+    error_reason = "error.stage || ':' || error.type"
+    decision_kinds = (Tables.DECISIONS, Tables.CAPTION_DECISIONS)
+    kinds = (*decision_kinds, Tables.CAPTIONS, Tables.DOCUMENTS)
+    records = [load_record(storage, kind.of(dataset)) for kind in kinds]
+
     with catalog.connect(storage) as con:
         for record in (*records, *tokens_of(storage, dataset)):
             if record is None or not record.parts:
                 continue
-            id_, column = places.get(parse_table(record.table).kind, ("sample_ids[1]", error))
-            samples = con.execute(
-                f"SELECT {id_} FROM {scan(storage, record)} WHERE {column} = ? LIMIT 1", [reason]
-            ).fetchall()
+            kind = parse_table(record.table).kind
+            id_sql = "sample_ids[1]" if kind in (Tables.DOCUMENTS, Tables.TOKENS) else "sample_id"
+            reason_sql = decision_reason if kind in decision_kinds else error_reason
+            query = f"SELECT {id_sql} FROM {scan(storage, record)} WHERE {reason_sql} = ? LIMIT 1"
+            samples = con.execute(query, [reason]).fetchall()
             if samples:
+                [(sample_id,)] = samples
                 sql = (
                     "SELECT coalesce(table_row, key), failed_message FROM results "
                     "WHERE (dataset, sample_id) = (?, ?)"
                 )
-                [(key, message)] = con.execute(sql, [dataset, *samples[0]]).fetchall()
+                [(key, message)] = con.execute(sql, [dataset, sample_id]).fetchall()
                 return key, message
     return None
 
 
 def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
+    """Return advice on how to avoid a rejection or failure. ``key`` names an affected sample."""
     rules = {rule.name: rule for rule in snapshot.rules(recipe.storage, recipe.dataset)}
     rules |= {rule.name: rule for rule in recipe.caption_rules}
     name, _, type_ = reason.partition(":")
-    look = f"`nextscale explain '{key}' -w {recipe.workspace}` shows all of its values"
+    hint = f"`nextscale explain '{key}' -w {recipe.workspace}` shows all of its values"
+
     if status == "rejected" and name in rules:
         rule = rules[name]
         if type_ == "missing":
-            return f"`{rule.expression}` has no value here, perhaps because of a `gate`; {look}"
-        return (
-            f"{'raise `top` of' if rule.top else 'change'} the rule `{rule.keep or name}`; {look}"
-        )
+            return f"`{rule.expression}` has no value here, perhaps because of a `gate`; {hint}"
+        action = "raise `top` of" if rule.top else "change"
+        return f"{action} the rule `{rule.keep or name}`; {hint}"
     if reason in ("caption:no_caption", "documents:no_text") and recipe.modality.without_captions:
         return f"{_FIXES['no_caption']}, or {recipe.modality.without_captions}"
-    return _FIXES.get(type_ or name, look)
+    return _FIXES.get(type_ or name, hint)

@@ -11,18 +11,18 @@ class RunResult:
     """The funnel, the tables and the packs of a dataset after a run."""
 
     dataset: str
-    workspace: str  # an absolute path or an s3:// prefix
-    funnel: dict[
-        str, int
-    ]  # counts by step, in order: "seen", "rejected RULE", "selected", "kept", …
-    tables: dict[str, int]  # rows by table, such as "documents/photos"
-    packs: str | None  # for `open_packs`; None if the run has not written any
+    workspace: str  # An absolute path or an s3:// prefix.
+    # The count at each step, in order: "seen", "rejected RULE", "selected", "kept" and so on.
+    funnel: dict[str, int]
+    tables: dict[str, int]  # The number of rows of each table, such as "documents/photos".
+    packs: str | None  # The path to pass to `open_packs`, or None if the run wrote no packs.
 
     def __repr__(self) -> str:
-        return "\n".join([*funnel_lines(list(self.funnel.items())), "", *self._locations()])
+        lines = funnel_lines(list(self.funnel.items()))
+        return "\n".join([*lines, "", *self._locations()])
 
     def _repr_html_(self) -> str:
-        """Return what notebooks display."""
+        """Return the HTML that notebooks display."""
         tables = (
             _html_table("step", "count", self.funnel),
             _html_table("table", "rows", self.tables),
@@ -37,10 +37,13 @@ class RunResult:
         return [f"workspace {self.workspace}", f"packs     {self.packs or 'none'}"]
 
 
-def _html_table(names: str, values: str, counts: dict[str, int]) -> str:
-    left, right = 'style="text-align: left"', 'style="text-align: right"'
+def _html_table(name_heading: str, count_heading: str, counts: dict[str, int]) -> str:
+    """Format counts as an HTML table with two columns."""
+    left = 'style="text-align: left"'
+    right = 'style="text-align: right"'
     rows = "".join(
         f"<tr><td {left}>{escape(name)}</td><td {right}>{count:,}</td></tr>"
         for name, count in counts.items()
     )
-    return f"<table><tr><th {left}>{names}</th><th {right}>{values}</th></tr>{rows}</table>"
+    header = f"<tr><th {left}>{name_heading}</th><th {right}>{count_heading}</th></tr>"
+    return f"<table>{header}{rows}</table>"

@@ -5,7 +5,9 @@ the samples whose id is below a limit. Ids are hashes, so that all samples of al
 have the same chance, and parts are sorted by id, so that only their first rows are read. A second
 workspace also has examples of rare reasons and of the largest groups of duplicates.
 
-A run stores both in one file. If that is missing or outdated, a command creates them for itself.
+A run stores both workspaces in one tar, which is named after the versions of the tables. If it is
+missing or outdated, a command builds them for itself. Reports call `open_subset`, and must label
+every number that comes from a subset.
 """
 
 import io
@@ -20,6 +22,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
@@ -48,51 +51,59 @@ from nextscale.pipelines.sources.parts import slice_of
 
 T = TypeVar("T")
 
-SUBSET_ROWS = 30_000  # a share is then exact to 0.6 points, with a confidence of 95%
-NUM_EXAMPLES = 24  # of each reason and each of the largest groups
+SUBSET_ROWS = 30_000  # A percentage is then accurate to 0.6 points, with 95% confidence.
+NUM_EXAMPLES = 24  # The examples per reason, and per large group of duplicates.
+_ABOVE_ALL_IDS = "g"  # Ids are hexadecimal, so they all sort before this limit.
 _WITH_MEDIA = (Tables.FRAMES, Tables.DOCUMENTS)
 
 
 @dataclass(frozen=True)
 class Subset:
-    """Where a command reads the rows of a dataset. If it reads all, this is their workspace."""
+    """The rows of a dataset that a report reads: a random subset, or the whole workspace."""
 
-    storage: Storage  # for statistics
-    examples: Storage  # with further samples, to show them
-    below: str = "g"  # the limit of the ids in ``storage``
-    num_rows: int = 0  # of the subset; 0 if it has all
-    num_all: int = 0
+    storage: Storage  # The workspace with an unbiased sample, for statistics.
+    examples: Storage  # The workspace that also has examples of rare cases, for display.
+    below: str = _ABOVE_ALL_IDS  # The subset has the samples whose id is below this limit.
+    num_rows: int = 0  # The samples in the subset, or 0 if the whole dataset is read.
+    num_all: int = 0  # The samples in the dataset, or 0 if the whole dataset is read.
 
     @property
     def is_exact(self) -> bool:
+        """Whether the whole dataset is read, so that counts are exact and not estimates."""
         return not self.num_all
 
     @property
-    def share(self) -> float:
+    def fraction(self) -> float:
+        """The fraction of the dataset's samples that the subset contains."""
         return 1.0 if self.is_exact else max(self.num_rows, 1) / self.num_all
 
     def __str__(self) -> str:
         return f"a random subset of {self.num_rows:,} of the {self.num_all:,} samples"
 
     def estimate(self, count: int) -> int:
-        """Return the number in the whole dataset, given that in the subset."""
-        return round(count / self.share)
+        """Extrapolate a count in the subset to the whole dataset."""
+        return round(count / self.fraction)
 
     def format(self, estimate: int) -> str:
         """Format a number. An estimate has a tilde, and three significant digits."""
         if self.is_exact:
             return f"{estimate:,}"
-        return f"~{round(estimate, min(0, 3 - len(str(abs(estimate))))):,}"
+        num_digits = len(str(abs(estimate)))
+        rounded = round(estimate, min(0, 3 - num_digits))
+        return f"~{rounded:,}"
 
     def restrict(self, decided: Decided, with_examples: bool = False) -> Decided:
-        """Return the decisions of the subset, with the cut-offs of all rows."""
+        """Restrict a dataset's decisions to the subset, but keep the thresholds from all rows.
+
+        ``with_examples`` adds the examples of rare cases, which would bias statistics.
+        """
         if self.is_exact:
             return decided
         storage = self.examples if with_examples else self.storage
         sources = {part.place.source.name: part.place.source for part in decided.parts}
-        own = snapshot.decided(storage, decided.dataset, tuple(sources.values()))
+        restricted = snapshot.decided(storage, decided.dataset, tuple(sources.values()))
         cuts = load_existing(storage, Tables.DECISIONS.of(decided.dataset)).metadata["cuts"]
-        return replace(own, stale=decided.stale, held=cuts)
+        return replace(restricted, stale=decided.stale, held=cuts)
 
 
 @contextmanager
@@ -102,6 +113,7 @@ def open_subset(storage: Storage, dataset: str, exact: bool = False) -> Iterator
     if exact or not is_large(decisions):
         yield Subset(storage, storage)
         return
+
     outcomes = outcome_tables(storage, dataset)
     tables = [*_input_tables(storage, decisions), *outcomes]
     with temporary_folder("subset") as folder:
@@ -109,97 +121,128 @@ def open_subset(storage: Storage, dataset: str, exact: bool = False) -> Iterator
             with tarfile.open(fileobj=io.BytesIO(storage.read(_path(dataset, tables)))) as tar:
                 tar.extractall(folder, filter="data")
         except FileNotFoundError:
-            _write_subset(storage, tables, [*count_parts(storage, outcomes)], folder)
-        random, examples = Storage(f"{folder}/random"), Storage(f"{folder}/examples")
-        num_rows = load_existing(random, decisions.table).num_rows
-        yield Subset(random, examples, _limit(decisions), num_rows, decisions.num_rows)
+            _write_subset(storage, tables, list(count_parts(storage, outcomes)), folder)
+
+        random_rows = Storage(f"{folder}/random")
+        yield Subset(
+            storage=random_rows,
+            examples=Storage(f"{folder}/examples"),
+            below=_limit(decisions),
+            num_rows=load_existing(random_rows, decisions.table).num_rows,
+            num_all=decisions.num_rows,
+        )
 
 
 def save_summary(storage: Storage, dataset: str) -> None:
     """Store the counts and the subset of a large dataset, unless they are up to date."""
-    decisions, path = load_record(storage, Tables.DECISIONS.of(dataset)), ""
+    decisions = load_record(storage, Tables.DECISIONS.of(dataset))
+    path = ""
     if decisions is not None and is_large(decisions):
         outcomes = outcome_tables(storage, dataset)
         tables = [*_input_tables(storage, decisions), *outcomes]
-        counted, path = [*count_parts(storage, outcomes, saves=True)], _path(dataset, tables)
+        counted = list(count_parts(storage, outcomes, save=True))
+        path = _path(dataset, tables)
         if not storage.exists(path):
             with temporary_folder("subset") as folder:
                 _write_subset(storage, tables, counted, folder)
                 with storage.writing(path) as file, tarfile.open(fileobj=file, mode="w") as tar:
                     tar.add(folder, ".")
-    for other in set(stored_subsets(storage, dataset)) - {path}:
-        storage.remove(other)
+
+    for outdated_path in set(stored_subsets(storage, dataset)) - {path}:
+        storage.remove(outdated_path)
 
 
 def stored_subsets(storage: Storage, dataset: str = "") -> list[str]:
-    """Return the files with the subset of a dataset, or with those of all datasets."""
+    """List the stored subset files of one dataset, or of all datasets if none is named."""
     files = own_files(storage, f"{SUMMARIES}/{dataset}".rstrip("/"))
     return [path for path in files if path.endswith(".tar")]
 
 
 def spread(items: Sequence[T], limit: int) -> Sequence[T]:
     """Return at most ``limit`` evenly spaced items."""
-    return items[:: -(-len(items) // limit) or 1]
+    step = ceil_div(len(items), limit) or 1
+    return items[::step]
 
 
 def _path(dataset: str, tables: Sequence[TableRecord]) -> str:
+    """Return the path of the subset's tar, whose name changes whenever one of the tables does."""
     return f"{SUMMARIES}/{dataset}/_subset-{version_of(tables)[:12]}.tar"
 
 
 def _limit(decisions: TableRecord) -> str:
-    return f"{(SUBSET_ROWS << 48) // decisions.num_rows:012x}"
+    """Return the id prefix below which about `SUBSET_ROWS` samples lie, since ids are uniform."""
+    num_prefixes = 16**12
+    limit = SUBSET_ROWS * num_prefixes // decisions.num_rows
+    return f"{limit:012x}"
 
 
 def _input_tables(storage: Storage, decisions: TableRecord) -> list[TableRecord]:
     """Return the samples, scores and duplicates that decisions have read, and their clusters."""
-    tables = [
-        load_record(storage, table, settings)
-        for kind in (Tables.SAMPLES, Tables.SCORES, Tables.DUPLICATES)
-        for table, settings in sorted(decisions.inputs.items())
-        if kind.includes(table)
-    ]
-    tables.append(load_record(storage, Tables.CLUSTERS.of(parse_table(decisions.table).name)))
+    tables = []
+    for kind in (Tables.SAMPLES, Tables.SCORES, Tables.DUPLICATES):
+        for table, settings in sorted(decisions.inputs.items()):
+            if kind.includes(table):
+                tables.append(load_record(storage, table, settings))
+    dataset = parse_table(decisions.table).name
+    tables.append(load_record(storage, Tables.CLUSTERS.of(dataset)))
     return [record for record in tables if record is not None and not has_only_embeddings(record)]
 
 
 def _write_subset(
     storage: Storage, tables: Sequence[TableRecord], counted: Sequence[CountedPart], folder: str
 ) -> None:
-    """Write the workspaces ``random`` and ``examples`` into a local folder."""
+    """Write two small workspaces with a selection of the tables' rows into a local folder.
+
+    ``random`` has a uniform random sample. ``examples`` also has examples of every funnel step and
+    of the largest groups of duplicates.
+    """
     [decisions] = [record for record in tables if Tables.DECISIONS.includes(record.table)]
-    below, by_sample = _limit(decisions), [r for r in tables if r.key in ("sample_id", "doc_id")]
-    examples, parts = _choose_examples(storage, tables, counted), split_by_origin(by_sample)
-    tasks = ((storage, own, below, examples[o] | examples[""]) for o, own in parts.items())
+    below = _limit(decisions)
+    sampled_tables = [record for record in tables if record.key in ("sample_id", "doc_id")]
+    example_ids = _choose_examples(storage, tables, counted)
+    tables_by_origin = split_by_origin(sampled_tables)
+
+    # Examples with the origin "" may be in any part.
+    tasks = (
+        (storage, origin_tables, below, example_ids[origin] | example_ids[""])
+        for origin, origin_tables in tables_by_origin.items()
+    )
     rows: dict[str, dict[str, list[pa.Table]]] = defaultdict(lambda: defaultdict(list))
-    for origin, found in zip(parts, parallel_map(_read_origin, tasks), strict=True):
-        for table, some in found:
-            pieces = rows[table][origin.partition("/")[0]]
-            if len(some) or not pieces:  # an empty one has the columns
-                pieces.append(some)
-    for name in ("random", "examples"):
+    for origin, results in zip(tables_by_origin, parallel_map(_read_origin, tasks), strict=True):
+        source = origin.partition("/")[0]
+        for table, piece in results:
+            pieces = rows[table][source]
+            if len(piece) or not pieces:  # Even an empty first piece provides the schema.
+                pieces.append(piece)
+
+    for name, id_limit in (("random", below), ("examples", _ABOVE_ALL_IDS)):
         target = Storage(f"{folder}/{name}")
         for record in tables:
-            if record in by_sample:
-                _write_table(target, record, rows[record.table], below if name == "random" else "g")
+            if record in sampled_tables:
+                _write_table(target, record, rows[record.table], id_limit)
             else:
-                for path in map(record.path, range(len(record.parts))):
+                for path in record.paths():
                     target.write(path, storage.read(path))
                 save_record(target, record)
-        if run := run_of(storage, decisions):  # it has the rules
+        run = run_of(storage, decisions)  # Reports read the rules from the record of this run.
+        if run:
             target.write_json(f"runs/0-{decisions.table.replace('/', '-')}.json", run)
 
 
 def _write_table(
     target: Storage, record: TableRecord, rows: dict[str, list[pa.Table]], below: str
 ) -> None:
-    """Write a table with one part for each source, given the rows by source."""
-    parts, kind = [], parse_table(record.table).kind
-    for source in dict.fromkeys(part.origin.partition("/")[0] for part in record.parts):
-        table = _filter(pa.concat_tables(rows[source], promote_options="permissive"), below, ())
+    """Write a subset's table, with one part per source, from the rows whose id is ``below``."""
+    kind = parse_table(record.table).kind
+    sources = dict.fromkeys(part.origin.partition("/")[0] for part in record.parts)
+    parts = []
+    for source in sources:
+        table = pa.concat_tables(rows[source], promote_options="permissive")
+        table = _filter(table, below, ids=())
         file = part_file(f"{source}/00000", record.version)
         if kind in _WITH_MEDIA:
             target.write_rows(without_media(f"{record.table}/{file}"), table)
-        if kind == Tables.FRAMES:  # for the view `candidates`
+        if kind == Tables.FRAMES:  # The SQL view `candidates` needs this column.
             candidates = pa.nulls(len(table), FRAMES.field("candidates").type)
             table = table.append_column("candidates", candidates)
         target.write_rows(f"{record.table}/{file}", table)
@@ -211,74 +254,106 @@ def _write_table(
 def _choose_examples(
     storage: Storage, tables: Sequence[TableRecord], counted: Sequence[CountedPart]
 ) -> dict[str, set[str]]:
-    """Return ids by origin: some for each step of the funnel, and for the largest groups."""
-    with_step = defaultdict(list)
+    """Choose example samples for each funnel step and for the largest groups of duplicates.
+
+    Each such category contributes its lowest ids, which is a random choice because ids are hashes.
+    The ids are returned by the origin of their part.
+    """
+    parts_by_step = defaultdict(list)
     for part in counted:
-        for step in (*part.counts.ends, *part.counts.lost):
-            with_step[tuple(step[:2])].append(part)
-    chosen = {p.origin: p.outcomes for ps in with_step.values() for p in spread(ps, NUM_EXAMPLES)}
-    queries = [(origin, _steps_sql(storage, outcomes)) for origin, outcomes in chosen.items()]
+        for *step, _ in (*part.counts.decisions, *part.counts.lost):
+            parts_by_step[tuple(step)].append(part)
+
+    # For each step, it is enough to search a few of the parts in which it occurs.
+    searched = {}
+    for parts in parts_by_step.values():
+        for part in spread(parts, NUM_EXAMPLES):
+            searched[part.origin] = part.outcomes
+    queries = [(origin, _steps_sql(storage, outcomes)) for origin, outcomes in searched.items()]
     for record in tables:
-        if groups := ", ".join(literal(id_) for id_, _ in record.metadata.get("largest", ())):
-            label = f"""concat({literal(record.table)}, "group", representative)"""
-            select = f"SELECT {label} AS label, sample_id FROM"
-            queries += [
-                (origin, f'{select} {scan(storage, own)} WHERE "group" IN ({groups})')
-                for origin, [own] in split_by_origin([record]).items()
-            ]
+        queries += _largest_groups_sql(storage, record)
+
     lowest: dict[str, list[tuple[str, str]]] = defaultdict(list)
     results = parallel_map(_lowest_ids, ((storage, query) for _, query in queries))
-    for (origin, _), labels in zip(queries, results, strict=True):
-        for label, ids in labels:
-            lowest[label] = sorted([*lowest[label], *((i, origin) for i in ids)])[:NUM_EXAMPLES]
-    examples = defaultdict(set)
-    for id_, origin in (example for some in lowest.values() for example in some):
-        examples[origin].add(id_)
-    return examples
+    for (origin, _), categories in zip(queries, results, strict=True):
+        for category, ids in categories:
+            candidates = lowest[category] + [(sample_id, origin) for sample_id in ids]
+            lowest[category] = sorted(candidates)[:NUM_EXAMPLES]
+
+    ids_by_origin = defaultdict(set)
+    for examples in lowest.values():
+        for sample_id, origin in examples:
+            ids_by_origin[origin].add(sample_id)
+    return ids_by_origin
+
+
+def _largest_groups_sql(storage: Storage, record: TableRecord) -> Iterator[tuple[str, str]]:
+    """Yield each origin of a table with a query for the members of its largest duplicate groups."""
+    groups = ", ".join(literal(group) for group, _ in record.metadata.get("largest", ()))
+    if not groups:
+        return
+    category = f"""concat({literal(record.table)}, "group", representative)"""
+    select = f"SELECT {category} AS category, sample_id FROM"
+    for origin, [origin_record] in split_by_origin([record]).items():
+        yield origin, f'{select} {scan(storage, origin_record)} WHERE "group" IN ({groups})'
 
 
 def _steps_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
-    """Return the query for all samples, whose ``label`` is the step at which they end."""
+    """Return SQL for all sample ids, with the funnel step at which each ends as ``category``."""
     lost = f"SELECT sample_id, place || reason AS later FROM ({lost_sql(storage, outcomes)})"
     return (
-        f"SELECT concat(status, {REASON}, later) AS label, sample_id "
+        f"SELECT concat(status, {REASON}, later) AS category, sample_id "
         f"FROM {scan(storage, outcomes[0])} LEFT JOIN ({lost}) USING (sample_id)"
     )
 
 
 def _lowest_ids(storage: Storage, rows: str) -> list[tuple[str, list[str]]]:
+    """Return each category in the SQL query ``rows`` with its `NUM_EXAMPLES` lowest sample ids."""
     with catalog.connect(storage, threads=1, views=False) as con:
-        query = f"SELECT label, min(sample_id, {NUM_EXAMPLES}) FROM ({rows}) GROUP BY label"
+        query = f"SELECT category, min(sample_id, {NUM_EXAMPLES}) FROM ({rows}) GROUP BY category"
         return con.execute(query).fetchall()
 
 
 def _read_origin(
     storage: Storage, tables: Sequence[TableRecord], below: str, ids: Collection[str]
 ) -> list[tuple[str, pa.Table]]:
-    """Return the name of each table and its chosen rows. The samples must come first."""
-    found, slice_ids = [], ["0" * 32]  # the first slice, so that each table has its columns
+    """Read the subset's rows that derive from one source part, as pairs of table name and rows.
+
+    A row is chosen if its sample id is less than ``below`` or in ``ids``. Large tables divide a
+    source part into slices by id, and only the slices with chosen samples are read. The table of
+    samples must therefore come first in ``tables``.
+    """
+    results = []
+    slice_ids = ["0" * 32]  # The first slice is always read, so that every table has a schema.
     for record in tables:
-        kind, count = parse_table(record.table).kind, len(record.parts)
-        slices = sorted({slice_of(id_, count) for id_ in slice_ids}) if count > 1 else range(count)
-        for path in map(record.path, slices):
+        kind = parse_table(record.table).kind
+        paths = record.paths()
+        if len(paths) > 1:
+            slices = {slice_of(slice_id, len(paths)) for slice_id in slice_ids}
+            paths = [paths[number] for number in sorted(slices)]
+
+        for path in paths:
             rows = _read(storage, without_media(path) if kind in _WITH_MEDIA else path, below, ids)
-            found.append((record.table, rows))
+            results.append((record.table, rows))
             if kind == Tables.SAMPLES:
                 slice_ids += pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
-    return found
+    return results
 
 
 def _read(storage: Storage, path: str, below: str, ids: Collection[str]) -> pa.Table:
-    """Return the rows with these ids or one below a limit, without their large columns."""
+    """Read the rows whose sample id is less than ``below`` or in ``ids``, without large columns.
+
+    Row groups are skipped if their Parquet statistics show that they have no such id.
+    """
     with storage.open(path) as opened:
         file = pq.ParquetFile(opened, pre_buffer=not storage.is_local)
-        names = [n for n in file.schema_arrow.names if n not in (*NOT_SCORES, "segments")]
+        names = [name for name in file.schema_arrow.names if name not in (*NOT_SCORES, "segments")]
 
         def is_needed(group: int) -> bool:
-            range_ = file.metadata.row_group(group).column(0).statistics
-            if names[0] != "sample_id" or range_ is None or not range_.has_min_max:
+            id_range = file.metadata.row_group(group).column(0).statistics
+            if names[0] != "sample_id" or id_range is None or not id_range.has_min_max:
                 return True
-            return range_.min < below or any(range_.min <= id_ <= range_.max for id_ in ids)
+            return id_range.min < below or any(id_range.min <= id_ <= id_range.max for id_ in ids)
 
         tables = [file.schema_arrow.empty_table().select(names)]
         for group in filter(is_needed, range(file.num_row_groups)):
@@ -287,10 +362,11 @@ def _read(storage: Storage, path: str, below: str, ids: Collection[str]) -> pa.T
 
 
 def _filter(rows: pa.Table, below: str, ids: Collection[str]) -> pa.Table:
-    """Return the rows that have a sample with one of these ids, or with one below a limit."""
+    """Keep the rows that contain a sample whose id is less than ``below`` or in ``ids``."""
     is_document = "sample_ids" in rows.column_names
     samples = pc.list_flatten(rows["sample_ids"]) if is_document else rows["sample_id"]
     is_chosen = pc.or_(pc.less(samples, below), pc.is_in(samples, pa.array(ids, pa.string())))
     if is_document:
-        return rows.take(pc.unique(pc.list_parent_indices(rows["sample_ids"]).filter(is_chosen)))
+        document_rows = pc.list_parent_indices(rows["sample_ids"]).filter(is_chosen)
+        return rows.take(pc.unique(document_rows))
     return rows.filter(is_chosen)
