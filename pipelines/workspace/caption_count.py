@@ -12,20 +12,20 @@ from nextscale.pipelines.sources.formats.metadata import SEVERAL
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
 from nextscale.pipelines.sources.source import Source
 
-MAX_SAMPLES = 5_000  # that are counted
-MAX_TABLES = 10  # or tars, among which these samples are divided
-MAX_FIELDS = 8  # that a note lists
+MAX_SAMPLES = 5_000  # At most this many samples are examined.
+MAX_TABLES = 10  # They are drawn from at most this many tables or tars.
+MAX_FIELDS = 8  # A note suggests at most this many other metadata fields.
 
 
 class CaptionCount(NamedTuple):
-    """The captions of the readable samples of a source, or of some of them."""
+    """Caption statistics for the readable samples of a source, or for a random selection."""
 
     num_samples: int = 0
     num_usable: int = 0
-    num_junk: int = 0  # captions that fail a check, such as file names
-    is_complete: bool = False  # whether all samples were counted
-    other_fields: tuple[str, ...] = ()  # of the metadata, which may contain better captions
-    has_faces: bool = False  # whether the metadata has boxes of faces
+    num_junk: int = 0  # The captions that fail a check, such as file names.
+    is_complete: bool = False  # Whether all samples were counted.
+    other_fields: tuple[str, ...] = ()  # The metadata fields that may contain better captions.
+    has_faces: bool = False  # Whether the metadata has bounding boxes of faces.
 
     @property
     def num_missing(self) -> int:
@@ -39,38 +39,50 @@ class CaptionCount(NamedTuple):
 
 
 def count_captions(source: Source) -> CaptionCount:
-    """Count at most `MAX_SAMPLES` samples, in random files of the source. Raises ConfigError."""
+    """Count the usable captions among at most `MAX_SAMPLES` samples from random files of a source.
+
+    Raises ConfigError if the source cannot be listed.
+    """
     samples, is_complete = _draw_samples(source)
     samples = [sample for sample in samples if not sample.get("error")]
-    captions = [text for sample in samples if (text := (sample.get("caption") or "").strip())]
+    texts = [(sample.get("caption") or "").strip() for sample in samples]
+    captions = [text for text in texts if text]
     num_usable = sum(not failed_checks(text, is_given=True) for text in captions)
-    fields = {
-        name
-        for sample in samples
-        for name, value in json.loads(sample.get("metadata") or "{}").items()
-        if isinstance(value, str | list) and ("caption" in name or not num_usable)
-    } - {SEVERAL}
-    others = sorted(fields, key=lambda name: ("caption" not in name, name))[:MAX_FIELDS]
+
+    # Suggest the fields that are named like captions, or any text field if no caption is usable.
+    fields = set()
+    for sample in samples:
+        for name, value in json.loads(sample.get("metadata") or "{}").items():
+            if isinstance(value, str | list) and ("caption" in name or not num_usable):
+                fields.add(name)
+    fields.discard(SEVERAL)
+    suggestions = sorted(fields, key=lambda name: ("caption" not in name, name))
+
     return CaptionCount(
-        len(samples),
-        num_usable,
-        len(captions) - num_usable,
-        is_complete,
-        (*others,),
-        has_faces(samples),
+        num_samples=len(samples),
+        num_usable=num_usable,
+        num_junk=len(captions) - num_usable,
+        is_complete=is_complete,
+        other_fields=tuple(suggestions[:MAX_FIELDS]),
+        has_faces=has_faces(samples),
     )
 
 
 def _draw_samples(source: Source) -> tuple[list[dict[str, Any]], bool]:
-    """Return rows of `samples`, and whether these are all of the source."""
+    """Return samples from random files of a source, and whether they are all that it has."""
     entries, _ = split_archives(source, list_source(source))
     is_folder = source.kind == "folder"
     num_files = min(len(entries), MAX_SAMPLES if is_folder else MAX_TABLES)
-    files = [entries[i] for i in sorted(random.Random(0).sample(range(len(entries)), num_files))]
+    chosen = sorted(random.Random(0).sample(range(len(entries)), num_files))
+    files = [entries[index] for index in chosen]
+
+    # Each table or tar gets an equal quota of samples. A folder's files are indexed together.
     groups = [files] if is_folder else [[file] for file in files]
-    samples, is_complete = list[dict[str, Any]](), num_files == len(entries)
+    samples: list[dict[str, Any]] = []
+    is_complete = num_files == len(entries)
     for group in groups:
         rows = index_files(source, files_table(group))
         samples += islice(rows, MAX_SAMPLES // len(groups))
-        is_complete &= next(rows, None) is None
+        if next(rows, None) is not None:
+            is_complete = False
     return samples, is_complete

@@ -1,7 +1,7 @@
-"""Merge the small parts of a dataset that has grown in many steps.
+"""Merge the small parts of a dataset that has grown incrementally.
 
-No row is computed again. Afterwards, the tables have the same parts as those of a dataset that was
-created at once.
+No row is recomputed. Afterwards, the tables have the same parts as if the dataset had been created
+in a single run.
 """
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
@@ -14,22 +14,41 @@ from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import Step, check, run
 from nextscale.pipelines.sources.index import compact
 
-# Samples may be created from the others.
+# These kinds of tables index a source. Its samples may derive from any of the other three.
 INDEXED = (Tables.SAMPLES, Tables.VIDEOS, Tables.LINKS, Tables.ARCHIVES)
 
 
 def compact_dataset(
     recipe: Recipe, ray_address: str | None = None, num_cpus: int | None = None, name: str = ""
 ) -> RunResult:
-    """Merge the parts of all tables of a dataset. The arguments are those of `run`."""
+    """Merge the small parts of all tables of a dataset, and return the result of the run.
+
+    Args:
+        recipe: The dataset's recipe.
+        ray_address: The address of a Ray cluster to run on. By default, this machine is used.
+        num_cpus: The number of CPUs to use on this machine.
+        name: The recipe's file or name, as for `run`.
+
+    Raises:
+        ConfigError: The dataset was never curated, or a run would discard expensive results.
+    """
     load_existing(
         recipe.storage, Tables.DOCUMENTS.of(recipe.dataset), "run `nextscale curate` first"
     )
-    last: Step = "curate" if recipe.tokenize is None else "pack" if recipe.pack else "tokenize"
+    last: Step
+    if recipe.tokenize is None:
+        last = "curate"
+    elif recipe.pack is None:
+        last = "tokenize"
+    else:
+        last = "pack"
+
+    # The run would check this, too, but only after the parts have changed.
     try:
-        protect_results(recipe.storage, check(recipe).outdated)  # before the parts change
+        protect_results(recipe.storage, check(recipe).outdated)
     except ConfirmationError as error:
         raise ConfigError(f"{error.problem}. Run `nextscale run --until {last}` first") from None
+
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
             for kind in INDEXED:

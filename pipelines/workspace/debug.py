@@ -16,18 +16,28 @@ from nextscale.pipelines.run import compare_recipe
 
 
 def debug_unit(recipe: Recipe, table: str, unit: str, use_pdb: bool = False) -> int:
-    """Compute the unit PART:START of a table, and return how many of its rows failed.
+    """Compute one unit of work in this process, and return how many of its rows failed.
 
-    Raises ConfigError if there is no such unit, and the exceptions of the operators.
+    Exceptions of the operators are passed on.
+
+    Args:
+        recipe: The recipe whose run has failed.
+        table: The name of the table to which the unit belongs.
+        unit: The part number and the first row, such as ``0:256``.
+        use_pdb: Whether to start the debugger where an exception is raised.
+
+    Raises:
+        ConfigError: The table has no such unit to compute.
     """
     part, _, start = unit.partition(":")
     if not (part.isdigit() and start.isdigit()):
         raise ConfigError(f"unit is {unit}: use PART:START, such as 0:256")
     phase = find_phase(recipe, table)
+
     try:
         return run_unit(recipe.storage, phase, int(part), int(start))
     except Exception as error:
-        # The traceback of custom code is that of the original exception.
+        # A PluginError only wraps the exception of custom code, whose traceback is the useful one.
         original = error.__cause__ if isinstance(error, PluginError) else None
         if use_pdb:
             pdb.post_mortem((original or error).__traceback__)
@@ -37,13 +47,17 @@ def debug_unit(recipe: Recipe, table: str, unit: str, use_pdb: bool = False) -> 
 
 
 def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
-    """Compute a unit, discard its rows, and return how many of them failed."""
+    """Compute the unit that begins at row ``start`` of a part, and count its failed rows.
+
+    The results are discarded. Raises ConfigError if the phase has no such unit to compute.
+    """
     job = make_job(storage, phase)
     if part >= phase.num_parts or start >= len(job.split(part).rows):
         raise ConfigError(
             f"{phase.table} does not have to compute a unit {part}:{start}: copy the unit from the "
             "error message, and use the same recipe"
         )
+
     work = UnitWorker(job).compute(
         {"part": part, "start": start, "batch_rows": phase.pool.batch_rows}
     )

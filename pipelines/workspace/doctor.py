@@ -20,10 +20,12 @@ from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.locate import workspace_path
 
-MIN_MEMORY_GB = 8  # the driver, Ray, and two workers with SigLIP 2
-MIN_DISK_GB = 5  # the default models, and the tables of a small dataset
-MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # of a container
+MIN_MEMORY_GB = 8  # This is enough for the driver, Ray, and two workers with SigLIP 2.
+MIN_DISK_GB = 5  # This is enough for the default models and the tables of a small dataset.
+MEMORY_LIMIT = Path("/sys/fs/cgroup/memory.max")  # It contains the limit of a container.
 HUB_MODEL = "google/siglip2-base-patch16-224"
+# Matches `package[its,extras]>=1; extra == "name"`, but no other condition, such as on Python.
+_REQUIREMENT = re.compile(r"([\w.-]+)(?:\[(.*)\])?[^;]*; extra == .(\w+).")
 
 
 def run_checks(
@@ -41,44 +43,55 @@ def run_checks(
         "disk": partial(check_disk, storage),
         "hub": check_hub,
         "store": partial(check_store, storage),
-        **({"recipe": partial(check_recipe, recipe)} if recipe else {}),
-        "cluster": partial(check_cluster, ray_address, storage),
     }
+    if recipe:
+        checks["recipe"] = partial(check_recipe, recipe)
+    checks["cluster"] = partial(check_cluster, ray_address, storage)
+
     for name, check in checks.items():
         try:
             with explain_errors():
-                text, is_ok = check(), True
+                result = check()
         except NextscaleError as error:
-            text, is_ok = str(error), False
-        yield name, is_ok, text
+            yield name, False, str(error)
+        else:
+            yield name, True, result
 
 
 def check_extras() -> str:
-    """Name the extras whose packages are installed. Most users do not need all of them."""
-    needs = defaultdict(list)
+    """Report which of nextscale's pip extras are installed, and how to install the others."""
+    packages_by_extra = defaultdict(list)
     for requirement in importlib.metadata.requires("nextscale") or ():
-        # Requirements with other conditions, such as a version of Python, do not match.
-        if parts := re.fullmatch(r"([\w.-]+)(?:\[(.*)\])?[^;]*; extra == .(\w+).", requirement):
-            needs[parts[3]].append((parts[1], parts[2]))
+        match = _REQUIREMENT.fullmatch(requirement)
+        if match:
+            package, package_extras, extra = match.groups()
+            packages_by_extra[extra].append((package, package_extras))
 
     def is_complete(extra: str) -> bool:
-        return all(
-            all(map(is_complete, extras.split(","))) if name == "nextscale" else _has(name)
-            for name, extras in needs[extra]
-        )
+        for package, package_extras in packages_by_extra[extra]:
+            if package == "nextscale":  # One of our extras includes others.
+                is_installed = all(is_complete(name) for name in package_extras.split(","))
+            else:
+                is_installed = _has(package)
+            if not is_installed:
+                return False
+        return True
 
-    names = [extra for extra in needs if extra not in ("all", "dev", "docs")]
+    names = [extra for extra in packages_by_extra if extra not in ("all", "dev", "docs")]
     missing = [extra for extra in names if not is_complete(extra)]
     installed = ", ".join(extra for extra in names if extra not in missing) or "none"
-    advice = f". For the others: pip install 'nextscale[{','.join(missing)}]'"
-    return installed + advice * bool(missing)
+    if not missing:
+        return installed
+    return f"{installed}. For the others: pip install 'nextscale[{','.join(missing)}]'"
 
 
 def _has(distribution: str) -> bool:
+    """Return whether a Python package is installed, given its name on PyPI."""
     return any(importlib.metadata.distributions(name=distribution))
 
 
 def check_devices() -> str:
+    """Report cores and GPUs. Raises ConfigError if there is a GPU that PyTorch cannot use."""
     cores = f"{os.cpu_count()} cores"
     if importlib.util.find_spec("torch") is None:
         return f"{cores}; PyTorch is not installed"
@@ -96,7 +109,7 @@ def check_devices() -> str:
 
 
 def check_tokenizer_speed() -> str:
-    """State what the default tokenizer costs without a GPU."""
+    """Report how long the default visual tokenizer would take if this machine has no GPU."""
     if importlib.util.find_spec("diffusers") is None:
         return "needs the extra `tokenize`"
     if _driver_lists_gpus():
@@ -111,14 +124,21 @@ def check_tokenizer_speed() -> str:
 
 
 def _driver_lists_gpus() -> bool:
+    """Return whether the NVIDIA driver reports a GPU, regardless of what PyTorch sees."""
     program = shutil.which("nvidia-smi")
-    return bool(program and b"GPU 0" in subprocess.run([program, "-L"], capture_output=True).stdout)
+    if program is None:
+        return False
+    listing = subprocess.run([program, "-L"], capture_output=True).stdout
+    return b"GPU 0" in listing
 
 
 def check_memory() -> str:
+    """Report the memory of the machine or container. Raises ConfigError if it is too small."""
     size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
-    if MEMORY_LIMIT.exists() and (limit := MEMORY_LIMIT.read_text().strip()).isdigit():
-        size = min(size, int(limit))
+    if MEMORY_LIMIT.exists():
+        limit = MEMORY_LIMIT.read_text().strip()
+        if limit.isdigit():  # Without a limit, the file contains "max".
+            size = min(size, int(limit))
     if size < MIN_MEMORY_GB * 1e9:
         raise ConfigError(
             f"{size / 1e9:.1f} GB are less than the {MIN_MEMORY_GB} GB that the default models "
@@ -128,10 +148,12 @@ def check_memory() -> str:
 
 
 def check_disk(storage: Storage) -> str:
+    """Report the free space for models, temporary files and tables. Raises ConfigError if low."""
     models = os.environ.get("HF_HOME", Path.home() / ".cache/huggingface")
     folders = {"models": (models, "HF_HOME"), "temporary files": (gettempdir(), "TMPDIR")}
     if storage.is_local:
         folders["tables"] = (storage.root, "`workspace`")
+
     sizes = []
     for content, (folder, setting) in folders.items():
         free_gb = shutil.disk_usage(_existing_parent(folder)).free / 1e9
@@ -145,11 +167,13 @@ def check_disk(storage: Storage) -> str:
 
 
 def _existing_parent(folder: str | Path) -> Path:
+    """Return the folder if it exists, or else its nearest ancestor that does."""
     path = Path(folder).absolute()
     return next(parent for parent in (path, *path.parents) if parent.exists())
 
 
 def check_hub() -> str:
+    """Check that models can be downloaded from the Hugging Face Hub, and report the result."""
     if importlib.util.find_spec("huggingface_hub") is None:
         return "not needed without the extra `models`"
     from huggingface_hub import constants, get_hf_file_metadata, hf_hub_url
@@ -164,7 +188,7 @@ def check_hub() -> str:
 
 
 def check_store(storage: Storage) -> str:
-    """Check that the workspace can be written, and refuses to create a file twice."""
+    """Check that the workspace is writable, and has the exclusive file creation that locks need."""
     name = f".doctor-{uuid.uuid4().hex}"
     storage.check(writable=True)
     storage.create(name, b"")
@@ -176,7 +200,8 @@ def check_store(storage: Storage) -> str:
 
 
 def check_recipe(name: str) -> str:
-    from nextscale.pipelines.recipes.load import load_recipe  # needs the extra `query`
+    """Check a recipe and its sources, and report how many of its tables are outdated."""
+    from nextscale.pipelines.recipes.load import load_recipe  # This needs the extra `query`.
     from nextscale.pipelines.run import check
 
     outdated = check(load_recipe(name), with_tokens=False).outdated
@@ -200,6 +225,7 @@ def check_cluster(address: str | None, storage: Storage) -> str:
 
 
 def _require_file(storage: Storage, name: str) -> None:
+    """Raise ConfigError if this cluster node cannot see a file that the driver has written."""
     if not storage.exists(name):
         raise ConfigError(
             f"the files of {storage.root} are not visible: set `workspace` to an s3:// prefix or "

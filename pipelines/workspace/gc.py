@@ -30,22 +30,34 @@ MEGABYTE = 1e6
 def collect_garbage(
     place: str, days: float | None = None, dry_run: bool = False, release: Sequence[str] = ()
 ) -> list[str]:
-    """Remove the unused files of a workspace or a recipe, and return lines with their sizes.
+    """Delete the unused files of a workspace, and return lines that report their sizes.
 
-    Versions that were replaced in the last ``days`` are kept (default: `keep_days`). Packs that
-    were trained on are also kept, unless ``release`` contains the output folders of all their runs.
-    Raises ConfigError, and WorkspaceBusyError during a run.
+    Args:
+        place: The workspace's folder or S3 prefix, or a recipe that uses it.
+        days: Table versions that were replaced within this many days are kept. The default is the
+            longest `keep_versions_days` of the workspace's datasets.
+        dry_run: Whether to only report what would be deleted.
+        release: The output folders of training runs that no longer need their packs. Packs that
+            were trained on are kept until all their runs are released.
+
+    Raises:
+        ConfigError: The workspace does not exist, or ``release`` names an unknown run.
+        WorkspaceBusyError: A run is using the workspace.
     """
     storage = open_workspace(place)
     days = keep_days(storage, place) if days is None else days
     if dry_run:
-        return [*_collect(storage, days, release, is_dry_run=True)]
+        return list(_collect(storage, days, release, is_dry_run=True))
     with leases.lock_workspace(storage):
-        return [*_collect(storage, days, release, is_dry_run=False)]
+        return list(_collect(storage, days, release, is_dry_run=False))
 
 
 def keep_days(storage: Storage, place: str) -> float:
-    """Return the longest `keep_versions_days` of the last runs, and of ``place``, if a recipe."""
+    """Return the longest `keep_versions_days` among the datasets of a workspace.
+
+    Each dataset has the value from its last run. If ``place`` is a recipe, its current value is
+    used for its dataset.
+    """
     days = load_keep_days(storage)
     if is_recipe(place) and check_kind(place) == "dataset":
         recipe = load_recipe(place)
@@ -54,31 +66,37 @@ def keep_days(storage: Storage, place: str) -> float:
 
 
 def _collect(
-    storage: Storage, days: float, release: Sequence[str], is_dry_run: bool
+    storage: Storage, days: float, release: Sequence[str], *, is_dry_run: bool
 ) -> Iterator[str]:
-    """Yield the sizes of the unused files, and remove them unless it is a dry run."""
-    tables, now_s = catalog.table_paths(storage), time.time()
-    pins = {path: run for table in tables for path, run in list_pins(storage, table).items()}
+    """Delete unused files, unless this is a dry run, and yield report lines with their sizes."""
+    tables = catalog.table_paths(storage)
+    now_s = time.time()
+    pins: dict[str, str] = {}
+    for table in tables:
+        pins.update(list_pins(storage, table))
     released = _select_pins(storage, pins, release)
     if not is_dry_run:
         for path in released:
             storage.remove(path)
+
     unused = {table: list(unused_files(storage, table, days, now_s, released)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))
     unused["responses"] = list(unused_answers(storage, tables, days, now_s))
     unused["summaries"] = list(unused_summaries(storage))
-    total = 0
+
+    total_bytes = 0
     for table, files in unused.items():
         size_bytes = sum(file.size_bytes for file in files)
-        total += size_bytes
+        total_bytes += size_bytes
         if files:
             yield f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB"
         if not is_dry_run:
             remove_files(storage, table, files)
     verb = "can be removed" if is_dry_run else "removed"
-    yield f"{total / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
-    kept = (path for path in pins if path not in released and _is_replaced(storage, path))
-    for run in sorted({pins[path] for path in kept}):
+    yield f"{total_bytes / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
+
+    kept_pins = (path for path in pins if path not in released and _is_replaced(storage, path))
+    for run in sorted({pins[path] for path in kept_pins}):
         yield (
             "kept: replaced packs that a run was trained on. If you will not resume it, "
             f"add --release {shlex.quote(run)}"
@@ -86,7 +104,10 @@ def _collect(
 
 
 def _select_pins(storage: Storage, pins: Mapping[str, str], release: Sequence[str]) -> set[str]:
-    """Return the paths of the pins of these runs. Raises ConfigError for an unknown run."""
+    """Return the pin files that protect the packs of the training runs named in ``release``.
+
+    ``pins`` maps each pin's path to its run. Raises ConfigError if a named run has no pin.
+    """
     selected: set[str] = set()
     for name in release:
         spellings = (name.rstrip("/"), run_name(storage, name))

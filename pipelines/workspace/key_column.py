@@ -12,7 +12,7 @@ from nextscale.pipelines.sources.source import Source
 
 CHECKED_FILES = 3  # Several files show whether the numbers start again in each of them.
 CHECKED_ROWS_PER_FILE = 500
-# These names are those of identifiers, in order of preference. A column such as `user_id` names
+# These patterns match names of id columns, in order of preference. A column like `user_id` names
 # something else, even if its first values happen to be unique.
 _NAMES = (
     r"uu?id",
@@ -23,7 +23,7 @@ _NAMES = (
 
 
 def suggest_key_column(source: Source) -> str | None:
-    """Return a column with the name of an identifier and unique first values, if there is one.
+    """Return a column that is named like an id and is unique in the first rows, if there is one.
 
     Raises ConfigError if the source cannot be listed.
     """
@@ -41,6 +41,7 @@ def suggest_key_column(source: Source) -> str | None:
 
 
 def _read_first_metadata(source: Source) -> list[dict[str, Any]]:
+    """Return the parsed metadata of the first readable rows in the first files of a source."""
     entries, _ = split_archives(source, list_source(source))
     first_pieces = [entry for entry in entries if entry.start == 0]
     metadata = {}

@@ -34,33 +34,37 @@ CHECKED_ROWS = 32
 
 
 class Layout(NamedTuple):
-    """The settings of a source."""
+    """How data is stored: the modality, the kind of source, and the columns to read."""
 
     media: str
     kind: str
-    columns: dict[str, str]  # by option, if they are not the default ones
+    columns: dict[str, str]  # Maps source options to column names that differ from the defaults.
 
 
 def detect_layout(path: str, media: str) -> Layout:
-    """Return the layout that reads most of the bytes under ``path``. Raises ConfigError.
+    """Detect how the data under ``path`` is stored, such as in a folder, tars or Parquet files.
 
-    A table that describes the files is preferred to the files alone. Its media may differ from
-    ``media``: conversations about images, for example.
+    A table that describes the media files wins over the files alone. It may have another modality
+    than ``media``, such as conversations about images. Otherwise, the kind of source with the most
+    bytes wins. Raises ConfigError if there are no suitable files.
     """
     modality = find_modality(media)
     for layout in _describing_tables(modality):
         if _describes_files(_source(path, layout)):
             return layout
+
     sizes: dict[str, float] = {}
     for kind in modality.kinds:
         try:
             entries = _entries(_source(path, Layout(media, kind, {})))
-            sizes[kind] = sum(e.size_bytes + 1 for e in entries if not e.start)
+            # Each file counts once, by its first piece. The extra byte lets empty files count.
+            sizes[kind] = sum(entry.size_bytes + 1 for entry in entries if not entry.start)
         except ConfigError:
             raise
-        except ValueError:  # the columns have other names, which the recipe has to state
+        except ValueError:  # The columns have unusual names, which the user has to add later.
             sizes[kind] = _table_bytes(_source(path, Layout(media, kind, {})))
-    best = max(sizes, key=sizes.__getitem__)
+
+    best = max(sizes, key=lambda kind: sizes[kind])
     if not sizes[best]:
         files = select_files(_source(path, Layout(media, best, {}))).files
         raise ConfigError(
@@ -71,7 +75,10 @@ def detect_layout(path: str, media: str) -> Layout:
 
 
 def _describing_tables(modality: Modality) -> Iterator[Layout]:
-    """Yield the layouts of tables that would be ignored or misread as ``modality``."""
+    """Yield the table layouts that may describe media files, which `detect_layout` tries first.
+
+    They include interleaved modalities, whose tables would otherwise be ignored or misread.
+    """
     interleaved = sorted(
         other.name for other in all_modalities() if other.image_names_in == "bytes"
     )
@@ -80,27 +87,35 @@ def _describing_tables(modality: Modality) -> Iterator[Layout]:
 
 
 def _source(path: str, layout: Layout) -> Source:
+    """Build a trial source that reads ``path`` with a candidate layout."""
     settings = {"name": "mine", "kind": layout.kind, "path": path, "media": layout.media}
     return build(Source, settings | layout.columns)
 
 
 def _entries(source: Source) -> list[SourceEntry]:
-    """Return the files with samples. Raises ConfigError, and ValueError for wrong columns."""
+    """List a source's files with samples. Unexpected column names raise ValueError."""
     files = select_files(source).files
-    return split_archives(source, FORMATS[source.kind].list_entries(source, files))[0]
+    entries = FORMATS[source.kind].list_entries(source, files)
+    sample_files, _ = split_archives(source, entries)
+    return sample_files
 
 
 def _table_bytes(source: Source) -> int:
+    """Return the total size of a source's table files, judging only by their extensions."""
     files = select_files(source).files
     return sum(file.size_bytes for file in files if table_suffix(file.uri) in TABLES[source.kind])
 
 
 def _describes_files(source: Source) -> bool:
-    """Return whether one of the first rows of a table has images, a caption or a span."""
+    """Return whether the first rows of a source's first table describe readable media files."""
     with suppress(ValueError):
         entries = _entries(source)
-        if "folder" in source.modality.kinds:  # a folder's reader uses these tables itself
-            entries = [e for e in entries if posixpath.basename(e.uri) not in folder_metadata.NAMES]
+        if "folder" in source.modality.kinds:  # A folder source reads such metadata files itself.
+            entries = [
+                entry
+                for entry in entries
+                if posixpath.basename(entry.uri) not in folder_metadata.NAMES
+            ]
         samples = itertools.islice(index_files(source, files_table(entries[:1])), CHECKED_ROWS)
         rows = read_media(source, pa.Table.from_pylist(list(samples), BARE_SAMPLES)).to_pylist()
         return any(_has_files(source, row) for row in rows if row["error"] is None)
@@ -108,6 +123,7 @@ def _describes_files(source: Source) -> bool:
 
 
 def _has_files(source: Source, row: dict[str, Any]) -> bool:
+    """Return whether a row refers to images (interleaved data), or has a caption or a time span."""
     if not source.names_images:
         return bool(row["caption"] or row["end_s"])
     return any(json.loads(row["bytes"])["images"])

@@ -1,8 +1,8 @@
-"""Compute failed rows again, and update the tables that depend on them.
+"""Recompute failed rows, and update the tables that depend on them.
 
     nextscale workspace retry web.yaml --stage load --type missing
 
-A retry runs the recipe, and every table also computes its failed rows again. All other rows are
+A retry runs the recipe, and every table also recomputes its failed rows. All other rows are
 reused, and parts without a failed row keep their files. An interrupted retry leaves each table
 either unchanged or complete, and the same command resumes it.
 """
@@ -39,7 +39,7 @@ logger = logging.getLogger(__name__)
 
 @dataclass(frozen=True)
 class RetryCounts:
-    """Failed rows of a table that were computed again, and how many succeeded."""
+    """How many failed rows of a table were recomputed, and how many of them succeeded."""
 
     table: str
     num_tried: int
@@ -57,9 +57,18 @@ def retry_failed(
     num_cpus: int | None = None,
     name: str = "",
 ) -> list[RetryCounts]:
-    """Compute the chosen failed rows again, and return an outcome for each table that had some.
+    """Recompute failed rows, and return the counts for each table that had any.
 
-    The other arguments are those of `run`. Raises ConfigError before any work.
+    Args:
+        recipe: The dataset's recipe.
+        choice: Selects the failed rows by the stage and the type of their error.
+        ray_address: The address of a Ray cluster to run on. By default, this machine is used.
+        num_cpus: The number of CPUs to use on this machine.
+        name: The recipe's file or name, as for `run`.
+
+    Raises:
+        ConfigError: A table is missing or has new parameters, or no failed row matches ``choice``.
+            This is checked before any work.
     """
     plan = check(recipe)
     check_choice(recipe, choice)
@@ -71,9 +80,9 @@ def retry_failed(
 
 
 def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
-    """Compute failed rows again, and update the existing tables that depend on them.
+    """Recompute the chosen failed rows, and update the existing tables that depend on them.
 
-    Call `check_choice` before it.
+    The caller must first validate the request with `check_choice`.
     """
     outcomes: list[RetryCounts] = []
 
@@ -99,15 +108,15 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
 
 
 def check_choice(recipe: Recipe, choice: Retry) -> None:
-    """Check that all tables are complete and some failed row matches. Raises ConfigError.
+    """Raise ConfigError unless all tables are complete and some failed row matches ``choice``.
 
     A retry computes failed rows only. `nextscale curate` computes missing and outdated tables.
     """
     tables: list[TableRecord] = []
-    for comparison in compare_recipe(
-        recipe, with_tokens=_stored(recipe, Tables.TOKENS) is not None
-    ):
-        table, record = comparison.table, comparison.record
+    has_tokens = _stored(recipe, Tables.TOKENS) is not None
+    for comparison in compare_recipe(recipe, with_tokens=has_tokens):
+        table = comparison.table
+        record = comparison.record
         command = "run --until tokenize" if Tables.TOKENS.includes(table.table) else "curate"
         if record is None:
             raise ConfigError(f"{table.table} does not exist: run `nextscale {command}` first")
@@ -118,12 +127,19 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
             )
         if isinstance(table, PhaseSpec):
             tables.append(record)
+
     failed = failed_rows(recipe.storage, tables)
-    if not any(choice.stage in (None, s) and choice.type in (None, t) for s, t in failed):
-        if choice == Retry() or _was_tried(recipe.storage, choice):
-            return  # an earlier retry was interrupted before it updated the dependent tables
-        existing = ", ".join(f"{s}:{t} ({n:,})" for (s, t), n in sorted(failed.items())) or "none"
-        raise ConfigError(f"no failed row matches {choice} (stage:type). Failed rows: {existing}")
+    for stage, error_type in failed:
+        if choice.stage in (None, stage) and choice.type in (None, error_type):
+            return
+    if choice == Retry() or _was_tried(recipe.storage, choice):
+        return  # An earlier retry may have been interrupted before it updated the later tables.
+
+    failures = [
+        f"{stage}:{error_type} ({count:,})" for (stage, error_type), count in sorted(failed.items())
+    ]
+    existing = ", ".join(failures) or "none"
+    raise ConfigError(f"no failed row matches {choice} (stage:type). Failed rows: {existing}")
 
 
 def failed_rows(storage: Storage, tables: Sequence[TableRecord]) -> Counter[tuple[str, str]]:
@@ -132,28 +148,33 @@ def failed_rows(storage: Storage, tables: Sequence[TableRecord]) -> Counter[tupl
     A failed row also fails in later tables and in other noise variants, but is counted once.
     Rejections (`infra.schema.REJECTIONS`) are not failures.
     """
-    kinds: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
+    counts_by_step: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
     for record in tables:
         kind, name, group = parse_table(record.table)
-        # The rows of several sources differ. Noise variants and later tables repeat the same rows.
-        counts = kinds.setdefault((kind, name if kind == Tables.TOKENS else group), Counter())
+        # Different sources have different rows, so their counts add up within a step.
+        step = (kind, name if kind == Tables.TOKENS else group)
+        counts = counts_by_step.setdefault(step, Counter())
         for number, part in enumerate(record.parts):
             if part.num_failed:
                 errors = storage.read_table(record.path(number), ["error"])["error"]
                 for error in errors.filter(Retry().mask(errors)).to_pylist():
                     counts[error["stage"], error["type"]] += 1
+
+    # Later steps and noise variants repeat the same rows, so take the maximum across steps.
     largest: Counter[tuple[str, str]] = Counter()
-    for counts in kinds.values():
+    for counts in counts_by_step.values():
         largest |= counts
     return largest
 
 
 def _stored(recipe: Recipe, kind: Tables) -> TableRecord | None:
+    """Return the record of a recipe's tokens or packs, or None if it has no such table."""
     if recipe.tokenize is None:
         return None
     return load_record(recipe.storage, kind.of(recipe.tokens_name))
 
 
 def _was_tried(storage: Storage, choice: Retry) -> bool:
+    """Return whether the log of runs contains an earlier retry of the same errors."""
     names = reversed(storage.names("runs"))
     return any(storage.read_json(f"runs/{name}").get("retry") == str(choice) for name in names)

@@ -21,46 +21,58 @@ from nextscale.pipelines.run import compare_recipe, pack_table
 from nextscale.tokenize_offline.published.weights import PublishedWeights
 
 RUN_LINE = "{:<16}  {:>8}  {:>11}  {:>8}  {:>8}  {:>10}  {:<30}  {}".format
-NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # of tables that no operator computes
+NO_COSTS = {"cpu_s": 0.0, "gpu_s": 0.0, "cost": 0.0}  # Tables without operators record no costs.
+MAX_SILENT_POLLS = 3  # A lease that stays unchanged for more polls is reported as silent.
 
 
 def activity_lines(storage: Storage, watch: bool = False) -> Iterator[str]:
-    """Yield the progress of the running tables; with ``watch``, until all runs have ended."""
-    num_seen = Counter[Lease]()  # an owner that is alive changes its lease
-    while leases := list_leases(storage):
+    """Yield a progress line per running table. With ``watch``, repeat until all runs have ended."""
+    times_seen: Counter[Lease] = Counter()  # A live owner changes its lease at every heartbeat.
+    while True:
+        leases = list_leases(storage)
+        if not leases:
+            break
+
         # The lease of the whole run has no progress, so it is only shown between two tables.
-        for run in [lease for lease in leases if lease.table != RUN] or leases:
-            num_seen[run] += 1
-            silence = f" (silent for {num_seen[run] * BEAT_S:.0f} s)" if num_seen[run] > 3 else ""
-            yield f"running  {run.table:<28} by {run}{silence}. {run.progress}".rstrip()
+        table_leases = [lease for lease in leases if lease.table != RUN]
+        for lease in table_leases or leases:
+            times_seen[lease] += 1
+            silence = ""
+            if times_seen[lease] > MAX_SILENT_POLLS:
+                silence = f" (silent for {times_seen[lease] * BEAT_S:.0f} s)"
+            yield f"running  {lease.table:<28} by {lease}{silence}. {lease.progress}".rstrip()
         if not watch:
             break
         time.sleep(BEAT_S)
+
     if storage.exists(forgotten.PENDING):
         yield forgotten.UNFINISHED
 
 
 def run_lines(storage: Storage, dataset: str) -> Iterator[str]:
-    """Yield which phases of a dataset have run, by whom, and what they have cost."""
+    """Yield a text table of a dataset's past runs, with their time, cost, user and bottleneck."""
     total: Counter[str] = Counter()
     yield RUN_LINE("started", "time", "rows", "CPU h", "GPU h", "cost", "table", "by")
     for name in storage.names("runs"):
-        run = {"dataset": "", **NO_COSTS, **storage.read_json(f"runs/{name}")}
-        if run["dataset"] == dataset:
-            total.update({name: run[name] for name in NO_COSTS})
-            started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started_unix_s"]))
-            rows = f"{run.get('rows_computed', run['rows_out']):,.0f}"
-            by = f"{run['user']}@{run['host']}"
-            numbers = (started, clock(run["duration_s"]), rows, *_format_costs(run))
-            yield RUN_LINE(*numbers, run["table"], by)
-            if notes := [
-                *filter(None, (f(run, run.get("pool", {})) for f in (busy_fractions, advise)))
-            ]:
-                yield RUN_LINE(*[""] * 6, ". ".join(notes), "").rstrip()
+        run = {**NO_COSTS, **storage.read_json(f"runs/{name}")}
+        if run.get("dataset") != dataset:
+            continue
+        total.update({cost: run[cost] for cost in NO_COSTS})
+        started = time.strftime("%Y-%m-%d %H:%M", time.localtime(run["started_unix_s"]))
+        duration = clock(run["duration_s"])
+        rows = f"{run.get('rows_computed', run['rows_out']):,.0f}"
+        user = f"{run['user']}@{run['host']}"
+        yield RUN_LINE(started, duration, rows, *_format_costs(run), run["table"], user)
+
+        pool = run.get("pool", {})
+        notes = [note for note in (busy_fractions(run, pool), advise(run, pool)) if note]
+        if notes:  # They are aligned with the table's name.
+            yield RUN_LINE("", "", "", "", "", "", ". ".join(notes), "").rstrip()
     yield RUN_LINE("total", "", "", *_format_costs(total), "", "").rstrip()
 
 
 def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
+    """Format the CPU hours, the GPU hours and the price of a run."""
     return f"{run['cpu_s'] / 3600:,.2f}", f"{run['gpu_s'] / 3600:,.2f}", f"{run['cost']:,.2f}"
 
 
@@ -73,35 +85,44 @@ def _has_other_decisions(storage: Storage, comparison: Comparison) -> bool:
 
 
 def status(recipe: Recipe) -> list[State]:
-    """Return the state of every table, and of the training run."""
-    storage, name = recipe.storage, Tables.TOKENS.of(recipe.tokens_name)
-    # The fingerprint of tokens needs the weights, which may not be downloaded yet.
-    is_unused = isinstance(recipe.tokenizer, PublishedWeights) and not storage.names(name)
-    tables = compare_recipe(recipe, with_tokens=not is_unused)
-    states = [state_of(storage, table) for table in tables]
-    if is_unused and recipe.tokenize is not None:
-        return [*states, State(name, "missing", "never computed")]
+    """Return whether each table of a recipe, and its training run, is up to date, and why not."""
+    storage = recipe.storage
+    tokens_table = Tables.TOKENS.of(recipe.tokens_name)
+    # The tokens' fingerprint needs the tokenizer's weights, which `status` should not download.
+    skips_tokens = isinstance(recipe.tokenizer, PublishedWeights) and not storage.names(
+        tokens_table
+    )
+    comparisons = compare_recipe(recipe, with_tokens=not skips_tokens)
+    states = [state_of(storage, comparison) for comparison in comparisons]
+    if skips_tokens and recipe.tokenize is not None:
+        return [*states, State(tokens_table, "missing", "never computed")]
     if recipe.tokenize is None or recipe.pack is None:
         return states
-    tokens = tables[-recipe.tokenize.noise_variants :]
-    outdated = [table.table.table for table in tokens if table.is_outdated]
-    outdated += [table.table.table for table in tables if _has_other_decisions(storage, table)]
+
+    # The packs can only be checked when all their inputs are up to date.
+    packs_table = Tables.PACKS.of(recipe.tokens_name)
+    tokens = comparisons[-recipe.tokenize.noise_variants :]  # The token tables come last.
+    outdated = [comparison for comparison in tokens if comparison.is_outdated]
+    outdated += [
+        comparison for comparison in comparisons if _has_other_decisions(storage, comparison)
+    ]
     if outdated:
-        waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {outdated[0]}")
-        return [*states, waiting]
+        return [*states, State(packs_table, "waiting", f"for {outdated[0].table.table}")]
     if recipe.hold_out:
         held_out = held_out_table(recipe)
         states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
         if states[-1].state != "done":
-            waiting = State(Tables.PACKS.of(recipe.tokens_name), "waiting", f"for {held_out.table}")
-            return [*states, waiting]
-    table = pack_table(recipe, *(table.record for table in tokens if table.record is not None))
+            return [*states, State(packs_table, "waiting", f"for {held_out.table}")]
+
+    token_records = [comparison.record for comparison in tokens if comparison.record is not None]
+    table = pack_table(recipe, *token_records)
     packs = stored(storage, table)
     state = state_of(storage, Comparison(table, packs))
     if packs is not None and state.state == "done" and packs.metadata.get("num_outdated"):
         kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
         state = state._replace(reason=f"{state.reason}, with {kept}")
     states.append(state)
+
     if recipe.hold_out:
         validation = validation_packs(recipe.validation_name, table)
         record = stored(storage, validation)

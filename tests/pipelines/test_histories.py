@@ -224,7 +224,7 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
         samples = load_record(storage, "samples/s")
         part = draw.randrange(len(samples.parts))
         if ids := storage.read_table(samples.path(part))["sample_id"].to_pylist():
-            removal = select_samples(storage, None, [draw.choice(ids)], False)
+            removal = select_samples(storage, None, [draw.choice(ids)], with_copies=False)
             remove(history.recipe(workspace), removal)
 
     def remove_versions():
@@ -299,7 +299,7 @@ def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
     if run is remove:
         # The decisions contain the id of the last sample that `top` keeps.
         [[_, last]] = load_record(storage, "decisions/texts").metadata["cuts"]["quantiles"]["best"]
-        arguments = (select_samples(storage, None, [last], False),)
+        arguments = (select_samples(storage, None, [last], with_copies=False),)
         storage.write(f"tokens/x/killed.parquet.tmp-{0:032x}", b"rows of the sample")
     changes.left, changes.action = 0, copy
     run(make_recipe(workspace), *arguments)

@@ -1,7 +1,8 @@
 """Costs that a sample cannot show, because the fixed costs of a table hide them.
 
 The times and sizes are from BENCHMARKS.md. Requests were counted on an S3 server, and
-`test_estimate.py` compares them with those of a whole run.
+`test_estimate.py` compares them with a whole run. Every `Floats` value in this module has the shape
+[1 + REPLICATES]: an estimate, followed by its bootstrap replicates.
 """
 
 import math
@@ -20,39 +21,42 @@ from nextscale.pipelines.workspace.estimate.sample import Floats
 
 
 class StepCost(NamedTuple):
-    """What a step over all rows costs for a million of them."""
+    """The cost per million rows of a step that processes all rows together."""
 
     cpu_s: float
-    state_bytes: float = 0.0  # that it keeps besides its table, for updates
-    power: float = 1.0  # of the rows, with which the time grows
+    state_bytes: float = 0.0  # The state that the step keeps for incremental updates.
+    power: float = 1.0  # The time grows with the number of rows to this power.
 
 
-GLOBAL_STEPS = {  # by the kind of table, or of duplicates
+GLOBAL_STEPS = {  # The keys are deduplication methods and kinds of tables.
     "exact": StepCost(7, 20e6),
     "perceptual": StepCost(16, 82e6, power=1.3),
     "near_text": StepCost(20, 260e6),
-    "semantic": StepCost(280, 1600e6, power=1.5),  # the state has 768 dimensions
-    Tables.DECISIONS: StepCost(15),  # with the counts and the subset for reports
+    "semantic": StepCost(280, 1600e6, power=1.5),  # This assumes embeddings of 768 dimensions.
+    Tables.DECISIONS: StepCost(15),  # This includes the counts and the subset for reports.
     Tables.CAPTION_DECISIONS: StepCost(4),
-    Tables.PACKS: StepCost(330),  # for documents: the plan, the shuffle and the shards
+    Tables.PACKS: StepCost(330),  # This covers planning, shuffling and writing the documents.
 }
-START_S = 0.2  # of each of them, however few the rows are
+START_S = 0.2  # Each global step takes at least this time, however few rows it has.
 
-TABLE_REQUESTS = 20  # its record, its lease and the listing of its folder
-PLAN_REQUESTS = 40  # of packs: to list, mark and remove the folders of the plan and the shuffle
-PART_REQUESTS = 15  # to read the parts of the inputs, and to write one
+TABLE_REQUESTS = 20  # Each table needs a record, a lease and a listing of its folder.
+PLAN_REQUESTS = 40  # Packing lists, completes and removes the folders of its plan and shuffle.
+PART_REQUESTS = 15  # Computing a part reads its input parts and writes the result.
 OTHER_PART_REQUESTS: dict[str, int] = {
     Tables.DECISIONS: 3,
     Tables.CAPTION_DECISIONS: 3,
     Tables.DOCUMENTS: 35,
     Tables.PACKS: 20,
 }
-UNIT_REQUESTS = 3  # to write a unit, and to read it for the merge
-DOCUMENT_UNIT_REQUESTS = 6  # to read the documents of a unit of tokens
+UNIT_REQUESTS = 3  # Each unit is written, and read again for the merge.
+DOCUMENT_UNIT_REQUESTS = 6  # A unit of tokens also reads its documents.
 
 
 def global_costs(table: str, rows: Floats) -> tuple[Floats, Floats]:
-    """Return the CPU seconds and the bytes of state of a step over all rows, or else zeros."""
+    """Estimate the CPU seconds and state bytes of deduplicating, deciding or packing ``rows`` rows.
+
+    Both are zero for all other tables, whose costs are measured on the sample.
+    """
     kind, _, group = parse_table(table)
     cost = GLOBAL_STEPS.get(group if kind == Tables.DUPLICATES else kind)
     if cost is None:
@@ -62,33 +66,51 @@ def global_costs(table: str, rows: Floats) -> tuple[Floats, Floats]:
 
 
 def table_requests(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
-    """Return the requests to the workspace for a table and its parts, or zeros if it is local."""
+    """Estimate the object store requests for a table and its parts. A local workspace has none."""
+    if recipe.storage.is_local:
+        return np.zeros_like(source_rows)
     per_part = OTHER_PART_REQUESTS.get(parse_table(table).kind, PART_REQUESTS)
-    requests = TABLE_REQUESTS + per_part * _count_parts(recipe, table, source_rows)
-    return requests * (not recipe.storage.is_local)
+    return TABLE_REQUESTS + per_part * _count_parts(recipe, table, source_rows)
 
 
 def unit_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
-    """Return the requests with which the workers of a phase read rows and commit units."""
-    per_unit = UNIT_REQUESTS + DOCUMENT_UNIT_REQUESTS * Tables.TOKENS.includes(phase.table)
-    requests = per_unit * rows / phase.pool.unit_rows * (not recipe.storage.is_local)
+    """Estimate the object store requests with which workers read media and write their results."""
+    requests = np.zeros_like(rows)
+    if not recipe.storage.is_local:
+        per_unit = UNIT_REQUESTS
+        if Tables.TOKENS.includes(phase.table):
+            per_unit += DOCUMENT_UNIT_REQUESTS
+        requests = per_unit * rows / phase.pool.unit_rows
+
     if phase.input.is_remote and {"bytes", "file"} & phase.read_columns:
         # Neighbours in a tar are read together. For tables, this is an upper limit.
-        in_tars = recipe.media_phase or all(s.kind == "webdataset" for s in recipe.sources)
-        requests = requests + rows / (phase.pool.batch_rows if in_tars else 1)
+        are_all_tars = all(source.kind == "webdataset" for source in recipe.sources)
+        rows_per_request = phase.pool.batch_rows if recipe.media_phase or are_all_tars else 1
+        requests = requests + rows / rows_per_request
     return requests
 
 
 def index_requests(source: Source, sampled: pa.Table, rows: Floats) -> Floats:
-    """Return the requests for the files with the captions of a remote folder."""
-    has_files = source.is_remote and source.kind == "folder"
-    return rows * has_files * (1 - sampled["caption"].null_count / max(len(sampled), 1))
+    """Estimate the requests for indexing a remote folder, which reads one file per caption."""
+    if not source.is_remote or source.kind != "folder":
+        return np.zeros_like(rows)
+    captioned_fraction = 1 - sampled["caption"].null_count / max(len(sampled), 1)
+    return rows * captioned_fraction
 
 
 def pack_requests(
     recipe: Recipe, packs: TableRecord, factor: Floats, source_rows: Floats
 ) -> Floats:
-    """Return the requests for ``factor`` times the ``packs`` of a sample, or zeros if local."""
+    """Estimate the object store requests for packing the dataset. A local workspace has none.
+
+    Args:
+        recipe: The dataset's recipe.
+        packs: The packs that were written for the sample.
+        factor: How many times more documents the whole dataset has than the sample.
+        source_rows: The number of rows in all sources.
+    """
+    if recipe.storage.is_local:
+        return np.zeros_like(factor)
     sampled = packs.metadata
     requests = estimate_requests(
         math.ceil(factor[0] * sampled["num_rows"]),
@@ -97,12 +119,14 @@ def pack_requests(
         sampled["token_cap"],
         sampled["num_codes"],
     )
-    return (PLAN_REQUESTS + requests * factor / factor[0]) * (not recipe.storage.is_local)
+    # The count is for the point estimate `factor[0]`. Its bootstrap replicates scale linearly.
+    return PLAN_REQUESTS + requests * factor / factor[0]
 
 
 def _count_parts(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
-    # A part of tars or tables has about as many rows as one of a folder.
-    rows = min(source.part_rows for source in recipe.sources)
+    """Estimate the number of Parquet parts that a table will have for the whole sources."""
+    # `part_rows` applies to folders, but the parts of tars and tables have a similar size.
+    rows_per_part = min(source.part_rows for source in recipe.sources)
     if parse_table(table).kind in (Tables.FRAMES, Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS):
-        rows = min(rows, recipe.samples_per_part)
-    return np.ceil(source_rows / rows)
+        rows_per_part = min(rows_per_part, recipe.samples_per_part)
+    return np.ceil(source_rows / rows_per_part)

@@ -56,19 +56,25 @@ from nextscale.pipelines.workspace.estimate.sample import (
 
 logger = logging.getLogger(__name__)
 
+# Maps a field of `PhaseEstimate` to the column of a model's answer that it sums up.
 VLM_NUMBERS = {
     "prompt_tokens": "num_prompt_tokens",
     "answer_tokens": "num_tokens",
     "answer_s": "latency_s",
 }
-ROWS, SLOW_ROWS = 500, 64  # by default, and if each takes seconds to tokenize
-BATCHES = 8  # that each phase runs at least
+ROWS = 500  # The default size of the sample.
+SLOW_ROWS = 64  # The default size if tokenizing one row takes seconds.
+BATCHES = 8  # Each phase divides the sample into at least this many batches.
+MIN_BATCHES_PER_WORKER = 4
+VLLM_CPU_STAGES = 3  # The stages before a vLLM engine, each of which has `cpu_workers` processes.
 Units = tuple[tuple[float, str], ...]
+"""The size and the suffix of each unit of measurement, the largest first."""
 
 ZERO = np.zeros(1 + REPLICATES)
 TIME: Units = ((3600, " h"), (60, " min"), (1, " s"))
 SIZE: Units = ((1e15, " PB"), (1e12, " TB"), (1e9, " GB"), (1e6, " MB"), (1e3, " kB"), (1, " B"))
 COUNT: Units = ((1e12, " T"), (1e9, " G"), (1e6, " M"), (1, ""))
+NO_UNIT: Units = ((1, ""),)
 
 
 @dataclass(frozen=True)
@@ -80,15 +86,15 @@ class PhaseEstimate:
 
     table: str
     rows: Floats
-    kept: Floats  # kept rows of decisions, rows without an error of other tables
+    kept: Floats  # The selected rows of decisions, and the rows without an error in other tables.
     failed: Floats
     size_bytes: Floats
-    prompt_tokens: Floats = field(default_factory=ZERO.copy)  # that the VLM reads
-    answer_tokens: Floats = field(default_factory=ZERO.copy)  # that the VLM writes
-    answer_s: Floats = field(default_factory=ZERO.copy)  # waiting time, summed over requests
-    cpu_s: Floats = field(default_factory=ZERO.copy)  # reserved CPUs x seconds
-    gpu_s: Floats = field(default_factory=ZERO.copy)  # reserved GPUs x seconds
-    requests: Floats = field(default_factory=ZERO.copy)  # to object stores
+    prompt_tokens: Floats = field(default_factory=ZERO.copy)  # Tokens that the VLM reads.
+    answer_tokens: Floats = field(default_factory=ZERO.copy)  # Tokens that the VLM writes.
+    answer_s: Floats = field(default_factory=ZERO.copy)  # The summed latency of the VLM's answers.
+    cpu_s: Floats = field(default_factory=ZERO.copy)  # Reserved CPUs times seconds.
+    gpu_s: Floats = field(default_factory=ZERO.copy)  # Reserved GPUs times seconds.
+    requests: Floats = field(default_factory=ZERO.copy)  # Requests to object stores.
 
 
 def estimate_recipe(
@@ -99,21 +105,35 @@ def estimate_recipe(
     ray_address: str | None = None,
     num_cpus: int | None = None,
 ) -> list[str]:
-    """Run a sample of ``rows``, and return a table with the estimates for all sources as lines.
+    """Run a recipe on a random sample, and extrapolate its costs and yield to the whole sources.
 
-    ``prices`` replace those of the recipe. Raises ConfigError before any work.
+    Args:
+        recipe: The dataset's recipe.
+        rows: The sample size. The default is 500, or 64 if a large tokenizer would run on CPUs.
+        seed: The random seed that selects the sample.
+        prices: Prices to use instead of the recipe's.
+        ray_address: The address of a Ray cluster to run on. By default, this machine is used.
+        num_cpus: The number of CPUs to use on this machine.
+
+    Returns:
+        The lines of a text table with one row per phase, followed by the price and notes.
+
+    Raises:
+        ConfigError: The recipe or ``rows`` is invalid. This is checked before any work.
     """
     is_slow = _tokenizes_slowly(recipe, ray_address)
     if rows is None:
         rows = SLOW_ROWS if is_slow else ROWS
     if rows < MIN_GROUPS:
         raise ConfigError(f"--rows is {rows}: use at least {MIN_GROUPS} to estimate a range")
+
     recipe.check_sampling()
     plan = check(recipe)
-    joined = lazy_session(ray_address, num_cpus, recipe.secrets, recipe.modules)
-    with leases.use_workspace(recipe.storage), joined:
+    ray_session = lazy_session(ray_address, num_cpus, recipe.secrets, recipe.modules)
+    with leases.use_workspace(recipe.storage), ray_session:
         require_pools(recipe, plan.outdated)
         phases, notes = estimate(recipe, rows, seed)
+
     if is_slow:
         cores = num_cpus or os.cpu_count() or 1
         cpu_s = sum((phase.cpu_s for phase in phases if Tables.TOKENS.includes(phase.table)), ZERO)
@@ -121,10 +141,16 @@ def estimate_recipe(
             f"without a GPU, tokenizing takes {format_range(cpu_s / cores, TIME)} on {cores} "
             "cores. `curate` and `export` do not need it"
         )
+
     prices = prices or recipe.prices
-    by_field = {"cpu_s": prices.cpu_hour / 3600, "gpu_s": prices.gpu_hour / 3600}
-    by_field |= dict.fromkeys(("prompt_tokens", "answer_tokens"), prices.million_tokens / 1e6)
-    return [*estimate_lines(phases, notes, by_field)]
+    token_price = prices.million_tokens / 1e6
+    unit_prices = {
+        "cpu_s": prices.cpu_hour / 3600,
+        "gpu_s": prices.gpu_hour / 3600,
+        "prompt_tokens": token_price,
+        "answer_tokens": token_price,
+    }
+    return list(estimate_lines(phases, notes, unit_prices))
 
 
 def _tokenizes_slowly(recipe: Recipe, ray_address: str | None) -> bool:
@@ -134,22 +160,35 @@ def _tokenizes_slowly(recipe: Recipe, ray_address: str | None) -> bool:
 
 
 def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstimate], list[str]]:
-    """Estimate every phase for the whole sources, with notes."""
+    """Run ``rows`` random samples in a temporary workspace, and extrapolate each phase.
+
+    Returns the estimates for the whole sources, and notes on how to interpret them.
+    """
     if any(name.startswith("estimate-") for name in recipe.storage.names()):
-        start_ray()  # an earlier estimate was killed, perhaps by a row that ends its process
+        # An earlier estimate was killed, perhaps by a row that crashes its process. On Ray, such a
+        # row only kills a worker.
+        start_ray()
     sample = sample_sources(recipe.sources, rows, seed, recipe.storage)
-    workspace, decide = f"estimate-{uuid.uuid4().hex[:8]}", recipe.decide
-    if balance := decide.balance:  # its limits count rows
-        cap, total = (n and max(1, round(n * sample.share)) for n in (balance.cap, balance.total))
-        decide = replace(decide, balance=replace(balance, cap=cap, total=total))
-    scaled = replace(recipe, workspace=recipe.storage.path(workspace), decide=decide)
-    is_repeated = copy_answers(recipe.storage, scaled.storage, only_estimates=True) > 0
-    forgotten.copy_list(recipe.storage, scaled.storage)
+
+    decide = recipe.decide
+    if decide.balance:
+        cap = _scale_limit(decide.balance.cap, sample.fraction)
+        total = _scale_limit(decide.balance.total, sample.fraction)
+        decide = replace(decide, balance=replace(decide.balance, cap=cap, total=total))
+    workspace = f"estimate-{uuid.uuid4().hex[:8]}"
+    sample_recipe = replace(recipe, workspace=recipe.storage.path(workspace), decide=decide)
+
+    has_cached_answers = (
+        copy_answers(recipe.storage, sample_recipe.storage, only_estimates=True) > 0
+    )
+    forgotten.copy_list(recipe.storage, sample_recipe.storage)
     try:
-        phases = _run_sample(scaled, sample)
-    finally:  # the run will not pay for these answers again
-        copy_answers(scaled.storage, recipe.storage)
+        phases = _run_sample(sample_recipe, sample)
+    finally:
+        # Keep the models' answers, so that the real run does not pay for them again.
+        copy_answers(sample_recipe.storage, recipe.storage)
         recipe.storage.remove(workspace)
+
     notes = [
         f"based on {len(sample.ids):,} of {sample.num_source_rows:,.0f} rows (seed {seed}); ranges "
         "cover the sampling error 9 times out of 10, not how much machines vary",
@@ -167,21 +206,30 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         for phase in phases
         if phase.gpu_s[0]
     ]
-    if sample.share < 1 and (recipe.duplicates or any(rule.top for rule in recipe.decide.rules)):
+    needs_all_rows = recipe.duplicates or any(rule.top for rule in recipe.decide.rules)
+    if sample.fraction < 1 and needs_all_rows:
         notes.append("quantiles and duplicates were computed within the sample")
-    if is_repeated:
+    if has_cached_answers:
         notes.append(
             "the times do not include answers of models that an earlier estimate has stored"
         )
     return phases, notes
 
 
+def _scale_limit(limit: int | None, fraction: float) -> int | None:
+    """Scale a row limit for the whole dataset down to the sampled fraction, but not below 1."""
+    if not limit:
+        return limit
+    return max(1, round(limit * fraction))
+
+
 def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
-    """Run the sample through all phases and scale what each of them took and wrote."""
+    """Run the sample through all phases, and extrapolate the costs and the output of each."""
     phases: list[PhaseEstimate] = []
     source_rows = sample.weights.sum(axis=1)
 
     def add(estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats = source_rows) -> None:
+        """Record a phase's estimate, plus the costs that a small sample cannot show."""
         cpu_s, state_bytes = at_scale.global_costs(estimate.table, rows)
         estimate = replace(
             estimate,
@@ -192,8 +240,10 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
         phases.append(estimate)
 
     def run(storage: Storage, phase: Table) -> TableRecord:
+        """Compute a table for the sample, and record its estimate."""
         kind, name, _ = parse_table(phase.table)
-        if kind == ("links" if recipe.media_phase else "samples"):
+        index_kind = Tables.LINKS if recipe.media_phase else Tables.SAMPLES
+        if kind == index_kind:  # The sample replaces the index of the whole source.
             record = _write_samples(storage, phase.table, sample.tables[name])
             scaled = scale_table(storage, record, sample)
             source = next(source for source in recipe.sources if source.name == name)
@@ -203,36 +253,27 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             tokens = phase.components[0].tokens
             documents = next(estimate for estimate in phases if estimate.table == tokens.table)
             factor = documents.kept / max(tokens.num_rows - tokens.num_failed, 1)
-            size = factor * sum(size for _, size, _ in storage.find(phase.folder))
-            packs = factor * record.num_rows
+            size_bytes = factor * sum(size for _, size, _ in storage.find(phase.folder))
+            num_packs = factor * record.num_rows
+            scaled = PhaseEstimate(
+                phase.table, rows=num_packs, kept=num_packs, failed=ZERO, size_bytes=size_bytes
+            )
             requests = at_scale.pack_requests(recipe, record, factor, source_rows)
-            add(PhaseEstimate(phase.table, packs, packs, ZERO, size), requests, documents.kept)
+            add(scaled, requests, rows=documents.kept)
         elif isinstance(phase, PhaseSpec):
-            # Small units, so that the start of a worker can be separated from its work.
-            sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
-            full_size = replace(phase, pool=sized.pool)
-            pool, num_workers = sized.pool, sized.pool.workers or sized.workers
-            phase = replace(phase, pool=replace(pool, workers=num_workers))
-            batch_rows = max(1, min(pool.batch_rows, len(sample.ids) // BATCHES))
-            workers = max(1, min(num_workers, len(sample.ids) // batch_rows // 4))
-            pool = replace(pool, batch_rows=batch_rows, unit_rows=batch_rows, workers=workers)
-            units: list[dict[str, Any]] = []
-            resized = replace(phase, pool=replace(pool, gpu_batch_rows=None))
-            record = run_phase(storage, resized, costs=RunCosts(lambda unit: units.append(unit)))
-            scaled = scale_table(storage, record, sample)
-            requests = at_scale.unit_requests(recipe, full_size, scaled.rows)
-            add(_add_times(recipe, phase, units, scaled) if units else scaled, requests)
-        elif isinstance(phase, FittedTable):  # its rows are not samples
+            record, scaled = _measure_phase(recipe, storage, phase, sample)
+            add(scaled, scaled.requests)
+        elif isinstance(phase, FittedTable):  # Its rows are not samples, so they do not scale.
             record = phase.materialize(storage)
         else:
             record = phase.materialize(storage)
             add(scale_table(storage, record, sample))
         return record
 
-    records = curate(recipe, run)
+    documents = curate(recipe, run)
     if recipe.tokenize is not None:
-        calibrate_tokenizer(recipe, records)
-        tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, records)]
+        calibrate_tokenizer(recipe, documents)
+        tokens = [run(recipe.storage, phase) for phase in token_phases(recipe, documents)]
         if recipe.pack is not None:
             try:
                 run(recipe.storage, pack_table(recipe, *tokens))
@@ -241,87 +282,145 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     return phases
 
 
+def _measure_phase(
+    recipe: Recipe, storage: Storage, phase: PhaseSpec, sample: Sample
+) -> tuple[TableRecord, PhaseEstimate]:
+    """Run a phase's operators on the sample. Return its table and its extrapolated costs."""
+    sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
+    num_workers = sized.pool.workers or sized.workers
+    full_phase = replace(phase, pool=replace(sized.pool, workers=num_workers))
+
+    # Each worker gets several small units, so that its startup can be separated from its work.
+    batch_rows = max(1, min(sized.pool.batch_rows, len(sample.ids) // BATCHES))
+    num_batches = len(sample.ids) // batch_rows
+    sample_pool = replace(
+        sized.pool,
+        batch_rows=batch_rows,
+        unit_rows=batch_rows,
+        workers=max(1, min(num_workers, num_batches // MIN_BATCHES_PER_WORKER)),
+        gpu_batch_rows=None,
+    )
+    units: list[dict[str, Any]] = []
+    costs = RunCosts(lambda unit: units.append(unit))
+    record = run_phase(storage, replace(phase, pool=sample_pool), costs=costs)
+
+    scaled = scale_table(storage, record, sample)
+    scaled = replace(scaled, requests=at_scale.unit_requests(recipe, full_phase, scaled.rows))
+    if units:
+        scaled = _add_times(recipe, full_phase, units, scaled)
+    return record, scaled
+
+
 def _write_samples(storage: Storage, table: str, rows: pa.Table) -> TableRecord:
-    file, origin = "sample.parquet", f"{parse_table(table).name}/00000"
+    """Store the sampled rows as a table with one part, as if they were the whole source."""
+    file = "sample.parquet"
+    origin = f"{parse_table(table).name}/00000"
     version = storage.write_part(f"{table}/{file}", rows, SAMPLES, "sample_id")
-    part = Part(file, len(rows), len(rows) - rows["error"].null_count, origin, version, version)
-    record = TableRecord(table, version, "sample", "sample_id", (part,))
+    num_failed = len(rows) - rows["error"].null_count
+    part = Part(file, len(rows), num_failed, origin, fingerprint=version, version=version)
+    record = TableRecord(
+        table, fingerprint=version, row_spec="sample", key="sample_id", parts=(part,)
+    )
     save_record(storage, record)
     return record
 
 
 def scale_table(storage: Storage, record: TableRecord, sample: Sample) -> PhaseEstimate:
-    """Scale the rows and the size of a table of the sample to the whole sources."""
-    columns = {id_: column for column, id_ in enumerate(sample.ids)}
+    """Extrapolate a table's row counts, size and VLM usage from the sample to the whole sources."""
+    positions = {sample_id: position for position, sample_id in enumerate(sample.ids)}
     totals: dict[str, Floats] = defaultdict(lambda: ZERO)
-    for number in range(len(record.parts)):
-        path = record.path(number)
+    for path in record.paths():
         rows = storage.read_table(path)
-        key = "sample_id" if "sample_id" in rows.column_names else "sample_ids"
-        ids = [id_ if isinstance(id_, str) else id_[0] for id_ in rows[key].to_pylist()]
-        weights = sample.weights[:, [columns[id_] for id_ in ids]]
+        if "sample_id" in rows.column_names:
+            ids = rows["sample_id"].to_pylist()
+        else:  # A document has the weight of its first sample.
+            ids = [sample_ids[0] for sample_ids in rows["sample_ids"].to_pylist()]
+        weights = sample.weights[:, [positions[sample_id] for sample_id in ids]]
         for name, values in _measure_rows(rows, len(storage.read(path))).items():
             totals[name] = totals[name] + weights @ values
-    if sample.share < 1:
-        # None in n rows means fewer than 3 in n with 95% confidence (J. Hanley, JAMA 1983).
+
+    if sample.fraction < 1:
+        # A count of zero still gets a range, by the rule of three: no event in n rows means a rate
+        # below 3 / n, with 95% confidence (J. Hanley, JAMA 1983).
         rare = np.linspace(0, 3 / len(sample.ids), len(ZERO)) * sample.num_source_rows
         totals |= {name: rare for name in ("kept", "failed") if not totals[name].any()}
     return PhaseEstimate(record.table, **totals)
 
 
 def _measure_rows(rows: pa.Table, file_bytes: int) -> dict[str, Floats]:
-    """Fields of `PhaseEstimate` for each row of a file."""
+    """Return what each row of a Parquet file contributes to the fields of `PhaseEstimate`."""
     sizes = np.array([rows.slice(row, 1).nbytes for row in range(len(rows))], np.float64)
-    # Metadata does not grow with the rows. Statistics would contain the row's image again.
+    # Convert sizes in memory to sizes on disk. Subtracting a file with only the first row removes
+    # the fixed metadata. That file has no statistics, which would contain the row's image again.
     first_row = io.BytesIO()
     pq.write_table(rows.slice(0, 1), first_row, compression="zstd", write_statistics=False)
     sizes *= max(0, file_bytes - first_row.tell()) / max(sizes[1:].sum(), 1)
     measured = {"rows": np.ones(len(rows)), "size_bytes": sizes}
+
     if "status" in rows.column_names:
         status = np.array(rows["status"].to_pylist())
         return measured | {"kept": status == "kept", "failed": status == "failed"}
     errors = rows["error"].to_pylist() if "error" in rows.column_names else [None] * len(rows)
-    types = [error and error["type"] for error in errors]
+    types = [error["type"] if error else None for error in errors]
     measured["kept"] = np.array([type_ is None for type_ in types])
     measured["failed"] = np.array([type_ not in (None, *REJECTIONS) for type_ in types])
-    if "prompt_hash" in rows.column_names:
+
+    if "prompt_hash" in rows.column_names:  # The table contains answers of a VLM.
         columns = {"variants", "transitions", *VLM_NUMBERS.values()} & set(rows.column_names)
-        answers = [
-            (row["variants"] or [row]) + (row.get("transitions") or [])
-            for row in rows.select(sorted(columns)).to_pylist()
-        ]
-        for field, name in VLM_NUMBERS.items():
-            measured[field] = np.array([sum(a[name] or 0 for a in some) for some in answers])
+        answers_per_row = []
+        for row in rows.select(sorted(columns)).to_pylist():
+            captions = row["variants"] or [row]
+            transitions = row.get("transitions") or []
+            answers_per_row.append(captions + transitions)
+        for name, column in VLM_NUMBERS.items():
+            measured[name] = np.array([_sum_column(answers, column) for answers in answers_per_row])
     return measured
+
+
+def _sum_column(answers: list[dict[str, Any]], column: str) -> float:
+    """Sum a number, such as the token count, over a model's answers. Nulls count as zero."""
+    return sum(answer[column] or 0 for answer in answers)
 
 
 def _add_times(
     recipe: Recipe, phase: PhaseSpec, units: list[dict[str, Any]], estimate: PhaseEstimate
 ) -> PhaseEstimate:
-    """Add the time of the phase's workers, and of vLLM engines that answer its requests."""
+    """Return the estimate with the CPU and GPU seconds of the phase's workers and vLLM engines.
+
+    ``units`` has the measured timings of the sample's units of work. They give a time per row and
+    a startup time per worker, which are extrapolated to the estimated number of rows.
+    """
     pool = phase.pool
-    rows = np.array([sum(rows for rows, _, _ in unit["batches"]) for unit in units], np.float64)
-    seconds = np.array(
-        [unit["write_s"] + sum(load + run for _, load, run in unit["batches"]) for unit in units]
-    )
-    # What a worker's first unit takes longer than others is its start, such as loading a model.
-    first = np.array([unit["is_first"] for unit in units])
-    later = ~first if not first.all() else first
-    counts = bootstrap_counts(int(later.sum()))
-    row_s = (counts @ seconds[later]) / (counts @ rows[later])
-    start_s = max(0.0, float(np.mean(seconds[first] - row_s[0] * rows[first])))
-    busy_s = estimate.rows * row_s + start_s * (pool.workers or 1)
-    cpu_s, gpu_s = busy_s * pool.num_cpus, busy_s * (pool.num_gpus or 0)
+    rows = np.zeros(len(units))
+    seconds = np.zeros(len(units))
+    for index, unit in enumerate(units):
+        batches = unit["batches"]
+        rows[index] = sum(num_rows for num_rows, _, _ in batches)
+        seconds[index] = unit["write_s"] + sum(load_s + run_s for _, load_s, run_s in batches)
+
+    # A worker's first unit includes its startup, such as loading a model. The time per row is
+    # therefore measured on the later units, if there are any.
+    is_first = np.array([unit["is_first"] for unit in units])
+    is_measured = is_first if is_first.all() else ~is_first
+    counts = bootstrap_counts(int(is_measured.sum()))
+    row_s = (counts @ seconds[is_measured]) / (counts @ rows[is_measured])
+    startup_s = max(0.0, float(np.mean(seconds[is_first] - row_s[0] * rows[is_first])))
+    busy_s = estimate.rows * row_s + startup_s * (pool.workers or 1)
+    cpu_s = busy_s * pool.num_cpus
+    gpu_s = busy_s * (pool.num_gpus or 0)
+
     device_s = np.array([unit["device_s"] for unit in units])
-    if device_s.any():  # the median, because the first units include the loading of the model
-        per_row = float(np.median(device_s / np.maximum(rows, 1)))
-        # The small batches of a sample have much more padding than those of a run.
-        per_row *= 1 - float(np.median([padded_fraction(unit["used"]) for unit in units]))
-        gpu_s = estimate.rows * per_row * (pool.num_gpus or 0)
+    if device_s.any():
+        # The median ignores the first units, which include loading the model.
+        device_row_s = float(np.median(device_s / np.maximum(rows, 1)))
+        # Padding is left out, because the sample's small batches have far more than a real run.
+        device_row_s *= 1 - float(np.median([padded_fraction(unit["used"]) for unit in units]))
+        gpu_s = estimate.rows * device_row_s * (pool.num_gpus or 0)
+
     for caption, vllm in vllm_engines(recipe, phase.operators):
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))
         engine_s = estimate.answer_s / concurrency
-        cpu_s = cpu_s + engine_s / vllm.engines * (3 * vllm.cpu_workers + 1)
+        cpu_s = cpu_s + engine_s / vllm.engines * (VLLM_CPU_STAGES * vllm.cpu_workers + 1)
         gpu_s = gpu_s + engine_s * engine_gpus(caption)
     return replace(estimate, cpu_s=cpu_s, gpu_s=gpu_s)
 
@@ -342,7 +441,11 @@ COLUMNS = {
 def estimate_lines(
     phases: Sequence[PhaseEstimate], notes: Sequence[str], prices: Mapping[str, float]
 ) -> Iterator[str]:
-    """Yield a table without empty columns. ``prices`` apply to fields of `PhaseEstimate`."""
+    """Yield the lines of a text table with the estimates, and then the total price and the notes.
+
+    Columns with only zeros are left out. ``prices`` maps fields of `PhaseEstimate`, such as
+    ``cpu_s``, to their price per unit.
+    """
     columns = [["phase", *(phase.table for phase in phases), "total"]]
     for heading, (name, units) in COLUMNS.items():
         totals = [getattr(phase, name) for phase in phases]
@@ -350,18 +453,29 @@ def estimate_lines(
         cells.append("" if name in ("rows", "kept", "failed") else format_range(sum(totals), units))
         if any(total.any() for total in totals):
             columns.append([heading, *cells])
-    padded = [[cell.ljust(max(map(len, column))) for cell in column] for column in columns]
+
+    padded = []
+    for column in columns:
+        width = max(len(cell) for cell in column)
+        padded.append([cell.ljust(width) for cell in column])
     for row in zip(*padded, strict=True):
         yield "  ".join(row).rstrip()
-    price = sum(getattr(phase, name) * each for phase in phases for name, each in prices.items())
+
+    price: Floats | float = 0.0
+    for phase in phases:
+        for name, unit_price in prices.items():
+            price = price + getattr(phase, name) * unit_price
     if np.any(price):
-        yield f"price: {format_range(np.asarray(price), ((1, ''),))}"
+        yield f"price: {format_range(np.asarray(price), NO_UNIT)}"
     for note in notes:
         yield f"note: {note}"
 
 
 def value_range(total: Floats) -> tuple[float, float, float]:
-    """Return the estimate and its range, which contains the truth at least 9 times out of 10."""
+    """Return (estimate, low, high), where the range contains the truth at least 9 times out of 10.
+
+    ``total`` contains the point estimate, followed by its bootstrap replicates.
+    """
     # With few groups, bootstrap ranges are slightly too narrow, so take 95% of the replicates.
     low, high = np.quantile(total[1:], [0.025, 0.975])
     return float(total[0]), float(min(low, total[0])), float(max(high, total[0]))
@@ -370,10 +484,15 @@ def value_range(total: Floats) -> tuple[float, float, float]:
 def format_range(total: Floats, units: Units) -> str:
     """Return text such as ``40 h (30 to 55)``, or only the estimate if it is exact."""
     value, low, high = value_range(total)
-    size, unit = next((unit for unit in units if high >= unit[0]), units[-1])
-    shown, *limits = (_round(number / size) for number in (value, low, high))
-    return shown + unit + (f" ({limits[0]} to {limits[1]})" if limits[0] != limits[1] else "")
+    fitting_units = [(size, suffix) for size, suffix in units if high >= size]
+    size, suffix = fitting_units[0] if fitting_units else units[-1]
+
+    text = _round(value / size) + suffix
+    low_text = _round(low / size)
+    high_text = _round(high / size)
+    return text if low_text == high_text else f"{text} ({low_text} to {high_text})"
 
 
 def _round(number: float) -> str:
+    """Format whole and large numbers without decimals, and others with two significant digits."""
     return f"{number:,.0f}" if number >= 100 or number == round(number) else f"{number:.2g}"

@@ -23,35 +23,35 @@ from nextscale.pipelines.sources.occurrences import number_in_order
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
 Floats = NDArray[np.float64]
-REPLICATES = 400
-MIN_GROUPS = 20  # files or rows that the bootstrap needs of each source
+REPLICATES = 400  # The number of bootstrap replicates.
+MIN_GROUPS = 20  # The bootstrap needs at least this many files or rows from each source.
 
 
 class Sample(NamedTuple):
     """Sampled rows of all sources."""
 
-    tables: dict[str, pa.Table]  # rows of `SAMPLES` by source name
-    ids: list[str]  # of all rows
-    weights: Floats  # (1 + REPLICATES, rows): how many rows of the sources each row represents
+    tables: dict[str, pa.Table]  # The sampled rows (schema `SAMPLES`) by source name.
+    ids: list[str]  # The ids of all sampled rows, in the order of the weights.
+    weights: Floats  # [1 + REPLICATES, rows]: how many source rows each sampled row represents.
 
     @property
     def num_source_rows(self) -> float:
-        """Rows of all sources; an estimate if not all files were indexed."""
+        """The number of rows in all sources. It is an estimate unless all files were indexed."""
         return float(self.weights[0].sum())
 
     @property
-    def share(self) -> float:
-        """The share of the sources' rows that was sampled."""
+    def fraction(self) -> float:
+        """The fraction of the sources' rows that was sampled."""
         return min(1.0, len(self.ids) / self.num_source_rows)
 
 
 class _Indexed(NamedTuple):
     """The files of a source that were indexed, in random order."""
 
-    tables: list[pa.Table]  # rows of each file; a single table if ``num_rows`` is exact
-    file_sizes: Floats  # in bytes
-    source_size: float
-    num_rows: float  # of the whole source
+    tables: list[pa.Table]  # One table per file, or a single table if ``num_rows`` is exact.
+    file_sizes: Floats  # The size of each indexed file, in bytes.
+    source_size: float  # The size of all files of the source, in bytes.
+    num_rows: float  # The number of rows in the whole source, which may be an estimate.
 
 
 def sample_sources(
@@ -59,44 +59,60 @@ def sample_sources(
 ) -> Sample:
     """Sample ``num_rows`` rows of all sources, each in proportion to its size.
 
-    Samples that were removed from ``workspace`` on request are tombstones, as in a run.
-    Raises ConfigError if the sources are missing or empty.
+    Args:
+        sources: The recipe's sources.
+        num_rows: The total sample size. A small source still gets up to `MIN_GROUPS` rows.
+        seed: The random seed that selects files and rows.
+        workspace: The workspace whose takedown list applies. As in a run, listed samples become
+            tombstones.
+
+    Raises:
+        ConfigError: The sources are missing or empty, or keep their images in archives.
     """
     indexed = [_index(source, num_rows, seed, workspace or source.storage) for source in sources]
     total = sum(files.num_rows for files in indexed)
     if not total:
         raise ConfigError("the sources contain no samples. Check `path` and `kind`.")
-    share = min(1.0, num_rows / total)
-    counts = [max(MIN_GROUPS, round(share * files.num_rows)) for files in indexed]
-    samples = [_sample_rows(*pair, seed) for pair in zip(indexed, counts, strict=True)]
-    tables = {
-        source.name: _identify(source, rows, workspace or source.storage)
-        for source, (rows, _) in zip(sources, samples, strict=True)
-    }
-    return Sample(
-        tables=tables,
-        ids=[id_ for rows in tables.values() for id_ in rows["sample_id"].to_pylist()],
-        weights=np.concatenate([weights for _, weights in samples], axis=1),
-    )
+    fraction = min(1.0, num_rows / total)
+
+    tables = {}
+    ids = []
+    weights = []
+    for source, files in zip(sources, indexed, strict=True):
+        num_sampled = max(MIN_GROUPS, round(fraction * files.num_rows))
+        rows, source_weights = _sample_rows(files, num_sampled, seed)
+        rows = _identify(source, rows, workspace or source.storage)
+        tables[source.name] = rows
+        ids += rows["sample_id"].to_pylist()
+        weights.append(source_weights)
+    return Sample(tables, ids, np.concatenate(weights, axis=1))
 
 
 def bootstrap_counts(num_groups: int, sampled_fraction: float = 0.0) -> Floats:
-    """Return how often each group counts: (1 + REPLICATES, groups). Row 0 is the sample itself.
+    """Return how often each sampled group counts in each bootstrap replicate.
 
-    The rescaling bootstrap (J. Rao, C. Wu, JASA 1988, 83:231) draws n - 1 of n groups. The
-    replicates of a sample that holds the whole population are all equal.
+    This is the rescaling bootstrap (J. Rao, C. Wu, JASA 1988, 83:231), which draws n - 1 of n
+    groups with replacement.
+
+    Args:
+        num_groups: The number of independent observations, such as rows or files.
+        sampled_fraction: The fraction of the population in the sample, for the finite population
+            correction. With 1, all replicates are equal.
+
+    Returns:
+        Weights of shape [1 + REPLICATES, num_groups]. Row 0 is the sample itself, with all ones.
     """
     counts = np.ones((1 + REPLICATES, num_groups))
     if num_groups > 1:
-        equal = np.full(num_groups, 1 / num_groups)
-        drawn = np.random.default_rng(0).multinomial(num_groups - 1, equal, REPLICATES)
+        probabilities = np.full(num_groups, 1 / num_groups)
+        drawn = np.random.default_rng(0).multinomial(num_groups - 1, probabilities, REPLICATES)
         scale = np.sqrt(max(0.0, 1 - sampled_fraction))
         counts[1:] += scale * (drawn * num_groups / (num_groups - 1) - 1)
     return counts
 
 
 def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Indexed:
-    """Index files in random order until they contain ``num_rows`` rows."""
+    """Index random files of a source until they have ``num_rows`` rows, and estimate its size."""
     entries, tars = split_archives(source, list_source(source))
     if tars:
         raise ConfigError(
@@ -104,31 +120,36 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
             "sampled: unpack the tars and ZIP archives and `exclude` them, or curate a part of "
             "the tables"
         )
+
     entries.sort(key=lambda entry: uniform(f"estimate {entry.uri} {entry.start}", seed))
-    pieces = Counter(entry.uri for entry in entries)
-    sizes = np.array([max(entry.size_bytes, 1) / pieces[entry.uri] for entry in entries])
+    # A large file is listed in several pieces, among which its size is divided.
+    num_pieces = Counter(entry.uri for entry in entries)
+    sizes = np.array([max(entry.size_bytes, 1) / num_pieces[entry.uri] for entry in entries])
+
     tables: list[pa.Table] = []
     if source.kind == "folder":
         tables.append(_load(source, entries[:num_rows], workspace))
-        total = float(len(entries))
+        total_rows = float(len(entries))
     else:
         for entry in entries:
             if len(tables) >= MIN_GROUPS and sum(map(len, tables)) >= num_rows:
                 break
             tables.append(_load(source, [entry], workspace))
-        total = sum(map(len, tables)) * sizes.sum() / sizes[: len(tables)].sum()
+        # Assume that the other files have as many rows per byte.
+        total_rows = sum(map(len, tables)) * sizes.sum() / sizes[: len(tables)].sum()
         if len(tables) == len(entries):
             tables = [pa.concat_tables(tables)]
-    return _Indexed(tables, sizes[: len(tables)], sizes.sum(), total)
+    return _Indexed(tables, sizes[: len(tables)], sizes.sum(), total_rows)
 
 
 def _load(source: Source, entries: Sequence[SourceEntry], workspace: Storage) -> pa.Table:
+    """List the samples in some files of a source, without reading the media in table cells."""
     files = IndexInput(source, reads_cells=False).load(workspace, files_table(entries))
     return files.select(SAMPLES.names)
 
 
 def _identify(source: Source, sampled: pa.Table, workspace: Storage) -> pa.Table:
-    """Return sampled rows with their final ids. Only their own media are read for this."""
+    """Give the sampled rows their final ids, which may need their media, and apply takedowns."""
     rows = sampled.to_pylist()
     in_file_order = sorted(rows, key=lambda row: (row["uri"], row["offset"] or 0))
     IndexInput(source).identify(workspace, in_file_order)
@@ -137,22 +158,27 @@ def _identify(source: Source, sampled: pa.Table, workspace: Storage) -> pa.Table
 
 
 def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, Floats]:
-    """Return rows with their weights."""
+    """Draw random rows from the indexed files, and return them with their bootstrap weights.
+
+    The weights [1 + REPLICATES, rows] state how many rows of the source each drawn row represents.
+    """
     rows = pa.concat_tables(files.tables)
     # Rows with equal keys still have equal ids, but must be drawn independently.
     places = rows["table_row"].fill_null("")
     ids = pc.binary_join_element_wise(rows["sample_id"], places, "").to_pylist()
     order = sorted(range(len(ids)), key=lambda row: uniform(f"estimate {ids[row]}", seed))
     order = order[:num_rows]
-    share = len(order) / max(files.num_rows, 1.0)
+
+    fraction = len(order) / max(files.num_rows, 1.0)
     if len(files.tables) == 1:
-        weights = bootstrap_counts(len(order), share) / max(share, 1e-12)
+        weights = bootstrap_counts(len(order), fraction) / max(fraction, 1e-12)
     else:
         # Rows of a file are alike, so the bootstrap draws files.
         rows_per_file = np.array([len(table) for table in files.tables])
         file_of_row = np.repeat(np.arange(len(files.tables)), rows_per_file)[order]
         sampled_per_file = np.bincount(file_of_row, minlength=len(files.tables))
-        counts = bootstrap_counts(len(files.tables), share)
+        counts = bootstrap_counts(len(files.tables), fraction)
+        # Scale from the indexed files to the source by bytes, and from drawn to indexed rows.
         scale = files.source_size / (counts @ files.file_sizes)
         scale *= (counts @ rows_per_file) / (counts @ sampled_per_file)
         weights = counts[:, file_of_row] * scale[:, None]

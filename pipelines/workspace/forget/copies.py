@@ -1,4 +1,4 @@
-"""Extend a takedown to the samples with the same content, and find those that are only similar.
+"""Extend a takedown to exact copies of the requested samples, and find their near-duplicates.
 
 The functions read the catalog's views, and the table ``removed`` with the ids of the request.
 """
@@ -19,7 +19,7 @@ from nextscale.pipelines.engine.id_search import Ids, read_matches
 logger = logging.getLogger(__name__)
 
 IN_LIST = "IN (SELECT unnest(?::VARCHAR[]))"
-"""SQL that compares a column with one of the lists of `select_values`."""
+"""The SQL test that a value is in a list, which is passed as a parameter of `select_values`."""
 KEY_OWNERS = f"""
     SELECT source, key FROM samples SEMI JOIN removed USING (sample_id)
     WHERE error.type IS DISTINCT FROM '{REPEATED_KEY}'
@@ -30,7 +30,7 @@ KEY_OWNERS = f"""
 class Content(NamedTuple):
     """The content of the removed samples."""
 
-    hashes: frozenset[str]  # These are their values of `sha256` and `content_hash`.
+    hashes: frozenset[str]  # Their values of `sha256` and `content_hash`.
     # These ids had the content in earlier versions, before their files were renamed or replaced.
     # Their rows must be removed, but the ids may return with other content.
     former_samples: frozenset[str]
@@ -39,43 +39,54 @@ class Content(NamedTuple):
 def select_values(
     con: duckdb.DuckDBPyConnection, sql: str, *lists: Iterable[str]
 ) -> frozenset[str]:
-    """Return the values of a query with one column, whose parameters are lists of texts."""
+    """Return the non-null values of a one-column query. ``lists`` fill its ``?`` parameters."""
     rows = con.execute(sql, [sorted(values) for values in lists]).fetchall()
     return frozenset(value for (value,) in rows if value is not None)
 
 
 def add_samples(con: duckdb.DuckDBPyConnection, ids: Iterable[str]) -> None:
-    """Add ids to the table ``removed``."""
+    """Add sample ids to the SQL table ``removed``, which collects the samples of a takedown."""
     con.execute("INSERT INTO removed SELECT unnest(?::VARCHAR[])", [sorted(ids)])
 
 
 def add_identical_samples(
     con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
 ) -> Content:
-    """Add all samples that have the content or the key of a removed one, and return the content."""
+    """Extend a takedown to all samples with the same content or key as a removed sample.
+
+    Args:
+        con: The connection with the table ``removed``, to which the ids are added.
+        storage: The workspace. Old versions of its scores are searched, too.
+        views: The names of the connection's views.
+
+    Returns:
+        The content hashes, and the ids of samples that only had this content in the past.
+    """
     hashes = _hashes_of_removed(con, storage, views)
     hashes -= _outputs_of_other_edits(con, views, hashes)
-    files = own_parquet_files(storage, Tables.SCORES)
-    scored = read_matches(storage, files, {"sha256": Ids(hashes)}, ["sample_id"])
-    indexed = f"SELECT sample_id FROM samples WHERE content_hash {IN_LIST}"
-    matches = select_values(con, indexed, hashes) | {row["sample_id"] for row in scored}
 
-    others = matches - select_values(con, "FROM removed")
-    if others:
-        stored = f"""
+    files = own_parquet_files(storage, Tables.SCORES)
+    scored_rows = read_matches(storage, files, {"sha256": Ids(hashes)}, ["sample_id"])
+    indexed_sql = f"SELECT sample_id FROM samples WHERE content_hash {IN_LIST}"
+    matches = select_values(con, indexed_sql, hashes) | {row["sample_id"] for row in scored_rows}
+
+    other_ids = matches - select_values(con, "FROM removed")
+    if other_ids:
+        current_hashes = f"""
             SELECT sample_id, content_hash AS hash FROM current_samples
             UNION ALL FROM {_scores_with(con, views, "sha256")}
         """
         # A sample has no hash at present if it has failed, or if a gate excludes it.
-        unchanged = f"""
-            SELECT sample_id FROM ({stored}) WHERE sample_id {IN_LIST}
+        unchanged_sql = f"""
+            SELECT sample_id FROM ({current_hashes}) WHERE sample_id {IN_LIST}
             GROUP BY sample_id HAVING count(hash) = 0 OR bool_or(hash {IN_LIST})
         """
-        add_samples(con, select_values(con, unchanged, others, hashes))
-    # Later runs recognise a sample by its key, before they tell its occurrences apart.
+        add_samples(con, select_values(con, unchanged_sql, other_ids, hashes))
+
+    # Later runs block a sample by its key, before they distinguish rows with equal keys.
     same_key = f"SELECT sample_id FROM samples SEMI JOIN ({KEY_OWNERS}) USING (source, key)"
     add_samples(con, select_values(con, same_key))
-    return Content(hashes, frozenset(others - select_values(con, "FROM removed")))
+    return Content(hashes, frozenset(other_ids - select_values(con, "FROM removed")))
 
 
 def find_near_duplicates(con: duckdb.DuckDBPyConnection, views: set[str]) -> frozenset[str]:
@@ -92,7 +103,7 @@ def find_near_duplicates(con: duckdb.DuckDBPyConnection, views: set[str]) -> fro
 def find_inputs_of_edits(
     con: duckdb.DuckDBPyConnection, views: set[str], hashes: frozenset[str]
 ) -> frozenset[str]:
-    """Return the hashes that the remaining edits have as inputs, and log how to remove these."""
+    """Return the hashes of removed images that remain as inputs of other edits, with a warning."""
     edits = _scores_with(con, views, "input_hashes")
     inputs = f"SELECT unnest(input_hashes) AS hash FROM {edits} ANTI JOIN removed USING (sample_id)"
     used = select_values(con, f"FROM ({inputs}) WHERE hash::VARCHAR {IN_LIST}", hashes)
@@ -108,13 +119,15 @@ def find_inputs_of_edits(
 def _outputs_of_other_edits(
     con: duckdb.DuckDBPyConnection, views: set[str], hashes: frozenset[str]
 ) -> frozenset[str]:
-    """Return the outputs that removed edits share with edits of other inputs, and log a note.
+    """Return the hashes of removed output images that also result from edits of other inputs.
 
-    Those are different samples, which a request for edits does not include.
+    Such edits are different samples, so a takedown of edits leaves them and only logs a warning.
+    If the takedown includes any sample that is not an edit, the result is empty.
     """
     not_edits = "FROM samples SEMI JOIN removed USING (sample_id) WHERE files IS NULL LIMIT 1"
     if con.execute(not_edits).fetchall():
         return frozenset()
+
     query = f"""
         WITH edits AS (
             FROM {_scores_with(con, views, "sha256")}
@@ -136,13 +149,14 @@ def _outputs_of_other_edits(
 def _hashes_of_removed(
     con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
 ) -> frozenset[str]:
-    """Return the hashes of the removed samples: the present ones, or else the earlier ones."""
-    of_removed = "SEMI JOIN removed USING (sample_id)"
-    hashes = select_values(con, f"SELECT content_hash FROM samples {of_removed}")
+    """Return the content hashes of the removed samples, from old score files if necessary."""
+    only_removed = "SEMI JOIN removed USING (sample_id)"
+    hashes = select_values(con, f"SELECT content_hash FROM samples {only_removed}")
     scores = _scores_with(con, views, "sha256")
-    scored = con.execute(f"FROM {scores} {of_removed} WHERE sha256 IS NOT NULL").fetchall()
+    scored = con.execute(f"FROM {scores} {only_removed} WHERE sha256 IS NOT NULL").fetchall()
     hashes |= {sha256 for _, sha256 in scored}
-    unscored = select_values(con, "FROM removed") - {id_ for id_, _ in scored}
+
+    unscored = select_values(con, "FROM removed") - {sample_id for sample_id, _ in scored}
     if unscored:
         files = parquet_files(storage, Tables.SCORES, "sha256")
         rows = read_matches(storage, files, {"sample_id": Ids(unscored)}, ["sha256"])
@@ -151,7 +165,10 @@ def _hashes_of_removed(
 
 
 def _scores_with(con: duckdb.DuckDBPyConnection, views: set[str], name: str) -> str:
-    """Return the SQL for ids and one column of the scores. It is faster than the view `scores`."""
+    """Return SQL for the sample ids and one score column, which is faster than the view `scores`.
+
+    The query has no rows if no score group has the column.
+    """
     selects = [
         f"SELECT sample_id, {name} FROM {quote(view)}"
         for view in sorted(views)

@@ -5,6 +5,7 @@ Tokens and packs may outlive all other rows of a sample, for example with `pack.
 
 import logging
 from collections.abc import Iterable
+from itertools import chain
 from typing import Any
 
 import duckdb
@@ -28,17 +29,17 @@ def find_samples_in_documents(storage: Storage, samples: Iterable[str]) -> froze
     """Return the given sample ids that any documents, tokens or packs contain."""
     wanted = frozenset(samples)
     lists = _read_matching(storage, [Tables.DOCUMENTS, Tables.TOKENS], wanted, "sample_ids")
-    return wanted.intersection(id_ for sample_ids in lists for id_ in sample_ids)
+    return wanted.intersection(chain.from_iterable(lists))
 
 
 def list_packed_sources(storage: Storage) -> set[str]:
     """Return the sources of all packed documents, even if their tables were deleted."""
-    # The name of a block is `<source>.<part>`.
+    # Packs store their sample ids in one file per block, whose name is `<source>.<part>`.
     return {block_name_of(path).rpartition(".")[0] for path in _list_packed_versions(storage)}
 
 
 def note_unknown_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
-    """Log a note if packs contain samples that the view ``samples`` lacks."""
+    """Warn if packs contain samples that have left `samples`, so that --where cannot match them."""
     files = _list_packed_versions(storage)
     if not files:
         return
@@ -57,15 +58,21 @@ def note_unknown_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
 def _read_matching(
     storage: Storage, kinds: list[Tables], samples: frozenset[str], column: str
 ) -> list[Any]:
-    """Return a column of the samples' documents in all packs, and in tables of these kinds."""
+    """Read ``column`` for every document that contains one of the samples.
+
+    The search covers all packs, and all tables of the given kinds.
+    """
     if not samples:
         return []
-    files = [path for kind in kinds for path in own_parquet_files(storage, kind)]
+    files = []
+    for kind in kinds:
+        files += own_parquet_files(storage, kind)
     files += _list_packed_versions(storage)
     rows = read_matches(storage, files, {"sample_ids": Ids(samples)}, [column])
     return [row[column] for row in rows]
 
 
 def _list_packed_versions(storage: Storage) -> list[str]:
+    """List the files in which packs record the version and the sample ids of their documents."""
     files = own_parquet_files(storage, Tables.PACKS)
     return [path for path in files if path.split("/")[-2] == VERSIONS]

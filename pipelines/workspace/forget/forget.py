@@ -1,11 +1,13 @@
-"""``nextscale forget``: remove samples on request from all files of a workspace.
+"""``nextscale forget``: carry out a takedown, which removes samples from a whole workspace.
 
 First, salted hashes of their ids and content are stored, so that no run adds them again. Then
 their rows are removed from the tables, and their documents from the packs. An interrupted removal
-resumes when the command runs again. No other sample is computed again.
+resumes when the command runs again. No other sample is recomputed.
 
-The files are found by their columns with ids (`engine.id_search`). Only ``--verify`` reads all
-bytes of the workspace (`proof`).
+Parquet files are searched by the columns ``sample_id``, ``sample_ids`` and ``doc_id`` (see
+`engine.id_search`). Any other file that stores something about a sample needs its own step in this
+module. Only ``--verify`` reads all bytes of the workspace (see `proof`), and `test_places.py` uses
+that search to show that the steps are complete.
 """
 
 from collections.abc import Callable, Iterator
@@ -63,7 +65,7 @@ from nextscale.pipelines.workspace.forget.removal import (
     select_samples,
 )
 
-MAX_NAMES = 5  # A question names this many samples, and `--dry-run` names all.
+MAX_NAMES = 5  # A confirmation prompt lists this many samples, and `--dry-run` lists all.
 NOT_REACHED = (
     "the sources, the file of --ids, hidden folders, reference images, trained models and their "
     "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
@@ -76,90 +78,121 @@ NOT_REACHED = (
 class Request(NamedTuple):
     """Which samples to remove. Without ``where`` and ``ids``, an interrupted removal resumes."""
 
-    where: str | None = None  # SQL condition over the columns of `samples` and `scores`
-    ids: str | None = None  # a text file with a sample_id or key per line
-    with_copies: bool = False  # whether to include equal files and all found duplicates
-    dry_run: bool = False  # whether to only show what would be removed
-    verify: bool = False  # whether to search all bytes of the workspace afterwards
-    keep_copies: bool = False  # whether near-duplicates stay
-    yes: bool = False  # whether samples beyond the request may be removed
+    where: str | None = None  # An SQL condition over the columns of `samples` and `scores`.
+    ids: str | None = None  # The path of a text file with one sample id or key per line.
+    with_copies: bool = False  # Whether to also remove identical files and all known duplicates.
+    dry_run: bool = False  # Whether to only show what would be removed.
+    verify: bool = False  # Whether to search all bytes of the workspace afterwards.
+    keep_copies: bool = False  # Whether to keep near-duplicates.
+    yes: bool = False  # Whether samples beyond the request may be removed without asking.
 
 
 @dataclass(frozen=True)
 class Places:
-    """Where a workspace contains the samples, except for complete packs."""
+    """The files that a takedown must change or delete. Finished packs are found separately."""
 
-    rows: dict[str, dict[str, Rows]]  # by table and file
-    answers: dict[str, Rows]  # by file
-    downloads: dict[str, Ranges]
+    rows: dict[str, dict[str, Rows]]  # The affected row numbers, by table and then by file.
+    answers: dict[str, Rows]  # The affected row numbers in each file of stored model answers.
+    downloads: dict[str, Ranges]  # The byte ranges to keep in each affected file of downloads.
     exports: list[ExportPurge]
-    others: dict[str, str]  # the kind of each file that is deleted as a whole, in this order
+    others: dict[str, str]  # The files to delete entirely, in order, each with a description.
 
     @property
     def files(self) -> dict[str, Rows]:
-        """The rows in the files of all tables."""
-        return {path: rows for files in self.rows.values() for path, rows in files.items()}
+        """The affected row numbers by file, across all tables."""
+        rows_by_file: dict[str, Rows] = {}
+        for table_files in self.rows.values():
+            rows_by_file.update(table_files)
+        return rows_by_file
 
 
 def forget_samples(
     recipe: Recipe, request: Request, ray_address: str | None = None, num_cpus: int | None = None
 ) -> bool:
-    """Remove samples, and print a record of each step. Returns False if a file still contains one.
+    """Carry out a takedown in a workspace and its exports, and print each step.
 
-    Raises ConfirmationError if more than the requested samples would be removed, ConfigError for
-    an invalid or undecided request, and WorkspaceBusyError during a run.
+    Args:
+        recipe: A recipe of the workspace. The samples are removed from all datasets in it.
+        request: The samples to remove, and how to treat their copies.
+        ray_address: The address of a Ray cluster to run on. By default, this machine is used.
+        num_cpus: The number of CPUs to use on this machine.
+
+    Returns:
+        False if verification finds a removed sample in some file, and True otherwise.
+
+    Raises:
+        ConfirmationError: More than the requested samples would be removed.
+        ConfigError: The request is invalid, or does not say what to do with near-duplicates.
+        WorkspaceBusyError: A run is using the workspace.
     """
     if request.with_copies and request.keep_copies:
         raise ConfigError("--with-copies and --keep-copies contradict each other: remove one")
     with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
         if request.dry_run:
-            return _remove(recipe, request) == 0
+            return _remove(recipe, request)
         with leases.lock_workspace(recipe.storage):
-            return _remove(recipe, request) == 0
+            return _remove(recipe, request)
 
 
-def _remove(recipe: Recipe, request: Request) -> int:
-    """Finish an earlier request, and then the new one. Returns 0 if all their samples are gone."""
-    storage, earlier = recipe.storage, load_pending(recipe.storage)
+def _remove(recipe: Recipe, request: Request) -> bool:
+    """Finish any interrupted takedown, and then the new one. Return False if samples remain."""
+    storage = recipe.storage
+    pending = load_pending(storage)
     names = _read_names(request.ids) if request.ids else []
     has_request = request.where is not None or request.ids is not None
-    if request.where is None and not names and (has_request or earlier is None):
+    selects_nothing = request.where is None and not names
+    only_resumes = pending is not None and not has_request
+    if selects_nothing and not only_resumes:
         raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
-    status = 0
-    if earlier is not None:
+
+    is_clean = True
+    if pending is not None:
         print("an earlier request is not finished:")
-        status = _carry_out(recipe, earlier, request)
+        is_clean = _carry_out(recipe, pending, request)
     if not has_request:
-        return status
-    # The same command may run again, although its samples have left the tables.
-    is_repeated = earlier is not None and request.where in earlier.conditions
+        return is_clean
+
+    # A repeated command may match nothing, because its samples have already left the tables.
+    is_repeated = pending is not None and request.where in pending.conditions
     removal = select_samples(
-        storage, request.where, names, request.with_copies, is_repeated, recipe.dataset
+        storage,
+        request.where,
+        names,
+        with_copies=request.with_copies,
+        allow_empty=is_repeated,
+        dataset=recipe.dataset,
     )
     if not request.dry_run:
         _require_decisions(removal, request)
-    verifies = request.verify and not request.dry_run
-    named_before = earlier_removal(storage, names if verifies else [])
+    must_verify = request.verify and not request.dry_run
+    removed_before = earlier_removal(storage, names if must_verify else [])
+
     if not removal.samples:
         print("this request names only samples of earlier requests")
     else:
-        if earlier is not None:
+        if pending is not None:
             print("this request:")
-        status = _carry_out(recipe, removal, request)
-    if named_before.samples and not status:
-        if _print_remains(recipe, named_before, request):
-            return 1
+        is_clean = _carry_out(recipe, removal, request)
+
+    if removed_before.samples and is_clean:
+        if _print_remains(recipe, removed_before, request):
+            return False
         print("verified: no file of the workspace contains these names of earlier requests")
-    return status
+    return is_clean
 
 
 def _require_decisions(removal: Removal, request: Request) -> None:
-    """Raise ConfigError unless the user has decided about all samples beyond the request."""
+    """Raise an error if a takedown affects samples about which the user has not yet decided.
+
+    Near-duplicates need an explicit option (ConfigError). Identical copies and ambiguous keys need
+    a confirmation (ConfirmationError).
+    """
     if removal.near_duplicates and not request.keep_copies:
         raise ConfigError(
             f"the samples have near-duplicates ({_shorten(removal.near_duplicates)}): add "
             "--with-copies to remove them too, or --keep-copies. Nothing was removed"
         )
+
     additions = []
     if removal.ambiguous:
         additions.append(f"samples of several sources with one key ({_shorten(removal.ambiguous)})")
@@ -172,47 +205,63 @@ def _require_decisions(removal: Removal, request: Request) -> None:
 
 
 def _shorten(names: frozenset[str]) -> str:
+    """Format the first few names for a message, followed by the number of the others."""
     shown = ", ".join(sorted(names)[:MAX_NAMES])
     return shown if len(names) <= MAX_NAMES else f"{shown} and {len(names) - MAX_NAMES:,} more"
 
 
-def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> int:
-    """Remove samples, also those of an unfinished request. Returns the exit status."""
+def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
+    """Print what a takedown affects, and remove it unless this is a dry run.
+
+    The samples of an unfinished takedown are included. Returns False if verification still finds a
+    sample, in which case the takedown stays pending.
+    """
     storage = recipe.storage
     print(f"{len(removal.samples):,} samples")
     for name in sorted(removal.identical):
         print(f"  includes the copy {name}")
     for name in sorted(removal.near_duplicates):
         print(f"  does not include the near-duplicate {name}")
-    if not request.dry_run and (unfinished := load_pending(storage)):
-        removal |= unfinished
+
+    if not request.dry_run:
+        unfinished = load_pending(storage)
+        if unfinished:
+            removal |= unfinished
     places = find_places(storage, removal)
     for line in describe_removal(storage, removal, places):
         print(line)
     if request.dry_run:
-        return 0
+        return True
+
     forget(recipe, removal, places)
     purge_exports(storage, places.exports, removal.samples)
-    verifies = request.verify or bool(removal.remains)
-    if verifies and (remains := _print_remains(recipe, removal, request)):
-        replace(removal, remains=frozenset(remains)).save(storage)
-        return 1
+
+    # Once a verification has failed, only a successful one can finish the takedown.
+    must_verify = request.verify or bool(removal.remains)
+    if must_verify:
+        remains = _print_remains(recipe, removal, request)
+        if remains:
+            replace(removal, remains=frozenset(remains)).save(storage)
+            return False
+
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
-    if num_versions := purge_versions(storage, exports, _input_test(recipe, request.ids)):
+    num_versions = purge_versions(storage, exports, _input_test(recipe, request.ids))
+    if num_versions:
         print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
     storage.remove(forgotten.PENDING)
     purge_request(storage)
-    if verifies:
+
+    if must_verify:
         print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:
         print("removed: from all versions of the tables, packs, answers, downloads and exports")
         print("not searched: other files, such as your own. --verify searches all bytes")
     print(f"not reached: {NOT_REACHED}")
-    return 0
+    return True
 
 
 def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[str]:
-    """Search all bytes of the workspace. Prints and returns the files with the samples."""
+    """Search the whole workspace, and print and return the files that contain removed samples."""
     remains = find_remains(recipe.storage, removal, _input_test(recipe, request.ids))
     for path in remains:
         print(f"still contains a removed sample: {recipe.storage.path(path)}")
@@ -222,14 +271,24 @@ def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[s
 
 
 def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
-    """Return a test whether a full path is the request, a blocklist, or part of a source."""
-    tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
-    lists = [*filter(None, [ids_file]), *(recipe.blocklist.paths if recipe.blocklist else ())]
-    files = {Storage(path).root for path in lists}
-    return lambda path: path in files or any(test(path) for test in tests)
+    """Return a predicate for the full paths of the user's inputs, which a takedown leaves alone.
+
+    The inputs are the sources, the blocklists and the file with the requested ids.
+    """
+    source_tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
+    list_paths = [ids_file] if ids_file else []
+    if recipe.blocklist:
+        list_paths += recipe.blocklist.paths
+    list_files = {Storage(path).root for path in list_paths}
+
+    def is_input(path: str) -> bool:
+        return path in list_files or any(is_inside(path) for is_inside in source_tests)
+
+    return is_input
 
 
 def _read_names(path: str) -> list[str]:
+    """Read the sample ids or keys in the file of --ids, one per line."""
     try:
         lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
     except OSError as error:
@@ -238,7 +297,7 @@ def _read_names(path: str) -> list[str]:
 
 
 def find_places(storage: Storage, removal: Removal) -> Places:
-    """Return what a removal changes or deletes."""
+    """Find the table rows, answers, downloads, exports and other files that a takedown affects."""
     tables = (table for table in catalog.table_paths(storage) if not Tables.PACKS.includes(table))
     return Places(
         rows={table: affected_files(storage, table, removal) for table in tables},
@@ -250,26 +309,28 @@ def find_places(storage: Storage, removal: Removal) -> Places:
 
 
 def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iterator[str]:
-    """Yield all that a removal deletes: the rows and packs of each table, and other files."""
+    """Yield one line for each table, export or other file from which a takedown deletes data."""
     for table in catalog.table_paths(storage):
         counts: dict[str, int] = {}
         if Tables.PACKS.includes(table):
-            packs = (
-                affected_packs(storage, f, removal.documents) for f in pack_folders(storage, table)
-            )
-            counts["packs"] = sum(map(len, packs))
+            counts["packs"] = 0
+            for folder in pack_folders(storage, table):
+                counts["packs"] += len(affected_packs(storage, folder, removal.documents))
         else:
             record = load_record(storage, table)
-            current = {record.path(n) for n in range(len(record.parts))} if record else set()
-            files = {path: len(rows) for path, rows in places.rows[table].items()}
-            counts["rows"] = sum(files.pop(path, 0) for path in current)
-            counts["other files, such as earlier versions"] = len(files)
-        if any(counts.values()):
-            yield f"  {table:<30} " + ", ".join(f"{n:,} {unit}" for unit, n in counts.items() if n)
-    if num_answers := sum(map(len, places.answers.values())):
+            current = set(record.paths()) if record else set()
+            affected = places.rows[table]
+            counts["rows"] = sum(len(rows) for path, rows in affected.items() if path in current)
+            counts["other files, such as earlier versions"] = len(affected.keys() - current)
+        amounts = [f"{count:,} {noun}" for noun, count in counts.items() if count]
+        if amounts:
+            yield f"  {table:<30} {', '.join(amounts)}"
+
+    num_answers = sum(len(rows) for rows in places.answers.values())
+    if num_answers:
         yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
-    if num_files := len(places.downloads):
-        yield f"  {'media':<30} downloaded images in {num_files:,} files"
+    if places.downloads:
+        yield f"  {'media':<30} downloaded images in {len(places.downloads):,} files"
     for purge in places.exports:
         name = purge.export.root.removeprefix(f"{storage.root}/")
         yield f"  {name:<30} {purge.describe()}"
@@ -281,7 +342,10 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
 
 
 def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
-    """Yield path and kind of our files that may show samples without a column with their ids."""
+    """Yield the path and a description of each file that a takedown deletes without searching it.
+
+    Such files may contain the samples, but have no id column by which they could be filtered.
+    """
     for path in index.unusable_files(storage):
         yield path, "index, which the next search writes again"
     for table in catalog.table_paths(storage, {Tables.DUPLICATES}):
@@ -292,35 +356,45 @@ def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
             yield path, "unfinished packs of a killed run"
     for path in stored_subsets(storage):
         yield path, "subset for reports, which the next run writes again"
+
     in_root = [path for path, _, _ in storage.find(is_deep=False)]
     for path in in_root:
         if path.endswith(".html") and is_own_page(storage, path):
             yield path, "page, which its command can write again"
-    # Not in all folders, because another workspace may be below this one.
+
+    # Only our own folders are searched, because another workspace may lie below this one.
     kinds = {parse_table(table).kind for table in catalog.table_paths(storage)}
     folders = (*sorted(kinds), "media", ANSWERS, EXPORTS, SUMMARIES)
-    paths = (path for folder in folders for path, _, _ in storage.find(folder))
-    for path in filter(TEMPORARY.search, (*in_root, *paths)):
+    paths = list(in_root)
+    for folder in folders:
+        paths += [path for path, _, _ in storage.find(folder)]
+    for path in filter(TEMPORARY.search, paths):
         yield path, "temporary file of a killed run"
 
 
 def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> None:
-    """Remove the samples from the workspace, except its exports. Needs `leases.lock_workspace`."""
+    """Remove samples from a workspace, except from its exports, and block them in later runs.
+
+    The caller must hold `leases.lock_workspace`. ``places`` is the result of `find_places`, which
+    is called if it is not given.
+    """
     storage = recipe.storage
     places = places or find_places(storage, removal)
     removal.save(storage)
     forgotten.add(storage, removal.blocked)
-    purge_clusters(storage, places.files)  # first, because it needs the embeddings
-    unused: dict[str, str | None] = {}
+
+    purge_clusters(storage, places.files)  # This comes first, because it needs the embeddings.
+    replaced_files: dict[str, str | None] = {}
     for table, affected in places.rows.items():
-        unused |= purge_table(storage, table, removal, affected)
+        replaced_files |= purge_table(storage, table, removal, affected)
     for path in places.others:
         storage.remove(path)
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         purge_packs(storage, table, pack_folders(storage, table), removal.documents)
-    index.purge_indexes(storage, unused)
-    catalog.write_catalog(storage)  # before the files are removed, because it names them
-    for path in unused:
+    index.purge_indexes(storage, replaced_files)
+
+    catalog.write_catalog(storage)  # The old catalog refers to the files that are deleted next.
+    for path in replaced_files:
         storage.remove(path)
     drop_rows(storage, places.answers, id_columns(removal, ANSWERS))
     purge_downloads(storage, places.downloads)

@@ -1,4 +1,4 @@
-"""Remove what the clusters have kept of samples: words of their captions, and their embeddings."""
+"""Remove the traces of samples from clusters, whose names and centres derive from the samples."""
 
 from collections.abc import Mapping
 
@@ -11,41 +11,53 @@ from nextscale.operators.embeddings.clusters import ancestor
 from nextscale.operators.vectors import Matrix, best_matches, to_matrix
 from nextscale.pipelines.engine.id_search import Rows
 
-_MIN_IMAGES = 10  # in a centre that stays, so that it does not resemble a single one
+_MIN_IMAGES = 10  # The centre of a smaller cluster could resemble one image, so it is erased.
 
 
-def purge_clusters(storage: Storage, found: Mapping[str, Rows]) -> None:
-    """Remove the names of the samples' clusters, and their centres if they are small.
+def purge_clusters(storage: Storage, affected_rows: Mapping[str, Rows]) -> None:
+    """Erase the names of the clusters with removed samples, and the centres of small clusters.
 
-    ``found`` contains their rows in each file. The clusters keep their numbers, and new images are
-    assigned to the remaining centres.
+    A name may contain words from a sample's caption. The clusters keep their numbers, and new
+    images are assigned to the remaining centres. ``affected_rows`` has the samples' rows by file.
     """
     files = parquet_files(storage, Tables.CLUSTERS, "centre")
-    embeddings = _read_embeddings(storage, found) if files else []
+    embeddings = _read_embeddings(storage, affected_rows) if files else []
     for path in files:
         rows = storage.read_table(path)
-        centres, is_finest = to_matrix(rows["centre"])
-        finest = rows["cluster"].filter(is_finest).to_pylist()
-        affected = {
-            ancestor(finest[number], level + 1)
-            for vectors in embeddings
-            if vectors.shape[1] == centres.shape[1]
-            for number in best_matches(vectors, centres)[0]
-            for level in range(finest[number].count(".") + 1)
-        }
+        affected = _find_clusters(rows, embeddings)
         clusters = rows.to_pylist()
-        for cluster in (cluster for cluster in clusters if cluster["cluster"] in affected):
+        for cluster in clusters:
+            if cluster["cluster"] not in affected:
+                continue
             cluster["name"] = None
             if cluster["num_fitted"] < _MIN_IMAGES:
                 cluster["centre"] = None
         storage.write_rows(path, pa.Table.from_pylist(clusters, rows.schema))
 
 
-def _read_embeddings(storage: Storage, found: Mapping[str, Rows]) -> list[Matrix]:
-    """Return the embeddings [n, d] of the samples in each file that has some."""
-    matrices = (
-        to_matrix(storage.read_rows(path, rows.tolist(), ["embedding"])[0])[0]
-        for path, rows in found.items()
-        if Tables.SCORES.includes(path) and "embedding" in storage.read_rows(path, []).column_names
-    )
-    return [matrix for matrix in matrices if len(matrix)]
+def _find_clusters(clusters: pa.Table, embeddings: list[Matrix]) -> set[str]:
+    """Return the nearest cluster of each embedding, and all its ancestors in the hierarchy."""
+    centres, is_finest = to_matrix(clusters["centre"])
+    finest = clusters["cluster"].filter(is_finest).to_pylist()
+    affected: set[str] = set()
+    for vectors in embeddings:
+        if vectors.shape[1] != centres.shape[1]:  # They come from another encoder.
+            continue
+        nearest = best_matches(vectors, centres)[0]
+        for number in nearest:
+            cluster = finest[number]
+            max_depth = cluster.count(".") + 1
+            affected.update(ancestor(cluster, depth) for depth in range(1, max_depth + 1))
+    return affected
+
+
+def _read_embeddings(storage: Storage, affected_rows: Mapping[str, Rows]) -> list[Matrix]:
+    """Return the embeddings [n, d] in the given rows, with one matrix per score file."""
+    matrices = []
+    for path, rows in affected_rows.items():
+        if Tables.SCORES.includes(path) and "embedding" in storage.read_rows(path, []).column_names:
+            column = storage.read_rows(path, rows.tolist(), ["embedding"])["embedding"]
+            matrix, _ = to_matrix(column)
+            if len(matrix):
+                matrices.append(matrix)
+    return matrices

@@ -12,14 +12,15 @@ from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.workspace.forget.removal import Removal
 
 Ranges = list[list[int]]
-"""The offset and length of each image of a file."""
+"""The byte offset and length of each image in a file of downloads."""
 
 
 def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
-    """Return the files with images that no other sample uses, and the images that stay.
+    """Return the download files with bytes to erase, each with the byte ranges that must stay.
 
-    An image that was downloaded twice has an earlier copy, of which no table may know any more.
-    Therefore, all files are read that are larger than their known images.
+    A file holds many images, and only the images of the remaining samples stay. An image that was
+    downloaded twice may have an earlier copy that no table refers to. Every file that is larger
+    than its used images is therefore read and checked.
     """
     sizes = {path: size for path, size, _ in storage.find("media") if is_own_file(path)}
     files = parquet_files(storage, Tables.SAMPLES, "downloads") if sizes else []
@@ -36,26 +37,36 @@ def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
             used = con.execute(sql, [sorted(removal.samples)])
             for uri, images in iter(used.fetchone, None):
                 path = uri.removeprefix(WORKSPACE)
-                if sizes.pop(path, 0) > sum(length for _, length in images):
+                file_bytes = sizes.pop(path, 0)
+                used_bytes = sum(length for _, length in images)
+                if file_bytes > used_bytes:
                     with_gaps[path] = images
-    results = parallel_map(_has_other_bytes, ((storage, *file) for file in with_gaps.items()))
-    changed = (
-        file for file, has_bytes in zip(with_gaps.items(), results, strict=True) if has_bytes
-    )
-    return dict(changed) | {path: [] for path in sizes}
+
+    # A gap may only contain the zeros of an earlier takedown.
+    tasks = ((storage, path, images) for path, images in with_gaps.items())
+    affected = {}
+    for path, has_data in zip(with_gaps, parallel_map(_has_other_bytes, tasks), strict=True):
+        if has_data:
+            affected[path] = with_gaps[path]
+    for path in sizes:  # No sample uses the files that are left here.
+        affected[path] = []
+    return affected
 
 
 def purge_downloads(storage: Storage, affected: Mapping[str, Ranges]) -> None:
-    """Erase the images of `affected_downloads`."""
-    list(parallel_map(_erase, ((storage, *file) for file in affected.items())))
+    """Erase all but the given byte ranges in each download file (see `affected_downloads`)."""
+    tasks = ((storage, path, images) for path, images in affected.items())
+    list(parallel_map(_erase, tasks))
 
 
 def _has_other_bytes(storage: Storage, path: str, images: Ranges) -> bool:
+    """Return whether a file has any non-zero bytes outside of the given images."""
     old = storage.read(path)
     return _keep_ranges(old, images) != old
 
 
 def _erase(storage: Storage, path: str, images: Ranges) -> None:
+    """Overwrite everything but the given images with zeros, or delete a file without images."""
     if images:
         storage.write(path, _keep_ranges(storage.read(path), images))
     else:
@@ -63,7 +74,7 @@ def _erase(storage: Storage, path: str, images: Ranges) -> None:
 
 
 def _keep_ranges(old: bytes, ranges: Ranges) -> bytes:
-    """Return zeros, except for these ranges."""
+    """Zero all bytes outside of the (offset, length) ranges, so that the offsets stay valid."""
     new = bytearray(len(old))
     for start, length in ranges:
         new[start : start + length] = old[start : start + length]

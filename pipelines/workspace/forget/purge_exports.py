@@ -52,7 +52,10 @@ class ExportPurge:
 
 
 def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[ExportPurge]:
-    """Yield the changes of each export that may contain the samples. Raises StorageError."""
+    """Yield what a takedown must change in each export that may contain the samples.
+
+    Raises StorageError if the store of an export cannot be checked.
+    """
     inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
     outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
     for export in dict.fromkeys((*inside, *outside)):
@@ -63,10 +66,13 @@ def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[E
 
 
 def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
+    """Decide which files of an export a takedown deletes, and which it rewrites without samples."""
     all_lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
     lists = list(find_rows(export, all_lists, {"sample_id": Ids(sample_ids)}))
     # A killed export leaves shards without a list, which may contain any sample.
-    clean_shards = set(map(shard_of_list, all_lists)) - set(map(shard_of_list, lists))
+    listed_shards = {shard_of_list(path) for path in all_lists}
+    clean_shards = listed_shards - {shard_of_list(path) for path in lists}
+
     deleted = []
     filtered = []
     summaries = []
@@ -81,13 +87,14 @@ def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
                 summaries.append(path)
         elif shard not in clean_shards and not _SAMPLE_ID.search(path):
             filtered.append(path)
+
     if lists or deleted or not export.read_json(MARKER).get("is_complete"):
         filtered += summaries
     return ExportPurge(export, deleted, filtered, lists)
 
 
 def purge_exports(storage: Storage, purges: list[ExportPurge], sample_ids: frozenset[str]) -> None:
-    """Remove the samples from the exports, and print what is left to the user.
+    """Remove the samples from the exports, and print what the user still has to do.
 
     Raises StorageError if a file of an export is damaged.
     """
@@ -107,22 +114,26 @@ def purge_exports(storage: Storage, purges: list[ExportPurge], sample_ids: froze
 
 
 def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
+    """Apply a planned takedown to one export, and keep track of the files that a user edited."""
     export = purge.export
     marker = export.read_json(MARKER)
     # Edits are recognised by being newer than the lists, which are about to be written again.
     edited = [path for path in edited_files(export) if not _contains_id(path, sample_ids)]
     export.write_json(MARKER, marker | {"edited": edited})
+
     results = parallel_map(_filter_file, ((export, path, sample_ids) for path in purge.filtered))
     new_paths = dict(zip(purge.filtered, results, strict=True))
     for path in purge.deleted:
         export.remove(path)
     if marker["format"] == "webdataset":
         _update_sizes(purge, sample_ids)
+
     export.write_json(MARKER, marker | {"edited": [new_paths.get(path, path) for path in edited]})
     drop_rows(export, purge.lists, {"sample_id": Ids(sample_ids)})
 
 
 def _contains_id(text: str, sample_ids: frozenset[str]) -> bool:
+    """Return whether a path or a line of text contains one of the sample ids."""
     return not sample_ids.isdisjoint(_SAMPLE_ID.findall(text))
 
 
@@ -149,6 +160,7 @@ def _filter_file(export: Storage, path: str, sample_ids: frozenset[str]) -> str:
 
 
 def _filter_tar(export: Storage, path: str, sample_ids: frozenset[str]) -> None:
+    """Rewrite a tar without the members whose name contains one of the sample ids."""
     with (
         export.open(path, _READ_AHEAD_BYTES) as source,
         tarfile.open(fileobj=source, mode="r|") as old_tar,
@@ -161,21 +173,29 @@ def _filter_tar(export: Storage, path: str, sample_ids: frozenset[str]) -> None:
 
 
 def _filter_parquet(export: Storage, path: str, sample_ids: frozenset[str]) -> None:
+    """Rewrite a Parquet file without the samples' rows, or delete it if no row would remain."""
     ids = Ids(sample_ids)
     all_ids = export.read_table(path, ["sample_id"])["sample_id"]
     if sample_ids.issuperset(all_ids.to_pylist()):
         export.remove(path)
         return
+
     with export.open(path) as source, export.writing(path) as target:
         old_file = pq.ParquetFile(source)
         with pq.ParquetWriter(target, old_file.schema_arrow) as writer:
             for batch in old_file.iter_batches(ROWS_PER_GROUP):
-                kept = batch.filter(other_rows(len(batch), ids.rows_in(batch["sample_id"])))
+                removed_rows = ids.rows_in(batch["sample_id"])
+                kept = batch.filter(other_rows(len(batch), removed_rows))
                 if len(kept):
                     writer.write_batch(kept)
 
 
 def _filter_lines(export: Storage, path: str, sample_ids: frozenset[str]) -> str:
+    """Rewrite a JSONL file without the samples' lines, or delete it if no line would remain.
+
+    Returns the new path, which differs if the file's name contains its number of rows.
+    """
+
     def read_kept_lines() -> Iterator[bytes]:
         with export.open(path, _READ_AHEAD_BYTES) as file:
             yield from (line for line in file if not _is_removed_line(line, sample_ids))
@@ -191,6 +211,10 @@ def _filter_lines(export: Storage, path: str, sample_ids: frozenset[str]) -> str
 
 
 def _is_removed_line(line: bytes, sample_ids: frozenset[str]) -> bool:
+    """Return whether a JSONL line belongs to a removed sample.
+
+    If the line has no `sample_id` field, any mention of the id counts.
+    """
     if not _contains_id(line.decode(errors="replace"), sample_ids):
         return False
     # If the source is an earlier export, the key of another sample may contain the id.
@@ -206,7 +230,9 @@ def _update_sizes(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
     for path in purge.lists:
         for row in export.read_table(path, ["stem", "sample_id"]).to_pylist():
             folder, _, name = row["stem"].rpartition("/")
-            counts[f"{folder}/sizes.json"][f"{name}.tar"] += row["sample_id"] not in sample_ids
+            is_kept = row["sample_id"] not in sample_ids
+            # Adding 0 matters, too: a tar that loses all its rows needs an entry.
+            counts[f"{folder}/sizes.json"][f"{name}.tar"] += int(is_kept)
     for path, sizes in counts.items():
         if export.exists(path):
             export.write_json(path, export.read_json(path) | dict(sizes))

@@ -37,111 +37,165 @@ from nextscale.pipelines.workspace.forget.removal import SAMPLE_TABLES, Removal
 
 
 def id_columns(removal: Removal, table: str) -> Wanted:
-    """Return the columns that identify the samples in any file of a table, with their values."""
-    kind, samples = parse_table(table).kind, Ids(removal.samples)
+    """Return the columns that identify removed samples in a table, with the values to look for."""
+    kind = parse_table(table).kind
+    samples = Ids(removal.samples)
     wanted = {"sample_id": samples, "sample_ids": samples}
-    # Statistics exclude most files of documents by their samples, but not by their own ids.
+    # Documents and tokens are only searched by sample id, for which Parquet statistics rule out
+    # most files. They would not do so for document ids.
     if kind not in (Tables.DOCUMENTS, Tables.TOKENS):
         wanted["doc_id"] = Ids(removal.documents)
     if kind in SAMPLE_TABLES:
-        # In files from before equal keys were numbered, a row may have the id of another one.
+        # Until indexing has numbered the rows with equal keys, a row may have another row's id.
         wanted["content_hash"] = Ids(removal.blocked)
-    # A group has the id of its representative. The next run finds the other duplicates again.
-    return wanted | {"group": samples} if kind == Tables.DUPLICATES else wanted
+    if kind == Tables.DUPLICATES:
+        # A group has its representative's id. The next run finds the other duplicates again.
+        wanted["group"] = samples
+    return wanted
 
 
 def affected_files(storage: Storage, table: str, removal: Removal) -> dict[str, Rows]:
-    """Return the rows of the samples in the Parquet files of a table, or of another folder."""
-    paths, source = own_parquet_files(storage, table), f"{parse_table(table).name}/"
+    """Return the row numbers of removed samples in each Parquet file of a table or other folder."""
+    paths = own_parquet_files(storage, table)
     listings = {path for path in paths if path.startswith(f"{table}/_files/")}
-    uris = frozenset(file.removeprefix(source) for file in removal.files if file.startswith(source))
-    found = find_rows(storage, [p for p in paths if p not in listings], id_columns(removal, table))
-    return found | find_rows(storage, sorted(listings), {"uri": Ids(uris)})
+    data_files = [path for path in paths if path not in listings]
+    affected = find_rows(storage, data_files, id_columns(removal, table))
+
+    # The listings of a source's files have no sample ids, so they are searched by URI.
+    prefix = f"{parse_table(table).name}/"
+    uris = frozenset(file.removeprefix(prefix) for file in removal.files if file.startswith(prefix))
+    return affected | find_rows(storage, sorted(listings), {"uri": Ids(uris)})
 
 
 def purge_table(
     storage: Storage, table: str, removal: Removal, affected: Mapping[str, Rows]
 ) -> dict[str, str | None]:
-    """Write the `affected_files` again without the samples, in all settings of a table.
+    """Rewrite a table's parts without the removed samples, and drop old versions that have them.
 
-    Returns the files that still contain them, which no version of the table uses any more, and the
-    parts that replace some of them.
+    This covers the table's current record for every recipe that uses it.
+
+    Args:
+        storage: The workspace.
+        table: The table's name.
+        removal: The samples to remove.
+        affected: Their row numbers in each file, from `affected_files`.
+
+    Returns:
+        The files that still contain the samples, which are now unused and which the caller must
+        delete. Each maps to the part that replaces it, or to None.
     """
     versions = records.load_versions(storage, table)
     current = {path: record for path, record in versions.items() if "/_versions/" not in path}
-    tasks = {
-        file: (storage, table, record.key, part, affected[file], _lists_rows(record))
-        for record in current.values()
-        for part in record.parts
-        if (file := f"{table}/{part.file}") in affected
-    }
-    new_parts = dict(zip(tasks, parallel_map(_write_without, tasks.values()), strict=True))
+    tasks = {}
+    for record in current.values():
+        for part in record.parts:
+            file = f"{table}/{part.file}"
+            if file in affected:
+                tasks[file] = (
+                    storage,
+                    table,
+                    record.key,
+                    part,
+                    affected[file],
+                    _needs_reindexing(record),
+                )
+    part_changes = dict(zip(tasks, parallel_map(_write_without, tasks.values()), strict=True))
+
     for path, record in current.items():
-        parts = [replace(p, **new_parts.get(f"{table}/{p.file}", {})) for p in record.parts]
+        parts = [
+            replace(part, **part_changes.get(f"{table}/{part.file}", {})) for part in record.parts
+        ]
         metadata = _write_listings(storage, record, affected)
-        if "largest" in metadata:  # groups of duplicates
-            largest = [group for group in metadata["largest"] if group[0] not in removal.samples]
-            metadata = metadata | {"largest": largest}
-        if cuts := metadata.get("cuts"):
-            quantiles = {k: _shorten_ids(rows, removal) for k, rows in cuts["quantiles"].items()}
-            cuts = cuts | {"quantiles": quantiles, "quota": _shorten_ids(cuts["quota"], removal)}
-            metadata = metadata | {"cuts": cuts}
-        new = replace(record, parts=tuple(parts), metadata=metadata)
-        if new.parts != record.parts and _lists_rows(record):
-            new = replace(new, fingerprint="")
-        if new != record:
-            storage.write_json(path, asdict(new))
+        metadata = _purge_metadata(metadata, removal)
+        purged = replace(record, parts=tuple(parts), metadata=metadata)
+        if purged.parts != record.parts and _needs_reindexing(record):
+            purged = replace(purged, fingerprint="")
+        if purged != record:
+            storage.write_json(path, asdict(purged))
+
     for path, record in versions.items():
-        files = {record.path(number) for number in range(len(record.parts))}
-        files |= set(record.metadata.get("files", []))
+        files = {*record.paths(), *record.metadata.get("files", [])}
         if path not in current and not files.isdisjoint(affected):
             storage.remove(path)
+
     if Tables.DUPLICATES.includes(table):
         purge_state(storage, table, affected)
     save_former_samples(storage, table, affected, removal.samples)
-    unused = dict.fromkeys(file for path in affected for file in (path_of(path), path))
-    return unused | {old: f"{table}/{new['file']}" for old, new in new_parts.items()}
+
+    replacements: dict[str, str | None] = {}
+    for path in affected:
+        replacements[path_of(path)] = None  # This file has the input digests of the part's rows.
+        replacements[path] = None
+    for path, changes in part_changes.items():
+        replacements[path] = f"{table}/{changes['file']}"
+    return replacements
 
 
-def _lists_rows(record: TableRecord) -> bool:
-    """Return whether a table lists the samples in tables, tars or videos.
+def _purge_metadata(metadata: dict[str, Any], removal: Removal) -> dict[str, Any]:
+    """Remove sample ids from a record's largest duplicate groups and from its rules' cut-offs."""
+    if "largest" in metadata:
+        largest = [group for group in metadata["largest"] if group[0] not in removal.samples]
+        metadata = metadata | {"largest": largest}
 
-    The next run must index these files again, to write a tombstone for each removed sample.
+    cuts = metadata.get("cuts")
+    if cuts:
+        quantiles = {name: _shorten_ids(rows, removal) for name, rows in cuts["quantiles"].items()}
+        cuts = cuts | {"quantiles": quantiles, "quota": _shorten_ids(cuts["quota"], removal)}
+        metadata = metadata | {"cuts": cuts}
+    return metadata
+
+
+def _needs_reindexing(record: TableRecord) -> bool:
+    """Return whether a table indexes source files with several samples: tables, tars or videos.
+
+    After a takedown, the next run must index them again, to write a tombstone per removed sample.
     """
     if parse_table(record.table).kind not in SAMPLE_TABLES:
         return False
-    has_clips = any(map(Tables.SHOTS.includes, record.inputs))
+    has_clips = any(Tables.SHOTS.includes(table) for table in record.inputs)
     return has_clips or record.metadata.get("kind") != "folder"
 
 
 def _outdate_files(inputs: pa.Table, removed: Rows) -> pa.Table:
-    """Return the digests of a part, so that no row of the removed rows' files is reused."""
-    files = inputs[INPUT_DIGEST]
-    is_affected = pc.is_in(files, files.take(removed).combine_chunks())
-    outdated = pc.if_else(is_affected, pa.scalar(0, files.type), files)
+    """Zero the input digest of every row that comes from the same source file as a removed row.
+
+    The next run then cannot reuse the rows, and indexes the file again.
+    """
+    digests = inputs[INPUT_DIGEST]
+    is_affected = pc.is_in(digests, digests.take(removed).combine_chunks())
+    outdated = pc.if_else(is_affected, pa.scalar(0, digests.type), digests)
     return inputs.set_column(inputs.column_names.index(INPUT_DIGEST), INPUT_DIGEST, outdated)
 
 
 def _shorten_ids(cuts: list[list[Any]], removal: Removal) -> list[list[Any]]:
-    """Return cut-offs, whose last value is an id, without the ids of the samples."""
-    # An id only orders rows with equal scores, for which its start is enough.
-    return [[*row, id_[:4] if id_ in removal.samples else id_] for *row, id_ in cuts]
+    """Truncate the ids of removed samples in rule cut-offs, each of which ends with a sample id."""
+    shortened = []
+    for *values, sample_id in cuts:
+        # The id only breaks ties between equal scores, for which a short prefix is enough.
+        tie_breaker = sample_id[:4] if sample_id in removal.samples else sample_id
+        shortened.append([*values, tie_breaker])
+    return shortened
 
 
 def _write_without(
-    storage: Storage, table: str, key: str, part: Part, removed: Rows, lists_rows: bool
+    storage: Storage, table: str, key: str, part: Part, removed: Rows, needs_reindexing: bool
 ) -> dict[str, Any]:
-    """Write a part without some rows, and return the changed fields of its record."""
-    old = f"{table}/{part.file}"
-    rows = read_without(storage, old, removed)
+    """Write a new file for a part without the ``removed`` rows. Return its changed `Part` fields.
+
+    The input digests next to the part are filtered, too, so that the other rows stay reusable.
+    With ``needs_reindexing``, the part is left outdated, so that the next run updates it.
+    """
+    old_path = f"{table}/{part.file}"
+    rows = read_without(storage, old_path, removed)
     file = part_file(part.origin, digest(part.file, part.version, *map(str, removed)))
     path = f"{table}/{file}"
     version = storage.write_part(path, rows, rows.schema, key)
     num_failed = len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
-    if storage.exists(path_of(old)):
-        inputs = read_row_inputs(storage, old)
-        metadata = {k.decode(): v.decode() for k, v in inputs.schema.metadata.items()}
-        if lists_rows:
+
+    if storage.exists(path_of(old_path)):
+        inputs = read_row_inputs(storage, old_path)
+        metadata = {name.decode(): value.decode() for name, value in inputs.schema.metadata.items()}
+        if needs_reindexing:
             inputs = _outdate_files(inputs, removed)
         inputs = inputs.filter(other_rows(len(inputs), removed))
         version = part_version(version, inputs)
@@ -149,29 +203,38 @@ def _write_without(
         write_row_inputs(storage, path, inputs, metadata | counts)
     elif "status" in rows.column_names:
         num_failed = rows["status"].to_pylist().count("failed")
+
     changes = {"file": file, "num_rows": len(rows), "num_failed": num_failed, "version": version}
-    return changes | {"fingerprint": ""} if lists_rows else changes
+    if needs_reindexing:
+        changes["fingerprint"] = ""
+    return changes
 
 
 def _write_listings(
     storage: Storage, record: TableRecord, affected: Mapping[str, Rows]
 ) -> dict[str, Any]:
-    """Write the lists of a source's files without those of the samples. Returns the metadata."""
-    if record.metadata.get("kind") != "folder":  # files of other kinds contain other samples
+    """Rewrite a folder source's file listings without removed files. Return the new metadata."""
+    if record.metadata.get("kind") != "folder":  # Tars and tables also contain other samples.
         return record.metadata
-    owner = next(iter(record.metadata["files"]), record.table).partition("/_files/")[0]
-    if owner != record.table:  # clips have the files of their videos, which are purged before
+
+    listings = record.metadata["files"]
+    owner = listings[0].partition("/_files/")[0] if listings else record.table
+    if owner != record.table:  # Clips use the listings of their videos, which were purged earlier.
         videos = records.load_record(storage, owner, record.inputs[owner])
         assert videos is not None
         return record.metadata | {name: videos.metadata[name] for name in ("files", "num_files")}
-    files, num_removed = [], 0
-    for part, old in enumerate(record.metadata["files"]):
-        if old in affected:
-            rows = read_without(storage, old, affected[old])
-            num_removed += len(affected[old])
-            entries = zip(rows["uri"].to_pylist(), rows["version"].to_pylist(), strict=True)
-            old = listing_path(record.table, part, entries)
-            storage.write_part(old, rows, rows.schema, "entry")
-        files.append(old)
+
+    files = []
+    num_removed = 0
+    for part, path in enumerate(listings):
+        if path not in affected:
+            files.append(path)
+            continue
+        rows = read_without(storage, path, affected[path])
+        num_removed += len(affected[path])
+        entries = zip(rows["uri"].to_pylist(), rows["version"].to_pylist(), strict=True)
+        new_path = listing_path(record.table, part, entries)
+        storage.write_part(new_path, rows, rows.schema, "entry")
+        files.append(new_path)
     num_files = record.metadata["num_files"] - num_removed
     return record.metadata | {"files": files, "num_files": num_files}

@@ -1,6 +1,7 @@
-"""Delete the earlier versions that a bucket keeps of our files, which may contain the samples.
+"""Delete the old object versions in a versioned S3 bucket, which may contain removed samples.
 
-They are not searched, because nextscale never reads them: `keep_versions_days` has its own files.
+They are deleted without being searched, because nextscale never reads them. The table versions of
+`keep_versions_days` are separate files. Add every new top-level folder to `_FOLDERS`.
 """
 
 import re
@@ -26,46 +27,58 @@ from nextscale.pipelines.export.shards import EXPORTS, is_export_file
 from nextscale.pipelines.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.reports.search import index
 
-NUM_NAMED = 3  # versions in a message
+NUM_NAMED = 3  # An error message lists this many object versions.
 _FOLDERS = {*Tables, "media", ANSWERS, SUMMARIES, index.FOLDER}
 _IN_EXPORT = re.compile(rf"{EXPORTS}/[^/]+-(?:{'|'.join(WRITERS)})/(.+)")
-_LEASE = re.compile(rf"{LEASES}/[^/]+/([0-9a-f]{{12}}|lease)\.json")  # a run leaves thousands
+_LEASE = re.compile(rf"{LEASES}/[^/]+/([0-9a-f]{{12}}|lease)\.json")  # A run leaves thousands.
 
 
 def purge_versions(
     storage: Storage, exports: Iterable[Storage], is_input: Callable[[str], bool]
 ) -> int:
-    """Delete the versions in a workspace and its exports, and return their number.
+    """Delete the old S3 object versions in a workspace and its exports, and return their number.
 
-    Files of the user keep their versions, as do those whose full path ``is_input``. Raises
-    StorageError if the store does not list, read or delete versions.
+    The user's files keep their versions, as do all files for whose full path ``is_input`` is true.
+    Raises StorageError if the store refuses to list, read or delete versions.
     """
 
     def is_ours(version: Version) -> bool:
         return _is_written_by_us(storage, version) and not is_input(storage.path(version.path))
 
-    in_exports = (_purge(export, lambda v: is_export_file(v.path)) for export in exports)
-    return _purge(storage, is_ours) + sum(in_exports)
+    num_deleted = _purge(storage, is_ours)
+    for export in exports:
+        num_deleted += _purge(export, lambda version: is_export_file(version.path))
+    return num_deleted
 
 
 def purge_request(storage: Storage) -> None:
-    """Delete the versions of the finished request, which contain the ids. Raises StorageError."""
+    """Delete the old S3 object versions of the finished takedown's file, which contain the ids.
+
+    Raises StorageError if the store refuses.
+    """
     _purge(storage, lambda version: version.path == PENDING, start=PENDING)
 
 
 def _is_written_by_us(storage: Storage, version: Version) -> bool:
+    """Return whether an old object version belongs to a file that nextscale has written."""
     path = version.path
-    folder, _, below = path.partition("/")
+    folder, _, subpath = path.partition("/")
     if folder in _FOLDERS:
         return is_own_file(path) or is_current_file(path)
-    if in_export := _IN_EXPORT.fullmatch(path):
+    in_export = _IN_EXPORT.fullmatch(path)
+    if in_export:
         return is_export_file(in_export[1])
-    if not below and path.endswith(".html"):
+    if not subpath and path.endswith(".html"):
         return GENERATOR in read_start(storage, version, START_BYTES)
     return path == PENDING or bool(_LEASE.fullmatch(path))
 
 
 def _purge(storage: Storage, is_wanted: Callable[[Version], bool], start: str = "") -> int:
+    """Delete the selected old object versions whose path begins with ``start``, and count them.
+
+    Raises StorageError if they cannot be listed, or if any remain afterwards.
+    """
+
     def find_versions() -> list[Version]:
         return list(filter(is_wanted, earlier_versions(storage, start)))
 
@@ -79,9 +92,11 @@ def _purge(storage: Storage, is_wanted: Callable[[Version], bool], start: str = 
         ) from None
     if not versions:
         return 0
-    with suppress(PermissionError):  # the next listing shows what is left
+
+    with suppress(PermissionError):  # The next listing shows what is left.
         remove_versions(storage, versions)
-    if left := find_versions():
+    left = find_versions()
+    if left:
         named = ", ".join(f"{path} (version {id_})" for path, id_, _ in left[:NUM_NAMED])
         raise StorageError(
             f"not finished: {storage.root} keeps {len(left):,} earlier versions of files that may "

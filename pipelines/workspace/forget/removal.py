@@ -1,4 +1,8 @@
-"""What a removal on request concerns: samples, and everything that identifies them."""
+"""Resolve a takedown request to its samples, and to everything that identifies them.
+
+The request's ids are collected in the temporary DuckDB table ``removed``, which is then extended by
+their copies. The result is a `Removal`, which is stored until the takedown is finished.
+"""
 
 import re
 from collections import defaultdict
@@ -55,13 +59,13 @@ _FIND_EMPTIED_VIDEOS = """
 class Removal:
     """The samples to remove, and what identifies them in other files."""
 
-    samples: frozenset[str]  # their ids, and those of videos without any other clip
-    documents: frozenset[str]  # ids of all documents that contain them
-    files: frozenset[str]  # their files with the source: SOURCE/URI
-    keys: frozenset[str]  # keys and files that no other sample has
-    hashes: frozenset[str]  # SHA-256 of files that no other sample has
-    conditions: frozenset[str] = frozenset()  # the SQL that has selected them
-    remains: frozenset[str] = frozenset()  # files in which `--verify` has found the samples
+    samples: frozenset[str]  # The ids of the samples, and of videos that lose their last clip.
+    documents: frozenset[str]  # The ids of all documents that contain the samples.
+    files: frozenset[str]  # The samples' files in folder sources, as SOURCE/URI.
+    keys: frozenset[str]  # The keys and file names that no other sample has.
+    hashes: frozenset[str]  # The content hashes that no other sample has.
+    conditions: frozenset[str] = frozenset()  # The SQL conditions that selected the samples.
+    remains: frozenset[str] = frozenset()  # The files in which `--verify` has found the samples.
     blocked: frozenset[str] = frozenset()  # No later run may add these ids and content hashes.
     # The user must decide about these samples, which are named as in `_name_samples`:
     identical: frozenset[str] = frozenset()  # They are included because of their content or key.
@@ -69,9 +73,11 @@ class Removal:
     near_duplicates: frozenset[str] = frozenset()  # They are similar, and not included.
 
     def __or__(self, other: "Removal") -> "Removal":
+        """Merge two takedowns by taking the union of each field."""
         return Removal(**{name: ids | getattr(other, name) for name, ids in asdict(self).items()})
 
     def save(self, storage: Storage) -> None:
+        """Store the takedown as pending, so that it can resume after an interruption."""
         storage.write_json(PENDING, {name: sorted(ids) for name, ids in asdict(self).items()})
 
 
@@ -88,37 +94,48 @@ def select_samples(
     storage: Storage,
     where: str | None,
     names: Iterable[str],
+    *,
     with_copies: bool,
     allow_empty: bool = False,
     dataset: str = "",
 ) -> Removal:
-    """Return the removal of samples that match an SQL condition or have one of these ids or keys.
+    """Resolve a takedown request to the samples to remove, without changing the workspace.
 
-    The condition may use the columns of `samples`, and the scores of ``dataset``. Samples with
-    the same content are always included, and near-duplicates only ``with_copies``. Samples
-    that only earlier versions of the tables contain are found, too. Names of samples that were
-    removed before are skipped. Raises ConfigError for an invalid condition, an unknown name, and,
-    unless ``allow_empty``, for a condition that matches no sample.
+    Samples that only earlier versions of the tables contain are found, too.
+
+    Args:
+        storage: The workspace.
+        where: An SQL condition over the columns of `samples` and the scores, or None.
+        names: Sample ids or keys. Names of samples that were removed before are skipped.
+        with_copies: Whether to include near-duplicates. Identical samples are always included.
+        allow_empty: Whether ``where`` may match no sample.
+        dataset: The dataset whose scores ``where`` refers to.
+
+    Raises:
+        ConfigError: The condition is invalid or unexpectedly matches nothing, or a name is unknown.
     """
-    query = f"samples videos scores duplicates {where}"  # names the views that are needed
+    query = f"samples videos scores duplicates {where}"  # The catalog creates the views named here.
     with catalog.connect(storage, *catalog.machine_limits(), query=query, dataset=dataset) as con:
         views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
         if "samples" not in views:
             raise ConfigError(f"{storage.path()} does not contain any samples: check the workspace")
         con.execute("CREATE TEMP TABLE removed (sample_id VARCHAR)")
         _add_earlier_samples(con, storage)
+
         if where is not None:
-            _select_by_condition(con, where, "scores" in views)
+            _select_by_condition(con, where, has_scores="scores" in views)
             note_unknown_samples(con, storage)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
         ambiguous = _select_by_name(con, storage, list(names))
         requested = select_values(con, "FROM removed")
+
         content = add_identical_samples(con, storage, views)
         near_duplicates = find_near_duplicates(con, views)
         if with_copies and near_duplicates:
             add_samples(con, near_duplicates)
             content = add_identical_samples(con, storage, views)
+
         removal = _describe(con, storage, views, content)
         return replace(
             removal,
@@ -130,30 +147,51 @@ def select_samples(
 
 
 def earlier_removal(storage: Storage, names: Iterable[str]) -> Removal:
-    """Return what these ids or keys show about samples that were removed before."""
-    possible = _possible_ids(storage, names)
-    samples = frozenset(forgotten.find(storage, possible))
-    keys = _searchable(frozenset(possible[id_] for id_ in samples) - samples)
-    return Removal(samples, find_documents(storage, samples), frozenset(), keys, frozenset())
+    """Reconstruct a finished takedown from the given ids or keys, so that it can be verified."""
+    names_by_id = _possible_ids(storage, names)
+    samples = frozenset(forgotten.find(storage, names_by_id))
+    removed_names = frozenset(names_by_id[id_] for id_ in samples)
+    return Removal(
+        samples=samples,
+        documents=find_documents(storage, samples),
+        files=frozenset(),
+        keys=_searchable(removed_names - samples),
+        hashes=frozenset(),
+    )
 
 
 def _possible_ids(storage: Storage, names: Iterable[str]) -> dict[str, str]:
-    """Return these ids or keys by each id that their samples may have."""
+    """Map every sample id that a name could mean to that name.
+
+    A name is either an id itself, or a key in any of the workspace's sources.
+    """
     sources = {*storage.names(Tables.SAMPLES), *list_packed_sources(storage)}
-    return {id_: name for name in names for id_ in (name, *(sample_id(s, name) for s in sources))}
+    names_by_id = {}
+    for name in names:
+        names_by_id[name] = name
+        for source in sources:
+            names_by_id[sample_id(source, name)] = name
+    return names_by_id
 
 
 def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
-    """Add samples whose files have left the source to the view, because packs may contain them."""
+    """Extend the view `samples` by samples that have left their source, but may still be in packs.
+
+    The original view becomes `current_samples`. Tombstones of earlier takedowns are left out.
+    """
     files: set[str] = set()
     for table in catalog.table_paths(storage, {"samples"}):
         versions = load_versions(storage, table)
-        paths = {name: {*map(r.path, range(len(r.parts)))} for name, r in versions.items()}
-        files |= set().union(*paths.values()) - paths.get(f"{table}/_table.json", set())
+        for record in versions.values():
+            files.update(record.paths())
+        current = versions.get(f"{table}/_table.json")
+        if current is not None:
+            files.difference_update(current.paths())
+
     con.execute("ALTER VIEW samples RENAME TO current_samples")
     rows = "FROM current_samples"
     if files:
-        # Their positions belong to other rows now.
+        # The old positions in the source files are dropped, because other rows have them now.
         names = (name for name in SAMPLES.names if name not in ("table_row", "offset"))
         stored = scan_files(storage, sorted(files), by_name=True)
         con.execute(f"""
@@ -165,11 +203,13 @@ def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
     con.execute(f"CREATE VIEW samples AS FROM ({rows}) WHERE {is_sample}")
 
 
-def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores: bool) -> None:
+def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, *, has_scores: bool) -> None:
+    """Add the samples that match an SQL condition to ``removed``. Bad SQL raises ConfigError."""
     insert = "INSERT INTO removed SELECT sample_id FROM ({}) WHERE ({})"
     scores = "LEFT JOIN (SELECT * EXCLUDE (source, key, caption) FROM scores) USING (sample_id)"
     try:
-        try:  # DuckDB would join the scores even if the condition does not use them
+        # Try without the scores first, because DuckDB would join them even if they are unused.
+        try:
             con.execute(insert.format("FROM samples", where))
         except duckdb.BinderException:
             con.execute(insert.format(f"FROM samples {scores if has_scores else ''}", where))
@@ -179,32 +219,41 @@ def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, has_scores:
 
 
 def _select_by_name(con: duckdb.DuckDBPyConnection, storage: Storage, names: list[str]) -> set[str]:
-    """Add the samples with these ids or keys. Returns those whose key is in several sources."""
+    """Add the samples with the given ids or keys to the table ``removed``.
+
+    Returns the ids that were matched ambiguously, by a key that occurs in several sources. Raises
+    ConfigError if a name matches no sample, unless it was removed before.
+    """
     if not names:
         return set()
-    # The key of a video or a record also names all of its clips or turns.
+
+    # The key of a video or of a multi-turn edit also selects all of its clips or turns.
     columns = ("sample_id", "key", "regexp_replace(key, '[#&](t|track|turn)=[^#]*$', '')")
     query = " UNION ".join(
         f"SELECT {column}, source, sample_id FROM samples WHERE {column} {IN_LIST}"
         for column in columns
     )
-    found = []
+    matches = []
     sources_by_name = defaultdict(set)
     for name, source, id_ in con.execute(query, [names] * len(columns)).fetchall():
-        found.append((name, id_))
+        matches.append((name, id_))
         sources_by_name[name].add(source)
-    possible = _possible_ids(storage, names)
-    found += [(possible[id_], id_) for id_ in find_samples_in_documents(storage, possible)]
-    known = {name for name, _ in found} | {possible[i] for i in forgotten.find(storage, possible)}
+
+    # Documents, tokens and packs may contain samples that have left all other tables.
+    names_by_id = _possible_ids(storage, names)
+    matches += [(names_by_id[id_], id_) for id_ in find_samples_in_documents(storage, names_by_id)]
+
+    known_names = {name for name, _ in matches}
+    known_names.update(names_by_id[id_] for id_ in forgotten.find(storage, names_by_id))
     for name in names:
-        if name not in known:
+        if name not in known_names:
             raise ConfigError(f"--ids: no sample has the id or key `{name}`: nothing was removed")
-    add_samples(con, (id_ for _, id_ in found))
-    return {id_ for name, id_ in found if len(sources_by_name[name]) > 1}
+    add_samples(con, (id_ for _, id_ in matches))
+    return {id_ for name, id_ in matches if len(sources_by_name[name]) > 1}
 
 
 def _name_samples(con: duckdb.DuckDBPyConnection, ids: Set[str]) -> frozenset[str]:
-    """Return ``source/place`` for those of the samples that their sources still contain."""
+    """Return readable names (``source/row or key``) for the samples that are still in a source."""
     if not ids:
         return frozenset()
     name = "source || '/' || coalesce(table_row, key)"
@@ -214,7 +263,10 @@ def _name_samples(con: duckdb.DuckDBPyConnection, ids: Set[str]) -> frozenset[st
 def _describe(
     con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str], content: Content
 ) -> Removal:
-    """Return everything that identifies the samples in the table ``removed``, and nothing else."""
+    """Collect the ids, documents, files, keys and hashes of the samples in the table ``removed``.
+
+    Files and keys that a remaining sample also has are left out.
+    """
     blocked_ids = select_values(con, "FROM removed")
     blocked_ids |= _first_occurrences(con, f"({KEY_OWNERS})")
     hashes = content.hashes
@@ -223,22 +275,25 @@ def _describe(
         blocked_ids |= select_values(con, "SELECT sample_id FROM emptied_videos")
         blocked_ids |= _first_occurrences(con, "emptied_videos WHERE error IS NULL")
         hashes |= select_values(con, "SELECT content_hash FROM emptied_videos")
+
     add_samples(con, content.former_samples)
     chosen = "SELECT source, uri, key FROM samples SEMI JOIN removed USING (sample_id)"
     con.execute(f"CREATE TABLE chosen AS {chosen}")
 
     def only_removed(names: str) -> str:
+        """Return SQL for the values of the named columns that only removed samples have."""
         return (
             f"SELECT {names} FROM chosen EXCEPT SELECT {names} FROM samples "
             f"SEMI JOIN chosen USING ({names}) WHERE sample_id NOT IN (FROM removed)"
         )
 
     con.execute(f"CREATE TABLE gone AS {only_removed('source, uri')}")
-    # Files of other kinds of sources contain several samples, and may get more.
+    # Only the files of folder sources count. Tars and tables hold many samples, and may get more.
     indexed = catalog.records(storage, SAMPLE_TABLES)
     folders = [record.table for record in indexed if record.metadata.get("kind") == "folder"]
     sources = ", ".join(literal(parse_table(table).name) for table in folders)
     single_files = f"FROM gone WHERE source IN ({sources or 'NULL'})"
+
     samples = blocked_ids | content.former_samples
     keys = select_values(con, f"({only_removed('key')}) UNION SELECT uri {single_files}")
     return Removal(
@@ -252,10 +307,14 @@ def _describe(
 
 
 def _first_occurrences(con: duckdb.DuckDBPyConnection, rows: str) -> frozenset[str]:
-    """Return the ids that these rows get when they are indexed, before equal keys are numbered."""
+    """Return the plain id for each key in the SQL relation ``rows``.
+
+    Indexing first gives a row this id, and only later renumbers the rows with equal keys.
+    """
     keys = con.execute(f"SELECT source, key FROM {rows}").fetchall()
     return frozenset(sample_id(source, key) for source, key in keys)
 
 
 def _searchable(keys: frozenset[str]) -> frozenset[str]:
+    """Drop the keys that are too common to search files for, such as numbers and short words."""
     return frozenset(key for key in keys if not _COMMON_KEY.fullmatch(key))

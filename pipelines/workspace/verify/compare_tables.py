@@ -18,7 +18,7 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 
-MAX_DEPTH = 3  # of a table's name, such as scores/<source>/<group>
+MAX_DEPTH = 3  # The longest table names have three segments, as in scores/<source>/<group>.
 TOKEN_VALUES = ("text_ids", "input_codes", "target_codes")
 BATCH_ROWS = 10_000
 
@@ -34,28 +34,31 @@ class StoredTable:
 
     @property
     def scan(self) -> str:
+        """The SQL expression that reads the table's files."""
         return scan_files(self.storage, self.files)
 
 
 def verify_equal(first: str, second: str, workspace: str) -> int:
-    """Print the differences and return the exit status: 1 if there are any, else 0.
+    """Print how two tables differ, and return the exit status: 1 if they do, else 0.
 
     Raises ConfigError for a table that does not exist, and for two tables of different kinds.
     """
-    left, right = (find_table(name, workspace) for name in (first, second))
+    left = find_table(first, workspace)
+    right = find_table(second, workspace)
     if left.key != right.key:
         raise ConfigError(
             f"{first} has the key {left.key}, {second} has {right.key}. Name two tables of the "
             "same kind"
         )
+
     differences = list(compare_facts(left.record, right.record))
     differences += compare_rows("rows", left, right)
     if "plan" in left.record.metadata and "plan" in right.record.metadata:
-        plans = (
-            replace(table, key="row", files=tuple(table.record.metadata["plan"]))
-            for table in (left, right)
-        )
-        differences += compare_rows("rows of the plan", *plans)
+        # Packs also have a plan, which assigns the documents to them.
+        left_plan = replace(left, key="row", files=tuple(left.record.metadata["plan"]))
+        right_plan = replace(right, key="row", files=tuple(right.record.metadata["plan"]))
+        differences += compare_rows("rows of the plan", left_plan, right_plan)
+
     print(f"{first} and {second}: {'different' if differences else 'equal'}")
     for line in differences:
         print(f"  {line}")
@@ -67,29 +70,36 @@ def find_table(name: str, workspace: str) -> StoredTable:
 
     Raises ConfigError if it does not exist.
     """
-    words = name.rstrip("/").split("/")
     candidates = [(workspace, name), (workspace, Tables.PACKS.of(name))]
-    for depth in range(min(MAX_DEPTH, len(words) - 1), 0, -1):
-        candidates.append(("/".join(words[:-depth]) or os.sep, "/".join(words[-depth:])))
+    # In a path, it is unknown where the workspace ends and the table begins, so try each split.
+    segments = name.rstrip("/").split("/")
+    for depth in range(min(MAX_DEPTH, len(segments) - 1), 0, -1):
+        root = "/".join(segments[:-depth]) or os.sep
+        table = "/".join(segments[-depth:])
+        candidates.append((root, table))
+
     for root, table in candidates:
         storage = Storage(root)
         record = records.load_record(storage, table)
         if record is not None and record.table == table:
-            files = tuple(record.path(part) for part in range(len(record.parts)))
-            return StoredTable(storage, record, record.key, files)
+            return StoredTable(storage, record, record.key, tuple(record.paths()))
     raise ConfigError(f"{name} is neither a table of the workspace {workspace} nor a table's path")
 
 
 def compare_facts(left: TableRecord, right: TableRecord) -> Iterator[str]:
-    """Yield the metadata that differ, except for file names and versions, which always do."""
+    """Yield a line per metadata value that differs, except file names and versions."""
     for name in sorted(left.metadata.keys() | right.metadata.keys()):
-        values = left.metadata.get(name), right.metadata.get(name)
-        if values[0] != values[1] and name not in ("plan", "components", "tokens_version"):
-            yield f"{name}: {values[0]} and {values[1]}"
+        left_value = left.metadata.get(name)
+        right_value = right.metadata.get(name)
+        if left_value != right_value and name not in ("plan", "components", "tokens_version"):
+            yield f"{name}: {left_value} and {right_value}"
 
 
 def compare_rows(label: str, left: StoredTable, right: StoredTable) -> list[str]:
-    """Return what differs between the rows of two tables with the same key; [] if nothing does."""
+    """Return a line for each kind of difference between two tables, whose rows are joined by key.
+
+    ``label`` is what the lines call the rows. The list is empty if the tables are equal.
+    """
     with (
         catalog.connect(left.storage, views=False) as con,
         catalog.connect(right.storage, views=False) as right_con,
@@ -97,11 +107,14 @@ def compare_rows(label: str, left: StoredTable, right: StoredTable) -> list[str]
         left_columns = con.sql(f"FROM {left.scan} LIMIT 0").columns
         right_columns = right_con.sql(f"FROM {right.scan} LIMIT 0").columns
         common = [name for name in left_columns if name in right_columns and name != left.key]
+
+        # The SQL tables `a` and `b` get a hash of each value in the left and the right table.
         hashes = "".join(f", hash({quote(name)}) AS {quote(name)}" for name in common)
         hashed = f"SELECT {quote(left.key)} AS key{hashes} FROM "
         con.execute(f"CREATE TABLE a AS {hashed} {left.scan}")
         _copy_rows(right_con, f"{hashed} {right.scan}", con, "b")
-        num_left, num_right, left_example, right_example = con.execute("""
+
+        num_only_left, num_only_right, left_example, right_example = con.execute("""
             SELECT
                 count(*) FILTER (b.key IS NULL),
                 count(*) FILTER (a.key IS NULL),
@@ -110,21 +123,25 @@ def compare_rows(label: str, left: StoredTable, right: StoredTable) -> list[str]
             FROM a
             FULL JOIN b ON a.key = b.key
         """).fetchall()[0]
-        counts = "".join(f", count(*) FILTER (a.{quote(c)} <> b.{quote(c)})" for c in common)
+
+        counts = "".join(
+            f", count(*) FILTER (a.{quote(name)} <> b.{quote(name)})" for name in common
+        )
         [(num_common, *num_changed)] = con.execute(
             f"SELECT count(*) {counts} FROM a JOIN b USING (key)"
         ).fetchall()
-        changed = {name: n for name, n in zip(common, num_changed, strict=True) if n}
+        changed = {name: count for name, count in zip(common, num_changed, strict=True) if count}
 
         lines = []
-        for place, count, example, columns, others in (
-            ("first", num_left, left_example, left_columns, right_columns),
-            ("second", num_right, right_example, right_columns, left_columns),
+        for side, count, example, columns, others in (
+            ("first", num_only_left, left_example, left_columns, right_columns),
+            ("second", num_only_right, right_example, right_columns, left_columns),
         ):
             if count:
-                lines.append(f"{label} only in the {place}: {count:,}, for example {example}")
-            if only := [name for name in columns if name not in others]:
-                lines.append(f"columns only in the {place}: {', '.join(only)}")
+                lines.append(f"{label} only in the {side}: {count:,}, for example {example}")
+            extra_columns = [name for name in columns if name not in others]
+            if extra_columns:
+                lines.append(f"columns only in the {side}: {', '.join(extra_columns)}")
         for name, count in changed.items():
             lines.append(f"{name} differs in {count:,} of {num_common:,} {label}")
         if Tables.TOKENS.includes(left.record.table) and "segments" in changed:
@@ -135,7 +152,7 @@ def compare_rows(label: str, left: StoredTable, right: StoredTable) -> list[str]
 def _copy_rows(
     source: duckdb.DuckDBPyConnection, query: str, target: duckdb.DuckDBPyConnection, table: str
 ) -> None:
-    """Create ``table`` from a query of another workspace's connection, in batches."""
+    """Stream the result of a query from one DuckDB connection into a new table of another."""
     target.register("batches", source.sql(query).to_arrow_reader(BATCH_ROWS))
     target.execute(f"CREATE TABLE {table} AS FROM batches")
     target.unregister("batches")
@@ -147,7 +164,11 @@ def _compare_token_values(
     left: StoredTable,
     right: StoredTable,
 ) -> Iterator[str]:
-    """Yield how many text ids and codes differ in the documents whose segments differ."""
+    """Yield how many text ids and image codes differ between two token tables.
+
+    Only the changed documents are read. They are found with the hash tables ``a`` and ``b``, which
+    `compare_rows` has created in ``con``.
+    """
     changed = "SELECT key FROM a JOIN b USING (key) WHERE a.segments <> b.segments"
     _copy_rows(con, changed, right_con, "changed")
     rows = f"SELECT {quote(left.key)} AS key, segments FROM"

@@ -35,7 +35,7 @@ from nextscale.pipelines.phases.pack.selection import count_repeats, scan_docume
 from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
 
 MAX_ERRORS_SHOWN = 20
-SAMPLE_SIZE = 1_000  # documents that are compared in full
+SAMPLE_SIZE = 1_000  # This many documents are compared with their tokens in full.
 COMPARE_WITH_INDEX = """
     WITH planned AS (
         SELECT
@@ -67,7 +67,7 @@ COMPARE_WITH_INDEX = """
     ORDER BY pack
 """
 
-# A quota may leave out documents, so that only surplus repeats are errors there.
+# A token quota may leave out documents. With a quota, only surplus repeats are therefore errors.
 COMPARE_WITH_TOKENS = """
     WITH planned AS (
         SELECT component, part, token_row, doc_id, count(*) FILTER (piece = 0) AS repeats
@@ -92,7 +92,9 @@ COMPARE_WITH_TOKENS = """
 """
 
 FIND_UNPACKED = """
-    WITH planned AS (SELECT doc_id, count(*) FILTER (piece = 0) AS repeats FROM plan GROUP BY doc_id)
+    WITH planned AS (
+        SELECT doc_id, count(*) FILTER (piece = 0) AS repeats FROM plan GROUP BY doc_id
+    )
     SELECT if(
         planned.repeats IS NULL,
         format('document {}: it is not in any pack', doc_id),
@@ -113,7 +115,14 @@ def verify_packs(
 ) -> int:
     """Print the errors of ``packs/<name>`` and return the exit status: 1 if there are any, else 0.
 
-    Raises ConfigError if the packs do not exist or if their inputs have changed since.
+    Args:
+        name: The name of the packs, with or without ``packs/``.
+        workspace: The workspace's folder or S3 prefix.
+        ray_address: The address of a Ray cluster to run on. By default, this machine is used.
+        num_cpus: The number of CPUs to use on this machine.
+
+    Raises:
+        ConfigError: The packs do not exist, or their inputs have changed since they were written.
     """
     storage = Storage(workspace)
     phase = load_phase(storage, name)
@@ -122,6 +131,7 @@ def verify_packs(
         errors = find_errors(storage, phase, checked)
         shown = list(itertools.islice(errors, MAX_ERRORS_SHOWN))
         num_hidden = sum(1 for _ in errors)
+
     if not shown:
         shards = "1 shard" if checked["shards"] == 1 else f"{checked['shards']:,} shards"
         print(f"{phase.table}: no errors found")
@@ -132,6 +142,7 @@ def verify_packs(
         else:
             print("  the documents of appended or purged packs were not compared with their tokens")
         return 0
+
     print(f"{phase.table}: {len(shown) + num_hidden:,} errors")
     for error in shown:
         print(f"  {error}")
@@ -147,14 +158,22 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
     """
     table = Tables.PACKS.of(Tables.PACKS.name_in(name))
     record, run = load_run(storage, table)
-    config, components = run["config"], []
+    config = run["config"]
+
+    def load_tables(names: Sequence[str]) -> tuple[records.TableRecord, ...]:
+        return tuple(load_existing(storage, name) for name in names)
+
+    components = []
     for component in config["components"]:
-        tokens, *variants = (load_existing(storage, path) for path in component.pop("tables"))
-        decisions = tuple(load_existing(storage, path) for path in component.pop("decisions"))
-        settings = component | {"tasks": tuple(component["tasks"]), "decisions": decisions}
-        for key in ("held_out", "where"):
-            settings[key] = tuple(load_existing(storage, t) for t in component.get(key, ()))
+        tokens, *variants = load_tables(component.pop("tables"))
+        settings = component | {
+            "tasks": tuple(component["tasks"]),
+            "decisions": load_tables(component["decisions"]),
+            "held_out": load_tables(component.get("held_out", ())),
+            "where": load_tables(component.get("where", ())),
+        }
         components.append(PackComponent(tokens=tokens, noise_variants=tuple(variants), **settings))
+
     phase = PackPhase(
         Tables.PACKS.name_in(table),
         tuple(components),
@@ -167,7 +186,7 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         inputs = ", ".join(sorted({record.table for record in phase.inputs}))
         raise ConfigError(
             f"{table} is out of date: at least one of its inputs has changed ({inputs}). Run "
-            "`nextscale pack` or `nextscale pack`"
+            "`nextscale pack`"
         )
     return phase
 
@@ -183,25 +202,28 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
     except PackError as error:
         yield str(error)
         return
+
     is_intact = True
     for message in itertools.chain(
         check_tokenizer(storage, packs.metadata, phase), check_shards(packs, checked)
     ):
         is_intact = False
         yield message
+
     try:
         with catalog.connect(storage, views=False) as con:
             is_appended = create_views(con, storage, phase)
-            for message in compare_plan(con, phase, is_appended):
+            for message in compare_plan(con, phase, is_appended=is_appended):
                 is_intact = False
                 yield message
             # The tokens of appended and purged packs may have changed since.
             is_compared = is_intact and not is_appended
             sample = sample_plan(con, SAMPLE_SIZE, phase.packing.seed) if is_compared else []
-    except duckdb.Error as error:  # DuckDB 2.0.1 raises this base class for a damaged footer
+    except duckdb.Error as error:  # DuckDB 2.0.1 raises this base class for a damaged footer.
         reason = " ".join(str(error).split())
         yield f"{phase.table}: cannot read the plan or the tokens: {reason}"
         return
+
     checked["documents"] += len(sample)
     num_codes = packs.metadata.num_codes
     groups = _group_by_file(phase, sample)
@@ -211,17 +233,18 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
 
 
 def check_tokenizer(storage: Storage, metadata: PackMetadata, phase: PackPhase) -> Iterator[str]:
-    """Yield an error for each tokens table of another tokenizer, vocabulary or level."""
-    for table in (table for component in phase.components for table in component.tables):
-        for name in find_differences(storage, table, vars(metadata)):
-            yield (
-                f"{phase.table} has {name} {getattr(metadata, name)}, but {table.table} has "
-                f"{table.metadata[name]}"
-            )
+    """Yield an error if a token table's tokenizer, vocabulary or level differs from the packs'."""
+    for component in phase.components:
+        for table in component.tables:
+            for name in find_differences(storage, table, vars(metadata)):
+                yield (
+                    f"{phase.table} has {name} {getattr(metadata, name)}, but {table.table} has "
+                    f"{table.metadata[name]}"
+                )
 
 
 def check_shards(packs: Packs, checked: Counter[str]) -> Iterator[str]:
-    """Yield the errors of all shards; each is read once, in its own task."""
+    """Verify all shards in parallel, yield their errors, and add their counts to ``checked``."""
     num_shards = len(packs.shards)
     checked.update(shards=num_shards, packs=packs.num_packs)
     progress = Progress("verify", num_shards, "shards")
@@ -234,7 +257,10 @@ def check_shards(packs: Packs, checked: Counter[str]) -> Iterator[str]:
 
 
 def check_shard(storage: Storage, shard: str, index: Sequence[dict[str, Any]]) -> list[str]:
-    """Return an error for each pack of a shard whose checksum differs from its row of the index."""
+    """Return an error for each pack in a shard that is truncated or has a wrong checksum.
+
+    ``index`` contains the shard's rows of the pack index. A missing shard gives a single error.
+    """
     if not SHARD_NAME.fullmatch(shard) or not storage.exists(shard):
         return [f"shard {shard}: missing"]
     data = storage.read(shard)
@@ -251,10 +277,14 @@ def check_shard(storage: Storage, shard: str, index: Sequence[dict[str, Any]]) -
 def compare_documents(
     storage: Storage, folder: Storage, num_codes: int, tokens: str, rows: Sequence[dict[str, Any]]
 ) -> list[str]:
-    """Compare packed documents with their rows of the file ``tokens``; return the differences.
+    """Compare packed documents with the tokens that they came from, and return the differences.
 
-    ``rows`` are rows of the plan with the shard, offset and length of their pack in ``folder``;
-    ``num_codes`` is the size of the tokenizer's codebook, which no code may exceed.
+    Args:
+        storage: The workspace.
+        folder: The folder with the shards of the packs.
+        num_codes: The size of the tokenizer's codebook, which no code may exceed.
+        tokens: The path of the Parquet file with the documents' tokens.
+        rows: The documents' rows of the packing plan, with the byte ranges of their packs.
     """
     errors = []
     try:
@@ -264,11 +294,11 @@ def compare_documents(
         for row, document in zip(rows, documents, strict=True):
             data = folder.read(row["shard"], row["offset"], row["length"])
             packed = decode_documents(split_members(data, row["pack"]))[row["position"]]
-            selection = row["first_segment"], row["num_segments"], row["without_text"]
-            selected = document.slice(*selection)
-            actual, expected = (
-                encode_documents([each_document], num_codes) for each_document in (packed, selected)
+            selected = document.slice(
+                row["first_segment"], row["num_segments"], row["without_text"]
             )
+            actual = encode_documents([packed], num_codes)
+            expected = encode_documents([selected], num_codes)
             different = [name for name in expected if actual[name] != expected[name]]
             if different:
                 errors.append(
@@ -283,9 +313,10 @@ def compare_documents(
 def _group_by_file(
     phase: PackPhase, rows: list[dict[str, Any]]
 ) -> Iterator[tuple[str, list[dict[str, Any]]]]:
-    """Group rows of the plan by the file that contains their tokens."""
+    """Group rows of the packing plan by the file that contains their tokens."""
 
     def tokens_file(row: dict[str, Any]) -> str:
+        # The repeats of a document use the noise variants in turn.
         tables = phase.components[row["component"]].tables
         return tables[row["repeat"] % len(tables)].path(row["part"])
 
@@ -294,7 +325,7 @@ def _group_by_file(
 
 
 def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPhase) -> bool:
-    """Create the views ``plan``, ``packs`` (the index) and ``documents`` (see `_documents`).
+    """Create the SQL views ``plan``, ``packs`` (the index) and ``documents`` (what is expected).
 
     Returns whether the packs were written from several versions of the tokens or the decisions.
     """
@@ -302,21 +333,28 @@ def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPh
     assert record is not None
     con.execute(f"CREATE VIEW plan AS FROM {scan_files(storage, record.metadata['plan'])}")
     con.execute(f"CREATE VIEW packs AS FROM {scan(storage, record)}")
-    selects = [_documents(con, storage, *item) for item in enumerate(phase.components)]
+    selects = [
+        _documents(con, storage, number, component)
+        for number, component in enumerate(phase.components)
+    ]
     con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
+
     planned = [component["versions"] for component in record.metadata["components"]]
-    current = [[table.version for table in component.tables] for component in phase.components]
+    current = []
+    for component in phase.components:
+        current.append([table.version for table in component.tables])
     has_lost_repeats = record.metadata.get("purged") and record.metadata.get("num_purges")
     has_other_decisions = bool(has_lost_repeats or record.metadata.get("num_outdated"))
     return len(record.parts) > 1 or planned != current or has_other_decisions
 
 
 def compare_plan(
-    con: duckdb.DuckDBPyConnection, phase: PackPhase, is_appended: bool
+    con: duckdb.DuckDBPyConnection, phase: PackPhase, *, is_appended: bool
 ) -> Iterator[str]:
-    """Yield an error for each difference between the plan and the index, or the tokens.
+    """Yield an error wherever the packing plan disagrees with the pack index or the tokens.
 
-    If packs were written from several versions of the tokens, only missing repeats are errors.
+    ``is_appended`` means that the packs were written from several versions of the tokens. They may
+    then contain documents that no longer exist, so only missing repeats are errors.
     """
     has_quota = len(phase.components) > 1 or phase.num_tokens is not None
     compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS
@@ -325,12 +363,12 @@ def compare_plan(
         (compare_with_tokens, {"has_quota": has_quota}),
     ):
         result = con.execute(query, parameters)
-        while row := result.fetchone():
-            yield row[0]
+        for (message,) in iter(result.fetchone, None):
+            yield message
 
 
 def sample_plan(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> list[dict[str, Any]]:
-    """Return ``size`` packed rows of the plan with the shard, offset and length of their packs."""
+    """Draw ``size`` random rows of the packing plan, each with the byte range of its pack."""
     rows = con.sql(f"""
         SELECT plan.*, packs.shard, packs."offset", packs.length
         FROM plan
@@ -344,7 +382,7 @@ def sample_plan(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> list[di
 def _documents(
     con: duckdb.DuckDBPyConnection, storage: Storage, number: int, component: PackComponent
 ) -> str:
-    """Return SQL for the documents of a component, with the number of repeats over all epochs."""
+    """Return SQL for the documents of a mixture's component, with their repeats over all epochs."""
     count_repeats(con, storage, component, number)
     return f"""
         SELECT

@@ -221,7 +221,7 @@ def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
         return str([recipe.storage.read_table(path)["text"].to_pylist() for path in paths])
 
     assert "sharp" in stored_answers()
-    forget(recipe, select_samples(recipe.storage, "clear = 5", [], False))
+    forget(recipe, select_samples(recipe.storage, "clear = 5", [], with_copies=False))
     assert "sharp" not in stored_answers()
     assert "dark" in stored_answers()
 
@@ -259,7 +259,7 @@ def test_images_are_generated_from_a_table_of_captions(
     answers.clear()  # the server would fail now
     check(recipe)
     curate(recipe, run=materialize)
-    forget(recipe, select_samples(recipe.storage, "caption = 'a cat'", [], False))
+    forget(recipe, select_samples(recipe.storage, "caption = 'a cat'", [], with_copies=False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
     is_cup = [hashlib.sha256(image).hexdigest() == hashes["a cup"] for image in images]
     assert [image[:1000] in media for image in images] == is_cup

@@ -110,7 +110,7 @@ def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) 
 
     # A removed image is overwritten, although it shares a file with others, and so are copies.
     recipe.storage.write(f"media/{2:032x}.bin", (photos / "chelsea.png").read_bytes())
-    forget(recipe, select_samples(recipe.storage, "caption = 'A cat.'", [], False))
+    forget(recipe, select_samples(recipe.storage, "caption = 'A cat.'", [], with_copies=False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
     cup, cat = ((photos / name).read_bytes() for name in ("coffee.png", "chelsea.png"))
     assert cup in media

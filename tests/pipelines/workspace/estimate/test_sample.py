@@ -70,7 +70,7 @@ def test_a_large_source_is_not_indexed_as_a_whole(
 
 def test_sampling_every_row_leaves_no_error(tmp_path: Path) -> None:
     sample = sample_sources([write_tars(tmp_path / "tars", [5] * 30)], 1_000, 0)
-    assert (len(sample.ids), sample.share) == (150, 1)
+    assert (len(sample.ids), sample.fraction) == (150, 1)
     assert num_captions(sample) == (75, 75, 75)
 
 

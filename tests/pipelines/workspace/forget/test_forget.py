@@ -105,7 +105,7 @@ def test_forget(recipe_file, update, images, capsys):
     storage = load_recipe(recipe_file).storage
     names = ["samples", "scores", "decisions", "captions", "documents", "tokens"]
     before = {name: rows(storage, f"SELECT count(*) FROM {name}")[0][0] for name in names}
-    removal = select_samples(storage, ANNA, [], False)
+    removal = select_samples(storage, ANNA, [], with_copies=False)
     assert len(removal.samples) == 2
     found = {path.partition("/")[0] for path in find_remains(storage, removal)}
     assert found >= {*names} - {"scores"} | {"packs", "duplicates"}
@@ -215,7 +215,7 @@ sources:
 """)
     recipe = load_recipe(path)
     curate(recipe)
-    removal = select_samples(recipe.storage, "source = 'a'", [], False)
+    removal = select_samples(recipe.storage, "source = 'a'", [], with_copies=False)
     recipe.storage.write("rows.json", json.dumps({"key": other}).encode())
     assert main(["forget", str(path), "--where", "source = 'a'", "--verify"]) == 0
     recipe.storage.write("rows.json", json.dumps([other, f"{tmp_path}/a/2.jpg"]).encode())
@@ -235,9 +235,9 @@ def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
     assert load_pending(storage) is None
     with leases.hold(storage, leases.REMOVAL, "", pytest.fail):
         assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
-    alone = select_samples(storage, ANNA, [], False)
+    alone = select_samples(storage, ANNA, [], with_copies=False)
     assert len(alone.hashes) == 2
-    assert len(select_samples(storage, ANNA, [], True).samples) == 3
+    assert len(select_samples(storage, ANNA, [], with_copies=True).samples) == 3
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
 
 
@@ -271,7 +271,7 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
     update()
     storage = load_recipe(recipe_file).storage
-    removal = select_samples(storage, ANNA, [], False)
+    removal = select_samples(storage, ANNA, [], with_copies=False)
     max((images / "anna").glob("*.[jp][pn]g")).unlink()
     update()
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
@@ -335,7 +335,7 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
 def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
     update()
     storage = load_recipe(recipe_file).storage
-    select_samples(storage, ANNA, [], False).save(storage)
+    select_samples(storage, ANNA, [], with_copies=False).save(storage)
     assert main(["status", recipe_file]) == 0
     assert "is not finished" in capsys.readouterr().out
     assert main(["pack", recipe_file]) == 2
@@ -438,7 +438,7 @@ def test_an_interrupted_removal(recipe_file, update, monkeypatch):
     """Stop before every write and deletion, and resume."""
     update()
     recipe = load_recipe(recipe_file)
-    removal = select_samples(recipe.storage, ANNA, [], False)
+    removal = select_samples(recipe.storage, ANNA, [], with_copies=False)
     saved = recipe.storage.path() + "-saved"
     shutil.copytree(recipe.workspace, saved)
 

@@ -128,7 +128,7 @@ def update():
 
 def forget_and_search(storage, where, kinds):
     """The complete search finds the samples in these folders before, and nowhere afterwards."""
-    removal = select_samples(storage, where, [], False)
+    removal = select_samples(storage, where, [], with_copies=False)
     assert {path.partition("/")[0] for path in find_remains(storage, removal)} >= kinds
     assert main(["forget", "d.yaml", "--where", where]) == 0
     assert find_remains(storage, removal) == []
@@ -214,7 +214,7 @@ def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
         add_conversation(name, None)
     update()
     export_dataset(nextscale.load_recipe("d.yaml"))
-    removal = select_samples(storage, "table_row = 'a.jsonl#0'", [], False)
+    removal = select_samples(storage, "table_row = 'a.jsonl#0'", [], with_copies=False)
     answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
     answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in removal.samples})
 
@@ -275,7 +275,9 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     recipe = write_recipe("text", pack={"packing": {"tokens_per_pack": 4096}})
     storage, root = recipe.storage, f"{recipe.storage.root}/"
     update()
-    remains = find_remains(storage, select_samples(storage, "table_row = 'c.jsonl#0'", [], False))
+    remains = find_remains(
+        storage, select_samples(storage, "table_row = 'c.jsonl#0'", [], with_copies=False)
+    )
     before = {path: (size, version) for path, size, version in storage.find()}
     read, whole, originals = Counter(), set(), (Storage.read, Storage.read_table)
 
