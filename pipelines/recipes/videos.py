@@ -40,7 +40,7 @@ class Clips:
 
     # Cuts videos into clips where the scene changes. With null, each file or time span is one clip.
     shots: Shots | None = None
-    probe: ClipProbe = field(default_factory=ClipProbe)  # Which frames are decoded for scoring.
+    probe: ClipProbe = field(default_factory=ClipProbe)  # How frames are decoded for scoring.
     # Maps a score column to a metadata key with precomputed scores. Only the clips without such a
     # value are scored.
     given: dict[str, str] = field(default_factory=dict)
@@ -94,7 +94,7 @@ class VideoRecipe(Recipe):
 
     scores: tuple[ScoreGroup, ...] = field(default_factory=default_scores)
     clips: Clips = field(default_factory=Clips)  # How videos are cut into clips and decoded.
-    frames: Frames = field(default_factory=Frames)  # Which frames of a clip enter its document.
+    frames: Frames = field(default_factory=Frames)  # How the frames of a document are chosen.
     # Where the texts come from that describe what happens between a clip's frames.
     transitions: TransitionTexts = field(default_factory=TransitionTexts)
     # The resolution and quality at which documents store their frames.
