@@ -1,11 +1,15 @@
-"""Find the rows that end their process, while all other units continue with full batches.
+"""Isolate the rows that crash their worker, while all other units continue with full batches.
 
-Ray repeats the task of a process that has died. Workers note on the `Board` what they are
-computing, so that a repeated task knows how often it has crashed:
+Ray retries the task of a process that has died. Workers register their work on the `Board`, so that
+a retried task knows how often it has crashed:
 
 1. After `MAX_CRASHES`, the task returns its units as *postponed*, and the other tasks continue.
-2. `Rounds` later sends these units again as *watched*. Their workers note each batch, and divide
-   only those that crash, until a single row fails (`UnitWorker._load_watched`).
+2. `Rounds` sends the postponed units again at the end, as *watched* units that run in one stage.
+   Their workers register each batch, and split the batches that crash until a single row fails
+   (`UnitWorker._load_watched`).
+
+If most units crash and smaller batches help, the rest of the phase runs in one stage with smaller
+batches.
 """
 
 from collections import Counter
@@ -17,26 +21,28 @@ from nextscale.infra.errors import WorkerError
 from nextscale.pipelines.engine.progress import ProgressBoard
 from nextscale.pipelines.engine.reuse import Job
 
-MAX_CRASHES = 2  # of a task. The first may have another reason, such as a node that has left
-MAX_ROW_CRASHES = 3  # of processes that compute only this row
-MIN_CRASHED_ROWS = 8  # before `check_crashed_rows` can stop a phase
-PIECES = 8  # of a batch that has crashed
-SPARE_CRASHES = 3  # that `Rounds` tolerates in addition to one of each worker
+# A task is postponed after this many crashes. A single crash may only mean that a node has left.
+MAX_CRASHES = 2
+MAX_ROW_CRASHES = 3  # A row fails after it has crashed this many processes on its own.
+MIN_CRASHED_ROWS = 8  # Fewer crashed rows never stop a phase.
+PIECES = 8  # A batch that has crashed is split into about this many smaller batches.
+SPARE_CRASHES = 3  # `Rounds` tolerates one crash per worker, and this many more.
 
 
 class Board(ProgressBoard):
-    """The actor that also counts the attempts that workers have begun and not ended."""
+    """The progress actor, which also counts crashes: attempts that began but never ended."""
 
     def __init__(self) -> None:
         super().__init__()
         self.attempts: Counter[Hashable] = Counter()
 
     def begin(self, key: Hashable) -> int:
-        """Return how many processes have died in earlier attempts of this work."""
+        """Register an attempt at the work ``key``, and return how many earlier attempts crashed."""
         self.attempts[key] += 1
         return self.attempts[key] - 1
 
     def end(self, key: Hashable) -> None:
+        """Register that an attempt at the work ``key`` has ended without a crash."""
         self.attempts[key] -= 1
         if self.attempts[key] <= 0:
             del self.attempts[key]
@@ -53,51 +59,74 @@ def check_crashed_rows(job: Job, num_crashed: int, num_rows: int) -> None:
 
 
 class Rounds:
-    """Chooses the units of each Ray dataset of a phase: postponed units are last.
+    """Divides the units of a phase into rounds, each of which runs as one Ray dataset.
 
-    If most tasks crash, a round ends early, so that the watched units show the reason. If most of
-    these only need smaller batches, all remaining units get them.
+    Postponed units run last. If most tasks crash, a round ends early, so that the watched units
+    reveal the cause. If most watched units only need smaller batches, all remaining units get
+    smaller batches.
     """
 
     def __init__(self, job: Job, units: list[dict[str, Any]], num_workers: int) -> None:
-        self.job, self.batch_rows = job, job.phase.pool.batch_rows
+        self.job = job
+        self.batch_rows = job.phase.pool.batch_rows
         self.waiting = {unit["number"]: unit for unit in units}
         self.postponed: dict[int, dict[str, Any]] = {}
-        self.is_watched = False  # whether the round computes postponed units
-        self.num_rows = self.num_crashed = 0  # of finished units
-        # Recent units with this problem, minus those without it. A lost node stays below the limit.
+        self.is_watched = False  # Whether the current round computes postponed units.
+        self.num_rows = 0  # The number of rows in finished units.
+        self.num_crashed = 0  # How many of the finished rows have crashed their worker.
+        # For each problem, how many more recent units had it than did not. The crashes from one
+        # lost node stay below the limit.
         self.excess = {"postponed": 0, "too large": 0}
         self.limits = dict.fromkeys(self.excess, num_workers + SPARE_CRASHES)
 
     def start(self, max_units: int | None) -> list[dict[str, Any]]:
-        """Return the units of the next round."""
+        """Return up to ``max_units`` units for the next round, or all if it is None.
+
+        Units that were postponed after crashes run when no others wait, or when `add` has switched
+        to them early.
+        """
         self.is_watched = bool(self.postponed) and (self.is_watched or not self.waiting)
-        units = islice((self.postponed if self.is_watched else self.waiting).values(), max_units)
+        queue = self.postponed if self.is_watched else self.waiting
+        units = islice(queue.values(), max_units)
         settings = {"batch_rows": self.batch_rows, "is_watched": self.is_watched}
         return [unit | settings for unit in units]
 
     def add(self, summary: dict[str, Any], units_per_task: int) -> bool:
-        """Note the summary of a unit, and return whether the round must end. Raises WorkerError."""
+        """Register the summary of a returned unit, and return whether to end the round early.
+
+        A round ends if most tasks crash, or if most watched units need smaller batches.
+        ``units_per_task`` is the number of units that one crash affects. Raises WorkerError if most
+        rows crash.
+        """
         number = summary["number"]
-        unit = (self.postponed if self.is_watched else self.waiting).pop(number, None)
+        queue = self.postponed if self.is_watched else self.waiting
+        unit = queue.pop(number, None)
         if summary["is_postponed"] and unit is not None:
             self.postponed[number] = unit
+
         self.num_rows += summary["num_rows"]
         self.num_crashed += sum(error["type"] == "crashed" for error in summary["errors"])
         check_crashed_rows(self.job, self.num_crashed, self.num_rows)
+
         if self.is_watched:
             is_too_large = self.batch_rows > 1 and summary["used"]["smaller_batches"] > 0
-            if must_end := self._is_usual("too large", is_too_large, 1):
+            must_end = self._track_problem("too large", is_too_large, units_per_task=1)
+            if must_end:
                 self.batch_rows = max(1, self.batch_rows // PIECES)
-                self.waiting, self.postponed = self.postponed | self.waiting, {}
-        elif must_end := self._is_usual("postponed", summary["is_postponed"], units_per_task):
-            self.is_watched = True
-            self.limits["postponed"] *= 2  # each round loads the models again, so they must be few
+                self.waiting = self.postponed | self.waiting
+                self.postponed = {}
+        else:
+            must_end = self._track_problem("postponed", summary["is_postponed"], units_per_task)
+            if must_end:
+                self.is_watched = True
+                self.limits["postponed"] *= 2  # Each round reloads the models, so keep rounds few.
         return must_end
 
-    def _is_usual(self, problem: str, is_present: bool, units_per_task: int) -> bool:
-        """Count a unit, and return whether most recent tasks had the problem."""
-        self.excess[problem] = max(0, self.excess[problem] + (1 if is_present else -1))
-        if is_usual := self.excess[problem] > self.limits[problem] * units_per_task:
+    def _track_problem(self, problem: str, is_present: bool, units_per_task: int) -> bool:
+        """Count whether a unit had a problem, and return whether most recent tasks had it."""
+        change = 1 if is_present else -1
+        self.excess[problem] = max(0, self.excess[problem] + change)
+        is_frequent = self.excess[problem] > self.limits[problem] * units_per_task
+        if is_frequent:
             self.excess[problem] = 0
-        return is_usual
+        return is_frequent

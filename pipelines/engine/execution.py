@@ -1,11 +1,18 @@
 """Run a phase: unfinished units -> operators -> unit files -> parts.
 
 Part k of the input becomes part k of the table. Parts that are up to date keep their files. The
-others are cut into units, which run in this process (`in_process`) or on Ray (`on_ray`).
+others reuse the rows whose inputs are unchanged (`reuse`). The remaining rows are cut into units of
+a few hundred rows, which run in this process (`in_process`) or on Ray (`on_ray`). Only the place
+where `UnitWorker` runs differs: units, resuming, budgets, costs and records are shared.
 
 A part with one unit is written by its worker. When all units of a larger part are committed, the
-part is compacted into its file. The completion record is written last, so that an interrupted phase
-resumes where it was, and the bytes do not depend on workers, blocks or unit size.
+part is compacted: its rows are sorted by id and combined into one file. The completion record is
+written last, so that an interrupted phase resumes where it was, and the bytes do not depend on
+workers, blocks or unit size.
+
+The device, ``batch_rows`` and ``num_cpus`` may change the last digits of a network's results. They
+are not in fingerprints, so that tuning never repeats work. A table may therefore contain rows that
+were computed with several such settings.
 """
 
 import logging
@@ -17,6 +24,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import replace
 from functools import lru_cache
+from posixpath import basename
 from typing import Any
 
 from nextscale.infra.store.part_files import PARTS
@@ -44,7 +52,7 @@ from nextscale.pipelines.engine.workers import ADVICE, SIDE_TASKS, FinishedPart,
 
 logger = logging.getLogger(__name__)
 
-REMIND_S = 1.0  # between two checks whether the progress has been silent
+REMIND_S = 1.0  # How often to check whether a progress line is overdue.
 
 
 def run_phase(
@@ -55,50 +63,69 @@ def run_phase(
 ) -> TableRecord:
     """Compute the outdated parts of the phase's table, and return its record.
 
-    With ``retry``, failed rows that match are computed again even if the table is up to date.
-    ``costs`` adds up what the run costs. Raises ConfigError before any work if an operator's
-    columns are missing or a pool does not fit into the session.
+    Args:
+        storage: The workspace.
+        phase: The input, operators and worker pool of the table.
+        retry: Selects failed rows to recompute, even if the table is up to date.
+        costs: An accumulator to which the run's costs are added.
+
+    Raises:
+        ConfigError: If an operator's columns are missing, or the pool does not fit into the
+            session. Both are checked before any work.
     """
     check_columns(phase)
-    fingerprint = phase.fingerprint  # the phase keeps it, so that workers do not hash any weights
+    fingerprint = phase.fingerprint  # The phase caches it, so workers need not hash weights.
     sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
     phase = replace(phase, pool=sized.pool)
-    started, costs = time.time(), costs or RunCosts()
-    units, name = f"{phase.table}/_units", f"costs-{phase.row_spec[:12]}-"
-    file, account = f"{started:.3f}.json", current_account()
-    costs.files = [(storage, f"{units}/{name}{file}")]
-    if account.prices != Prices():
-        costs.files.append((storage, f"{SPENT}/{account.dataset}/{phase.table}/{file}"))
+
+    # Costs are saved during the run, so that they still count after an interruption.
+    started_s = time.time()
+    costs = costs or RunCosts()
+    account = current_account()
+    units_folder = f"{phase.table}/_units"
+    costs_prefix = f"costs-{phase.row_spec[:12]}-"
+    file_name = f"{started_s:.3f}.json"
+    costs.files = [(storage, f"{units_folder}/{costs_prefix}{file_name}")]
+    has_prices = account.prices != Prices()
+    if has_prices:
+        costs.files.append((storage, f"{SPENT}/{account.dataset}/{phase.table}/{file_name}"))
+
     try:
         if phase.prepare is not None:
             phase.prepare(storage, phase, retry)
             costs.add_amounts(take_used())
-            phase = replace(phase, prepare=None)  # workers do not need it
+            phase = replace(phase, prepare=None)  # Workers do not need it.
         job = make_job(storage, phase, retry)
         parts = tuple(_update_parts(job, sized, costs))
-    except BaseException:  # also a user's Ctrl-C
-        costs.add_amounts(take_used())  # of an unfinished `prepare`
+    except BaseException:  # This includes Ctrl-C.
+        costs.add_amounts(take_used())  # Count what an unfinished `prepare` has used.
         costs.save()
         raise
-    if len(costs.files) > 1:
+
+    if has_prices:
         costs.save()
-    saved = [f"{units}/{file}" for file in storage.names(units) if file.startswith(name)]
-    for path in saved:  # by interrupted runs
-        if (storage, path) not in costs.files:
+    cost_files = [
+        f"{units_folder}/{name}"
+        for name in storage.names(units_folder)
+        if name.startswith(costs_prefix)
+    ]
+    for path in cost_files:
+        if (storage, path) not in costs.files:  # An interrupted run has written it.
             costs.add_amounts(storage.read_json(path))
+
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
     if phase.assign_ids is not None:
         record = phase.assign_ids(storage, record, stored(storage, phase))
     else:
         record = with_moves(record, moves_of(*phase.inputs))
     spec = {"operators": phase.operators, **phase.spec}
-    work = {
-        "pool": _size_again(job, sized).resources,
+    run_details = {
+        "pool": _resize_for_ray(job, sized).resources,
         "session": describe_session(),
         **costs.to_dict(retry),
     }
-    record = records.finish(storage, record, spec, phase.inputs, started, work)
-    for path in saved:
+    record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
+    for path in cost_files:
         storage.remove(path)
     return record
 
@@ -106,118 +133,159 @@ def run_phase(
 def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     """Compute the outdated parts, and return all parts of the table in order."""
     existing = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
-    side = SideTasks(job)
+    side_tasks = SideTasks(job)
     parts = {number: job.current(number) for number in range(job.phase.num_parts)}
     outdated = [
         number
         for number, part in parts.items()
         if part is None or (job.retry is not None and part.num_failed)
     ]
-    missing = [number for number in outdated if not is_finished(job.file(number), existing)]
-    row_counts = side.map(workers.count, missing)
-    parts |= {number: job.keep(number) for number, count in row_counts.items() if count is None}
-    to_compute = {number: count for number, count in row_counts.items() if count is not None}
-    finished = _compute_parts(job, side, to_compute, sized, costs)
-    written = [number for number in outdated if number not in row_counts]  # by an interrupted run
-    finished |= side.map(workers.describe_part, written)
+
+    unwritten = [number for number in outdated if not is_finished(job.file(number), existing)]
+    row_counts = side_tasks.map(workers.count, unwritten)
+    to_compute = {}
+    for number, num_rows in row_counts.items():
+        if num_rows is None:  # The previous file has exactly the right rows.
+            parts[number] = job.keep(number)
+        else:
+            to_compute[number] = num_rows
+    finished = _compute_parts(job, side_tasks, to_compute, sized, costs)
+
+    # An interrupted run has already written the other outdated parts.
+    written = [number for number in outdated if number not in row_counts]
+    finished |= side_tasks.map(workers.describe_part, written)
+
     for number, (part, num_retried, num_recovered) in finished.items():
         costs.amounts["rows_retried"] += num_retried
         costs.amounts["rows_recovered"] += num_recovered
         current = parts[number]
         if current is None or current.version != part.version:
             parts[number] = part
-        else:  # a retry that recovers no row leaves the table as it was
+        else:  # A retry that recovers no row leaves the table unchanged.
             job.remove(number)
     return [part for part in parts.values() if part is not None]
 
 
 def _compute_parts(
     job: Job,
-    side: "SideTasks",
+    side_tasks: "SideTasks",
     row_counts: dict[int, int],
     sized: SizedPool,
     costs: RunCosts,
 ) -> dict[int, FinishedPart]:
-    """Compute parts, given the number of rows that each of them needs."""
-    unit_rows = job.phase.pool.unit_rows
-    starts = {part: list(range(0, count, unit_rows)) for part, count in row_counts.items()}
-    started = set(job.storage.names(f"{job.phase.table}/_units"))  # by an interrupted run
-    open_units = {}
-    for part in starts:
-        folder = job.units(part)
-        is_started = folder.rpartition("/")[2] in started
-        committed = set(job.storage.names(folder)) if is_started else set()
-        open_units[part] = [
-            start
-            for start in starts[part]
-            if job.unit_path(part, start).rpartition("/")[2] not in committed
-        ]
+    """Compute the unfinished units of some parts, and combine each part's units into its file.
+
+    ``row_counts`` maps part numbers to the number of rows to compute. Returns the finished parts by
+    number.
+    """
+    pool = job.phase.pool
+    starts = {part: list(range(0, count, pool.unit_rows)) for part, count in row_counts.items()}
+    unfinished_starts = _find_unfinished_units(job, starts)
     finished: dict[int, FinishedPart] = {}
     compactions: deque[tuple[int, Any]] = deque()
 
-    def compact_soon(part: int) -> None:
-        if len(compactions) == side.limit:
-            first, result = compactions.popleft()
-            finished[first] = result.result()
-        result = side.submit(workers.compact, part, starts[part])
+    def start_compaction(part: int) -> None:
+        """Combine a part's units in the background, with a bounded number of parts at once."""
+        if len(compactions) == side_tasks.limit:
+            oldest_part, oldest_future = compactions.popleft()
+            finished[oldest_part] = oldest_future.result()
+        future = side_tasks.submit(workers.compact, part, starts[part])
         if not uses_ray():
-            result.result()  # readers of sources are not made for two threads
-        compactions.append((part, result))
+            future.result()  # Source readers are not thread-safe.
+        compactions.append((part, future))
 
-    for part, open_starts in open_units.items():
-        if not open_starts:
-            compact_soon(part)
-    units = [
-        {
-            "part": part,
-            "start": start,
-            "is_only": len(starts[part]) == 1,
-            "batch_rows": job.phase.pool.batch_rows,
-            # Of the input, at most: a file of a source may contain thousands of samples.
-            "num_rows": min(unit_rows, row_counts[part] - start),
-        }
-        for part, open_starts in open_units.items()
-        for start in open_starts
-    ]
+    units: Units = []
+    for part, part_starts in unfinished_starts.items():
+        if not part_starts:
+            start_compaction(part)
+        for start in part_starts:
+            unit = {
+                "part": part,
+                "start": start,
+                "is_only": len(starts[part]) == 1,
+                "batch_rows": pool.batch_rows,
+                # This counts input rows. One source file may turn into thousands of samples.
+                "num_rows": min(pool.unit_rows, row_counts[part] - start),
+                "number": len(units),
+            }
+            units.append(unit)
+
     if units:
-        units = [unit | {"number": number} for number, unit in enumerate(units)]
-        progress = UnitProgress(job.phase.table, sum(unit["num_rows"] for unit in units))
-        num_open = {part: len(open_starts) for part, open_starts in open_units.items()}
-        num_failed, limit = 0, FailureLimit(job.phase.table, job.phase.pool.max_failed)
-        allowance = Allowance(job.storage, job.phase, costs)
-        summaries, is_reported = _summaries(job, units, sized, allowance, progress), False
-        with repeat(progress.remind, REMIND_S), closing(summaries):
+        units_left = {part: len(part_starts) for part, part_starts in unfinished_starts.items()}
+        with closing(_run_with_progress(job, units, sized, costs)) as summaries:
             for summary in summaries:
-                allowance.add(costs.add(job.phase.pool, summary))
-                if summary["used"]["smaller_batches"] and not is_reported:
-                    logger.warning(f"  {job.phase.table:<28} memory ran out: {ADVICE}")
-                    is_reported = True
-                progress.total += summary["num_rows"] - units[summary["number"]]["num_rows"]
-                if sized.cpu_workers:
-                    progress.note = f"  {busy_fractions(costs.amounts, sized.resources)}"
-                progress.advance(summary["number"], summary["num_rows"])
-                num_failed += summary["num_failed"]
-                limit.add(summary)
                 part = summary["part"]
-                num_open[part] -= 1
-                if summary["is_only"]:
+                units_left[part] -= 1
+                if summary["is_only"]:  # The worker has written the whole part.
                     finished[part] = pickle.loads(summary["finished"])
-                elif not num_open[part]:
-                    compact_soon(part)
-        notes = (
-            f"{num_failed:,} failed" if num_failed else "",
-            advise(costs.amounts, sized.resources),
-        )
-        progress.close(", ".join(filter(None, notes)))
-    finished |= {part: result.result() for part, result in compactions}
+                elif not units_left[part]:
+                    start_compaction(part)
+
+    finished |= {part: future.result() for part, future in compactions}
     return finished
+
+
+def _find_unfinished_units(job: Job, starts: dict[int, list[int]]) -> dict[int, list[int]]:
+    """Return ``starts`` without the units that an interrupted run has already written.
+
+    ``starts`` maps each part's number to the first rows of its units.
+    """
+    existing_folders = set(job.storage.names(f"{job.phase.table}/_units"))
+    unfinished = {}
+    for part, part_starts in starts.items():
+        folder = job.units(part)
+        is_started = basename(folder) in existing_folders
+        committed = set(job.storage.names(folder)) if is_started else set()
+        unfinished[part] = [
+            start for start in part_starts if basename(job.unit_path(part, start)) not in committed
+        ]
+    return unfinished
+
+
+def _run_with_progress(
+    job: Job, units: Units, sized: SizedPool, costs: RunCosts
+) -> Generator[Summary, None, None]:
+    """Run the units and yield their summaries, while tracking progress, costs and failures.
+
+    Raises ConfigError if the budget is spent, or too many rows fail.
+    """
+    table = job.phase.table
+    progress = UnitProgress(table, sum(unit["num_rows"] for unit in units))
+    failure_limit = FailureLimit(table, job.phase.pool.max_failed)
+    allowance = Allowance(job.storage, job.phase, costs)
+    num_failed = 0
+    has_warned = False
+
+    summaries = _summaries(job, units, sized, allowance, progress)
+    with repeat(progress.remind, REMIND_S), closing(summaries):
+        for summary in summaries:
+            amounts = costs.add(job.phase.pool, summary)
+            allowance.add(amounts)
+            if summary["used"]["smaller_batches"] and not has_warned:
+                logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
+                has_warned = True
+
+            expected_rows = units[summary["number"]]["num_rows"]
+            progress.total += summary["num_rows"] - expected_rows
+            if sized.cpu_workers:
+                progress.note = f"  {busy_fractions(costs.amounts, sized.resources)}"
+            progress.advance(summary["number"], summary["num_rows"])
+
+            num_failed += summary["num_failed"]
+            failure_limit.add(summary)
+            yield summary
+
+    failures = f"{num_failed:,} failed" if num_failed else ""
+    advice = advise(costs.amounts, sized.resources)
+    progress.close(", ".join(note for note in (failures, advice) if note))
 
 
 def _summaries(
     job: Job, units: Units, sized: SizedPool, allowance: Allowance, progress: UnitProgress
 ) -> Generator[Summary, None, None]:
     """Run the units, first in this process and then on Ray, and yield the summary of each."""
-    num_done, has_crashed = 0, start_ray_after_crash(job)
+    num_done = 0
+    has_crashed = start_ray_after_crash(job)
     if not uses_ray():
         with closing(run_in_process(job, units, sized.workers, allowance, progress)) as summaries:
             for summary in summaries:
@@ -225,38 +293,46 @@ def _summaries(
                 yield summary
     if num_done < len(units):
         start_ray()
-        from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import
+        from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import.
 
-        yield from run_on_ray(job, units[num_done:], _size_again(job, sized), allowance, progress)
+        yield from run_on_ray(
+            job, units[num_done:], _resize_for_ray(job, sized), allowance, progress
+        )
     if has_crashed:
         job.storage.remove(crash_marker(job))
 
 
-def _size_again(job: Job, sized: SizedPool) -> SizedPool:
-    """Return the pool for the Ray session, if that has started since the pool was sized."""
+def _resize_for_ray(job: Job, sized: SizedPool) -> SizedPool:
+    """Size the worker pool again if Ray has started since it was sized."""
     if sized.is_on_ray or not uses_ray():
         return sized
     return size_pool(f"phase {job.phase.table}", sized.pool, job.phase.operators)
 
 
 class SideTasks:
-    """Counts, compacts and describes the parts of a job, next to the workers."""
+    """Runs the bookkeeping of a phase's parts: counting rows, compacting units, reading metadata.
+
+    The tasks run next to the workers, in threads of this process or in actors of a large cluster.
+    """
 
     def __init__(self, job: Job) -> None:
-        self.job, self.actors = job, []
+        self.job = job
+        self.actors = []
         if uses_ray():
             from nextscale.pipelines.engine.on_ray import side_workers
 
             self.actors = side_workers(job)
-        self.limit = SIDE_TASKS * max(1, len(self.actors))  # of tasks at the same time
+        self.limit = SIDE_TASKS * max(1, len(self.actors))  # The maximum of concurrent tasks.
 
     def submit(self, work: Callable[..., Any], part: int, *arguments: Any) -> "Future[Any]":
+        """Start ``work(job, part, *arguments)`` in an actor or a thread, and return its future."""
         if self.actors:
-            return self.actors[part % len(self.actors)](work, part, *arguments)
+            submit_to_actor = self.actors[part % len(self.actors)]
+            return submit_to_actor(work, part, *arguments)
         return _threads().submit(work, self.job, part, *arguments)
 
     def map(self, work: Callable[..., Any], parts: Sequence[int]) -> dict[int, Any]:
-        """Return the result of each part."""
+        """Return ``work(job, part)`` by part number, with at most `limit` tasks running at once."""
         futures: list[Future[Any]] = []
         for part in parts:
             if len(futures) >= self.limit:
@@ -267,4 +343,5 @@ class SideTasks:
 
 @lru_cache(maxsize=1)
 def _threads() -> ThreadPoolExecutor:
+    """Return the thread pool that the side tasks of all phases share."""
     return ThreadPoolExecutor(SIDE_TASKS)

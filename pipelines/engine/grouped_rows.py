@@ -1,4 +1,4 @@
-"""A file of rows in groups. Two short reads return any group.
+"""A file format for grouped rows, from which any group can be fetched with two short reads.
 
 Parquet is slower for many groups, because every reader reads a footer that describes all of them.
 Layout: [groups + 1] little-endian int64 offsets, then an Arrow stream per group that has rows.
@@ -17,14 +17,23 @@ _OFFSET_BYTES = 8
 def write_groups(
     storage: Storage, path: str, tables: Mapping[int, pa.Table], num_groups: int
 ) -> None:
-    """Write the tables of groups 0 to ``num_groups`` - 1. Groups without a table have no rows."""
+    """Write a file from which `read_group` can read each group separately.
+
+    Args:
+        storage: The workspace.
+        path: The file to write.
+        tables: The rows by group number. Groups without a table are empty.
+        num_groups: The number of groups, which are numbered from 0.
+    """
     streams = [b""] * num_groups
     for group, table in tables.items():
         sink = pa.BufferOutputStream()
         with pa.ipc.new_stream(sink, table.schema) as stream:
             stream.write_table(table)
         streams[group] = sink.getvalue().to_pybytes()
-    lengths = [_OFFSET_BYTES * (num_groups + 1), *map(len, streams)]
+
+    header_bytes = _OFFSET_BYTES * (num_groups + 1)
+    lengths = [header_bytes] + [len(data) for data in streams]
     offsets = np.cumsum(lengths).astype("<i8").tobytes()
     storage.write(path, b"".join([offsets, *streams]))
 

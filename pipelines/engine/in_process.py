@@ -1,7 +1,11 @@
-"""Compute the units of a phase in the calling process, with the code of Ray's workers.
+"""Compute the units of a phase in the calling process, with the same code as Ray's workers.
 
-A row may end this process. A marker in the table's folder shows that to the next run, which uses
-Ray's workers, where such a row only fails.
+The process uses a copy of the operators and the thread limits of one worker, and restores its
+settings after the phase.
+
+A row that crashes the process kills the command. A marker file then remains in the table's
+``_units`` folder, and the next run computes this phase on Ray, where only the row fails. Ctrl-C and
+exceptions remove the marker.
 """
 
 import copy
@@ -32,30 +36,44 @@ logger = logging.getLogger(__name__)
 def run_in_process(
     job: Job, units: Units, num_workers: int, allowance: Allowance, progress: UnitProgress
 ) -> Generator[Summary, None, None]:
-    """Run units in order and yield their summaries, until ``num_workers`` on Ray would be faster.
+    """Run units in order and yield their summaries. Stop early once Ray would be faster.
 
-    Raises ConfigError if units remain when the budget is used.
+    Args:
+        job: The phase and its workspace.
+        units: The units to compute. The caller sends the unfinished ones to Ray.
+        num_workers: How many workers Ray could run in parallel.
+        allowance: Checks the budget before each unit.
+        progress: Receives the number of finished rows after each batch.
+
+    Raises:
+        ConfigError: If the budget is spent while units remain.
     """
-    rows_left, started_s = sum(unit["num_rows"] for unit in units), time.monotonic()
-    # A copy, because operators may keep their models, which must not stay or travel to Ray.
-    worker = UnitWorker(replace(job, phase=copy.deepcopy(job.phase)), progress.advance)
-    with worker.settings, _marked(job):
+    rows_left = sum(unit["num_rows"] for unit in units)
+    started_s = time.monotonic()
+    # Operators may keep their models, which must not outlive the phase or be pickled for Ray.
+    local_job = replace(job, phase=copy.deepcopy(job.phase))
+    worker = UnitWorker(local_job, progress.advance)
+
+    with worker.settings, _hold_crash_marker(job):
         for num_done, unit in enumerate(units, 1):
-            allowance.start_round(1)
-            before_s = time.monotonic()
+            allowance.start_round(num_workers=1)
+            unit_started_s = time.monotonic()
             try:
                 [summary] = worker.run_unit(pa.Table.from_pylist([unit])).to_pylist()
             except PluginError as error:
                 raise with_reproduction(error) from error.__cause__
-            now_s, rows_left = time.monotonic(), rows_left - unit["num_rows"]
+            now_s = time.monotonic()
             yield summary
-            left_s = (now_s - before_s) / unit["num_rows"] * rows_left
-            if is_ray_faster(now_s - started_s, left_s, min(num_workers, len(units) - num_done)):
+
+            rows_left -= unit["num_rows"]
+            seconds_per_row = (now_s - unit_started_s) / unit["num_rows"]
+            usable_workers = min(num_workers, len(units) - num_done)
+            if is_ray_faster(now_s - started_s, seconds_per_row * rows_left, usable_workers):
                 return
 
 
 def start_ray_after_crash(job: Job) -> bool:
-    """Start Ray if an earlier process has died while it computed the job, and return whether."""
+    """Return whether an earlier run died while computing this phase, and start Ray if so."""
     if not job.storage.exists(crash_marker(job)):
         return False
     if not uses_ray():
@@ -68,15 +86,16 @@ def start_ray_after_crash(job: Job) -> bool:
 
 
 def crash_marker(job: Job) -> str:
-    """Return the file that exists while this process computes units."""
+    """Return the path of a file that exists during in-process work, and remains after a crash."""
     return f"{job.phase.table}/_units/in-process-{job.phase.row_spec[:12]}"
 
 
 @contextmanager
-def _marked(job: Job) -> Iterator[None]:
+def _hold_crash_marker(job: Job) -> Iterator[None]:
+    """Keep a marker file while the block runs, so that the next run can detect a crash."""
     job.storage.write(crash_marker(job), b"")
     try:
         yield
-    finally:  # also after Ctrl-C and errors, which are not crashes
-        with suppress(*client_errors(job.storage.root)):  # it must not hide another error
+    finally:  # Ctrl-C and exceptions are not crashes.
+        with suppress(*client_errors(job.storage.root)):  # Do not hide the block's own error.
             job.storage.remove(crash_marker(job))

@@ -9,7 +9,7 @@ from nextscale.infra.tables.accounting import current_account
 from nextscale.pipelines.engine.progress import Progress, repeat
 
 LABELS = ("dataset", "phase")
-# Ray adds the prefix `ray_`, and the suffix `_total` to counters. Keys are those of `RunCosts`.
+# Ray adds the prefix `ray_`, and the suffix `_total` to counters. Keys match `RunCosts.amounts`.
 COUNTERS = {
     amount: Counter(f"nextscale_{name}", description, LABELS)
     for amount, name, description in (
@@ -31,15 +31,16 @@ COUNTERS = {
 FAILED_ROWS = Counter("nextscale_failed_rows", "Failed rows by stage and type", (*LABELS, "reason"))
 ROWS_LEFT = Gauge("nextscale_rows_left", "Rows that a running phase has not finished", LABELS)
 BUDGET = Gauge("nextscale_budget", "Budget of the running recipe", ("dataset",))
-MAX_REASONS = 20  # per phase; custom operators may write any type of error
-REFRESH_S = 5.0  # Ray 2.60 drops a gauge that was not set for two export intervals (20 s)
+MAX_REASONS = 20  # Limits a phase's labels, because custom operators may write any error type.
+REFRESH_S = 5.0  # Ray 2.60 drops a gauge that was not set for two export intervals (20 s).
 
 
 class PhaseMetrics:
-    """Exports the numbers of a phase while the block runs."""
+    """Exports a phase's progress, costs and failures while it is open as a context manager."""
 
     def __init__(self, progress: Progress) -> None:
-        self.progress, self.account = progress, current_account()
+        self.progress = progress
+        self.account = current_account()
         self.labels = {"dataset": self.account.dataset, "phase": progress.label}
         self.reasons: set[str] = set()
         self._refreshing = repeat(self._refresh, REFRESH_S)
@@ -55,10 +56,10 @@ class PhaseMetrics:
         ROWS_LEFT.set(0, self.labels)
 
     def add(self, amounts: Mapping[str, float], errors: Sequence[Mapping[str, str]] = ()) -> None:
-        """Add amounts of `RunCosts` and the errors of failed rows."""
+        """Increase the counters by a unit's resource usage, and count its failed rows by reason."""
         amounts = {**amounts, "cost": self.account.prices.cost(amounts)}
         for name, counter in COUNTERS.items():
-            if amounts[name]:  # a counter rejects 0
+            if amounts[name]:  # Ray's counters reject an increment of 0.
                 counter.inc(amounts[name], self.labels)
         for error in errors:
             reason = f"{error['stage']}:{error['type']}"
@@ -68,6 +69,7 @@ class PhaseMetrics:
             FAILED_ROWS.inc(1, {**self.labels, "reason": reason})
 
     def _refresh(self) -> None:
+        """Set the gauges again, because Ray drops a gauge that is not set regularly."""
         ROWS_LEFT.set(self.progress.total - self.progress.done, self.labels)
         if self.account.prices.budget is not None:
             BUDGET.set(self.account.prices.budget, {"dataset": self.account.dataset})

@@ -5,8 +5,15 @@ One streaming dataset runs over the units that are not committed yet. Each row o
     without GPUs:  from_items(units) -> tasks: load, operators, write
     with GPUs:     from_items(units) -> tasks: load, prepare -> GPU actors: infer -> actors: write
 
-Only summaries return to the driver, when their task ends. Batches are reported to an actor.
-`crashes` describes what happens if processes die.
+With GPUs, a Ray Data block is one unit. Ray Data pauses the first stage when its part of the object
+store is full, and recomputes a block if its process or node dies. Only the last stage writes.
+
+Workers read and write the data themselves. Only summaries return to the driver, when their task
+ends. Finished batches are reported to an actor, the `Board`. `crashes` describes what happens if
+processes die.
+
+Functions receive the job as an object reference inside a list, because Ray would replace a bare
+reference by its value in every call.
 """
 
 import logging
@@ -42,14 +49,18 @@ logger = logging.getLogger(__name__)
 
 # A worker runs its units in about this many tasks, because each costs the driver some milliseconds.
 TASKS_PER_WORKER = 64
-# Units per GPU worker in one Ray dataset, for each of which the driver keeps a block.
+# One Ray dataset has at most this many units per GPU worker, because the driver keeps a block for
+# each unit.
 MAX_STAGED_UNITS = 4096
-# Of a task. Workers handle crashes in their units, so that these limits only end other crashes.
-MAX_RETRIES, MAX_WATCHED_RETRIES = 10, 40
-MAX_LOST_ROUNDS = 4  # that reach such a limit before any unit has returned
-BOARD_S = 60.0  # that a worker waits for the board, which may be starting
-REPORT_S = 1.0  # between two reports of a worker about its batches
-# Smaller sessions have no actors, because threads of this process save the start of another one.
+# How often Ray retries a task. Workers handle the crashes that their units cause, so the limits
+# only matter for other crashes.
+MAX_RETRIES = 10
+MAX_WATCHED_RETRIES = 40
+MAX_LOST_ROUNDS = 4  # A phase fails if this many rounds in a row crash without returning a unit.
+BOARD_TIMEOUT_S = 60.0  # The board actor may still be starting.
+REPORT_INTERVAL_S = 1.0  # How often a worker reports its finished batches.
+CPU_WORKERS_PER_WRITER = 4  # Determines how many actors the last stage may have.
+# Sessions with fewer CPUs use threads of the driver, which saves starting another process.
 CPUS_PER_SIDE_WORKER = 32
 CRASHES = (
     ray.exceptions.ObjectLostError,
@@ -62,17 +73,29 @@ CRASHES = (
 def run_on_ray(
     job: Job, units: Units, sized: SizedPool, allowance: Allowance, progress: UnitProgress
 ) -> Iterator[Summary]:
-    """Run the units and yield the summary of each, with metrics and the progress of batches."""
+    """Run the units on Ray and yield the summary of each, while exporting Prometheus metrics.
+
+    Args:
+        job: The phase and its workspace.
+        units: The units to compute.
+        sized: The number of workers and their resources.
+        allowance: Limits how many units start at once, to stay within the budget.
+        progress: Receives the finished rows that workers report after their batches.
+    """
     board = _start_board(*_session_id())
 
+    phase_id = f"{job.phase.table} {time.time_ns()}"
+
     def read_board() -> None:
-        with suppress(ray.exceptions.RayError):  # summaries also advance the progress
-            for number, num_rows in ray.get(board.take.remote(name), timeout=REPORT_S).items():
+        """Fetch the rows that workers have reported, and advance the progress line."""
+        with suppress(ray.exceptions.RayError):  # Summaries also advance the progress.
+            rows_by_unit = ray.get(board.take.remote(phase_id), timeout=REPORT_INTERVAL_S)
+            for number, num_rows in rows_by_unit.items():
                 progress.advance(number, num_rows)
 
-    name = f"{job.phase.table} {time.time_ns()}"
-    reference = ray.put((job, board, name, code_versions(code_of(job.phase.operators))))
-    with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_S):
+    versions = code_versions(code_of(job.phase.operators))
+    reference = ray.put((job, board, phase_id, versions))
+    with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_INTERVAL_S):
         for summary in _summaries(job, reference, units, sized, allowance):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
             yield summary
@@ -81,28 +104,37 @@ def run_on_ray(
 def _summaries(
     job: Job, reference: ray.ObjectRef, units: Units, sized: SizedPool, allowance: Allowance
 ) -> Iterator[Summary]:
-    """Run the units and yield the summary of each.
+    """Run the units in rounds of one Ray dataset each, and yield the summary of each unit.
 
-    Raises WorkerError if workers keep dying, and ConfigError if units remain when the budget is
-    used.
+    Crashes and a limited budget cause further rounds. ``reference`` points to the job in Ray's
+    object store. Raises WorkerError if workers keep dying, and ConfigError if the budget is spent
+    while units remain.
     """
-    table, pool, num_workers = job.phase.table, job.phase.pool, sized.workers
-    rounds, num_lost = Rounds(job, units, num_workers), 0
+    table = job.phase.table
+    pool = job.phase.pool
+    num_workers = sized.workers
+    rounds = Rounds(job, units, num_workers)
+    num_lost_rounds = 0
+
     while rounds.waiting or rounds.postponed:
-        chosen = rounds.start(allowance.start_round(num_workers))
-        # One process does all the work of a watched row. It also needs less memory than stages.
+        max_units = allowance.start_round(num_workers)
+        round_units = rounds.start(max_units)
+        # After crashes, one process does all the work for a unit. This identifies the row that
+        # crashes, and needs less memory than separate stages.
         is_staged = sized.cpu_workers and rounds.batch_rows == pool.batch_rows
         make_dataset = _staged_dataset if is_staged and not rounds.is_watched else _dataset
         if is_staged or rounds.is_watched:
-            chosen = chosen[: MAX_STAGED_UNITS * num_workers]
-        units_per_task = len(chosen) // _count_tasks(sized, chosen)
+            round_units = round_units[: MAX_STAGED_UNITS * num_workers]
+        units_per_task = len(round_units) // _count_tasks(sized, round_units)
         if is_staged:
-            units_per_task = _units_per_batch(sized, chosen)
+            units_per_task = _units_per_batch(sized, round_units)
         if rounds.is_watched:
-            logger.warning(f"  {table:<28} workers died: repeating {len(chosen):,} of the units")
+            logger.warning(
+                f"  {table:<28} workers died: repeating {len(round_units):,} of the units"
+            )
         try:
-            for summary in make_dataset(sized, reference, chosen).iter_rows():
-                num_lost = 0
+            for summary in make_dataset(sized, reference, round_units).iter_rows():
+                num_lost_rounds = 0
                 for error in summary["errors"]:
                     if error["type"] == "crashed":
                         logger.warning(f"  {table:<28} failed: {error['message']}")
@@ -110,11 +142,11 @@ def _summaries(
                     yield summary
                 if rounds.add(summary, units_per_task):
                     break
-                if allowance.left < 0 and len(chosen) > num_workers:
-                    break  # the units cost more than the earlier ones
+                if allowance.left < 0 and len(round_units) > num_workers:
+                    break  # The units cost more than the earlier ones suggested.
         except CRASHES as error:
-            num_lost += 1
-            if num_lost == MAX_LOST_ROUNDS:
+            num_lost_rounds += 1
+            if num_lost_rounds == MAX_LOST_ROUNDS:
                 raise WorkerError(
                     f"phase {table}: workers keep dying, because native code crashes or memory "
                     "runs out: lower `unit_rows` or `workers` of its pool"
@@ -124,43 +156,50 @@ def _summaries(
                 raise workers.with_reproduction(error.cause) from None
             if isinstance(error.cause, WorkerError):
                 raise WorkerError(str(error.cause).partition("\n")[0]) from None
-            raise error from None  # without the frames of Ray Data
+            raise error from None  # Hide Ray Data's stack frames.
 
 
 def _count_tasks(sized: SizedPool, units: Units) -> int:
-    """Return the number of tasks of `_dataset`. A crash repeats all units of a task."""
-    limit = TASKS_PER_WORKER * (sized.pool.workers or sized.workers)
-    return len(units) if units[0]["is_watched"] else min(len(units), limit)
+    """Return the number of Ray tasks among which `_dataset` divides the units."""
+    if units[0]["is_watched"]:
+        # These units are likely to crash, and a crash repeats all units of a task.
+        return len(units)
+    num_workers = sized.pool.workers or sized.workers
+    return min(len(units), TASKS_PER_WORKER * num_workers)
 
 
 def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
-    """Return the summaries of units that each run in one process."""
-    pool, job = sized.pool, [reference]  # in a list, because Ray would replace the reference
+    """Return a Ray dataset that computes each unit in a single process, and yields summaries."""
+    pool = sized.pool
+    job = [reference]  # Ray would replace a bare reference by its value.
     num_tasks = _count_tasks(sized, units)
     retries = MAX_WATCHED_RETRIES if units[0]["is_watched"] else MAX_RETRIES
     dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
     if not pool.num_gpus:
         return _map_tasks(dataset, _run_units, job, sized, pool.workers, retries)
     options = {"num_cpus": pool.num_cpus, "num_gpus": pool.num_gpus}
-    options["batch_size"] = len(units) // num_tasks  # Ray requires a number for GPUs
+    options["batch_size"] = len(units) // num_tasks  # With GPUs, Ray requires a batch size.
     counts = _count_actors(sized, pool.workers, num_tasks)
     return _map_actors(dataset, _run_units, job, counts, retries, **options)
 
 
 def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.data.Dataset:
-    """Return the summaries of units that pass from CPU tasks to GPU actors, and back.
+    """Return a Ray dataset that prepares units on CPUs, infers on GPUs, and writes on CPUs.
 
     A block is one unit, so that Ray Data's backpressure limits how many are prepared in advance.
     """
-    job, limit = [reference], sized.pool.cpu_workers
+    job = [reference]
     dataset: ray.data.Dataset = ray.data.from_items(units, override_num_blocks=len(units))
-    dataset = _map_tasks(dataset, _prepare_units, job, sized, limit, MAX_RETRIES)
-    together = _units_per_batch(sized, units)
-    options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": together}
+    dataset = _map_tasks(dataset, _prepare_units, job, sized, sized.pool.cpu_workers, MAX_RETRIES)
+
+    units_per_batch = _units_per_batch(sized, units)
+    options = {"num_cpus": 0, "num_gpus": sized.pool.num_gpus, "batch_size": units_per_batch}
     counts = _count_actors(sized, sized.pool.workers, len(units))
     dataset = _map_actors(dataset, _infer_units, job, counts, MAX_RETRIES, **options)
-    # Not tasks, for which Ray Data would keep a share of the CPUs idle.
-    counts = _count_actors(sized, max(sized.workers, sized.cpu_workers // 4), len(units))
+
+    # The last stage uses actors, because Ray Data would keep some CPUs idle for tasks.
+    max_writers = max(sized.workers, sized.cpu_workers // CPU_WORKERS_PER_WRITER)
+    counts = _count_actors(sized, max_writers, len(units))
     return _map_actors(dataset, _finish_units, job, counts, MAX_RETRIES, num_cpus=0, batch_size=1)
 
 
@@ -168,12 +207,17 @@ def _units_per_batch(sized: SizedPool, units: Units) -> int:
     """Return how many units fill a batch of the GPU stage. Small parts have small units."""
     num_rows: int = sum(unit["num_rows"] for unit in units)
     num_units = sized.pool.device_rows * len(units) / max(1, num_rows)
-    # The few rows beyond a large batch would form another one, which is mostly padding.
-    return max(1, int(num_units)) if sized.pool.gpu_batch_rows else math.ceil(num_units)
+    if sized.pool.gpu_batch_rows:
+        # Round down: a few rows beyond a large batch would form a batch that is mostly padding.
+        return max(1, int(num_units))
+    return math.ceil(num_units)
 
 
 def _count_actors(sized: SizedPool, limit: int | None, num_tasks: int) -> tuple[int, int, int]:
-    """Return the minimum, maximum and first number of actors. Nodes may join later."""
+    """Return the minimum, maximum and initial size of an autoscaling actor pool.
+
+    The maximum may exceed the workers that fit now, because nodes may join later.
+    """
     maximum = min(limit or num_tasks, num_tasks)
     return 1, maximum, min(sized.workers, maximum)
 
@@ -186,7 +230,10 @@ def _map_tasks(
     max_workers: int | None,
     max_retries: int,
 ) -> ray.data.Dataset:
-    """Tasks of all phases run in the same processes, which import torch only once."""
+    """Add a stage that calls ``work(units, job)`` in Ray tasks on CPUs.
+
+    Unlike actors, the tasks of all phases share their processes, which import torch only once.
+    """
     with _without_deprecation():
         return dataset.map_batches(
             work,
@@ -196,7 +243,7 @@ def _map_tasks(
             memory=sized.memory_bytes or None,
             max_retries=max_retries,
             batch_format="pyarrow",
-            batch_size=None,  # all units of a task, because each batch costs some milliseconds
+            batch_size=None,  # Pass all units at once, because each batch costs milliseconds.
         )
 
 
@@ -208,13 +255,17 @@ def _map_actors(
     max_retries: int,
     **options: Any,
 ) -> ray.data.Dataset:
-    """Ray ends the process of a GPU task after each call, which would reload the weights."""
+    """Add a stage that calls ``work(units, job)`` in a pool of Ray actors.
+
+    GPU stages need actors, because Ray ends the process of a GPU task after each call, which would
+    reload the weights. ``counts`` has the minimum, maximum and initial number of actors.
+    """
     with _without_deprecation():
         return dataset.map_batches(
             Actor,
             fn_constructor_args=(work, job),
             concurrency=counts,
-            max_restarts=-1,  # an actor meets any number of rows that end it
+            max_restarts=-1,  # Any number of rows may crash the same actor.
             max_task_retries=max_retries,
             batch_format="pyarrow",
             **options,
@@ -223,6 +274,7 @@ def _map_actors(
 
 @contextmanager
 def _without_deprecation() -> Iterator[None]:
+    """Hide Ray's deprecation warning about the retry options of ``map_batches``."""
     with warnings.catch_warnings():
         # Ray 2.60 deprecates the limits for crashes, but does not have a replacement yet.
         warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated")
@@ -233,7 +285,8 @@ class Actor:
     """An actor that does one kind of work for the units of a `Job`."""
 
     def __init__(self, work: Callable[..., pa.Table], job: list[ray.ObjectRef]) -> None:
-        self.work, self.job = work, job
+        self.work = work
+        self.job = job
 
     def __call__(self, units: pa.Table) -> pa.Table:
         return self.work(units, self.job)
@@ -241,94 +294,121 @@ class Actor:
 
 @contextmanager
 def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> Iterator[bool]:
-    """Enclose a task, given its first unit, and yield whether it must be postponed."""
+    """Track a task's crashes, and yield whether it has crashed so often that it must be postponed.
+
+    The task is identified by its stage and its first ``unit``. The block is fenced, so it cannot
+    write to the workspace after the driver has lost its lease.
+    """
     key = stage, unit["number"], unit["batch_rows"]
     with fenced(worker.job.fences), worker.watch(key) as num_crashes:
         yield num_crashes >= MAX_CRASHES and not unit["is_watched"]
 
 
 def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    worker, listed = _unit_worker(job[0]), units.to_pylist()
-    with _attempt(worker, "prepare", listed[0]) as is_postponed:
-        return _pickle(map(_postpone if is_postponed else worker.prepare, listed))
+    """Run the CPU stage before the GPU: load and preprocess units, and return them pickled."""
+    worker = _unit_worker(job[0])
+    unit_list = units.to_pylist()
+    with _attempt(worker, "prepare", unit_list[0]) as is_postponed:
+        if is_postponed:
+            return _pickle(_postpone(unit) for unit in unit_list)
+        return _pickle(worker.prepare(unit) for unit in unit_list)
 
 
 def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    worker, works = _unit_worker(job[0]), _unpickle(block)
+    """Run the GPU stage on a block of pickled units, and return them with the models' results."""
+    worker = _unit_worker(job[0])
+    works = _unpickle(block)
     with _attempt(worker, "infer", works[0].unit) as is_postponed:
-        works = [_postpone(work.unit) for work in works] if is_postponed else works
+        if is_postponed:
+            works = [_postpone(work.unit) for work in works]
         worker.infer(works)
         return _pickle(works)
 
 
 def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    worker, works = _unit_worker(job[0]), _unpickle(block)
+    """Run the stage after the GPU: complete and write pickled units, and return their summaries."""
+    worker = _unit_worker(job[0])
+    works = _unpickle(block)
     with _attempt(worker, "finish", works[0].unit) as is_postponed:
-        works = [_postpone(work.unit) for work in works] if is_postponed else works
-        return pa.concat_tables(map(worker.finish, works))
+        if is_postponed:
+            works = [_postpone(work.unit) for work in works]
+        return pa.concat_tables(worker.finish(work) for work in works)
 
 
 def _postpone(unit: dict[str, Any]) -> Work:
+    """Return an empty result for a crashing unit, so that the driver sends it again later."""
     return Work(unit, is_postponed=True)
 
 
 def _pickle(works: Iterable[Work]) -> pa.Table:
+    """Convert units in progress to a Ray Data block, with one pickled unit per row."""
     return pa.table({"work": pa.array(map(pickle.dumps, works), pa.large_binary())})
 
 
 def _unpickle(block: pa.Table) -> list[Work]:
+    """Return the units in a block that `_pickle` has created."""
     return [pickle.loads(value.as_buffer()) for value in block["work"]]
 
 
 def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
-    """Run units in this process, which keeps the operators of the last phase."""
-    worker, listed = _unit_worker(job[0]), units.to_pylist()
-    with _attempt(worker, "all", listed[0]) as is_postponed:
+    """Run all stages for a table of units in this worker process, and return their summaries."""
+    worker = _unit_worker(job[0])
+    unit_list = units.to_pylist()
+    with _attempt(worker, "all", unit_list[0]) as is_postponed:
         if is_postponed:
-            return pa.concat_tables(worker.finish(_postpone(unit)) for unit in listed)
+            return pa.concat_tables(worker.finish(_postpone(unit)) for unit in unit_list)
         return worker.run_units(units)
 
 
 @lru_cache(maxsize=1)
 def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
-    """Return this process's worker. That of the previous phase is released."""
-    fetched, board, name, versions = ray.get(job)
-    require_versions(versions)  # The workers of a notebook's session outlive edits of its modules.
+    """Return this process's worker for a job, connected to the progress and crash `Board`.
+
+    The cache keeps the models loaded between tasks, and releases the worker of the previous phase.
+    """
+    fetched, board, phase_id, versions = ray.get(job)
+    # The workers of a notebook's session may have imported a module before it was edited.
+    require_versions(versions)
     unreported: dict[int, int] = {}
     reported_s = -math.inf
 
     def report(number: int, num_rows: int) -> None:
+        """Collect a unit's finished row count, and send the counts to the board at intervals."""
         nonlocal reported_s
         unreported[number] = num_rows
-        if time.monotonic() - reported_s >= REPORT_S:
-            board.add.remote(name, unreported)
+        if time.monotonic() - reported_s >= REPORT_INTERVAL_S:
+            board.add.remote(phase_id, unreported)
             unreported.clear()
             reported_s = time.monotonic()
 
-    def ask(method: Any, key: Hashable) -> Any:
-        # It waits for the answer, because a process that dies does not send its messages.
-        with suppress(ray.exceptions.RayError):  # without the board, the limits of Ray apply
-            return ray.get(method.remote((name, key)), timeout=BOARD_S)
+    def call_board(method: Any, key: Hashable) -> Any:
+        """Call a method of the board and wait, because a crash would lose an unsent message."""
+        with suppress(ray.exceptions.RayError):  # Without the board, Ray's retry limits apply.
+            return ray.get(method.remote((phase_id, key)), timeout=BOARD_TIMEOUT_S)
 
     @contextmanager
     def watch(key: Hashable) -> Iterator[int]:
-        yield ask(board.begin, key) or 0
-        ask(board.end, key)
+        """Register the block as an attempt at ``key``, and yield the number of earlier crashes."""
+        yield call_board(board.begin, key) or 0
+        call_board(board.end, key)
 
     return workers.UnitWorker(fetched, report, watch)
 
 
 @lru_cache(maxsize=1)
 def _fetch_job(job: ray.ObjectRef) -> Job:
-    """Return a job, which each process unpickles once."""
+    """Fetch a job from Ray's object store, so that each process unpickles it only once."""
     fetched: Job = ray.get(job)
     return fetched
 
 
 def side_workers(job: Job) -> list[Callable[..., "Future[Any]"]]:
-    """Return a function for each side worker of the session, which submits ``work(job, ...)``."""
+    """Return one submit function for each `SideWorker` actor. Small sessions have none.
+
+    ``submit(work, *arguments)`` runs ``work(job, *arguments)`` in the actor, and returns a future.
+    """
     actors = _start_side_workers(*_session_id())
-    # In a list, because Ray would replace the reference by the job, once per call.
+    # Without the list, Ray would replace the reference by the job in every call.
     reference = [ray.put(job)] if actors else []
 
     def submit(actor: Any, work: Callable[..., Any], *arguments: Any) -> Any:
@@ -345,18 +425,23 @@ class SideWorker:
     """
 
     def run(self, job: list[ray.ObjectRef], work: Callable[..., Any], *arguments: Any) -> Any:
+        """Return ``work(job, *arguments)``, which can only write while the run has its lease."""
         fetched = _fetch_job(job[0])
         return call_fenced(fetched.fences, work, fetched, *arguments)
 
 
 def _session_id() -> tuple[str, str]:
-    """Return the ids of this node and this job. Job ids start at 1 in every session."""
+    """Return the node id and job id, which together identify the Ray session.
+
+    The job id alone is not enough, because job ids start at 1 in every session.
+    """
     context = ray.get_runtime_context()
     return context.get_node_id(), context.get_job_id()
 
 
 @lru_cache(maxsize=1)
 def _start_side_workers(node_id: str, job_id: str) -> list[Any]:
+    """Start the `SideWorker` actors once per Ray session. The arguments are only the cache key."""
     cpus = ray.cluster_resources().get("CPU", 1.0)
     actor = ray.remote(SideWorker).options(
         num_cpus=0, max_restarts=-1, max_task_retries=-1, max_concurrency=SIDE_TASKS
@@ -366,6 +451,7 @@ def _start_side_workers(node_id: str, job_id: str) -> list[Any]:
 
 @lru_cache(maxsize=1)
 def _start_board(node_id: str, job_id: str) -> Any:
-    here = NodeAffinitySchedulingStrategy(node_id, soft=True)  # other nodes may leave
-    options = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": here}
+    """Start the actor that tracks progress and crashes, once per Ray session."""
+    on_driver_node = NodeAffinitySchedulingStrategy(node_id, soft=True)  # Other nodes may leave.
+    options = {"num_cpus": 0, "max_restarts": -1, "scheduling_strategy": on_driver_node}
     return ray.remote(Board).options(**options).remote()

@@ -15,13 +15,16 @@ class Phase(PhaseSpec, Table):
     """A table that operators compute (see `engine.execution`)."""
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
+        """Run the operators on the outdated rows, and return the table's new record."""
         return run_phase(storage, self, retry, costs)
 
     def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
+        """Return whether a retry is requested and the stored table has failed rows."""
         return retry is not None and old.num_failed > 0
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        """Return the stored record, with the current path of its source if it contains one."""
         if "path" not in old.metadata:
             return old
-        # The source may have moved, and `results` locates its files.
+        # The source may have moved, and the view `results` locates files by this path.
         return replace(old, metadata=old.metadata | {"path": self.metadata["path"]})

@@ -1,4 +1,8 @@
-"""A table that operators compute: where its rows come from, which operators run, and on what."""
+"""The description of a phase: its input rows, its operators and its worker pool.
+
+Fingerprints decide what is recomputed. `PhaseSpec.row_spec` covers the operators and their
+parameters. A part's fingerprint adds the row filter and the versions of the parts that it reads.
+"""
 
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
@@ -16,9 +20,10 @@ from nextscale.infra.user_errors import require_packages
 from nextscale.operators.operator import Operator, name_of
 from nextscale.pipelines.engine.pool import Pool, Retry
 
-_OF_PAIRS = ("input_bytes", "input_image", "mask_bytes")
-_SEVERAL_IMAGES = ("frames", "page_images", "all_images")
-TRANSIENT = ("bytes", "image", "thumbnail", "file", *_SEVERAL_IMAGES, *_OF_PAIRS)
+_PAIR_COLUMNS = ("input_bytes", "input_image", "mask_bytes")
+_MULTI_IMAGE_COLUMNS = ("frames", "page_images", "all_images")
+# Columns that are never stored. A new modality must add its media columns here.
+TRANSIENT = ("bytes", "image", "thumbnail", "file", *_MULTI_IMAGE_COLUMNS, *_PAIR_COLUMNS)
 
 
 def is_transient(column: str) -> bool:
@@ -29,8 +34,10 @@ def is_transient(column: str) -> bool:
 class InputPart(NamedTuple):
     """What the rows of a part are computed from."""
 
-    origin: str  # such as ``photos/00003``: rows are reused from a part with the same origin
-    versions: tuple[str, ...]  # of the stored parts that `Input.rows` and `Input.load` read
+    # The name of the source part, such as ``photos/00003``. Rows are reused from a previous part
+    # with the same origin.
+    origin: str
+    versions: tuple[str, ...]  # The content digests of the stored parts that the `Input` reads.
 
     def fingerprint(self, row_spec: str, row_filter: str | None = None) -> str:
         """Return the fingerprint of the part that a phase computes from this input."""
@@ -42,7 +49,7 @@ class Input(Protocol):
 
     @property
     def columns(self) -> tuple[str, ...]:
-        """What `load` returns, for the check before the start."""
+        """The names of the columns that `load` returns, which are checked before work starts."""
 
     @property
     def is_remote(self) -> bool:
@@ -54,7 +61,8 @@ class Input(Protocol):
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return all rows that the output part must have, in load order, without media.
 
-        The column ``_version`` changes with what a row refers to (see `engine.row_inputs`).
+        The column ``_version`` changes when the file or value that a row refers to changes (see
+        `engine.row_inputs`).
         """
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
@@ -65,46 +73,53 @@ class Input(Protocol):
 class PhaseSpec:
     """What a phase computes. Part k of its input becomes part k of its table."""
 
-    table: str
-    key: str  # the column with the unique id
+    table: str  # The table's path in the workspace.
+    key: str  # The name of the column with the unique id.
     schema: pa.Schema
     input: Input
     num_parts: int
     operators: tuple[Operator, ...]
     pool: Pool
-    inputs: tuple[TableRecord, ...]  # the tables that `input` reads
-    spec: Mapping[str, Any] = field(default_factory=dict)  # whatever else a row's values depend on
-    row_filter: str | None = None  # a condition that selects rows
-    metadata: dict[str, Any] = field(default_factory=dict)  # stored with the table
-    # Called with the storage before work starts, but not if the table is up to date.
+    inputs: tuple[TableRecord, ...]  # The tables that `input` reads.
+    spec: Mapping[str, Any] = field(default_factory=dict)  # Other settings that affect the values.
+    row_filter: str | None = None  # An SQL condition that selects the rows to process.
+    metadata: dict[str, Any] = field(default_factory=dict)  # This is stored in the table's record.
+    # A hook that runs in the driver before work starts, unless the table is up to date.
     prepare: Callable[[Storage, "PhaseSpec", Retry | None], None] | None = None
-    # If it is set, the workers may write equal ids. It receives the new and the previous version
-    # before the table is saved, and returns the new one with unique ids.
+    # A hook that allows workers to write duplicate ids. It receives the new and the previous record
+    # before the table is saved, and returns a record whose ids are unique.
     assign_ids: Callable[[Storage, TableRecord, TableRecord | None], TableRecord] | None = None
-    # If it is set, operators find the outdated version of each row in the column `PREVIOUS`.
+    # Whether operators receive the outdated version of each row in the column `PREVIOUS`.
     reads_previous: bool = False
 
     @cached_property
     def row_spec(self) -> str:
+        """A digest of the operators and parameters. If it changes, all rows are recomputed."""
         return records.row_spec({"operators": self.operators, **self.spec})
 
     @cached_property
     def fingerprint(self) -> str:
+        """A digest of the operators and all inputs. The table is outdated if it changes."""
         return digest(self.row_spec, *map(self.part_fingerprint, range(self.num_parts)))
 
     def part_fingerprint(self, part: int) -> str:
-        """Return what determines the rows of a part."""
+        """Return a digest of a part's operators and inputs. The part is outdated if it changes."""
         return self.input.part(part).fingerprint(self.row_spec, self.row_filter)
 
     @cached_property
     def read_columns(self) -> frozenset[str]:
         """The columns of the input that determine a row's values, besides its key."""
-        # Operators do not declare `CHOICES`, because they also work without it.
-        read, written = {"error"} | ({CHOICES} & {*self.input.columns}), {self.key}
+        read = {"error"}
+        if CHOICES in self.input.columns:
+            # Operators do not declare this column, because they also work without it.
+            read.add(CHOICES)
+
+        written = {self.key}
         for operator in self.operators:
             read.update(set(operator.reads) - written)
             written.update(operator.writes.names)
-        return frozenset(read | (set(self.schema.names) - written))
+        passed_through = set(self.schema.names) - written
+        return frozenset(read | passed_through)
 
 
 def check_columns(phase: PhaseSpec) -> None:
@@ -118,7 +133,11 @@ def check_columns(phase: PhaseSpec) -> None:
 
 
 def check_reads(place: str, columns: Iterable[str], operators: Iterable[Operator]) -> set[str]:
-    """Return the columns after the operators have run. Raises ConfigError for a missing column."""
+    """Check that each operator finds the columns that it reads, and return all resulting columns.
+
+    ``columns`` are available before the first operator. A missing column raises a ConfigError whose
+    message starts with ``place``.
+    """
     known = set(columns)
     for operator in operators:
         missing = [name for name in operator.reads if name not in known]
@@ -137,6 +156,6 @@ def check_weights(operators: Iterable[Operator]) -> None:
     for operator in operators:
         require_packages(*getattr(operator, "packages", ()))
         try:
-            records.describe(operator)
+            records.describe(operator)  # This hashes the weights, so it fails without them.
         except ValueError as error:
             raise ConfigError(f"operator {name_of(operator)}: {error}") from None

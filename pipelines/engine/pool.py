@@ -16,27 +16,36 @@ from nextscale.infra.schema import REJECTIONS, REPEATED_KEY
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account
 
-MIN_ROWS = 100  # before `FailureLimit` can stop a phase
-SAVE_EVERY_S = 10.0  # the costs of a run, which may be killed at any time
-SPENT = "spent"  # folder with the costs of unfinished runs (see `budget`)
+MIN_ROWS = 100  # `FailureLimit` does not stop a phase before it has computed this many rows.
+SAVE_EVERY_S = 10.0  # Costs are saved regularly, because a run may be killed at any time.
+SPENT = "spent"  # This folder contains the costs of unfinished runs (see `budget`).
 
 
 @dataclass(frozen=True, kw_only=True)
 class Pool:
     """The workers of a phase. Each worker is a process with its own copy of the models."""
 
-    workers: int | None = None  # null: as many as fit; 1 for operators that send requests
-    cpu_workers: int | None = None  # that decode for the workers with GPUs; null: as many as fit
-    num_cpus: float = 1.0  # per worker without a GPU
-    num_gpus: float | None = (
-        None  # per worker; null: 1 if operators and the session have use for it
-    )
-    memory_gb: float | None = None  # per worker, to count how many fit; null: an estimate
-    batch_rows: int = 64  # rows that an operator receives at once
-    # The same on a GPU, from several units; null: `batch_rows`, or about 1,000 images to tokenize
+    # Maximum number of workers. With null, as many run as fit, or 1 if an operator sends requests.
+    workers: int | None = None
+    # Maximum number of CPU workers that decode inputs for the GPU workers. With null, as many run
+    # as fit.
+    cpu_workers: int | None = None
+    num_cpus: float = 1.0  # CPU cores for each worker that has no GPU.
+    # GPUs for each worker. With null, a worker gets 1 if an operator can use a GPU and the session
+    # has GPUs.
+    num_gpus: float | None = None
+    # Memory of each worker in GB, which determines how many workers fit. With null, it is
+    # estimated.
+    memory_gb: float | None = None
+    batch_rows: int = 64  # Number of rows that an operator receives at once.
+    # Number of rows that an operator on a GPU receives at once, possibly from several units. With
+    # null, this is `batch_rows`, or about 1,000 images when tokenizing.
     gpu_batch_rows: int | None = None
-    unit_rows: int = 256  # rows that are committed together; an interrupted run repeats them
-    max_failed: float = 1.0  # share of failed rows that stops the run, after the first 100 rows
+    # Number of rows in a unit, which is saved as a whole. An interrupted run recomputes unfinished
+    # units.
+    unit_rows: int = 256
+    # The run stops if a larger fraction of the rows has failed, after at least 100 rows.
+    max_failed: float = 1.0
 
     def __post_init__(self) -> None:
         check_range(self, ("workers", "cpu_workers"), 1)
@@ -46,13 +55,13 @@ class Pool:
 
     @property
     def device_rows(self) -> int:
-        """The rows that the operators of the GPU stage receive at once."""
+        """The number of rows that the operators of the GPU stage receive at once."""
         return self.gpu_batch_rows or self.batch_rows
 
 
 @dataclass(frozen=True)
 class Retry:
-    """Which failed rows to compute again: all, or those with the given stage or type of error."""
+    """Selects the failed rows to recompute by their error's stage and type. None matches any."""
 
     stage: str | None = None
     type: str | None = None
@@ -61,7 +70,7 @@ class Retry:
         return f"{self.stage or '*'}:{self.type or '*'}"
 
     def mask(self, errors: pa.ChunkedArray) -> pa.ChunkedArray:
-        """Return which rows have such an error. Rejections and repeated keys are final."""
+        """Return a mask of the rows to retry. Rejections and repeated keys are never retried."""
         types = pc.struct_field(errors, "type")
         is_final = pc.is_in(types, pa.array([*REJECTIONS, REPEATED_KEY]))
         matches = pc.and_(pc.is_valid(errors), pc.invert(is_final))
@@ -73,10 +82,11 @@ class Retry:
 
 
 class FailureLimit:
-    """Stops a phase when too many rows fail for a reason that is not in the rows."""
+    """Stops a phase when too many rows fail, which suggests a general problem and not bad data."""
 
     def __init__(self, table: str, max_failed: float) -> None:
-        self.table, self.max_failed = table, max_failed
+        self.table = table
+        self.max_failed = max_failed
         self.num_rows = 0
         self.reasons: Counter[str] = Counter()
         self.examples: dict[str, str] = {}
@@ -88,25 +98,34 @@ class FailureLimit:
             reason = f"{error['stage']}:{error['type']}"
             self.reasons[reason] += 1
             self.examples.setdefault(reason, error["message"])
-        share = self.reasons.total() / max(self.num_rows, 1)
-        if self.num_rows >= MIN_ROWS and share > self.max_failed:
+        fraction = self.reasons.total() / max(self.num_rows, 1)
+        if self.num_rows >= MIN_ROWS and fraction > self.max_failed:
             [(reason, count)] = self.reasons.most_common(1)
             raise ConfigError(
-                f"{self.table}: {share:.0%} of {self.num_rows:,} rows have failed, more than "
+                f"{self.table}: {fraction:.0%} of {self.num_rows:,} rows have failed, more than "
                 f"`max_failed` ({self.max_failed:.0%}). {count:,} have the reason {reason}, for "
                 f"example: {self.examples[reason]}. Remove the cause, run the command again, and "
-                "then `nextscale workspace retry`, which computes the failed rows again"
+                "then `nextscale workspace retry`, which recomputes the failed rows"
             )
 
 
+# The quantities that `RunCosts` adds up. Names that end in `_s` are seconds.
 AMOUNTS = (
-    *("units", "rows_computed", "rows_retried", "rows_recovered"),
-    *("load_s", "operators_s", "write_s", "device_s", "waited_s", *USES),
+    "units",
+    "rows_computed",
+    "rows_retried",
+    "rows_recovered",
+    "load_s",
+    "operators_s",
+    "write_s",
+    "device_s",
+    "waited_s",
+    *USES,
 )
 
 
 def unit_amounts(pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
-    """Return the `AMOUNTS` of a unit, given its summary."""
+    """Return the rows, seconds and other resources that a unit has used, given its summary."""
     load_s = sum(seconds for _, seconds, _ in unit["batches"])
     operators_s = sum(seconds for _, _, seconds in unit["batches"])
     busy_s = load_s + operators_s + unit["write_s"]
@@ -117,7 +136,9 @@ def unit_amounts(pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
         "rows_computed": sum(int(rows) for rows, _, _ in unit["batches"]),
         "load_s": load_s,
         "operators_s": operators_s,
-        **{name: unit[name] for name in ("write_s", "device_s", "waited_s")},
+        "write_s": unit["write_s"],
+        "device_s": unit["device_s"],
+        "waited_s": unit["waited_s"],
         "reserved_cpu_s": busy_s * pool.num_cpus,
         "gpu_s": gpu_s * (pool.num_gpus or 0),
     }
@@ -129,7 +150,7 @@ class RunCosts:
     def __init__(self, watch: Callable[[dict[str, Any]], None] | None = None) -> None:
         self.watch = watch
         self.amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0)
-        self.files: list[tuple[Storage, str]] = []  # contain them while the run is unfinished
+        self.files: list[tuple[Storage, str]] = []  # Where `save` writes the amounts.
         self._saved_s = time.monotonic()
 
     def add(self, pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
@@ -147,13 +168,13 @@ class RunCosts:
             self.amounts[name] += amount
 
     def save(self) -> None:
-        """Write the amounts for the run that will finish the table, and for the budget."""
+        """Save the totals, so that the budget check and a resumed run can include them."""
         for storage, path in self.files:
-            with suppress(*client_errors(storage.root)):  # the run must not end for this reason
+            with suppress(*client_errors(storage.root)):  # A failed save must not end the run.
                 storage.write_json(path, self.amounts)
         self._saved_s = time.monotonic()
 
     def to_dict(self, retry: Retry | None) -> dict[str, Any]:
-        """Return sums over all workers. GPU seconds are those that were reserved."""
+        """Return the totals and their price for the run's record. GPU seconds include idle time."""
         cost = current_account().prices.cost(self.amounts)
         return {**self.amounts, "cost": cost, "retry": str(retry) if retry else None}

@@ -15,7 +15,7 @@ _latest = [""]
 
 
 def latest_line() -> str:
-    """Return the line that this process has logged last about its progress."""
+    """Return the last progress line that this process has logged, which leases store."""
     return _latest[0]
 
 
@@ -30,9 +30,10 @@ class Progress:
     started_s: float = field(default_factory=time.monotonic)
     printed_s: float = field(default_factory=time.monotonic)
     interval_s: float = 2.0
-    note: str = ""  # at the end of a line
+    note: str = ""  # This text is appended to each line.
 
     def add(self, count: int) -> None:
+        """Count finished items, and log a progress line at most once per `interval_s`."""
         self.done += count
         now = time.monotonic()
         if now - self.printed_s >= self.interval_s:
@@ -41,16 +42,18 @@ class Progress:
             _latest[0] = self.line(now).strip()
 
     def remind(self) -> None:
-        """Log a line if none was logged for a while, because the work's units take long."""
+        """Log a line if none was logged for a while, so that slow work does not look stuck."""
         now = time.monotonic()
         if now - self.printed_s >= MAX_SILENCE_S:
             self.printed_s = now
-            line = (
-                self.line(now) if self.done else f"  {self.label:<28} 0/{self.total:,} {self.unit}"
-            )
+            if self.done:
+                line = self.line(now)
+            else:
+                line = f"  {self.label:<28} 0/{self.total:,} {self.unit}"
             logger.info(f"{line}  (running for {clock(now - self.started_s)})")
 
     def line(self, now: float) -> str:
+        """Format the count, the rate and the remaining time. ``now`` is from `time.monotonic`."""
         rate = self.done / max(now - self.started_s, 1e-9)
         left = (self.total - self.done) / rate if rate else 0.0
         return (
@@ -59,6 +62,7 @@ class Progress:
         )
 
     def close(self, note: str = "") -> None:
+        """Log the final line with the total time and the rate, followed by ``note``."""
         _latest[0] = ""
         elapsed = time.monotonic() - self.started_s
         rate = self.done / max(elapsed, 1e-9)
@@ -78,7 +82,8 @@ class UnitProgress(Progress):
     def advance(self, number: int, num_rows: int) -> None:
         """Set the finished rows of a unit. A unit that runs again is not counted twice."""
         with self.lock:
-            if (num_new := num_rows - self.rows_by_unit.get(number, 0)) > 0:
+            num_new = num_rows - self.rows_by_unit.get(number, 0)
+            if num_new > 0:
                 self.rows_by_unit[number] = num_rows
                 self.add(num_new)
 
@@ -90,9 +95,11 @@ class ProgressBoard:
         self.phases: dict[str, dict[int, int]] = {}
 
     def add(self, phase: str, rows_by_unit: dict[int, int]) -> None:
+        """Store how many rows are finished so far in some units of a phase."""
         self.phases.setdefault(phase, {}).update(rows_by_unit)
 
     def take(self, phase: str) -> dict[int, int]:
+        """Return and clear the row counts that workers have reported since the last call."""
         return self.phases.pop(phase, {})
 
 
@@ -116,10 +123,12 @@ def repeat(action: Callable[[], None], interval_s: float) -> Iterator[None]:
 
 
 def per_second(rate: float) -> str:
+    """Format a rate with one decimal, or with two if it is below 1."""
     return f"{rate:,.1f}" if rate >= 1 else f"{rate:.2f}"
 
 
 def clock(seconds: float) -> str:
-    minutes, s = divmod(int(seconds), 60)
+    """Format a duration as H:MM:SS."""
+    minutes, whole_seconds = divmod(int(seconds), 60)
     hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02d}:{s:02d}"
+    return f"{hours}:{minutes:02d}:{whole_seconds:02d}"

@@ -1,7 +1,11 @@
-"""Which rows of a part a run computes, and which it reuses from the previous version of the table.
+"""Incremental processing: which rows to compute, and which to reuse from the previous version.
 
-A row is reused if it was computed in the same way from the same input. Failed rows are reused, too,
-unless they are retried.
+A row is reused if it was computed by the same operators from the same input (see `row_inputs`).
+Failed rows are reused too, unless they are retried.
+
+Previous rows are looked up by the *origin* of their part, the stable name of the source part from
+which it derives. A sample can move to another part when its source changes. Records log such moves,
+so reusable rows and stored model answers are also looked up in the logged parts.
 """
 
 from collections import defaultdict
@@ -38,16 +42,16 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.engine.table import stored
 
 OLD = "_old"
-"""Column of rows to compute: the row of the previous version that may still be valid, or null."""
+"""A column with the index of a row's previous version in `Split.old`, or null if it is unusable."""
 
 
 class Split(NamedTuple):
     """The rows of a part to compute, and the rows of the previous version to reuse."""
 
-    rows: pa.Table  # of the input, with the columns INPUT_DIGEST and OLD
-    old: pa.Table  # previous rows: key, both digests, and their place (``part`` and ``row``)
-    reused: pa.Array  # mask over ``old``
-    retried: pa.Array  # keys of failed rows that are computed again
+    rows: pa.Table  # The input rows to compute, with the columns `INPUT_DIGEST` and `OLD`.
+    old: pa.Table  # The previous rows: key, error, both digests and location (`part` and `row`).
+    reused: pa.Array  # A mask that selects the reused rows of `old`.
+    retried: pa.Array  # The keys of the failed rows that are recomputed.
 
 
 @dataclass(frozen=True)
@@ -58,36 +62,41 @@ class Job:
     phase: PhaseSpec
     previous: TableRecord | None
     retry: Retry | None = None
-    fences: tuple[Fence, ...] = field(default_factory=current_fences)  # of the driver
+    # They stop writes once the driver has lost its lease.
+    fences: tuple[Fence, ...] = field(default_factory=current_fences)
 
     @cached_property
-    def _old_parts(self) -> dict[str, list[int]]:
-        """Parts of the previous version by their origin, and by the part of their source."""
+    def _old_parts_by_prefix(self) -> dict[str, list[int]]:
+        """The numbers of the previous version's parts, by their origin and by its prefixes."""
         numbers = defaultdict(list)
         for number, part in enumerate(self.previous.parts if self.previous else ()):
-            for name in dict.fromkeys((part.origin, *_groups(part.origin))):
+            for name in dict.fromkeys((part.origin, *_origin_prefixes(part.origin))):
                 numbers[name].append(number)
         return dict(numbers)
 
     @cached_property
     def _new_moves(self) -> list[Moves]:
         """The moves of samples between parts since the previous version was computed."""
-        followed = {entry["id"] for entry in moves_of(self.previous)} if self.previous else set()
-        return [entry for entry in moves_of(*self.phase.inputs) if entry["id"] not in followed]
+        applied = {entry["id"] for entry in moves_of(self.previous)} if self.previous else set()
+        return [entry for entry in moves_of(*self.phase.inputs) if entry["id"] not in applied]
 
     def old_parts(self, number: int) -> list[int]:
-        """Return the previous parts that may contain rows of a part."""
+        """Return the numbers of the previous parts that may contain rows of part ``number``."""
+        by_prefix = self._old_parts_by_prefix
         origin = self.phase.input.part(number).origin
-        source_part, layout, source = _groups(origin)
-        if layout not in self._old_parts:  # compacted: rows may come from any part of the source
-            return self._old_parts.get(source, [])
-        # A part of a source that has grown may be divided into more slices than before.
-        own = self._old_parts.get(origin) or self._old_parts.get(source_part, [])
-        others = earlier_origins(self._new_moves, source_part)
-        return own + [old for other in others for old in self._old_parts.get(other, [])]
+        source_part, layout, source = _origin_prefixes(origin)
+        if layout not in by_prefix:
+            # The source was compacted, so rows may come from any of its parts.
+            return by_prefix.get(source, [])
+
+        # A source part that has grown may be divided into more slices than before.
+        candidates = list(by_prefix.get(origin) or by_prefix.get(source_part, []))
+        for moved_from in earlier_origins(self._new_moves, source_part):
+            candidates += by_prefix.get(moved_from, [])
+        return candidates
 
     def current(self, number: int) -> Part | None:
-        """Return the previous part if its specification and its inputs are unchanged."""
+        """Return the stored part ``number`` if it is up to date, and otherwise None."""
         for old in self.old_parts(number):
             assert self.previous is not None
             part = self.previous.parts[old]
@@ -96,18 +105,21 @@ class Job:
         return None
 
     def file(self, number: int) -> str:
-        """Return the file of a part, relative to the table."""
+        """Return the file to which this run writes a part, relative to the table's folder."""
+        identity = [self.phase.part_fingerprint(number)]
         current = self.current(number)
-        # An interrupted retry can only resume with the same choice of rows.
-        retry = (current.version, str(self.retry)) if current is not None else ()
-        name = digest(self.phase.part_fingerprint(number), *retry)
-        return part_file(self.phase.input.part(number).origin, name)
+        if current is not None:
+            # An up-to-date part is only rewritten by a retry, which can only resume with the same
+            # selection of rows.
+            identity += [current.version, str(self.retry)]
+        return part_file(self.phase.input.part(number).origin, digest(*identity))
 
     def part_path(self, number: int) -> str:
+        """Return the file to which this run writes a part, relative to the workspace."""
         return f"{self.phase.table}/{self.file(number)}"
 
     def remove(self, number: int) -> None:
-        """Remove the file that was written for a part."""
+        """Remove the file that this run has written for a part, and the digests of its rows."""
         path = self.part_path(number)
         self.storage.remove(path_of(path))
         self.storage.remove(path)
@@ -117,86 +129,102 @@ class Job:
 
         It depends on the previous version, because that determines which rows are missing.
         """
-        old = [self.previous.parts[n].version for n in self.old_parts(number) if self.previous]
+        previous_parts = self.previous.parts if self.previous else ()
+        old_versions = [previous_parts[old].version for old in self.old_parts(number)]
         stem = self.file(number).removeprefix(f"{PARTS}/").removesuffix(".parquet")
-        return f"{self.phase.table}/_units/{stem}-{digest(*old)[:8]}"
+        return f"{self.phase.table}/_units/{stem}-{digest(*old_versions)[:8]}"
 
     def unit_path(self, number: int, start: int) -> str:
+        """Return the file for the unit of part ``number`` that begins at row ``start``."""
         # The name contains the unit size: a run resumed with another size starts its parts again.
         return f"{self.units(number)}/{start:09d}-n{self.phase.pool.unit_rows}.parquet"
 
     def answers(self, number: int) -> StoredAnswers:
-        """Return the answers of vision-language models about a part's samples."""
+        """Return the cached answers of vision-language models about a part's samples."""
         origin = self.phase.input.part(number).origin
-        source_part, _, _ = _groups(origin)
+        source_part, _, _ = _origin_prefixes(origin)
         # All moves count, because a sample may have been rejected when it moved.
         earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
-        others = tuple(map(self.answers_folder, (*earlier, ESTIMATE)))
-        return StoredAnswers(self.storage, self.answers_folder(origin), others)
+        other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
+        return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
 
     def answers_folder(self, origin: str) -> str:
         """Return the folder with the stored answers about the samples of a part."""
         return f"{ANSWERS}/{self.phase.table}/{origin}"
 
     def split(self, number: int) -> Split:
-        """Return what to compute and what to reuse for a part."""
+        """Divide a part's rows into rows to compute and rows to reuse, without reading media."""
+        key = self.phase.key
         rows = self.phase.input.rows(self.storage, number)
         old = self.old_rows(self.old_parts(number))
-        if self.phase.key not in rows.column_names:
+        if key not in rows.column_names:  # The input lists files, whose samples have no ids yet.
             return self._split_files(rows.append_column(INPUT_DIGEST, rows[FILE_VERSION]), old)
+
         rows = rows.append_column(INPUT_DIGEST, input_digests(rows, self.listed_columns(rows)))
-        place = pc.index_in(rows[self.phase.key], old[self.phase.key].combine_chunks())
-        failed = self._failed(old)
+        old_index = pc.index_in(rows[key], old[key].combine_chunks())  # This is null for new rows.
+
+        retry_mask = self._retry_mask(old)
         if "error" in rows.column_names:
             # Rows that failed in an earlier phase would fail again.
-            inherited = rows.filter(pc.is_valid(rows["error"]))[self.phase.key].combine_chunks()
-            failed = pc.and_(failed, pc.invert(pc.is_in(old[self.phase.key], inherited)))
-        is_retried = pc.fill_null(failed.take(place), False)
-        is_equal = pc.fill_null(pc.equal(old[INPUT_DIGEST].take(place), rows[INPUT_DIGEST]), False)
-        is_reused = pc.and_(is_equal, pc.invert(is_retried))
+            failed_earlier = rows.filter(pc.is_valid(rows["error"]))[key].combine_chunks()
+            retry_mask = pc.and_(retry_mask, pc.invert(pc.is_in(old[key], failed_earlier)))
+        is_retried = pc.fill_null(retry_mask.take(old_index), False)
+
+        old_digests = old[INPUT_DIGEST].take(old_index)
+        is_unchanged = pc.fill_null(pc.equal(old_digests, rows[INPUT_DIGEST]), False)
+        is_reused = pc.and_(is_unchanged, pc.invert(is_retried))
         reused = np.zeros(len(old), np.bool_)
-        reused[place.filter(is_reused).to_numpy()] = True
-        candidates = pc.if_else(is_retried, pa.scalar(None, pa.int32()), place)
+        reused[old_index.filter(is_reused).to_numpy()] = True
+
+        # A worker may still reuse a row whose content is unchanged, unless the row is retried.
+        candidates = pc.if_else(is_retried, pa.scalar(None, pa.int32()), old_index)
         return Split(
-            rows.append_column(OLD, candidates).filter(pc.invert(is_reused)),
-            old,
-            pa.array(reused),
-            rows[self.phase.key].filter(is_retried).combine_chunks(),
+            rows=rows.append_column(OLD, candidates).filter(pc.invert(is_reused)),
+            old=old,
+            reused=pa.array(reused),
+            retried=rows[key].filter(is_retried).combine_chunks(),
         )
 
     def _split_files(self, files: pa.Table, old: pa.Table) -> Split:
-        """Return the split of a phase whose workers turn each file into any number of rows."""
-        failed = self._failed(old)
-        broken = pc.unique(old[INPUT_DIGEST].filter(failed))
-        reused = pc.is_in(old[INPUT_DIGEST], pc.unique(files[INPUT_DIGEST]))
-        retried = old[self.phase.key].filter(pc.and_(failed, reused)).combine_chunks()
-        reused = pc.and_(reused, pc.invert(pc.is_in(old[INPUT_DIGEST], broken)))
-        done = pc.unique(old[INPUT_DIGEST].filter(reused))
-        files = files.append_column(OLD, pa.nulls(len(files), pa.int32()))
-        missing = files.filter(pc.invert(pc.is_in(files[INPUT_DIGEST], done)))
-        return Split(missing, old, reused.combine_chunks(), retried)
+        """Decide what to compute and to reuse, for a phase that turns files into many rows each.
 
-    def _failed(self, old: pa.Table) -> pa.ChunkedArray:
+        `INPUT_DIGEST` identifies a file and its version. The ``old`` rows of an unchanged file are
+        reused together, unless one of them is retried.
+        """
+        old_files = old[INPUT_DIGEST]
+        retry_mask = self._retry_mask(old)
+        retried_files = pc.unique(old_files.filter(retry_mask))
+        is_unchanged = pc.is_in(old_files, pc.unique(files[INPUT_DIGEST]))
+        retried = old[self.phase.key].filter(pc.and_(retry_mask, is_unchanged)).combine_chunks()
+
+        reused = pc.and_(is_unchanged, pc.invert(pc.is_in(old_files, retried_files)))
+        reused_files = pc.unique(old_files.filter(reused))
+        files = files.append_column(OLD, pa.nulls(len(files), pa.int32()))
+        files_to_read = files.filter(pc.invert(pc.is_in(files[INPUT_DIGEST], reused_files)))
+        return Split(files_to_read, old, reused.combine_chunks(), retried)
+
+    def _retry_mask(self, old: pa.Table) -> pa.ChunkedArray:
         """Return which previous rows have failed and are retried."""
         if self.retry is None:
             return pa.chunked_array([pa.repeat(False, len(old))])
         return self.retry.mask(old["error"])
 
     def old_rows(self, parts: Iterable[int]) -> pa.Table:
-        """Return the previous rows that may be reused, without their values."""
+        """Return the key, error, digests and location of each row in the given previous parts."""
         fields = [(self.phase.key, pa.string()), ("error", ERROR_TYPE), *ROW_INPUTS]
         schema = pa.schema([*fields, ("part", pa.int32()), ("row", pa.int32())])
         tables = [schema.empty_table()]
         for part in parts:
             assert self.previous is not None
             path = self.previous.path(part)
-            columns = [self.phase.key, *(["error"] if "error" in self.phase.schema.names else [])]
-            rows = self.storage.read_table(path, columns)
-            if len(columns) == 1:
+            if "error" in self.phase.schema.names:
+                rows = self.storage.read_table(path, [self.phase.key, "error"])
+            else:
+                rows = self.storage.read_table(path, [self.phase.key])
                 rows = rows.append_column("error", pa.nulls(len(rows), ERROR_TYPE))
-            for name, values in zip(
-                ROW_INPUTS.names, read_row_inputs(self.storage, path).columns, strict=True
-            ):
+
+            digests = read_row_inputs(self.storage, path)
+            for name, values in zip(ROW_INPUTS.names, digests.columns, strict=True):
                 rows = rows.append_column(name, values)
             rows = rows.append_column("part", pa.repeat(pa.scalar(part, pa.int32()), len(rows)))
             rows = rows.append_column("row", pa.array(range(len(rows)), pa.int32()))
@@ -204,45 +232,50 @@ class Job:
         return pa.concat_tables(tables).combine_chunks()
 
     def listed_columns(self, rows: pa.Table) -> set[str]:
-        """Return the columns of an input's rows that determine whether a row is up to date."""
-        read = self.phase.read_columns
-        location = () if read <= {*rows.column_names} else LOCATION
-        return {*read, *location} & {*rows.column_names}
+        """Return the columns to hash for `INPUT_DIGEST`, given input rows without their media."""
+        available = set(rows.column_names)
+        columns = set(self.phase.read_columns)
+        if not columns <= available:
+            # Operators read data that is loaded later, so its location and version represent it.
+            columns.update(LOCATION)
+        return columns & available
 
     def read_columns(self, loaded: pa.Table) -> set[str]:
-        """Return the columns of loaded rows that determine their values."""
-        # Videos are decoded where they are, and are not part of the rows. Hashing an embedding
-        # would take longer than using it.
-        by_version = {"file", "embedding", "embeddings"}
-        span = SPAN if by_version & self.phase.read_columns else ()
-        return {*self.phase.read_columns - by_version, *span} & {*loaded.column_names}
+        """Return the columns to hash for `CONTENT_DIGEST`, given input rows with their media."""
+        # Location and version represent these columns. Videos are decoded from their files, and are
+        # not in the rows. Hashing an embedding would take longer than using it.
+        not_hashed = {"file", "embedding", "embeddings"}
+        columns = set(self.phase.read_columns - not_hashed)
+        if not_hashed & self.phase.read_columns:
+            columns.update(SPAN)
+        return columns & set(loaded.column_names)
 
     def read_old(self, old: pa.Table) -> pa.Table:
-        """Return these rows of `Split.old` with all of their values, in stored order."""
+        """Read all stored values for the given rows of `Split.old`, in their stored order."""
         names = self.phase.schema.names
         schema = pa.schema([field.remove_metadata() for field in self.phase.schema])
         tables = [pa.schema([*schema, *ROW_INPUTS]).empty_table()]
         for part in pc.unique(old["part"]).to_pylist():
             assert self.previous is not None
-            some = old.filter(pc.equal(old["part"], part)).sort_by("row")
+            selected = old.filter(pc.equal(old["part"], part)).sort_by("row")
             path = self.previous.path(part)
-            if len(some) == self.previous.parts[part].num_rows:
+            if len(selected) == self.previous.parts[part].num_rows:
                 rows = self.storage.read_table(path, names)
             else:
-                rows = self.storage.read_rows(path, some["row"].to_pylist())
+                rows = self.storage.read_rows(path, selected["row"].to_pylist())
             rows = rows.select(names).cast(schema)
-            tables.append(
-                rows.append_column(INPUT_DIGEST, some[INPUT_DIGEST]).append_column(
-                    CONTENT_DIGEST, some[CONTENT_DIGEST]
-                )
-            )
+            rows = rows.append_column(INPUT_DIGEST, selected[INPUT_DIGEST])
+            rows = rows.append_column(CONTENT_DIGEST, selected[CONTENT_DIGEST])
+            tables.append(rows)
+
         return pa.concat_tables(tables)
 
     def keep(self, number: int) -> Part:
-        """Return the record of a part whose previous file is kept."""
+        """Return a part that points to its unchanged previous file, but has the new fingerprint."""
         [old] = self.old_parts(number)
         assert self.previous is not None
-        part, origin = self.previous.parts[old], self.phase.input.part(number).origin
+        part = self.previous.parts[old]
+        origin = self.phase.input.part(number).origin
         return replace(part, origin=origin, fingerprint=self.phase.part_fingerprint(number))
 
     def keeps_file(self, number: int, split: Split) -> bool:
@@ -258,45 +291,51 @@ class Job:
 class PreviousRows:
     """The previous values of a part's rows whose inputs may have changed.
 
-    They are read once for all batches. Batches follow the order of the source and stored rows that
-    of their ids, so each batch would otherwise decode all row groups of the part.
+    They are read once for all batches. Batches are in source order, while stored rows are sorted by
+    id, so each batch would otherwise decode all row groups of the part.
     """
 
     job: Job
     split: Split
 
     @cached_property
-    def _numbers(self) -> NDArray[np.int32]:
-        """The ascending positions of these rows in `Split.old`."""
+    def _old_indices(self) -> NDArray[np.int32]:
+        """The ascending indices into `Split.old` of the rows that may have changed."""
         return np.sort(self.split.rows[OLD].drop_null().to_numpy())
 
     @cached_property
     def _rows(self) -> pa.Table:
-        return self.job.read_old(self.split.old.take(self._numbers)).combine_chunks()
+        """The stored values of the rows that may have changed, in the order of `_old_indices`."""
+        return self.job.read_old(self.split.old.take(self._old_indices)).combine_chunks()
 
     def take(self, old: pa.ChunkedArray) -> pa.Table:
-        """Return the row for each value of the column `OLD`, and a row of nulls for a null."""
-        positions = np.searchsorted(self._numbers, old.fill_null(0).to_numpy())
+        """Return the stored rows for indices into `Split.old`. A null gives a row of nulls."""
+        positions = np.searchsorted(self._old_indices, old.fill_null(0).to_numpy())
         return self._rows.take(pa.array(positions, mask=old.is_null().to_numpy()))
 
 
 def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> Job:
-    """Return the job that updates a phase's table, given its stored version."""
+    """Return the job for a phase. It builds on the stored table if the operators are unchanged."""
     old = stored(storage, phase)
     is_reusable = old is not None and old.row_spec == phase.row_spec and old.key == phase.key
     return Job(storage, phase, old if is_reusable else None, retry)
 
 
 def is_finished(path: str, existing: set[str]) -> bool:
-    """Return whether a part is complete, given the names in its folder."""
+    """Return whether a part is complete, given the file names in its folder.
+
+    The file with the row digests is written last, so it shows that the part is complete.
+    """
     return path_of(path).rpartition("/")[2] in existing
 
 
-def _groups(origin: str) -> tuple[str, str, str]:
-    """Return the part of the source, its layout and the source of ``photos/c1-00003/1of4``.
+def _origin_prefixes(origin: str) -> tuple[str, str, str]:
+    """Return the prefixes of a part's origin that name its source part, layout and source.
 
-    The layout counts how often the files of the source were divided into parts (see `compact`).
+    For ``photos/c1-00003/1of4``, they are ``photos/c1-00003``, ``photos/c1-`` and ``photos``. The
+    layout counts how often `nextscale workspace compact` has divided the source into new parts.
     """
     source, _, rest = origin.partition("/")
     part = rest.partition("/")[0]
-    return f"{source}/{part}", f"{source}/{part.rpartition('-')[0]}-", source
+    layout = part.rpartition("-")[0]
+    return f"{source}/{part}", f"{source}/{layout}-", source

@@ -1,10 +1,11 @@
-"""What each row of a part was computed from, as two digests in a file beside the part.
+"""Two digests per row that record what it was computed from. They are stored beside each part.
 
-    INPUT_DIGEST     of the row's input without its media, but with the version of its file
-    CONTENT_DIGEST   of everything that the operators read
+- `INPUT_DIGEST` covers the row's input without its media, and the size and date of its file.
+- `CONTENT_DIGEST` covers everything that the operators read, including the media.
 
-A row whose input is unchanged is up to date. Otherwise, its media are read, and the row is computed
-if its content has changed, too: a file may be newer and still have the same content.
+A row whose input digest is unchanged is reused without reading its media. Otherwise, the media are
+read, and the row is only recomputed if its content digest has changed too. A file that is newer but
+has the same content therefore runs no operators.
 """
 
 import hashlib
@@ -22,9 +23,10 @@ from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.records import TableRecord
 
 FILE_VERSION = "_version"
-"""Column of an input's rows: a number that changes with what a row refers to."""
+"""An input column with a number that changes when the row's file or stored values change."""
 
-INPUT_DIGEST, CONTENT_DIGEST = "_listed", "_read"
+INPUT_DIGEST = "_listed"
+CONTENT_DIGEST = "_read"
 ROW_INPUTS = pa.schema([(INPUT_DIGEST, pa.uint64()), (CONTENT_DIGEST, pa.uint64())])
 SPAN = ("uri", "start_s", "end_s", FILE_VERSION)
 """Columns that identify a row's part of a video."""
@@ -33,7 +35,7 @@ LOCATION = (*SPAN, "offset", "length")
 
 
 def input_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
-    """Return the digest of each row's values in ``columns``. DuckDB's version may change it."""
+    """Return a uint64 hash of each row's ``columns``. It may differ between DuckDB versions."""
     names = ", ".join(f'"{name}"' for name in sorted(columns)) or "0"
     with connect_in_memory() as con:
         con.register("input", rows)
@@ -42,33 +44,51 @@ def input_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
 
 
 def content_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
-    """Return the digest of each row's values in ``columns``, which may contain media.
+    """Return a uint64 hash of each row's values in ``columns``, which may contain media.
 
-    `CHOICES` do not count while they are null, so that rows of files without them stay valid.
+    A null in `CHOICES` (alternative captions) is left out, so that rows from files without this
+    column keep their digests.
     """
     names = sorted(columns)
-    values: Iterable[tuple[object, ...]] = zip(
-        *(_values(rows[name]) for name in names), strict=True
-    )
-    if CHOICES in names:
-        values = (_without_null(row, names.index(CHOICES)) for row in values)
-    digests = [_number(json.dumps(row, default=content_digest).encode()) for row in values]
-    return pa.array(digests if names else [0] * len(rows), pa.uint64())
+    if not names:
+        return pa.array([0] * len(rows), pa.uint64())
+
+    column_values = [_serializable_values(rows[name]) for name in names]
+    digests = []
+    for row in zip(*column_values, strict=True):
+        if CHOICES in names:
+            row = _without_null(row, names.index(CHOICES))
+        serialized = json.dumps(row, default=content_digest)  # Bytes are replaced by their digest.
+        digests.append(_hash64(serialized.encode()))
+    return pa.array(digests, pa.uint64())
 
 
 def _without_null(row: tuple[object, ...], index: int) -> tuple[object, ...]:
+    """Remove the value at ``index`` from a row if it is None."""
     return row if row[index] is not None else row[:index] + row[index + 1 :]
 
 
-def _values(column: pa.ChunkedArray) -> list[object]:
-    """Return the values of a column, with a hash for each vector, whose text would be slow."""
+def _without_empty_choices(segment: dict[str, object]) -> dict[str, object]:
+    """Remove an empty `CHOICES` field from a document segment, so that it is not hashed."""
+    return {name: value for name, value in segment.items() if value or name != CHOICES}
+
+
+def _serializable_values(column: pa.ChunkedArray) -> list[object]:
+    """Return a column as Python values for hashing as JSON.
+
+    Float vectors are replaced by a hash of their bytes, because formatting them would be slow.
+    """
     if column.type == DOCUMENTS.field("segments").type:
-        return [
-            segments and [{k: v for k, v in s.items() if v or k != CHOICES} for s in segments]
-            for segments in column.to_pylist()
-        ]
-    if not (pa.types.is_list(column.type) and pa.types.is_floating(column.type.value_type)):
+        documents = column.to_pylist()
+        for index, segments in enumerate(documents):
+            if segments:
+                documents[index] = [_without_empty_choices(segment) for segment in segments]
+        return documents
+
+    is_vector = pa.types.is_list(column.type) and pa.types.is_floating(column.type.value_type)
+    if not is_vector:
         return column.to_pylist()
+
     vectors = column.combine_chunks()
     numbers = vectors.values.to_numpy(zero_copy_only=False)
     bounds = pairwise(vectors.offsets.to_pylist())
@@ -79,27 +99,34 @@ def _values(column: pa.ChunkedArray) -> list[object]:
 
 
 def text_digests(texts: Iterable[str]) -> pa.Array:
-    """Return a number for each text."""
-    return pa.array([_number(text.encode(errors="surrogateescape")) for text in texts], pa.uint64())
+    """Return a uint64 hash of each text."""
+    return pa.array([_hash64(text.encode(errors="surrogateescape")) for text in texts], pa.uint64())
 
 
-def _number(data: bytes) -> int:
+def _hash64(data: bytes) -> int:
     return int.from_bytes(hashlib.blake2b(data, digest_size=8).digest(), "little")
 
 
 def part_version(file_digest: str, rows: pa.Table) -> str:
     """Return the version of a part, given the digest of its file and the digests of its rows."""
-    # What a row refers to may change without its values, such as the file of a sample.
+    # The part's own bytes are not enough: a sample's file may change while its row stays the same.
     return digest(file_digest, *map(str, rows[CONTENT_DIGEST].to_pylist()))
 
 
 def path_of(part: str) -> str:
-    """Return the path of the digests of a part's rows."""
+    """Return the path of the file with a part's row digests, given the part's Parquet path."""
     return f"{part.removesuffix('.parquet')}.rows"
 
 
 def write_row_inputs(storage: Storage, part: str, rows: pa.Table, metadata: dict[str, str]) -> None:
-    """Write the digests of a part's rows in their order, and metadata of the part."""
+    """Write the file that records what each row of a part was computed from.
+
+    Args:
+        storage: The workspace.
+        part: The path of the part's Parquet file.
+        rows: The part's rows in stored order, with `INPUT_DIGEST` and `CONTENT_DIGEST`.
+        metadata: The part's version and counts, which a resumed run reads back.
+    """
     sink = pa.BufferOutputStream()
     table = rows.select(ROW_INPUTS.names).combine_chunks().replace_schema_metadata(metadata)
     with pa.ipc.new_stream(sink, table.schema) as stream:
@@ -118,8 +145,9 @@ def row_versions(storage: Storage, record: TableRecord, part: int) -> pa.Array:
     Rows of a table that no phase has computed have the version 0.
     """
     try:
-        read = read_row_inputs(storage, record.path(part))[CONTENT_DIGEST].to_numpy()
+        digests = read_row_inputs(storage, record.path(part))[CONTENT_DIGEST].to_numpy()
     except FileNotFoundError:
         return pa.array(np.zeros(record.parts[part].num_rows, np.uint64))
     # Equal inputs give other values if the operators have changed.
-    return pa.array(read ^ np.uint64(int(digest(record.row_spec)[:16], 16)))
+    operators_hash = np.uint64(int(digest(record.row_spec)[:16], 16))
+    return pa.array(digests ^ operators_hash)

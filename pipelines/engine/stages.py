@@ -1,7 +1,12 @@
-"""Divide the operators of a phase into three stages: before, on and after the device.
+"""Divide the operators of a phase into three stages: before, on and after the GPU.
 
-With GPUs, each stage has its own processes. Otherwise, one process runs the stages in this order,
-so that the results are the same.
+Operators without a model run in the first stage, unless they read a model's result. An operator
+with a `preprocess` method also converts images to its model's input size there, so that the decoded
+images can be dropped. Other GPU operators, such as RAFT and local captioners, receive the decoded
+images.
+
+With GPUs, each stage has its own processes. Otherwise, one process runs the operators in the same
+order, so that the bytes of a table do not depend on the stages.
 """
 
 import pickle
@@ -28,22 +33,27 @@ class Stages:
     before: tuple[Operator, ...]
     device: tuple[Operator, ...]
     after: tuple[Operator, ...]
-    preprocessed: tuple[int, ...]  # operators of `device` whose `preprocess` can run before
+    # The indices of the `device` operators whose `preprocess` runs in the first stage.
+    preprocessed: tuple[int, ...]
 
     @property
     def operators(self) -> tuple[Operator, ...]:
         return (*self.before, *self.device, *self.after)
 
     def preprocess(self, batch: pa.Table, stored: Iterable[str]) -> pa.Table:
-        """Add the inputs of the models, and drop the columns that no later stage needs."""
+        """Add the models' pickled inputs to a batch, and drop columns that no later stage needs.
+
+        ``stored`` names the columns of the output table, which are always kept.
+        """
         needed = {"sample_id", "error", *stored}
         for number, operator in enumerate((*self.device, *self.after)):
             if number not in self.preprocessed:
                 needed.update(operator.reads)
                 continue
             values = [pickle.dumps(value) for value in preprocess(operator, batch)]
-            batch = batch.append_column(_inputs(number), pa.array(values, pa.large_binary()))
-            needed.update({*operator.reads} - {*TRANSIENT}, [_inputs(number)])
+            batch = batch.append_column(_inputs_column(number), pa.array(values, pa.large_binary()))
+            needed.update(set(operator.reads) - set(TRANSIENT))
+            needed.add(_inputs_column(number))
         return batch.select([name for name in batch.column_names if name in needed])
 
     def infer(self, batch: pa.Table) -> pa.Table:
@@ -52,32 +62,53 @@ class Stages:
             inputs = None
             if number in self.preprocessed:
                 # An earlier operator of this stage may have failed the row.
-                rows = zip(batch[_inputs(number)], batch["error"], strict=True)
-                inputs = [None if e.is_valid else pickle.loads(v.as_buffer()) for v, e in rows]
-                batch = batch.drop_columns(_inputs(number))
+                rows = zip(batch[_inputs_column(number)], batch["error"], strict=True)
+                inputs = [
+                    None if error.is_valid else pickle.loads(pickled.as_buffer())
+                    for pickled, error in rows
+                ]
+                batch = batch.drop_columns(_inputs_column(number))
             batch = apply(operator, batch, inputs)
-        unused = {*TRANSIENT} - {name for operator in self.after for name in operator.reads}
-        return batch.drop_columns(sorted(unused & {*batch.column_names}))
+
+        read_later = {name for operator in self.after for name in operator.reads}
+        unused = set(TRANSIENT) - read_later
+        return batch.drop_columns(sorted(unused & set(batch.column_names)))
 
 
-def _inputs(number: int) -> str:
+def _inputs_column(number: int) -> str:
+    """Return the name of the column with the preprocessed inputs of GPU operator ``number``."""
     return f"_inputs_{number}"
 
 
 def split_stages(operators: Sequence[Operator]) -> Stages:
-    """Return the stages. An operator without a device runs before it, if its inputs exist then."""
+    """Assign the operators to the stages before, on and after the GPU.
+
+    A CPU operator moves ahead of the GPU operators if it does not depend on their results.
+    """
     before: list[Operator] = []
     later: list[Operator] = []
     preprocessed = []
+    num_on_device = 0  # The GPU stage ends with the last operator that may use a GPU.
     for operator in operators:
-        written = {name for earlier in later for name in earlier.writes.names}
-        # A custom operator may change columns that it does not declare, so none overtakes it.
-        is_ready = written.isdisjoint(operator.reads) and not any(map(is_custom, later))
-        if needs_device(operator) is False and is_ready and not (later and is_custom(operator)):
+        may_use_gpu = needs_device(operator) is not False
+        written_later = {name for other in later for name in other.writes.names}
+        # A custom operator may use columns that it does not declare, so it is never reordered.
+        follows_custom = any(is_custom(other) for other in later)
+        keeps_position = bool(later) and is_custom(operator)
+        has_inputs_early = written_later.isdisjoint(operator.reads) and not follows_custom
+
+        if not may_use_gpu and has_inputs_early and not keeps_position:
             before.append(operator)
             continue
-        if needs_device(operator) is not False and is_ready and has_two_steps(operator):
+        if may_use_gpu and has_inputs_early and has_two_steps(operator):
             preprocessed.append(len(later))
         later.append(operator)
-    end = max((n + 1 for n, op in enumerate(later) if needs_device(op) is not False), default=0)
-    return Stages(tuple(before), tuple(later[:end]), tuple(later[end:]), tuple(preprocessed))
+        if may_use_gpu:
+            num_on_device = len(later)
+
+    return Stages(
+        before=tuple(before),
+        device=tuple(later[:num_on_device]),
+        after=tuple(later[num_on_device:]),
+        preprocessed=tuple(preprocessed),
+    )

@@ -27,11 +27,11 @@ class Comparison:
 
     table: Table
     record: TableRecord | None
-    waits_for: tuple[str, ...] = ()  # its inputs that are outdated
+    waits_for: tuple[str, ...] = ()  # The names of its outdated input tables.
 
     @property
     def has_new_parameters(self) -> bool:
-        """Whether a run computes all stored rows again."""
+        """Whether the table's parameters have changed, so that a run recomputes all rows."""
         return self.record is not None and self.record.row_spec != self.table.row_spec
 
     @property
@@ -41,7 +41,10 @@ class Comparison:
 
 
 def compare_tables(pipeline: Callable[[TableAction], object]) -> list[Comparison]:
-    """Compare all tables that ``pipeline`` passes to its argument with their stored versions."""
+    """Do a dry run of a pipeline, and compare each of its tables with the stored version.
+
+    ``pipeline`` receives a function to call for each table, in place of `materialize`.
+    """
     comparisons: list[Comparison] = []
     outdated: set[str] = set()
 
@@ -51,8 +54,11 @@ def compare_tables(pipeline: Callable[[TableAction], object]) -> list[Comparison
         comparisons.append(comparison)
         if comparison.is_outdated:
             outdated.add(table.table)
-        # Later tables can be described with an empty input, and then wait for it.
-        return comparison.record or TableRecord(table.table, "", "", "", (Part("", 0),))
+        if comparison.record is not None:
+            return comparison.record
+        # An empty placeholder lets the pipeline describe the tables that depend on this one.
+        empty_part = Part(file="", num_rows=0)
+        return TableRecord(table.table, fingerprint="", row_spec="", key="", parts=(empty_part,))
 
     pipeline(compare)
     return comparisons
@@ -60,7 +66,8 @@ def compare_tables(pipeline: Callable[[TableAction], object]) -> list[Comparison
 
 def state_of(storage: Storage, comparison: Comparison) -> State:
     """Return the state of a table with its reason. This may read the outdated parts."""
-    table, record = comparison.table, comparison.record
+    table = comparison.table
+    record = comparison.record
     if record is None:
         reason = "never computed"
         if is_held(storage, table.table):
@@ -75,14 +82,15 @@ def state_of(storage: Storage, comparison: Comparison) -> State:
     if comparison.waits_for:
         return State(table.table, "waiting", f"for {comparison.waits_for[0]}: only changed rows")
     if comparison.is_outdated:
-        return State(table.table, "stale", _changes(storage, table, record))
+        return State(table.table, "stale", _describe_changes(storage, table, record))
     failed = f", {record.num_failed:,} failed" if record.num_failed else ""
     return State(table.table, "done", f"{record.num_rows:,} rows{failed}")
 
 
-def _changes(storage: Storage, table: Table, record: TableRecord) -> str:
-    """Return how much of an outdated table a run will compute."""
+def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> str:
+    """Describe why a table is outdated, and how much of it a run will compute."""
     if record.fingerprint == table.fingerprint:
+        # Only an option that is not in the fingerprint can have left work to do.
         is_packs = Tables.PACKS.includes(table.table)
         options = "`pack.mode` or `pack.outdated`" if is_packs else "`decide.hold_cuts`"
         return f"{options} has changed"

@@ -1,4 +1,18 @@
-"""What the engine asks of a table: its identity, and to update itself."""
+"""The base class of all tables, and `materialize`, which brings a table up to date.
+
+A pipeline describes each of its tables as a `Table`, and passes it to a `TableAction`. The action
+is normally `materialize`. `nextscale status` passes an action that only compares fingerprints, and
+`nextscale workspace retry` passes one that selects failed rows. The list of phases therefore exists
+only once.
+
+Operators compute most tables (`Phase`). Decisions, duplicates and packs have their own `update`,
+and small tables only define `DriverTable.write`. For all of them, `is_up_to_date` decides whether
+work is needed. A run holds a lease on a table while it computes it, so a second run waits and uses
+the result.
+
+Recipes with different parameters can share a table, such as the documents of a dataset at several
+levels. The last record for each setting is kept, and `load_input` finds the matching one.
+"""
 
 import logging
 from abc import ABC, abstractmethod
@@ -27,15 +41,15 @@ class Table(ABC):
 
         @property
         def table(self) -> str:
-            """Its path in the workspace, such as ``scores/photos/heuristics``."""
+            """The table's path in the workspace, such as ``scores/photos/heuristics``."""
 
         @property
         def row_spec(self) -> str:
-            """Digest of everything that determines a row's values."""
+            """A digest of the operators and parameters that determine a row's values."""
 
         @property
         def fingerprint(self) -> str:
-            """Digest of the values and of which rows exist."""
+            """A digest of `row_spec` and the input data. The table is outdated if it changes."""
 
         @property
         def inputs(self) -> tuple[TableRecord, ...]:
@@ -50,7 +64,7 @@ class Table(ABC):
         return False
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
-        """Prepare an up-to-date version for its use, and return its record."""
+        """Return the record of an up-to-date table. Subclasses may adjust it or clean up."""
         return old
 
     @final
@@ -59,7 +73,7 @@ class Table(ABC):
     ) -> TableRecord:
         """Update the stored table if it is outdated, and return its record. This takes no lease.
 
-        With ``retry``, matching failed rows are computed again. ``costs`` adds up what the run
+        With ``retry``, matching failed rows are recomputed. ``costs`` adds up what the run
         costs.
         """
         return _reuse_stored(storage, self, retry) or self.update(storage, retry, costs)
@@ -93,8 +107,16 @@ def stored(storage: Storage, table: Table | PhaseSpec) -> TableRecord | None:
     if Tables.PACKS.includes(table.table):
         # Packs are extended and purged in place, so only their last record is reliable.
         return load_record(storage, table.table)
-    new = TableRecord(table.table, "", table.row_spec, "", (), inputs=lineage(table.inputs))
-    return load_record(storage, table.table, new.settings)
+    # This empty record only serves to compute the digest of the settings.
+    planned = TableRecord(
+        table.table,
+        fingerprint="",
+        row_spec=table.row_spec,
+        key="",
+        parts=(),
+        inputs=lineage(table.inputs),
+    )
+    return load_record(storage, table.table, planned.settings)
 
 
 def load_stored(storage: Storage, table: Table) -> TableRecord:
@@ -107,7 +129,17 @@ def load_stored(storage: Storage, table: Table) -> TableRecord:
 def load_existing(
     storage: Storage, table: str, advice: str = "check the name and --workspace", settings: str = ""
 ) -> TableRecord:
-    """Do the same as `load_record`. Raises ConfigError if the table does not exist."""
+    """Return the record of a table that must exist.
+
+    Args:
+        storage: The workspace.
+        table: The table's path in the workspace.
+        advice: What the error message tells the user to do.
+        settings: The `TableRecord.settings` of the preferred version. Default: the latest version.
+
+    Raises:
+        ConfigError: If the table does not exist.
+    """
     record = load_record(storage, table, settings)
     if record is None:
         raise ConfigError(f"{storage.path(table)} does not exist: {advice}")
@@ -115,9 +147,10 @@ def load_existing(
 
 
 def load_input(storage: Storage, record: TableRecord, table: str) -> TableRecord:
-    """Return a table with the settings from which ``record`` was computed, if they still exist.
+    """Return the record of the input ``table``, with the settings that ``record`` was built from.
 
-    A later run may have used other settings, such as another level. Raises ConfigError.
+    A later run may have used other settings, such as another level. If the original settings are no
+    longer stored, the latest record is returned. Raises ConfigError if the table does not exist.
     """
     return load_existing(storage, table, "run `nextscale curate`", record.inputs.get(table, ""))
 
@@ -137,7 +170,7 @@ def load_run(
 
 
 def build_described(cls: type[T], described: dict[str, Any]) -> T:
-    """Return the settings that `infra.tables.records.describe` converted to JSON values."""
+    """Rebuild a settings dataclass from the JSON values that `records.describe` has produced."""
     return build(cls, {key: value for key, value in described.items() if key != "class"})
 
 
@@ -146,15 +179,20 @@ def materialize(
 ) -> TableRecord:
     """Update a stored table if it is outdated, and return its record.
 
-    If another process is updating it, wait and use its result. For the other arguments, see
-    `Table.materialize`.
+    If another process is updating the table, wait and use its result.
+
+    Args:
+        storage: The workspace.
+        table: The description of the table.
+        retry: Selects failed rows to recompute, even if the table is up to date.
+        costs: An accumulator to which the run's costs are added.
     """
     record = _reuse_stored(storage, table, retry)
     if record is not None:
         return record
 
-    def wait(lease: Lease) -> None:
+    def log_waiting(lease: Lease) -> None:
         logger.info(f"  {table.table:<28} waiting: it is being updated by {lease}")
 
-    with hold(storage, table.table, table.row_spec, wait, latest_line):
+    with hold(storage, table.table, table.row_spec, log_waiting, latest_line):
         return table.materialize(storage, retry, costs)

@@ -1,4 +1,8 @@
-"""Run a function for many arguments: in this process, or as Ray tasks if that takes long."""
+"""Run a function for many arguments: in this process, or as Ray tasks if that takes long.
+
+Tasks receive the driver's fences, so they cannot write after the run has lost its lease. Code that
+starts Ray tasks in another way must also pass the fences (see `infra.store.fence`).
+"""
 
 import time
 from collections import deque
@@ -15,15 +19,17 @@ T = TypeVar("T")
 def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
     """Yield ``work(*values)`` for all arguments, in order. Each task uses one CPU.
 
-    A bounded number of tasks is in progress. ``work`` may run again at any time.
+    Calls start in this process, and move to Ray when that pays off. The number of running tasks is
+    bounded. ``work`` must be idempotent, because Ray may retry it.
     """
-    remaining, elapsed_s = iter(arguments), 0.0
+    remaining = iter(arguments)
+    elapsed_s = 0.0
     for values in remaining:
-        # The number of arguments is unknown, so as much work again is the best guess.
+        # The number of arguments is unknown, so assume that half of the work is done.
         if is_ray_faster(elapsed_s, elapsed_s, local_cpus()):
             start_ray()
         if uses_ray():
-            yield from _each_on_ray(work, chain([values], remaining))
+            yield from _map_on_ray(work, chain([values], remaining))
             return
         started_s = time.monotonic()
         result = work(*values)
@@ -31,17 +37,18 @@ def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -
         yield result
 
 
-def _each_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
+def _map_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:
+    """Yield ``work(*values)`` in order, from Ray tasks. Two tasks per CPU are in flight."""
     import ray
 
     fences = current_fences()
     task = ray.remote(lambda *values: call_fenced(fences, work, *values))
     task = task.options(num_cpus=1, name=getattr(work, "__name__", None))
     cpus = ray.cluster_resources().get("CPU", 1.0)
-    ahead = max(2, 2 * int(cpus))
+    max_running = max(2, 2 * int(cpus))
     running: deque[Any] = deque()
     for values in arguments:
-        if len(running) == ahead:
+        if len(running) == max_running:
             yield ray.get(running.popleft())
         running.append(task.remote(*values))
     while running:

@@ -1,4 +1,4 @@
-"""Temporary folders that do not remain if their process is killed."""
+"""Temporary folders that a later process cleans up if their owner is killed."""
 
 import fcntl
 import os
@@ -9,16 +9,16 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-MIN_AGE_S = 60  # another process may not have locked its new folder yet
+MIN_AGE_S = 60  # Younger folders are kept, because their owner may not have locked them yet.
 
 
 @contextmanager
 def temporary_folder(name: str) -> Iterator[str]:
-    """Create a folder while the block runs, and remove those of killed processes."""
+    """Yield a temporary folder, after removing the folders that killed processes left behind."""
     for path in Path(tempfile.gettempdir()).glob(f"nextscale-{name}-*"):
         with suppress(OSError):
             if time.time() - path.stat().st_mtime > MIN_AGE_S:
-                with _lock(path):  # the lock of a killed process has ended
+                with _lock(path):  # This only succeeds if the owner is no longer alive.
                     shutil.rmtree(path)
     with tempfile.TemporaryDirectory(prefix=f"nextscale-{name}-") as folder, _lock(folder):
         yield folder

@@ -12,7 +12,8 @@ from threadpoolctl import threadpool_limits
 
 from nextscale.pipelines.engine.session import local_cpus
 
-# The variable that a library reads if an operator imports it later, its getter and its setter
+# For each library: the environment variable that it reads if an operator imports it later, and the
+# functions that get and set its number of threads.
 _LIBRARIES = {
     "cv2": ("OPENCV_FOR_THREADS_NUM", "getNumThreads", "setNumThreads"),
     "torch": ("OMP_NUM_THREADS", "get_num_threads", "set_num_threads"),
@@ -25,20 +26,25 @@ def limit_threads(threads: int) -> ExitStack:
     restore.callback(pa.set_cpu_count, pa.cpu_count())
     pa.set_cpu_count(threads)
     for name, (variable, getter, _) in _LIBRARIES.items():
-        value = os.environ.get(variable, "")
-        before = int(value) if value.isdigit() else local_cpus()
+        env_value = os.environ.get(variable, "")
+        previous_threads = int(env_value) if env_value.isdigit() else local_cpus()
         if name in sys.modules:
-            before = getattr(sys.modules[name], getter)()
-        restore.callback(_set_threads, name, before, value)
+            previous_threads = getattr(sys.modules[name], getter)()
+        restore.callback(_set_threads, name, previous_threads, env_value)
         _set_threads(name, threads, str(threads))
     restore.callback(threadpool_limits(threads, "blas").restore_original_limits)
     return restore
 
 
-def _set_threads(name: str, threads: int, value: str) -> None:
+def _set_threads(name: str, threads: int, env_value: str) -> None:
+    """Set a library's thread count if it is imported, and its variable for a later import.
+
+    An empty ``env_value`` removes the environment variable.
+    """
     variable, _, setter = _LIBRARIES[name]
-    os.environ[variable] = value
-    if not value:
-        del os.environ[variable]
+    if env_value:
+        os.environ[variable] = env_value
+    else:
+        os.environ.pop(variable, None)
     if name in sys.modules:
         getattr(sys.modules[name], setter)(threads)

@@ -30,17 +30,23 @@ class WholeTable:
     def __init__(
         self, storage: Storage, table: str, fingerprint: str, schema: pa.Schema, key: str
     ) -> None:
-        self.storage, self.table, self.fingerprint = storage, table, fingerprint
-        self.schema, self.key = schema, key
+        self.storage = storage
+        self.table = table
+        self.fingerprint = fingerprint
+        self.schema = schema
+        self.key = key
+
         previous = load_record(storage, table)
-        self._old = {part.origin: part for part in previous.parts} if previous else {}
-        self._existing = {f"{PARTS}/{name}" for name in storage.names(f"{table}/{PARTS}")}
+        self._previous_parts = {part.origin: part for part in previous.parts} if previous else {}
+        self._existing_files = {f"{PARTS}/{name}" for name in storage.names(f"{table}/{PARTS}")}
 
     def _file(self, origin: str) -> str:
+        """Return the new file for the part with this origin, relative to the table's folder."""
         return part_file(origin, self.fingerprint)
 
     def is_written(self, origin: str) -> bool:
-        return self._file(origin) in self._existing
+        """Return whether an earlier run has already written the part with this origin."""
+        return self._file(origin) in self._existing_files
 
     def for_part(self, origin: str, fingerprint: str = "") -> "WholeTable":
         """Return a writer that only knows one part, and so is small enough to send to a task.
@@ -49,18 +55,26 @@ class WholeTable:
         """
         writer = copy.copy(self)
         writer.fingerprint = fingerprint or self.fingerprint
-        writer._old = {origin: self._old[origin]} if origin in self._old else {}
-        writer._existing = {writer._file(origin)} & self._existing
+        writer._previous_parts = (
+            {origin: self._previous_parts[origin]} if origin in self._previous_parts else {}
+        )
+        writer._existing_files = {writer._file(origin)} & self._existing_files
         return writer
 
     def write(self, origin: str, compute: Callable[[], pa.Table]) -> Part:
-        """Write the rows that ``compute`` returns, unless the part exists. Returns its record."""
+        """Write the rows that ``compute`` returns as a part, and return the part's record.
+
+        ``compute`` is not called if an earlier run has written the file. If the content equals the
+        previous version of the part, the previous file is kept.
+        """
         file = self._file(origin)
         path = f"{self.table}/{file}"
         is_written = self.is_written(origin)
         rows = self.storage.read_table(path) if is_written else compute()
         data = encode_part(rows, self.schema, self.key, path)
-        version, old = content_digest(data), self._old.get(origin)
+        version = content_digest(data)
+
+        old = self._previous_parts.get(origin)
         if old is not None and old.version == version:
             return replace(old, fingerprint=self.fingerprint)
         if not is_written:
@@ -72,13 +86,18 @@ class WholeTable:
 
 
 def write_rows(storage: Storage, table: str, version: str, rows: pa.Table) -> TableRecord:
-    """Write a table with one part and a unique first column. Returns its record, not yet saved.
+    """Write a table with a single part, and return its record, which is not saved yet.
 
-    ``version`` names the file, and is the fingerprint. It must differ if the rows differ.
+    Args:
+        storage: The workspace.
+        table: The table's path in the workspace.
+        version: The fingerprint, which also names the file. It must differ if the rows differ.
+        rows: All rows. The first column is the unique key.
     """
     key = rows.column_names[0]
-    part = WholeTable(storage, table, version, rows.schema, key).write("all", lambda: rows)
-    return TableRecord(table, version, "", key, (part,))
+    writer = WholeTable(storage, table, version, rows.schema, key)
+    part = writer.write("all", lambda: rows)
+    return TableRecord(table, fingerprint=version, row_spec="", key=key, parts=(part,))
 
 
 @dataclass(frozen=True)
@@ -102,9 +121,10 @@ class DriverTable(Table):
         """Compute and write the parts. Returns their record, not yet saved."""
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
-        started = time.time()
+        """Recompute the whole table, make the new version visible, and return its record."""
+        started_s = time.time()
         record = replace(self.write(storage), row_spec=self.row_spec)
-        return records.finish(storage, record, self.spec, self.inputs, started)
+        return records.finish(storage, record, self.spec, self.inputs, started_s)
 
 
 def write_results(
@@ -117,8 +137,20 @@ def write_results(
     started_unix_s: float,
     work: Mapping[str, Any] | None = None,
 ) -> None:
-    """Replace the results of an experiment. For the record, see `records.finish`."""
-    values = pa.Table.from_pylist([dict(zip(schema.names, r, strict=True)) for r in rows], schema)
+    """Replace the results table of an experiment, and record the run that produced it.
+
+    Args:
+        storage: The workspace.
+        table: The table's path in the workspace.
+        schema: The columns. The first one is the unique key.
+        rows: The values of each row, in the order of the schema.
+        spec: The experiment's settings.
+        inputs: The tables that the experiment has read.
+        started_unix_s: The Unix time at which the experiment started.
+        work: Further values for the record of the run.
+    """
+    named_rows = [dict(zip(schema.names, row, strict=True)) for row in rows]
+    values = pa.Table.from_pylist(named_rows, schema)
     record = write_rows(storage, table, digest(repr(rows)), values)
     record = replace(record, row_spec=records.row_spec(spec))
     records.finish(storage, record, spec, inputs, started_unix_s, work)

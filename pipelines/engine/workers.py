@@ -1,6 +1,11 @@
-"""What runs in the workers of a phase: units through operators, and parts from units.
+"""The code that runs in a phase's workers: compute units, and combine them into parts.
 
-Everything here may run again at any time. Results appear complete and under the same names.
+A *unit* is a few hundred rows of one part. A worker loads its rows in batches, runs the operators,
+and writes the result to a file. When all units of a part are written, `compact` combines them with
+the reused rows into the part's file.
+
+Everything here is idempotent, because Ray may retry it at any time. Files appear atomically, and
+always under the same names.
 """
 
 import os
@@ -48,15 +53,28 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.engine.stages import split_stages
 from nextscale.pipelines.engine.threads import limit_threads
 
-MAX_TASK_S = 300.0  # a lost node repeats its tasks, and progress is reported when they end
-MAX_BATCH_BYTES = 256 << 20  # of image files that are in memory at the same time
-_SUMMARY = ("num_rows", "is_first", "is_postponed", "device_s", "waited_s")  # fields of `Work`
+# Tasks are kept short, because a lost node repeats its tasks and summaries only arrive at the end.
+MAX_TASK_S = 300.0
+MAX_BATCH_BYTES = 256 << 20  # Limits the total size of the image files in a batch.
+# The fields of `Work` that are copied to a unit's summary.
+_SUMMARY_FIELDS = ("num_rows", "is_first", "is_postponed", "device_s", "waited_s")
 ADVICE = "continuing with smaller batches. Lower `batch_rows` or `workers` of its pool"
-# Parts that a process reads or compacts at the same time: this bounds its memory.
+# A process reads or compacts at most this many parts at once, which bounds its memory.
 SIDE_TASKS = 4
+REMOTE_READ_THREADS = 16  # How many unit files are read from an object store at once.
 
 Units = list[dict[str, Any]]
-Summary = dict[str, Any]  # a unit with its costs, as `UnitWorker.finish` returns it
+"""Descriptions of units, each with the following keys.
+
+number: The unit's index in this run of the phase.
+part: The number of its part.
+start: Its first row, among the part's rows to compute.
+num_rows: The number of its input rows.
+is_only: Whether it is the only unit of its part.
+batch_rows: The batch size, which may be reduced after crashes.
+is_watched: Whether it has crashed before, so that each batch is tracked. Only Ray sets it.
+"""
+Summary = dict[str, Any]  # A unit with its costs and errors, as `UnitWorker.finish` returns it.
 
 
 class FinishedPart(NamedTuple):
@@ -72,23 +90,28 @@ class Work:
     """A unit on its way through the stages, with what it has cost so far."""
 
     unit: dict[str, Any]
-    num_rows: int = 0  # of the input
-    reused: list[pa.Table] = field(default_factory=list)  # rows of the table
-    computed: list[pa.Table] = field(default_factory=list)  # batches after the last stage so far
-    batches: list[list[float]] = field(default_factory=list)  # rows, seconds to load and to compute
-    is_first: bool = False  # whether its worker had to load the models
-    is_postponed: bool = False  # whether nothing is computed, because its task has crashed
-    device_s: float = 0.0
-    waited_s: float = 0.0  # of the GPU worker, since its previous unit
-    used: Counter[str] = field(default_factory=Counter)
+    num_rows: int = 0  # The number of input rows that have been loaded.
+    reused: list[pa.Table] = field(default_factory=list)  # Stored rows that are still valid.
+    computed: list[pa.Table] = field(default_factory=list)  # The output of the latest stage.
+    # For each batch: the number of computed rows, the seconds to load, and the seconds to compute.
+    batches: list[list[float]] = field(default_factory=list)
+    is_first: bool = False  # Whether this is its worker's first unit, which loads the models.
+    is_postponed: bool = False  # Whether the unit is skipped for now, because its task has crashed.
+    device_s: float = 0.0  # The seconds spent in the GPU stage.
+    waited_s: float = 0.0  # The seconds that the GPU worker was idle before this unit.
+    used: Counter[str] = field(default_factory=Counter)  # Other resources, as listed in `USES`.
 
 
 class UnitWorker:
     """Runs units through the operators of a phase, whose weights it loads once.
 
     `run_units` runs all stages. With GPUs, three workers call `prepare`, `infer` and `finish`.
-    After each batch, ``report`` receives the ``number`` of a unit and its finished rows.
-    ``watch(key)`` encloses some work, and yields how many processes have died in it.
+
+    Args:
+        job: The phase and its workspace.
+        report: Receives a unit's number and its count of finished rows after each batch.
+        watch: Returns a context manager that encloses the work with a given key, and yields how
+            often this work has crashed before.
     """
 
     def __init__(
@@ -97,14 +120,23 @@ class UnitWorker:
         report: Callable[[int, int], None] | None = None,
         watch: Callable[[Hashable], AbstractContextManager[int]] = lambda _: nullcontext(0),
     ) -> None:
-        self.job, self.pool, self.report, self.watch = job, job.phase.pool, report, watch
-        self.previous: tuple[int, PreviousRows] | None = None  # Only the last part is kept.
-        self.answers: tuple[int, StoredAnswers] | None = None  # about the samples of a part
-        self.stages, self.num_batches = split_stages(job.phase.operators), 0
-        self.schema = pa.schema([*(f.remove_metadata() for f in job.phase.schema), *ROW_INPUTS])
+        self.job = job
+        self.pool = job.phase.pool
+        self.report = report
+        self.watch = watch
+        self.stages = split_stages(job.phase.operators)
+        output_fields = [column.remove_metadata() for column in job.phase.schema]
+        self.schema = pa.schema([*output_fields, *ROW_INPUTS])
+        self.num_batches = 0
         self._idle_since_s: float | None = None
-        limit_batch_rows(sys.maxsize)  # of an earlier phase
-        self.settings = limit_threads(max(1, int(self.pool.num_cpus)))  # close it to restore them
+
+        # Both caches only hold the most recent part, together with its number.
+        self.previous: tuple[int, PreviousRows] | None = None
+        self.answers: tuple[int, StoredAnswers] | None = None
+
+        limit_batch_rows(sys.maxsize)  # An earlier phase may have lowered the limit.
+        # Closing `settings` restores the thread counts and the batch limit of the process.
+        self.settings = limit_threads(max(1, int(self.pool.num_cpus)))
         self.settings.callback(limit_batch_rows, sys.maxsize)
 
     def run_units(self, units: pa.Table) -> pa.Table:
@@ -112,140 +144,177 @@ class UnitWorker:
 
         It ends after `MAX_TASK_S`. The driver then sends the remaining units again.
         """
-        summaries, end_s = [], time.monotonic() + MAX_TASK_S
+        summaries = []
+        deadline_s = time.monotonic() + MAX_TASK_S
         for number in range(len(units)):
             summaries.append(self.run_unit(units.slice(number, 1)))
-            if time.monotonic() >= end_s:
+            if time.monotonic() >= deadline_s:
                 break
         return pa.concat_tables(summaries)
 
     def run_unit(self, unit: pa.Table) -> pa.Table:
-        """Compute a unit (``part`` and ``start``), write its rows, and return its summary.
+        """Run all stages for a unit, write its rows, and return its summary.
 
-        After crashes, it ``is_watched``, or ``batch_rows`` is smaller than that of the pool.
-        If it ``is_only`` unit of its part, write the part, and also return its `FinishedPart`.
+        Both ``unit`` (see `Units`) and the summary are tables with one row.
         """
-        return self.finish(self.compute(unit.to_pylist()[0]), is_complete=True)
+        work = self.compute(unit.to_pylist()[0])
+        return self.finish(work, is_complete=True)
 
     def compute(self, unit: dict[str, Any]) -> Work:
-        """Return a unit with the rows of the table, which are not written yet."""
+        """Load a unit and run all operators on it, without writing the result."""
 
         def run(batch: pa.Table) -> pa.Table:
-            return self._complete(_run_first(self.stages.operators, batch))
+            batch = _apply_and_count_images(self.stages.operators, batch)
+            return self._to_output_rows(batch)
 
-        return self._start(unit, run, self.report)
+        return self._process_batches(unit, run, self.report)
 
     def prepare(self, unit: dict[str, Any]) -> Work:
-        """The first stage: load a unit, and convert it to the inputs of the device."""
+        """Run the first stage: load a unit on a CPU, and convert it to the models' inputs."""
 
         def run(batch: pa.Table) -> pa.Table:
-            return self.stages.preprocess(_run_first(self.stages.before, batch), self.schema.names)
+            batch = _apply_and_count_images(self.stages.before, batch)
+            return self.stages.preprocess(batch, self.schema.names)
 
-        return self._start(unit, run)
+        return self._process_batches(unit, run)
 
     def infer(self, works: list[Work]) -> None:
-        """The second stage: run the operators of the device, in batches that span the units."""
+        """Run the second stage: apply the GPU operators, and update the ``works`` in place."""
         started_s = time.perf_counter()
-        # Answers of models are stored by part.
-        by_unit = any(map(asks_model, self.stages.device))
-        for group in [[work] for work in works] if by_unit else [works]:
-            if not (tables := [table for work in group for table in work.computed]):
-                continue
-            with self._charge(group[0]):
-                self._use_part(group[0].unit["part"])
-                inferred = []
-                for batch in split_batches(pa.concat_tables(tables), self.pool.device_rows):
-                    inferred.append(self._fit(self.stages.infer, batch))
-                    if self.report and len(group) == 1:  # several units fill only one batch
-                        self.report(group[0].unit["number"], sum(map(len, inferred)))
-                rows = pa.concat_tables(inferred)
-            for work in group:
-                count = sum(map(len, work.computed))
-                # A copy, because a slice would be pickled with the rows of all units.
-                work.computed = [rows.take(pa.array(range(count), pa.int64()))] if count else []
-                rows = rows.slice(count)
+        if any(asks_model(operator) for operator in self.stages.device):
+            # Answers of vision-language models are cached by part, so batches cannot span units.
+            for work in works:
+                self._infer_together([work])
+        else:
+            self._infer_together(works)
+
         ended_s = time.perf_counter()
         for work in works:
             work.device_s = (ended_s - started_s) / len(works)
         works[0].waited_s = started_s - (self._idle_since_s or started_s)
         self._idle_since_s = ended_s
 
+    def _infer_together(self, works: list[Work]) -> None:
+        """Run the GPU operators in batches that span the units, and give each unit its rows."""
+        tables = [table for work in works for table in work.computed]
+        if not tables:
+            return
+
+        with self._track_usage(works[0]):
+            self._open_answers(works[0].unit["part"])
+            inferred = []
+            for batch in split_batches(pa.concat_tables(tables), self.pool.device_rows):
+                inferred.append(self._run_within_memory(self.stages.infer, batch))
+                if self.report and len(works) == 1:  # Several units only fill a single batch.
+                    self.report(works[0].unit["number"], sum(map(len, inferred)))
+            rows = pa.concat_tables(inferred)
+
+        for work in works:
+            num_rows = sum(map(len, work.computed))
+            # `take` copies the rows. A slice would be pickled with the rows of all units.
+            indices = pa.array(range(num_rows), pa.int64())
+            work.computed = [rows.take(indices)] if num_rows else []
+            rows = rows.slice(num_rows)
+
     def finish(self, work: Work, is_complete: bool = False) -> pa.Table:
-        """The last stage: run the remaining operators, write the rows, and return the summary."""
-        started_s, unit = time.perf_counter(), work.unit
-        with self._charge(work):
-            self._use_part(unit["part"])
+        """Run the last stage: apply the remaining operators, and write the unit's rows.
+
+        ``is_complete`` means that all operators have already run. Returns the summary, a table with
+        one row that contains the unit's description, costs and errors.
+        """
+        started_s = time.perf_counter()
+        unit = work.unit
+        with self._track_usage(work):
+            self._open_answers(unit["part"])
             tables = work.computed
             if not is_complete:
-                batches = (b for rows in tables for b in split_batches(rows, self.pool.batch_rows))
-                run = partial(_run, self.stages.after)
-                tables = [self._complete(self._fit(run, batch)) for batch in batches]
+                run = partial(_apply_operators, self.stages.after)
+                tables = []
+                for inferred in work.computed:
+                    for batch in split_batches(inferred, self.pool.batch_rows):
+                        tables.append(self._to_output_rows(self._run_within_memory(run, batch)))
             rows = pa.concat_tables([self.schema.empty_table(), *work.reused, *tables])
             finished = None if work.is_postponed else self._write(unit, rows)
+
         costs = {
-            **{name: [getattr(work, name)] for name in _SUMMARY},
+            **{name: [getattr(work, name)] for name in _SUMMARY_FIELDS},
             "num_failed": [_num_failed(rows)],
             "batches": pa.array([work.batches], pa.list_(pa.list_(pa.float64()))),
             "write_s": [time.perf_counter() - started_s],
             "finished": pa.array([finished], pa.binary()),
-            "errors": pa.array([_errors(rows)], pa.list_(ERROR_TYPE)),
+            "errors": pa.array([_list_errors(rows)], pa.list_(ERROR_TYPE)),
             "used": [{name: float(work.used[name]) for name in USES}],
         }
         return pa.table({name: [value] for name, value in unit.items()} | costs)
 
     @contextmanager
-    def _charge(self, work: Work) -> Iterator[None]:
-        """Add what the block uses to a unit, and name the unit in its errors."""
+    def _track_usage(self, work: Work) -> Iterator[None]:
+        """Charge the block's resource usage to a unit, and add a debug command to its errors."""
         started_cpu_s = _cpu_time()
         try:
             yield
         except Exception as error:
-            table, unit = self.job.phase.table, f"{work.unit['part']}:{work.unit['start']}"
+            table = self.job.phase.table
+            unit = f"{work.unit['part']}:{work.unit['start']}"
             error.add_note(f"Reproduce it with: nextscale workspace debug RECIPE {table} {unit}")
             raise
         USED["cpu_s"] += _cpu_time() - started_cpu_s
         work.used.update(take_used())
 
-    def _use_part(self, part: int) -> None:
+    def _open_answers(self, part: int) -> None:
+        """Switch to a part's cache of vision-language model answers, unless it is already open."""
         if self.answers is None or self.answers[0] != part:
             self.answers = part, self.job.answers(part)
 
     def _previous_rows(self, part: int) -> PreviousRows:
+        """Return a part's rows to compute and their previous values. The last part is cached."""
         if self.previous is None or self.previous[0] != part:
             self.previous = part, PreviousRows(self.job, self.job.split(part))
         return self.previous[1]
 
     def _write(self, unit: dict[str, Any], rows: pa.Table) -> bytes | None:
-        """Write the rows of a unit, and return the `FinishedPart` if it is the only one."""
-        job, part = self.job, unit["part"]
+        """Write the rows of a unit to the unit's file, and return None.
+
+        If the part has no other unit, write the part instead, and return its pickled
+        `FinishedPart`.
+        """
+        job = self.job
+        part = unit["part"]
         if unit["is_only"]:
-            return pickle.dumps(_write_part(job, part, self._previous_rows(part).split, [rows]))
+            split = self._previous_rows(part).split
+            return pickle.dumps(_write_part(job, part, split, [rows]))
+
         schema = pa.schema([*job.phase.schema, *ROW_INPUTS])
         data = encode_part(rows, schema, job.phase.key, is_unique=job.phase.assign_ids is None)
         job.storage.write(job.unit_path(part, unit["start"]), data)
         return None
 
-    def _start(
+    def _process_batches(
         self,
         unit: dict[str, Any],
         run: Callable[[pa.Table], pa.Table],
         report: Callable[[int, int], None] | None = None,
     ) -> Work:
         """Load the batches of a unit, and pass the rows that cannot be reused to ``run``."""
-        work, before_s = Work(unit, is_first=not self.num_batches), time.perf_counter()
-        with self._charge(work):
-            self._use_part(unit["part"])
+        work = Work(unit, is_first=not self.num_batches)
+        batch_started_s = time.perf_counter()
+        with self._track_usage(work):
+            self._open_answers(unit["part"])
             previous = self._previous_rows(unit["part"])
-            listed = previous.split.rows.slice(unit["start"], self.pool.unit_rows)
-            for rows, loaded in self._load(unit, listed):
+            unit_rows = previous.split.rows.slice(unit["start"], self.pool.unit_rows)
+            for rows, loaded in self._load(unit, unit_rows):
                 loaded_s = time.perf_counter()
                 reused, changed = self._find_changed(previous, rows, loaded)
                 work.reused += reused
                 if len(changed):
-                    work.computed.append(self._fit(run, changed))
+                    work.computed.append(self._run_within_memory(run, changed))
                 computed_s = time.perf_counter()
-                work.batches.append([len(changed), loaded_s - before_s, computed_s - loaded_s])
-                before_s, work.num_rows = computed_s, work.num_rows + len(rows)
+
+                load_s = loaded_s - batch_started_s
+                operators_s = computed_s - loaded_s
+                work.batches.append([len(changed), load_s, operators_s])
+                work.num_rows += len(rows)
+                batch_started_s = computed_s
                 if report:
                     report(unit["number"], work.num_rows)
         self.num_batches += len(work.batches)
@@ -254,26 +323,32 @@ class UnitWorker:
     def _find_changed(
         self, previous: PreviousRows, rows: pa.Table, loaded: pa.Table
     ) -> tuple[list[pa.Table], pa.Table]:
-        """Return the stored rows of a batch that are still valid, and the rest of the batch."""
-        if self.job.phase.key not in rows.column_names:  # files that became any number of rows
+        """Compare a batch's content with what the stored rows were computed from.
+
+        ``rows`` is the batch without its media, and ``loaded`` is the batch with them. Returns a
+        list with the stored rows that are still valid, and the loaded rows to compute.
+        """
+        if self.job.phase.key not in rows.column_names:
+            # The input lists files, each of which has become any number of rows.
             return [], loaded.append_column(CONTENT_DIGEST, loaded[FILE_VERSION])
-        read = content_digests(loaded, self.job.read_columns(loaded))
-        loaded = _set_column(
-            _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST]), CONTENT_DIGEST, read
-        )
+
+        new_digests = content_digests(loaded, self.job.read_columns(loaded))
+        loaded = _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST])
+        loaded = _set_column(loaded, CONTENT_DIGEST, new_digests)
         old_digests = previous.split.old[CONTENT_DIGEST].take(rows[OLD])
-        is_equal = pc.fill_null(pc.equal(old_digests, read), False)
+        is_unchanged = pc.fill_null(pc.equal(old_digests, new_digests), False)
         if self.job.phase.reads_previous:
             loaded = loaded.append_column(PREVIOUS, previous.take(rows[OLD]).to_struct_array())
-        if not pc.any(is_equal).as_py():
+        if not pc.any(is_unchanged).as_py():
             return [], loaded
-        # The file is newer, but its content is the same.
-        same = rows.select([OLD, INPUT_DIGEST]).filter(is_equal)
-        reused = _set_column(previous.take(same[OLD]), INPUT_DIGEST, same[INPUT_DIGEST])
-        return [reused], loaded.filter(pc.invert(is_equal))
 
-    def _fit(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
-        """Return ``run(batch)``, in smaller batches if memory runs out."""
+        # These files are newer but have the same content, so only their input digest changes.
+        unchanged = rows.select([OLD, INPUT_DIGEST]).filter(is_unchanged)
+        reused = _set_column(previous.take(unchanged[OLD]), INPUT_DIGEST, unchanged[INPUT_DIGEST])
+        return [reused], loaded.filter(pc.invert(is_unchanged))
+
+    def _run_within_memory(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
+        """Return ``run(batch)``. Whenever memory runs out, halve the batch size and continue."""
         assert self.answers is not None
         tables: list[pa.Table] = []
         num_done = 0
@@ -287,54 +362,65 @@ class UnitWorker:
             except (MemoryError, RuntimeError) as error:
                 if len(rows) < 2 or not is_out_of_memory(error):
                     raise
-            # After the handler, because the exception refers to the memory of the operator.
+            # This is outside the handler, because the exception keeps the operator's memory alive.
             limit_batch_rows(len(rows) // 2)
             USED["smaller_batches"] += 1
         return pa.concat_tables(tables)
 
-    def _complete(self, batch: pa.Table) -> pa.Table:
-        """Return the rows of the table from a batch that has passed all operators."""
+    def _to_output_rows(self, batch: pa.Table) -> pa.Table:
+        """Reduce a fully processed batch to the table's columns, and count its document tokens."""
         if self.job.phase.key == "doc_id" and "num_tokens" in batch.column_names:
             USED["tokens"] += pc.sum(batch["num_tokens"]).as_py() or 0
         return batch.select(self.schema.names).cast(self.schema)
 
-    def _load(self, unit: dict[str, Any], listed: pa.Table) -> Iterator[tuple[pa.Table, pa.Table]]:
-        """Yield the batches of a unit, without and with their media."""
-        phase, storage = self.job.phase, self.job.storage
-        if not len(listed):
+    def _load(
+        self, unit: dict[str, Any], unit_rows: pa.Table
+    ) -> Iterator[tuple[pa.Table, pa.Table]]:
+        """Yield each batch of a unit as a pair: its input rows, and the rows with loaded media.
+
+        From a remote store, the next batch is prefetched in a thread.
+        """
+        phase = self.job.phase
+        storage = self.job.storage
+        if not len(unit_rows):
             return
-        slices = split_batches(listed, unit["batch_rows"])
+        batches = split_batches(unit_rows, unit["batch_rows"])
         if unit.get("is_watched"):
-            yield from self._load_watched(unit["number"], slices)
+            yield from self._load_watched(unit["number"], batches)
             return
         if storage.is_local and not phase.input.is_remote:
             # Reading local files ahead in a thread costs more than it saves: passing the
             # interpreter's lock between threads took 10% of the time.
-            for rows in slices:
+            for rows in batches:
                 yield rows, phase.input.load(storage, rows)
             return
         with ThreadPoolExecutor(1) as thread:
-            ahead = thread.submit(phase.input.load, storage, slices[0])
-            for rows, following in zip(slices, [*slices[1:], None], strict=True):
-                loaded = ahead.result()
-                if following is not None:
-                    ahead = thread.submit(phase.input.load, storage, following)
+            prefetch = thread.submit(phase.input.load, storage, batches[0])
+            for index, rows in enumerate(batches):
+                loaded = prefetch.result()
+                if index + 1 < len(batches):
+                    prefetch = thread.submit(phase.input.load, storage, batches[index + 1])
                 yield rows, loaded
 
     def _load_watched(
         self, number: int, batches: list[pa.Table]
     ) -> Iterator[tuple[pa.Table, pa.Table]]:
-        """Yield batches as `_load` does, but divide those that have ended a process.
+        """Yield the batches of unit ``number`` as `_load` does, while isolating rows that crash.
 
-        A single row that has done so repeatedly fails. Raises WorkerError if most rows fail.
+        A batch that crashed an earlier attempt is split into smaller batches. A single row that has
+        crashed repeatedly is yielded with an error. Raises WorkerError if most rows crash.
         """
-        phase, pending = self.job.phase, batches[::-1]
-        num_done = num_crashed = num_divided = 0
+        phase = self.job.phase
+        pending = list(reversed(batches))  # This is a stack with the next batch on top.
+        num_done = 0
+        num_crashed = 0
+        num_divided = 0
         while pending:
             rows = pending.pop()
             with self.watch((number, num_done, len(rows))) as num_crashes:
                 if num_crashes and len(rows) > 1:
-                    pending += split_batches(rows, max(1, len(rows) // PIECES))[::-1]
+                    pieces = split_batches(rows, max(1, len(rows) // PIECES))
+                    pending.extend(reversed(pieces))
                     num_divided += 1
                     continue
                 if num_crashes < MAX_ROW_CRASHES:
@@ -344,13 +430,18 @@ class UnitWorker:
                     check_crashed_rows(self.job, num_crashed, num_done + 1)
                     yield self._load_failed(rows, num_crashes)
             num_done += len(rows)
-        if num_divided and not num_crashed:  # no row is the cause, so memory has run out
+        if num_divided and not num_crashed:  # No single row crashes, so memory has run out.
             USED["smaller_batches"] += 1
 
     def _load_failed(self, row: pa.Table, num_crashes: int) -> tuple[pa.Table, pa.Table]:
-        """Return a row that ends its process with an error, for which operators skip it."""
-        phase, names = self.job.phase, row.column_names
-        name = next(row[n][0] for n in ("key", "uri", phase.key) if n in names)
+        """Give a row that crashes its worker an error, so that operators skip it.
+
+        Returns the row before and after loading. Raises WorkerError if the crashes continue anyway.
+        """
+        phase = self.job.phase
+        columns = row.column_names
+        name_column = next(column for column in ("key", "uri", phase.key) if column in columns)
+        name = row[name_column][0]
         if num_crashes >= 2 * MAX_ROW_CRASHES:
             raise WorkerError(
                 f"phase {phase.table}: workers die on {name} even as a failed row: check that the "
@@ -358,26 +449,28 @@ class UnitWorker:
             )
         message = f"{name} ends its process: native code crashes, or it needs too much memory"
         error = {"stage": "worker", "type": "crashed", "message": message}
-        if "error" in names or phase.key not in names:  # else, `load` does not know errors
+        # Only inputs that have an error column, or that list files, handle errors in `load`.
+        if "error" in columns or phase.key not in columns:
             row = _set_column(row, "error", pa.array([error], ERROR_TYPE))
         loaded = phase.input.load(self.job.storage, row)
         return row, _set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
 
 
-def _run(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:
+def _apply_operators(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:
     for operator in operators:
         batch = apply(operator, batch)
     return batch
 
 
-def _run_first(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:
-    """Run the operators of the first stage, whose result still has the images to count."""
-    batch = _run(operators, batch)
+def _apply_and_count_images(operators: Sequence[Operator], batch: pa.Table) -> pa.Table:
+    """Apply operators, and count the images for the run's costs before they are dropped."""
+    batch = _apply_operators(operators, batch)
     USED["images"] += _count_images(batch)
     return batch
 
 
 def _set_column(table: pa.Table, name: str, values: pa.Array) -> pa.Table:
+    """Return the table with the column replaced, or appended if it does not exist."""
     if name in table.column_names:
         return table.set_column(table.column_names.index(name), name, values)
     return table.append_column(name, values)
@@ -389,12 +482,15 @@ def split_batches(table: pa.Table, rows: int) -> list[pa.Table]:
     if {"media", "length"} <= {*table.column_names}:
         is_image = pc.equal(table["media"], "image")
         sizes = pc.fill_null(pc.if_else(is_image, table["length"], 0), 0).to_pylist()
-    starts, size = [0], 0
-    for row, row_size in enumerate(sizes):
-        size += row_size
-        if row - starts[-1] == rows or (size > MAX_BATCH_BYTES and row > starts[-1]):
+
+    starts = [0]
+    batch_bytes = 0
+    for row, row_bytes in enumerate(sizes):
+        batch_bytes += row_bytes
+        rows_in_batch = row - starts[-1]
+        if rows_in_batch == rows or (batch_bytes > MAX_BATCH_BYTES and rows_in_batch > 0):
             starts.append(row)
-            size = row_size
+            batch_bytes = row_bytes
     return [table.slice(start, end - start) for start, end in pairwise([*starts, len(table)])]
 
 
@@ -423,8 +519,8 @@ def _num_failed(table: pa.Table) -> int:
     return int(len(table) - table["error"].null_count)
 
 
-def _errors(table: pa.Table) -> list[dict[str, str]]:
-    """Return the errors of failed rows, without rejections."""
+def _list_errors(table: pa.Table) -> list[dict[str, str]]:
+    """Return the errors of failed rows, leaving out rejections and repeated keys."""
     if not _num_failed(table):
         return []
     errors: list[dict[str, str]] = table["error"].filter(Retry().mask(table["error"])).to_pylist()
@@ -434,74 +530,92 @@ def _errors(table: pa.Table) -> list[dict[str, str]]:
 def with_reproduction(error: PluginError) -> PluginError:
     """Return the error of a unit as one line, which ends with the command that reproduces it."""
     notes = [note for note in getattr(error, "__notes__", ()) if note.startswith("Reproduce")]
-    message = str(error).partition("\n")[0]  # Ray appends advice on its retries
+    message = str(error).partition("\n")[0]  # Ray appends lines about its retries.
     return PluginError(". ".join([message, *notes]))
 
 
 def count(job: Job, part: int) -> int | None:
-    """Return the number of rows to compute, or None if the part's file is kept."""
+    """Return how many rows of a part need computing, or None if its previous file can be kept."""
     split = job.split(part)
     return None if job.keeps_file(part, split) else len(split.rows)
 
 
 def describe_part(job: Job, part: int) -> FinishedPart:
-    """Return the record of a finished part."""
+    """Read the record of a part that is already written, from the file with its row digests."""
     inputs = read_row_inputs(job.storage, job.part_path(part))
     metadata = {name.decode(): value.decode() for name, value in inputs.schema.metadata.items()}
     return _describe(job, part, len(inputs), metadata)
 
 
 def compact(job: Job, part: int, starts: list[int]) -> FinishedPart:
-    """Write a part from its units and the reused rows, and remove the units."""
-    if job.storage.exists(path_of(job.part_path(part))):  # a worker died while it removed the units
+    """Combine a part's unit files and reused rows into the part's file, and remove the units.
+
+    ``starts`` contains the first row of each unit.
+    """
+    if job.storage.exists(path_of(job.part_path(part))):
+        # An earlier attempt wrote the part, and died while it was removing the units.
         finished = describe_part(job, part)
     else:
-        with ThreadPoolExecutor(1 if job.storage.is_local else 16) as threads:
-            units = list(
-                threads.map(job.storage.read_table, map(partial(job.unit_path, part), starts))
-            )
+        paths = [job.unit_path(part, start) for start in starts]
+        with ThreadPoolExecutor(1 if job.storage.is_local else REMOTE_READ_THREADS) as threads:
+            units = list(threads.map(job.storage.read_table, paths))
         finished = _write_part(job, part, job.split(part), units)
     job.storage.remove(job.units(part))
     return finished
 
 
 def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> FinishedPart:
-    """Write a part from computed and reused rows."""
-    path, phase, storage = job.part_path(part), job.phase, job.storage
+    """Write a part's file from computed and reused rows, followed by the digests of its rows."""
+    path = job.part_path(part)
+    phase = job.phase
+    storage = job.storage
+
     tables = [rows.select([*phase.schema.names, *ROW_INPUTS.names]) for rows in computed]
     if len(split.old) or not tables:
         tables.append(job.read_old(split.old.filter(split.reused)))
     table = pa.concat_tables(tables).sort_by(phase.key)
     is_unique = phase.assign_ids is None
-    content = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
+    file_digest = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
     if any(map(asks_model, phase.operators)):
         _merge_answers(job, part, split, table[phase.key])
+
     num_recovered = 0
     if len(split.retried):
         failed = table.filter(pc.is_valid(table["error"]))[phase.key].combine_chunks()
         num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed))).as_py()
     metadata = {
-        "version": part_version(content, table),
+        "version": part_version(file_digest, table),
         "num_failed": str(_num_failed(table)),
         "num_retried": str(len(split.retried)),
         "num_recovered": str(num_recovered),
     }
-    write_row_inputs(storage, path, table, metadata)  # last, because it marks a complete part
+    # This file is written last, because it shows that the part is complete.
+    write_row_inputs(storage, path, table, metadata)
     return _describe(job, part, len(table), metadata)
 
 
 def _merge_answers(job: Job, part: int, split: Split, ids: pa.ChunkedArray) -> None:
-    """Merge the stored answers about a part. Those about rows of other parts are copied."""
-    own = job.answers(part)
+    """Merge the cached vision-language model answers for a part, whose rows have the ``ids``.
+
+    Answers about rows that have moved here are copied from the caches of their earlier parts.
+    """
+    answers = job.answers(part)
     is_in_part = pc.is_in(split.old[job.phase.key], ids.combine_chunks())
-    old = pc.unique(split.old["part"].filter(is_in_part)).to_pylist()
-    origins = {job.previous.parts[number].origin for number in old if job.previous}
-    folders = dict.fromkeys([*map(job.answers_folder, sorted(origins)), *own.other_folders])
-    others = [StoredAnswers(job.storage, folder) for folder in folders if folder != own.folder]
-    merge_answers(own, others, ids)
+    old_parts = pc.unique(split.old["part"].filter(is_in_part)).to_pylist()
+    origins = {job.previous.parts[number].origin for number in old_parts if job.previous}
+
+    folders = [job.answers_folder(origin) for origin in sorted(origins)]
+    folders += answers.other_folders
+    other_caches = [
+        StoredAnswers(job.storage, folder)
+        for folder in dict.fromkeys(folders)
+        if folder != answers.folder
+    ]
+    merge_answers(answers, other_caches, ids)
 
 
 def _describe(job: Job, part: int, num_rows: int, metadata: dict[str, str]) -> FinishedPart:
+    """Build the record of a finished part from the metadata that `_write_part` stores."""
     finished = Part(
         file=job.file(part),
         num_rows=num_rows,
