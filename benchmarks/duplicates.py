@@ -29,7 +29,7 @@ from nextscale.operators.image.perceptual_hash import (
     perceptual_hash,
 )
 from nextscale.operators.image.probe import Probe
-from nextscale.pipelines.decisions.duplicates.buckets import Hashes, find_components
+from nextscale.pipelines.decisions.duplicates.buckets import Hashes, find_linked_sets
 from nextscale.pipelines.decisions.duplicates.find import Perceptual
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 
@@ -225,10 +225,10 @@ def search(folder: str, total: int = 4_000_000) -> None:
             rows = pa.table({"row": np.arange(len(hashes)), "key": hashes})
             entries = HashSearch(4).create_entries(rows)
             links = HashSearch(4).link(entries, np.ones(len(entries), np.bool_))
-            _, components = find_components(entries["row"].to_numpy()[links])
+            _, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
             print(
-                f"| {name}, {count / 1e6:g} million | {len(hashes):,} | {len(components):,} | "
-                f"{np.bincount(components).max(initial=0):,} | "
+                f"| {name}, {count / 1e6:g} million | {len(hashes):,} | {len(linked_sets):,} | "
+                f"{np.bincount(linked_sets).max(initial=0):,} | "
                 f"{time.process_time() - started_s:.1f} s |",
                 flush=True,
             )

@@ -30,7 +30,7 @@ from nextscale.infra.schema import ERROR_TYPE, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.decisions.duplicates import embeddings
-from nextscale.pipelines.decisions.duplicates.buckets import find_components
+from nextscale.pipelines.decisions.duplicates.buckets import find_linked_sets
 from nextscale.pipelines.decisions.duplicates.embeddings import (
     EmbeddingSearch,
     Semantic,
@@ -161,8 +161,8 @@ class Dataset:
         search = EmbeddingSearch(semantic, self.storage, centroids)
         entries = search.create_entries(pa.table({"row": range(count), "key": self.keys}))
         links = search.link(entries, np.ones(len(entries), np.bool_))
-        rows, components = find_components(entries["row"].to_numpy()[links])
-        pairs = rows[search.find_pairs(self.keys.take(rows), components)]
+        rows, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
+        pairs = rows[search.find_pairs(self.keys.take(rows), linked_sets)]
         return {(a, b) for a, b in np.sort(pairs, axis=0).T.tolist()}
 
 

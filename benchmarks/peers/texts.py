@@ -105,7 +105,7 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
     import pyarrow as pa
 
     from nextscale.operators.text.minhash import Minhash
-    from nextscale.pipelines.decisions.duplicates.buckets import find_components
+    from nextscale.pipelines.decisions.duplicates.buckets import find_linked_sets
     from nextscale.pipelines.decisions.duplicates.groups import form_groups
     from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
 
@@ -114,8 +114,8 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
     keys = pa.concat_tables([Minhash()(batch) for batch in batches])["minhash"]
     entries = search.create_entries(pa.table({"row": range(len(rows)), "key": keys}).drop_null())
     links = search.link(entries, np.ones(len(entries), np.bool_))
-    linked, components = find_components(entries["row"].to_numpy()[links])
-    columns = {"key": keys.take(linked), "component": components, "was_kept": linked < 0}
+    linked, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
+    columns = {"key": keys.take(linked), "linked_set": linked_sets, "was_kept": linked < 0}
     columns |= dict.fromkeys(("row", "sample_id", "caption"), linked)
     groups, _ = form_groups(pa.table(columns), search)
     return len(rows), {row["row"] for row in groups.to_pylist() if not row["representative"]}

@@ -2,6 +2,9 @@
 
     rows (topic, sample_id)  ->  table quota: one row per topic  ->  repeats of every row
 
+A row's *repeats* are how often it is used, and 0 repeats reject it. Random choices use u, a uniform
+number in [0, 1) that is a hash of the seed and the row's id.
+
 The quota is computed from counts and ranks over all rows. Afterwards, each part is balanced
 independently, and the result does not depend on the parts.
 """
@@ -26,31 +29,35 @@ class Balance:
     """How often topics occur among the kept rows. Rows without a topic are not balanced.
 
     There are three methods. ``keep_rates``, ``temperature`` and ``cap`` remove rows, in this order.
-    ``share`` keeps this share of the rows, and takes the others from the largest topics.
-    ``target`` sets the distribution: the result is as large as possible if no row is used more than
-    ``max_repeats`` times. Rows are selected by u, their uniform number (see `infra.schema.uniform`).
-    Raises ConfigError for invalid values.
+    ``share`` keeps a fraction of all rows, by removing rows from the largest topics. ``target``
+    sets the distribution, and the result is as large as ``max_repeats`` allows. Rows are selected
+    by a hash of the seed and their id. Raises ConfigError for invalid values.
     """
 
-    by: str = "topic"  # SQL expression of a row's topic
-    keep_rates: dict[str, float] = field(default_factory=dict)  # topic -> share of its rows to keep
-    temperature: float | None = None  # T: shares are proportional to count^(1/T); 1 changes nothing
-    cap: int | None = None  # maximum number of rows per topic
-    # Topic -> share of the result. Other topics divide the rest in proportion to their counts. If a
-    # topic does not have rows, the other shares grow in proportion.
+    by: str = "topic"  # SQL expression that gives a row's topic, as text.
+    # Fraction of rows to keep for each named topic. The rate of other topics is 1.
+    keep_rates: dict[str, float] = field(default_factory=dict)
+    # Temperature T that flattens the distribution: topic sizes become proportional to count^(1/T).
+    # A value of 1 changes nothing.
+    temperature: float | None = None
+    cap: int | None = None  # Maximum number of rows per topic.
+    # Fraction of the result for each named topic. Other topics divide the rest in proportion to
+    # their counts. If a named topic has no rows, the other fractions grow in proportion.
     target: dict[str, float] = field(default_factory=dict)
-    max_repeats: int = 1  # with `target`: how often a row may be used
-    total: int | None = None  # with `target`: maximum size of the result
-    seed: int = 0
-    # Share of the rows to keep, with equal caps. Topics such as `3.12` are paths in a tree, in
-    # which each node divides its rows among its children, from the top down.
+    max_repeats: int = 1  # How often a row may be used to reach the `target` distribution.
+    total: int | None = None  # Maximum number of rows in the result, with repeats. Needs `target`.
+    seed: int = 0  # Seed for the random selection of rows within each topic.
+    # Fraction of all rows to keep, by giving all topics the same cap. Topics such as `3.12` are
+    # paths in a tree, in which each node divides its rows among its children, from the top down.
     share: float | None = None
 
     def __post_init__(self) -> None:
         for name in ("keep_rates", "target"):
-            for topic, share in getattr(self, name).items():
-                if not 0 <= share <= 1:
-                    raise ConfigError(f"{name}: {topic} is {share}, use a share between 0 and 1")
+            for topic, fraction in getattr(self, name).items():
+                if not 0 <= fraction <= 1:
+                    raise ConfigError(
+                        f"{name}: {topic} is {fraction}, use a fraction between 0 and 1"
+                    )
         check_range(self, ("temperature", "cap", "max_repeats", "total"), 1)
         check_range(self, ("share",), 0, 1)
         if self.share is not None:
@@ -64,29 +71,34 @@ class Balance:
             raise ConfigError(f"{name} is {getattr(self, name)} without a `target`: add one")
 
     def _check_target(self) -> None:
-        shares = sum(map(_exact, self.target.values()))
-        if shares > 1:
-            raise ConfigError(f"target: the sum of the shares is {float(shares):g}: use at most 1")
+        """Raise ConfigError if ``target`` sums to more than 1, or another method is also set."""
+        total_fraction = sum(map(_as_decimal, self.target.values()))
+        if total_fraction > 1:
+            raise ConfigError(
+                f"target: the sum of the fractions is {float(total_fraction):g}: use at most 1"
+            )
         for name in ("keep_rates", "temperature", "cap"):
             if getattr(self, name):
                 raise ConfigError(f"target and {name} exclude each other: remove one")
 
     @property
     def named_topics(self) -> list[str]:
+        """The topics that ``keep_rates`` or ``target`` mention, sorted."""
         return sorted({*self.keep_rates, *self.target})
 
     @property
     def u(self) -> str:
-        """SQL expression of the row's uniform number."""
+        """The SQL expression for a row's reproducible random number, uniform in [0, 1)."""
         return uniform_sql("sample_id", self.seed)
 
 
 class Quota(NamedTuple):
     """How many repeats the rows of a topic get."""
 
-    repeats: int  # of every row
-    rate: float  # rows with u < rate get one more repeat
-    num_more: int | None = None  # maximum number of rows with one more repeat, by (u, sample_id)
+    repeats: int  # Every row is used at least this often.
+    rate: float  # Rows whose random number u is below this rate get one more repeat.
+    # At most this many rows get the extra repeat, in the order of (u, sample_id).
+    num_more: int | None = None
 
 
 def check_topics(balance: Balance | None, known: Collection[str]) -> None:
@@ -102,30 +114,48 @@ def check_topics(balance: Balance | None, known: Collection[str]) -> None:
 
 
 def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
-    """Return the quota of every topic, given the number of its rows (at least 1)."""
-    if balance.target or balance.share is not None:
-        if balance.share is None:
-            repeats = target_repeats(balance, counts)
-        else:
-            repeats = divide(math.ceil(_exact(balance.share) * sum(counts.values())), counts)
-        return {
-            topic: Quota(repeats[topic] // n, float(repeats[topic] % n > 0), repeats[topic] % n)
-            for topic, n in counts.items()
-        }
+    """Return how often each topic's rows are used, given each topic's row count (at least 1)."""
+    if balance.share is not None:
+        num_kept = math.ceil(_as_decimal(balance.share) * sum(counts.values()))
+        return _exact_quotas(divide(num_kept, counts), counts)
+    if balance.target:
+        return _exact_quotas(target_repeats(balance, counts), counts)
+
     rates = {topic: balance.keep_rates.get(topic, 1.0) for topic in counts}
     if balance.temperature is not None:
-        remaining = {topic: n * rates[topic] for topic, n in counts.items() if rates[topic] > 0}
-        share = {topic: n ** (1 / balance.temperature) / n for topic, n in remaining.items()}
-        largest = max(share.values(), default=1.0)
-        rates |= {topic: rates[topic] * share[topic] / largest for topic in share}
-    return {topic: Quota(0, rate, balance.cap) for topic, rate in rates.items()}
+        factors = {}
+        for topic, count in counts.items():
+            if rates[topic] > 0:
+                remaining = count * rates[topic]
+                factors[topic] = remaining ** (1 / balance.temperature) / remaining
+        # Rows are only removed, so the smallest topic keeps all of its remaining rows.
+        max_factor = max(factors.values(), default=1.0)
+        for topic, factor in factors.items():
+            rates[topic] = rates[topic] * factor / max_factor
+    return {
+        topic: Quota(repeats=0, rate=rate, num_more=balance.cap) for topic, rate in rates.items()
+    }
+
+
+def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[str, Quota]:
+    """Spread each topic's total number of uses as evenly as possible over its rows."""
+    quota_by_topic = {}
+    for topic, count in counts.items():
+        repeats, remainder = divmod(totals[topic], count)
+        quota_by_topic[topic] = Quota(repeats, rate=float(remainder > 0), num_more=remainder)
+    return quota_by_topic
 
 
 def divide(total: int, counts: Mapping[str, int], depth: int = 1) -> dict[str, int]:
-    """Return how many of ``total`` rows each topic gets. Topics are paths such as ``3.12``.
+    """Divide ``total`` rows as evenly as possible among topics, and return each topic's number.
 
-    All children of a node have the same cap, which is as high as the node's rows allow (H. V. Vo et
-    al., arXiv:2405.15613, section 3.3).
+    Topics are paths in a tree, such as ``3.12``. All children of a node have the same cap, which is
+    as high as the node's rows allow (H. V. Vo et al., arXiv:2405.15613, section 3.3).
+
+    Args:
+        total: The number of rows to keep.
+        counts: The number of available rows for each topic.
+        depth: The tree depth that this call divides, for the recursion.
     """
     if len(counts) == 1:
         return dict.fromkeys(counts, total)
@@ -133,48 +163,75 @@ def divide(total: int, counts: Mapping[str, int], depth: int = 1) -> dict[str, i
     for topic, count in counts.items():
         children[ancestor(topic, depth)][topic] = count
     by_size = sorted((sum(child.values()), name) for name, child in children.items())
+
+    # Small children come first, so that larger ones get what they cannot use.
     rows: dict[str, int] = {}
-    for number, (size, name) in enumerate(by_size):  # small ones leave their rest to larger ones
-        own = min(size, total // (len(by_size) - number))
-        rows |= divide(own, children[name], depth + 1)
-        total -= own
+    for number, (size, name) in enumerate(by_size):
+        children_left = len(by_size) - number
+        child_total = min(size, total // children_left)
+        rows |= divide(child_total, children[name], depth + 1)
+        total -= child_total
     return rows
 
 
 def target_repeats(balance: Balance, counts: Mapping[str, int]) -> dict[str, int]:
-    """Return the total repeats of each topic: the target's shares, rounded by largest remainder."""
-    rest = 1 - sum(map(_exact, balance.target.values()))
-    others = sum(n for topic, n in counts.items() if topic not in balance.target)
-    shares = {
-        topic: _exact(balance.target[topic]) if topic in balance.target else rest * n / others
-        for topic, n in counts.items()
-    }
-    sum_of_shares = sum(shares.values())
-    if not sum_of_shares:
+    """Return the total number of row uses for each topic that gives the ``target`` distribution.
+
+    ``counts`` has the available rows of each topic. The result is as large as ``max_repeats`` and
+    ``total`` allow, and is rounded by the largest remainder method.
+    """
+    unnamed_fraction = 1 - sum(map(_as_decimal, balance.target.values()))
+    unnamed_rows = sum(count for topic, count in counts.items() if topic not in balance.target)
+    weights: dict[str, Fraction | float] = {}
+    for topic, count in counts.items():
+        if topic in balance.target:
+            weights[topic] = _as_decimal(balance.target[topic])
+        else:
+            weights[topic] = unnamed_fraction * count / unnamed_rows
+
+    # The weights sum to less than 1 if some topics have no rows.
+    total_weight = sum(weights.values())
+    if not total_weight:
         return dict.fromkeys(counts, 0)
-    shares = {topic: share / sum_of_shares for topic, share in shares.items()}
-    limits = [balance.max_repeats * counts[topic] / s for topic, s in shares.items() if s]
-    total = int(min(limits)) if balance.total is None else min(int(min(limits)), balance.total)
-    repeats = {topic: int(share * total) for topic, share in shares.items()}
-    by_remainder = sorted(shares, key=lambda topic: (repeats[topic] - shares[topic] * total, topic))
-    for topic in by_remainder[: total - sum(repeats.values())]:
+    fractions = {topic: weight / total_weight for topic, weight in weights.items()}
+
+    # The topic that runs out of rows first limits the size of the result.
+    limits = [
+        balance.max_repeats * counts[topic] / fraction
+        for topic, fraction in fractions.items()
+        if fraction
+    ]
+    total = int(min(limits))
+    if balance.total is not None:
+        total = min(total, balance.total)
+
+    repeats = {topic: int(fraction * total) for topic, fraction in fractions.items()}
+    remainders = {topic: fractions[topic] * total - repeats[topic] for topic in fractions}
+    by_remainder = sorted(remainders, key=lambda topic: (-remainders[topic], topic))
+    num_missing = total - sum(repeats.values())
+    for topic in by_remainder[:num_missing]:
         repeats[topic] += 1
     return repeats
 
 
 def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -> None:
-    """Create the table ``quota``. ``rows`` is a query for (topic, sample_id) of all passed rows."""
+    """Create the temporary table ``quota``, with one row per topic, which `repeats_sql` reads.
+
+    ``rows`` is a query for the topic and sample_id of all rows that have passed the rules.
+    """
     rows = f"SELECT topic, sample_id FROM ({rows}) WHERE topic IS NOT NULL"
     counts = con.execute(f"SELECT topic, count(*) FROM ({rows}) GROUP BY topic").fetchall()
     con.execute(
         "CREATE OR REPLACE TEMP TABLE wanted "
         "(topic VARCHAR, repeats INTEGER, rate DOUBLE, num_more BIGINT)"
     )
-    if values := [
-        (topic, *quota) for topic, quota in sorted(quotas(balance, dict(counts)).items())
-    ]:
+    quota_by_topic = quotas(balance, dict(counts))
+    values = [(topic, *quota) for topic, quota in sorted(quota_by_topic.items())]
+    if values:
         con.executemany("INSERT INTO wanted VALUES (?, ?, ?, ?)", values)
-    # (last_u, last_id) is the last row with one more repeat. It is NULL if the topic has fewer rows.
+
+    # (last_u, last_id) is the last row that gets an extra repeat. It is NULL if the topic has no
+    # limit, or fewer rows than its limit.
     con.execute(
         "CREATE OR REPLACE TEMP TABLE quota AS "
         "SELECT w.topic, w.repeats, w.rate, r.u AS last_u, r.sample_id AS last_id "
@@ -187,10 +244,14 @@ def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -
 
 
 def repeats_sql(balance: Balance) -> str:
-    """Return the SQL expression of a row's repeats, given its columns and its topic's ``quota``."""
-    upto_last = f"{balance.u} < last_u OR ({balance.u} = last_u AND sample_id <= last_id)"
-    more = f"({balance.u} < rate AND (last_u IS NULL OR {upto_last}))::INTEGER"
-    return f"coalesce(repeats + {more}, 1)"
+    """Return SQL for how often a row is used, after a join with its topic's row of ``quota``.
+
+    All rows get the topic's base repeats, and a random selection gets one more. A row without a
+    topic is used once.
+    """
+    within_limit = f"{balance.u} < last_u OR ({balance.u} = last_u AND sample_id <= last_id)"
+    extra_repeat = f"({balance.u} < rate AND (last_u IS NULL OR {within_limit}))::INTEGER"
+    return f"coalesce(repeats + {extra_repeat}, 1)"
 
 
 def absent_topics(con: duckdb.DuckDBPyConnection, balance: Balance) -> list[str]:
@@ -199,6 +260,6 @@ def absent_topics(con: duckdb.DuckDBPyConnection, balance: Balance) -> list[str]
     return [topic for topic in balance.named_topics if topic not in existing]
 
 
-def _exact(share: float) -> Fraction:
-    # The decimal value, because the binary values of 0.1, 0.2 and 0.7 do not sum to 1.
-    return Fraction(str(share))
+def _as_decimal(value: float) -> Fraction:
+    """Return a float's decimal value, because 0.1, 0.2 and 0.7 do not sum to 1 in binary."""
+    return Fraction(str(value))

@@ -18,7 +18,7 @@ from nextscale.pipelines.engine.phase_spec import is_transient
 from nextscale.pipelines.sources.parts import DatasetPart
 
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "table_row", "caption", "metadata")
-EMBEDDING = "embedding"  # large, and of a type that DuckDB cannot read from Arrow
+EMBEDDING = "embedding"  # This column is large, and DuckDB cannot read its type from Arrow.
 NOT_FOR_RULES = ("sample_id", "error", EMBEDDING, "embeddings")
 GROUP_COUNTS = ("group_size", "group_captions")
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
@@ -28,44 +28,50 @@ SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 class ScoredPart:
     """A part of a dataset and the tables whose columns rules may use."""
 
-    place: DatasetPart
-    groups: tuple[TableRecord, ...]  # score groups, which have the parts of the source
-    duplicates: tuple[TableRecord, ...] = ()  # have the parts of the dataset
-    captions: TableRecord | None = None  # if given, only captioned samples are included
-    kept: TableRecord | None = None  # if given, only samples that these decisions keep
+    place: DatasetPart  # The part's position in its source and in the dataset.
+    groups: tuple[TableRecord, ...]  # The score tables, which are partitioned like the source.
+    duplicates: tuple[TableRecord, ...] = ()  # These tables are partitioned like the dataset.
+    captions: TableRecord | None = None  # If this is set, only captioned samples are included.
+    kept: TableRecord | None = None  # If this is set, only samples that it keeps are included.
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
+        """The records of all tables that are joined for this part."""
         optional = filter(None, (self.captions, self.kept))
         return (self.place.samples, *self.groups, *self.duplicates, *optional)
 
     @property
     def versions(self) -> list[str]:
-        """The versions of this part in all its tables, except for the duplicates."""
-        numbers = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
-        numbers += [(record, self.place.index) for record in (self.captions, self.kept) if record]
-        return [record.parts[n].version or record.fingerprint for record, n in numbers]
+        """The content digests of this part in all its tables, except for the duplicate tables."""
+        indices = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
+        indices += [(record, self.place.index) for record in (self.captions, self.kept) if record]
+        return [record.parts[index].version or record.fingerprint for record, index in indices]
 
 
 def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()) -> pa.Schema:
-    """Return the columns that a score group stores: those that ``stored`` does not contain."""
-    known = {name for schema in stored for name in schema.names}
-    written = [f for operator in operators for f in operator.writes if not is_transient(f.name)]
-    return pa.schema([SAMPLE_ID, *(f for f in written if f.name not in known), ERROR])
+    """Return the schema of a score table, without the columns that ``stored`` tables have."""
+    stored_names = {name for schema in stored for name in schema.names}
+    scores = []
+    for operator in operators:
+        for field in operator.writes:
+            if not is_transient(field.name) and field.name not in stored_names:
+                scores.append(field)
+    return pa.schema([SAMPLE_ID, *scores, ERROR])
 
 
 def describe_columns(schema: pa.Schema) -> list[list[str]]:
-    """Return name, type, unit and meaning of a group's scores, which its record contains.
+    """Return the name, type, unit and meaning of each score, to store in the table's record.
 
-    Reports need them, because their recipe may have other operators by now.
+    Reports read them from the record, because the recipe may have other operators by then.
     """
-    return [[f.name, str(f.type), *unit_and_meaning(f)] for f in list(schema)[1:-1]]
+    scores = list(schema)[1:-1]  # The first column is `sample_id`, and the last is `error`.
+    return [[field.name, str(field.type), *unit_and_meaning(field)] for field in scores]
 
 
 def rule_columns(*groups: pa.Schema) -> pa.Schema:
     """Return the columns that rules may use, with their types."""
     fields = [SAMPLES.field(name) for name in SAMPLE_COLUMNS]
-    fields += [f for group in groups for f in group if f.name not in NOT_FOR_RULES]
+    fields += [field for group in groups for field in group if field.name not in NOT_FOR_RULES]
     return pa.schema([field.remove_metadata() for field in fields])
 
 
@@ -78,19 +84,28 @@ def duplicate_columns(kinds: Sequence[str]) -> list[pa.Field]:
     """Return the columns that rules may use for these kinds of duplicates."""
     groups = [pa.field(f"{kind}_group", pa.string()) for kind in kinds]
     counts = [pa.field(f"{kind}_{name}", pa.int64()) for kind in kinds for name in GROUP_COUNTS]
-    return groups + [pa.field(f"{kind}_duplicate", pa.bool_()) for kind in kinds] + counts
+    flags = [pa.field(f"{kind}_duplicate", pa.bool_()) for kind in kinds]
+    return groups + flags + counts
 
 
 def duplicates_in(record: TableRecord, expressions: Iterable[str]) -> list[str]:
-    """Return the columns of a table of duplicates that these checked expressions read."""
-    names = set[str]().union(*map(_column_names, expressions))
-    stored = {"group": "group", "duplicate": "representative"} | {n: n for n in GROUP_COUNTS}
+    """Return the stored columns of a duplicate table that validated SQL expressions read.
+
+    For example, a rule's ``exact_duplicate`` reads ``representative`` in the table ``exact``.
+    """
+    used_names: set[str] = set()
+    for expression in expressions:
+        used_names |= _column_names(expression)
+
+    stored_names = {"group": "group", "duplicate": "representative"}
+    stored_names |= {name: name for name in GROUP_COUNTS}
     kind = parse_table(record.table).group
-    return [column for name, column in stored.items() if f"{kind}_{name}" in names]
+    return [stored for suffix, stored in stored_names.items() if f"{kind}_{suffix}" in used_names]
 
 
 @lru_cache(maxsize=1_000)
 def _column_names(expression: str) -> frozenset[str]:
+    """Return the lowercase names of the columns that an SQL expression refers to."""
     nodes = (node for node in walk(parse(expression)) if node["class"] == "COLUMN_REF")
     return frozenset(node["column_names"][-1].lower() for node in nodes)
 
@@ -98,7 +113,9 @@ def _column_names(expression: str) -> frozenset[str]:
 def scores_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:
     """Return a query for the samples of these parts, with all columns and the first ``error``."""
     by_source = itertools.groupby(parts, key=lambda part: part.place.source.name)
-    return "\nUNION ALL BY NAME\n".join(_select(storage, list(group)) for _, group in by_source)
+    return "\nUNION ALL BY NAME\n".join(
+        _join_tables_sql(storage, list(group)) for _, group in by_source
+    )
 
 
 def scores_and_topic_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str:
@@ -106,35 +123,46 @@ def scores_and_topic_sql(storage: Storage, parts: tuple[ScoredPart, ...]) -> str
     return f"{scores_sql(storage, parts)}\nUNION ALL BY NAME\nSELECT NULL AS topic WHERE false"
 
 
-def _select(storage: Storage, parts: list[ScoredPart]) -> str:
-    """Return the query for parts of one source."""
-    in_source = [part.place.part for part in parts]
-    in_dataset = [part.place.index for part in parts]
+def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
+    """Return a query that joins samples, scores, duplicates and captions of one source."""
+    source_indices = [part.place.part for part in parts]
+    dataset_indices = [part.place.index for part in parts]
     first = parts[0]
     columns = [f"s.{name}" for name in SAMPLE_COLUMNS]
     errors = ["s.error"]
-    tables = f"{_scan(storage, first.place.samples, in_source)} AS s"
+    tables = f"{_scan_sql(storage, first.place.samples, source_indices)} AS s"
+
     for number, record in enumerate(first.groups):
         name = f"g{number}"
-        tables += f" LEFT JOIN {_scan(storage, record, in_source)} AS {name} USING (sample_id)"
+        tables += (
+            f" LEFT JOIN {_scan_sql(storage, record, source_indices)} AS {name} USING (sample_id)"
+        )
         columns.append(f"{name}.* EXCLUDE (sample_id, error)")
         errors.append(f"{name}.error")
+
     for number, record in enumerate(first.duplicates):
-        name, kind = f"d{number}", parse_table(record.table).group
-        tables += f" LEFT JOIN {_scan(storage, record, in_dataset)} AS {name} USING (sample_id)"
+        name = f"d{number}"
+        kind = parse_table(record.table).group
+        tables += (
+            f" LEFT JOIN {_scan_sql(storage, record, dataset_indices)} AS {name} USING (sample_id)"
+        )
         columns.append(f'{name}."group" AS {quote(kind + "_group")}')
         columns.append(f"NOT {name}.representative AS {quote(kind + '_duplicate')}")
         columns += [f"{name}.{count} AS {quote(f'{kind}_{count}')}" for count in GROUP_COUNTS]
+
     if first.captions is not None:
-        tables += f" JOIN {_scan(storage, first.captions, in_dataset)} AS c USING (sample_id)"
+        tables += (
+            f" JOIN {_scan_sql(storage, first.captions, dataset_indices)} AS c USING (sample_id)"
+        )
         columns.append("c.* EXCLUDE (sample_id, error)")
         errors.append("c.error")
     if first.kept is not None:
-        kept = f"FROM {_scan(storage, first.kept, in_dataset)} WHERE status = 'kept'"
+        kept = f"FROM {_scan_sql(storage, first.kept, dataset_indices)} WHERE status = 'kept'"
         tables += f" SEMI JOIN ({kept}) AS k USING (sample_id)"
     return f"SELECT {', '.join(columns)}, coalesce({', '.join(errors)}) AS error FROM {tables}"
 
 
-def _scan(storage: Storage, record: TableRecord, parts: Iterable[int]) -> str:
+def _scan_sql(storage: Storage, record: TableRecord, parts: Iterable[int]) -> str:
+    """Return the SQL table function that reads the given parts of a table."""
     files = (literal(storage.path(record.path(part))) for part in parts)
     return f"read_parquet([{', '.join(files)}])"

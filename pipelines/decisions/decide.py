@@ -1,9 +1,14 @@
-"""Decisions: SQL rules over all score groups, for every sample of a dataset.
+"""Filtering: apply a recipe's SQL rules and topic balancing to every sample of a dataset.
 
-Rules apply in order, and a quantile is computed over the rows that passed all earlier rules. NULL
-fails a rule with the reason `<rule>:missing`. Afterwards, topics are balanced. The first pass over
-the parts computes quantiles and quotas, and the second pass applies them to each part. A part
-whose inputs and cut-offs are unchanged is not computed again.
+Rules apply in order. A rule with ``top`` keeps the best fraction of the rows that passed all
+earlier rules. NULL fails a rule with the reason `<rule>:missing`. Afterwards, topics are balanced.
+
+The first pass over the parts computes the *cut-offs* ("cuts"), which depend on all rows: the
+quantiles of ``top`` rules, and the topic quotas. The second pass applies them to each part.
+
+A part's fingerprint covers its inputs, the cut-offs, and the duplicate columns that rules read. If
+it is unchanged, the part is not recomputed. A recomputed part with the same result keeps its
+version, so later tables stay up to date.
 """
 
 import json
@@ -50,7 +55,7 @@ from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
 
-MIN_PARTS_FOR_TASKS = 32  # fewer are decided faster than workers start
+MIN_PARTS_FOR_TASKS = 32  # Fewer parts are decided faster than workers can start.
 
 T = TypeVar("T")
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
@@ -63,10 +68,13 @@ class Decide:
     not_in_output: ClassVar[tuple[str, ...]] = ("hold_cuts",)
     version: ClassVar[int] = VERSION + 1
 
-    rules: tuple[Rule, ...] = ()  # applied in order; the first that fails is the reason
+    # Filter rules, which apply in order. The first rule that a sample fails is the reason for its
+    # rejection.
+    rules: tuple[Rule, ...] = ()
+    # Resampling of topics among the samples that pass all rules. With null, nothing is balanced.
     balance: Balance | None = None
     # Keep the cut-offs of `top` and `balance` when the dataset grows, so that earlier decisions do
-    # not change. Set it to false once to compute them again from all rows.
+    # not change. Set it to false once to recompute them from all rows.
     hold_cuts: bool = False
 
     def __post_init__(self) -> None:
@@ -77,25 +85,24 @@ class Decide:
 
     @property
     def topic(self) -> str:
-        """SQL expression of a row's topic: what balancing uses, or else the score ``topic``."""
+        """The SQL expression for a row's topic: ``balance.by``, or else the column ``topic``."""
         return f"{value_sql(self.balance.by if self.balance else 'topic')}::VARCHAR"
 
     @property
     def expressions(self) -> list[str]:
-        return [
-            *(rule.expression for rule in self.rules),
-            self.balance.by if self.balance else "topic",
-        ]
+        """All SQL expressions that the decisions evaluate: one per rule, and the topic."""
+        topic = self.balance.by if self.balance else "topic"
+        return [rule.expression for rule in self.rules] + [topic]
 
     def check(self, columns: pa.Schema) -> None:
         """Raise ConfigError if a rule cannot be applied to these columns."""
         for rule in self.rules:
             check_rule(rule, columns)
         if self.balance:
-            kind = check_expression(self.balance.by, columns, "decide.balance.by")
-            if kind != "VARCHAR":
+            sql_type = check_expression(self.balance.by, columns, "decide.balance.by")
+            if sql_type != "VARCHAR":
                 raise ConfigError(
-                    f"decide.balance.by: `{self.balance.by}` is {kind}, expected text"
+                    f"decide.balance.by: `{self.balance.by}` is {sql_type}, expected text"
                 )
 
 
@@ -106,7 +113,8 @@ class Decision(Table):
     dataset: str
     parts: tuple[ScoredPart, ...]
     config: Decide
-    # caption_decisions: rules for captioned samples; component_decisions: `where` of a mixture
+    # The kind of table. "caption_decisions" has the rules that apply after captioning, and
+    # "component_decisions" has the `where` condition of a mixture component.
     stage: Stage = "decisions"
 
     @property
@@ -115,6 +123,7 @@ class Decision(Table):
 
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
+        """The tables that the rules may read, each listed once."""
         records = {record.table: record for part in self.parts for record in part.tables}
         return tuple(records.values())
 
@@ -128,6 +137,7 @@ class Decision(Table):
         return fingerprint(self.row_spec, self.inputs)
 
     def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
+        """Return whether the table still uses frozen cut-offs, although ``hold_cuts`` is off."""
         return bool(old.metadata["cuts"]["held"]) and not self.config.hold_cuts
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
@@ -135,12 +145,14 @@ class Decision(Table):
 
 
 def decide(storage: Storage, decision: Decision) -> TableRecord:
-    """Write ``decisions/<dataset>``, and return its record."""
-    table, config = decision.table, decision.config
+    """Apply the rules and balancing to all samples, and return the written table's record."""
+    table = decision.table
+    config = decision.config
     old = load_record(storage, table)
     held = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
-    started = time.time()
-    parts = tuple(_without_unused(part, config) for part in decision.parts)
+    started_s = time.time()
+    parts = tuple(_without_unused_duplicates(part, config) for part in decision.parts)
+
     con = catalog.connect(storage, *catalog.machine_limits(), views=False)
     failures = prepare_cuts(con, storage, parts, config)
     cuts = read_cuts(con, config)
@@ -149,23 +161,53 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
             logger.warning(f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows")
         hold(con, config, held)
         cuts = read_cuts(con, config) | {"held": True}
-    for topic in absent_topics(con, config.balance) if config.balance else ():
-        logger.warning(
-            f"  note: decide.balance names the topic `{topic}`, which no kept row of {table} has"
-        )
+    if config.balance:
+        for topic in absent_topics(con, config.balance):
+            logger.warning(
+                f"  note: decide.balance names the topic `{topic}`, which no kept row of "
+                f"{table} has"
+            )
+
     written = _update_parts(con, storage, replace(decision, parts=parts), failures, cuts, old)
     con.close()
     metadata = {"cuts": cuts}
     record = TableRecord(
         table, decision.fingerprint, decision.row_spec, "sample_id", written, metadata
     )
-    return finish(storage, record, {"decide": config}, decision.inputs, started)
+    return finish(storage, record, {"decide": config}, decision.inputs, started_s)
 
 
-def _without_unused(part: ScoredPart, config: Decide) -> ScoredPart:
-    """Return a part without the duplicates that no rule reads. Any score group may fail a row."""
+def _without_unused_duplicates(part: ScoredPart, config: Decide) -> ScoredPart:
+    """Return a part without the duplicate tables that no rule reads.
+
+    Score tables always stay, because each of them may contain an error for a row.
+    """
     used = (record for record in part.duplicates if duplicates_in(record, config.expressions))
     return replace(part, duplicates=tuple(used))
+
+
+def _part_fingerprints(
+    con: duckdb.DuckDBPyConnection, storage: Storage, decision: Decision, cuts: dict[str, Any]
+) -> list[str]:
+    """Return for each part a digest of the rules, cut-offs and inputs that decide its rows."""
+    parts = decision.parts
+    rules_digest = digest(decision.row_spec, json.dumps([cuts["quantiles"], cuts["quota"]]))
+
+    def used_duplicate_columns(part: ScoredPart) -> list[tuple[str, list[str]]]:
+        """Return each of the part's duplicate files with the columns that rules read."""
+        return [
+            (record.path(part.place.index), duplicates_in(record, decision.config.expressions))
+            for record in part.duplicates
+        ]
+
+    # Only the used columns are hashed. New copies change the group sizes in nearly all parts, but
+    # rules rarely read the sizes.
+    tasks = ((used_duplicate_columns(part),) for part in parts)
+    duplicate_digests = _map_parts(con, storage, _digest_columns, tasks, len(parts))
+    return [
+        digest(rules_digest, part.place.origin, *part.versions, duplicate_digest)
+        for part, duplicate_digest in zip(parts, duplicate_digests, strict=True)
+    ]
 
 
 def _update_parts(
@@ -176,23 +218,23 @@ def _update_parts(
     cuts: dict[str, Any],
     old: TableRecord | None,
 ) -> tuple[Part, ...]:
-    """Compute the parts whose inputs or cut-offs have changed, and return all parts in order."""
-    parts, config = decision.parts, decision.config
-    rules = digest(decision.row_spec, json.dumps([cuts["quantiles"], cuts["quota"]]))
-    # New repeats change the sizes of groups in nearly all parts, but rules rarely read them.
-    columns = (
-        ([(r.path(p.place.index), duplicates_in(r, config.expressions)) for r in p.duplicates],)
-        for p in parts
-    )
-    digests = _each_part(con, storage, _digest_columns, columns, len(parts))
-    fingerprints = [
-        digest(rules, part.place.origin, *part.versions, duplicates)
-        for part, duplicates in zip(parts, digests, strict=True)
-    ]
-    done = {part.fingerprint: part for part in old.parts} if old else {}
-    outdated = {f: part for f, part in zip(fingerprints, parts, strict=True) if f not in done}
+    """Compute the parts whose inputs or cut-offs have changed, and return all parts in order.
+
+    ``failures`` and the tables in ``con`` come from `prepare_cuts`, and ``cuts`` from `read_cuts`.
+    ``old`` is the previous version of the table.
+    """
+    config = decision.config
+    fingerprints = _part_fingerprints(con, storage, decision, cuts)
+    stored_parts = {part.fingerprint: part for part in old.parts} if old else {}
+    outdated = {
+        fingerprint: part
+        for fingerprint, part in zip(fingerprints, decision.parts, strict=True)
+        if fingerprint not in stored_parts
+    }
+
     places = [part.place for part in outdated.values()]
-    progress = Progress(decision.table, sum(p.samples.parts[p.part].num_rows for p in places))
+    num_rows = sum(place.samples.parts[place.part].num_rows for place in places)
+    progress = Progress(decision.table, num_rows)
     writer = WholeTable(storage, decision.table, decision.fingerprint, DECISIONS, "sample_id")
     tasks = (
         (
@@ -203,14 +245,14 @@ def _update_parts(
         for fingerprint, part in outdated.items()
     )
     tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
-    for written in _each_part(con, storage, _write_part, tasks, len(outdated), tables):
-        done[written.fingerprint] = written
+    for written in _map_parts(con, storage, _write_part, tasks, len(outdated), tables):
+        stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
     progress.close()
-    return tuple(done[fingerprint] for fingerprint in fingerprints)
+    return tuple(stored_parts[fingerprint] for fingerprint in fingerprints)
 
 
-def _each_part(
+def _map_parts(
     con: duckdb.DuckDBPyConnection,
     storage: Storage,
     work: Callable[..., T],
@@ -218,16 +260,21 @@ def _each_part(
     num_parts: int,
     tables: Iterable[str] = (),
 ) -> Iterator[T]:
-    """Yield ``work(con, storage, *values)``. Tasks get a copy of these small ``tables``."""
+    """Yield ``work(con, storage, *values)`` for each part's ``arguments``.
+
+    Many parts are processed by tasks. Each task has its own DuckDB connection, with a copy of the
+    small ``tables`` in ``con``.
+    """
     if num_parts < MIN_PARTS_FOR_TASKS:
         return (work(con, storage, *values) for values in arguments)
-    repeats = {name: con.table(name).to_arrow_table() for name in tables}
-    return parallel_map(_run_task, ((storage, repeats, work, values) for values in arguments))
+    table_rows = {name: con.table(name).to_arrow_table() for name in tables}
+    return parallel_map(_run_task, ((storage, table_rows, work, values) for values in arguments))
 
 
 def _run_task(
     storage: Storage, tables: dict[str, pa.Table], work: Callable[..., T], values: tuple[Any, ...]
 ) -> T:
+    """Call ``work`` with a new single-threaded DuckDB connection that contains the ``tables``."""
     with catalog.connect(storage, threads=1, views=False) as con:
         for name, rows in tables.items():
             con.register(name, rows)
@@ -237,35 +284,51 @@ def _run_task(
 def _digest_columns(
     con: duckdb.DuckDBPyConnection, storage: Storage, files: list[tuple[str, list[str]]]
 ) -> str:
-    """Return a digest of the ids and of some columns of files."""
-    hash_ = xxhash.xxh3_128()
+    """Hash the sample ids and the listed columns of ``files``, which are (path, columns) pairs."""
+    hasher = xxhash.xxh3_128()
     for path, columns in files:
         rows = storage.read_table(path, ["sample_id", *columns]).combine_chunks()
         for batch in rows.to_batches():
-            hash_.update(batch.serialize())
-    return hash_.hexdigest()
+            hasher.update(batch.serialize())
+    return hasher.hexdigest()
 
 
 def _write_part(
     con: duckdb.DuckDBPyConnection, storage: Storage, writer: WholeTable, origin: str, query: str
 ) -> Part:
+    """Write the result of a query as the part with this origin, and return the part's record."""
     return writer.write(origin, lambda: _fetch(con, storage, query))
 
 
 def _fetch(con: duckdb.DuckDBPyConnection, storage: Storage, query: str) -> pa.Table:
+    """Return the result of a query. ``storage`` is unused, but `_map_parts` passes it."""
     return con.sql(query).to_arrow_table()
 
 
 def prepare_cuts(
     con: duckdb.DuckDBPyConnection, storage: Storage, parts: tuple[ScoredPart, ...], config: Decide
 ) -> list[str]:
-    """Create the one-row tables of quantiles (``cut_0``, …) and the quota of topics in ``con``.
+    """Compute the cut-offs that depend on all rows, and store them as temporary tables.
 
-    Returns each rule's failure expression over `scores_sql`. Replaces the tables of earlier calls.
+    If rule n has ``top``, the table ``cut_<n>`` gets the score and id of its last kept row.
+    Balancing creates the table ``quota``. Tables from earlier calls are replaced.
+
+    Args:
+        con: The connection in which the tables are created.
+        storage: The workspace.
+        parts: All parts of the dataset.
+        config: The rules and the balancing.
+
+    Returns:
+        For each rule, an SQL expression over the columns of `scores_sql`. It gives the reason for a
+        rejection, or NULL if the row passes.
     """
-    cuts = {n: f"cut_{n}" for n, rule in enumerate(config.rules) if rule.top is not None}
+    cuts = {
+        number: f"cut_{number}" for number, rule in enumerate(config.rules) if rule.top is not None
+    }
     if cuts or config.balance:
-        _collect(con, storage, parts, config)
+        _collect_cut_inputs(con, storage, parts, config)
+
     passed = "true"
     for number, cut in cuts.items():
         rule = config.rules[number]
@@ -276,7 +339,7 @@ def prepare_cuts(
         [(total,)] = con.execute(f"SELECT count(*) FROM ({scored})").fetchall()
         # The rank of the last kept row. Fractions are exact: 0.07 of 100 rows is 7, not 8.
         last = max(math.ceil(Fraction(str(rule.top)) * total), 1) - 1
-        # Only scores are sorted, and then the ids of rows whose score is equal to that of the last.
+        # Only the scores are sorted. Ids are sorted only for the rows that tie with the last row.
         con.execute(
             f"CREATE OR REPLACE TEMP TABLE {cut} AS "
             f"WITH scored AS NOT MATERIALIZED ({scored}), "
@@ -285,7 +348,9 @@ def prepare_cuts(
             "SELECT score, sample_id FROM scored WHERE score = (FROM bound) "
             f"ORDER BY sample_id LIMIT 1 OFFSET ({last} - (FROM above))"
         )
-        passed += f" AND ({failure_sql(replace(rule, by=f'score_{number}'), cut)}) IS NULL"
+        failure = failure_sql(replace(rule, by=f"score_{number}"), cut)
+        passed += f" AND ({failure}) IS NULL"
+
     if config.balance:
         rows = f"SELECT topic, sample_id FROM judged WHERE {passed}"
         prepare_quota(con, f"{rows} AND first_failed = {len(config.rules)}", config.balance)
@@ -295,28 +360,38 @@ def prepare_cuts(
 
 def read_cuts(con: duckdb.DuckDBPyConnection, config: Decide) -> dict[str, Any]:
     """Return the cut-offs that `prepare_cuts` has computed, as JSON values."""
-    quantiles = {
-        rule.name: con.execute(f"FROM cut_{number}").fetchall()
-        for number, rule in enumerate(config.rules)
-        if rule.top is not None
-    }
+    quantiles = {}
+    for number, rule in enumerate(config.rules):
+        if rule.top is not None:
+            rows = con.execute(f"FROM cut_{number}").fetchall()
+            quantiles[rule.name] = [list(row) for row in rows]
     quota = con.execute("FROM quota ORDER BY topic").fetchall() if config.balance else []
-    as_lists = {name: [list(row) for row in rows] for name, rows in quantiles.items()}
-    return {"quantiles": as_lists, "quota": [list(row) for row in quota], "held": False}
+    return {"quantiles": quantiles, "quota": [list(row) for row in quota], "held": False}
 
 
 def changed_cuts(held: dict[str, Any], cuts: dict[str, Any]) -> dict[str, str]:
-    """Return the quantiles whose cut-off would change, with the old and the new score."""
+    """Return "<held score> instead of <new score>" for each ``top`` rule whose cut-off differs.
+
+    ``held`` has the cut-offs of an earlier run, and ``cuts`` the new ones (see `read_cuts`).
+    """
     changes = {}
-    for name, rows in held["quantiles"].items():
-        scores = [row[0][0] if row else None for row in (rows, cuts["quantiles"][name])]
-        if scores[0] != scores[1]:
-            changes[name] = " instead of ".join(f"{s:.4g}" if s else "none" for s in scores)
+    for name, held_rows in held["quantiles"].items():
+        # A cut-off is a single row [score, sample_id], or is empty if no row had a score.
+        new_rows = cuts["quantiles"][name]
+        held_score = held_rows[0][0] if held_rows else None
+        new_score = new_rows[0][0] if new_rows else None
+        if held_score != new_score:
+            texts = [f"{score:.4g}" if score else "none" for score in (held_score, new_score)]
+            changes[name] = " instead of ".join(texts)
     return changes
 
 
 def hold(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str, Any]) -> None:
-    """Replace cut-offs by earlier ones. Topics without an earlier quota keep the new one."""
+    """Overwrite the cut-off tables in ``con`` with the ``held`` values of an earlier run.
+
+    This keeps decisions stable when a dataset grows. Topics without an earlier quota keep their new
+    quota.
+    """
     for number, rule in enumerate(config.rules):
         if rule.top is not None and held["quantiles"][rule.name]:
             con.execute(f"DELETE FROM cut_{number}")
@@ -326,7 +401,7 @@ def hold(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str, Any]) -
         con.execute("INSERT INTO quota VALUES (?, ?, ?, ?, ?)", row)
 
 
-def _collect(
+def _collect_cut_inputs(
     con: duckdb.DuckDBPyConnection, storage: Storage, parts: tuple[ScoredPart, ...], config: Decide
 ) -> None:
     """Create the table ``judged`` with the values that quantiles and the quota need.
@@ -336,22 +411,33 @@ def _collect(
     the first quantile. Tasks join the tables part by part, and the result may spill to disk.
     """
     rules = config.rules
-    quantiles = [n for n, rule in enumerate(rules) if rule.top is not None]
-    conditions = {n: failure_sql(r, None) for n, r in enumerate(rules) if r.top is None}
-    first = min(quantiles, default=len(rules))
-    fails = [f"WHEN ({f}) IS NOT NULL THEN {n}" for n, f in conditions.items() if n > first]
-    failed = f"CASE {' '.join(fails)} ELSE {len(rules)} END" if fails else str(len(rules))
-    columns = ["sample_id", f"{failed} AS first_failed"]
-    columns += [f"{value_sql(rules[n].expression)} AS score_{n}" for n in quantiles]
+    quantile_rules = [number for number, rule in enumerate(rules) if rule.top is not None]
+    first_quantile = min(quantile_rules, default=len(rules))
+
+    filters = ["error IS NULL"]
+    cases = []
+    for number, rule in enumerate(rules):
+        if rule.top is not None:
+            continue
+        failure = failure_sql(rule, cut=None)
+        if number < first_quantile:
+            filters.append(f"({failure}) IS NULL")
+        else:
+            cases.append(f"WHEN ({failure}) IS NOT NULL THEN {number}")
+    passed = " AND ".join(filters)
+    first_failed = f"CASE {' '.join(cases)} ELSE {len(rules)} END" if cases else str(len(rules))
+
+    columns = ["sample_id", f"{first_failed} AS first_failed"]
+    for number in quantile_rules:
+        columns.append(f"{value_sql(rules[number].expression)} AS score_{number}")
     if config.balance:
         columns.append(f"{config.topic} AS topic")
-    passes = ["error IS NULL", *(f"({f}) IS NULL" for n, f in conditions.items() if n < first)]
-    passed = " AND ".join(passes)
+
     queries = (
         (f"SELECT {', '.join(columns)} FROM ({scores_sql(storage, (part,))}) WHERE {passed}",)
         for part in parts
     )
-    for number, rows in enumerate(_each_part(con, storage, _fetch, queries, len(parts))):
+    for number, rows in enumerate(_map_parts(con, storage, _fetch, queries, len(parts))):
         into = "INSERT INTO judged" if number else "CREATE OR REPLACE TEMP TABLE judged AS"
         con.register("judged_part", rows)
         con.execute(f"{into} FROM judged_part")
@@ -361,27 +447,34 @@ def _collect(
 def decisions_sql(
     storage: Storage, parts: tuple[ScoredPart, ...], config: Decide, failures: list[str]
 ) -> str:
-    """Return the query for rows of DECISIONS. It needs the tables of `prepare_cuts`."""
+    """Return a query for each sample's status, reason, failed rules, topic and repeats.
+
+    Args:
+        storage: The workspace.
+        parts: The parts whose samples are decided.
+        config: The rules and the balancing.
+        failures: The result of `prepare_cuts`, whose temporary tables the query also needs.
+    """
     base = scores_and_topic_sql(storage, parts)
     failed = f"list_filter([{', '.join(failures)}]::VARCHAR[], lambda x: x IS NOT NULL)"
     judged = (
         f"SELECT sample_id, error, {config.topic} AS topic, {failed} AS failed_rules FROM ({base})"
     )
-    share = "1"
+    uses = "1"
     if config.balance:
         judged = f"SELECT * FROM ({judged}) LEFT JOIN quota USING (topic)"
-        # Only passed rows need their u, which costs an MD5 each.
+        # Only passed rows need their random number, which costs an MD5 hash each.
         passed = "error IS NULL AND len(failed_rules) = 0"
-        share = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
+        uses = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
     return f"""
         SELECT sample_id,
           CASE WHEN error.type = '{FORGOTTEN}' THEN 'rejected' WHEN error IS NOT NULL THEN 'failed'
-               WHEN len(failed_rules) > 0 OR share = 0 THEN 'rejected' ELSE 'kept' END AS status,
+               WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
           CASE WHEN error.type = '{FORGOTTEN}' THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type
                WHEN len(failed_rules) > 0 THEN failed_rules[1]
-               WHEN share = 0 THEN 'balance:' || topic END AS reason,
+               WHEN uses = 0 THEN 'balance:' || topic END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,
-          topic, if(status = 'kept', share, 0)::INTEGER AS repeats
-        FROM (SELECT *, {share} AS share FROM ({judged}))
+          topic, if(status = 'kept', uses, 0)::INTEGER AS repeats
+        FROM (SELECT *, {uses} AS uses FROM ({judged}))
     """

@@ -33,6 +33,7 @@ FUNCTIONS = frozenset(
 
 
 MAX_EXPRESSION_CHARACTERS = 2_000
+_MISSPELLED_OPERATORS = {"=>": ">=", "=<": "<="}
 _QUOTED = re.compile(r'"([^"]*)"')
 
 
@@ -40,23 +41,27 @@ _QUOTED = re.compile(r'"([^"]*)"')
 class Rule:
     """A condition for kept rows (``keep``), or a quantile of a score (``top`` and ``by``)."""
 
-    name: str  # the reason of rejected rows
-    keep: str | None = None  # SQL condition
-    top: float | None = None  # share of the rows that passed all earlier rules
-    by: str | None = None  # SQL expression; rows with the highest values are kept
+    name: str  # Name of the rule, which is reported as the reason for the rows that it rejects.
+    keep: str | None = None  # SQL condition that a row must meet to be kept.
+    # Fraction of rows to keep, ranked by `by`, among the rows that passed all earlier rules.
+    top: float | None = None
+    by: str | None = None  # SQL expression that ranks rows for `top`. The highest values are kept.
 
     def __post_init__(self) -> None:
         if not self.name or ":" in self.name or self.name in ("balance", FORGOTTEN):
             raise ConfigError(
                 f"rule name {self.name!r}: use text without `:`, except `balance` and `forgotten`"
             )
-        if (self.keep is None) == (self.top is None) or (self.top is None) != (self.by is None):
+        is_condition = self.keep is not None and self.top is None and self.by is None
+        is_quantile = self.keep is None and self.top is not None and self.by is not None
+        if not (is_condition or is_quantile):
             raise ConfigError(f"rule `{self.name}`: set either `keep`, or `top` and `by`")
         if self.top is not None and not 0 < self.top <= 1:
-            raise ConfigError(f"rule `{self.name}`: top is {self.top}, use a share up to 1")
+            raise ConfigError(f"rule `{self.name}`: top is {self.top}, use a fraction up to 1")
 
     @property
     def expression(self) -> str:
+        """The rule's SQL: the condition ``keep``, or the ranking ``by``."""
         expression = self.keep if self.keep is not None else self.by
         assert expression is not None
         return expression
@@ -69,20 +74,25 @@ def check_rule(rule: Rule, columns: pa.Schema) -> None:
         raise ConfigError(
             f"rule `{rule.name}`: `{rule.expression}` is {kind}, expected a condition (true/false)"
         )
-    if rule.top is not None and kind not in _NUMBERS:
+    if rule.top is not None and kind not in _NUMERIC_TYPES:
         raise ConfigError(f"rule `{rule.name}`: `{rule.expression}` is {kind}, expected a number")
 
 
-_NUMBERS = frozenset(
+_NUMERIC_TYPES = frozenset(
     "FLOAT DOUBLE TINYINT SMALLINT INTEGER BIGINT UTINYINT USMALLINT UINTEGER UBIGINT".split()
 )
 
 
 def check_expression(expression: str, columns: pa.Schema, place: str) -> str:
-    """Return the SQL type of an expression over ``columns``. Raises ConfigError."""
+    """Validate an untrusted SQL expression over ``columns``, and return its SQL type.
+
+    Raises a ConfigError whose message starts with ``place`` if the expression is invalid, is a
+    whole query, or uses an unknown column or a function that is not allowed.
+    """
     _check_text(expression, place)
-    # The parsed tree is processed by recursion, here and in the json module.
+
     con = connect_in_memory()
+    # The depth is limited, because this module and the json module process the tree recursively.
     con.execute("SET max_expression_depth = 50")
     [(serialized,)] = con.execute(
         "SELECT json_serialize_sql(?)", [f"SELECT {expression}\n"]
@@ -90,27 +100,30 @@ def check_expression(expression: str, columns: pa.Schema, place: str) -> str:
     parsed = json.loads(serialized)
     if parsed["error"]:
         raise ConfigError(
-            f"{place}: `{expression}` is invalid SQL ({_one_line(parsed['error_message'])})"
+            f"{place}: `{expression}` is invalid SQL ({_first_line(parsed['error_message'])})"
         )
     if len(parsed["statements"]) != 1:
         raise ConfigError(f"{place}: `{expression}` contains several statements: use one condition")
+
     node = parsed["statements"][0]["node"]
     clauses = ("where_clause", "having", "qualify", "sample", "group_expressions", "modifiers")
-    plain = (
+    is_single_expression = (
         node["type"] == "SELECT_NODE"
         and node["from_table"]["type"] == "EMPTY"
         and len(node["select_list"]) == 1
         and not node["cte_map"]["map"]
         and not any(node.get(clause) for clause in clauses)
     )
-    if not plain:
+    if not is_single_expression:
         raise ConfigError(f"{place}: `{expression}` is a query: use a condition over the columns")
+
     for part in walk(node["select_list"][0]):
         _check_node(part, columns, expression, place)
-    return _bind(con, expression, columns, place)
+    return _infer_type(con, expression, columns, place)
 
 
 def _check_text(expression: str, place: str) -> None:
+    """Raise ConfigError if an expression is too long, or is not valid Unicode."""
     if len(expression) > MAX_EXPRESSION_CHARACTERS:
         raise ConfigError(
             f"{place}: `{expression[:60]}…` has {len(expression):,} characters: use several rules"
@@ -122,67 +135,81 @@ def _check_text(expression: str, place: str) -> None:
 
 
 def _check_node(node: dict[str, Any], columns: pa.Schema, expression: str, place: str) -> None:
+    """Raise ConfigError if a node in the syntax tree of ``expression`` is not allowed."""
     kind = node["class"]
     if kind not in NODES:
         raise ConfigError(
             f"{place}: `{expression}` contains a {kind.lower()}, which is not allowed"
         )
     if kind == "COLUMN_REF":
-        name = ".".join(node["column_names"])
-        known = {column.lower(): column for column in columns.names}
-        if name.lower() not in known:
-            if re.search(rf'(?i)([=<>,]|\b(LIKE|IN *\())\s*"{re.escape(name)}"', expression):
-                fixed = _QUOTED.sub(
-                    lambda text: text[0] if text[1].lower() in known else literal(text[1]),
-                    expression,
-                )
-                raise ConfigError(
-                    f'{place}: SQL reads "{name}" as a column: use single quotes, `{fixed}`'
-                )
-            near = difflib.get_close_matches(name, columns.names, n=1)
-            hint = (
-                f"did you mean `{near[0]}`?"
-                if near
-                else f"choose one of {', '.join(columns.names)}"
-            )
-            raise ConfigError(f"{place}: unknown column `{name}`: {hint}")
-    if kind == "FUNCTION" and (reverse := node["function_name"]) in ("=>", "=<"):
-        fixed = expression.replace(reverse, reverse[::-1])
-        raise ConfigError(f"{place}: SQL writes `{reverse}` as `{reverse[::-1]}`: use `{fixed}`")
-    if kind == "FUNCTION" and (node["function_name"].lower() not in FUNCTIONS or node["schema"]):
+        _check_column(".".join(node["column_names"]), columns, expression, place)
+    if kind != "FUNCTION":
+        return
+
+    function = node["function_name"]
+    if function in _MISSPELLED_OPERATORS:
+        correct = _MISSPELLED_OPERATORS[function]
+        fixed = expression.replace(function, correct)
+        raise ConfigError(f"{place}: SQL writes `{function}` as `{correct}`: use `{fixed}`")
+    if function.lower() not in FUNCTIONS or node["schema"]:
         raise ConfigError(
-            f"{place}: function `{node['function_name']}` is not allowed: use one of "
-            f"{', '.join(sorted(f for f in FUNCTIONS if f.isidentifier()))}"
+            f"{place}: function `{function}` is not allowed: use one of "
+            f"{', '.join(sorted(name for name in FUNCTIONS if name.isidentifier()))}"
         )
 
 
-def _bind(con: duckdb.DuckDBPyConnection, expression: str, columns: pa.Schema, place: str) -> str:
+def _check_column(name: str, columns: pa.Schema, expression: str, place: str) -> None:
+    """Raise ConfigError with a suggested fix if the column ``name`` does not exist."""
+    known = {column.lower() for column in columns.names}
+    if name.lower() in known:
+        return
+
+    # A double-quoted word after a comparison was probably meant as a string.
+    if re.search(rf'(?i)([=<>,]|\b(LIKE|IN *\())\s*"{re.escape(name)}"', expression):
+        fixed = _QUOTED.sub(
+            lambda match: match[0] if match[1].lower() in known else literal(match[1]), expression
+        )
+        raise ConfigError(f'{place}: SQL reads "{name}" as a column: use single quotes, `{fixed}`')
+
+    suggestions = difflib.get_close_matches(name, columns.names, n=1)
+    if suggestions:
+        hint = f"did you mean `{suggestions[0]}`?"
+    else:
+        hint = f"choose one of {', '.join(columns.names)}"
+    raise ConfigError(f"{place}: unknown column `{name}`: {hint}")
+
+
+def _infer_type(
+    con: duckdb.DuckDBPyConnection, expression: str, columns: pa.Schema, place: str
+) -> str:
+    """Return the SQL type of an expression over ``columns``. Raises ConfigError for type errors."""
     # Evaluating one row of nulls also finds constants that do not fit the type of their column.
     con.register("typed", pa.Table.from_pylist([{}], schema=columns))
     try:
         con.execute(f"SELECT ({expression}\n) AS value FROM typed").fetchall()
     except duckdb.Error as error:
-        raise ConfigError(f"{place}: `{expression}`: {_one_line(str(error))}") from None
+        raise ConfigError(f"{place}: `{expression}`: {_first_line(str(error))}") from None
     return str(con.description[0][1]) if con.description else ""
 
 
-def _one_line(message: str) -> str:
-    # The other lines only mark the position.
+def _first_line(message: str) -> str:
+    """Return the first line of a DuckDB error. The other lines only show the position."""
     return message.strip().splitlines()[0]
 
 
 def failure_sql(rule: Rule, cut: str | None) -> str:
     """Return SQL for the reason why a row fails a rule, NULL if it passes.
 
-    ``cut`` is a one-row table (score, sample_id) with the last kept row of a quantile.
+    For a ``top`` rule, ``cut`` names a table with the score and sample_id of the last kept row.
     """
     name = rule.name.replace("'", "''")
     value = value_sql(rule.expression)
     if cut is None:
         passes = value
     else:
-        score, id_ = f"(SELECT score FROM {quote(cut)})", f"(SELECT sample_id FROM {quote(cut)})"
-        passes = f"({value} > {score} OR ({value} = {score} AND sample_id <= {id_}))"
+        last_score = f"(SELECT score FROM {quote(cut)})"
+        last_id = f"(SELECT sample_id FROM {quote(cut)})"
+        passes = f"({value} > {last_score} OR ({value} = {last_score} AND sample_id <= {last_id}))"
     return (
         f"CASE WHEN {value} IS NULL THEN '{name}:missing' WHEN {passes} THEN NULL ELSE '{name}' END"
     )

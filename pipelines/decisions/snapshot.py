@@ -27,12 +27,12 @@ ADVICE = "run `nextscale curate` first"
 
 
 class Arrivals(NamedTuple):
-    """The rows that passed all rules before a rule."""
+    """A rule, and the rows that reach it because they passed all earlier rules."""
 
     rule: Rule
-    rows: str  # SQL query
-    failure: str  # SQL expression over the rows, see `rules.failure_sql`
-    cut: str | None  # table (score, sample_id) with the last kept row of a quantile
+    rows: str  # An SQL query for the rows.
+    failure: str  # An SQL expression for why a row fails the rule (see `rules.failure_sql`).
+    cut: str | None  # For a `top` rule, the table with the score and id of the last kept row.
 
 
 @dataclass(frozen=True)
@@ -43,28 +43,25 @@ class Decided:
     dataset: str
     config: Decide
     parts: tuple[ScoredPart, ...]
-    stale: bool  # whether the inputs or the rules of the recipe have changed since
-    held: dict[str, Any] | None = None  # earlier cut-offs that the decisions still use
+    stale: bool  # Whether the inputs or the recipe's rules have changed since the decisions.
+    held: dict[str, Any] | None = None  # The earlier cut-offs that `hold_cuts` has kept.
 
     @cached_property
     def scores(self) -> str:
-        """Query for all samples with the columns of all score groups, and ``error``."""
+        """An SQL query for all samples with the columns of all score groups, and ``error``."""
         return scores_sql(self.storage, self.parts)
 
     def columns(self, con: duckdb.DuckDBPyConnection) -> pa.Schema:
         """Return the columns that rules may use, with their types."""
-        return (
-            con.sql(f"SELECT * EXCLUDE (error) FROM ({self.scores}) LIMIT 0")
-            .to_arrow_table()
-            .schema
-        )
+        no_rows = con.sql(f"SELECT * EXCLUDE (error) FROM ({self.scores}) LIMIT 0")
+        return no_rows.to_arrow_table().schema
 
     def arrivals(self, con: duckdb.DuckDBPyConnection) -> list[Arrivals]:
         """Return the rows that reached each rule. Creates the tables of `prepare_cuts` in ``con``.
 
         Raises ConfigError for invalid rules.
         """
-        self.config.check(self.columns(con))  # stored rules are not trusted
+        self.config.check(self.columns(con))  # Stored rules are not trusted.
         failures = prepare_cuts(con, self.storage, self.parts, self.config)
         if self.held is not None:
             hold(con, self.config, self.held)
@@ -85,48 +82,60 @@ def decided(
     stage: Stage = "decisions",
     current: Decide | None = None,
 ) -> Decided:
-    """Return the stored decisions of a dataset. Raises ConfigError if they do not exist.
+    """Load the stored decisions of a dataset, with the rules and tables that they came from.
 
-    They are ``stale`` if their inputs have changed, or if ``current`` contains other rules.
+    Args:
+        storage: The workspace.
+        dataset: The name of the dataset.
+        sources: The recipe's sources. Sources that the decisions did not read are ignored.
+        stage: Which kind of decision table to load.
+        current: The recipe's current rules. The result is ``stale`` if they differ from the stored
+            rules, or if the inputs have changed.
+
+    Raises:
+        ConfigError: If the decisions do not exist, or their input tables no longer fit together.
     """
     record, run = load_run(storage, Tables(stage).of(dataset), ADVICE)
-    config = _config(run)
+    config = _stored_config(run)
 
     def load_input(table: str) -> TableRecord:
-        # If recipes with other settings use the table, the version that the decisions have read
+        """Return an input table with the settings that it had when the decisions were made."""
         return load_existing(storage, table, ADVICE, record.inputs.get(table, ""))
 
     inputs = run["inputs"]
-    used = tuple(source for source in sources if Tables.SAMPLES.of(source.name) in inputs)
-    if not used:
+    used_sources = tuple(source for source in sources if Tables.SAMPLES.of(source.name) in inputs)
+    if not used_sources:
         raise ConfigError(
             f"{record.table} was computed from {', '.join(run['inputs'])}, but not from a source "
             "of this recipe: run `nextscale curate`"
         )
-    samples = tuple(load_input(Tables.SAMPLES.of(source.name)) for source in used)
-    groups = {
-        source.name: tuple(
-            load_input(table)
+    samples = tuple(load_input(Tables.SAMPLES.of(source.name)) for source in used_sources)
+    groups = {}
+    for source in used_sources:
+        score_tables = [
+            table
             for table in inputs
-            if parse_table(table)[:2] == (Tables.SCORES, source.name)
-        )
-        for source in used
-    }
-    places = dataset_parts(used, samples)
-    duplicates, captions = (
-        tuple(load_input(table) for table in inputs if kind.includes(table))
-        for kind in (Tables.DUPLICATES, Tables.CAPTIONS)
-    )
+            if Tables.SCORES.includes(table) and parse_table(table).name == source.name
+        ]
+        groups[source.name] = tuple(load_input(table) for table in score_tables)
+
+    places = dataset_parts(used_sources, samples)
+    duplicates = tuple(load_input(table) for table in inputs if Tables.DUPLICATES.includes(table))
+    captions = tuple(load_input(table) for table in inputs if Tables.CAPTIONS.includes(table))
     parts = tuple(
         ScoredPart(place, groups[place.source.name], duplicates, captions[0] if captions else None)
         for place in places
     )
-    num_parts = {source.name: len(r.parts) for source, r in zip(used, samples, strict=True)}
-    aligned = [(group, num_parts[name]) for name in groups for group in groups[name]]
-    aligned += [(table, len(places)) for table in (*duplicates, *captions)]
-    for table, count in aligned:
+
+    # The tables are joined part by part, so their numbers of parts must agree.
+    expected_counts: list[tuple[TableRecord, int]] = []
+    for source, source_samples in zip(used_sources, samples, strict=True):
+        expected_counts += [(group, len(source_samples.parts)) for group in groups[source.name]]
+    expected_counts += [(table, len(places)) for table in (*duplicates, *captions)]
+    for table, count in expected_counts:
         if len(table.parts) != count:
             raise ConfigError(f"{table.table} is older than its samples: run `nextscale curate`")
+
     stale = Decision(dataset, parts, current or config, stage).fingerprint != record.fingerprint
     cuts = record.metadata["cuts"]
     return Decided(storage, dataset, config, parts, stale, cuts if cuts["held"] else None)
@@ -134,12 +143,14 @@ def decided(
 
 def rules(storage: Storage, dataset: str, stage: Stage = "decisions") -> tuple[Rule, ...]:
     """Return the rules that ``<stage>/<dataset>`` was computed with. Raises ConfigError."""
-    return _config(load_run(storage, Tables(stage).of(dataset), ADVICE)[1]).rules
+    _, run = load_run(storage, Tables(stage).of(dataset), ADVICE)
+    return _stored_config(run).rules
 
 
-def _config(run: dict[str, Any]) -> Decide:
-    """Return the rules of a run."""
-    settings, balance = run["config"]["decide"], run["config"]["decide"]["balance"]
+def _stored_config(run: dict[str, Any]) -> Decide:
+    """Rebuild the rules and the balancing from the JSON record of a run."""
+    settings = run["config"]["decide"]
+    balance = settings["balance"]
     return Decide(
         rules=tuple(build_described(Rule, rule) for rule in settings["rules"]),
         balance=None if balance is None else build_described(Balance, balance),

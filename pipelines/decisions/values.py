@@ -20,7 +20,7 @@ from nextscale.infra.sql.queries import connect_in_memory
 
 Node = dict[str, Any]
 VERSION = 2
-"""Changes when an expression gets other values, so that tables are recomputed."""
+"""Increase this number when expressions evaluate differently, so that tables are recomputed."""
 
 _ARITHMETIC = frozenset(
     "+ - * / // % ** ^ sqrt ln log log2 log10 exp pow power array_extract".split()
@@ -29,6 +29,7 @@ _IGNORE_NULL = frozenset("least greatest concat if".split())
 
 
 def _replace_invalid(value: str, replacement: str) -> str:
+    """Return SQL that gives ``replacement`` if ``value`` is NaN or infinite, else ``value``."""
     is_float = f"typeof({value}) IN ('FLOAT', 'DOUBLE')"
     is_invalid = f"{is_float} AND NOT isfinite(TRY_CAST({value} AS DOUBLE))"
     return f"CASE WHEN {is_invalid} THEN {replacement} ELSE {value} END"
@@ -49,31 +50,37 @@ _TEMPLATES = {
 
 @lru_cache(maxsize=1_000)
 def value_sql(expression: str) -> str:
-    """Return SQL for the value of a checked expression, which is NULL if it cannot be computed.
+    """Rewrite a validated SQL expression so that errors, NaN and infinity become NULL.
 
-    It needs a connection with `queries.KEEP_TRY`.
+    The result needs a connection with `queries.KEEP_TRY`.
     """
-    templates = {name: parse(sql)["node"]["select_list"][0] for name, sql in _TEMPLATES.items()}
+    templates = {name: _parse_expression(sql) for name, sql in _TEMPLATES.items()}
     statement = parse(expression)
     [node] = statement["node"]["select_list"]
-    # DuckDB 2.0.1 reads 256 levels of JSON, which 19 guarded additions exceed. Guarded parts are
-    # therefore converted one by one, and a name takes their place in the tree.
-    prefix, parts = f"part_{uuid.uuid4().hex}_", list[str]()
+
+    # DuckDB 2.0.1 reads at most 256 levels of JSON, which 19 guarded additions exceed. Each guarded
+    # subexpression is therefore converted to SQL at once, and a placeholder replaces it in the
+    # tree.
+    prefix = f"part_{uuid.uuid4().hex}_"
+    fragments: list[str] = []
 
     def convert(tree: Node) -> str:
-        return re.sub(rf"{prefix}(\d+)", lambda name: parts[int(name[1])], to_sql(tree, statement))
+        """Convert a tree to SQL, and replace its placeholders by their SQL fragments."""
+        sql = to_sql(tree, statement)
+        return re.sub(rf"{prefix}(\d+)", lambda match: fragments[int(match[1])], sql)
 
-    def shorten(tree: Node) -> Node:
-        parts.append(f"({convert(tree)})")
-        return parse("name")["node"]["select_list"][0] | {
-            "column_names": [f"{prefix}{len(parts) - 1}"]
-        }
+    def to_placeholder(tree: Node) -> Node:
+        """Store a tree as an SQL fragment, and return a column reference that stands for it."""
+        name = f"{prefix}{len(fragments)}"
+        fragments.append(f"({convert(tree)})")
+        return _parse_expression("name") | {"column_names": [name]}
 
-    return f"({convert(_guard(node, templates, shorten))})"
+    guarded = _guard(node, templates, to_placeholder)
+    return f"({convert(guarded)})"
 
 
 def to_sql(node: Node, statement: Node) -> str:
-    """Return SQL for an expression in the tree of ``statement``."""
+    """Convert an expression node back to SQL, using the parsed SELECT ``statement`` as a frame."""
     changed = statement | {"node": statement["node"] | {"select_list": [node]}}
     tree = json.dumps({"error": False, "statements": [changed]})
     with connect_in_memory() as con:
@@ -82,7 +89,7 @@ def to_sql(node: Node, statement: Node) -> str:
 
 
 def walk(tree: Any) -> Iterator[Node]:
-    """Yield all expressions in a tree."""
+    """Yield all expression nodes in a DuckDB syntax tree, with parents before their children."""
     if isinstance(tree, dict):
         if "class" in tree:
             yield tree
@@ -94,33 +101,56 @@ def walk(tree: Any) -> Iterator[Node]:
 
 @lru_cache(maxsize=1_000)
 def parse(sql: str) -> Node:
-    """Return the statement ``SELECT sql`` as DuckDB's tree."""
+    """Parse the statement ``SELECT <sql>``, and return DuckDB's syntax tree as JSON values."""
     with connect_in_memory() as con:
         [(text,)] = con.execute("SELECT json_serialize_sql(?)", [f"SELECT {sql}\n"]).fetchall()
     [statement] = json.loads(text)["statements"]
     return dict(statement)
 
 
+def _parse_expression(sql: str) -> Node:
+    """Return the syntax tree of a single SQL expression."""
+    node: Node = parse(sql)["node"]["select_list"][0]
+    return node
+
+
 def _guard(
-    node: Node, templates: dict[str, Node], shorten: Callable[[Node], Node], raises: bool = False
+    node: Node,
+    templates: dict[str, Node],
+    to_placeholder: Callable[[Node], Node],
+    *,
+    raises: bool = False,
 ) -> Node:
-    """Return a node whose value is NULL if it cannot be computed, or with ``raises``, an error."""
+    """Recursively wrap an expression so that errors, NaN and infinity evaluate to NULL.
+
+    Args:
+        node: The expression's syntax tree.
+        templates: The parsed `_TEMPLATES`, in which ``value`` stands for the wrapped node.
+        to_placeholder: Replaces a finished subtree by a name, to keep the tree shallow.
+        raises: Whether to produce an SQL error instead of NULL. Operands of functions that ignore
+            NULL, such as ``least``, need this. An outer TRY then turns the whole call into NULL.
+    """
 
     def wrap(name: str, inner: Node) -> Node:
+        """Insert ``inner`` for ``value`` in the template ``name``."""
+
         def replace(part: Node) -> Node:
             is_value = part.get("column_names") == ["value"]
-            return inner if is_value else _change_parts(part, replace)
+            return inner if is_value else _map_operands(part, replace)
 
-        return shorten(replace(templates[name]))
+        return to_placeholder(replace(templates[name]))
 
-    kind, function = node["class"], node.get("function_name", "").lower()
+    kind = node["class"]
+    function = node.get("function_name", "").lower()
     if kind in ("CONSTANT", "TYPE"):
         return node
     if kind == "COLUMN_REF":
         return wrap("column_or_error" if raises else "column", node)
-    if function not in ("isnan", "isfinite"):  # they need the original value
+    if function not in ("isnan", "isfinite"):  # These functions need the original value.
         hides_null = raises or kind == "CASE" or function in _IGNORE_NULL
-        node = _change_parts(node, lambda part: _guard(part, templates, shorten, hides_null))
+        node = _map_operands(
+            node, lambda part: _guard(part, templates, to_placeholder, raises=hides_null)
+        )
     if not raises and kind != "CONJUNCTION":
         node = wrap("try", node)
     if kind == "CAST" or function in _ARITHMETIC:
@@ -128,13 +158,16 @@ def _guard(
     return node
 
 
-def _change_parts(node: Node, change: Callable[[Node], Node]) -> Node:
-    """Return a copy of a node with changed operands."""
+def _map_operands(node: Node, change: Callable[[Node], Node]) -> Node:
+    """Return a copy of a syntax tree node with ``change`` applied to each direct operand."""
 
     def visit(value: Any) -> Any:
-        if isinstance(value, dict):
-            is_node = "class" in value
-            return change(value) if is_node else {key: visit(item) for key, item in value.items()}
-        return [visit(item) for item in value] if isinstance(value, list) else value
+        if isinstance(value, list):
+            return [visit(item) for item in value]
+        if not isinstance(value, dict):
+            return value
+        if "class" in value:  # Only expression nodes have this key.
+            return change(value)
+        return {key: visit(item) for key, item in value.items()}
 
     return {key: visit(value) for key, value in node.items()}

@@ -1,4 +1,13 @@
-"""What all kinds of duplicates share: rows are only compared if they are in the same bucket."""
+"""The base of all deduplication methods: rows are only compared if they share a bucket.
+
+Each row has a *key*, such as a file hash, a MinHash signature or an embedding. A `Search` converts
+keys to index *entries*, so that similar keys share a bucket. Buckets are spread over 65,536
+*slots*, by which the work is divided among tasks.
+
+Rows that may be similar are *linked*. A *linked set* is a connected component of the graph of
+links, and is identified by its lowest row number. Duplicates are always in the same linked set, so
+each set can be divided into duplicate groups on its own (see `groups`).
+"""
 
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -12,37 +21,44 @@ Integers = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
 NO_PAIRS: Integers = np.empty((2, 0), np.int64)
-GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio, for Knuth's multiplicative hashing
-PART_SHIFT = 32  # the number of a row is its part's number << PART_SHIFT, plus its position there
+_PREFIXES_PER_NEW_ENTRY = 32  # At most 1 in 32 unrelated entries passes the prefix filter.
+GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio, for Knuth's multiplicative hashing.
+PART_SHIFT = 32  # A row's global number is (part number << PART_SHIFT) + position in the part.
 
 
 @dataclass(frozen=True)
 class Search:
     """The search for equal keys. Subclasses also find similar ones."""
 
-    row_bytes: ClassVar[int] = 1 << 10  # that a step writes for a row, at most
+    row_bytes: ClassVar[int] = 1 << 10  # An upper bound on the bytes that a step writes per row.
 
     def create_entries(self, members: pa.Table) -> pa.Table:
-        """Return the entries of the index for rows with ``row``, ``key`` and ``key_hash``.
+        """Return the index entries for a table with the columns ``row``, ``key`` and ``key_hash``.
 
         An entry has a ``slot``, its ``row``, and the columns that `link` needs. Similar rows must
-        have entries with the same slot. Entries with a true ``is_probe`` are only used once.
+        have entries with the same slot. Entries with a true ``is_probe`` only query the index, and
+        are not stored in it.
         """
         buckets = members["key_hash"].to_numpy()
         return pa.table({"slot": to_slots(buckets), "row": members["row"], "bucket": buckets})
 
     def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        """Return positions [2, n] that connect each new entry with all similar ones.
+        """Return pairs of entry indices [2, links] that connect new entries to all similar ones.
 
-        They may be connected through others. Links between rows that are not similar only cost
-        time, because `find_pairs` decides.
+        The connection may be indirect. Links between rows that are not similar only cost time,
+        because `find_pairs` makes the final comparison. ``is_new`` has one flag per entry.
         """
-        return link_all(*find_shared_buckets(entries["bucket"].to_numpy(), is_new))
+        rows, sizes = find_shared_buckets(entries["bucket"].to_numpy(), is_new)
+        return link_all(rows, sizes)
 
-    def find_pairs(self, keys: pa.Array, components: Integers) -> Integers:
-        """Return the positions [2, n] of similar keys, which are distinct and sorted by preference.
+    def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
+        """Return the index pairs [2, pairs] of similar keys. Exact deduplication has none.
 
-        A key that is paired with itself was not compared with all that may be similar.
+        A key that is paired with itself is *crowded*: it had too many candidates to compare.
+
+        Args:
+            keys: Distinct keys, with the most preferred row's key first.
+            linked_sets: The linked set of each key [keys].
         """
         return NO_PAIRS
 
@@ -54,7 +70,7 @@ def mix(values: NDArray[Any]) -> Hashes:
 
 
 def to_slots(values: NDArray[Any]) -> NDArray[np.uint16]:
-    """Spread integers evenly over the slots of `sorted_runs`."""
+    """Hash integers to 16-bit slots, which divide rows evenly among tasks (see `sorted_runs`)."""
     return (mix(values) >> np.uint64(48)).astype(np.uint16)
 
 
@@ -64,50 +80,75 @@ def to_array(keys: pa.Array | pa.ChunkedArray, dtype: type[np.generic]) -> NDArr
 
 
 def count_equal(*columns: NDArray[Any]) -> Integers:
-    """Return the lengths of the sequences of equal rows in sorted columns."""
+    """Return the run lengths of equal rows in sorted columns, such as [2, 1] for [5, 5, 7]."""
     is_first = np.ones(len(columns[0]), np.bool_)
     is_first[1:] = np.any([column[1:] != column[:-1] for column in columns], axis=0)
     return np.diff(np.flatnonzero(is_first), append=len(is_first))
 
 
 def find_shared_buckets(buckets: Hashes, is_new: Mask) -> tuple[Integers, Integers]:
-    """Return the positions in buckets with several entries of which one is new, and their sizes.
+    """Find the buckets that contain several entries, at least one of which is new.
 
-    The positions are sorted by bucket. The first bits of ``buckets`` should be uniform.
+    Args:
+        buckets: The bucket hash of each entry [entries]. Its high bits should be uniform.
+        is_new: Whether each entry was added by this update [entries].
+
+    Returns:
+        The indices of the entries in such buckets, sorted by bucket, and the size of each bucket.
     """
     if is_new.all():
         rows = np.argsort(buckets)
     else:
-        # A table of the first bits excludes most entries, and is much faster than sorting them.
-        bits = (32 * int(np.count_nonzero(is_new)) + 1).bit_length()
-        heads = (buckets >> np.uint64(64 - bits)).view(np.int64)
-        is_used = np.zeros(1 << bits, np.bool_)
-        is_used[heads[is_new]] = True
-        rows = np.flatnonzero(is_used.take(heads))
+        # A lookup table of hash prefixes excludes most old entries much faster than sorting would.
+        num_new = int(np.count_nonzero(is_new))
+        prefix_bits = (_PREFIXES_PER_NEW_ENTRY * num_new + 1).bit_length()
+        prefixes = (buckets >> np.uint64(64 - prefix_bits)).view(np.int64)
+        is_new_prefix = np.zeros(1 << prefix_bits, np.bool_)
+        is_new_prefix[prefixes[is_new]] = True
+        rows = np.flatnonzero(is_new_prefix.take(prefixes))
         rows = rows[np.argsort(buckets[rows])]
+
     sizes = count_equal(buckets[rows])
-    rows, sizes = rows[np.repeat(sizes > 1, sizes)], sizes[sizes > 1]
-    has_new = np.logical_or.reduceat(is_new[rows], np.cumsum(sizes) - sizes)
+    rows = rows[np.repeat(sizes > 1, sizes)]
+    sizes = sizes[sizes > 1]
+
+    starts = np.cumsum(sizes) - sizes
+    has_new = np.logical_or.reduceat(is_new[rows], starts)
     return rows[np.repeat(has_new, sizes)], sizes[has_new]
 
 
 def link_all(rows: Integers, sizes: Integers) -> Integers:
-    """Return links [2, n] from the first row of each bucket to all its rows."""
-    return np.stack([np.repeat(rows[np.cumsum(sizes) - sizes], sizes), rows])
+    """Return links [2, rows] from the first row of each bucket to all rows of the bucket.
+
+    ``rows`` is sorted by bucket, and ``sizes`` has the number of rows in each bucket.
+    """
+    starts = np.cumsum(sizes) - sizes
+    return np.stack([np.repeat(rows[starts], sizes), rows])
 
 
-def find_components(links: Integers) -> Integers:
-    """Return [2, n]: the sorted numbers in ``links``, and the lowest of each one's component.
+def find_linked_sets(links: Integers) -> Integers:
+    """Find the sets of nodes that the edges ``links`` [2, edges] connect, directly or indirectly.
 
     Trees are hooked and flattened in turns (Y. Shiloach, U. Vishkin, "An O(log n) parallel
     connectivity algorithm", 1982). Importing SciPy for this would take longer than a small search.
+
+    Returns:
+        An array [2, nodes] with the sorted nodes, and for each node the lowest node of its set.
+        This is also a list of edges with the same connectivity.
     """
-    numbers, ends = np.unique(links, return_inverse=True)
-    roots = np.arange(len(numbers))
-    while ends.size:
-        np.minimum.at(roots, ends.max(axis=0), ends.min(axis=0))
-        while not np.array_equal(higher := roots[roots], roots):
-            roots = higher
-        ends = roots[ends]
-        ends = ends[:, ends[0] != ends[1]]
-    return np.stack([numbers, numbers[roots]])
+    nodes, edges = np.unique(links, return_inverse=True)
+    roots = np.arange(len(nodes))
+    while edges.size:
+        # Hook the higher end of each edge onto the lower end.
+        np.minimum.at(roots, edges.max(axis=0), edges.min(axis=0))
+
+        # Flatten the trees until each node points directly to its root.
+        grandparents = roots[roots]
+        while not np.array_equal(grandparents, roots):
+            roots = grandparents
+            grandparents = roots[roots]
+
+        # Only edges between different trees remain.
+        edges = roots[edges]
+        edges = edges[:, edges[0] != edges[1]]
+    return np.stack([nodes, nodes[roots]])

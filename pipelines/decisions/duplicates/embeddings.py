@@ -1,10 +1,10 @@
-"""Find pairs of images with similar embeddings, in tables of any size.
+"""Semantic deduplication: find pairs of images with similar embeddings, in tables of any size.
 
 The index is an inverted file: k-means clusters a sample of the embeddings, and each row is stored
 in its nearest cluster. A new row is compared with the rows of several near clusters.
 
-The centroids stay while a dataset grows, until it needs twice as many. The pairs of a dataset with
-more than `EXACT_ROWS` rows that has changed can therefore differ slightly from those of a new one.
+The centroids are kept while a dataset grows, until it needs twice as many. Above `EXACT_ROWS` rows,
+an incremental update can therefore find slightly different pairs than a fresh run.
 """
 
 import math
@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
@@ -28,31 +29,34 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
     Mask,
     Search,
     count_equal,
-    find_components,
+    find_linked_sets,
     to_array,
     to_slots,
 )
 
-EXACT_ROWS = 4096  # up to this number, all rows are compared with each other
+EXACT_ROWS = 4096  # Up to this number of rows, all pairs are compared.
 MAX_CLUSTERS = 1 << 16
-SAMPLED_PARTS = 64
-SAMPLED_ROWS = 1 << 18  # for k-means: 1.3 GB at 1,280 dimensions
-ROWS_PER_CENTROID = 64  # of the sample
-BLOCK_ROWS = 1024
+SAMPLED_PARTS = 64  # The k-means sample comes from at most this many parts.
+SAMPLED_ROWS = 1 << 18  # The largest k-means sample takes 1.3 GB at 1,280 dimensions.
+ROWS_PER_CENTROID = 64  # The k-means sample has this many rows per cluster.
+BLOCK_ROWS = 1024  # Similarities are computed in square blocks of this size.
 # A row is paired with at most this number of rows of a cluster, so that thousands of similar images
 # cost linear time.
 MAX_PAIRS = 64
-ROUNDING = 1e-6  # error of a cosine in float32
+ROUNDING = 1e-6  # The rounding error of a cosine in float32.
 
 Vectors = NDArray[np.float32]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Semantic:
-    """Images with similar content, found by their embeddings."""
+    """Semantic deduplication: finds images with similar content by their embeddings."""
 
-    threshold: float | None = None  # minimum cosine; a recipe sets that of its encoder by default
-    probes: int = 8  # clusters to search per image; more clusters find more pairs but take longer
+    # Minimum cosine similarity between duplicates, from 0.5 to 1. With null, the recipe uses the
+    # default for its image encoder.
+    threshold: float | None = None
+    # Number of nearest clusters to search for each image. More find more pairs, but take longer.
+    probes: int = 8
 
     def __post_init__(self) -> None:
         check_range(self, ("threshold",), 0.5, 1)
@@ -62,12 +66,13 @@ class Semantic:
         """Return the number of clusters, which is a power of 2 so that it rarely changes."""
         if num_rows <= EXACT_ROWS:
             return 1
-        # A row is compared with all centroids and with the rows of `probes` clusters: equal costs.
+        # A row is compared with all centroids, and with the rows of `probes` clusters. Both cost
+        # the same with sqrt(probes * num_rows) clusters.
         return min(MAX_CLUSTERS, 1 << int(math.log2(self.probes * num_rows) / 2))
 
 
 def import_faiss() -> Any:
-    """Return faiss. Raises ConfigError."""
+    """Import and return the optional package faiss. Raises ConfigError if it is missing."""
     try:
         import faiss
     except ImportError:
@@ -79,7 +84,7 @@ def import_faiss() -> Any:
 
 @contextmanager
 def _one_thread() -> Iterator[None]:
-    """Make the results of faiss reproducible. Each calling thread has its own setting."""
+    """Run faiss on one thread, for reproducible results. Other calling threads are unaffected."""
     faiss = import_faiss()
     before = faiss.omp_get_max_threads()
     faiss.omp_set_num_threads(1)
@@ -91,67 +96,94 @@ def _one_thread() -> Iterator[None]:
 
 @dataclass(frozen=True)
 class EmbeddingSearch(Search):
-    """The search for similar embeddings. Its keys are those of `add_embeddings`."""
+    """The search for similar embeddings. Its keys are the bytes of float16 vectors."""
 
     row_bytes: ClassVar[int] = 1 << 14
 
     semantic: Semantic
     storage: Storage
-    centroids: str = ""  # the file of `write_centroids`; without it, there is one cluster
+    centroids: str = ""  # The file from `write_centroids`. Without it, there is one cluster.
 
     @property
     def threshold(self) -> float:
+        """The minimum cosine similarity of duplicates, with a tolerance for rounding."""
         assert self.semantic.threshold is not None
         return self.semantic.threshold - ROUNDING
 
     def create_entries(self, members: pa.Table) -> pa.Table:
+        """Return a stored entry for each row's nearest cluster, and probes for the next nearest."""
         nearest = np.zeros((len(members), 1), np.int64)
-        if self.centroids and len(centroids := self.storage.read_table(self.centroids)):
-            vectors = _normalize(members["key"])
-            nearest = self._find_clusters(vectors, _normalize(centroids["centroid"]))
+        if self.centroids:
+            centroids = self.storage.read_table(self.centroids)
+            if len(centroids):
+                vectors = _normalize(members["key"])
+                nearest = self._find_clusters(vectors, _normalize(centroids["centroid"]))
+
         rows, ranks = np.nonzero(nearest >= 0)
         clusters = nearest[rows, ranks]
         columns = {"slot": to_slots(clusters), "cluster": clusters, "is_probe": ranks > 0}
         return pa.table(columns | {name: members[name].take(rows) for name in ("row", "key")})
 
     def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        keys, is_stored = entries["key"].combine_chunks(), ~entries["is_probe"].to_numpy()
+        """Return index pairs [2, links] that connect new entries to similar ones in a cluster."""
+        keys = entries["key"].combine_chunks()
+        is_stored = ~entries["is_probe"].to_numpy()
         links = [NO_PAIRS]
-        for rows in _split_by(entries["cluster"].to_numpy()):
+        for rows in _group_indices(entries["cluster"].to_numpy()):
             if is_new[rows].any():
                 pairs = self._compare(_normalize(keys.take(rows)), is_new[rows], is_stored[rows])
-                links.append(rows[find_components(pairs)])
+                links.append(rows[find_linked_sets(pairs)])
         return np.concatenate(links, axis=1)
 
-    def find_pairs(self, keys: pa.Array, components: Integers) -> Integers:
+    def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
+        """Return the index pairs [2, pairs] of similar embeddings within each linked set.
+
+        A large set is clustered again, so that not all of its pairs are compared.
+        """
         pairs = [NO_PAIRS]
-        for rows in _split_by(components):
-            vectors, nearest = _normalize(keys.take(rows)), np.zeros((len(rows), 1), np.int64)
-            if (num_clusters := self.semantic.count_clusters(len(rows))) > 1:
-                nearest = self._find_clusters(vectors, _train(vectors, num_clusters))
+        for rows in _group_indices(linked_sets):
+            vectors = _normalize(keys.take(rows))
+            nearest = np.zeros((len(rows), 1), np.int64)
+            num_clusters = self.semantic.count_clusters(len(rows))
+            if num_clusters > 1:
+                nearest = self._find_clusters(vectors, _train_kmeans(vectors, num_clusters))
+
+            # A vector queries all of its near clusters, but is only stored in the nearest.
             positions, ranks = np.nonzero(nearest >= 0)
-            for entries in _split_by(nearest[positions, ranks]):
-                own, is_query = positions[entries], np.ones(len(entries), np.bool_)
-                pairs.append(rows[own[self._compare(vectors[own], is_query, ranks[entries] == 0)]])
+            for entries in _group_indices(nearest[positions, ranks]):
+                members = positions[entries]
+                is_query = np.ones(len(entries), np.bool_)
+                is_stored = ranks[entries] == 0
+                member_pairs = self._compare(vectors[members], is_query, is_stored)
+                pairs.append(rows[members[member_pairs]])
         return np.concatenate(pairs, axis=1)
 
     @_one_thread()
     def _find_clusters(self, vectors: Vectors, centroids: Vectors) -> Integers:
         """Return the nearest clusters [n, probes] of each vector, or -1 for distant ones."""
-        faiss, count = import_faiss(), min(self.semantic.probes, len(centroids))
-        cosines, clusters = faiss.knn(vectors, centroids, count, faiss.METRIC_INNER_PRODUCT)
-        # Similar rows are rarely in a cluster that is farther away by half their maximum distance.
-        clusters[cosines < cosines[:, :1] - ((1 - self.threshold) / 2) ** 0.5] = -1
+        faiss = import_faiss()
+        num_probes = min(self.semantic.probes, len(centroids))
+        cosines, clusters = faiss.knn(vectors, centroids, num_probes, faiss.METRIC_INNER_PRODUCT)
+
+        # The margin is half the largest distance between duplicates. A cluster that trails the
+        # nearest one by more than this rarely contains a duplicate.
+        margin = ((1 - self.threshold) / 2) ** 0.5
+        clusters[cosines < cosines[:, :1] - margin] = -1
         return clusters
 
     def _compare(self, vectors: Vectors, is_query: Mask, is_stored: Mask) -> Integers:
-        """Return the positions [2, n] of each query and its first `MAX_PAIRS` similar rows."""
-        pairs, counts = [NO_PAIRS], np.zeros(len(vectors), np.int64)
+        """Pair each query vector with its first `MAX_PAIRS` similar stored vectors.
+
+        Both masks select from the unit ``vectors`` [n, dim]. Returns index pairs [2, pairs].
+        """
+        pairs = [NO_PAIRS]
+        counts = np.zeros(len(vectors), np.int64)  # The matches of each query so far.
         for stored in _blocks(np.flatnonzero(is_stored)):
             for queries in _blocks(np.flatnonzero(is_query & (counts < MAX_PAIRS))):
                 rows, columns = np.nonzero(vectors[queries] @ vectors[stored].T >= self.threshold)
                 block = np.stack([queries[rows], stored[columns]])
                 block = block[:, block[0] != block[1]]
+                # Pairs are sorted by query, so this counts the query's earlier pairs in the block.
                 num_before = np.arange(block.shape[1]) - np.searchsorted(block[0], block[0])
                 pairs.append(block[:, counts[block[0]] + num_before < MAX_PAIRS])
                 np.add.at(counts, block[0], 1)
@@ -167,23 +199,36 @@ def add_embeddings(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
 
 
 def _to_keys(embeddings: pa.ChunkedArray) -> pa.Array:
+    """Encode each embedding as the bytes of a float16 vector."""
     halves = to_matrix(embeddings)[0].astype(np.float16)
     return pa.array([vector.tobytes() for vector in halves], pa.large_binary())
 
 
 def write_centroids(storage: Storage, parts: Sequence[str], num_clusters: int, path: str) -> None:
-    """Cluster a sample of the embeddings in these files, and write a Parquet file.
+    """Run k-means on a sample of embeddings, and write the centroids to a Parquet file.
 
-    Its ``sample_ids`` list the sample, so that `nextscale forget` knows what it depends on.
+    The file also lists the sampled ids, so that a takedown can find centroids that depend on a
+    removed sample.
+
+    Args:
+        storage: The workspace.
+        parts: The Parquet files with the embeddings.
+        num_clusters: The number of centroids to compute.
+        path: The file to write.
     """
-    parts = parts[:: -(-len(parts) // SAMPLED_PARTS)]
-    count = -(-min(SAMPLED_ROWS, ROWS_PER_CENTROID * num_clusters) // len(parts))
+    stride = ceil_div(len(parts), SAMPLED_PARTS)
+    parts = parts[::stride]
+    sample_size = min(SAMPLED_ROWS, ROWS_PER_CENTROID * num_clusters)
+    rows_per_part = ceil_div(sample_size, len(parts))
     tables = (storage.read_table(part, ["sample_id", "embedding"]).drop_null() for part in parts)
     # Parts are sorted by id, and ids are hashes, so the first rows are a random sample.
-    sample = pa.concat_tables(table.take(np.arange(min(count, len(table)))) for table in tables)
+    sample = pa.concat_tables(
+        table.take(np.arange(min(rows_per_part, len(table)))) for table in tables
+    )
+
     keys = []
     if len(sample):
-        centroids = _train(_normalize(_to_keys(sample["embedding"])), num_clusters)
+        centroids = _train_kmeans(_normalize(_to_keys(sample["embedding"])), num_clusters)
         keys = [centroid.tobytes() for centroid in centroids.astype(np.float16)]
     ids = [sample["sample_id"].to_pylist() if row == 0 else [] for row in range(len(keys))]
     schema = pa.schema([("centroid", pa.binary()), ("sample_ids", pa.list_(pa.string()))])
@@ -191,14 +236,14 @@ def write_centroids(storage: Storage, parts: Sequence[str], num_clusters: int, p
 
 
 @_one_thread()
-def _train(vectors: Vectors, num_clusters: int) -> Vectors:
-    """Return the centroids of spherical k-means."""
+def _train_kmeans(vectors: Vectors, num_clusters: int) -> Vectors:
+    """Run spherical k-means on vectors [n, dim], and return the centroids [clusters, dim]."""
     kmeans = import_faiss().Kmeans(
         vectors.shape[1],
         min(num_clusters, len(vectors)),
         niter=10,
         spherical=True,
-        min_points_per_centroid=1,  # avoids a warning
+        min_points_per_centroid=1,  # This avoids a warning.
         max_points_per_centroid=ROWS_PER_CENTROID,
     )
     kmeans.train(vectors)
@@ -206,17 +251,19 @@ def _train(vectors: Vectors, num_clusters: int) -> Vectors:
 
 
 def _normalize(keys: pa.Array | pa.ChunkedArray) -> Vectors:
-    """Return the embeddings in float32, scaled to length 1."""
+    """Decode float16 byte strings to float32 vectors [n, dim] of unit length."""
     vectors = to_array(keys, np.float16).astype(np.float32)
     import_faiss().normalize_L2(vectors)
     return vectors
 
 
-def _split_by(values: Integers) -> list[Integers]:
-    """Return the ascending positions of each value."""
+def _group_indices(values: Integers) -> list[Integers]:
+    """Return one array of ascending indices for each distinct value."""
     order = np.argsort(values, kind="stable")
-    return np.split(order, np.cumsum(count_equal(values[order]))[:-1])
+    ends = np.cumsum(count_equal(values[order]))
+    return np.split(order, ends[:-1])
 
 
 def _blocks(rows: Integers) -> Iterator[Integers]:
+    """Yield the indices in chunks of `BLOCK_ROWS`, to bound the size of similarity matrices."""
     return (rows[start : start + BLOCK_ROWS] for start in range(0, len(rows), BLOCK_ROWS))

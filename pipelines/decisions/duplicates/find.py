@@ -1,4 +1,4 @@
-"""Duplicates of a dataset: equal files, similar texts, and images that look the same or similar.
+"""Deduplication: find identical files, similar texts, and images that look the same or similar.
 
 Each kind is a phase that writes the table ``duplicates/<dataset>/<kind>``: the group of each row,
 and one row per group as its representative. Rules can reject the other rows by the columns
@@ -46,26 +46,29 @@ from nextscale.pipelines.engine.whole_table import WholeTable
 
 Kind = Literal["exact", "near_text", "perceptual", "semantic"]
 
+# By default, a group keeps a captioned row, and then the largest, most aesthetic or longest one.
 PREFER = ("if(caption <> '', 1, 0)", "width * height", "aesthetic", "num_chars")
+# The column that each kind compares. Semantic deduplication replaces the id by the embedding.
 KEYS: dict[Kind, str] = {
     "exact": "sha256",
     "near_text": "minhash",
     "perceptual": "phash",
     "semantic": "sample_id",
 }
-VERSION = 3  # changes when the algorithm changes, so that tables are recomputed
+VERSION = 3  # Increase it when the algorithm changes, so that tables are recomputed.
 
 
 @dataclass(frozen=True, kw_only=True)
 class Perceptual:
-    """Images that look the same, found by their perceptual hashes."""
+    """Perceptual deduplication: finds images that look the same by their perceptual hashes."""
 
-    # How many of the 64 bits may differ. 4 finds images that were re-encoded or resized. Mirrored,
-    # rotated and strongly cropped images are never found.
+    # How many of the 64 hash bits may differ, from 0 to 8. A radius of 4 finds images that were
+    # re-encoded or resized. Mirrored, rotated and strongly cropped images are never found.
     radius: int = DEFAULT_RADIUS
-    # Levels by which any part of two images may differ, so that another text or colour makes
-    # another image. With null, the hashes decide alone, and also find copies with watermarks or
-    # other colours, and with `radius: 8` those with small crops and thin borders.
+    # Largest difference in pixel value (0 to 255) that any region of two duplicates may have. It
+    # keeps images with different text or colours apart. With null, the hashes alone decide. They
+    # also find copies with watermarks or other colours, and with `radius: 8` copies with small
+    # crops and thin borders.
     max_difference: float | None = DEFAULT_MAX_DIFFERENCE
 
     def __post_init__(self) -> None:
@@ -76,25 +79,29 @@ class Perceptual:
 
 @dataclass(frozen=True, kw_only=True)
 class Duplicates:
-    """Which kinds of duplicates to find, and which row of each group to keep."""
+    """Deduplication: which kinds of duplicates to find, and which row of each group to keep."""
 
-    gate: str | None = None  # SQL condition over scores that selects the rows to compare
-    # SQL expressions over scores. Of the rows that pass the other rules, the one with the highest
-    # value is kept. Ties are decided by the next expression. Of equal rows, the one that was kept
-    # before stays, or else the one with the lowest sample_id. The default ignores missing scores,
-    # and starts with the `by` of rules with `top`.
+    # SQL condition over the scores that selects the rows to compare. With null, all are compared.
+    gate: str | None = None
+    # SQL expressions over the scores that choose the row to keep in each group. Among the rows that
+    # pass the other rules, the highest value wins, and the next expression breaks ties. After that,
+    # a row that was kept before stays, or else the lowest sample_id wins. The default ignores
+    # missing scores, and starts with the `by` expressions of rules with `top`.
     prefer: tuple[str, ...] = PREFER
-    exact: bool = True
-    near_text: NearText | None = None
+    exact: bool = True  # Whether to find identical samples by their SHA-256 hash.
+    near_text: NearText | None = None  # Find nearly equal texts with MinHash. Off with null.
+    # Find images that look the same by their perceptual hashes. Off with null.
     perceptual: Perceptual | None = field(default_factory=Perceptual)
-    semantic: Semantic | None = None
-    memory_gb: float = 4.0  # of a task, approximately; it determines how many rows a task reads
+    semantic: Semantic | None = None  # Find images with similar embeddings. Off with null.
+    # Approximate memory of each deduplication task in GB. It determines how many rows a task reads.
+    memory_gb: float = 4.0
 
     def __post_init__(self) -> None:
         check_range(self, ("memory_gb",), 0.5)
 
     @property
     def kinds(self) -> tuple[Kind, ...]:
+        """The enabled kinds of deduplication."""
         return tuple(kind for kind in KEYS if getattr(self, kind))
 
     def check(self, columns: pa.Schema) -> None:
@@ -118,25 +125,35 @@ class Duplicates:
         return not names.isdisjoint(re.findall(r"\w+", rule.expression.lower()))
 
     def rule_preferences(self, rules: Sequence[Rule]) -> tuple[str, ...]:
-        """Return what comes before ``prefer``, so that rules keep a representative if they can."""
-        if not any(map(self.is_used_by, rules)):
+        """Return SQL expressions that rank a group's rows by how well they meet the other rules.
+
+        They take priority over ``prefer``. Otherwise, a rule could reject the representative, and
+        the whole group would be lost although another row passes.
+        """
+        if not any(self.is_used_by(rule) for rule in rules):
             return ()
-        others = [rule for rule in rules if not self.is_used_by(rule)]
-        conditions = " AND ".join(f"({rule.keep}\n)" for rule in others if rule.keep)
-        passes = [f"coalesce({conditions}, false)"] if conditions else []
-        return (*passes, *(rule.by for rule in others if rule.by and self.prefer == PREFER))
+
+        other_rules = [rule for rule in rules if not self.is_used_by(rule)]
+        preferences = []
+        # The newline ends any SQL comment in the rule.
+        conditions = " AND ".join(f"({rule.keep}\n)" for rule in other_rules if rule.keep)
+        if conditions:
+            preferences.append(f"coalesce({conditions}, false)")
+        if self.prefer == PREFER:
+            preferences += [rule.by for rule in other_rules if rule.by]
+        return tuple(preferences)
 
     def preferences(self, columns: pa.Schema) -> tuple[str, ...]:
         """Return ``prefer``, without the default expressions whose columns do not exist."""
         if self.prefer != PREFER:
             return self.prefer
-        known = {"if", *columns.names}
-        return tuple(sql for sql in PREFER if {*re.findall(r"[a-z_]+", sql)} <= known)
+        known_words = {"if", *columns.names}
+        return tuple(sql for sql in PREFER if known_words.issuperset(re.findall(r"[a-z_]+", sql)))
 
 
 @dataclass(frozen=True, kw_only=True)
 class TextDuplicates(Duplicates):
-    """`Duplicates` of texts and web documents, which have no perceptual hashes."""
+    """Deduplication settings for texts and web documents, which have no perceptual hashes."""
 
     perceptual: Perceptual | None = None
 
@@ -147,10 +164,11 @@ class DuplicatesPhase(Table):
 
     dataset: str
     kind: Kind
-    parts: tuple[ScoredPart, ...]  # with all score groups that can fail a row or that SQL names
+    # They include all score groups that can fail a row or that SQL names.
+    parts: tuple[ScoredPart, ...]
     config: Duplicates
-    embeddings: tuple[TableRecord, ...] = ()  # one table per source, for the semantic kind
-    rules: tuple[Rule, ...] = ()  # of the decisions
+    embeddings: tuple[TableRecord, ...] = ()  # Semantic deduplication has one table per source.
+    rules: tuple[Rule, ...] = ()  # The dataset's filter rules, which affect the row to keep.
 
     @property
     def table(self) -> str:
@@ -159,11 +177,13 @@ class DuplicatesPhase(Table):
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
         scores = {record.table: record for part in self.parts for record in part.tables}
-        return (*scores.values(), *(self.embeddings if self.kind == "semantic" else ()))
+        if self.kind == "semantic":
+            return (*scores.values(), *self.embeddings)
+        return tuple(scores.values())
 
     @property
     def spec(self) -> dict[str, Any]:
-        """The settings that this kind depends on."""
+        """The settings that determine this table. If they change, it is recomputed."""
         return {
             "duplicates": self.kind,
             "gate": self.config.gate,
@@ -186,23 +206,30 @@ class DuplicatesPhase(Table):
         return old
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
-        """Write the table, and return its record.
+        """Update the duplicate groups incrementally, and return the table's new record.
 
-        The record's metadata are those of `State.summarize`, and the number of ``searched`` rows.
+        The record's metadata contains the counts from `State.summarize`, and ``searched``, the
+        number of rows that were compared with the index.
         """
         old = stored(storage, self)
-        started, state = time.time(), load_state(storage, old)
+        started_s = time.time()
+        state = load_state(storage, old)
         if state is None or state.settings != self._index_settings:
             state = State(self._index_settings)
-        # Of equal rows, the one that was kept stays, so the result depends on the previous one.
-        version = digest(self.fingerprint, *([old.version] if old else []))[:12]
+
+        # In a tie, the row that was kept before stays, so the result depends on the old version.
+        old_versions = [old.version] if old else []
+        version = digest(self.fingerprint, *old_versions)[:12]
+        # This names the update's folders. An interrupted update gets the same name, and resumes.
         name = digest(version, repr(state), str(self.config.memory_gb))[:12]
         if self._num_clusters > 1 and not state.centroids:
             state = replace(state, centroids=self._write_centroids(storage, name))
+
         job = self._create_job(storage, name, state)
         writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
         inputs = [self._part_input(storage, part) for part in self.parts]
         state, parts, num_new = update_groups(job, inputs, state, old, writer)
+
         path = f"{job.folder}/state.json"
         job.write(path, json.dumps(asdict(state)).encode())
         metadata = {"search": name, "searched": num_new, "state": path}
@@ -210,55 +237,73 @@ class DuplicatesPhase(Table):
         record = TableRecord(
             self.table, self.fingerprint, self.row_spec, "sample_id", parts, metadata
         )
-        record = records.finish(storage, record, self.spec, self.inputs, started)
+        record = records.finish(storage, record, self.spec, self.inputs, started_s)
         _remove_temporary_files(storage, record)
         return record
 
     @cached_property
     def _index_settings(self) -> str:
-        """Digest of what the stored index depends on. If it changes, all rows are added again.
+        """A digest of what the stored index depends on. If it changes, the index is rebuilt.
 
-        The layout changes with `nextscale workspace compact`, and DuckDB computes hashes of keys.
-        Centroids only fit the embeddings of one encoder.
+        Besides the search settings, it covers the layout of the parts (changed by `nextscale
+        workspace compact`), the version of DuckDB (which hashes the keys), and the encoder whose
+        embeddings the centroids fit.
         """
-        layout = max(part.place.origin.split("/")[1].rpartition("-")[0] for part in self.parts)
+        # The origin photos/c1-00003 has the part name c1-00003, and the layout c1.
+        part_names = (part.place.origin.split("/")[1] for part in self.parts)
+        layout = max(name.rpartition("-")[0] for name in part_names)
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
-        encoders = sorted({r.row_spec for r in self.embeddings}) if self._num_clusters > 1 else []
+        encoders = (
+            sorted({record.row_spec for record in self.embeddings})
+            if self._num_clusters > 1
+            else []
+        )
         return digest(settings, layout, str(self._num_clusters), duckdb.__version__, *encoders)
 
     @property
     def _num_clusters(self) -> int:
+        """The number of k-means clusters for semantic deduplication, or 1 for other kinds."""
         if self.kind != "semantic" or self.config.semantic is None:
             return 1
         num_rows = sum(record.num_rows - record.num_failed for record in self.embeddings)
         return self.config.semantic.count_clusters(num_rows)
 
     def _write_centroids(self, storage: Storage, name: str) -> str:
+        """Cluster the embeddings for the update ``name``, and return the centroid file's path."""
         path = f"{self.table}/{FOLDER}/{name}/centroids.parquet"
-        if not storage.exists(path):
-            parts = [(record, n) for record in self.embeddings for n in range(len(record.parts))]
-            files = [r.path(n) for r, n in parts if r.parts[n].num_rows > r.parts[n].num_failed]
-            list(
-                parallel_map(
-                    embeddings.write_centroids, [(storage, files, self._num_clusters, path)]
-                )
-            )
+        if storage.exists(path):  # An interrupted run has written it.
+            return path
+
+        files = []
+        for record in self.embeddings:
+            for number, part in enumerate(record.parts):
+                if part.num_rows > part.num_failed:
+                    files.append(record.path(number))
+        # On a cluster, this single task runs in a worker instead of the driver.
+        arguments = (storage, files, self._num_clusters, path)
+        list(parallel_map(embeddings.write_centroids, [arguments]))
         return path
 
     def _create_job(self, storage: Storage, name: str, state: State) -> Job:
-        """Return the settings of the tasks. Raises ConfigError if they do not fit the scores."""
-        config, key = self.config, KEYS[self.kind]
+        """Return the settings that all tasks share. Raises ConfigError if scores are missing."""
+        config = self.config
+        key = KEYS[self.kind]
         with catalog.connect(storage, views=False) as con:
             scores = f"SELECT * EXCLUDE (error) FROM ({scores_sql(storage, self.parts[:1])})"
             columns = con.sql(f"{scores} LIMIT 0").to_arrow_table().schema
         config.check(columns)
+
         preferences = (*config.rule_preferences(self.rules), *config.preferences(columns))
-        # If two kinds kept different ones of equal rows, a rule with both would reject them all.
+        # Ties follow the earlier kinds. If two kinds kept different rows of the same group, a rule
+        # that uses both kinds would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
         details = ["hash(caption) AS caption"]
-        details += [f"{value_sql(p)}::DOUBLE AS {PREFERENCE}{i}" for i, p in enumerate(preferences)]
-        search, max_difference = Search(), None
+        for number, preference in enumerate(preferences):
+            details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
+
+        search = Search()
+        max_difference = None
         if self.kind == "near_text" and config.near_text:
             search = SignatureSearch(config.near_text)
         elif self.kind == "semantic" and config.semantic:
@@ -281,23 +326,40 @@ class DuplicatesPhase(Table):
         )
 
     def _part_input(self, storage: Storage, part: ScoredPart) -> PartInput:
-        place, tables, path = part.place, [part.place.samples, *part.groups], ""
+        """Describe a part for the tasks: where its data is, and a digest to detect changes."""
+        place = part.place
+        tables = [place.samples, *part.groups]
+        embeddings_path = ""
         if self.kind == "semantic":
-            tables += [r for r in self.embeddings if parse_table(r.table).name == place.source.name]
-            path = tables[-1].path(place.part)
-        files = [table.parts[place.part] for table in tables]
-        files += [earlier_kind.parts[place.index] for earlier_kind in part.duplicates]
-        inputs = digest(self.row_spec, *(file.version or file.file for file in files))
-        earlier = tuple(earlier_origins(moves_of(place.samples), place.origin))
-        scores = scores_sql(storage, (part,))
-        return PartInput(place.origin, inputs, files[0].num_rows, scores, path, earlier)
+            tables += [
+                record
+                for record in self.embeddings
+                if parse_table(record.table).name == place.source.name
+            ]
+            embeddings_path = tables[-1].path(place.part)
+
+        input_parts = [table.parts[place.part] for table in tables]
+        input_parts += [earlier_kind.parts[place.index] for earlier_kind in part.duplicates]
+        versions = [input_part.version or input_part.file for input_part in input_parts]
+        return PartInput(
+            origin=place.origin,
+            inputs=digest(self.row_spec, *versions),
+            num_rows=input_parts[0].num_rows,
+            scores=scores_sql(storage, (part,)),
+            embeddings=embeddings_path,
+            earlier_origins=tuple(earlier_origins(moves_of(place.samples), place.origin)),
+        )
 
 
 def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:
-    """Remove the files of the run that wrote a record, except for its state."""
-    name, kept = record.metadata.get("search"), set(record.metadata.get("files", ()))
-    if storage.exists(units := f"{record.table}/_units/{name}"):
-        for path, *_ in storage.find(f"{record.table}/{FOLDER}/{name}"):
-            if path not in kept:  # a run that was merged
-                storage.remove(path)
-        storage.remove(units)
+    """Remove the intermediate files of a deduplication, but keep the index for the next update."""
+    name = record.metadata.get("search")
+    temporary_folder = f"{record.table}/_units/{name}"
+    if not storage.exists(temporary_folder):
+        return
+
+    state_files = set(record.metadata.get("files", ()))
+    for path, *_ in storage.find(f"{record.table}/{FOLDER}/{name}"):
+        if path not in state_files:  # This sorted run was merged into a larger one.
+            storage.remove(path)
+    storage.remove(temporary_folder)

@@ -1,9 +1,9 @@
-"""Divide connected rows into groups, each with one representative.
+"""Divide linked sets of rows into duplicate groups, each with one representative to keep.
 
-Groups are not connected components, because a chain A ~ B ~ C would merge images that differ. The
-rows are processed in the order of preference, and a row is a duplicate if it is similar to a
-representative. Each duplicate is therefore similar to its representative, and no two
-representatives are similar. The groups of a component do not depend on any other row.
+A linked set is not used as a group, because a chain A ~ B ~ C would merge images that differ.
+Instead, the rows are processed greedily in order of preference, and a row is a duplicate if it is
+similar to a representative. Each duplicate is therefore similar to its representative, and no two
+representatives are similar. The groups of a linked set do not depend on any other row.
 """
 
 from collections import Counter
@@ -15,35 +15,58 @@ import pyarrow as pa
 from nextscale.operators.image.perceptual_hash import local_differences
 from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, count_equal
 
-BATCH_PAIRS = 1 << 17
-MAX_CHAIN = 4  # pairs of similar hashes between images that are compared
-MAX_COMPARED = 256  # different images with similar hashes, with which another one is compared
-PREFERENCE = "preference_"  # the start of the names of these columns
+BATCH_PAIRS = 1 << 17  # How many pairs are converted to Python lists at once.
+MAX_CHAIN = 4  # Images are compared if a chain of this many similar pairs connects their hashes.
+MAX_COMPARED = 256  # An image's thumbnail is compared with at most this many representatives.
+PREFERENCE = "preference_"  # The name prefix of the columns that rank rows.
 
 
 def form_groups(
     rows: pa.Table, search: Search, max_difference: float | None = None
 ) -> tuple[pa.Table, Counter[int]]:
-    """Return ``row`` and the columns of DUPLICATES, and the crowded keys of each component.
+    """Divide rows into duplicate groups, and choose the representative of each group.
 
-    ``rows`` are whole components, with ``row``, ``component``, ``sample_id``, ``key``, a hash of
-    the ``caption``, preferences, ``was_kept``, and with ``max_difference`` also ``tiny_thumbnail``. The
-    highest preference comes first and null last, then a row that was kept, then the lowest id.
+    The row with the highest preferences wins, and nulls rank last. In a tie, a row that was kept
+    before wins, and then the lowest id.
+
+    Args:
+        rows: Complete linked sets, with the columns ``row``, ``linked_set``, ``sample_id``,
+            ``key``, ``caption`` (a hash), ``preference_<n>`` and ``was_kept``.
+        search: Finds the pairs of similar keys.
+        max_difference: If it is set, the images in the column ``tiny_thumbnail`` may differ by at
+            most this pixel value.
+
+    Returns:
+        A table with ``row`` and the columns of `DUPLICATES`, and for each linked set the number of
+        crowded keys, which had too many candidates to compare them all.
     """
-    names = [*(name for name in rows.column_names if name.startswith(PREFERENCE)), "was_kept"]
-    rows = rows.sort_by([*((name, "descending") for name in names), ("sample_id", "ascending")])
-    keys = rows["key"].combine_chunks().dictionary_encode()  # in the order of their first rows
+    preferences = [name for name in rows.column_names if name.startswith(PREFERENCE)]
+    sort_keys = [(name, "descending") for name in preferences]
+    sort_keys += [("was_kept", "descending"), ("sample_id", "ascending")]
+    rows = rows.sort_by(sort_keys)
+
+    # Only distinct keys are compared. They are numbered in the order of their best rows.
+    keys = rows["key"].combine_chunks().dictionary_encode()
     key_numbers = keys.indices.to_numpy()
     first_rows = np.unique(key_numbers, return_index=True)[1]
-    components = rows["component"].to_numpy()[first_rows]
-    pairs = search.find_pairs(keys.dictionary, components)
-    choose = choose_representatives if max_difference is None else follow_chains
-    groups = first_rows[choose(pairs, len(first_rows))[key_numbers]]
+    linked_sets = rows["linked_set"].to_numpy()[first_rows]
+    pairs = search.find_pairs(keys.dictionary, linked_sets)
+
+    # A group is identified by the row index of its representative.
+    if max_difference is None:
+        best_keys = choose_representatives(pairs, len(first_rows))
+    else:
+        best_keys = follow_chains(pairs, len(first_rows))
+    groups = first_rows[best_keys[key_numbers]]
     if max_difference is not None:
-        confirm(groups, rows["tiny_thumbnail"].combine_chunks(), max_difference)
+        split_by_thumbnails(groups, rows["tiny_thumbnail"].combine_chunks(), max_difference)
+
+    # To count each group's distinct captions, select one row per pair of group and caption.
     captions = rows["caption"].to_numpy()
     order = np.lexsort((captions, groups))
-    distinct = order[np.cumsum(count_equal(groups[order], captions[order])) - 1]
+    run_ends = np.cumsum(count_equal(groups[order], captions[order]))
+    distinct = order[run_ends - 1]
+
     columns = {
         "row": rows["row"],
         "sample_id": rows["sample_id"],
@@ -52,54 +75,75 @@ def form_groups(
         "group_size": np.bincount(groups)[groups],
         "group_captions": np.bincount(groups[distinct])[groups],
     }
-    return pa.table(columns), Counter(components[pairs[0, pairs[0] == pairs[1]]].tolist())
+    crowded_keys = pairs[0, pairs[0] == pairs[1]]
+    return pa.table(columns), Counter(linked_sets[crowded_keys].tolist())
 
 
 def choose_representatives(pairs: Integers, count: int) -> Integers:
-    """Return the first similar representative of each of ``count`` keys, or the key itself."""
-    best, pairs = list(range(count)), np.sort(pairs, axis=0)
-    pairs = pairs[:, np.lexsort(pairs)]  # by the worse key, so all keys before it are decided
+    """Greedily assign each key to the best similar representative, or make it a representative.
+
+    The ``count`` keys are numbered from best to worst, and ``pairs`` [2, pairs] lists the similar
+    ones. Returns the representative of each key [count].
+    """
+    best = list(range(count))
+    pairs = np.sort(pairs, axis=0)
+    # Sorting by the worse key ensures that all better keys are decided before it.
+    pairs = pairs[:, np.lexsort(pairs)]
     for start in range(0, pairs.shape[1], BATCH_PAIRS):
-        for better, worse in zip(*pairs[:, start : start + BATCH_PAIRS].tolist(), strict=True):
+        better_keys, worse_keys = pairs[:, start : start + BATCH_PAIRS].tolist()
+        for better, worse in zip(better_keys, worse_keys, strict=True):
             if best[better] == better and best[worse] == worse:
                 best[worse] = better
     return np.array(best, np.int64)
 
 
 def follow_chains(pairs: Integers, count: int) -> Integers:
-    """Return the first key that a short chain of pairs connects with each key, for `confirm`.
+    """Return for each of ``count`` keys the lowest key that is at most `MAX_CHAIN` pairs away.
 
-    With `choose_representatives`, a copy could join another image of the same template, and miss
-    its original.
+    This forms generous candidate groups, which `split_by_thumbnails` then splits. With
+    `choose_representatives`, a copy could join another image of the same template, and miss its
+    original.
     """
     best = np.arange(count)
     for _ in range(MAX_CHAIN):
+        # Both keys of each pair take over the other key's value if it is lower.
         np.minimum.at(best, pairs.ravel(), best[pairs[::-1].ravel()])
     return best
 
 
-def confirm(groups: Integers, tiny_thumbnails: pa.Array, max_difference: float) -> None:
-    """Divide the ``groups`` of the rows in place, by the tiny thumbnails of their images.
+def split_by_thumbnails(groups: Integers, tiny_thumbnails: pa.Array, max_difference: float) -> None:
+    """Split candidate groups in place, so that only images with similar thumbnails stay together.
 
     A row is compared with the latest `MAX_COMPARED` representatives, so that costs stay linear.
+
+    Args:
+        groups: The row index of each row's representative [rows]. Rows are sorted by preference.
+        tiny_thumbnails: The thumbnail bytes of each row. A row without them keeps its group.
+        max_difference: The largest pixel difference between the thumbnails of duplicates.
     """
     order = np.argsort(groups, kind="stable")
-    current, kept = (
-        None,
-        dict[bytes, int](),
-    )  # the representatives of a group, by their tiny thumbnail
+    current_group = None
+    representatives: dict[bytes, int] = {}  # Maps thumbnails to rows in the current group.
     for row, group in zip(order.tolist(), groups[order].tolist(), strict=True):
-        if group != current:
-            current, kept = group, {}
-        if image := tiny_thumbnails[row].as_py():
-            groups[row] = _representative(kept, row, image, max_difference)
+        if group != current_group:
+            current_group = group
+            representatives = {}
+        thumbnail = tiny_thumbnails[row].as_py()
+        if thumbnail:
+            groups[row] = _match_or_add(representatives, row, thumbnail, max_difference)
 
 
-def _representative(kept: dict[bytes, int], row: int, image: bytes, max_difference: float) -> int:
-    """Return the first representative that looks like an image. Without one, add the image."""
-    if kept and image not in kept:
-        latest = list(islice(reversed(kept), MAX_COMPARED))[::-1]
-        similar = np.flatnonzero(local_differences(image, latest) <= max_difference)
+def _match_or_add(
+    representatives: dict[bytes, int], row: int, thumbnail: bytes, max_difference: float
+) -> int:
+    """Return the row of the first representative that looks like ``thumbnail``.
+
+    If there is none, ``row`` is added to the ``representatives`` and returned.
+    """
+    if representatives and thumbnail not in representatives:
+        latest = list(islice(reversed(representatives), MAX_COMPARED))
+        latest.reverse()
+        similar = np.flatnonzero(local_differences(thumbnail, latest) <= max_difference)
         if len(similar):
-            return kept[latest[similar[0]]]
-    return kept.setdefault(image, row)
+            return representatives[latest[similar[0]]]
+    return representatives.setdefault(thumbnail, row)

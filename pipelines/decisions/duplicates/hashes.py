@@ -27,7 +27,7 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
     Mask,
     Search,
     count_equal,
-    find_components,
+    find_linked_sets,
     find_shared_buckets,
     link_all,
     mix,
@@ -35,9 +35,11 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
 )
 
 BITS = 64
-REACH = 512
-MAX_EXTRA_BANDS = 4  # more than the radius; 8 bands give 70 masks at radius 4
-INFORMATION = 0.8  # assumed per bit, because those of images are neither uniform nor independent
+REACH = 512  # A hash is compared with at most this many following hashes in its bucket.
+# The number of bands exceeds the radius by at most this. At radius 4, 8 bands give 70 masks.
+MAX_EXTRA_BANDS = 4
+# The assumed entropy of a hash bit. Bits of image hashes are neither uniform nor independent.
+ENTROPY_PER_BIT = 0.8
 
 
 @dataclass(frozen=True)
@@ -48,64 +50,98 @@ class HashSearch(Search):
 
     @property
     def other_bits(self) -> int:
-        """The bits of a hash outside of a band of the index."""
+        """The number of hash bits outside of the one band by which an entry is indexed."""
         return BITS - BITS // (self.radius + 1)
 
     def create_entries(self, members: pa.Table) -> pa.Table:
-        hashes, tables = members["key"].to_numpy().astype(np.uint64), []
+        """Return ``radius + 1`` index entries per hash, one for each band of its bits.
+
+        Two hashes within the radius agree on at least one band, and so meet in the same slot.
+        """
+        hashes = members["key"].to_numpy().astype(np.uint64)
+        band_bits = BITS - self.other_bits
+        tables = []
         for band in range(self.radius + 1):
-            # The band becomes the first bits, and distances stay the same.
-            shift = band * (BITS - self.other_bits)
-            rotated = hashes << np.uint64(shift) | hashes >> np.uint64(-shift % BITS)
-            slots = to_slots(mix(rotated >> np.uint64(self.other_bits)) + np.uint64(band))
+            # Rotating the band into the highest bits preserves Hamming distances.
+            shift = band * band_bits
+            rotated = (hashes << np.uint64(shift)) | (hashes >> np.uint64(-shift % BITS))
+            band_values = rotated >> np.uint64(self.other_bits)
+            slots = to_slots(mix(band_values) + np.uint64(band))
             bands = np.full(len(hashes), band, np.uint8)
             columns = {"slot": slots, "row": members["row"], "band": bands, "hash": rotated}
             tables.append(pa.table(columns))
         return pa.concat_tables(tables)
 
     def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        hashes, bands = entries["hash"].to_numpy(), entries["band"].to_numpy()
+        """Return index pairs [2, links] that connect new entries to hashes within the radius."""
+        hashes = entries["hash"].to_numpy()
+        bands = entries["band"].to_numpy()
+
+        # The more hashes share a slot, the more finely the remaining bits must divide them.
         slot_sizes = np.bincount(entries["slot"].to_numpy()).astype(np.float64)
         num_neighbours = (slot_sizes**2).sum() / len(hashes) * is_new.mean()
         band_mask = np.uint64((1 << BITS) - (1 << self.other_bits))
         masks = choose_masks(self.other_bits, self.radius, num_neighbours)
+
         links = [NO_PAIRS]
         for band in range(self.radius + 1):
             rows = np.flatnonzero(bands == band)
-            own, is_own_new = hashes[rows], is_new[rows]
-            links += [rows[self._link(own, band_mask | mask, is_own_new)] for mask in masks]
+            band_hashes = hashes[rows]
+            band_is_new = is_new[rows]
+            for mask in masks:
+                links.append(rows[self._link_by_mask(band_hashes, band_mask | mask, band_is_new)])
         return np.concatenate(links, axis=1)
 
-    def _link(self, hashes: Hashes, mask: np.uint64, is_new: Mask) -> Integers:
-        """Link the hashes that agree on a mask: if they are similar, or if there are too many."""
+    def _link_by_mask(self, hashes: Hashes, mask: np.uint64, is_new: Mask) -> Integers:
+        """Return links [2, links] between similar hashes that agree on the bits of ``mask``.
+
+        In a bucket with more than `REACH` hashes, all are linked without being compared.
+        """
         buckets = hashes & mask
-        buckets *= GOLDEN
+        buckets *= GOLDEN  # `find_shared_buckets` needs uniform high bits.
         rows, sizes = find_shared_buckets(buckets, is_new)
         is_crowded = np.repeat(sizes > REACH, sizes)
-        crowds = link_all(rows[is_crowded], sizes[sizes > REACH])
+        crowded_links = link_all(rows[is_crowded], sizes[sizes > REACH])
+
         rows = rows[~is_crowded]
         pairs = rows[compare(hashes[rows], sizes[sizes <= REACH], self.radius)]
-        return find_components(np.hstack([crowds, pairs[:, is_new[pairs].any(axis=0)]]))
+        pairs = pairs[:, is_new[pairs].any(axis=0)]  # Earlier updates have linked the old pairs.
+        return find_linked_sets(np.hstack([crowded_links, pairs]))
 
-    def find_pairs(self, keys: pa.Array, components: Integers) -> Integers:
-        hashes, pairs = keys.to_numpy().astype(np.uint64), NO_PAIRS
-        _, numbers, sizes = np.unique(components, return_inverse=True, return_counts=True)
-        is_large = sizes[numbers] > REACH
-        for is_chosen, masks in (
-            (~is_large, [np.uint64(0)]),
-            (is_large, create_masks(BITS, self.radius + 2, self.radius)),
-        ):
-            rows = np.flatnonzero(is_chosen)
-            for mask in masks if len(rows) else ():
-                rows = rows[np.lexsort((hashes[rows], hashes[rows] & mask, components[rows]))]
-                sizes = count_equal(components[rows], hashes[rows] & mask)
+    def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
+        """Return the index pairs [2, pairs] of hashes within the radius, in each linked set."""
+        hashes = keys.to_numpy().astype(np.uint64)
+        _, set_indices, set_sizes = np.unique(linked_sets, return_inverse=True, return_counts=True)
+        is_large = set_sizes[set_indices] > REACH
+        # The empty mask compares all pairs of a small set. Large sets are divided into buckets.
+        small_set_masks = [np.uint64(0)]
+        large_set_masks = create_masks(BITS, num_bands=self.radius + 2, radius=self.radius)
+
+        pairs = NO_PAIRS
+        for is_selected, masks in ((~is_large, small_set_masks), (is_large, large_set_masks)):
+            rows = np.flatnonzero(is_selected)
+            if not len(rows):
+                continue
+            for mask in masks:
+                rows = rows[np.lexsort((hashes[rows], hashes[rows] & mask, linked_sets[rows]))]
+                sizes = count_equal(linked_sets[rows], hashes[rows] & mask)
                 pairs = np.hstack([pairs, rows[compare(hashes[rows], sizes, self.radius)]])
-                pairs = np.stack(np.divmod(np.unique(pairs[0] * len(keys) + pairs[1]), len(keys)))
+                pairs = _unique_pairs(pairs, len(keys))
         return pairs
 
 
+def _unique_pairs(pairs: Integers, num_keys: int) -> Integers:
+    """Remove repeated pairs from [2, pairs], by encoding each pair as one integer."""
+    encoded = np.unique(pairs[0] * num_keys + pairs[1])
+    return np.stack(np.divmod(encoded, num_keys))
+
+
 def create_masks(num_bits: int, num_bands: int, radius: int) -> list[np.uint64]:
-    """Return the masks of all choices of ``num_bands - radius`` bands of the lowest bits."""
+    """Return bit masks such that two hashes within ``radius`` agree on at least one of them.
+
+    The lowest ``num_bits`` are divided into bands, and each mask covers one combination of
+    ``num_bands - radius`` bands.
+    """
     edges = [round(number * num_bits / num_bands) for number in range(num_bands + 1)]
     bands = [(1 << high) - (1 << low) for low, high in itertools.pairwise(edges)]
     return [np.uint64(sum(chosen)) for chosen in itertools.combinations(bands, num_bands - radius)]
@@ -118,8 +154,9 @@ def choose_masks(num_bits: int, radius: int, num_neighbours: float) -> list[np.u
     """
 
     def cost(num_bands: int) -> float:
-        width = num_bits * (num_bands - radius) / num_bands
-        num_compared = num_neighbours / 2 ** (INFORMATION * width) / 2
+        """Estimate the work per hash: one sort and the expected comparisons, for each mask."""
+        mask_bits = num_bits * (num_bands - radius) / num_bands
+        num_compared = num_neighbours / 2 ** (ENTROPY_PER_BIT * mask_bits) / 2
         return float(math.comb(num_bands, radius) * (1 + num_compared))
 
     num_bands = min(range(radius + 1, radius + 1 + MAX_EXTRA_BANDS), key=cost)
@@ -127,17 +164,21 @@ def choose_masks(num_bits: int, radius: int, num_neighbours: float) -> list[np.u
 
 
 def compare(hashes: Hashes, sizes: Integers, radius: int) -> Integers:
-    """Return the positions [2, n] of similar hashes in consecutive buckets of these sizes.
+    """Return the index pairs [2, pairs] of hashes that share a bucket and are within ``radius``.
 
-    A hash is paired with itself if more than `REACH` follow it in its bucket.
+    ``hashes`` is sorted by bucket, and ``sizes`` has the size of each bucket. A hash is compared
+    with the next `REACH` hashes. If more follow in its bucket, it is paired with itself to show
+    that pairs may be missing.
     """
-    rows, ends = np.arange(len(hashes)), np.repeat(np.cumsum(sizes), sizes)
-    crowded = rows[ends - rows - 1 > REACH]
+    rows = np.arange(len(hashes))
+    bucket_ends = np.repeat(np.cumsum(sizes), sizes)
+    crowded = rows[bucket_ends - rows - 1 > REACH]
     pairs = [np.stack([crowded, crowded])]
-    for distance in range(1, min(REACH + 1, sizes.max(initial=0))):
-        rows = rows[rows + distance < ends[rows]]
-        num_different = np.bitwise_count(hashes[rows] ^ hashes[rows + distance])
-        similar = rows[num_different <= radius]
-        pairs.append(np.stack([similar, similar + distance]))
-        rows = rows[num_different > 0]  # an equal hash is compared with the remaining ones
+
+    for offset in range(1, min(REACH + 1, sizes.max(initial=0))):
+        rows = rows[rows + offset < bucket_ends[rows]]
+        distances = np.bitwise_count(hashes[rows] ^ hashes[rows + offset])
+        similar = rows[distances <= radius]
+        pairs.append(np.stack([similar, similar + offset]))
+        rows = rows[distances > 0]  # An equal hash takes over the remaining comparisons.
     return np.concatenate(pairs, axis=1)

@@ -29,15 +29,16 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
     to_slots,
 )
 
-RECALL = 0.97  # minimum share of pairs at the threshold that agree on a band
-LEADERS = 16
+RECALL = 0.97  # At least this fraction of the pairs at the threshold must agree on a band.
+LEADERS = 16  # A text is compared with this many of the most preferred texts in its bucket.
 
 
 @dataclass(frozen=True, kw_only=True)
 class NearText:
-    """Texts that differ in few words, found by their MinHash signatures."""
+    """Fuzzy deduplication: finds texts that differ in few words by their MinHash signatures."""
 
-    # Minimum Jaccard similarity of the word 5-grams. At 0.8, one word in 45 may differ.
+    # Minimum Jaccard similarity between the word 5-grams of duplicates, from 0.5 to 1. At 0.8, one
+    # word in 45 may differ.
     threshold: float = 0.8
 
     def __post_init__(self) -> None:
@@ -46,14 +47,18 @@ class NearText:
 
     @property
     def band_values(self) -> int:
-        """The highest number of values per band that finds enough pairs at the threshold."""
+        """The largest number of MinHash values per LSH band that still reaches `RECALL`."""
         sizes = range(1, VALUES + 1)
-        missed = {r: (1 - self.threshold**r) ** (VALUES // r) for r in sizes}
-        return max(r for r in sizes if missed[r] <= 1 - RECALL)
+        miss_rates = {size: (1 - self.threshold**size) ** (VALUES // size) for size in sizes}
+        return max(size for size in sizes if miss_rates[size] <= 1 - RECALL)
 
     @property
     def min_equal(self) -> float:
-        """Equal values of a pair: two standard errors below the threshold, which misses few."""
+        """How many MinHash values two texts must share to count as duplicates.
+
+        This is two standard deviations below the expected count at the threshold, so that few true
+        pairs are missed.
+        """
         variance = VALUES * self.threshold * (1 - self.threshold)
         return VALUES * self.threshold - 2 * variance**0.5
 
@@ -65,22 +70,31 @@ class SignatureSearch(Search):
     near_text: NearText
 
     def create_entries(self, members: pa.Table) -> pa.Table:
+        """Return one index entry for each band of each MinHash signature."""
         return pa.concat_tables(
             pa.table({"slot": to_slots(buckets), "row": members["row"], "bucket": buckets})
             for buckets in self._hash_bands(to_array(members["key"], np.uint16))
         )
 
-    def find_pairs(self, keys: pa.Array, components: Integers) -> Integers:
-        signatures, candidates = to_array(keys, np.uint16), np.empty(0, np.int64)
+    def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
+        """Return the index pairs [2, pairs] of signatures that share a band and enough values."""
+        signatures = to_array(keys, np.uint16)
+
+        # The candidate pair (a, b) is encoded as a * len(keys) + b.
+        candidates = np.empty(0, np.int64)
         for buckets in self._hash_bands(signatures):
-            order = np.argsort(buckets, kind="stable")
+            order = np.argsort(buckets, kind="stable")  # Preferred texts lead their bucket.
             sizes = count_equal(buckets[order])
-            rows, starts = np.arange(len(keys)), np.repeat(np.cumsum(sizes) - sizes, sizes)
-            numbers = [candidates]
-            for leader in range(LEADERS):
-                rows = rows[rows > starts[rows] + leader]
-                numbers.append(order[starts[rows] + leader] * len(keys) + order[rows])
-            candidates = np.unique(np.concatenate(numbers))  # most pairs agree on several bands
+            bucket_starts = np.repeat(np.cumsum(sizes) - sizes, sizes)
+            followers = np.arange(len(keys))
+            encoded = [candidates]
+            for rank in range(LEADERS):
+                followers = followers[followers > bucket_starts[followers] + rank]
+                leaders = bucket_starts[followers] + rank
+                encoded.append(order[leaders] * len(keys) + order[followers])
+            candidates = np.unique(np.concatenate(encoded))  # Most pairs agree on several bands.
+
+        # Whole signatures are compared in batches, which bounds the memory.
         pairs = [NO_PAIRS]
         for start in range(0, len(candidates), len(keys)):
             batch = np.stack(np.divmod(candidates[start : start + len(keys)], len(keys)))
@@ -90,7 +104,8 @@ class SignatureSearch(Search):
 
     def _hash_bands(self, signatures: NDArray[np.uint16]) -> Iterator[Hashes]:
         """Yield a hash [n] for each band of the signatures [n, `VALUES`]."""
-        size, factors = self.near_text.band_values, mix(np.arange(1, VALUES + 1)) | np.uint64(1)
+        size = self.near_text.band_values
+        factors = mix(np.arange(1, VALUES + 1)) | np.uint64(1)  # Pseudorandom odd multipliers.
         for band in range(VALUES // size):
             values = slice(band * size, (band + 1) * size)
             yield mix(signatures[:, values] @ factors[values] + np.uint64(band))

@@ -1,4 +1,4 @@
-"""Pass rows from the tasks of one step to those of the next, in sorted Parquet files.
+"""Pass rows from the tasks of one step to the tasks of the next, in sorted Parquet files.
 
 Each row has a ``slot``, and a task reads a range of slots from all runs. As in an external merge
 sort, runs are merged until at most `MAX_RUNS` are left. The number of requests per task is
@@ -7,17 +7,19 @@ therefore bounded, instead of growing with the number of tasks that have written
 
 import io
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.store.storage import Storage
 
 SLOTS = 1 << 16
 MAX_RUNS = 32
-MAX_ROW_GROUPS = 256  # of a file, because each reader parses the metadata of all of them
+MAX_ROW_GROUPS = 256  # Each reader parses the metadata of all row groups in a file.
 MIN_ROW_GROUP_BYTES = 1 << 20
 
 
@@ -26,7 +28,7 @@ class SortedRun(NamedTuple):
 
     files: list[str]
     size_bytes: int
-    parts: list[int]  # the numbers of the parts that its rows come from
+    parts: list[int]  # The numbers of the parts that its rows come from.
 
 
 class SlotRange(NamedTuple):
@@ -37,11 +39,12 @@ class SlotRange(NamedTuple):
     stop: int
 
     def read(self, storage: Storage) -> pa.Table:
-        """Return the rows in the order of the files. Without files, there are no columns."""
+        """Return the range's rows in file order. Without files, the table has no columns."""
         tables = [self._read_file(storage, path) for path in self.files]
         return pa.concat_tables(tables) if tables else pa.table({})
 
     def _read_file(self, storage: Storage, path: str) -> pa.Table:
+        """Read the range's rows from one sorted file, and skip row groups outside the range."""
         with storage.open(path) as opened:
             file = pq.ParquetFile(opened, pre_buffer=not storage.is_local)
             column = file.schema_arrow.get_field_index("slot")
@@ -54,23 +57,26 @@ class SlotRange(NamedTuple):
         if self.stop - self.start == SLOTS:
             return rows
         first, last = np.searchsorted(rows["slot"].to_numpy(), [self.start, self.stop])
-        return rows.take(np.arange(first, last))  # a slice would keep all rows in memory
+        return rows.take(np.arange(first, last))  # A slice would keep all rows in memory.
 
 
 def select_slots(runs: Sequence[SortedRun], start: int, stop: int) -> SlotRange:
-    """Return a range of slots of the runs."""
+    """Return the slot range [start, stop), with the files of each run that overlap it."""
     files = []
     for run in runs:
-        first, last = (slot * len(run.files) // SLOTS for slot in (start, stop - 1))
+        # The files of a run divide the slots equally.
+        first = start * len(run.files) // SLOTS
+        last = (stop - 1) * len(run.files) // SLOTS
         files += run.files[first : last + 1]
     return SlotRange(files, start, stop)
 
 
 def divide_slots(runs: Sequence[SortedRun], max_bytes: int) -> list[SlotRange]:
-    """Return equal ranges of all slots, with at most ``max_bytes`` on average."""
-    count = min(SLOTS, -(-sum(run.size_bytes for run in runs) // max_bytes))
-    starts = [-(-number * SLOTS // count) for number in range(count)]
-    return [select_slots(runs, *ends) for ends in zip(starts, [*starts[1:], SLOTS], strict=False)]
+    """Divide all slots into equal ranges, one per task, with at most ``max_bytes`` on average."""
+    total_bytes = sum(run.size_bytes for run in runs)
+    num_ranges = min(SLOTS, ceil_div(total_bytes, max_bytes))
+    starts = [ceil_div(number * SLOTS, num_ranges) for number in range(num_ranges)]
+    return [select_slots(runs, start, stop) for start, stop in pairwise([*starts, SLOTS])]
 
 
 def encode_run(rows: pa.Table) -> bytes:
@@ -82,7 +88,7 @@ def encode_run(rows: pa.Table) -> bytes:
         rows,
         buffer,
         row_group_size=1 + len(rows) // num_groups,
-        compression="none",  # most columns are hashes
+        compression="none",  # Most columns are hashes, which do not compress.
         use_dictionary=["slot", "band"],
         write_statistics=["slot"],
     )

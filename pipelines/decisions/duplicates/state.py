@@ -1,8 +1,8 @@
-"""What a search for duplicates keeps for the next one, in the table's folder ``_state``.
+"""The state of incremental deduplication, which is kept in the table's folder ``_state``.
 
-The files contain numbers of rows instead of ids (see `buckets.PART_SHIFT`). A part gets a new
-number when its rows or keys change. Entries with the old number are then ignored, and are dropped
-when their run is merged.
+It consists of an index of all keys, and the linked sets of similar rows. The files contain row
+numbers instead of ids (see `buckets.PART_SHIFT`). A part gets a new number when its rows or keys
+change. Entries with the old number are then ignored, and are dropped when their run is merged.
 """
 
 from collections.abc import Container, Iterable, Set
@@ -19,53 +19,58 @@ from nextscale.pipelines.decisions.duplicates.sorted_runs import SortedRun, enco
 from nextscale.pipelines.engine.tasks import parallel_map
 
 FOLDER = "_state"
-MAX_LARGEST = 20  # groups that the table's metadata lists
+MAX_LARGEST = 20  # The table's metadata lists this many of the largest groups.
 
 
 @dataclass(frozen=True)
 class PartState:
     """A part of the dataset whose rows are in the index."""
 
-    number: int
-    keys: str  # digest of the ids and keys of its rows
-    inputs: str  # digest of the settings and of the versions of its scores
-    version: str = ""  # of its part of the result
-    num_groups: int = 0  # with duplicates, whose representative is in this part
-    num_copies: int = 0
-    largest: list[list[Any]] = field(default_factory=list)  # of these groups: [id, rows]
+    number: int  # This forms the high bits of the part's row numbers.
+    keys: str  # A digest of the ids and keys of its rows.
+    inputs: str  # A digest of the settings and of the versions of its scores.
+    version: str = ""  # The content digest of this part in the duplicate table.
+    num_groups: int = 0  # The groups of several rows whose representative is in this part.
+    num_copies: int = 0  # The rows of this part that are not representatives.
+    largest: list[list[Any]] = field(default_factory=list)  # Its largest groups, as [id, size].
 
 
 @dataclass(frozen=True)
 class State:
-    """The index of all rows, and the components of those that may have duplicates."""
+    """The index of all rows, and the linked sets of the rows that may have duplicates."""
 
-    settings: str  # digest of all that the index depends on, apart from the rows
-    num_numbers: int = 0  # that parts have had
-    parts: dict[str, PartState] = field(default_factory=dict)  # by origin
-    runs: list[SortedRun] = field(default_factory=list)  # of entries
-    components: str = ""  # a file with `row` and `component`, which is its lowest row
-    centroids: str = ""  # a file, for semantic duplicates
-    crowded: list[list[int]] = field(default_factory=list)  # [component, keys that may lack pairs]
+    settings: str  # A digest of everything that the index depends on, apart from the rows.
+    num_numbers: int = 0  # How many part numbers have been assigned. They are never reused.
+    parts: dict[str, PartState] = field(default_factory=dict)  # The keys are the parts' origins.
+    runs: list[SortedRun] = field(default_factory=list)  # The index entries.
+    linked_sets: str = ""  # The file that maps each linked row to the lowest row of its set.
+    centroids: str = ""  # The file with the k-means centroids, for semantic deduplication.
+    # For each linked set that was too dense to compare fully: its id, and the number of keys whose
+    # pairs may be incomplete.
+    crowded: list[list[int]] = field(default_factory=list)
 
     @property
     def files(self) -> list[str]:
-        entries = (path for run in self.runs for path in run.files)
-        return [*entries, *filter(None, (self.components, self.centroids))]
+        """The paths of all files that this state refers to."""
+        index_files = [path for run in self.runs for path in run.files]
+        return index_files + [path for path in (self.linked_sets, self.centroids) if path]
 
     def to_mask(self, parts: Iterable[PartState]) -> Mask:
-        """Return for each number whether one of these parts has it."""
+        """Return a mask, indexed by part number, that is true for the given parts."""
         mask = np.zeros(self.num_numbers, np.bool_)
         mask[[part.number for part in parts]] = True
         return mask
 
     def without_unused_runs(self) -> "State":
+        """Return the state without index runs that only contain removed or replaced parts."""
         numbers = {part.number for part in self.parts.values()}
         return replace(self, runs=[run for run in self.runs if not numbers.isdisjoint(run.parts)])
 
     def summarize(self) -> dict[str, Any]:
-        """Return the numbers of ``groups`` and ``copies``, and the ``largest`` as [id, rows]."""
+        """Count groups, copies and crowded keys, and list the largest groups as [id, size]."""
         parts = self.parts.values()
-        largest = sorted((g for part in parts for g in part.largest), key=lambda g: (-g[1], g[0]))
+        largest = [group for part in parts for group in part.largest]
+        largest.sort(key=lambda group: (-group[1], group[0]))
         return {
             "groups": sum(part.num_groups for part in parts),
             "copies": sum(part.num_copies for part in parts),
@@ -75,7 +80,7 @@ class State:
 
 
 def load_state(storage: Storage, record: TableRecord | None) -> State | None:
-    """Return the state of a version of the table, or None if one of its files does not exist."""
+    """Load the deduplication index of a table version, or return None if a file is missing."""
     if record is None or "state" not in record.metadata:
         return None
     existing = {path for path, *_ in storage.find(f"{record.table}/{FOLDER}")}
@@ -83,51 +88,69 @@ def load_state(storage: Storage, record: TableRecord | None) -> State | None:
         return None
     values = storage.read_json(record.metadata["state"])
     parts = {origin: PartState(**part) for origin, part in values["parts"].items()}
-    state = State(**values | {"parts": parts, "runs": [SortedRun(*run) for run in values["runs"]]})
+    runs = [SortedRun(*run) for run in values["runs"]]
+    values |= {"parts": parts, "runs": runs}
+    state = State(**values)
     return state if existing.issuperset(state.files) else None
 
 
 def select_parts(rows: pa.Table, is_selected: Mask) -> pa.Table:
-    """Return the rows of the parts whose number is selected."""
+    """Keep the rows that belong to selected parts. ``is_selected`` is indexed by part number."""
     mask = is_selected[rows["row"].to_numpy() >> PART_SHIFT]
     return rows if mask.all() else rows.filter(mask)
 
 
 def purge_state(storage: Storage, table: str, affected: Container[str]) -> None:
-    """Remove samples from the state, after they have been removed from the table's parts.
+    """Remove samples from the deduplication index, after a takedown removed them from the table.
 
-    The changed parts leave the index, and the next run adds their other rows again. States of
-    other versions and settings are removed, and so is one whose centroids are among the
-    ``affected`` files, which contain ids of the samples. An interrupted call can run again.
+    The changed parts leave the index, and the next run adds their remaining rows again. The states
+    of other versions and settings are deleted. An interrupted call can be repeated.
+
+    Args:
+        storage: The workspace.
+        table: The path of the duplicate table.
+        affected: The files that contain ids of the samples. If they include the centroids, the
+            whole state is deleted.
     """
     record = load_record(storage, table)
     state = load_state(storage, record)
     if record is None or state is None or state.centroids in affected:
         _remove_other_files(storage, table, set())
         return
+
     versions = {part.origin: part.version for part in record.parts}
     parts = {name: part for name, part in state.parts.items() if part.version == versions.get(name)}
     state = replace(state, parts=parts).without_unused_runs()
     storage.write_json(record.metadata["state"], asdict(state))
-    # Before any file changes, because other states may share it.
+    # Other states may share index files, so they are deleted before any file is rewritten.
     _remove_other_files(storage, table, {record.metadata["state"], *state.files})
+
     is_current = state.to_mask(parts.values())
-    files = (path for run in state.runs if not is_current[run.parts].all() for path in run.files)
+    files = []
+    for run in state.runs:
+        if not is_current[run.parts].all():
+            files += run.files
     list(parallel_map(_purge_file, ((storage, path, is_current) for path in files)))
-    # So that the next call does not read these files again.
-    runs = [run._replace(parts=[n for n in run.parts if is_current[n]]) for run in state.runs]
+
+    # Record that the files are clean, so that the next call does not read them again.
+    runs = []
+    for run in state.runs:
+        current_parts = [number for number in run.parts if is_current[number]]
+        runs.append(run._replace(parts=current_parts))
     storage.write_json(record.metadata["state"], asdict(replace(state, runs=runs)))
 
 
 def _remove_other_files(storage: Storage, table: str, kept: Set[str]) -> None:
+    """Delete a duplicate table's temporary files, and all state files that are not ``kept``."""
     storage.remove(f"{table}/_units")
-    storage.remove(f"{table}/_pairs")  # the state of earlier releases
     for path, *_ in storage.find(f"{table}/{FOLDER}"):
         if path not in kept:
             storage.remove(path)
 
 
 def _purge_file(storage: Storage, path: str, is_current: Mask) -> None:
+    """Rewrite an index file without the entries of parts that are no longer current."""
     entries = storage.read_table(path)
-    if len(kept := select_parts(entries, is_current)) < len(entries):
+    kept = select_parts(entries, is_current)
+    if len(kept) < len(entries):
         storage.write(path, encode_run(kept))

@@ -1,15 +1,18 @@
-"""Update one kind of duplicates with tasks, whose work follows the change of the dataset.
+"""Incremental deduplication: only process what has changed since the previous update.
 
-    index     for changed parts: add entries to the stored index, sorted by slot
-    link      for each range of slots: link the new entries with similar ones
-    connect   in one task: add the links to the stored components, and find those that changed
-    fetch     for parts with rows of these: send their keys and preferences to the component's slot
-    group     for each range of slots: compare the rows of each component, and form its groups
-    write     for changed parts, and those with rows of changed components: write the result
+All kinds of duplicates share six steps, and only differ in their `Search`. Each step runs as
+parallel tasks (see `steps`). `buckets` explains entries, slots and linked sets.
 
-The first three steps do not depend on preferences, and may connect more rows than necessary. The
-groups of a component are always formed from nothing, so they do not depend on earlier updates. The
-driver only holds names of files, and some numbers for each part.
+1. index: Add the entries of changed parts to the stored index, sorted by slot.
+2. link: In each range of slots, link the new entries to similar entries.
+3. connect: In a single task, merge the links into the stored linked sets.
+4. fetch: Read the keys and preferences of the rows in changed sets, and shuffle them by set.
+5. group: Compare the rows of each changed set, and form its duplicate groups.
+6. write: Write the parts that have changed, or that contain rows of changed sets.
+
+The first three steps do not depend on preferences, and may link more rows than necessary. The
+groups of a set are always formed from scratch, so they do not depend on earlier links. The driver
+only holds file names, and a few numbers for each part.
 """
 
 import json
@@ -36,53 +39,73 @@ from nextscale.pipelines.engine.whole_table import WholeTable
 
 logger = logging.getLogger(__name__)
 
-MAX_TASK_PARTS = 64
+MAX_TASK_PARTS = 64  # One task reads at most this many parts.
 
 
 def update_groups(
     job: Job, parts: Sequence[PartInput], state: State, old: TableRecord | None, writer: WholeTable
 ) -> tuple[State, tuple[Part, ...], int]:
-    """Return the new state, the parts of the result, and the number of rows that were new.
+    """Update the duplicate groups of a dataset incrementally, and write the affected parts.
 
-    ``state`` belongs to the version ``old`` of the table, or is empty.
+    Args:
+        job: The shared settings of the deduplication.
+        parts: All current parts of the dataset.
+        state: The index that belongs to ``old``, or an empty state.
+        old: The previous version of the duplicate table, if there is one.
+        writer: Writes the parts of the new version.
+
+    Returns:
+        The new state, all parts of the new table, and the number of rows added to the index.
     """
     records = {part.origin: part for part in old.parts} if old else {}
     parts = list(_locate_parts(job, parts, state, records, writer.table))
     changed = [part for part in parts if part.rows.startswith(job.units)]
     origins = {part.origin for part in parts}
-    state = replace(state, parts={name: p for name, p in state.parts.items() if name in origins})
+    remaining = {origin: part for origin, part in state.parts.items() if origin in origins}
+    state = replace(state, parts=remaining)
+
+    # Index the changed parts, and link their rows to similar rows.
     state, links, num_new = _index_and_link(job, changed, state)
     num_rows = sum(part.num_rows for part in parts)
     logger.info(f"  {writer.table:<28} compares {num_new:,} of {num_rows:,} rows with all others")
 
+    # Merge the new links into the stored linked sets.
     parts = [part._replace(number=state.parts[part.origin].number) for part in parts]
     slots = [-1] * state.num_numbers
     for part in parts:
         slots[part.number] = part.slot
     is_current = state.to_mask(state.parts.values())
     is_unchanged = is_current & ~state.to_mask(state.parts[part.origin] for part in changed)
-    arguments = (links, state.components, slots, is_unchanged, state.crowded)
+    arguments = (links, state.linked_sets, slots, is_unchanged, state.crowded)
     [connected] = run_step(job, "connect", steps.connect_rows, [arguments])
 
-    runs = _to_runs([connected["changed"]])
-    touched = {number for run in runs for number in run.parts}
-    batches = _batches(job, [part for part in parts if part.number in touched])
-    fetched = run_step(job, "fetch", steps.fetch_details, [(b, _slots(runs, b)) for b in batches])
-    runs = _merge(job, "details", _to_runs(fetched), is_current, job.units)
-    ranges = divide_slots(runs, job.task_bytes)
-    grouped = run_step(job, "group", steps.group_slots, [(slots,) for slots in ranges])
+    # Collect the rows of each changed set, and form its groups.
+    changed_runs = _to_runs([connected["changed"]])
+    touched = {number for run in changed_runs for number in run.parts}
+    batches = _batch_parts(job, [part for part in parts if part.number in touched])
+    fetch_tasks = [(batch, _slot_range(changed_runs, batch)) for batch in batches]
+    fetched = run_step(job, "fetch", steps.fetch_details, fetch_tasks)
+    detail_runs = _merge_runs(job, "details", _to_runs(fetched), is_current, job.units)
+    group_tasks = [(slot_range,) for slot_range in divide_slots(detail_runs, job.task_bytes)]
+    grouped = run_step(job, "group", steps.group_slots, group_tasks)
 
-    runs = _merge(job, "groups", _to_runs([g["groups"] for g in grouped]), is_current, job.units)
-    batches = _batches(job, [p for p in parts if p.number in touched or not is_unchanged[p.number]])
-    tasks = [([(p, writer.for_part(p.origin)) for p in b], _slots(runs, b)) for b in batches]
-    for results in run_step(job, "write", steps.write_parts, tasks):
+    # Write the parts whose rows or groups may have changed.
+    group_runs = _to_runs([result["groups"] for result in grouped])
+    group_runs = _merge_runs(job, "groups", group_runs, is_current, job.units)
+    outdated = [part for part in parts if part.number in touched or not is_unchanged[part.number]]
+    write_tasks = []
+    for batch in _batch_parts(job, outdated):
+        parts_with_writers = [(part, writer.for_part(part.origin)) for part in batch]
+        write_tasks.append((parts_with_writers, _slot_range(group_runs, batch)))
+    for results in run_step(job, "write", steps.write_parts, write_tasks):
         for result in results:
             record = Part(**result["record"])
             records[record.origin] = record
             counts = result["counts"] | {"version": record.version}
             state.parts[record.origin] = replace(state.parts[record.origin], **counts)
+
     crowded = [counts for result in (connected, *grouped) for counts in result["crowded"]]
-    state = replace(state, components=connected["components"], crowded=crowded)
+    state = replace(state, linked_sets=connected["linked_sets"], crowded=crowded)
     written = (replace(records[part.origin], fingerprint=writer.fingerprint) for part in parts)
     return state, tuple(written), num_new
 
@@ -90,105 +113,158 @@ def update_groups(
 def _locate_parts(
     job: Job, parts: Sequence[PartInput], state: State, records: dict[str, Part], table: str
 ) -> Iterator[PartInput]:
-    """Add slots and files to the parts. The ``rows`` of a changed part are a temporary file."""
+    """Yield the parts with their slot, their file of ids, and the files with previous results.
+
+    An unchanged part takes its ids from the previous duplicate ``table``, whose parts are the
+    ``records``. A changed part gets a temporary file, which the index step writes.
+    """
+    previous_files = {origin: f"{table}/{record.file}" for origin, record in records.items()}
+
     # `nextscale workspace compact` moves rows to parts with other origins.
-    removed: dict[str, list[str]] = {}
+    removed_by_source: dict[str, list[str]] = {}
     for origin in sorted(records.keys() - {part.origin for part in parts}):
-        removed.setdefault(origin.partition("/")[0], []).append(f"{table}/{records[origin].file}")
+        source = origin.partition("/")[0]
+        removed_by_source.setdefault(source, []).append(previous_files[origin])
+
     for index, part in enumerate(parts):
-        record, known = records.get(part.origin), state.parts.get(part.origin)
-        results = [f"{table}/{record.file}"] if record else []
-        if record and known and (known.inputs, known.version) == (part.inputs, record.version):
-            rows = results[0]
+        record = records.get(part.origin)
+        indexed = state.parts.get(part.origin)
+        results = [previous_files[part.origin]] if record else []
+        is_unchanged = (
+            record is not None
+            and indexed is not None
+            and indexed.inputs == part.inputs
+            and indexed.version == record.version
+        )
+        if is_unchanged:
+            ids_file = previous_files[part.origin]
         else:
-            rows = f"{job.units}/ids-{index:06d}.parquet"
-            results += removed.get(part.origin.partition("/")[0], [])
-            earlier = (records[origin] for origin in part.earlier_origins if origin in records)
-            results += [f"{table}/{other.file}" for other in earlier]
-        yield part._replace(slot=index * SLOTS // len(parts), rows=rows, results=tuple(results))
+            ids_file = f"{job.units}/ids-{index:06d}.parquet"
+            source = part.origin.partition("/")[0]
+            results += removed_by_source.get(source, [])
+            results += [
+                previous_files[origin] for origin in part.earlier_origins if origin in records
+            ]
+        yield part._replace(slot=index * SLOTS // len(parts), rows=ids_file, results=tuple(results))
 
 
 def _index_and_link(
     job: Job, changed: Sequence[PartInput], state: State
 ) -> tuple[State, list[str], int]:
-    """Add changed parts to the index. Returns it, files with links, and the number of new rows."""
-    first_new, parts = state.num_numbers, dict(state.parts)
+    """Add changed parts to the deduplication index, and link their rows to similar rows.
+
+    Returns the new state, the files with the links, and the number of rows added to the index.
+    """
+    first_new = state.num_numbers
     changed = [part._replace(number=first_new + index) for index, part in enumerate(changed)]
-    known = {origin: part.keys for origin, part in parts.items()}
-    tasks = [(b, [known.get(part.origin, "") for part in b]) for b in _batches(job, changed)]
-    indexed = run_step(job, "index", steps.index_parts, tasks)
-    for part, keys in zip(changed, (k for task in indexed for k in task["keys"]), strict=True):
-        number = parts[part.origin].number if keys == known.get(part.origin) else part.number
-        parts[part.origin] = PartState(number, keys, part.inputs)
+    old_digests = {origin: part.keys for origin, part in state.parts.items()}
+    index_tasks = []
+    for batch in _batch_parts(job, changed):
+        index_tasks.append((batch, [old_digests.get(part.origin, "") for part in batch]))
+    indexed = run_step(job, "index", steps.index_parts, index_tasks)
+
+    parts = dict(state.parts)
+    new_digests = [key_digest for result in indexed for key_digest in result["keys"]]
+    for part, key_digest in zip(changed, new_digests, strict=True):
+        # A part with the same keys keeps its number, so its stored entries stay valid.
+        has_same_keys = key_digest == old_digests.get(part.origin)
+        number = parts[part.origin].number if has_same_keys else part.number
+        parts[part.origin] = PartState(number, key_digest, part.inputs)
     state = replace(state, parts=parts, num_numbers=first_new + len(changed)).without_unused_runs()
-    num_new = sum(task["num_new"] for task in indexed)
+    num_new = sum(result["num_new"] for result in indexed)
     if not num_new:
         return state, [], 0
+
     is_current = state.to_mask(parts.values())
-    entries, probes = (_to_runs([task[name] for task in indexed]) for name in ("entries", "probes"))
-    state = replace(
-        state, runs=_merge(job, "entries", state.runs + entries, is_current, job.folder)
-    )
-    runs = state.runs + _merge(job, "probes", probes, is_current, job.units)
-    ranges = [(slots, is_current, first_new) for slots in divide_slots(runs, job.task_bytes)]
-    return state, run_step(job, "link", steps.link_slots, ranges), num_new
+    entries = _to_runs([result["entries"] for result in indexed])
+    entries = _merge_runs(job, "entries", state.runs + entries, is_current, job.folder)
+    probes = _to_runs([result["probes"] for result in indexed])
+    probes = _merge_runs(job, "probes", probes, is_current, job.units)
+
+    slot_ranges = divide_slots(entries + probes, job.task_bytes)
+    link_tasks = [(slot_range, is_current, first_new) for slot_range in slot_ranges]
+    link_files = run_step(job, "link", steps.link_slots, link_tasks)
+    return replace(state, runs=entries), link_files, num_new
 
 
-def _merge(
+def _merge_runs(
     job: Job, step: str, runs: list[SortedRun], is_current: Mask, folder: str
 ) -> list[SortedRun]:
-    """Merge the smallest runs until at most `MAX_RUNS` are left, without rows of removed parts."""
-    count = sorted_runs.MAX_RUNS
-    while len(runs) > count:
+    """Merge the smallest sorted runs until at most `MAX_RUNS` are left, as in a merge sort.
+
+    This bounds the number of files that each later task reads. Merged runs are written to
+    ``folder``, and only keep the rows of parts for which ``is_current`` is true.
+    """
+    fan_in = sorted_runs.MAX_RUNS
+    while len(runs) > fan_in:
         runs = sorted(runs, key=lambda run: run.size_bytes)
-        batches = [runs[start : start + count] for start in range(0, len(runs) - count + 1, count)]
-        ranges = [divide_slots(batch, job.task_bytes) for batch in batches]
-        tasks = [(slots, is_current, folder) for of_batch in ranges for slots in of_batch]
-        files = iter(run_step(job, f"merge-{step}-{len(runs)}", steps.merge_slots, tasks))
-        runs = runs[len(batches) * count :]
-        for batch, of_batch in zip(batches, ranges, strict=True):
-            paths, sizes = zip(*(next(files) for _ in of_batch), strict=True)
+        num_merged = len(runs) // fan_in * fan_in  # Only full batches are merged.
+        batches = [runs[start : start + fan_in] for start in range(0, num_merged, fan_in)]
+        ranges_by_batch = [divide_slots(batch, job.task_bytes) for batch in batches]
+        tasks = [(slots, is_current, folder) for ranges in ranges_by_batch for slots in ranges]
+        results = iter(run_step(job, f"merge-{step}-{len(runs)}", steps.merge_slots, tasks))
+
+        # Each batch becomes one run, with a file for each of its slot ranges.
+        runs = runs[num_merged:]
+        for batch, ranges in zip(batches, ranges_by_batch, strict=True):
+            files = [next(results) for _ in ranges]
+            paths, sizes = zip(*files, strict=True)
             parts = {number for run in batch for number in run.parts if is_current[number]}
             runs.append(SortedRun(list(paths), sum(sizes), sorted(parts)))
     return runs
 
 
-def _batches(job: Job, parts: Sequence[PartInput]) -> list[list[PartInput]]:
-    """Divide parts into the consecutive ones that a task reads."""
+def _batch_parts(job: Job, parts: Sequence[PartInput]) -> list[list[PartInput]]:
+    """Divide parts into consecutive batches, each of which fits into the memory of one task."""
     batches: list[list[PartInput]] = []
+    batch_rows = 0
     for part in parts:
-        num_rows = part.num_rows + sum(other.num_rows for other in batches[-1]) if batches else 0
-        is_full = num_rows * job.search.row_bytes > job.task_bytes
-        if not batches or is_full or len(batches[-1]) == MAX_TASK_PARTS:
+        is_too_large = (batch_rows + part.num_rows) * job.search.row_bytes > job.task_bytes
+        if not batches or is_too_large or len(batches[-1]) == MAX_TASK_PARTS:
             batches.append([])
+            batch_rows = 0
         batches[-1].append(part)
+        batch_rows += part.num_rows
     return batches
 
 
-def _slots(runs: Sequence[SortedRun], parts: Sequence[PartInput]) -> SlotRange:
+def _slot_range(runs: Sequence[SortedRun], parts: Sequence[PartInput]) -> SlotRange:
+    """Return the range of the runs that contains the rows addressed to a batch of parts."""
     return select_slots(runs, parts[0].slot, parts[-1].slot + 1)
 
 
 def _to_runs(results: Sequence[Any]) -> list[SortedRun]:
+    """Rebuild sorted runs from the JSON results of tasks. None means that a task had no rows."""
     return [SortedRun(*values) for values in results if values is not None]
 
 
 def run_step(
     job: Job, step: str, work: Callable[..., Any], tasks: Sequence[tuple[Any, ...]]
 ) -> list[Any]:
-    """Return ``work(job, name, *arguments)`` for all tasks. Finished tasks do not run again."""
-    progress = Progress(job.units.partition("/_units")[0], len(tasks), "tasks", note=f" to {step}")
+    """Run one deduplication step as resumable tasks, and return their results in order.
+
+    Args:
+        job: The shared settings of the deduplication.
+        step: The name of the step, from which each task gets a unique name.
+        work: The function to call as ``work(job, name, *arguments)``. It must return JSON values.
+        tasks: The arguments of each task. Tasks that an interrupted run has finished are skipped.
+    """
+    table = job.units.partition("/_units")[0]
+    progress = Progress(table, len(tasks), "tasks", note=f" to {step}")
     results = []
     named = ((work, job, f"{step}-{number:05d}", *values) for number, values in enumerate(tasks))
     for result in parallel_map(_run_once, named):
         results.append(json.loads(result))
         progress.add(1)
-    if progress.printed_s - progress.started_s >= progress.interval_s:
+
+    has_logged = progress.printed_s - progress.started_s >= progress.interval_s
+    if has_logged:  # Short steps stay silent.
         progress.close(step)
     return results
 
 
 def _run_once(work: Callable[..., Any], job: Job, name: str, *arguments: Any) -> bytes:
+    """Run a task and store its result as JSON. If the result is already stored, return that."""
     path = f"{job.units}/tasks/{name}.json"
     try:
         return job.storage.read(path)

@@ -23,7 +23,7 @@ TOPICS = ("human", "landscape", "food", "o'hare")
         ({"temperature": float("nan")}, "temperature is nan"),
         ({"cap": 0}, "cap is 0"),
         ({"target": {"a": -0.1}}, "target: a is -0.1"),
-        ({"target": {"a": 0.8, "b": 0.3}}, "target: the sum of the shares is 1.1"),
+        ({"target": {"a": 0.8, "b": 0.3}}, "target: the sum of the fractions is 1.1"),
         ({"target": {"a": 0.8}, "max_repeats": 0}, "max_repeats is 0"),
         ({"target": {"a": 0.8}, "total": 0}, "total is 0"),
         ({"target": {"a": 0.8}, "cap": 5}, "target and cap exclude each other"),

@@ -72,7 +72,7 @@ def test_without_balancing() -> None:
     [
         ("nope:", "unknown rule `nope`: choose one of it's small, clarity, best"),
         ("best: widht > 5", "rule `best`: unknown column"),
-        ("top 3 by clarity", "top is 3.0, use a share up to 1"),
+        ("top 3 by clarity", "top is 3.0, use a fraction up to 1"),
         ("top x by clarity", "could not convert"),
         ("balance: width > 1", "balance"),
     ],

@@ -1,4 +1,4 @@
-"""Shared buckets, connected components and sorted runs, compared with simple references."""
+"""Shared buckets, linked sets and sorted runs, compared with simple references."""
 
 import numpy as np
 import pyarrow as pa
@@ -9,7 +9,7 @@ from scipy.sparse.csgraph import connected_components
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.duplicates import sorted_runs
 from nextscale.pipelines.decisions.duplicates.buckets import (
-    find_components,
+    find_linked_sets,
     find_shared_buckets,
     mix,
 )
@@ -22,14 +22,14 @@ from nextscale.pipelines.decisions.duplicates.sorted_runs import (
 
 
 def link_rows(search, keys, is_new=None):
-    """Return the component of each row of ``keys``, as the search's index connects them."""
+    """Return the linked set of each row of ``keys``, as the search's index connects them."""
     entries = search.create_entries(pa.table({"row": np.arange(len(keys)), "key": keys}))
     rows = entries["row"].to_numpy()
     is_new = np.ones(len(keys), bool) if is_new is None else is_new
-    linked, roots = find_components(rows[search.link(entries, is_new[rows])])
-    components = np.arange(len(keys))
-    components[linked] = roots
-    return components
+    linked, roots = find_linked_sets(rows[search.link(entries, is_new[rows])])
+    linked_sets = np.arange(len(keys))
+    linked_sets[linked] = roots
+    return linked_sets
 
 
 def to_set(pairs):
@@ -37,18 +37,18 @@ def to_set(pairs):
 
 
 @pytest.mark.parametrize("num_links", [0, 1, 300, 500, 2000])
-def test_components_equal_those_of_scipy(num_links):
+def test_linked_sets_equal_those_of_scipy(num_links):
     links = np.random.default_rng(num_links).integers(0, 1000, (2, num_links))
     _, labels = connected_components(coo_array((np.ones(num_links), links), (1000, 1000)))
     lowest = np.unique(labels, return_index=True)[1][labels]
-    rows, roots = find_components(links << 33) >> 33  # numbers of rows exceed 32 bits
+    rows, roots = find_linked_sets(links << 33) >> 33  # numbers of rows exceed 32 bits
     assert rows.tolist() == sorted(set(links.ravel().tolist()))
     assert roots.tolist() == lowest[rows].tolist()
 
 
-def test_a_long_chain_is_one_component():
+def test_a_long_chain_is_one_linked_set():
     chain = np.random.default_rng(0).permutation(100_000)
-    assert not find_components(np.stack([chain[1:], chain[:-1]]))[1].any()
+    assert not find_linked_sets(np.stack([chain[1:], chain[:-1]]))[1].any()
 
 
 @pytest.mark.parametrize("new_share", [0, 0.05, 1])

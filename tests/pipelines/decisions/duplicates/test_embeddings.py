@@ -34,7 +34,7 @@ def vectors():
 
 
 def find_pairs(folder, vectors, semantic):
-    """Return the pairs of rows that the index connects, and that their component confirms."""
+    """Return the pairs of rows that the index connects, and that their linked set confirms."""
     storage, centroids = Storage(str(folder)), ""
     if (num_clusters := semantic.count_clusters(len(vectors))) > 1:
         ids, centroids = [*map(str, range(len(vectors)))], "centroids.parquet"
@@ -60,7 +60,7 @@ def test_few_rows_are_compared_exactly(tmp_path, vectors):
 
 @pytest.mark.parametrize("threshold", [0.85, 0.95])
 def test_recall_of_the_clustered_search(tmp_path, vectors, monkeypatch, threshold):
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 6)  # so that components have clusters, too
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 6)  # so that linked sets have clusters, too
     pairs = find_pairs(tmp_path, vectors, Semantic(threshold=threshold))
     assert pairs <= compare_all(vectors, threshold - ROUNDING)
     expected = compare_all(vectors, threshold + ROUNDING)

@@ -34,7 +34,7 @@ def group_in_a_loop(rows: Iterable[Row], near: set[tuple[int, int]]) -> dict[str
 class ListedPairs(Search):
     near: Iterable[tuple[int, int]]
 
-    def find_pairs(self, keys, components):
+    def find_pairs(self, keys, linked_sets):
         places = {key: place for place, key in enumerate(keys.to_pylist())}
         pairs = [(places[a], places[b]) for a, b in self.near if a in places and b in places]
         return np.array(pairs, np.int64).reshape(-1, 2).T
@@ -45,7 +45,7 @@ def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
     ids, keys, preferences = zip(*rows, strict=True)
     columns = {"sample_id": ids, "key": keys, "caption": keys}
     columns |= {"preference_0": pa.array(preferences, pa.float64())}
-    columns |= dict.fromkeys(("row", "component", "was_kept"), np.zeros(len(rows), np.int64))
+    columns |= dict.fromkeys(("row", "linked_set", "was_kept"), np.zeros(len(rows), np.int64))
     columns |= {"tiny_thumbnail": tiny_thumbnails} if tiny_thumbnails else {}
     table, _ = form_groups(pa.table(columns), ListedPairs(near), 14 if tiny_thumbnails else None)
     return {row["sample_id"]: row for row in table.to_pylist()}

@@ -45,14 +45,14 @@ def comparisons(monkeypatch):
 def test_every_pair_is_found(centres, radius, seed):
     copies = [flipped(np.array(centres, np.uint64), bits, seed + bits) for bits in (0, *range(9))]
     hashes, search = np.concatenate(copies), HashSearch(radius)
-    components = link_rows(search, hashes)
-    assert all(components[a] == components[b] for a, b in all_pairs(hashes, radius))
+    linked_sets = link_rows(search, hashes)
+    assert all(linked_sets[a] == linked_sets[b] for a, b in all_pairs(hashes, radius))
     distinct, first = np.unique(hashes, return_index=True)
-    pairs = search.find_pairs(pa.array(distinct), components[first])
+    pairs = search.find_pairs(pa.array(distinct), linked_sets[first])
     assert to_set(pairs) == all_pairs(distinct, radius)
 
 
-def test_a_large_component_without_crowds_has_all_its_pairs():
+def test_a_large_linked_set_without_crowds_has_all_its_pairs():
     hashes = np.unique(np.concatenate([uniform(400), flipped(uniform(400), 4)]))
     pairs = HashSearch(4).find_pairs(pa.array(hashes), np.zeros(len(hashes), np.int64))
     assert to_set(pairs) == all_pairs(hashes, 4)
@@ -71,8 +71,8 @@ def test_known_pairs_are_found_with_few_comparisons(comparisons):
     base = uniform(75_000)
     copies = [flipped(base[k * 5_000 : (k + 1) * 5_000], k + 1, k) for k in range(5)]
     hashes = np.concatenate([base, *copies])
-    components = link_rows(HashSearch(4), hashes)
-    assert components[75_000:].tolist() == [*range(20_000), *range(95_000, 100_000)]
+    linked_sets = link_rows(HashSearch(4), hashes)
+    assert linked_sets[75_000:].tolist() == [*range(20_000), *range(95_000, 100_000)]
     assert sum(comparisons) < 5 * len(hashes)
     # New rows are linked with old ones, and other buckets are not compared.
     comparisons.clear()
@@ -92,9 +92,9 @@ def test_the_cost_of_a_crowd_is_linear(monkeypatch, comparisons):
     """Compare similar hashes, most of which agree on most masks."""
     monkeypatch.setattr(hash_search, "REACH", 10)
     hashes, search = np.unique(flipped(np.zeros(5_000, np.uint64), 3)), HashSearch(4)
-    components = link_rows(search, hashes)
-    assert not components.any()
-    a, b = search.find_pairs(pa.array(hashes), components)
+    linked_sets = link_rows(search, hashes)
+    assert not linked_sets.any()
+    a, b = search.find_pairs(pa.array(hashes), linked_sets)
     assert sum(comparisons) <= (25 + 15) * 10 * len(hashes)
     assert (a == b).sum() > len(hashes) / 2
     assert np.bitwise_count(hashes[a] ^ hashes[b]).max() <= 4

@@ -17,9 +17,9 @@ from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
 def search(keys):
     """Return the pairs among signatures, as the first positions of each in ``keys``."""
     search = SignatureSearch(NearText())
-    components, first = link_rows(search, keys), np.unique([*map(keys.index, keys)])
-    pairs = to_set(first[search.find_pairs(pa.array(keys).take(first), components[first])])
-    assert all(components[a] == components[b] for a, b in pairs)
+    linked_sets, first = link_rows(search, keys), np.unique([*map(keys.index, keys)])
+    pairs = to_set(first[search.find_pairs(pa.array(keys).take(first), linked_sets[first])])
+    assert all(linked_sets[a] == linked_sets[b] for a, b in pairs)
     return pairs
 
 
