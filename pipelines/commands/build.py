@@ -30,10 +30,27 @@ from nextscale.pipelines.recipes.kinds import TRAININGS, check_kind
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 Format = Literal["webdataset", "parquet", "imagefolder", "infinity", "folder"]
-Price = Annotated[float | None, option("in any currency (default: the recipe's `prices`)")]
+CpuPrice = Annotated[
+    float | None,
+    option(
+        "Price of one CPU core for an hour, in any currency (default: from the recipe's `prices`)."
+    ),
+]
+GpuPrice = Annotated[
+    float | None,
+    option("Price of one GPU for an hour, in any currency (default: from the recipe's `prices`)."),
+]
+TokenPrice = Annotated[
+    float | None,
+    option(
+        "Price of a million tokens of a vision-language model, in any currency (default: from the "
+        "recipe's `prices`)."
+    ),
+]
 
 
 def _print_schema(is_set: bool) -> None:
+    """Handle ``--schema``: print the JSON Schema of recipes, and exit."""
     if is_set:
         from nextscale.infra.user_errors import require_extras
 
@@ -45,17 +62,28 @@ def _print_schema(is_set: bool) -> None:
 
 
 def init(
-    media: Annotated[str, argument("such as images, videos, texts, web, conversations or pairs")],
-    path: Annotated[str, argument("a folder, a file or a pattern; local, or a URL such as s3://…")],
-    output: Annotated[str | None, output("the recipe to write (default: MEDIA.yaml)")] = None,
+    media: Annotated[
+        str,
+        argument(
+            "The modality of your data, such as images, videos, texts, web, conversations or pairs."
+        ),
+    ],
+    path: Annotated[
+        str,
+        argument(
+            "Where your data is: a folder, file or glob pattern, either local or a URL such as "
+            "s3://…."
+        ),
+    ],
+    output: Annotated[str | None, output("The recipe file to write (default: MEDIA.yaml).")] = None,
     offline: Annotated[
-        bool, option("use the small bundled models, which need no download", "--offline")
+        bool, option("Score with the small bundled models, which need no download.", "--offline")
     ] = False,
     captions: Annotated[
         bool | None,
         option(
-            "let a small local model write the missing captions of images "
-            "(default: if more than 5% but at most 1,000 are missing)",
+            "Let a small local model write the missing captions of images "
+            "(default: if more than 5% but at most 1,000 are missing).",
             "--captions/--no-captions",
         ),
     ] = None,
@@ -65,7 +93,7 @@ def init(
             "--schema",
             callback=_print_schema,
             is_eager=True,
-            help="only print the JSON Schema of recipes, for editors",
+            help="Print the JSON Schema of recipes, for completion in editors, and exit.",
         ),
     ] = False,
 ) -> None:
@@ -78,7 +106,9 @@ def init(
 
 
 def doctor(
-    recipe: Annotated[str | None, argument("also check this recipe and its workspace")] = None,
+    recipe: Annotated[
+        str | None, argument("A recipe to check as well, together with its workspace.")
+    ] = None,
     ray: Ray = None,
 ) -> int:
     """Check the installation, the machine, the store and the cluster.
@@ -90,9 +120,14 @@ def doctor(
     status = 0
     for name, is_ok, text in run_checks(recipe, ray):
         print(f"{'ok' if is_ok else 'PROBLEM':<8} {name:<8} {text}", flush=True)
-        status |= not is_ok
-    if not status:
-        print_next(*(("curate", recipe) if recipe else ("init", "images", "FOLDER")))
+        if not is_ok:
+            status = 1
+
+    if status == 0:
+        if recipe:
+            print_next("curate", recipe)
+        else:
+            print_next("init", "images", "FOLDER")
     return status
 
 
@@ -100,12 +135,16 @@ def estimate(
     recipe: RecipeFile,
     overrides: Overrides = None,
     rows: Annotated[
-        int | None, option("rows to run (default: 500; 64 to tokenize without a GPU)")
+        int | None,
+        option(
+            "Number of random samples to process for the estimate (default: 500, or 64 to "
+            "tokenize without a GPU)."
+        ),
     ] = None,
-    seed: Annotated[int, option("of the sample")] = 0,
-    cpu_hour_price: Price = None,
-    gpu_hour_price: Price = None,
-    million_tokens_price: Price = None,
+    seed: Annotated[int, option("Seed for choosing the random samples.")] = 0,
+    cpu_hour_price: CpuPrice = None,
+    gpu_hour_price: GpuPrice = None,
+    million_tokens_price: TokenPrice = None,
     ray: Ray = None,
     num_cpus: NumCpus = None,
 ) -> None:
@@ -113,9 +152,13 @@ def estimate(
     from nextscale.pipelines.workspace.estimate.estimate import estimate_recipe
 
     dataset = load(recipe, overrides)
-    given = {"cpu_hour": cpu_hour_price, "gpu_hour": gpu_hour_price}
-    given["million_tokens"] = million_tokens_price
-    prices = replace(dataset.prices, **{k: v for k, v in given.items() if v is not None})
+    options = {
+        "cpu_hour": cpu_hour_price,
+        "gpu_hour": gpu_hour_price,
+        "million_tokens": million_tokens_price,
+    }
+    given_prices = {name: price for name, price in options.items() if price is not None}
+    prices = replace(dataset.prices, **given_prices)
     print_lines(estimate_recipe(dataset, rows, seed, prices, ray, num_cpus))
     print_next("curate", recipe, overrides=overrides)
 
@@ -152,46 +195,47 @@ def pack(
 
 
 def train(recipe: RecipeFile, overrides: Overrides = None) -> None:
-    """Train the decoder on packs, or what the file's `kind` states.
+    """Train the decoder on packs, or run another kind of training.
 
-    The recipe is that of a dataset with a `train` section, or has the kind decoder_training,
-    tokenizer_training, diffusion_training or reinforce. For several GPUs, start it with
-    `torchrun -m nextscale train RECIPE`, or with Slurm's `srun` and a task per GPU.
+    The recipe either describes a dataset and has a `train` section, or its `kind` is
+    decoder_training, tokenizer_training, diffusion_training or reinforce. For several GPUs, start
+    it with `torchrun -m nextscale train RECIPE`, or with Slurm's `srun` and one task per GPU.
     """
     with tasks_as_ranks():
-        following = _train(recipe, overrides or ())
-        if following and os.environ.get("RANK", "0") == "0":  # only the first rank prints
-            print_next(*following)
+        next_command = _train(recipe, overrides or ())
+        if next_command and os.environ.get("RANK", "0") == "0":  # Only the first rank prints.
+            print_next(*next_command)
 
 
-def _train(recipe: str, changes: config.Overrides) -> list[str]:
-    """Train, and return the command to suggest next."""
-    kind, path = check_kind(recipe, "dataset", *TRAININGS), recipe_path(recipe)
+def _train(recipe: str, overrides: config.Overrides) -> list[str]:
+    """Run the training that the recipe's ``kind`` selects, and return the command to suggest."""
+    kind = check_kind(recipe, "dataset", *TRAININGS)
+    path = recipe_path(recipe)
     if kind == "tokenizer_training":
         from nextscale.tokenize_offline.training.recipe import TrainTokenizer
         from nextscale.tokenize_offline.training.train import train_tokenizer
 
-        tokenizer = config.load(TrainTokenizer, path, changes)
+        tokenizer = config.load(TrainTokenizer, path, overrides)
         train_tokenizer(tokenizer)
-        following = ["report", "RECIPE", "--compare", tokenizer.output]
+        next_command = ["report", "RECIPE", "--compare", tokenizer.output]
     elif kind == "diffusion_training":
         from nextscale.pipelines.experiments.diffusion import train_diffusion
         from nextscale.tokenize_offline.diffusion.training import TrainDecoder
 
-        diffusion = config.load(TrainDecoder, path, changes)
+        diffusion = config.load(TrainDecoder, path, overrides)
         train_diffusion(diffusion)
-        following = ["report", diffusion.tokenized_dataset, "--decoder", diffusion.output]
+        next_command = ["report", diffusion.tokenized_dataset, "--decoder", diffusion.output]
     elif kind == "reinforce":
         from nextscale.pipelines.experiments.reinforce.reinforce import train_on_rewards
         from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
 
-        model = train_on_rewards(config.load(ReinforceRecipe, path, changes))
-        following = ["model sample", str(model), "a red bus"]
+        model = train_on_rewards(config.load(ReinforceRecipe, path, overrides))
+        next_command = ["model sample", str(model), "a red bus"]
     else:
         from nextscale.pipelines.phases.train.train import train_decoder
 
-        following = _export_command(train_decoder(recipe, changes))
-    return following
+        next_command = _export_command(train_decoder(recipe, overrides))
+    return next_command
 
 
 def _export_command(folder: str) -> list[str]:
@@ -206,7 +250,8 @@ def run(
     recipe: RecipeFile,
     overrides: Overrides = None,
     until: Annotated[
-        Step | None, option("the last step (default: the last for which the recipe has a section)")
+        Step | None,
+        option("The last step to run (default: the last step that the recipe configures)."),
     ] = None,
     ray: Ray = None,
     num_cpus: NumCpus = None,
@@ -237,26 +282,54 @@ def export(
     recipe: RecipeFile,
     overrides: Overrides = None,
     format: Annotated[
-        Format | None, option("of the files (default: webdataset for images, otherwise folder)")
+        Format | None,
+        option("File format of the export (default: webdataset for images, otherwise folder)."),
     ] = None,
     output: Annotated[
         str | None,
-        option("a new folder (default: in the workspace)", "--output", "-o", metavar="FOLDER"),
+        option(
+            "The folder to write, which must be new or an earlier export (default: in the "
+            "workspace).",
+            "--output",
+            "-o",
+            metavar="FOLDER",
+        ),
     ] = None,
     images: Annotated[
         Literal["original", "level"],
-        option("the images at their full size, or the JPEGs of the documents"),
+        option(
+            "Which images to export: `original` for their full size, or `level` for JPEGs at the "
+            "recipe's training resolution."
+        ),
     ] = "original",
-    by_size: Annotated[bool, option("a folder for each size of `level`", "--by-size")] = False,
-    one_caption: Annotated[
-        bool, option("only one of several captions in each text file", "--one-caption")
+    by_size: Annotated[
+        bool,
+        option(
+            "Write a separate folder for each image size. Use it with `--images level`.",
+            "--by-size",
+        ),
     ] = False,
-    scores: Annotated[str | None, option("columns to add", metavar="A,B")] = None,
+    one_caption: Annotated[
+        bool,
+        option(
+            "If a sample has several captions, write only one to its text file (for `--format "
+            "folder`).",
+            "--one-caption",
+        ),
+    ] = False,
+    scores: Annotated[
+        str | None,
+        option("Score columns to export with each sample, separated by commas.", metavar="A,B"),
+    ] = None,
     fields: Annotated[
         str | None,
-        option("of the metadata, or `all` (default: licence, author and URL)", metavar="A,B"),
+        option(
+            "Metadata fields to export with each sample, separated by commas, or `all` (default: "
+            "licence, author and URL).",
+            metavar="A,B",
+        ),
     ] = None,
-    seed: Annotated[int, option("of the order")] = 0,
+    seed: Annotated[int, option("Seed for shuffling the exported samples.")] = 0,
     ray: Ray = None,
     num_cpus: NumCpus = None,
     yes: Yes = False,
@@ -272,8 +345,8 @@ def export(
             images=images,
             by_size=by_size,
             one_caption=one_caption,
-            fields=None if fields is None else [*filter(None, fields.split(","))],
-            scores=[*filter(None, (scores or "").split(","))],
+            fields=None if fields is None else _split_names(fields),
+            scores=_split_names(scores or ""),
             seed=seed,
             ray_address=ray,
             num_cpus=num_cpus,
@@ -282,7 +355,7 @@ def export(
         )
 
     written = run_confirmed(write, yes)
-    validation = f", {written.num_validation:,} for validation" * bool(written.num_validation)
+    validation = f", {written.num_validation:,} for validation" if written.num_validation else ""
     print(f"{written.num_examples:,} examples for training{validation}: {written.path}")
     if written.num_left_out:
         print(
@@ -290,6 +363,11 @@ def export(
             "stats`. documents.level, documents.max_cropped and the tokenizer limit size and shape"
         )
     print(f"{written.path}/README.md describes them")
+
+
+def _split_names(text: str) -> list[str]:
+    """Split a comma-separated option, and ignore empty items."""
+    return [name for name in text.split(",") if name]
 
 
 COMMANDS = (init, doctor, estimate, curate, pack, train, run, export)

@@ -31,7 +31,7 @@ SECTIONS: dict[str, Commands] = {
     "Others": (model.compare, workspace.forget),
 }
 GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
-# What to suggest for names that users may try. Those of subcommands are found without an entry.
+# Suggestions for command names that users may guess. Subcommands are suggested without an entry.
 OTHER_NAMES = {
     "schema": "init --schema",
     "tokenize": "run --until tokenize",
@@ -47,17 +47,17 @@ OTHER_NAMES = {
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run a command. A user's mistake is one line on stderr, and the exit status is 2."""
+    """Run a command, and return its exit status. A user's mistake prints one line and gives 2."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     root = create_commands()
     words = takewhile(lambda word: not word.startswith("-"), arguments[:2])
-    name = " ".join(["nextscale", *_known_words(root, list(words))])
+    name = " ".join(["nextscale", *_command_words(root, list(words))])
     show_messages()
     try:
         # `root.main` would handle interrupts and closed pipes in its own way.
         with _interrupt_at_sigterm(), root.make_context("nextscale", arguments) as ctx:
             return root.invoke(ctx) or 0
-    except typer.Exit as stop:  # after the help or the version
+    except typer.Exit as stop:  # The help or the version has been printed.
         return stop.exit_code
     except typer.TyperException as error:
         print(f"{name}: {_usage_message(error, name)}", file=sys.stderr)
@@ -65,8 +65,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     except NextscaleError as error:
         print(f"{name}: {error}", file=sys.stderr)
         return 2
-    except BrokenPipeError:  # the reader of our output has closed it, as `head` does
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes at exit
+    except BrokenPipeError:  # The reader has closed stdout, as `head` does.
+        # Python flushes stdout at exit, which would fail again.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 0
     except KeyboardInterrupt as interrupt:
         cause = "".join(interrupt.args)
@@ -98,6 +99,7 @@ def create_commands() -> TyperGroup:
 
 
 def _print_version(is_set: bool) -> None:
+    """Handle ``--version``: print the version, and exit."""
     if is_set:
         print(__version__)
         raise typer.Exit
@@ -108,16 +110,18 @@ def _options(
         bool, typer.Option("--version", callback=_print_version, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    pass
+    """Declare the options that come before any command. Their callbacks do the work."""
 
 
 class Group(TyperGroup):
-    """Lists its commands in sections, and suggests one for an unknown name."""
+    """A command group that lists its commands in sections, and suggests fixes for typos."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments, and show the help if there are none."""
         return super().parse_args(ctx, args or ["--help"])
 
     def format_commands(self, ctx: Any, formatter: Any) -> None:
+        """Write the list of commands for ``--help``, under the titles of their sections."""
         sections: dict[str, list[tuple[str, str]]] = {}
         for name, command in self.commands.items():
             title = getattr(command, "rich_help_panel", None) or "Commands"
@@ -127,44 +131,61 @@ class Group(TyperGroup):
                 formatter.write_dl(rows)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        """Look up a command. For an unknown name, raise ConfigError with the closest match."""
         name, *rest = args
         if name in self.commands:
             return super().resolve_command(ctx, args)
-        names = {name: name for name in self.commands}
-        for group, command in self.commands.items():
-            names = {sub: f"{group} {sub}" for sub in getattr(command, "commands", ())} | names
-        names |= OTHER_NAMES if ctx.parent is None else {}
-        for near in get_close_matches(name, names, n=1):
-            line = shlex.join([*f"{ctx.command_path} {names[near]}".split(), *rest])
+
+        # This maps each name that the user may have meant to its full command.
+        candidates = {command_name: command_name for command_name in self.commands}
+        for group_name, group in self.commands.items():
+            for subcommand in getattr(group, "commands", ()):
+                candidates.setdefault(subcommand, f"{group_name} {subcommand}")
+        if ctx.parent is None:
+            candidates |= OTHER_NAMES
+
+        matches = get_close_matches(name, candidates, n=1)
+        if matches:
+            suggestion = f"{ctx.command_path} {candidates[matches[0]]}"
+            line = shlex.join(suggestion.split() + rest)
             raise ConfigError(f"`{name}` is not a command: did you mean `{line}`?")
         raise ConfigError(f"`{name}` is not a command: choose one of {', '.join(self.commands)}")
 
 
 class Command(TyperCommand):
-    """Finds the recipe if it is left out, and checks what all commands have in common."""
+    """A command that fills in an omitted recipe, and runs the checks that all commands share."""
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
+        """Return the words of the usage line, with the arguments before the options."""
         return [name for name, _ in self.describe(ctx, "argument")] + ["[OPTIONS]"]
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
+        """Write the sections "Arguments" and "Options" for ``--help``."""
         for kind in ("argument", "option"):
             with formatter.section(f"{kind.capitalize()}s"):
                 formatter.write_dl(self.describe(ctx, kind))
 
     def describe(self, ctx: Any, kind: str) -> list[tuple[str, str]]:
-        """Return the usage and the meaning of each argument or option, without Python's types."""
+        """Return the usage and help text of each parameter of a ``kind``: argument or option."""
         rows = []
         for number, parameter in enumerate(cast(list[Any], self.get_params(ctx))):
-            if parameter.param_type_name == kind == "option":
-                usage, meaning = parameter.get_help_record(ctx)
-                rows.append((re.sub(r"<(list\[)?str]?>", "<text>", usage), meaning))
-            elif parameter.param_type_name == kind:
-                name = (parameter.metavar or parameter.name.upper()) + "..." * (parameter.nargs < 0)
-                has_default = not parameter.required or (number, name) == (0, "RECIPE")
+            if parameter.param_type_name != kind:
+                continue
+            if kind == "option":
+                usage, help_text = parameter.get_help_record(ctx)
+                usage = re.sub(r"<(list\[)?str]?>", "<text>", usage)  # Hide Python's type names.
+                rows.append((usage, help_text))
+            else:
+                name = parameter.metavar or parameter.name.upper()
+                if parameter.nargs < 0:  # The argument takes any number of values.
+                    name += "..."
+                # `parse_args` fills in a leading recipe, although Typer considers it required.
+                has_default = not parameter.required or (number == 0 and name == "RECIPE")
                 rows.append((f"[{name}]" if has_default else name, parameter.help))
         return rows
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        """Parse the arguments, after inserting the default recipe if the user has left it out."""
         given = self.make_parser(ctx).parse_args(list(args))[0]
         if not given.get("help"):
             args = [*default_recipe(self, ctx.command_path, given, args), *args]
@@ -172,18 +193,22 @@ class Command(TyperCommand):
         return super().parse_args(ctx, args)
 
     def _check_choices(self, name: str, given: dict[str, Any], args: list[str]) -> None:
+        """Raise ConfigError if an option has an invalid choice, and suggest a correction."""
         for parameter in cast(list[Any], self.params):
-            value, choices = given.get(parameter.name), parameter.type_descriptor.choices
+            value = given.get(parameter.name)
+            choices = parameter.type_descriptor.choices
             if value is None or not choices or value in choices:
                 continue
             problem = f"{parameter.opts[0]} is `{value}`"
-            for near in get_close_matches(value, choices, n=1):
-                fixed = [near if word == value else word for word in args]
+            matches = get_close_matches(value, choices, n=1)
+            if matches:
+                fixed = [matches[0] if word == value else word for word in args]
                 raise ConfigError(f"{problem}: did you mean `{name} {shlex.join(fixed)}`?")
             raise ConfigError(f"{problem}: choose one of {', '.join(choices)}")
 
     def invoke(self, ctx: Any) -> Any:
-        from nextscale.infra.user_errors import explain_errors  # imports Arrow
+        """Run the command, after rejecting negative numbers and checking for missing packages."""
+        from nextscale.infra.user_errors import explain_errors  # This imports Arrow.
 
         for option, value in ctx.params.items():
             if isinstance(value, int | float) and value < 0:
@@ -195,15 +220,18 @@ class Command(TyperCommand):
             return super().invoke(ctx)
 
 
-def _known_words(command: Any, words: list[str]) -> Iterator[str]:
+def _command_words(command: Any, words: list[str]) -> Iterator[str]:
     """Yield the first words as long as they name a group or a command."""
     for word in words:
-        if (command := getattr(command, "commands", {}).get(word)) is None:
+        subcommands = getattr(command, "commands", {})
+        command = subcommands.get(word)
+        if command is None:
             return
         yield word
 
 
 def _usage_message(error: typer.TyperException, name: str) -> str:
+    """Format a Typer usage error as one line that points to the help of the command ``name``."""
     message = " ".join(error.format_message().split()).rstrip(".")
     return f"{message[0].lower()}{message[1:]}: see `{name} --help`"
 
@@ -218,20 +246,22 @@ class _Stderr(logging.Handler):
 def show_messages() -> None:
     """Print the progress and the warnings of nextscale to stderr."""
     logger = logging.getLogger("nextscale")
-    logger.handlers, logger.propagate = [_Stderr()], False
+    logger.handlers = [_Stderr()]
+    logger.propagate = False
     logger.setLevel(logging.INFO)
 
 
 @contextmanager
 def _interrupt_at_sigterm() -> Iterator[None]:
-    """Treat the signal of schedulers like Ctrl-C, so that a run releases its leases."""
+    """Treat SIGTERM from a job scheduler like Ctrl-C, so that a run releases its leases."""
 
     def interrupt(*_: object) -> None:
-        signal.signal(signal.SIGTERM, lambda *_: None)  # a second one would end the cleanup
+        # A second signal must not abort the cleanup.
+        signal.signal(signal.SIGTERM, lambda *_: None)
         raise KeyboardInterrupt(" by SIGTERM, as when a job is cancelled or preempted")
 
     with ExitStack() as restore:
-        with suppress(ValueError):  # in another thread
+        with suppress(ValueError):  # Only the main thread can set signal handlers.
             handler = signal.signal(signal.SIGTERM, interrupt)
             restore.callback(signal.signal, signal.SIGTERM, handler or signal.SIG_DFL)
         yield

@@ -1,4 +1,4 @@
-"""``nextscale edits …``"""
+"""The ``nextscale edits`` commands, which build and score data for image editing."""
 
 from pathlib import Path
 from typing import Annotated
@@ -23,17 +23,30 @@ def find_subjects(
     recipe: RecipeFile,
     overrides: Overrides = None,
     *,
-    output: Annotated[str, output("a new folder")],
+    output: Annotated[str, output("The folder to write, which must not exist yet.")],
     by: Annotated[
         str | None,
-        option("equal for images that occur together; only for `media: image`", metavar="SQL"),
+        option(
+            "SQL expression that has the same value for related images, such as a photo series. "
+            "Only for recipes with `media: image`.",
+            metavar="SQL",
+        ),
     ] = None,
     similarity: Annotated[
         tuple[float, float] | None,
-        option("of the embeddings (default: the measured range of their model)", metavar="MIN MAX"),
+        option(
+            "Range of cosine similarity in which two images may show the same subject (default: "
+            "the range measured for the embedding model).",
+            metavar="MIN MAX",
+        ),
     ] = None,
-    inputs: Annotated[int, option("at most")] = 4,
-    outputs: Annotated[int, option("images of a place to create")] = 2,
+    inputs: Annotated[int, option("Maximum number of input images for each candidate pair.")] = 4,
+    outputs: Annotated[
+        int,
+        option(
+            "How many images of each series, clip or web page become the output image of a pair."
+        ),
+    ] = 2,
     ray: Ray = None,
     num_cpus: NumCpus = None,
 ) -> None:
@@ -50,10 +63,22 @@ def benchmark(
     recipe: RecipeFile,
     overrides: Overrides = None,
     *,
-    output: Annotated[str, output("a new folder")],
-    by: Annotated[str, option("the task, optionally as CATEGORY/TASK", metavar="SQL")],
-    rule: Annotated[str, option("the rule that rejects the pairs to use")] = "held_out",
-    samples: Annotated[int, option("per task")] = 100,
+    output: Annotated[str, output("The folder to write, which must not exist yet.")],
+    by: Annotated[
+        str,
+        option(
+            "SQL expression that gives each pair's editing task, as TASK or CATEGORY/TASK.",
+            metavar="SQL",
+        ),
+    ],
+    rule: Annotated[
+        str,
+        option(
+            "Name of the recipe's rule that holds pairs out of training. The benchmark uses the "
+            "pairs that it rejects."
+        ),
+    ] = "held_out",
+    samples: Annotated[int, option("Number of pairs to include for each editing task.")] = 100,
 ) -> None:
     """Write held-out pairs as a benchmark for image editing."""
     from nextscale.pipelines.experiments.edits.benchmark import create_benchmark
@@ -64,11 +89,24 @@ def benchmark(
 
 def score(
     benchmark: Annotated[
-        str, argument("a folder of `nextscale edits benchmark`, GEdit-Bench or ImgEdit-Bench")
+        str,
+        argument(
+            "The benchmark folder: the output of `nextscale edits benchmark`, GEdit-Bench or "
+            "ImgEdit-Bench."
+        ),
     ],
-    results: Annotated[str, argument("a folder with the edited images, KEY.png")],
-    judge: Annotated[str, argument("a YAML file with the parameters of the judge")],
-    output: Annotated[str | None, output("a JSON Lines file for the scores of each pair")] = None,
+    results: Annotated[
+        str,
+        argument(
+            "The folder with the model's edited images, named KEY.png after the benchmark's keys."
+        ),
+    ],
+    judge: Annotated[
+        str, argument("A YAML file that configures the vision-language model that rates the edits.")
+    ],
+    output: Annotated[
+        str | None, output("Also write the scores of each pair to this JSON Lines file.")
+    ] = None,
 ) -> None:
     """Rate the edits of a model on a benchmark."""
     from nextscale.pipelines.experiments.edits.score import score_edits

@@ -1,6 +1,7 @@
-"""Which extras a command needs for its recipe, so that one `pip install` is enough.
+"""Find the pip extras that a command needs for its recipe, so that one `pip install` is enough.
 
-The classes of recipes need extras themselves, so this module only reads the words of the file.
+Importing the recipe classes already needs extras, so this module only looks for keywords in the
+parsed YAML. A modality with optional packages must therefore be listed here.
 """
 
 from collections.abc import Iterator, Mapping
@@ -12,9 +13,9 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.built_in import is_recipe, recipe_path
 
-BY_COMMAND = {  # the others need `curate`
+BY_COMMAND = {  # Commands that are not listed need the extra `curate`.
     "doctor": "",
-    "train": "",  # depends on the kind
+    "train": "",  # See `BY_TRAINING`.
     "stats": "query",
     "sql": "query",
     "status": "query",
@@ -39,7 +40,7 @@ BY_TRAINING = {
     "diffusion_training": "tokenize diffusion",
     "reinforce": "tokenize train",
 }
-# By the names of operators, engines, media and sections.
+# For each extra, the operators, engines, modalities and sections that need it.
 BY_WORD = {
     "models": "aesthetics topics similarity image_embedding inner_embeddings image_classifier "
     "overlays edit_similarity image_features encoder transformers transnetv2",
@@ -71,7 +72,7 @@ _NOT_CURATED = ("tokenizer", "tokenize", "pack", "train", "evaluate")
 
 
 def require_for_command(name: str, values: Mapping[str, Any]) -> None:
-    """Raise MissingExtraError, which names all missing extras, for a command with its options."""
+    """Raise one MissingExtraError that names all pip extras that a command needs but lacks."""
     from nextscale.infra.user_errors import require_extras  # imports Arrow
 
     require_extras(*command_extras(name, values))
@@ -80,79 +81,119 @@ def require_for_command(name: str, values: Mapping[str, Any]) -> None:
 def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
     """Return the extras that a command needs. ``values`` are its arguments and options."""
     file = values.get("recipe") or values.get("experiment") or values.get("file") or ""
-    tree = _read(recipe_path(file), values.get("overrides") or ()) if is_recipe(file) else {}
+    tree = _read_recipe(recipe_path(file), values.get("overrides") or ()) if is_recipe(file) else {}
     extras = set(BY_COMMAND.get(name, "curate").split())
-    if name == "doctor":  # reports missing extras itself
+    if name == "doctor":  # This command reports missing extras itself.
         return extras
     if name == "train":
         extras.update(BY_TRAINING.get(str(tree.get("kind", "dataset")), "").split())
         extras |= _training_extras(tree.get("train") or tree)
     if name == "init":
-        is_text, is_offline = values["media"] in ("texts", "web"), values["offline"]
-        extras |= {"video"} if values["media"] == "videos" else {"text"} if is_text else set()
-        extras |= set() if values["media"] == "texts" or is_offline else {"models"}
-        if values["media"] == "images":
-            extras |= {"ocr"} if is_offline else {"ocr", "semantic"}
+        extras |= _init_extras(values["media"], is_offline=values["offline"])
     if name == "report" and any(values[option] for option in ("codes", "id", "images", "compare")):
         extras.add("tokenize")
     if values.get("decoder"):
         extras |= {"tokenize", "diffusion"}
     if name in LAST_STEP:
         extras |= recipe_extras(tree, values.get("until") or LAST_STEP[name], recipe_path(file))
-    if name == "status":  # fingerprints contain the versions of these packages
+    if name == "status":  # Fingerprints contain the versions of these packages.
         extras |= recipe_extras(tree, "curate", recipe_path(file)) & {"ocr", "text"}
-    places = [*values.values(), *map(tree.get, ("workspace", "output", "packs"))]
-    return extras | ({"s3"} if any(str(place).startswith("s3://") for place in places) else set())
+
+    locations = list(values.values())
+    locations += [tree.get(key) for key in ("workspace", "output", "packs")]
+    if any(str(location).startswith("s3://") for location in locations):
+        extras.add("s3")
+    return extras
+
+
+def _init_extras(modality: str, *, is_offline: bool) -> set[str]:
+    """Return the pip extras for the starter recipe that `nextscale init` writes."""
+    extras = set()
+    if modality == "videos":
+        extras.add("video")
+    elif modality in ("texts", "web"):
+        extras.add("text")
+    elif modality == "images":
+        extras.add("ocr")
+        if not is_offline:
+            extras.add("semantic")
+    if modality != "texts" and not is_offline:
+        extras.add("models")
+    return extras
 
 
 def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
-    """Return the extras for the steps of a parsed recipe, and for the recipes that it names."""
-    words = set(_words({key: value for key, value in tree.items() if key not in _NOT_CURATED}))
+    """Return the pip extras that a recipe needs, including the recipes that it refers to.
+
+    Args:
+        tree: The parsed YAML of the recipe.
+        until: The last step that will run.
+        path: The recipe's file, against which the paths of other recipes are resolved.
+    """
+    curation = {key: value for key, value in tree.items() if key not in _NOT_CURATED}
+    words = set(_find_keywords(curation))
     extras = {extra for extra, names in BY_WORD.items() if words & set(names.split())}
     if any(word.startswith("s3://") for word in words):
         extras.add("s3")
-    if "video" in words and not words & {"dis", "farneback"}:  # the default flow is RAFT
+    if "video" in words and not words & {"dis", "farneback"}:  # Optical flow defaults to RAFT.
         extras.add("models")
-    if "sources" in tree and "scores" not in tree:  # the default groups
+    if "sources" in tree and "scores" not in tree:  # The default score groups apply.
         extras |= DEFAULT_SCORES.get(str(tree.get("media", "image")), set())
+
     if until != "curate" and (tree.get("tokenize") is not None or tree.get("kind") == "mixture"):
         extras.add("tokenize")
     if until == "train" and tree.get("train") is not None:
         extras |= {"train", *_training_extras(tree["train"])}
     if tree.get("kind") in ("mixture", "comparison"):
-        for other in {word for key in ("recipe", "later_recipes") for word in _values(tree, key)}:
+        other_recipes = set(_find_values(tree, "recipe")) | set(_find_values(tree, "later_recipes"))
+        for other in other_recipes:
             file = recipe_path(other, path.parent)
-            extras |= recipe_extras(_read(file) | {"kind": "dataset"}, "tokenize", file)
+            extras |= recipe_extras(_read_recipe(file) | {"kind": "dataset"}, "tokenize", file)
     return extras
 
 
 def _training_extras(settings: Any) -> set[str]:
-    by_key = {"prompts": "tokenize", "wandb_project": "wandb"}  # prompts are sampled and decoded
-    return {by_key[key] for key in by_key if isinstance(settings, Mapping) and settings.get(key)}
+    """Return the pip extras that optional features in the training settings need."""
+    if not isinstance(settings, Mapping):
+        return set()
+    # Images are sampled for the prompts, and the tokenizer decodes them.
+    extra_by_key = {"prompts": "tokenize", "wandb_project": "wandb"}
+    return {extra for key, extra in extra_by_key.items() if settings.get(key)}
 
 
-def _words(node: Any, key: str = "") -> Iterator[str]:
-    """Yield the keys of sections that are set, and the values that name code or a location."""
+def _find_keywords(node: Any, key: str = "") -> Iterator[str]:
+    """Yield the words in parsed YAML that may imply a pip extra.
+
+    They are the names of optional sections that are set, and the values that name an operator,
+    engine, modality or path. ``key`` is the key under which ``node`` is stored.
+    """
     if isinstance(node, Mapping):
         for name, value in node.items():
             if value is not None and name in _SECTIONS:
                 yield name
-            yield from _words(value, name)
+            yield from _find_keywords(value, name)
     elif isinstance(node, list):
         for item in node:
-            yield from _words(item, key)
+            yield from _find_keywords(item, key)
     elif isinstance(node, str) and key in _NAMING_KEYS:
         yield node
 
 
-def _values(node: Any, key: str) -> Iterator[str]:
-    """Yield the texts of a key in a section, and in the sections of its lists."""
-    for name, value in node.items() if isinstance(node, Mapping) else ():
-        for item in value if isinstance(value, list) else [value]:
-            yield from [item] if name == key and isinstance(item, str) else _values(item, key)
+def _find_values(node: Any, key: str) -> Iterator[str]:
+    """Yield all strings that are stored under ``key``, at any depth of parsed YAML."""
+    if not isinstance(node, Mapping):
+        return
+    for name, value in node.items():
+        items = value if isinstance(value, list) else [value]
+        for item in items:
+            if name == key and isinstance(item, str):
+                yield item
+            else:
+                yield from _find_values(item, key)
 
 
-def _read(path: Path, overrides: config.Overrides = ()) -> dict[str, Any]:
-    with suppress(ConfigError):  # the command reports it
+def _read_recipe(path: Path, overrides: config.Overrides = ()) -> dict[str, Any]:
+    """Return a recipe's parsed YAML with overrides, or an empty dict if it cannot be read."""
+    with suppress(ConfigError):  # The command itself reports the mistake.
         return config.read(path, overrides)
     return {}

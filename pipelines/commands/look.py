@@ -19,7 +19,12 @@ from nextscale.pipelines.commands.options import (
 )
 
 RowFormat = Literal["table", "csv", "json", "markdown", "parquet"]
-Exact = Annotated[bool, option("read all rows of a large dataset, not a subset", "--exact")]
+Exact = Annotated[
+    bool,
+    option(
+        "Read all rows of a large dataset, instead of estimating from a random subset.", "--exact"
+    ),
+]
 
 
 def stats(
@@ -28,14 +33,15 @@ def stats(
     what_if: Annotated[
         list[str] | None,
         option(
-            "show the funnel with another rule: 'NAME: condition' replaces the rule NAME, 'NAME:' "
-            "removes it, 'clarity > 0.5' or 'top 0.3 by clarity' adds a rule; may be repeated",
+            "Preview how a rule change would affect the kept samples. 'NAME: condition' replaces "
+            "the rule NAME, and 'NAME:' removes it. 'clarity > 0.5' or 'top 0.3 by clarity' adds "
+            "a rule. Can be repeated.",
             metavar="RULE",
         ),
     ] = None,
     exact: Exact = False,
 ) -> None:
-    """Show the funnel and the distributions of a dataset."""
+    """Show what each rule rejects, and the distributions of scores."""
     from nextscale.pipelines.reports.stats import dataset_stats
 
     print(dataset_stats(load(recipe, overrides), what_if or (), exact))
@@ -45,34 +51,58 @@ def stats(
 def report(
     recipe: RecipeFile,
     overrides: Overrides = None,
-    output: Annotated[str | None, output("the page (default: in the workspace)")] = None,
+    output: Annotated[
+        str | None, output("The HTML file to write (default: in the workspace).")
+    ] = None,
     exact: Exact = False,
     codes: Annotated[
-        bool, option("write only reconstructions, with each scale and statistics", "--codes")
+        bool,
+        option(
+            "Only show how the tokenizer reconstructs images, scale by scale, with statistics of "
+            "the codes.",
+            "--codes",
+        ),
     ] = False,
     id: Annotated[
         list[str] | None,
-        option("start of the id of a document or sample to reconstruct; may be repeated"),
+        option(
+            "Reconstruct the document or sample whose id starts with this text. Can be repeated."
+        ),
     ] = None,
-    images: Annotated[int | None, option("to reconstruct, 1 to 200 (default: 12)")] = None,
-    seed: Annotated[int, option("of the choice of these images")] = 0,
-    noise_variant: Annotated[int, option("the table of tokens to reconstruct from")] = 0,
+    images: Annotated[
+        int | None,
+        option("Number of images to reconstruct from their codes, from 1 to 200 (default: 12)."),
+    ] = None,
+    seed: Annotated[int, option("Seed for choosing the images to reconstruct.")] = 0,
+    noise_variant: Annotated[
+        int,
+        option(
+            "If the images were tokenized several times with different noise, the number of the "
+            "variant to reconstruct."
+        ),
+    ] = 0,
     decoder: Annotated[
-        str | None, option("add the images of this diffusion decoder", metavar="FOLDER")
+        str | None,
+        option(
+            "Also show the reconstructions by the trained diffusion decoder in this folder.",
+            metavar="FOLDER",
+        ),
     ] = None,
     compare: Annotated[
         list[str] | None,
         option(
-            f"show the recipe's tokenizer next to this one: {TOKENIZER_HELP}; may be repeated",
+            f"Compare the recipe's tokenizer with another one: {TOKENIZER_HELP}. Can be repeated.",
             metavar="TOKENIZER",
         ),
     ] = None,
 ) -> None:
     """Write an HTML page with funnel, thresholds and reconstructions.
 
-    All options after --codes imply it.
+    The funnel shows how many samples each rule rejects. All options that are listed after --codes
+    imply --codes.
     """
-    dataset, num_images = load(recipe, overrides), 12 if images is None else images
+    dataset = load(recipe, overrides)
+    num_images = 12 if images is None else images
     if compare:
         from nextscale.pipelines.experiments.compare_tokenizers import compare_tokenizers
         from nextscale.pipelines.reports.inspect.codes import check_options
@@ -86,8 +116,9 @@ def report(
     elif codes or id or images is not None or seed or noise_variant or decoder:
         from nextscale.pipelines.reports.inspect.codes import inspect_codes
 
-        choice = id or (), num_images, seed, noise_variant
-        print_lines(inspect_codes(dataset, *choice, output, decoder or ""))
+        print_lines(
+            inspect_codes(dataset, id or (), num_images, seed, noise_variant, output, decoder or "")
+        )
     else:
         from nextscale.pipelines.reports.report import write_report
 
@@ -98,14 +129,32 @@ def report(
 def explore(
     recipe: RecipeFile,
     overrides: Overrides = None,
-    where: Annotated[str | None, option("the first condition", metavar="SQL")] = None,
-    order: Annotated[str | None, option("ascending (default: random)", metavar="SQL")] = None,
-    mark: Annotated[str, option("name of the marks")] = "bad",
-    unmarked: Annotated[bool, option("hide samples with such a mark", "--unmarked")] = False,
-    port: Annotated[int, option("0: any that is free")] = 0,
+    where: Annotated[
+        str | None,
+        option("SQL condition that filters the samples when the page opens.", metavar="SQL"),
+    ] = None,
+    order: Annotated[
+        str | None,
+        option(
+            "SQL expression by which samples are sorted, in ascending order (default: random "
+            "order).",
+            metavar="SQL",
+        ),
+    ] = None,
+    mark: Annotated[str, option("Name of the label that you give to samples on the page.")] = "bad",
+    unmarked: Annotated[
+        bool,
+        option(
+            "Hide the samples that have already been labelled under the name given by --mark.",
+            "--unmarked",
+        ),
+    ] = False,
+    port: Annotated[
+        int, option("Port of the local web server. With 0, a free port is chosen.")
+    ] = 0,
     exact: Exact = False,
 ) -> None:
-    """Filter, search and mark samples on a local page."""
+    """Filter, search and label samples on a local web page."""
     from nextscale.pipelines.reports.explore.server import serve_dataset
 
     serve_dataset(load(recipe, overrides), where or "", order or "", mark, unmarked, port, exact)
@@ -113,12 +162,26 @@ def explore(
 
 def search(
     recipe: RecipeFile,
-    query: Annotated[str, argument("what the images show")],
+    query: Annotated[
+        str, argument("A description of the images to find, or an image file with --image.")
+    ],
     overrides: Overrides = None,
-    image: Annotated[bool, option("the query is the file of an image", "--image")] = False,
-    where: Annotated[str | None, option("such as \"status = 'kept'\"", metavar="SQL")] = None,
-    limit: Annotated[int, option("results")] = 20,
-    exact: Annotated[bool, option("scan all embeddings, without an index", "--exact")] = False,
+    image: Annotated[
+        bool,
+        option("Treat the query as the path of an image, and find similar samples.", "--image"),
+    ] = False,
+    where: Annotated[
+        str | None,
+        option("SQL condition that results must meet, such as `status = 'kept'`.", metavar="SQL"),
+    ] = None,
+    limit: Annotated[int, option("Maximum number of search results.")] = 20,
+    exact: Annotated[
+        bool,
+        option(
+            "Compare the query with all embeddings, instead of using an approximate index.",
+            "--exact",
+        ),
+    ] = False,
 ) -> None:
     """Find samples by a text or an image."""
     from nextscale.pipelines.reports.search.search import match_lines, search
@@ -134,27 +197,36 @@ def search(
 
 def sql(
     recipe: RecipeFile,
-    query: Annotated[str, argument("such as: SELECT status, count(*) FROM results GROUP BY 1")],
+    query: Annotated[
+        str, argument("The SQL query, such as `SELECT status, count(*) FROM results GROUP BY 1`.")
+    ],
     workspace: Workspace = None,
     as_of: Annotated[
         str | None,
         option(
-            "read all tables as they were at a time such as 2026-12-20T08:00 (local time; a date "
-            "is its start), or 1d or 12h ago; limited by `keep_versions_days`",
+            "Query the tables as they were at a local time such as 2026-12-20T08:00, at the start "
+            "of a date, or 1d or 12h ago. The recipe's `keep_versions_days` limits how far back "
+            "this works.",
             metavar="TIME",
         ),
     ] = None,
     table: Annotated[
         list[str] | None,
         option(
-            "add a CSV, JSON or Parquet file of yours as a table; may be repeated",
+            "Make your own CSV, JSON or Parquet file available to the query as a table. Can be "
+            "repeated.",
             metavar="[NAME=]FILE",
         ),
     ] = None,
-    output: Annotated[str | None, output("write the rows to this file")] = None,
+    output: Annotated[
+        str | None, output("Write the query's result to this file instead of printing it.")
+    ] = None,
     format: Annotated[
         RowFormat | None,
-        option("default: from the name of the file, or else a table; json is an object per line"),
+        option(
+            "Format of the result, where json means one object per line (default: from the "
+            "extension of --output, or else table)."
+        ),
     ] = None,
 ) -> None:
     """Run a DuckDB query over all tables of a workspace."""
@@ -168,7 +240,9 @@ def sql(
 
 def explain(
     recipe: RecipeFile,
-    sample: Annotated[str, argument("a sample_id or its beginning, or its file")],
+    sample: Annotated[
+        str, argument("The sample to show: its sample_id, a prefix of the id, or its file name.")
+    ],
     workspace: Workspace = None,
 ) -> None:
     """Show one sample in all tables that it passes through."""
@@ -182,10 +256,13 @@ def status(
     recipe: RecipeFile,
     overrides: Overrides = None,
     watch: Annotated[
-        bool, option("show the progress of a run, from any machine", "--watch")
+        bool,
+        option(
+            "Follow the progress of an active run, even if it is on another machine.", "--watch"
+        ),
     ] = False,
     runs: Annotated[
-        bool, option("list who computed the tables, and what they cost", "--runs")
+        bool, option("List past runs: who computed each table, and what it cost.", "--runs")
     ] = False,
 ) -> None:
     """Show which tables are done, stale or missing, and why."""
@@ -198,9 +275,20 @@ def status(
     print_lines(activity_lines(dataset.storage, watch))
     states = status(dataset)
     print_lines(f"{state.state:<8} {state.table:<28} {state.reason}" for state in states)
-    first = next((state.table for state in states if state.state != "done"), "").partition("/")[0]
-    later = {"": "report", "tokens": "pack" if dataset.pack else "run", "packs": "pack"}
-    print_next((later | {"train": "train"}).get(first, "curate"), recipe, overrides=overrides)
+
+    # Suggest the command that computes the first unfinished table.
+    unfinished = [state.table for state in states if state.state != "done"]
+    if unfinished:
+        kind = unfinished[0].partition("/")[0]
+        command_by_kind = {
+            "tokens": "pack" if dataset.pack else "run",
+            "packs": "pack",
+            "train": "train",
+        }
+        next_command = command_by_kind.get(kind, "curate")
+    else:
+        next_command = "report"
+    print_next(next_command, recipe, overrides=overrides)
 
 
 COMMANDS = (stats, report, explore, search, sql, explain, status)

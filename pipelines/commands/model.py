@@ -1,4 +1,4 @@
-"""``nextscale model …`` and ``nextscale compare``."""
+"""The ``nextscale model`` commands, which use trained models, and ``nextscale compare``."""
 
 from dataclasses import fields
 from functools import partial
@@ -32,42 +32,95 @@ HELP = "Use trained models: export, sample, evaluate, serve-rewards."
 Mode = Literal["image", "text", "reason", "interleaved"]
 Benchmark = Literal["geneval", "dpg", "wise"]
 
-Model = Annotated[str, argument("the folder of an exported model")]
-Tokenizer = Annotated[str | None, option(f"{TOKENIZER_HELP} (default: that of the model)")]
-Vocabulary = Annotated[str | None, option("text vocabulary (default: Qwen2.5's)")]
-Decoder = Annotated[str | None, option("folder of a diffusion decoder")]
-Device = Annotated[str, option("cpu, cuda or cuda:N; auto: a GPU if one is available")]
-# Options with the name of a field of `Generation` are read by `_generation`.
-Level = Annotated[int | None, option("default: as in training")]
-Aspect = Annotated[str | None, option("default: that of the last image, or 1:1", metavar="W:H")]
-Temperature = Annotated[float | None, option("of codes (default: 0.6)")]
-TopK = Annotated[int | None, option("sample from k codes or words (default: all)")]
-TopP = Annotated[float | None, option("probability mass to sample from (default: 1)")]
-Guidance = Annotated[
-    str | None, option("towards the prompt; 1: none. 1,1,3: by scale (default: 3.0)")
+Model = Annotated[str, argument("The model folder that `nextscale model export` has written.")]
+Tokenizer = Annotated[
+    str | None,
+    option(
+        f"The image tokenizer: {TOKENIZER_HELP} (default: the tokenizer that the model was "
+        "trained with)."
+    ),
 ]
-Seed = Annotated[int | None, option("of the first result (default: 0)")]
-BatchSize = Annotated[int | None, option("prompts that are sampled together (default: 16)")]
+Vocabulary = Annotated[
+    str | None,
+    option("Path of the text tokenizer's vocabulary (default: the vocabulary of Qwen2.5)."),
+]
+Decoder = Annotated[
+    str | None,
+    option("Folder of a trained diffusion decoder, which then converts the image codes to pixels."),
+]
+Device = Annotated[
+    str,
+    option("Device to run the model on: cpu, cuda, cuda:N, or auto for a GPU if one is available."),
+]
+# Options with the name of a field of `Generation` are read by `_generation_settings`.
+Level = Annotated[
+    int | None,
+    option("Resolution level of generated images, such as 256 or 512 (default: as in training)."),
+]
+Aspect = Annotated[
+    str | None,
+    option(
+        "Aspect ratio of generated images (default: the same as the last input image, or 1:1).",
+        metavar="W:H",
+    ),
+]
+Temperature = Annotated[
+    float | None, option("Sampling temperature for image codes (default: 0.6).")
+]
+TopK = Annotated[
+    int | None,
+    option("Sample only from the k most likely image codes or text tokens (default: all)."),
+]
+TopP = Annotated[
+    float | None,
+    option(
+        "Nucleus sampling: use only the most likely tokens, up to this total probability "
+        "(default: 1)."
+    ),
+]
+Guidance = Annotated[
+    str | None,
+    option(
+        "Strength of classifier-free guidance, where 1 turns it off. A list such as 1,1,3 sets it "
+        "for each scale, from coarse to fine (default: 3.0)."
+    ),
+]
+Seed = Annotated[
+    int | None,
+    option("Random seed for the first result. Later results use the following seeds (default: 0)."),
+]
+BatchSize = Annotated[
+    int | None, option("Number of prompts that are sampled in one batch (default: 16).")
+]
 
 
-def _generation(values: dict[str, Any]) -> "Generation":
-    """Return the settings that the options of a command contain. Raises ConfigError."""
+def _generation_settings(values: dict[str, Any]) -> "Generation":
+    """Build sampling settings from the command options that are set. Raises ConfigError."""
     from nextscale.pipelines.phases.train.trained_model import Generation
 
     given = {field.name: values.get(field.name) for field in fields(Generation)}
     if given["guidance"] is not None:
-        scales = numbers(given["guidance"], float, "--guidance")
-        given["guidance"] = scales if len(scales) > 1 else scales[0]
+        strengths = numbers(given["guidance"], float, "--guidance")
+        given["guidance"] = strengths if len(strengths) > 1 else strengths[0]
     return Generation(**{name: value for name, value in given.items() if value is not None})
 
 
 def compare(
-    experiment: Annotated[str, argument("a YAML file with `kind: comparison`")],
+    experiment: Annotated[
+        str,
+        argument(
+            "A YAML file with `kind: comparison`, which lists the recipe variants to compare."
+        ),
+    ],
     overrides: Overrides = None,
     ray: Ray = None,
     num_cpus: NumCpus = None,
     dry_run: Annotated[
-        bool, option("prepare the data, and only estimate the trainings", "--dry-run")
+        bool,
+        option(
+            "Prepare the data and estimate the cost of the training runs, without starting them.",
+            "--dry-run",
+        ),
     ] = False,
     yes: Yes = False,
 ) -> None:
@@ -83,9 +136,13 @@ def compare(
 
 
 def export(
-    checkpoint: Annotated[str, argument("a step-… folder of a run's checkpoints")],
-    folder: Annotated[str, argument("the folder to write")],
-    dtype: Annotated[Literal["bfloat16", "float32"], option("of the weights")] = "bfloat16",
+    checkpoint: Annotated[
+        str, argument("The checkpoint to export: a step-… folder of a training run.")
+    ],
+    folder: Annotated[str, argument("The folder to write the model to.")],
+    dtype: Annotated[
+        Literal["bfloat16", "float32"], option("Data type of the exported weights.")
+    ] = "bfloat16",
 ) -> None:
     """Write a trained model as a folder of safetensors."""
     import torch
@@ -100,26 +157,45 @@ def export(
 def sample(
     context: Context,
     model: Model,
-    prompt: Annotated[str | None, argument('the text; "" for an unconditional image')] = None,
-    prompts: Annotated[str | None, option("a file with a prompt per line", metavar="FILE")] = None,
+    prompt: Annotated[
+        str | None, argument('The text prompt. Pass "" for an unconditional image.')
+    ] = None,
+    prompts: Annotated[
+        str | None, option("Read the prompts from this text file, one per line.", metavar="FILE")
+    ] = None,
     image: Annotated[
         list[str] | None,
-        option("an image to edit or to write about; may be repeated", metavar="FILE"),
+        option(
+            "An input image for the model to edit or to write about. Can be repeated.",
+            metavar="FILE",
+        ),
     ] = None,
     mode: Annotated[
         Mode | None,
         option(
-            "what follows: an image, a text, a text and then an image (reason), or both until the "
-            "model ends the document. Default: text after an --image without a prompt, else image"
+            "What to generate: an image, a text, a text and then an image (reason), or both until "
+            "the model ends the document (interleaved). The default is text for an --image "
+            "without a prompt, and otherwise image."
         ),
     ] = None,
-    images: Annotated[int, option("results per prompt")] = 1,
+    images: Annotated[int, option("Number of results to generate for each prompt.")] = 1,
     chat: Annotated[
-        bool | None, option("whether the prompt is a message in ChatML (default: as in training)")
+        bool | None,
+        option(
+            "Whether to format the prompt as a user message in ChatML (default: as in training)."
+        ),
     ] = None,
-    text_temperature: Annotated[float | None, option("default: 0, the most likely words")] = None,
-    max_tokens: Annotated[int | None, option("of a text (default: 256)")] = None,
-    max_images: Annotated[int | None, option("of a document (default: 8)")] = None,
+    text_temperature: Annotated[
+        float | None,
+        option("Sampling temperature for text, where 0 picks the most likely token (default: 0)."),
+    ] = None,
+    max_tokens: Annotated[
+        int | None, option("Maximum number of tokens in a generated text (default: 256).")
+    ] = None,
+    max_images: Annotated[
+        int | None,
+        option("Maximum number of images in a document, for `--mode interleaved` (default: 8)."),
+    ] = None,
     level: Level = None,
     aspect: Aspect = None,
     temperature: Temperature = None,
@@ -132,7 +208,7 @@ def sample(
     vocabulary: Vocabulary = None,
     decoder: Decoder = None,
     device: Device = "auto",
-    output: Annotated[str, output("a folder")] = "samples",
+    output: Annotated[str, output("The folder to write the results to.")] = "samples",
 ) -> None:
     """Generate images and texts with an exported model.
 
@@ -149,24 +225,49 @@ def sample(
         if not image:
             raise ConfigError("the prompt is missing: add a text, --prompts FILE or --image FILE")
         mode = mode or "text"
-    settings = _generation(context.params | {"mode": mode})
+
+    settings = _generation_settings(context.params | {"mode": mode})
     lines = read_lines(prompts) if prompts else [prompt or ""]
     texts = [line for line in lines for _ in range(images)]
     trained = TrainedModel(model, tokenizer or "", vocabulary or "", decoder or "", device)
-    print_lines(write_samples(trained, texts, settings, output, [*map(Path, image or ())]))
+    input_images = [Path(path) for path in image or ()]
+    print_lines(write_samples(trained, texts, settings, output, input_images))
 
 
 def evaluate(
     context: Context,
     model: Model,
-    recipe: Annotated[str | None, argument("of a dataset with `hold_out`")] = None,
-    overrides: Overrides = None,
-    prompts: Annotated[str | None, option("default: the held-out captions", metavar="PATH")] = None,
-    name: Annotated[str | None, option("of the results (default: the model's folder)")] = None,
-    benchmark: Annotated[
-        Benchmark | None, option("only write its images, for its --prompts")
+    recipe: Annotated[
+        str | None,
+        argument(
+            "The recipe of the dataset to evaluate on. It must hold out samples with `hold_out`."
+        ),
     ] = None,
-    output: Annotated[str | None, output("folder for the images of --benchmark")] = None,
+    overrides: Overrides = None,
+    prompts: Annotated[
+        str | None,
+        option(
+            "A file with one prompt per line, or the prompts of --benchmark (default: the "
+            "captions of the held-out samples).",
+            metavar="PATH",
+        ),
+    ] = None,
+    name: Annotated[
+        str | None,
+        option(
+            "Name under which the results are stored (default: the name of the model's folder)."
+        ),
+    ] = None,
+    benchmark: Annotated[
+        Benchmark | None,
+        option(
+            "Only generate the images for this public benchmark, without scoring them. Needs "
+            "--prompts and --output."
+        ),
+    ] = None,
+    output: Annotated[
+        str | None, output("The folder for the images that --benchmark generates.")
+    ] = None,
     level: Level = None,
     aspect: Aspect = None,
     temperature: Temperature = None,
@@ -186,31 +287,48 @@ def evaluate(
     from nextscale.pipelines.experiments.evaluate.evaluate import evaluate, load_model, result_lines
     from nextscale.pipelines.experiments.sample import make_folder, read_lines
 
-    settings = _generation(context.params)
-    parts = tokenizer or "", vocabulary or "", decoder or "", device
+    settings = _generation_settings(context.params)
+    model_options = (tokenizer or "", vocabulary or "", decoder or "", device)
     if benchmark:
         if not (prompts and output):
             advice = f"add --output FOLDER, and --prompts with {benchmarks.PROMPT_FILES[benchmark]}"
             raise ConfigError(f"--benchmark is {benchmark}: {advice}")
-        trained = load_model(model, load(recipe, overrides) if recipe else None, *parts)
+        trained = load_model(model, load(recipe, overrides) if recipe else None, *model_options)
         texts = benchmarks.read_benchmark(benchmark, prompts)
         make_folder(output)
-        write = benchmarks.write_benchmark
-        run_confirmed(partial(write, benchmark, texts, trained, settings, Path(output)), yes)
+        write_images = partial(
+            benchmarks.write_benchmark, benchmark, texts, trained, settings, Path(output)
+        )
+        run_confirmed(write_images, yes)
         print(f"The images are in {output}")
         return
+
     dataset = load(recipe or only_recipe(f"{context.command_path} {model}"), overrides)
-    trained, lines = load_model(model, dataset, *parts), read_lines(prompts) if prompts else ()
-    measure = partial(evaluate, trained, dataset, name or Path(model).resolve().name)
-    print_lines(result_lines(run_confirmed(partial(measure, settings, lines), yes)))
+    trained = load_model(model, dataset, *model_options)
+    lines = read_lines(prompts) if prompts else ()
+    results_name = name or Path(model).resolve().name
+    measure = partial(evaluate, trained, dataset, results_name, settings, lines)
+    results = run_confirmed(measure, yes)
+    print_lines(result_lines(results))
 
 
 def serve_rewards(
-    file: Annotated[str, argument("a YAML file with `kind: rewards`, or the built-in `rewards`")],
-    host: Annotated[str, option("by default, only this machine can connect")] = "127.0.0.1",
-    port: Annotated[int, option("to listen on")] = 8100,
+    file: Annotated[
+        str,
+        argument(
+            "The rewards to serve: a YAML file with `kind: rewards`, or the built-in name "
+            "`rewards`."
+        ),
+    ],
+    host: Annotated[
+        str,
+        option(
+            "Network address that the server listens on. By default, only this machine can connect."
+        ),
+    ] = "127.0.0.1",
+    port: Annotated[int, option("Port that the server listens on.")] = 8100,
 ) -> None:
-    """Rate images over HTTP, for trainings with `kind: reinforce`."""
+    """Serve image rewards over HTTP, for `kind: reinforce` trainings."""
     from nextscale.pipelines.experiments.reinforce.reward_server import serve_rewards
 
     serve_rewards(file, host, port)

@@ -1,4 +1,4 @@
-"""Arguments that several commands share, and how commands ask and end."""
+"""Arguments that several commands share, and helpers for confirmations and output."""
 
 import shlex
 import sys
@@ -13,50 +13,76 @@ if TYPE_CHECKING:
     from nextscale.pipelines.recipes.recipe import Recipe
 
 T = TypeVar("T")
-NOTHING_KEPT = 3  # the exit status of a run without documents
-TOKENIZER_HELP = "a name, MODULE:CLASS, '{use: var, weights: PATH}' or a trained .safetensors file"
+NOTHING_KEPT = 3  # The exit status of a run that has kept no sample.
+TOKENIZER_HELP = (
+    "a built-in name, MODULE:CLASS, '{use: var, weights: PATH}' or a trained .safetensors file"
+)
 
 
 def argument(help_: str, metavar: str | None = None) -> Any:
+    """Declare a positional Typer argument with a help text."""
     return Argument(help=help_, metavar=metavar, show_default=False)
 
 
 def option(help_: str, *names: str, metavar: str | None = None) -> Any:
-    """Return an option. A flag needs its name, or it would also have a form with ``--no-``."""
+    """Declare a Typer option. Pass a flag's name, or Typer also adds a ``--no-`` form."""
     return Option(*names, help=help_, metavar=metavar)
 
 
 def output(help_: str) -> Any:
+    """Declare the option ``--output PATH``, or ``-o``, with a help text."""
     return option(help_, "--output", "-o", metavar="PATH")
 
 
 RecipeFile = Annotated[
-    str, argument("a YAML file or a built-in name (default: the only recipe in this folder)")
+    str,
+    argument(
+        "The recipe: a YAML file or a built-in name (default: the only recipe in the current "
+        "folder)."
+    ),
 ]
 Overrides = Annotated[
-    list[str] | None, argument("changes, such as documents.level=512", "KEY=VALUE")
+    list[str] | None,
+    argument("Recipe values to override, such as documents.level=512.", "KEY=VALUE"),
 ]
 Workspace = Annotated[
     str | None,
-    option("a folder or an s3:// prefix, instead of a recipe", "--workspace", "-w", metavar="PATH"),
+    option(
+        "The workspace folder or s3:// prefix to use, instead of taking it from a recipe.",
+        "--workspace",
+        "-w",
+        metavar="PATH",
+    ),
 ]
-Ray = Annotated[str | None, option("join a Ray cluster: auto or host:port", metavar="ADDRESS")]
-NumCpus = Annotated[int | None, option("CPUs to use on this machine (default: all)")]
-Yes = Annotated[bool, option("do not ask before results are replaced or computed again", "--yes")]
+Ray = Annotated[
+    str | None,
+    option(
+        "Run on an existing Ray cluster. The address is `auto` or HOST:PORT.", metavar="ADDRESS"
+    ),
+]
+NumCpus = Annotated[
+    int | None, option("Number of CPU cores to use on this machine (default: all).")
+]
+Yes = Annotated[
+    bool, option("Do not ask for confirmation before results are replaced or recomputed.", "--yes")
+]
 AllowEmpty = Annotated[
-    bool, option("exit with status 0 instead of 3 if no sample is kept", "--allow-empty")
+    bool, option("Exit with status 0 instead of 3 if no sample is kept.", "--allow-empty")
 ]
-DryRun = Annotated[bool, option("only show what would be removed", "--dry-run")]
+DryRun = Annotated[
+    bool, option("Show what would be removed, without removing anything.", "--dry-run")
+]
 
 
 def load(recipe: str, overrides: Sequence[str] | None) -> "Recipe":
+    """Load a recipe with KEY=VALUE overrides. The late import keeps ``--help`` fast."""
     from nextscale.pipelines.recipes.load import load_recipe
 
     return load_recipe(recipe, overrides or ())
 
 
 def numbers(text: str, type_: Callable[[str], T], name: str) -> tuple[T, ...]:
-    """Return the numbers that commas separate in the option ``name``. Raises ConfigError."""
+    """Parse the option ``name`` as comma-separated, non-negative numbers. Raises ConfigError."""
     try:
         values = tuple(map(type_, text.split(",")))
     except ValueError:
@@ -78,13 +104,14 @@ def run_confirmed(command: Callable[[bool], T], yes: bool) -> T:
             raise ConfigError(
                 f"{error.problem}. Add --yes to do so, or {error.other_fix}"
             ) from None
-        if input(f"{error.problem}. Continue? [y/N] ").strip().lower() not in ("y", "yes"):
+        answer = input(f"{error.problem}. Continue? [y/N] ")
+        if answer.strip().lower() not in ("y", "yes"):
             raise ConfigError("stopped: nothing was changed") from None
         return command(True)
 
 
 def exit_status(recipe: "Recipe", allow_empty: bool) -> int:
-    """Return the exit status of a command that has updated the documents."""
+    """Return the exit status after curation, which is an error if the dataset is empty."""
     from nextscale.pipelines.phases.summary.rejections import count_kept
 
     return 0 if allow_empty or count_kept(recipe) else NOTHING_KEPT
@@ -96,7 +123,7 @@ def print_lines(lines: Iterable[object]) -> None:
 
 
 def print_next(command: str, *arguments: object, overrides: Sequence[str] | None = None) -> None:
-    """Name the command that usually follows, on stderr, because programs may read the results."""
+    """Suggest the next command. It goes to stderr, because programs may parse stdout."""
     words = [*command.split(), *map(str, arguments), *(overrides or ())]
     sys.stdout.flush()
     print(f"Next: nextscale {shlex.join(words)}", file=sys.stderr)

@@ -15,38 +15,57 @@ from typer.core import TyperCommand
 from nextscale.infra.errors import ConfigError
 from nextscale.pipelines.recipes.built_in import RECIPE_SUFFIXES, is_recipe, recipe_path
 
-CHECKED_FILES = 200  # of a folder, to guess what it contains
+CHECKED_FILES = 200  # This many files of a folder are examined to guess its modality.
 
 
 def default_recipe(
     command: TyperCommand, name: str, given: Mapping[str, Any], words: Sequence[str]
 ) -> list[str]:
-    """Return what to insert before the ``words`` of a command: its recipe, if it is left out.
+    """Return a list with the recipe to insert as the first argument, or [] if none is needed.
 
-    ``given`` contains the words by parameter. Raises ConfigError if the recipe is not obvious.
+    Args:
+        command: The command that is being called.
+        name: Its full name, such as ``nextscale curate``, for error messages.
+        given: The values from a first parse of the command line, by parameter name.
+        words: The command line after the command's name.
+
+    Raises:
+        ConfigError: If the recipe is not the first argument, or is missing and has no clear
+            default.
     """
-    arguments = [p for p in command.params if p.param_type_name == "argument" and p.required]
+    arguments = [
+        parameter
+        for parameter in command.params
+        if parameter.param_type_name == "argument" and parameter.required
+    ]
     if not arguments or arguments[0].name != "recipe":
         return []
-    first = given.get("recipe") or "="
+
+    first = given.get("recipe") or "="  # A missing first argument is treated like an override.
     is_complete = all(given.get(str(argument.name)) is not None for argument in arguments)
     last = given.get(str(arguments[-1].name))
     if is_complete and str(last).endswith(RECIPE_SUFFIXES) and _is_misplaced(str(last), first):
         ordered = shlex.join([str(last), *(word for word in words if word != last)])
         raise ConfigError(f"the recipe must be the first argument: run `{name} {ordered}`")
-    if first.endswith(RECIPE_SUFFIXES) or (is_complete and not re.match(r"[\w.-]*=", first)):
+
+    is_override = re.match(r"[\w.-]*=", first) is not None
+    if first.endswith(RECIPE_SUFFIXES) or (is_complete and not is_override):
         return []
     return [given.get("workspace") or only_recipe(name, words)]
 
 
 def _is_misplaced(recipe: str, first: str) -> bool:
     """Return whether ``recipe`` is a file, and the first argument is not a recipe or workspace."""
-    is_place = is_recipe(first) or os.path.isdir(first) or "://" in first
-    return os.path.isfile(recipe) and not is_place
+    is_recipe_or_workspace = is_recipe(first) or os.path.isdir(first) or "://" in first
+    return os.path.isfile(recipe) and not is_recipe_or_workspace
 
 
 def only_recipe(name: str, words: Sequence[str] = ()) -> str:
-    """Return the only recipe with a workspace in the current folder. Raises ConfigError."""
+    """Return the only recipe file in the current folder.
+
+    If there are none or several, raises a ConfigError that suggests a fix for the command ``name``
+    with its arguments ``words``.
+    """
     match _local_recipes():
         case [recipe]:
             return recipe
@@ -58,32 +77,44 @@ def only_recipe(name: str, words: Sequence[str] = ()) -> str:
 
 
 def _local_recipes() -> list[str]:
+    """Return the recipe files in the current folder, recognised by their ``workspace`` key."""
     files = (path for path in Path().iterdir() if path.suffix in RECIPE_SUFFIXES and path.is_file())
     key = re.compile(rb"""(?m)(^|[{,] ?)"?workspace"? *:""")
     return sorted(path.name for path in files if key.search(path.read_bytes()))
 
 
 def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
-    """Return the name of packs and their workspace, which is that of the only recipe by default."""
+    """Resolve a recipe, path or table name to the name of a pack table and its workspace.
+
+    A table name without ``workspace`` is looked up in the workspace of the only recipe in the
+    current folder. Raises ConfigError if there is no such recipe.
+    """
     from nextscale.pipelines.recipes import locate
 
     if workspace is None and is_recipe(name):
         name = str(recipe_path(name))
     elif workspace is None and not os.path.exists(name) and "://" not in name:
-        if len(recipes := _local_recipes()) != 1:
+        recipes = _local_recipes()
+        if len(recipes) != 1:
             raise ConfigError(f"{name} is not a recipe or a path: add -w with its workspace")
         [workspace] = recipes
     return locate.find_packs(name, workspace or ".")
 
 
 def reject_folder(name: str, values: Mapping[str, Any]) -> None:
-    """Raise ConfigError with the command that was meant, if a folder is given as a recipe."""
+    """If the user has passed a folder as the recipe, raise ConfigError with the likely fix.
+
+    ``name`` is the command, and ``values`` are its parameters. Commands that have a workspace
+    option do accept folders.
+    """
     folder = values.get("recipe")
     if not folder or not os.path.isdir(folder) or "workspace" in values:
         return
     others = list(values.get("overrides") or ())
-    if others and recipe_path(folder).is_file():  # a built-in recipe, which has changes
+    # With overrides, the name means a built-in recipe.
+    if others and recipe_path(folder).is_file():
         return
+
     path = Path(folder).resolve()
     recipe = f"{path.name}.yaml"
     if name == "export" and path.name.startswith("step-"):
@@ -98,10 +129,18 @@ def reject_folder(name: str, values: Mapping[str, Any]) -> None:
 
 
 def _guess_modality(folder: Path) -> str:
-    """Return the argument of `init` for a folder. Texts next to other files are captions."""
-    files = islice(folder.rglob("*.*"), CHECKED_FILES)
-    types = ("text" if f.suffix == ".jsonl" else mimetypes.guess_type(f)[0] or "" for f in files)
-    counts = Counter(name.partition("/")[0] for name in types)
+    """Guess from file types whether a folder contains "images", "videos" or "texts".
+
+    Text files next to other files are assumed to be captions.
+    """
+    counts: Counter[str] = Counter()
+    for file in islice(folder.rglob("*.*"), CHECKED_FILES):
+        if file.suffix == ".jsonl":
+            counts["text"] += 1
+        else:
+            mime_type = mimetypes.guess_type(file)[0] or ""
+            counts[mime_type.partition("/")[0]] += 1
+
     if counts["video"] > counts["image"]:
         return "videos"
     return "texts" if counts["text"] and counts["text"] == counts.total() else "images"

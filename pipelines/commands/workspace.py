@@ -1,4 +1,4 @@
-"""``nextscale workspace …`` and ``nextscale forget``."""
+"""The ``nextscale workspace`` commands for maintenance, and ``nextscale forget`` for takedowns."""
 
 import shlex
 import time
@@ -29,30 +29,59 @@ def forget(
     recipe: RecipeFile,
     overrides: Overrides = None,
     where: Annotated[
-        str | None, option("a condition over the columns of `samples` and `scores`", metavar="SQL")
+        str | None,
+        option(
+            "SQL condition that selects the samples to remove. It can use the columns of "
+            "`samples` and `scores`.",
+            metavar="SQL",
+        ),
     ] = None,
     ids: Annotated[
-        str | None, option("a text file with a sample_id or key per line", metavar="FILE")
+        str | None,
+        option(
+            "A text file that lists the samples to remove, with one sample_id or key per line.",
+            metavar="FILE",
+        ),
     ] = None,
     with_copies: Annotated[
-        bool, option("also remove identical copies and near-duplicates", "--with-copies")
+        bool,
+        option(
+            "Also remove all identical copies and near-duplicates of the selected samples.",
+            "--with-copies",
+        ),
     ] = False,
-    keep_copies: Annotated[bool, option("keep the near-duplicates", "--keep-copies")] = False,
-    yes: Annotated[bool, option("do not ask before identical copies are removed", "--yes")] = False,
+    keep_copies: Annotated[
+        bool, option("Keep the near-duplicates of the removed samples.", "--keep-copies")
+    ] = False,
+    yes: Annotated[
+        bool,
+        option(
+            "Do not ask for confirmation before identical copies of the samples are removed too.",
+            "--yes",
+        ),
+    ] = False,
     dry_run: DryRun = False,
     verify: Annotated[
-        bool, option("then search all bytes of the workspace for the samples", "--verify")
+        bool,
+        option(
+            "After the takedown, search every file in the workspace for traces of the samples.",
+            "--verify",
+        ),
     ] = False,
     ray: Ray = None,
     num_cpus: NumCpus = None,
 ) -> int:
-    """Remove samples on request from all tables and packs.
+    """Remove samples from all tables and packs, for a takedown request.
 
-    With --verify, the exit status is 1 if a file still contains one of them.
+    The samples also stay out of later runs, but the source files are not changed. Without --where
+    and --ids, an interrupted takedown resumes. With --verify, the exit status is 1 if a file still
+    contains one of the samples.
     """
     from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 
-    request = Request(where, ids, with_copies, dry_run, verify, keep_copies)
+    request = Request(
+        where, ids, with_copies=with_copies, dry_run=dry_run, verify=verify, keep_copies=keep_copies
+    )
     loaded = load(recipe, overrides)
     is_gone = run_confirmed(
         lambda yes: forget_samples(loaded, request._replace(yes=yes), ray, num_cpus), yes
@@ -65,13 +94,17 @@ def forget(
 def retry(
     recipe: RecipeFile,
     overrides: Overrides = None,
-    stage: Annotated[str | None, option("only rows that failed at this stage: caption")] = None,
-    type: Annotated[str | None, option("only rows with this type of error: missing")] = None,
+    stage: Annotated[
+        str | None, option("Only retry rows that failed at this stage, such as `caption`.")
+    ] = None,
+    type: Annotated[
+        str | None, option("Only retry rows with this type of error, such as `missing`.")
+    ] = None,
     ray: Ray = None,
     num_cpus: NumCpus = None,
     allow_empty: AllowEmpty = False,
 ) -> int:
-    """Compute failed rows again, and the tables after them."""
+    """Recompute failed rows, and update the tables that depend on them."""
     from nextscale.pipelines.engine.pool import Retry
     from nextscale.pipelines.workspace.retry import retry_failed
 
@@ -84,12 +117,21 @@ def retry(
 
 def debug(
     recipe: RecipeFile,
-    table: Annotated[str, argument("for example: scores/photos/models")],
-    unit: Annotated[str, argument("part and first row, for example: 0:256")],
+    table: Annotated[
+        str, argument("The table whose operators to run, such as scores/photos/models.")
+    ],
+    unit: Annotated[
+        str,
+        argument(
+            "The unit of rows to run, as PART:FIRST_ROW from the error message, such as 0:256."
+        ),
+    ],
     overrides: Overrides = None,
-    pdb: Annotated[bool, option("start the debugger at an exception", "--pdb")] = False,
+    pdb: Annotated[
+        bool, option("Start the Python debugger if an exception is raised.", "--pdb")
+    ] = False,
 ) -> None:
-    """Run one unit of a phase in this process, under a debugger."""
+    """Rerun one unit of rows in this process, to debug an operator."""
     from nextscale.pipelines.workspace.debug import debug_unit
 
     num_failed = debug_unit(load(recipe, overrides), table, unit, pdb)
@@ -100,7 +142,7 @@ def debug(
 def compact(
     recipe: RecipeFile, overrides: Overrides = None, ray: Ray = None, num_cpus: NumCpus = None
 ) -> None:
-    """Merge the small parts of a dataset that has grown."""
+    """Merge the small files that incremental updates have created."""
     from nextscale.pipelines.workspace.compact import compact_dataset
 
     result = compact_dataset(load(recipe, overrides), ray, num_cpus, recipe)
@@ -114,14 +156,15 @@ def gc(
     days: Annotated[
         float | None,
         option(
-            "keep versions that were replaced in these last days (default: the longest "
-            "`keep_versions_days` of the datasets in the workspace)"
+            "Keep the table versions that were replaced within this many days (default: the "
+            "longest `keep_versions_days` among the workspace's datasets)."
         ),
     ] = None,
     release: Annotated[
         list[str] | None,
         option(
-            "stop keeping the packs of the training run with this output folder; may be repeated",
+            "Allow deleting the old packs that are kept for a training run, given its output "
+            "folder. Can be repeated.",
             metavar="RUN",
         ),
     ] = None,
@@ -144,8 +187,8 @@ def diff(
     since: Annotated[
         str,
         option(
-            "a time such as 2026-12-01T08:00, or a number of days or hours such as 7d or 12h; "
-            "limited by `keep_versions_days`",
+            "Show the changes since this time, such as 2026-12-01T08:00, or 7d or 12h ago. The "
+            "recipe's `keep_versions_days` limits how far back this works.",
             metavar="TIME",
         ),
     ] = "1d",
@@ -154,18 +197,30 @@ def diff(
     from nextscale.pipelines.recipes.locate import open_workspace
     from nextscale.pipelines.reports.diff import diff, parse_time
 
-    print_lines(list(diff(open_workspace(workspace or recipe), parse_time(since, time.time()))))
+    storage = open_workspace(workspace or recipe)
+    since_unix_s = parse_time(since, time.time())
+    print_lines(list(diff(storage, since_unix_s)))
 
 
 def audit(
     recipe: RecipeFile,
     overrides: Overrides = None,
-    by: Annotated[str, option("what names the subset", metavar="SQL")] = "source",
+    by: Annotated[
+        str,
+        option("SQL expression that divides the samples into the subsets to audit.", metavar="SQL"),
+    ] = "source",
     bad: Annotated[
-        str | None, option("a condition for bad samples: edit_followed < 3", metavar="SQL")
+        str | None,
+        option(
+            "SQL condition that identifies bad samples, such as `edit_followed < 3` (default: the "
+            "labels `bad` from `nextscale explore`).",
+            metavar="SQL",
+        ),
     ] = None,
-    kept: Annotated[bool, option("only samples that the dataset keeps", "--kept")] = False,
-    samples: Annotated[int, option("per subset")] = 100,
+    kept: Annotated[
+        bool, option("Only audit the samples that the dataset keeps.", "--kept")
+    ] = False,
+    samples: Annotated[int, option("Number of random samples to check in each subset.")] = 100,
 ) -> None:
     """Find subsets with too many bad samples."""
     from nextscale.pipelines.reports.audit import audit_dataset
@@ -175,8 +230,10 @@ def audit(
 
 
 def verify(
-    first: Annotated[str, argument("a table of the workspace, or the path of a table")],
-    second: Annotated[str, argument("the table to compare it with")],
+    first: Annotated[
+        str, argument("The first table to compare: its name in the workspace, or its path.")
+    ],
+    second: Annotated[str, argument("The second table to compare.")],
     workspace: Workspace = None,
 ) -> int:
     """Check that two tables have equal rows.
@@ -185,8 +242,8 @@ def verify(
     """
     from nextscale.pipelines.workspace.verify.compare_tables import verify_equal
 
-    name, place = find_packs(first, workspace)
-    return verify_equal(name, second, place)
+    name, location = find_packs(first, workspace)
+    return verify_equal(name, second, location)
 
 
 COMMANDS = (retry, debug, compact, gc, diff, audit, verify)
