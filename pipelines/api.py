@@ -45,29 +45,30 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-_COMMAND = re.compile(r"(run )?`nextscale (curate|pack|stats|report|export)\b[^`]*`")
-_OPTION = re.compile(r"`nextscale [^`]*`|(?<![\w-])--([a-z][a-z-]*)")
+_COMMAND_WITH_METHOD = re.compile(r"(run )?`nextscale (curate|pack|stats|report|export)\b[^`]*`")
+_COMMAND_OR_OPTION = re.compile(r"`nextscale [^`]*`|(?<![\w-])--([a-z][a-z-]*)")
 
 
 def open(recipe: Recipe | str | os.PathLike[str], overrides: Overrides = ()) -> "Dataset":
     """Return the dataset of a recipe. Nothing is computed yet.
 
     Args:
-        recipe: a YAML file, the name of a built-in recipe such as ``demo``, or a `Recipe`.
-        overrides: changes of the file by dotted keys, such as ``{"documents.level": 512}``.
+        recipe: A YAML file, the name of a built-in recipe such as ``demo``, or a `Recipe`.
+        overrides: Recipe values to change, by dotted key, such as ``{"documents.level": 512}``.
 
     Raises:
-        ConfigError: for a mistake in the recipe.
+        ConfigError: If the recipe has a mistake.
     """
     is_folder = isinstance(recipe, str | os.PathLike) and os.path.isdir(recipe)
-    if is_folder and not (overrides and recipe_path(str(recipe)).is_file()):  # as in commands
+    # As on the command line, a built-in recipe with overrides wins over a folder of the same name.
+    if is_folder and not (overrides and recipe_path(str(recipe)).is_file()):
         raise ConfigError(
             f"{recipe} is a folder, not a recipe: pass a YAML file, or write one with "
             f"nextscale.init('images', {str(recipe)!r})"
         )
-    with _from_python():
+    with _api_call():
         loaded = load_recipe(recipe, overrides)
-        if loaded.storage.is_local:  # a later cell may change the current folder
+        if loaded.storage.is_local:  # A later notebook cell may change the current folder.
             loaded = replace(loaded, workspace=loaded.storage.root)
         return Dataset(loaded)
 
@@ -83,28 +84,31 @@ def init(
     """Write a commented recipe for your data, and return its dataset. Later, `open` the file.
 
     Args:
-        media: images, videos, texts, web, conversations or pairs.
-        path: a folder, a file or a pattern; local, or a URL such as ``s3://bucket/photos``.
-        output: the file to write. Default: ``images.yaml``, for example.
-        offline: use the small bundled models instead of SigLIP 2.
-        captions: whether a small local model writes the missing captions of images. Default: if
-            more than 5% but at most 1,000 are missing.
+        media: The modality of the data: images, videos, texts, web, conversations or pairs.
+        path: A folder, file or glob pattern. It can be local, or a URL such as
+            ``s3://bucket/photos``.
+        output: The recipe file to write. Default: the modality's name, such as ``images.yaml``.
+        offline: Whether to use the small bundled models instead of SigLIP 2.
+        captions: Whether a small local model writes the missing captions of images. By default, it
+            does so if more than 5% but at most 1,000 are missing.
 
     Raises:
-        ConfigError: if the file exists, or ``path`` does not contain such data.
+        ConfigError: If the recipe file exists, or ``path`` does not contain such data.
     """
     output = os.fspath(output or f"{media}.yaml")
-    if os.path.exists(output):  # a cell that runs again
+    if os.path.exists(output):  # This happens when a notebook cell runs twice.
         raise ConfigError(f"{output} exists: call nextscale.open({output!r}), or set `output`")
-    with _from_python():
-        new = create_recipe(media, os.fspath(path), output, offline=offline, captions=captions)
-        logger.info("\n".join(new.notes))
-    return open(new.path)
+    with _api_call():
+        new_recipe = create_recipe(
+            media, os.fspath(path), output, offline=offline, captions=captions
+        )
+        logger.info("\n".join(new_recipe.notes))
+    return open(new_recipe.path)
 
 
 @dataclass(frozen=True, repr=False)
 class Dataset:
-    """The samples that a recipe selects, from `open` or `init`.
+    """The samples that a recipe selects. Call `open` or `init` to get an instance.
 
     The methods read the tables as the last run has left them. They raise ConfigError before the
     first `curate`, and for an invalid argument.
@@ -118,17 +122,17 @@ class Dataset:
     def curate(self, **options: Any) -> RunResult:
         """Score, deduplicate, filter and caption the samples. Only changes are computed.
 
-        ``options`` are those of `run`, such as ``ray_address`` and ``yes``.
+        ``options``, such as ``ray_address`` and ``yes``, are passed to `run`.
         """
-        with _from_python():
+        with _api_call():
             return run(self.recipe, "curate", **options)
 
     def pack(self, **options: Any) -> RunResult:
         """Curate, tokenize and pack. Pass the result's ``packs`` to `open_packs`.
 
-        ``options`` are those of `run`.
+        ``options``, such as ``ray_address`` and ``yes``, are passed to `run`.
         """
-        with _from_python():
+        with _api_call():
             return run(self.recipe, "pack", **options)
 
     def with_rules(self, *changes: str) -> "Dataset":
@@ -138,17 +142,19 @@ class Dataset:
         ``"aesthetic:"`` removes it. The recipe's file stays as it is. Both datasets have the same
         tables, so the last `curate` determines what is kept.
         """
-        with _from_python():
+        with _api_call():
             return Dataset(replace(self.recipe, decide=change_rules(self.recipe.decide, changes)))
 
     def stats(self, *what_if: str, exact: bool = False) -> str:
-        """Return the funnel and the distributions of the scores as text.
+        """Return the funnel (the samples that each rule removes) and score distributions as text.
 
-        With changes as for `with_rules`, return how they would change the funnel. With ``exact``,
-        all rows of a large dataset are read instead of a random subset.
+        Args:
+            what_if: Rule changes, written as for `with_rules`. The result then shows how they would
+                change the funnel.
+            exact: Whether to read all rows of a large dataset instead of a random subset.
         """
-        with _from_python():
-            return Text(_name_methods(dataset_stats(self.recipe, what_if, exact)))
+        with _api_call():
+            return Text(_reword_for_python(dataset_stats(self.recipe, what_if, exact)))
 
     def sql(self, query: str) -> "pd.DataFrame":
         """Return the rows of a DuckDB query over the workspace's views, such as ``results``."""
@@ -159,9 +165,9 @@ class Dataset:
         """Return one row for each sample, with status, reason, location, caption and all scores.
 
         Args:
-            where: an SQL condition over these columns, such as ``status = 'kept'``.
-            order_by: SQL such as ``aesthetic DESC``. Default: by source and key.
-            limit: the maximum number of rows.
+            where: An SQL condition over these columns, such as ``status = 'kept'``.
+            order_by: An SQL sort order, such as ``aesthetic DESC``. Default: by source and key.
+            limit: The maximum number of rows.
         """
         with self._connect("results") as con:
             return self._select(con, where, order_by or "source, key", limit).df()
@@ -169,11 +175,13 @@ class Dataset:
     def show(self, where: str = "", order_by: str = "", limit: int = 24) -> Samples:
         """Return samples, which a notebook displays as images with caption, status and reason.
 
-        The arguments are those of `df`. Without ``order_by``, the choice is random but repeatable.
+        The arguments are the same as for `df`. Without ``order_by``, the selection is random but
+        repeatable.
         """
         with self._connect("results") as con:
             rows = self._select(con, where, order_by, limit).to_arrow_table()
-        return Samples(self.recipe, rows, score=order_by.partition(" ")[0].rstrip(","))
+        first_sort_column = order_by.partition(" ")[0].rstrip(",")
+        return Samples(self.recipe, rows, score=first_sort_column)
 
     def search(
         self, query: Query, where: str = "", limit: int = 12, exact: bool = False
@@ -181,59 +189,68 @@ class Dataset:
         """Return the samples that fit a text or an image best, with their ``similarity``.
 
         The recipe needs the operator ``image_embedding`` or ``inner_embeddings``. The column
-        ``place`` is the second of a clip's best frame, or the place of a document's best image.
+        ``place`` is the time of a clip's best frame in seconds, or the position of a document's
+        best image.
 
         Args:
-            query: a text, the `Path` of an image, or an image [height, width, 3] of bytes.
-            where: an SQL condition over the columns of rules, ``status`` and ``reason``.
-            limit: the maximum number of samples.
-            exact: compare all embeddings, also if the dataset is large enough for an index.
+            query: A text, the `Path` of an image, or a uint8 image [height, width, 3].
+            where: An SQL condition over the columns that rules can use, ``status`` and ``reason``.
+            limit: The maximum number of samples.
+            exact: Whether to compare all embeddings, even if the dataset is large enough for an
+                index.
         """
         with self._connect("results") as con:
             matches: pa.Table = search(self.recipe, query, where, limit, exact)
             con.register("matches", matches.select(["sample_id", "similarity", "place"]))
-            joined = f"FROM matches JOIN ({self._results}) USING (sample_id)"
+            joined = f"FROM matches JOIN ({self._results_sql}) USING (sample_id)"
             rows = con.sql(f"{joined} ORDER BY similarity DESC, sample_id").to_arrow_table()
         return Samples(self.recipe, rows, score="similarity")
 
     def report(self, output: str | os.PathLike[str] | None = None, exact: bool = False) -> Report:
-        """Write the page with funnel, thresholds and images (default: into the workspace).
+        """Write an HTML report with the funnel, the thresholds of the rules, and example images.
 
-        For ``exact``, see `stats`.
+        Args:
+            output: The file to write. Default: a file in the workspace.
+            exact: Whether to read all rows of a large dataset instead of a random subset.
         """
-        with _from_python():
-            return Report(write_report(self.recipe, os.fspath(output) if output else None, exact))
+        with _api_call():
+            path = os.fspath(output) if output else None
+            return Report(write_report(self.recipe, path, exact))
 
     def export(self, format: str | None = None, **options: Any) -> Export:
         """Write the kept samples with their texts, for any trainer. The result has the ``path``.
 
         Args:
-            format: webdataset, parquet, imagefolder, infinity or folder. Default: webdataset for
-                images, and otherwise folder.
+            format: One of webdataset, parquet, imagefolder, infinity or folder. Default: webdataset
+                for images, and otherwise folder.
             options: ``output``, ``images``, ``by_size``, ``one_caption``, ``scores``, ``fields``,
                 ``seed``, ``yes``, ``ray_address`` and ``num_cpus``, as for ``nextscale export``.
         """
-        with _from_python():
+        with _api_call():
             return export_dataset(self.recipe, format, **options)
 
     @property
-    def _results(self) -> str:
-        own = f"dataset = {literal(self.recipe.dataset)}"
-        return f"SELECT * EXCLUDE (dataset) FROM results WHERE {own}"
+    def _results_sql(self) -> str:
+        """The query for this dataset's rows of the view ``results``, which covers all datasets."""
+        condition = f"dataset = {literal(self.recipe.dataset)}"
+        return f"SELECT * EXCLUDE (dataset) FROM results WHERE {condition}"
 
     def _select(
         self, con: duckdb.DuckDBPyConnection, where: str, order_by: str, limit: int | None
     ) -> duckdb.DuckDBPyRelation:
-        condition = condition_sql(where, columns_of(con, self._results), "where")
-        order = ", ".join(filter(None, (order_by, "sample_id")))  # ids are hashes
-        rows = con.sql(f"FROM ({self._results}) WHERE {condition} ORDER BY {order}")
+        """Return the dataset's rows of the view ``results``, filtered, sorted and limited."""
+        condition = condition_sql(where, columns_of(con, self._results_sql), "where")
+        # Ids are hashes, so they break ties in a random but repeatable order.
+        order = f"{order_by}, sample_id" if order_by else "sample_id"
+        rows = con.sql(f"FROM ({self._results_sql}) WHERE {condition} ORDER BY {order}")
         return rows if limit is None else rows.limit(limit)
 
     @contextmanager
     def _connect(self, query: str) -> Iterator[duckdb.DuckDBPyConnection]:
-        """Yield a connection with the views that ``query`` names."""
-        recipe, storage = self.recipe, self.recipe.storage
-        with _from_python():
+        """Yield a connection with the views that ``query`` names. Warn about stale decisions."""
+        recipe = self.recipe
+        storage = recipe.storage
+        with _api_call():
             decided = snapshot.decided(
                 storage, recipe.dataset, recipe.sources, current=recipe.decide
             )
@@ -248,44 +265,68 @@ class Dataset:
 
 
 @contextmanager
-def _from_python() -> Iterator[None]:
-    """Show the progress of the block, and let its errors name methods and arguments."""
+def _api_call() -> Iterator[None]:
+    """Print the block's progress, and reword its errors for callers of the Python API."""
     try:
         with _progress, explain_errors():
             yield
     except NextscaleError as error:
-        error.args = tuple(_name_methods(a) if isinstance(a, str) else a for a in error.args)
+        error.args = tuple(
+            _reword_for_python(arg) if isinstance(arg, str) else arg for arg in error.args
+        )
         raise
 
 
-def _name_methods(message: str) -> str:
-    """Replace commands by methods, and ``--by-size`` by ``by_size`` outside of other commands."""
-    message = _COMMAND.sub(lambda m: f"{'call ' if m[1] else ''}`dataset.{m[2]}()`", message)
-    return _OPTION.sub(lambda m: f"`{m[1].replace('-', '_')}`" if m[1] else m[0], message)
+def _reword_for_python(message: str) -> str:
+    """Rewrite advice about the command line as advice about the Python API.
+
+    For example, ``nextscale curate`` becomes ``dataset.curate()``, and ``--by-size`` becomes
+    ``by_size``. Commands without a method stay as they are, including their options.
+    """
+
+    def to_method(match: re.Match[str]) -> str:
+        verb, command = match.groups()
+        method = f"`dataset.{command}()`"
+        return f"call {method}" if verb else method
+
+    def to_argument(match: re.Match[str]) -> str:
+        option = match[1]
+        if not option:  # The match is a whole command.
+            return match[0]
+        return f"`{option.replace('-', '_')}`"
+
+    message = _COMMAND_WITH_METHOD.sub(to_method, message)
+    return _COMMAND_OR_OPTION.sub(to_argument, message)
 
 
-class _Messages(logging.Handler):
+class _PrintHandler(logging.Handler):
+    """Prints log messages, reworded for callers of the Python API."""
+
     def emit(self, record: logging.LogRecord) -> None:
-        stream = sys.stdout if "ipykernel" in sys.modules else sys.stderr  # it is red in Jupyter
-        print(_name_methods(record.getMessage()), file=stream, flush=True)
+        # Jupyter shows stderr in red.
+        stream = sys.stdout if "ipykernel" in sys.modules else sys.stderr
+        print(_reword_for_python(record.getMessage()), file=stream, flush=True)
 
 
 @contextmanager
 def _print_messages() -> Iterator[None]:
-    """Print our messages in the block, unless the program has configured their logger."""
-    ours, handler = logging.getLogger("nextscale"), _Messages()
-    if ours.level or ours.handlers or not ours.propagate or ours.isEnabledFor(logging.INFO):
+    """Print nextscale's log messages in the block, unless the program has configured logging."""
+    package_logger = logging.getLogger("nextscale")
+    is_configured = package_logger.level or package_logger.handlers or not package_logger.propagate
+    if is_configured or package_logger.isEnabledFor(logging.INFO):
         yield
         return
-    ours.addHandler(handler)
-    ours.setLevel(logging.INFO)
-    ours.propagate = False
+
+    handler = _PrintHandler()
+    package_logger.addHandler(handler)
+    package_logger.setLevel(logging.INFO)
+    package_logger.propagate = False
     try:
         yield
     finally:
-        ours.removeHandler(handler)
-        ours.setLevel(logging.NOTSET)
-        ours.propagate = True
+        package_logger.removeHandler(handler)
+        package_logger.setLevel(logging.NOTSET)
+        package_logger.propagate = True
 
 
 _progress = SharedSettings(_print_messages)
@@ -300,6 +341,6 @@ def connect(
     as they are now, and the connection cannot read or write other files. Raises ConfigError if the
     workspace does not exist.
     """
-    place = workspace.workspace if isinstance(workspace, Recipe) else os.fspath(workspace)
+    location = workspace.workspace if isinstance(workspace, Recipe) else os.fspath(workspace)
     with explain_errors():
-        return catalog.connect(open_workspace(place), memory_limit, threads)
+        return catalog.connect(open_workspace(location), memory_limit, threads)

@@ -1,4 +1,4 @@
-"""Update several datasets, and pack them together in shares of tokens.
+"""Update several datasets, and pack them into one mixture with given fractions of tokens.
 
     nextscale pack mixture_pretrain_512 num_tokens=10_000_000_000
 
@@ -58,8 +58,8 @@ class MixResult(NamedTuple):
     workspace: str
     table: PackTable
     packs: TableRecord
-    validation: TableRecord | None  # None: no documents are held out
-    removals: dict[str, dict[str, int]]  # by component, see `count_removals`
+    validation: TableRecord | None  # This is None if no documents are held out.
+    removals: dict[str, dict[str, int]]  # The result of `count_removals` for each component.
 
 
 def mix(
@@ -71,17 +71,21 @@ def mix(
 ) -> MixResult:
     """Update the datasets of a mixture up to their tokens, and write its packs.
 
-    The arguments and errors are those of `load_recipe` and `run`. All recipes are checked before
-    any work starts.
+    ``name`` is the mixture's YAML file or built-in name, and ``overrides`` changes its values. The
+    other arguments and the errors are the same as for `run`. All recipes are checked before any
+    work starts.
     """
     path = find_recipe(name, "mixture")
     mixture = config.load(Mixture, path, overrides)
     storage = mixture.storage
     with explain_errors():
-        recipes, later = check_mixture(mixture, path.parent, yes)
-        datasets = list({recipe.dataset: recipe for recipe in recipes.values()}.values())
-        with open_session([*datasets, *later], ray_address, num_cpus):
-            for recipe in later:
+        recipes, later_recipes = check_mixture(mixture, path.parent, yes)
+        # Several components may use the same dataset, which is updated only once.
+        recipes_by_dataset = {recipe.dataset: recipe for recipe in recipes.values()}
+        datasets = list(recipes_by_dataset.values())
+
+        with open_session([*datasets, *later_recipes], ray_address, num_cpus):
+            for recipe in later_recipes:
                 run(recipe, "curate", yes=True)
             _calibrate_on_all(datasets)
             for recipe in datasets:
@@ -93,8 +97,8 @@ def mix(
                     )
             with leases.use_workspace(storage), charge_to(Account(str(name), mixture.name)):
                 forgotten.require_finished(storage)
-                result = _write_packs(mixture, recipes, later)
-                _show_own_levels(mixture, path.parent, recipes)
+                result = _write_packs(mixture, recipes, later_recipes)
+                _restore_default_documents(mixture, path.parent, recipes)
                 catalog.write_catalog(storage)
     note_demonstration_codes(datasets)
     return result
@@ -109,107 +113,149 @@ def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
         run(recipe, "curate", yes=True)
     storage = recipes[0].storage
     with leases.use_workspace(storage):
-        documents = [load_existing(storage, Tables.DOCUMENTS.of(r.dataset)) for r in recipes]
+        documents = [
+            load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset)) for recipe in recipes
+        ]
         calibrate_tokenizer(recipes[0], *documents)
 
 
 def check_mixture(
     mixture: Mixture, folder: Path, yes: bool
 ) -> tuple[dict[str, Recipe], list[Recipe]]:
-    """Check all that can be known before work starts.
+    """Load and validate all recipes of a mixture before any work starts.
 
-    Returns the recipes by component, and the ``later_recipes``. ``folder`` is that of the mixture's
-    file. Raises ConfigError, and ConfirmationError unless ``yes``.
+    Args:
+        mixture: The mixture to check.
+        folder: The folder of the mixture's file, against which recipe paths are resolved.
+        yes: Whether expensive results may be recomputed without confirmation.
+
+    Returns:
+        The recipes by component name, and the mixture's ``later_recipes``, which are only curated
+        so that their held-out samples stay out of the packs.
+
+    Raises:
+        ConfigError: If a recipe has a mistake, or the components cannot be packed together.
+        ConfirmationError: If expensive results would be recomputed without ``yes``.
     """
     recipes: dict[str, Recipe] = {}
     for component in mixture.components:
         if component.recipe is not None:
-            with _errors_of(f"component {component.name}"):
+            with _prefix_errors(f"component {component.name}"):
                 path = recipe_path(component.recipe, folder)
-                recipe = recipes[component.name] = load_component_recipe(mixture, component, path)
+                recipe = load_component_recipe(mixture, component, path)
+                recipes[component.name] = recipe
                 if component.where is not None:
                     check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
                 if component.chat:
                     chat_recipe(recipe)
-    with _errors_of("later_recipes"):
-        later = [
-            load_dataset_recipe(mixture, recipe_path(n, folder)) for n in mixture.later_recipes
+    with _prefix_errors("later_recipes"):
+        later_recipes = [
+            load_dataset_recipe(mixture, recipe_path(name, folder))
+            for name in mixture.later_recipes
         ]
-    check_names(mixture, _datasets(mixture, recipes))
-    _check_matching(recipes)
-    outdated, tokenized = [], {recipe.dataset: recipe for recipe in recipes.values()}
-    for recipe in (*tokenized.values(), *later):
-        with _errors_of(f"dataset {recipe.dataset}"):
-            outdated += check(recipe, with_tokens=recipe not in later).outdated
+    check_names(mixture, _dataset_names(mixture, recipes))
+    _check_compatible(recipes)
+
+    outdated = []
+    recipes_by_dataset = {recipe.dataset: recipe for recipe in recipes.values()}
+    for recipe in (*recipes_by_dataset.values(), *later_recipes):
+        with _prefix_errors(f"dataset {recipe.dataset}"):
+            outdated += check(recipe, with_tokens=recipe not in later_recipes).outdated
     if not yes:
         protect_results(mixture.storage, outdated)
-    return recipes, later
+    return recipes, later_recipes
 
 
 @contextmanager
-def _errors_of(place: str) -> Iterator[None]:
+def _prefix_errors(prefix: str) -> Iterator[None]:
+    """Put ``prefix`` before the message of a ConfigError that the block raises."""
     try:
         yield
     except ConfigError as error:
-        raise ConfigError(f"{place}: {error}") from None
+        raise ConfigError(f"{prefix}: {error}") from None
 
 
-def _check_matching(recipes: Mapping[str, Recipe]) -> None:
+def _check_compatible(recipes: Mapping[str, Recipe]) -> None:
     """Raise ConfigError if the tokens of these components cannot be packed together."""
-    owners: dict[str, str] = {}  # the first component of each dataset
-    settings: dict[str, tuple[str, Any]] = {}  # the first component with each setting
+    component_by_dataset: dict[str, str] = {}  # The first component that writes each dataset.
+    settings: dict[str, tuple[str, Any]] = {}  # The first component with a setting, and its value.
     for name, recipe in recipes.items():
         assert recipe.tokenize is not None
         metadata = recipe.tokenize.operator.metadata
-        for key in (key for key in SHARED if recipe.level or key not in IMAGE_METADATA):
+        for key in SHARED:
+            if key in IMAGE_METADATA and not recipe.level:  # The dataset has no images.
+                continue
             first, value = settings.setdefault(key, (name, metadata[key]))
             if value != metadata[key]:
                 raise ConfigError(
                     f"component {name} has {key} {metadata[key]}, but {first} has {value}: give "
                     "all the same `level`, `tokenizer` and `tokenize.operator.vocabulary`"
                 )
-        if recipes[first := owners.setdefault(recipe.dataset, name)] != recipe:
+
+        first = component_by_dataset.setdefault(recipe.dataset, name)
+        if recipes[first] != recipe:
             raise ConfigError(
                 f"components {first} and {name} both write the dataset {recipe.dataset}: give "
                 "them the same `recipe` and `noise_variants`, or rename one dataset"
             )
 
 
-def _datasets(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
-    """Return the dataset of each component."""
-    return {
-        c.name: dataset_of(mixture.storage, c.tokens) if c.tokens else recipes[c.name].dataset
-        for c in mixture.components
-    }
+def _dataset_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
+    """Map the name of each mixture component to the name of its dataset."""
+    names = {}
+    for component in mixture.components:
+        if component.tokens:
+            names[component.name] = dataset_of(mixture.storage, component.tokens)
+        else:
+            names[component.name] = recipes[component.name].dataset
+    return names
 
 
 def _write_packs(
-    mixture: Mixture, recipes: Mapping[str, Recipe], later: Sequence[Recipe]
+    mixture: Mixture, recipes: Mapping[str, Recipe], later_recipes: Sequence[Recipe]
 ) -> MixResult:
     """Write the training and the validation packs from tokens that are up to date."""
     storage = mixture.storage
-    components = [_prepare_component(mixture, c, recipes.get(c.name)) for c in mixture.components]
-    datasets = [*_datasets(mixture, recipes).values(), *(recipe.dataset for recipe in later)]
-    if held_out := held_out_of(mixture, datasets):
+    components = [
+        _prepare_component(mixture, component, recipes.get(component.name))
+        for component in mixture.components
+    ]
+
+    datasets = list(_dataset_names(mixture, recipes).values())
+    datasets += [recipe.dataset for recipe in later_recipes]
+    held_out = held_out_of(mixture, datasets)
+    if held_out:
         record = materialize(storage, held_out)
         components = [replace(component, held_out=(record,)) for component in components]
     else:
         hide_table(storage, mixture.held_out_table)
+
     tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.level), None)
     table = mixture_table(mixture, components, tokenizer)
-    packs, validation = materialize(storage, table), None
-    if held_out_packs := validation_table(storage, table):
+    packs = materialize(storage, table)
+
+    validation = None
+    held_out_packs = validation_table(storage, table)
+    if held_out_packs:
         validation = materialize(storage, held_out_packs)
-    else:  # earlier ones may contain documents that are trained on by now
+    else:  # Earlier validation packs may contain documents that are now trained on.
         hide_table(storage, f"{table.table}-validation")
-    removals = {c.name: count_removals(storage, c, n, packs) for n, c in enumerate(components)}
+
+    removals = {
+        component.name: count_removals(storage, component, index, packs)
+        for index, component in enumerate(components)
+    }
     return MixResult(mixture.workspace, table, packs, validation, removals)
 
 
 def _prepare_component(
     mixture: Mixture, component: MixtureComponent, recipe: Recipe | None
 ) -> PackComponent:
-    """Return the stored tables of a component, after writing those for `chat` and `where`."""
+    """Return the stored tables from which a mixture component is packed.
+
+    The options ``chat`` and ``where`` need additional tables, which are written here. ``recipe`` is
+    None if the component names existing tokens instead of a recipe.
+    """
     storage = mixture.storage
     if recipe is None:
         assert component.tokens is not None
@@ -219,12 +265,13 @@ def _prepare_component(
     if component.chat:
         documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
         phases = chat_phases(recipe, documents, loaded.tables)
-        tokens, *noise_variants = (materialize(storage, phase) for phase in phases)
+        tokens, *noise_variants = [materialize(storage, phase) for phase in phases]
         loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
     if component.where is not None:
         decisions = loaded.decisions[0]
         samples = (
-            load_input(storage, decisions, Tables.SAMPLES.of(s.name)) for s in recipe.sources
+            load_input(storage, decisions, Tables.SAMPLES.of(source.name))
+            for source in recipe.sources
         )
         scored = score_and_decide(recipe, tuple(samples), load_stored).parts
         rules = Decide(rules=(Rule(name="where", keep=component.where),))
@@ -234,24 +281,29 @@ def _prepare_component(
     return loaded
 
 
-def _show_own_levels(mixture: Mixture, folder: Path, recipes: Mapping[str, Recipe]) -> None:
-    """Let ``documents/<dataset>`` mean those of its recipe's level again, if they are up to date.
+def _restore_default_documents(
+    mixture: Mixture, folder: Path, recipes: Mapping[str, Recipe]
+) -> None:
+    """Point ``documents/<dataset>`` back to the level (image size) of the dataset's own recipe.
 
-    Views, reports and the training of tokenizers read the table by its name.
+    A mixture may have written the documents at another level, but views, reports and tokenizer
+    training read the table by its name. Outdated documents are not restored.
     """
     for component in mixture.components:
-        if component.recipe is not None:
-            own = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
-            if own.level != recipes[component.name].level:
-                documents = compare_recipe(own, with_tokens=False)[-1]
-                if documents.record is not None and not documents.is_outdated:
-                    save_record(mixture.storage, documents.record)
+        if component.recipe is None:
+            continue
+        original_recipe = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
+        if original_recipe.level == recipes[component.name].level:
+            continue
+        documents = compare_recipe(original_recipe, with_tokens=False)[-1]
+        if documents.record is not None and not documents.is_outdated:
+            save_record(mixture.storage, documents.record)
 
 
 def result_lines(result: MixResult) -> Iterator[str]:
-    """Yield the shares of the components, their removed documents, and the paths of the packs."""
+    """Yield the summary of a mixture: token fractions, removed documents and the packs' paths."""
     metadata = result.packs.metadata
-    yield from _share_lines(metadata["components"])
+    yield from _format_fractions(metadata["components"])
     yield from format_removals(result.table.components, result.removals)
     yield f"{metadata['dropped_captions']:,} prompts dropped, {metadata['cut']:,} documents cut"
     for record in filter(None, (result.packs, result.validation)):
@@ -260,9 +312,10 @@ def result_lines(result: MixResult) -> Iterator[str]:
         yield "no validation packs: set or raise `hold_out` in the recipes of the datasets"
 
 
-def _share_lines(components: Sequence[dict[str, Any]]) -> Iterator[str]:
-    """Yield the ``components`` of a record's metadata as the lines of a table."""
-    width = max(len("component"), *(len(component["name"]) for component in components))
+def _format_fractions(components: Sequence[dict[str, Any]]) -> Iterator[str]:
+    """Yield the lines of a table with each component's planned and packed fraction of tokens."""
+    names = [component["name"] for component in components]
+    width = max(len(name) for name in ["component", *names])
     yield (
         f"{'component':<{width}} {'tokens':>17} {'planned':>8} {'packed':>8} {'max. dev.':>9} "
         f"{'epochs':>8}"

@@ -1,8 +1,13 @@
-"""A recipe from sources to trained steps: `run`.
+"""Run a recipe from its sources to a trained model. The entry point is `run`.
 
     curate  ->  tokenize  ->  pack  ->  train
 
-Ray starts when a phase gains from it, and ends before the training, which can then use all cores.
+Runs are incremental: a table is only recomputed where its inputs or parameters have changed. Ray
+starts when a phase would benefit from it. It ends before the training, which can then use all
+cores.
+
+A run holds a lease on the workspace while it updates tables, and a lease on each table while it
+computes that table. Afterwards, it removes the table versions that have expired.
 """
 
 import logging
@@ -57,10 +62,10 @@ STEPS: tuple[Step, ...] = get_args(Step)
 
 
 class RunPlan(NamedTuple):
-    """What is known before a run starts."""
+    """What `check` finds out before a run starts."""
 
-    listings: Listings  # the files of the sources
-    outdated: list[Comparison]  # the tables that it may compute, without the packs
+    listings: Listings  # The files of each source.
+    outdated: list[Comparison]  # The tables that the run may compute, not including packs.
 
 
 def run(
@@ -78,36 +83,40 @@ def run(
     logger ``nextscale`` at the level INFO.
 
     Args:
-        recipe: a YAML file, the name of a built-in recipe, or a `Recipe`.
-        until: the last step. By default, all steps run for which the recipe has a section.
-        ray_address: a Ray cluster to join, "auto" or host:port. If this process has a Ray session
-            already, it is used and left open. Otherwise, one starts on this machine when there is
-            enough work.
-        num_cpus: CPUs of a session on this machine. Default: all.
-        yes: whether to repeat expensive work if its parameters have changed.
-        name: the recipe's name in the view ``runs``. Default: the name of the dataset.
+        recipe: A YAML file, the name of a built-in recipe, or a `Recipe`.
+        until: The last step to run. By default, all steps run for which the recipe has a section.
+        ray_address: The Ray cluster to join, "auto" or host:port. If this process already has a Ray
+            session, it is used and left open. Otherwise, a session starts on this machine when
+            there is enough work.
+        num_cpus: The number of CPUs for a session on this machine. Default: all.
+        yes: Whether expensive results may be recomputed if their parameters have changed.
+        name: The recipe's name in the SQL view ``runs``. Default: the name of the dataset.
 
     Raises:
-        ConfigError: before any work, for a mistake in the recipe or its sources.
-        ConfirmationError: before any work, if the run needs ``yes``.
-        NextscaleError: the base class of these, and of errors of stores and custom operators.
+        ConfigError: If the recipe or its sources have a mistake. This is checked before any work.
+        ConfirmationError: If the run needs ``yes``. This is also checked before any work.
+        NextscaleError: If a store or a custom operator fails. It is also the base class of the
+            other two errors.
     """
     recipe = load_recipe(recipe)
-    steps = _steps(recipe, until)
+    steps = _select_steps(recipe, until)
     with explain_errors():
-        plan = check(recipe, "tokenize" in steps)
-        train_config(recipe)
+        plan = check(recipe, with_tokens="tokenize" in steps)
+        train_config(recipe)  # Report mistakes in the `train` section before any work starts.
         if not yes:
             protect_results(recipe.storage, plan.outdated)
+
         with open_run(recipe, name, ray_address, num_cpus) as confirm_lease:
             require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
             tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name)
         versions.remove_expired(recipe.storage, tables)
+
         packs = tables.get(Tables.PACKS.of(recipe.tokens_name))
         if packs is not None:
             note_demonstration_codes([recipe])
-        if "train" in steps and packs is not None:
-            train_packs(recipe, packs)
+            if "train" in steps:
+                train_packs(recipe, packs)
+
         log_losses(recipe)
         return RunResult(
             dataset=recipe.dataset,
@@ -118,17 +127,19 @@ def run(
         )
 
 
-def _steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
+def _select_steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
     """Return the steps to run. Raises ConfigError if the recipe does not reach ``until``."""
     if until not in (None, *STEPS):
         raise ConfigError(f"until is {until!r}: choose one of {', '.join(STEPS)}")
     steps = STEPS if until is None else STEPS[: STEPS.index(until) + 1]
-    missing = next((step for step in steps[1:] if getattr(recipe, step) is None), None)
-    if missing is None:
-        return steps
-    if until is not None:
-        raise ConfigError(f"the recipe does not have a `{missing}` section: add it")
-    return steps[: steps.index(missing)]
+
+    for index, step in enumerate(steps):
+        if step == "curate" or getattr(recipe, step) is not None:
+            continue
+        if until is not None:
+            raise ConfigError(f"the recipe does not have a `{step}` section: add it")
+        return steps[:index]
+    return steps
 
 
 def _update_tables(
@@ -138,7 +149,11 @@ def _update_tables(
     confirm_lease: Callable[[], None],
     name: str,
 ) -> dict[str, TableRecord]:
-    """Update the tables of these steps, and return their records by name."""
+    """Update the tables of the given steps, and return their records by table name.
+
+    ``confirm_lease`` raises an error if the run has lost its lease on the workspace. ``name``
+    identifies the recipe in error messages.
+    """
     tables: dict[str, TableRecord] = {}
 
     def update(storage: Storage, table: Table) -> TableRecord:
@@ -146,17 +161,20 @@ def _update_tables(
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
 
-    earlier = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
+    previous_documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
     documents = curate(recipe, update, listings)
-    if "tokenize" in steps and documents != earlier:
-        # Files may have changed while they were read.
-        current = list_sources(recipe.sources)
-        documents = documents if current == listings else curate(recipe, update, current)
+    if "tokenize" in steps and documents != previous_documents:
+        # Source files may have changed while they were being read.
+        current_listings = list_sources(recipe.sources)
+        if current_listings != listings:
+            documents = curate(recipe, update, current_listings)
     require_no_copies(recipe, name)
     update_held_out(recipe, documents, update)
-    # If no document is left, those in existing packs are outdated.
+
+    # Existing packs need an update even if no document is left, because their content is outdated.
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
-    if "tokenize" in steps and (has_packs or documents.num_failed < documents.num_rows):
+    has_documents = documents.num_failed < documents.num_rows
+    if "tokenize" in steps and (has_packs or has_documents):
         check_calibration(recipe, documents)
         calibrate_tokenizer(recipe, documents)
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
@@ -166,16 +184,23 @@ def _update_tables(
 
 
 def update_held_out(recipe: Recipe, documents: TableRecord, run: TableAction) -> None:
-    """Select the held-out samples. Call this whenever the documents have changed."""
+    """Select the samples to hold out for validation. Call this whenever the documents change.
+
+    ``run`` is applied to the table of held-out samples, and is normally `materialize`.
+    """
     if not recipe.hold_out:
-        # Mixtures would still apply it.
+        # Mixtures would otherwise still apply the table of an earlier run.
         hide_table(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
     elif documents.num_failed < documents.num_rows:
         run(recipe.storage, held_out_table(recipe))
 
 
 def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: TableAction) -> None:
-    """Update the training packs, and those of the held-out samples."""
+    """Update the training packs and the validation packs.
+
+    ``tokens`` contains the token table, followed by its noise variants. ``run`` is applied to each
+    pack table, and is normally `materialize`.
+    """
     packs = pack_table(recipe, *tokens)
     run(recipe.storage, packs)
     if recipe.hold_out:
@@ -187,7 +212,7 @@ def update_packs(recipe: Recipe, tokens: Sequence[TableRecord], run: TableAction
 def open_session(
     recipes: Sequence[Recipe], ray_address: str | None, num_cpus: int | None
 ) -> AbstractContextManager[None]:
-    """Return a `lazy_session` whose workers have the keys and the custom code of the recipes."""
+    """Return a `lazy_session` whose workers get the recipes' API keys and custom modules."""
     secrets = tuple(dict.fromkeys(name for recipe in recipes for name in recipe.secrets))
     modules = tuple(dict.fromkeys(module for recipe in recipes for module in recipe.modules))
     wait_s = max((recipe.cluster.wait_s for recipe in recipes), default=WAIT_S)
@@ -198,29 +223,44 @@ def open_session(
 def open_run(
     recipe: Recipe, name: str, ray_address: str | None, num_cpus: int | None
 ) -> Iterator[Callable[[], None]]:
-    """Run the block with a lease of the workspace and a session, and then update the views.
+    """Run the block with a workspace lease and a session, and then update the SQL views.
 
-    Yields the function of `leases.hold`. The block must update all tables up to the documents.
+    The block must update all tables up to the documents.
+
+    Args:
+        recipe: The recipe whose workspace is leased, and whose prices apply to the work.
+        name: The recipe's name in the records of the run. If it is empty, the dataset's name is
+            used.
+        ray_address: The Ray cluster to join, or None to work on this machine.
+        num_cpus: The number of CPUs to use on this machine, or None for all.
+
+    Yields:
+        A function that raises LeaseLostError if this process has lost the lease.
     """
     storage = recipe.storage
     with (
         leases.use_workspace(storage) as confirm_lease,
         charge_to(Account(name or recipe.dataset, recipe.dataset, recipe.prices)),
     ):
-        forgotten.require_finished(storage)  # after the lease, which waits for a running removal
+        # This check follows the lease, because taking the lease waits for a running takedown.
+        forgotten.require_finished(storage)
         with open_session([recipe], ray_address, num_cpus):
             versions.save_keep_days(storage, recipe.dataset, recipe.keep_versions_days)
             try:
                 yield confirm_lease
-            except ConfigError:  # such as outdated packs, after the decisions have changed
+            except ConfigError:
+                # Some tables may be new, for example if new decisions have left the packs outdated.
                 if storage.exists("catalog.sql"):
                     confirm_lease()
                     catalog.write_catalog(storage)
                 raise
-            if not recipe.caption_rules:  # `results` would still apply them
+
+            if not recipe.caption_rules:
+                # The view `results` would otherwise still apply earlier caption rules.
                 hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
             save_summary(storage, recipe.dataset)
-        storage.remove(f"{SPENT}/{recipe.dataset}")  # the next run has the full budget
+
+        storage.remove(f"{SPENT}/{recipe.dataset}")  # The next run gets the full budget.
         catalog.write_catalog(storage)
 
 
@@ -233,16 +273,19 @@ def log_losses(recipe: Recipe) -> None:
 
 
 def pipeline_of(recipe: Recipe) -> Pipeline[Recipe]:
-    """Return the pipeline for the recipe's kind of media."""
+    """Return the pipeline that turns samples of the recipe's modality into documents."""
     pipeline: Pipeline[Recipe] = pkgutil.resolve_name(recipe.modality.pipeline)
     return pipeline
 
 
 def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
-    """Check everything that can be known before work starts. Raises ConfigError."""
+    """Validate a recipe's rules, sources and endpoints, and return what a run would compute.
+
+    With ``with_tokens``, the tokenizer and the token tables are included. Raises ConfigError.
+    """
     pipeline = pipeline_of(recipe)
     pipeline.check_rules(recipe)
-    if with_tokens and recipe.tokenize is not None:  # only then, because it may download weights
+    if with_tokens and recipe.tokenize is not None:  # The check may download weights.
         check_weights([recipe.tokenize.operator])
     listings = pipeline.check_inputs(recipe)
     outdated = outdated_tables(recipe, listings, with_tokens)
@@ -253,7 +296,14 @@ def check(recipe: Recipe, with_tokens: bool = True) -> RunPlan:
 def curate(
     recipe: Recipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
-    """Update all tables up to the documents, and return the record of the documents."""
+    """Update all tables up to the documents, and return the record of the documents.
+
+    Args:
+        recipe: The recipe of the dataset.
+        run: What to do with each table. Other actions than `materialize` can inspect the tables
+            without computing them.
+        listings: The files of the sources, if they have already been listed.
+    """
     return pipeline_of(recipe).curate(recipe, run, listings)
 
 
@@ -274,7 +324,7 @@ def compare_recipe(
 def outdated_tables(
     recipe: Recipe, listings: Listings | None = None, with_tokens: bool = True
 ) -> list[Comparison]:
-    """Return the tables of `compare_recipe` that a run may compute."""
+    """Return the recipe's tables that a run may have to compute, up to documents or tokens."""
     return [table for table in compare_recipe(recipe, listings, with_tokens) if table.is_outdated]
 
 
@@ -283,25 +333,32 @@ def require_pools(
 ) -> None:
     """Wait until a worker of each pool fits into the session, and prepare the needed models.
 
-    Raises ConfigError if the nodes do not join in time, or a model cannot be used.
+    Args:
+        recipe: The recipe that defines the worker pools.
+        outdated: The tables that the run may compute. Only their models are prepared.
+        curate_only: Whether to ignore the pools of the steps after curation.
+
+    Raises:
+        ConfigError: If the cluster's nodes do not join in time, or a model cannot be used.
     """
-    for place, pool in recipe.pools(curate_only).items():
-        count_workers(f"{place}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
+    for section, pool in recipe.pools(curate_only).items():
+        count_workers(f"{section}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
     wait_for_engines(recipe, outdated)
     prepare_models(outdated)
 
 
 def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:
-    """Return the packs of a dataset, balanced for the recipe's cost model."""
+    """Describe a dataset's packs, balanced by the recipe's cost model, without writing them."""
     pack = recipe.pack
     assert pack is not None
+
     vocabulary = vocabulary_of(tokens)
     shape = None
-    if pack.cost_model == TRAINED:
+    if pack.cost_model == TRAINED:  # Costs follow the shape of the model in the `train` section.
         settings = train_config(recipe)
-        assert settings is not None  # the recipe was checked
+        assert settings is not None  # The recipe has been validated.
         if settings.initialise_from is not None:
-            from nextscale.trainer.pretrained import with_initial_shape  # imports torch
+            from nextscale.trainer.pretrained import with_initial_shape  # This imports torch.
 
             settings = with_initial_shape(settings)
         if settings.restrict_text_vocabulary:
@@ -310,12 +367,17 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
     coefficients = cost_coefficients(
         pack.cost_model, vocabulary.code_rows, pack.checkpointing, shape
     )
-    tables = ["decisions", *(["caption_decisions"] if recipe.caption_rules else [])]
-    records = (load_record(recipe.storage, f"{table}/{recipe.dataset}") for table in tables)
+
+    kinds = ["decisions"]
+    if recipe.caption_rules:
+        kinds.append("caption_decisions")
+    records = [load_record(recipe.storage, f"{kind}/{recipe.dataset}") for kind in kinds]
     decisions = tuple(record for record in records if record is not None)
+
+    held_out_record = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
+    held_out = (held_out_record,) if held_out_record is not None and recipe.hold_out else ()
+
     name = recipe.tokens_name
-    held = load_record(recipe.storage, Tables.HELD_OUT.of(recipe.dataset))
-    held_out = (held,) if held is not None and recipe.hold_out else ()
     component = PackComponent(
         name, tokens, noise_variants, decisions, pack.repeats, held_out=held_out
     )
