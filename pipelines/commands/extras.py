@@ -73,7 +73,7 @@ _NOT_CURATED = ("tokenizer", "tokenize", "pack", "train", "evaluate")
 
 def require_for_command(name: str, values: Mapping[str, Any]) -> None:
     """Raise one MissingExtraError that names all pip extras that a command needs but lacks."""
-    from nextscale.infra.user_errors import require_extras  # imports Arrow
+    from nextscale.infra.user_errors import require_extras  # This imports Arrow.
 
     require_extras(*command_extras(name, values))
 
