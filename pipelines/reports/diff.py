@@ -10,7 +10,12 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord, load_record, record_at
+from nextscale.infra.tables.records import (
+    TableRecord,
+    load_record,
+    oldest_replaced_record,
+    record_at,
+)
 
 MAX_ROWS = 5  # Number of examples for each kind of change.
 # The SQL value that is compared between two versions, for each kind of table.
@@ -50,12 +55,9 @@ def diff(storage: Storage, since_s: float) -> Iterator[str]:
 
             old = record_at(storage, table, since_s)
             if old is None:
-                # Old versions are named by the time of their replacement, in milliseconds.
-                version_files = storage.names(f"{table}/_versions")
-                if version_files:
+                old = oldest_replaced_record(storage, table)
+                if old is not None:
                     yield f"{table}: created since, compared with its first version"
-                    first_replaced_s = int(version_files[0].removesuffix(".json")) / 1000
-                    old = record_at(storage, table, first_replaced_s - 0.001)
             yield from _compare_versions(con, storage, samples, old, new)
 
 

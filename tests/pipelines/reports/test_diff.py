@@ -8,6 +8,7 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
+from nextscale.infra.tables import records
 from nextscale.infra.tables.records import load_record, record_at
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.decisions.decide import Decide
@@ -50,6 +51,22 @@ def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     # All tables were created in the last year.
     assert main(["workspace", "diff", "-w", curated.workspace, "--since", "365d"]) == 0
     assert "decisions/mixed: created since, " in capsys.readouterr().out
+
+
+def test_the_first_version_is_found_on_a_slow_store(curated, curate_here, monkeypatch):
+    """A run is logged before its table replaces the old version, which takes time on S3."""
+    save_record = records.save_record
+
+    def save_slowly(storage, record):
+        time.sleep(0.02)
+        save_record(storage, record)
+
+    curated.storage.remove("decisions/mixed/_versions")
+    monkeypatch.setattr(records, "save_record", save_slowly)
+    curate_here(replace(curated, decide=Decide(rules=(Rule(name="slow", keep="width > 480"),))))
+    lines = list(diff(curated.storage, since_s=0))
+    curate_here(curated)  # Other tests share the workspace.
+    assert "  changed  below_level.webp: kept -> rejected slow" in lines
 
 
 def test_times(capsys, tmp_path):
