@@ -381,7 +381,8 @@ def changed_cuts(held: dict[str, Any], cuts: dict[str, Any]) -> dict[str, str]:
         held_score = held_rows[0][0] if held_rows else None
         new_score = new_rows[0][0] if new_rows else None
         if held_score != new_score:
-            texts = [f"{score:.4g}" if score else "none" for score in (held_score, new_score)]
+            scores = (held_score, new_score)
+            texts = ["none" if score is None else f"{score:.4g}" for score in scores]
             changes[name] = " instead of ".join(texts)
     return changes
 

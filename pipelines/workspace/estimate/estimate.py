@@ -495,4 +495,4 @@ def format_range(total: Floats, units: Units) -> str:
 
 def _round(number: float) -> str:
     """Format whole and large numbers without decimals, and others with two significant digits."""
-    return f"{number:,.0f}" if number >= 100 or number == round(number) else f"{number:.2g}"
+    return f"{number:,.0f}" if number >= 10 or number == round(number) else f"{number:.2g}"

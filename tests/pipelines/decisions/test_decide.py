@@ -445,3 +445,8 @@ def test_growth_decides_only_parts_whose_columns_have_changed(
     grown = update(tmp_path / "grown", 60)
     assert origins == [f"a/{number:05d}" for number in computed]
     assert grown == update(tmp_path / "fresh", 60)
+
+
+def test_a_cut_off_of_zero_differs_from_none():
+    held = {"quantiles": {"best": [[0.0, "a"]]}}
+    assert changed_cuts(held, {"quantiles": {"best": []}}) == {"best": "0 instead of none"}

@@ -23,7 +23,12 @@ from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate, pack_table
 from nextscale.pipelines.sources.source import Source
-from nextscale.pipelines.workspace.estimate.estimate import estimate, scale_table, value_range
+from nextscale.pipelines.workspace.estimate.estimate import (
+    _round,
+    estimate,
+    scale_table,
+    value_range,
+)
 from nextscale.pipelines.workspace.estimate.sample import sample_sources
 
 
@@ -166,3 +171,7 @@ def test_invalid_arguments_are_rejected(
 ) -> None:
     assert main(["estimate", recipe, *arguments]) == 2
     assert message in capsys.readouterr().err
+
+
+def test_numbers_that_round_to_100_have_no_exponent():
+    assert [_round(number) for number in (1.26, 12.6, 99.7)] == ["1.3", "13", "100"]
