@@ -60,7 +60,8 @@ def nextscale_quality(folder: str) -> Work:
         num_words BETWEEN 50 AND 100000 AND mean_word_chars BETWEEN 3 AND 10
         AND symbol_fraction <= 0.1 AND bullet_line_fraction <= 0.9 AND ellipsis_line_fraction <= 0.3
         AND letter_word_fraction >= 0.8 AND stop_words >= 2 AND repeated_line_fraction <= 0.3
-        AND repeated_line_char_fraction <= 0.2 AND top_2gram_fraction <= 0.2 AND top_3gram_fraction <= 0.18
+        AND repeated_line_char_fraction <= 0.2 AND top_2gram_fraction <= 0.2
+        AND top_3gram_fraction <= 0.18
         AND top_4gram_fraction <= 0.16 AND repeated_5gram_fraction <= 0.15
         AND repeated_10gram_fraction <= 0.1
     """

@@ -102,7 +102,7 @@ class PairChanges:
         _, region_ids, statistics, _ = cv2.connectedComponentsWithStats(changed)
         is_region = statistics[:, cv2.CC_STAT_AREA] >= self.min_region * changed.size
         is_region[0] = False  # Region 0 is the unchanged background.
-        regions = statistics[is_region]
+        regions = np.asarray(statistics[is_region], np.int32)
         areas = regions[:, cv2.CC_STAT_AREA]
         largest = regions[np.argsort(-areas, kind="stable")][:_MAX_REGIONS]
         largest[:, 2:4] += largest[:, :2]  # Convert width and height to right and bottom.

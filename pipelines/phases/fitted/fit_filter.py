@@ -52,7 +52,7 @@ def filter_table(
         copy_cosine: Images with at least this cosine similarity go into the same fold.
     """
     labels_hash = digest(repr(sorted(manual_labels.items())))
-    spec = {"learned": replace(operator, weights=()), "marks": labels_hash}
+    spec = {"learned": replace(operator, weights=()), "labels": labels_hash}
 
     inputs = {record.table: record for record in embeddings}
     if operator.labels:
