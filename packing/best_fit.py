@@ -15,25 +15,28 @@ from numpy.typing import NDArray
 
 Int64 = NDArray[np.int64]
 
-MIN_FILL = 0.99  # bins below this fill in both sizes are emptied into the next window
-MAX_CARRIES = 2  # times that an item moves to the next window, so that windows stay bounded
-MAX_EMPTIED = 16  # only this many bins at the end of a window may be emptied
-MAX_SCANNED = 32  # bins to inspect for a tight fit before taking one that fits for certain
-LEVELS = 4096  # bins are listed by their free room, rounded to this many levels
-MIN_COMPILED = 5000  # items of a process, of which fewer take less time than importing Numba
-_GROUP = 64  # levels per group; empty groups are skipped
-_num_items = 0  # that this process has placed
+MIN_FILL = 0.99  # A bin counts as full if either of its sizes reaches this fraction.
+MAX_CARRIES = 2  # An item moves to the next window at most this often, so windows stay bounded.
+MAX_EMPTIED = 16  # Only this many bins at the end of a window may be emptied.
+MAX_SCANNED = 32  # Number of bins to inspect for a tight fit, before taking one that surely fits.
+LEVELS = 4096  # Bins are indexed by their free room, which is rounded down to this many levels.
+MIN_COMPILED = 5000  # Placing fewer items in plain Python is faster than importing Numba.
+_LEVELS_PER_GROUP = 64  # The search skips whole groups of levels that have no bins.
+_num_items = 0  # Number of items that this process has placed so far.
 
 
 def best_fit(first: Int64, second: Int64, capacity: int) -> Int64:
     """Return the bin of each item. Bins are numbered from 0 in the order of their first items.
 
-    ``first`` and ``second`` are the sizes of each item, both at most ``capacity``. Each item is
-    placed into a bin that it leaves with little room.
+    Each item is placed into a bin that it leaves with little room. Bins are kept in lists by the
+    free room in their fuller dimension. Any bin in a list above the item's larger size is certain
+    to fit. A few bins in the lists below may fit more tightly, if the item is small in the scarce
+    dimension. The number of steps per item is bounded.
 
-    Bins are listed by the free room in their fuller size. Any bin in a list above the item's larger
-    size is certain to fit. A few bins in the lists below may fit more tightly, if the item is small
-    in the size that is scarce. The number of steps per item is bounded.
+    Args:
+        first: The size of each item in the first dimension, at most ``capacity``.
+        second: The size of each item in the second dimension, at most ``capacity``.
+        capacity: The size of a bin in both dimensions.
     """
     global _num_items
     smallest = int(np.minimum(first, second).min(initial=capacity))
@@ -44,6 +47,7 @@ def best_fit(first: Int64, second: Int64, capacity: int) -> Int64:
 
 @cache
 def _compile() -> Callable[[Int64, Int64, int, int], Int64]:
+    """Return `_place`, compiled by Numba."""
     import numba.extending
 
     numba.extending.register_jitable(inline="always")(_level)
@@ -53,65 +57,86 @@ def _compile() -> Callable[[Int64, Int64, int, int], Int64]:
 
 
 def _place(first: Int64, second: Int64, capacity: int, smallest: int) -> Int64:
-    # Without NumPy's functions for arrays, which take Numba many seconds to compile.
-    n = len(first)
-    bins = np.empty(n, np.int64)
-    first_room = np.empty(n, np.int64)
-    second_room = np.empty(n, np.int64)
-    next_bin = np.empty(n, np.int64)  # in the same list; -1 at its end
-    heads = np.full(LEVELS, -1, np.int64)  # first bin of each list
-    num_lists = np.zeros(LEVELS // _GROUP, np.int64)  # non-empty lists of each group
+    """Place each item into a bin in which both of its sizes fit, and return the items' bins.
+
+    This is the loop of `best_fit`. Open bins are kept in linked lists, one for each level of free
+    room. A bin is closed when it has less room than ``smallest``, the smallest size of any item.
+    The code avoids NumPy's array operations, which take Numba many seconds to compile.
+    """
+    num_items = len(first)
+    bins = np.empty(num_items, np.int64)
+    first_room = np.empty(num_items, np.int64)
+    second_room = np.empty(num_items, np.int64)
+    next_bin = np.empty(num_items, np.int64)  # The next bin in the same list, or -1.
+    heads = np.full(LEVELS, -1, np.int64)  # The first bin of each list, or -1.
+    num_lists = np.zeros(LEVELS // _LEVELS_PER_GROUP, np.int64)  # Non-empty lists per group.
     num_bins = 0
-    for item in range(n):
-        a, b = first[item], second[item]
-        certain_level = _level(max(a, b), capacity) + 1
-        level = _next_list(heads, num_lists, _level(min(a, b), capacity))
-        chosen, previous, num_scanned = -1, -1, 0
+
+    for item in range(num_items):
+        first_size = first[item]
+        second_size = second[item]
+
+        # Look for a tight fit among the bins that may or may not have enough room.
+        certain_level = _level(max(first_size, second_size), capacity) + 1
+        level = _next_list(heads, num_lists, _level(min(first_size, second_size), capacity))
+        chosen = -1
+        previous = -1
+        num_scanned = 0
         while 0 <= level < certain_level and chosen < 0 and num_scanned < MAX_SCANNED:
-            previous, candidate = -1, heads[level]
+            previous = -1
+            candidate = heads[level]
             while candidate >= 0 and num_scanned < MAX_SCANNED:
                 num_scanned += 1
-                if first_room[candidate] >= a and second_room[candidate] >= b:
+                if first_room[candidate] >= first_size and second_room[candidate] >= second_size:
                     chosen = candidate
                     break
-                previous, candidate = candidate, next_bin[candidate]
+                previous = candidate
+                candidate = next_bin[candidate]
             if chosen < 0:
                 level = _next_list(heads, num_lists, level + 1)
+
+        # Otherwise, take one of the fullest bins that certainly have enough room.
         if chosen < 0:
-            level, previous = _next_list(heads, num_lists, certain_level), -1
+            level = _next_list(heads, num_lists, certain_level)
+            previous = -1
             if level >= 0:
                 chosen = heads[level]
+
+        # Open a new bin, or unlink the chosen bin from its list.
         if chosen < 0:
             chosen = num_bins
             num_bins += 1
             first_room[chosen] = second_room[chosen] = capacity
         elif previous < 0:
             heads[level] = next_bin[chosen]
-            num_lists[level // _GROUP] -= heads[level] < 0
+            num_lists[level // _LEVELS_PER_GROUP] -= heads[level] < 0
         else:
             next_bin[previous] = next_bin[chosen]
+
+        # Add the item, and link the bin into the list for its remaining room.
         bins[item] = chosen
-        first_room[chosen] -= a
-        second_room[chosen] -= b
+        first_room[chosen] -= first_size
+        second_room[chosen] -= second_size
         room = min(first_room[chosen], second_room[chosen])
         if room >= smallest:
             level = _level(room, capacity)
-            num_lists[level // _GROUP] += heads[level] < 0
+            num_lists[level // _LEVELS_PER_GROUP] += heads[level] < 0
             next_bin[chosen] = heads[level]
             heads[level] = chosen
     return bins
 
 
 def _level(room: int, capacity: int) -> int:
-    # In floating point, because room * LEVELS may exceed 2^63. It only has to be monotonic.
+    """Round a bin's free room down to a level from 0 to ``LEVELS - 1``."""
+    # Floats are used because room * LEVELS may exceed 2^63. The result only has to be monotonic.
     return min(int(room / capacity * LEVELS), LEVELS - 1)
 
 
 def _next_list(heads: Int64, num_lists: Int64, level: int) -> int:
     """Return the first level at or above ``level`` whose list has a bin, or -1."""
     while level < LEVELS:
-        if num_lists[level // _GROUP] == 0:
-            level = (level // _GROUP + 1) * _GROUP
+        if num_lists[level // _LEVELS_PER_GROUP] == 0:
+            level = (level // _LEVELS_PER_GROUP + 1) * _LEVELS_PER_GROUP
         elif heads[level] >= 0:
             return level
         else:
@@ -125,18 +150,30 @@ def pack_window(
     """Return the bin of each item of one window, or -1 to move the item to the next window.
 
     Bins are numbered from 0 in the order of their first items. Badly filled bins at the end are
-    emptied, except in the last window. ``num_carries`` counts how often each item has been moved.
+    emptied, so that their items get another chance in the next window.
+
+    Args:
+        first: The size of each item in the first dimension.
+        second: The size of each item in the second dimension.
+        capacity: The size of a bin in both dimensions.
+        num_carries: How often each item has already moved to a later window.
+        is_last: Whether this is the last window, in which all items must be placed.
     """
     bins = best_fit(first, second, capacity)
-    is_kept = np.ones(int(bins.max(initial=-1)) + 1, np.bool_)
+    num_bins = int(bins.max(initial=-1)) + 1
+    is_kept = np.ones(num_bins, np.bool_)
     if not is_last:
         fill = np.maximum(_sum_by_bin(bins, first), _sum_by_bin(bins, second))
         is_kept = fill >= int(MIN_FILL * capacity)
         is_kept[bins[num_carries >= MAX_CARRIES]] = True
-        # Not the emptiest bins: their items are alike, and would all start the next window.
+        # Only the last bins are emptied. The emptiest bins would be a bad choice, because their
+        # items are alike, and would all start the next window.
         is_kept[:-MAX_EMPTIED] = True
-    return np.where(is_kept, np.cumsum(is_kept) - 1, -1)[bins]
+
+    new_numbers = np.where(is_kept, np.cumsum(is_kept) - 1, -1)
+    return new_numbers[bins]
 
 
 def _sum_by_bin(bins: Int64, sizes: Int64) -> Int64:
-    return np.bincount(bins, weights=sizes).astype(np.int64)  # exact, because sums are below 2^53
+    """Return the total size of the items in each bin."""
+    return np.bincount(bins, weights=sizes).astype(np.int64)  # Float sums below 2^53 are exact.

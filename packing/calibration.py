@@ -3,7 +3,7 @@
     fitted = fit_coefficients(num_tokens, num_loss, num_pairs, step_s)
     write_calibration("workspace/calibration.json", Calibration(fitted, shape, "cpu", ...))
 
-The model of a step is ``a tokens + b pairs + c positions with a target + d``, with a, b, c, d >= 0.
+A step's time is modelled as ``a * tokens + b * pairs + c * targets + d``, with a, b, c, d >= 0.
 """
 
 import json
@@ -23,7 +23,8 @@ from nextscale.packing.cost import Coefficients, ModelShape
 
 FORMAT = "nextscale calibration 1"
 UNIT = "s"
-MAX_CONDITION = 300.0  # a time that is 1% off may change a coefficient by a factor of 3
+# At this limit, a time that is 1% off may change a coefficient by a factor of 3.
+MAX_CONDITION = 300.0
 
 
 @dataclass(frozen=True)
@@ -31,31 +32,31 @@ class FittedCoefficients:
     """Coefficients in seconds, and the quality of the fit."""
 
     coefficients: Coefficients
-    num_packs: int  # number of measured packs
-    residual: float  # median of |fitted - measured| / measured
-    condition: float  # condition number of the normalised counts; 1 is best
+    num_packs: int  # Number of measured packs.
+    residual: float  # Median relative error, |fitted - measured| / measured.
+    condition: float  # Condition number of the normalised counts. The best value is 1.
 
     def __post_init__(self) -> None:
-        found = self.coefficients
-        values = (found.per_token, found.per_pair, found.per_loss, found.per_pack)
-        if found.unit != UNIT or not all(0 <= value < math.inf for value in values):
-            raise ValueError(f"coefficients are {values} {found.unit}: use 0 or more seconds")
-        if not found.per_token + found.per_pair > 0:
+        fitted = self.coefficients
+        values = (fitted.per_token, fitted.per_pair, fitted.per_loss, fitted.per_pack)
+        if fitted.unit != UNIT or not all(0 <= value < math.inf for value in values):
+            raise ValueError(f"coefficients are {values} {fitted.unit}: use 0 or more seconds")
+        if not fitted.per_token + fitted.per_pair > 0:
             raise ValueError("neither tokens nor pairs cost time: measure packs of other lengths")
 
 
 @dataclass(frozen=True)
 class Calibration:
-    """A fit and what it was measured on. Without a date, so that equal fits give equal bytes."""
+    """A fit and the setup that was measured. It has no date, so equal fits give equal bytes."""
 
     fitted: FittedCoefficients
     model: ModelShape
-    device: str  # name of the GPU, or "cpu"
+    device: str  # Name of the GPU, or "cpu".
     dtype: str
-    num_threads: int  # CPU threads per rank
+    num_threads: int  # CPU threads per rank.
     num_ranks: int
-    micro_batches: int  # packs per optimizer step and rank
-    recompute: bool  # whether the backward pass recomputes the layers
+    micro_batches: int  # Packs per optimizer step and rank.
+    recompute: bool  # Whether the backward pass recomputes the layers.
 
 
 def fit_coefficients(
@@ -63,15 +64,25 @@ def fit_coefficients(
 ) -> FittedCoefficients:
     """Return the non-negative coefficients with the least sum of squared relative errors.
 
-    Each argument has one value per measured pack. Errors are relative, so that short and long packs
-    have the same weight. Raises ValueError for impossible numbers, and for packs whose counts are
-    too similar to separate the coefficients.
+    Errors are relative, so that short and long packs have the same weight.
+
+    Args:
+        num_tokens: The number of positions in each measured pack.
+        num_loss: The number of positions with a target in each pack.
+        num_pairs: The number of attended query-key pairs in each pack.
+        step_s: The measured time of each pack, in seconds.
+
+    Raises:
+        ValueError: A number is impossible, or the packs are too few or too similar to separate the
+            coefficients.
     """
     columns = [np.asarray(column, np.float64) for column in (num_tokens, num_pairs, num_loss)]
     time_s = np.asarray(step_s, np.float64)
     counts = np.stack([*columns, np.ones(len(time_s))], axis=1)
     if not ((counts >= 0).all() and (time_s > 0).all() and np.isfinite(time_s).all()):
         raise ValueError("counts must be 0 or more, and times positive")
+
+    # After dividing each row by its time, a perfect fit predicts 1 for every pack.
     weighted = counts / time_s[:, None]
     norms = np.sqrt((weighted**2).sum(axis=0))
     if not norms.all() or len(time_s) < len(norms):
@@ -79,6 +90,7 @@ def fit_coefficients(
             f"{len(time_s)} packs with {int(counts[:, 2].sum())} targets are too few: measure at "
             "least 4 packs, some with targets"
         )
+
     normalized = weighted / norms
     condition = float(np.linalg.cond(normalized))
     if not condition < MAX_CONDITION:
@@ -86,6 +98,7 @@ def fit_coefficients(
             f"tokens, pairs and targets of the {len(time_s)} packs are nearly proportional "
             f"(condition {condition:.3g}): measure packs with more varied lengths and documents"
         )
+
     values = _solve_non_negative(normalized) / norms
     residual = float(np.median(np.abs(weighted @ values - 1)))
     per_token, per_pair, per_loss, per_pack = values.tolist()
@@ -96,19 +109,21 @@ def fit_coefficients(
 def _solve_non_negative(matrix: NDArray[np.float64]) -> NDArray[np.float64]:
     """Return the x >= 0 that minimises the distance of ``matrix @ x`` from 1.
 
-    Every unknown is positive or 0, so the solution is the best least-squares fit of all subsets of
-    the four columns that has no negative coefficient.
+    Every unknown is either positive or 0. With only four columns, we can fit each subset of them
+    by least squares, and take the best fit that has no negative coefficient.
     """
     num_columns = matrix.shape[1]
-    best, min_error = np.zeros(num_columns), math.inf
+    best = np.zeros(num_columns)
+    min_error = math.inf
     for size in range(1, num_columns + 1):
         for subset in combinations(range(num_columns), size):
             columns = matrix[:, subset]
-            x, *_ = np.linalg.lstsq(columns, np.ones(len(columns)), rcond=None)
-            error = float(((columns @ x - 1) ** 2).sum())
-            if (x >= 0).all() and error < min_error:
-                best, min_error = np.zeros(num_columns), error
-                best[list(subset)] = x
+            solution, *_ = np.linalg.lstsq(columns, np.ones(len(columns)), rcond=None)
+            error = float(((columns @ solution - 1) ** 2).sum())
+            if (solution >= 0).all() and error < min_error:
+                best = np.zeros(num_columns)
+                min_error = error
+                best[list(subset)] = solution
     return best
 
 
@@ -119,7 +134,11 @@ def write_calibration(path: str, calibration: Calibration) -> None:
 
 
 def read_calibration(path: str) -> Coefficients:
-    """Return the coefficients of a file of `write_calibration`, in seconds. Raises ConfigError."""
+    """Return the coefficients, in seconds, from a file that `write_calibration` wrote.
+
+    Raises:
+        ConfigError: The file is missing, unreadable or not a valid calibration.
+    """
     folder, name = os.path.split(path)
     storage = Storage(folder or ".")
     errors: tuple[type[Exception], ...] = (ValueError, *client_errors(storage.root))
@@ -132,6 +151,7 @@ def read_calibration(path: str) -> Coefficients:
     except errors as error:
         reason = " ".join(str(error).split())
         raise ConfigError(f"calibration {path} is not readable: {reason}") from None
+
     if not isinstance(tree, dict) or tree.pop("format", None) != FORMAT:
         raise ConfigError(
             f"{path} is not a calibration file: use a file written by `nextscale packs calibrate`"

@@ -1,7 +1,7 @@
 """Let the repeats of a document use its captions in turn.
 
-A text segment of the tokens may have ``choices``: text ids with weights. The choice of a repeat only
-depends on the document's id and the repeat's number, so the plan does not need to store it.
+A tokenized text segment may have ``choices``: alternative texts, each with a weight. Which text a
+repeat uses depends only on the document's id and the repeat number, so the plan need not store it.
 """
 
 from functools import lru_cache
@@ -14,8 +14,8 @@ from numpy.typing import ArrayLike, NDArray
 from nextscale.infra.schema import CHOICES, uniform
 
 CHOICE_COLUMN = f"segments.list.element.{CHOICES}"
-"""The Parquet column of the tokens. Files that were written before it existed do not have it."""
-_NUM_TURNS = 2520  # after which the order repeats; all numbers up to 10 divide it
+"""The Parquet column of a tokens table that contains the alternative texts."""
+_NUM_TURNS = 2520  # Length of the cycle of choices. All numbers up to 10 divide it.
 
 
 def has_choices(tokens: pa.Table) -> bool:
@@ -27,39 +27,51 @@ def has_choices(tokens: pa.Table) -> bool:
 
 
 def choose_texts(tokens: pa.Table, repeats: ArrayLike) -> pa.Table:
-    """Return rows of tokens with the ``text_ids`` of these repeats, one number for each row.
+    """Replace the ``text_ids`` of each segment with the alternative that a repeat uses.
 
-    Their counts of tokens are not updated.
+    Args:
+        tokens: Rows of a tokens table. Their token counts are not updated.
+        repeats: The repeat number of each row.
     """
     if not has_choices(tokens):
         return tokens
+
     segments = tokens["segments"].combine_chunks()
     flat = segments.flatten()
     fields = dict(zip(flat.type.names, flat.flatten(), strict=True))
     choices = fields.pop(CHOICES)
     options = choices.flatten()
-    weights, doc_ids = options.field("weight").to_pylist(), tokens["doc_id"].to_pylist()
+    weights = options.field("weight").to_pylist()
+    doc_ids = tokens["doc_id"].to_pylist()
     counts = pc.fill_null(pc.list_value_length(choices), 0).to_numpy()
-    ends, rows = np.cumsum(counts), pc.list_parent_indices(segments).to_numpy()
-    index, numbers = np.arange(len(flat)), np.asarray(repeats)
-    for i in np.flatnonzero(counts).tolist():
-        start, row = ends[i] - counts[i], rows[i]
-        choice = choice_of(doc_ids[row], numbers[row], tuple(weights[start : ends[i]]))
-        index[i] = len(flat) + start + choice
-    ids = pa.concat_arrays([fields["text_ids"], options.field("text_ids")])
-    fields["text_ids"] = ids.take(pa.array(index))
+    ends = np.cumsum(counts)
+    row_of_segment = pc.list_parent_indices(segments).to_numpy()
+    repeat_numbers = np.asarray(repeats)
+
+    # Each segment points into `all_texts`, which lists the default texts and then all options.
+    text_index = np.arange(len(flat))
+    for segment in np.flatnonzero(counts).tolist():
+        row = row_of_segment[segment]
+        end = ends[segment]
+        start = end - counts[segment]
+        choice = choice_of(doc_ids[row], repeat_numbers[row], tuple(weights[start:end]))
+        text_index[segment] = len(flat) + start + choice
+    all_texts = pa.concat_arrays([fields["text_ids"], options.field("text_ids")])
+    fields["text_ids"] = all_texts.take(pa.array(text_index))
+
     offsets = pc.subtract(segments.offsets, segments.offsets[0])
     chosen = pa.ListArray.from_arrays(offsets, pa.table(fields).to_struct_array().combine_chunks())
     return tokens.set_column(tokens.column_names.index("segments"), "segments", chosen)
 
 
 def choice_of(doc_id: str, repeat: int, weights: tuple[float, ...]) -> int:
-    """Return the index of the text that a repeat uses.
+    """Return the index of the alternative text that one repeat of a document uses.
 
-    Each document starts at a random turn, so even a single repeat follows the weights.
+    The repeats cycle through the texts in proportion to ``weights``. Each document starts at a
+    random point of the cycle, so the weights also hold over documents that are used only once.
     """
-    first = int(uniform(f"{doc_id}/choice", 0) * _NUM_TURNS)
-    return int(_turns(weights)[(first + repeat) % _NUM_TURNS])
+    first_turn = int(uniform(f"{doc_id}/choice", 0) * _NUM_TURNS)
+    return int(_turns(weights)[(first_turn + repeat) % _NUM_TURNS])
 
 
 @lru_cache(maxsize=1024)
@@ -69,7 +81,9 @@ def _turns(weights: tuple[float, ...]) -> NDArray[np.int64]:
     Choice i has its turns at the times (k + 1/2) / weight, as in the apportionment method of
     Sainte-Laguë. For the weights 3 and 1, any four consecutive turns contain the second one once.
     """
-    shares = np.array(weights) / sum(weights)
-    times = [np.arange(0.5, share * _NUM_TURNS + 2) / share for share in shares]
-    choices = np.repeat(np.arange(len(weights)), [*map(len, times)])
-    return choices[np.argsort(np.concatenate(times), kind="stable")[:_NUM_TURNS]]
+    fractions = np.array(weights) / sum(weights)
+    times = [np.arange(0.5, fraction * _NUM_TURNS + 2) / fraction for fraction in fractions]
+    turns_per_choice = [len(choice_times) for choice_times in times]
+    choices = np.repeat(np.arange(len(weights)), turns_per_choice)
+    by_time = np.argsort(np.concatenate(times), kind="stable")
+    return choices[by_time[:_NUM_TURNS]]

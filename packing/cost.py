@@ -1,8 +1,10 @@
 """Cost of a sequence: FLOPs from a model's shape, or seconds from fitted coefficients.
 
-The cost is linear in three exact counts (`infra.sequence.layout.count`): the number of positions
-determines the work of all linear layers, the number of attended query-key pairs that of attention,
-and the number of positions with a target that of the output head.
+The cost is linear in three exact counts (`infra.sequence.layout.count`):
+
+- ``num_tokens``, the number of positions, determines the work of the linear layers.
+- ``num_pairs``, the number of attended query-key pairs, determines the work of attention.
+- ``num_loss``, the number of positions with a target, determines the work of the output head.
 """
 
 from collections.abc import Mapping
@@ -40,13 +42,17 @@ class ModelShape:
     @property
     def layer_flops_per_token(self) -> int:
         """Forward FLOPs of one layer's query, key, value, output and gated MLP products."""
-        query = 2 * self.hidden * self.num_heads * self.head_dim
-        key_value = 4 * self.hidden * self.num_kv_heads * self.head_dim
-        return 2 * query + key_value + 6 * self.hidden * self.intermediate
+        query_and_output = 4 * self.hidden * self.num_heads * self.head_dim
+        key_and_value = 4 * self.hidden * self.num_kv_heads * self.head_dim
+        mlp = 6 * self.hidden * self.intermediate
+        return query_and_output + key_and_value + mlp
 
     @property
     def layer_flops_per_pair(self) -> int:
-        """Forward FLOPs of one layer's scores and weighted sum; grouped keys do not reduce them."""
+        """Forward FLOPs of one layer's attention for one query-key pair.
+
+        This counts the score and the weighted sum. Grouped-query attention does not reduce them.
+        """
         return 4 * self.num_heads * self.head_dim
 
     @property
@@ -70,7 +76,7 @@ PRESETS: Mapping[str, Size] = {f"qwen2.5-{size}": size for size in _QWEN2_5}
 
 
 def qwen2_5(size: Size, num_codes: int = 16_384) -> ModelShape:
-    """Return a Qwen2.5 whose vocabulary also has ``<boi>``, ``<eoi>`` and ``num_codes`` codes."""
+    """Return the shape of Qwen2.5, with ``<boi>``, ``<eoi>`` and ``num_codes`` codes added."""
     shape = _QWEN2_5[size]
     return replace(shape, vocabulary=Vocabulary(num_codes, shape.vocabulary).size)
 
@@ -79,15 +85,15 @@ def qwen2_5(size: Size, num_codes: int = 16_384) -> ModelShape:
 class Coefficients:
     """Coefficients of the linear cost model, all in ``unit``."""
 
-    per_token: float  # per position
-    per_pair: float  # per attended query-key pair
-    per_loss: float  # per position with a target
-    per_pack: float = 0.0
+    per_token: float  # Cost of one position.
+    per_pair: float  # Cost of one attended query-key pair.
+    per_loss: float  # Additional cost of a position with a target.
+    per_pack: float = 0.0  # Fixed cost of a pack.
     unit: str = "FLOP"
 
 
 def flop_coefficients(shape: ModelShape, *, checkpointing: bool = False) -> Coefficients:
-    """Return the FLOP coefficients of training a shape.
+    """Return the cost coefficients, in FLOPs, for training a model of the given shape.
 
     The backward pass costs twice the forward pass. Fused attention recomputes the scores in its
     backward pass, which therefore costs 2.5 forward passes. Full checkpointing adds one forward
@@ -104,8 +110,16 @@ def flop_coefficients(shape: ModelShape, *, checkpointing: bool = False) -> Coef
 def cost(
     num_tokens: ArrayLike, num_loss: ArrayLike, num_pairs: ArrayLike, coefficients: Coefficients
 ) -> NDArray[np.float64]:
-    """Return the cost for each element of the counts, which have the same shape."""
+    """Return the cost of each sequence, without the fixed cost per pack.
+
+    Args:
+        num_tokens: The number of positions. All three counts have the same shape.
+        num_loss: The number of positions with a target.
+        num_pairs: The number of attended query-key pairs.
+        coefficients: The cost model, which determines the unit of the result.
+    """
     total = coefficients.per_token * np.asarray(num_tokens, np.float64)
-    total += coefficients.per_pair * np.asarray(num_pairs, np.float64)  # in place, to save memory
+    # Adding in place saves memory.
+    total += coefficients.per_pair * np.asarray(num_pairs, np.float64)
     total += coefficients.per_loss * np.asarray(num_loss, np.float64)
     return total

@@ -29,9 +29,15 @@ def cost_coefficients(
 ) -> Coefficients:
     """Return the coefficients of a ``cost_model``.
 
-    ``trained`` is the shape of the recipe's own model. A calibration includes the effect of
-    checkpointing, so it ignores ``checkpointing``. Raises ValueError if the cost model does not
-    exist, or if it is `TRAINED` and ``trained`` is None.
+    Args:
+        name: A preset, `TRAINED`, or the path of a calibration file.
+        num_codes: The number of rows that visual codes add to a preset's output head.
+        checkpointing: Whether training uses activation checkpointing. A calibration ignores this,
+            because its measured times already include the effect.
+        trained: The shape of the recipe's own model.
+
+    Raises:
+        ValueError: The cost model does not exist, or it is `TRAINED` and ``trained`` is None.
     """
     check_cost_model(name)
     if name in PRESETS:

@@ -1,62 +1,86 @@
-"""Let other documents of a pack lose their prompts in each later epoch.
+"""Drop the prompts of different documents in each epoch, for classifier-free guidance.
 
-The plan decides how many documents of a pack lose their prompt (`packing.slices`), and the pack
-stores these prompts. An epoch may give one back, and drop that of another document of the task.
+The plan decides how many documents in a pack lose their prompt (`packing.slices`), and the pack
+stores the dropped prompts separately. Later epochs restore each of them, and drop the prompt of a
+random document with the same task instead.
 """
 
 from dataclasses import replace
 
 import numpy as np
 
-from nextscale.infra.sequence.segments import MAX_BITS, Image, Text, count
+from nextscale.infra.sequence.segments import MAX_BITS, Image, Segment, Text, count
 from nextscale.packing.members import Document, decode_members, encode_documents
 from nextscale.packing.packs import Pack
 
 
 def exchange_prompts(pack: Pack, epoch: int, seed: int, max_tokens: int) -> Pack:
-    """Return the pack as an epoch reads it, with at most ``max_tokens``. Epoch 0 keeps it."""
+    """Return the pack with a new random choice of the documents that lack their prompt.
+
+    Args:
+        pack: The pack as it is stored.
+        epoch: The epoch that reads the pack. Epoch 0 reads it unchanged.
+        seed: The seed of the random choice, which also depends on the epoch and the pack.
+        max_tokens: The number of tokens that the resulting pack must not exceed.
+    """
     if not epoch or not any(record.dropped for record in pack.records):
         return pack
-    rng = np.random.RandomState([*divmod(seed % 2**64, 2**32), epoch, pack.index])
+
+    seed_words = divmod(seed % 2**64, 2**32)  # RandomState takes 32-bit words.
+    rng = np.random.RandomState([*seed_words, epoch, pack.index])
     documents = list(pack.documents)
     room = max_tokens - sum(count(document.segments).num_tokens for document in documents)
-    for i in [i for i, document in enumerate(documents) if document.dropped]:
-        bare, documents[i] = documents[i], _with_prompt(documents[i])
-        room -= _prompt_length(bare)
-        # They include the document itself, which always makes enough room.
-        candidates = {
-            j: other
-            for j, document in enumerate(documents)
-            if document.task == bare.task and not document.dropped
-            if (other := _without_prompt(document)).dropped and room + _prompt_length(other) >= 0
-        }
+    unprompted = [index for index, document in enumerate(documents) if document.dropped]
+    for index in unprompted:
+        stored = documents[index]
+        documents[index] = _with_prompt(stored)
+        room -= _prompt_length(stored)
+
+        # There is always a candidate, because dropping the same prompt again makes enough room.
+        candidates = {}
+        for other_index, other in enumerate(documents):
+            if other.task != stored.task or other.dropped:
+                continue
+            shortened = _without_prompt(other)
+            if shortened.dropped and room + _prompt_length(shortened) >= 0:
+                candidates[other_index] = shortened
+
         chosen = list(candidates)[rng.randint(len(candidates))]
         documents[chosen] = candidates[chosen]
         room += _prompt_length(documents[chosen])
-    return Pack(pack.index, *decode_members(encode_documents(documents, 2**MAX_BITS)))
+
+    records, segments = decode_members(encode_documents(documents, 2**MAX_BITS))
+    return Pack(pack.index, records, segments)
 
 
-def _prompt_length(bare: Document) -> int:
-    return sum(text.length for text in bare.dropped)
+def _prompt_length(document: Document) -> int:
+    """Return the number of tokens in a document's dropped prompt."""
+    return sum(text.length for text in document.dropped)
 
 
-def _with_prompt(bare: Document) -> Document:
-    if bare.task == "t2i":
-        return replace(bare, segments=(*bare.dropped, *bare.segments), first_segment=0, dropped=())
-    texts = iter(bare.dropped)
-    segments = (next(texts) if isinstance(s, Text) and not s.loss else s for s in bare.segments)
-    return replace(bare, segments=tuple(segments), dropped=())
+def _with_prompt(document: Document) -> Document:
+    """Return the document with its dropped prompt restored."""
+    if document.task == "t2i":
+        restored = (*document.dropped, *document.segments)
+        return replace(document, segments=restored, first_segment=0, dropped=())
+
+    # In an edit, each dropped instruction has left an empty text in its place.
+    instructions = iter(document.dropped)
+    segments: list[Segment] = []
+    for segment in document.segments:
+        is_instruction = isinstance(segment, Text) and not segment.loss
+        segments.append(next(instructions) if is_instruction else segment)
+    return replace(document, segments=tuple(segments), dropped=())
 
 
 def _without_prompt(document: Document) -> Document:
-    """Return the document as `packing.slices` drops its prompt, or unchanged if it has none."""
+    """Drop a document's prompt, if it has one, by the same rules as `packing.slices`."""
     segments = document.segments
     if document.task != "t2i":
         return document.slice(0, len(segments), without_text=True)
-    first = next((i for i, segment in enumerate(segments) if isinstance(segment, Image)), 0)
-    image = segments[first]
-    return (
-        document.slice(first, len(segments))
-        if isinstance(image, Image) and image.has_loss
-        else document
-    )
+
+    for index, segment in enumerate(segments):
+        if isinstance(segment, Image):
+            # The prompt is everything before the first image, if the model predicts that image.
+            return document.slice(index, len(segments)) if segment.has_loss else document
+    return document

@@ -1,10 +1,11 @@
-"""The index of a folder of packs, which has one row per pack and one or two levels.
+"""The pack index, which has a row with the byte range of each pack, in one or two levels.
 
     up to `MAX_FLAT_PACKS`     index.parquet            all rows
     more                       shards.parquet           one row per shard
                                index/000042.parquet     the rows of shard 42
 
-Opening packs reads only the first file. All rows of the paper's 156 million packs would take 20 GB.
+Opening packs reads only the first level, because the rows for the paper's 156 million packs would
+take 20 GB. Code that must work at any size must therefore not use `Packs.index`, which loads them.
 """
 
 import hashlib
@@ -27,21 +28,23 @@ from nextscale.infra.tables.names import SHARD_INDEXES, SHARD_LIST_FILE
 from nextscale.packing.shards import PACK_INDEX, split_shard_name
 
 INDEX = "index.parquet"
-MAX_FLAT_PACKS = 1 << 16  # 10 MB of rows, which every rank holds
+MAX_FLAT_PACKS = 1 << 16  # This many rows take 10 MB, which every rank holds in memory.
+_MAX_UNTHREADED_ROWS = 1024  # For smaller files, starting threads takes longer than reading.
 
 SUMS = ("num_tokens", "num_loss", "num_pairs", "cost", "num_documents")
 SHARD_LIST = make_schema(
-    column("shard", pa.string(), "", "file name of the shard, in the folder of the list"),
-    column("pack", pa.int64(), "", "index of its first pack in the global order"),
-    column("num_packs", pa.int64(), "count", "number of its packs"),
-    column("size", pa.int64(), "bytes", "up to the end of its last pack"),
-    column("identity", pa.string(), "", "hash of its packs' checksums, before any removal"),
-    column("longest_pack", pa.int64(), "", "index of its pack with the most tokens"),
-    column("max_tokens", pa.int64(), "positions", "T of that pack"),
-    *(
-        column(name, pa.float64() if name == "cost" else pa.int64(), "", "sum over its packs")
-        for name in SUMS
-    ),
+    column("shard", pa.string(), "", "File name of the shard, relative to the list's folder."),
+    column("pack", pa.int64(), "", "Number of the shard's first pack in the global order."),
+    column("num_packs", pa.int64(), "count", "Number of packs in the shard."),
+    column("size", pa.int64(), "bytes", "Size of the shard up to the end of its last pack."),
+    column("identity", pa.string(), "", "Hash of the packs' checksums before any removal."),
+    column("longest_pack", pa.int64(), "", "Number of the shard's pack with the most tokens."),
+    column("max_tokens", pa.int64(), "positions", "Length of the shard's longest pack."),
+    column("num_tokens", pa.int64(), "", "Number of tokens in the shard."),
+    column("num_loss", pa.int64(), "", "Number of positions with a target in the shard."),
+    column("num_pairs", pa.int64(), "", "Number of attended query-key pairs in the shard."),
+    column("cost", pa.float64(), "", "Total cost of the shard's packs."),
+    column("num_documents", pa.int64(), "", "Number of documents in the shard."),
 )
 
 
@@ -62,24 +65,33 @@ class IndexFile:
     first: int
 
     def entry(self, pack: int) -> PackLocation:
-        ends, shards, offsets, lengths, checksum_ends, checksums = self._buffers
+        """Return the shard, the byte range and the checksum of a pack."""
+        shard_ends, shards, offsets, lengths, checksum_ends, checksums = self._buffers
         row = pack - self.first
-        shard = str(shards[ends[row] : ends[row + 1]], "utf-8")
+        shard = str(shards[shard_ends[row] : shard_ends[row + 1]], "utf-8")
         checksum = str(checksums[checksum_ends[row] : checksum_ends[row + 1]], "utf-8")
         return PackLocation(shard, offsets[row], lengths[row], checksum)
 
     @cached_property
     def _buffers(self) -> list[memoryview]:
-        """The columns of `PackLocation` as typed buffers, because Arrow's scalars take longer to read."""
-        columns = [self.rows[name].combine_chunks() for name in PackLocation._fields]
-        layouts: tuple[Any, ...] = ("iB", "q", "q", "iB")  # the codes of `struct` for each buffer
-        return [
-            memoryview(buffer).cast(kind)[0 if kind == "B" else values.offset :]
-            for values, kinds in zip(columns, layouts, strict=True)
-            for buffer, kind in zip(values.buffers()[1:], kinds, strict=True)
-        ]
+        """The raw buffers of the `PackLocation` columns, which read faster than Arrow's scalars.
+
+        A string column has two buffers, with int32 offsets and bytes. An int64 column has one.
+        """
+        views = []
+        for name in PackLocation._fields:
+            values = self.rows[name].combine_chunks()
+            if pa.types.is_string(values.type):
+                _validity, offsets, characters = values.buffers()
+                views.append(memoryview(offsets).cast("i")[values.offset :])
+                views.append(memoryview(characters).cast("B"))
+            else:
+                _validity, numbers = values.buffers()
+                views.append(memoryview(numbers).cast("q")[values.offset :])
+        return views
 
     def __reduce__(self) -> tuple[Any, ...]:
+        """Pickle the index without its cached memory views, which cannot be pickled."""
         return IndexFile, (self.rows, self.first)
 
 
@@ -92,34 +104,38 @@ class ShardList:
     def find(self, pack: int) -> tuple[str, range]:
         """Return the index file that lists a pack, and all packs that it lists."""
         row = int(np.searchsorted(_as_numpy(self.rows["pack"]), pack, side="right")) - 1
-        shard, first, count = (self.rows[name][row].as_py() for name in SHARD_LIST.names[:3])
+        shard = self.rows["shard"][row].as_py()
+        first = self.rows["pack"][row].as_py()
+        count = self.rows["num_packs"][row].as_py()
         return index_file(shard), range(first, first + count)
 
 
 def top_file(num_packs: int) -> str:
-    """Return the file that a reader opens in a folder with this number of packs."""
+    """Return the name of the first-level index file for a folder with ``num_packs`` packs."""
     return INDEX if num_packs <= MAX_FLAT_PACKS else SHARD_LIST_FILE
 
 
 def has_index(storage: Storage, folder: str) -> bool:
-    """Return whether the packs of a folder are complete."""
+    """Return whether a folder has a pack index, which means that all its shards are written."""
     return any(storage.exists(f"{folder}/{name}") for name in (INDEX, SHARD_LIST_FILE))
 
 
 def index_file(shard: str) -> str:
-    """Return the file with the rows of a shard in a large folder. Raises ValueError."""
-    return f"{SHARD_INDEXES}/{split_shard_name(shard)[0]:06d}.parquet"
+    """Return the path of a shard's second-level index file. Raises ValueError for a bad name."""
+    number, _ = split_shard_name(shard)
+    return f"{SHARD_INDEXES}/{number:06d}.parquet"
 
 
 def split_by_shard(index: pa.Table) -> Iterator[list[dict[str, Any]]]:
     """Yield the rows of each shard in a table of `PACK_INDEX`."""
-    rows = index.sort_by([("shard", "ascending"), ("pack", "ascending")]).to_batches(10_000)
-    by_shard = groupby((row for batch in rows for row in batch.to_pylist()), itemgetter("shard"))
+    batches = index.sort_by([("shard", "ascending"), ("pack", "ascending")]).to_batches(10_000)
+    rows = (row for batch in batches for row in batch.to_pylist())
+    by_shard = groupby(rows, key=itemgetter("shard"))
     return (list(packs) for _, packs in by_shard)
 
 
 def list_shards(index: pa.Table) -> pa.Table:
-    """Return the rows of `SHARD_LIST` for a table of `PACK_INDEX` with all packs of its shards."""
+    """Summarise a pack index in one `SHARD_LIST` row per shard. It must cover whole shards."""
     shards = []
     for packs in split_by_shard(index):
         checksums = "".join(pack["checksum"] for pack in packs).encode()
@@ -136,13 +152,22 @@ def list_shards(index: pa.Table) -> pa.Table:
                 **{name: sum(pack[name] for pack in packs) for name in SUMS},
             }
         )
-    return pa.Table.from_pylist(sorted(shards, key=itemgetter("pack")), _bare(SHARD_LIST))
+    return pa.Table.from_pylist(
+        sorted(shards, key=itemgetter("pack")), _without_metadata(SHARD_LIST)
+    )
 
 
 def write_second_level(storage: Storage, folder: str, num_packs: int, index: pa.Table) -> pa.Table:
-    """Store the ``index`` of some shards in a folder of ``num_packs``, if it has two levels.
+    """Write an index file for each of the given shards, if the folder needs two index levels.
 
-    Returns their rows for `write_first_level`.
+    Args:
+        storage: The storage that contains the folder.
+        folder: The folder of the shards.
+        num_packs: The number of packs in the whole folder, which decides the number of levels.
+        index: The `PACK_INDEX` rows of one or more whole shards.
+
+    Returns:
+        The rows that `write_first_level` needs for these shards.
     """
     if top_file(num_packs) == INDEX:
         return index
@@ -153,10 +178,15 @@ def write_second_level(storage: Storage, folder: str, num_packs: int, index: pa.
 
 
 def write_first_level(storage: Storage, folder: str, rows: pa.Table) -> None:
-    """Write the results of `write_second_level` for all shards, which completes the folder."""
-    is_list = "num_packs" in rows.column_names
-    name, schema = (SHARD_LIST_FILE, SHARD_LIST) if is_list else (INDEX, PACK_INDEX)
-    storage.write_part(f"{folder}/{name}", rows, schema, "pack")
+    """Write the file that readers open first, which marks the folder's shards as complete.
+
+    ``rows`` are the concatenated results of `write_second_level` for all shards.
+    """
+    is_shard_list = "num_packs" in rows.column_names
+    if is_shard_list:
+        storage.write_part(f"{folder}/{SHARD_LIST_FILE}", rows, SHARD_LIST, "pack")
+    else:
+        storage.write_part(f"{folder}/{INDEX}", rows, PACK_INDEX, "pack")
 
 
 def replace_shards(
@@ -166,45 +196,76 @@ def replace_shards(
     replace: Callable[[pa.Table], pa.Table],
     parallel_map: Callable[..., Iterator[pa.Table]] = starmap,
 ) -> list[str]:
-    """Replace the rows of each shard with any of ``packs``, and return the shards' new names.
+    """Replace the index rows of every shard that contains one of ``packs``.
 
-    ``replace`` receives the rows of `PACK_INDEX` for one shard. Only their files are written again,
-    and the first level. Calling this again completes an interrupted call. ``parallel_map`` calls a
-    function for each shard like `itertools.starmap`, but may do so in other processes.
+    Only the first level and the index files of the affected shards are rewritten. Calling this
+    again completes an interrupted call.
+
+    Args:
+        storage: The storage that contains the folder.
+        folder: The folder of the shards.
+        packs: The numbers of the packs that change.
+        replace: Receives the `PACK_INDEX` rows of one shard, and returns its new rows.
+        parallel_map: Calls a function like `itertools.starmap`, possibly in other processes.
+
+    Returns:
+        The new file names of the affected shards.
     """
 
     def replace_in(
         file: str, parallel_map: Callable[..., Iterator[pa.Table]] = starmap
     ) -> pa.Table:
+        """Rewrite one index file, and return the `SHARD_LIST` rows of its affected shards."""
         index = parse_index_file(storage.read(f"{folder}/{file}")).rows
         is_affected = pc.is_in(index["pack"], pa.array(sorted(packs), pa.int64()))
         shards = pc.unique(index["shard"].filter(is_affected))
-        old = ((index.filter(pc.equal(index["shard"], shard)),) for shard in shards)
-        new = pa.concat_tables(rows.cast(index.schema) for rows in parallel_map(replace, old))
-        others = index.filter(pc.invert(pc.is_in(index["shard"], shards)))
-        storage.write_part(f"{folder}/{file}", pa.concat_tables([others, new]), PACK_INDEX, "pack")
-        return list_shards(new)
+        tasks = ((index.filter(pc.equal(index["shard"], shard)),) for shard in shards)
+        replaced = pa.concat_tables(
+            rows.cast(index.schema) for rows in parallel_map(replace, tasks)
+        )
+        unchanged = index.filter(pc.invert(pc.is_in(index["shard"], shards)))
+        storage.write_part(
+            f"{folder}/{file}", pa.concat_tables([unchanged, replaced]), PACK_INDEX, "pack"
+        )
+        return list_shards(replaced)
 
     if storage.exists(f"{folder}/{INDEX}"):
         return list(replace_in(INDEX, parallel_map)["shard"].to_pylist())
-    listed = parse_shard_list(storage.read(f"{folder}/{SHARD_LIST_FILE}"))
-    new = pa.concat_tables(
-        parallel_map(replace_in, sorted({(listed.find(pack)[0],) for pack in packs}))
+
+    shard_list = parse_shard_list(storage.read(f"{folder}/{SHARD_LIST_FILE}"))
+    files = sorted({shard_list.find(pack)[0] for pack in packs})
+    replaced = pa.concat_tables(parallel_map(replace_in, [(file,) for file in files]))
+
+    # A shard keeps its identity, so that checkpoints still recognise their packs.
+    identities = shard_list.rows["identity"].take(
+        pc.index_in(replaced["pack"], shard_list.rows["pack"])
     )
-    identities = listed.rows["identity"].take(pc.index_in(new["pack"], listed.rows["pack"]))
-    new = new.set_column(SHARD_LIST.names.index("identity"), "identity", identities)
-    others = listed.rows.filter(pc.invert(pc.is_in(listed.rows["pack"], new["pack"])))
-    write_first_level(storage, folder, pa.concat_tables([others, new]))
-    return list(new["shard"].to_pylist())
+    replaced = replaced.set_column(SHARD_LIST.names.index("identity"), "identity", identities)
+    unchanged = shard_list.rows.filter(
+        pc.invert(pc.is_in(shard_list.rows["pack"], replaced["pack"]))
+    )
+    write_first_level(storage, folder, pa.concat_tables([unchanged, replaced]))
+    return list(replaced["shard"].to_pylist())
 
 
 def parse_index_file(data: bytes, first: int | None = None) -> IndexFile:
-    """Return an index that begins with ``first``, or any. Raises ValueError or an Arrow error."""
+    """Parse and validate a Parquet file with `PACK_INDEX` rows.
+
+    Args:
+        data: The bytes of the file.
+        first: The pack number with which the file must begin. None accepts any number.
+
+    Raises:
+        ValueError: The file lacks columns, or does not list consecutive packs.
+        pa.ArrowException: The file is damaged.
+    """
     rows = _parse(data, PACK_INDEX, "the index")
     packs = _as_numpy(rows["pack"])
-    first = (int(packs.min()) if len(packs) else 0) if first is None else first
+    if first is None:
+        first = int(packs.min()) if len(packs) else 0
+
     expected = np.arange(first, first + len(packs))
-    if not np.array_equal(packs, expected):  # other writers may not write packs in order
+    if not np.array_equal(packs, expected):  # Other programs may write the rows in any order.
         if not np.array_equal(np.sort(packs), expected):
             raise ValueError(
                 f"the index must list each of the packs {first} to {expected[-1]} once"
@@ -214,15 +275,24 @@ def parse_index_file(data: bytes, first: int | None = None) -> IndexFile:
 
 
 def parse_shard_list(data: bytes, first: int | None = None) -> ShardList:
-    """Return a list whose first pack is ``first``, or any. Raises ValueError or an Arrow error."""
+    """Parse and validate a Parquet file with `SHARD_LIST` rows.
+
+    Args:
+        data: The bytes of the file.
+        first: The pack number with which the first shard must begin. None accepts any number.
+
+    Raises:
+        ValueError: The file lacks columns, or its shards do not cover consecutive packs.
+        pa.ArrowException: The file is damaged.
+    """
     rows = _parse(data, SHARD_LIST, SHARD_LIST_FILE)
-    starts, counts = _as_numpy(rows["pack"]), _as_numpy(rows["num_packs"])
-    first = int(starts[:1].sum()) if first is None else first
-    if (
-        not len(rows)
-        or (counts < 1).any()
-        or not np.array_equal(starts, first + counts.cumsum() - counts)
-    ):
+    starts = _as_numpy(rows["pack"])
+    counts = _as_numpy(rows["num_packs"])
+    if first is None:
+        first = int(starts[0]) if len(starts) else 0
+
+    expected_starts = first + counts.cumsum() - counts
+    if not len(rows) or (counts < 1).any() or not np.array_equal(starts, expected_starts):
         raise ValueError(
             f"{SHARD_LIST_FILE} must list the packs from {first} on, each of them once"
         )
@@ -230,31 +300,41 @@ def parse_shard_list(data: bytes, first: int | None = None) -> ShardList:
 
 
 def count_packs(index: IndexFile | ShardList) -> int:
+    """Return the number of packs that an index file or a shard list covers."""
     if isinstance(index, IndexFile):
         return len(index.rows)
     return int(_as_numpy(index.rows["num_packs"]).sum())
 
 
 def _parse(data: bytes, schema: pa.Schema, name: str) -> pa.Table:
+    """Read the columns of ``schema`` from Parquet bytes. ``name`` describes the file in errors."""
     file = pq.ParquetFile(pa.BufferReader(data))
     names = file.schema_arrow.names
-    if missing := [field for field in schema.names if names.count(field) != 1]:
+    missing = [field for field in schema.names if names.count(field) != 1]
+    if missing:
         raise ValueError(f"{name} lacks the columns {', '.join(missing)}")
-    is_large = file.metadata.num_rows > 1024  # else, starting threads takes longer
-    rows = file.read(schema.names, use_threads=is_large).select(schema.names).cast(_bare(schema))
+
+    is_large = file.metadata.num_rows > _MAX_UNTHREADED_ROWS
+    rows = file.read(schema.names, use_threads=is_large)
+    rows = rows.select(schema.names).cast(_without_metadata(schema))
     rows.validate(full=True)
-    if with_nulls := [field for field in schema.names if rows[field].null_count]:
+    with_nulls = [field for field in schema.names if rows[field].null_count]
+    if with_nulls:
         raise ValueError(f"{name} has nulls in {', '.join(with_nulls)}")
     return rows.combine_chunks()
 
 
-def _bare(schema: pa.Schema) -> pa.Schema:
+def _without_metadata(schema: pa.Schema) -> pa.Schema:
     return pa.schema([field.remove_metadata() for field in schema])
 
 
 def _as_numpy(values: pa.ChunkedArray) -> NDArray[np.int64]:
-    """Return a view of one chunk. Arrow's conversion imports pandas (twice the time and memory)."""
+    """Return a NumPy view of an int64 column that has a single chunk.
+
+    Arrow's own conversion imports pandas, which doubles the time and memory for opening packs.
+    """
     if not len(values):
         return np.zeros(0, np.int64)
     [array] = values.chunks
-    return np.frombuffer(array.buffers()[1], np.int64, len(array), 8 * array.offset)
+    _validity, numbers = array.buffers()
+    return np.frombuffer(numbers, np.int64, count=len(array), offset=8 * array.offset)

@@ -9,45 +9,54 @@ import math
 
 import numpy as np
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.packing.strategies import Float64, Int64, Packing, scale_sizes
 
-LEVELS = 1 << 16  # sizes are counted in at most this many levels, rounded down
-RATIOS = 256  # number of cost-to-token ratios that the joint bound tries
+LEVELS = 1 << 16  # Sizes are rounded down to at most this many histogram levels.
+RATIOS = 256  # Number of cost-to-token ratios that the joint bound tries.
 
 
 class LowerBound:
-    """No packing of the added documents within the same limits has fewer than `num_packs` packs.
+    """A lower bound on the number of packs that any algorithm needs for the added documents.
 
     Every document must fit into a pack by itself. Memory does not grow with the documents.
     """
 
     def __init__(self, packing: Packing, budget: float) -> None:
-        self._packing, self._budget = packing, budget
+        self._packing = packing
+        self._budget = budget
         self._limits_cost = packing.strategy == "fixed_compute" and not math.isinf(budget)
         self._num_documents = self._num_tokens = self._scaled_cost = 0
-        self._by_tokens: Int64 = np.zeros(LEVELS + 1, np.int64)  # number of documents per level
+        self._by_tokens: Int64 = np.zeros(LEVELS + 1, np.int64)  # Documents per size level.
         self._by_cost: Int64 = np.zeros(LEVELS + 1, np.int64)
-        self._small_tokens: Float64 = np.zeros(RATIOS + 1)  # in packs, by ratio, rounded down
-        self._large_weights: Float64 = np.zeros(RATIOS + 1)  # in packs, for each ratio
+        # The two terms of the joint bound (see `_add_jointly`), in packs, for each ratio.
+        self._small_tokens: Float64 = np.zeros(RATIOS + 1)
+        self._large_weights: Float64 = np.zeros(RATIOS + 1)
 
     def add(self, tokens: Int64, costs: Float64) -> None:
-        """Add documents; both arrays are [documents]."""
+        """Add documents to the bound, given the token count and the cost of each."""
         cap = self._packing.token_cap
         self._num_documents += len(tokens)
         self._num_tokens += int(tokens.sum())
         self._by_tokens += np.bincount(tokens * min(cap, LEVELS) // cap, minlength=LEVELS + 1)
+
         if self._limits_cost:
-            # Rounded as in the planner, so that the documents of a pack sum up to at most 1.
+            # Round as the planner does, so that the documents of a pack add up to at most 1.
             scaled_costs, scaled_tokens, capacity = scale_sizes(
                 tokens, costs, self._packing, self._budget
             )
-            self._scaled_cost += int(scaled_costs.sum())  # of a window: far below 2^63
-            cost, length = scaled_costs / capacity, scaled_tokens / capacity
+            self._scaled_cost += int(scaled_costs.sum())  # A window's sum is far below 2^63.
+            cost = scaled_costs / capacity
+            length = scaled_tokens / capacity
             self._by_cost += np.bincount((cost * LEVELS).astype(np.int64), minlength=LEVELS + 1)
             self._add_jointly(cost, length)
 
     def _add_jointly(self, cost: Float64, length: Float64) -> None:
-        """Add a weight to each document, so that the weights of any pack sum up to at most 1.
+        """Update the bound that considers cost and tokens together.
+
+        ``cost`` and ``length`` are the documents' sizes as fractions of a pack. Each document gets
+        a weight, such that the weights in any pack add up to at most 1. The total weight is then a
+        lower bound on the number of packs.
 
         This is done for many ratios r of cost to tokens. Two documents above half the budget cannot
         share a pack. If one has cost c, other documents in its pack with a ratio of at least r have
@@ -56,45 +65,61 @@ class LowerBound:
         """
         is_large = cost > 0.5
         ratio = np.minimum(cost[~is_large] / length[~is_large] * RATIOS, RATIOS).astype(np.int64)
-        self._small_tokens += np.bincount(ratio, length[~is_large], RATIOS + 1)
-        room, tokens = 1 - cost[is_large], length[is_large]
-        for r in range(1, RATIOS + 1):
-            self._large_weights[r] += np.maximum(tokens, 1 - room * (RATIOS / r)).sum()
+        self._small_tokens += np.bincount(ratio, weights=length[~is_large], minlength=RATIOS + 1)
+
+        room = 1 - cost[is_large]
+        tokens = length[is_large]
+        for step in range(1, RATIOS + 1):
+            self._large_weights[step] += np.maximum(tokens, 1 - room * (RATIOS / step)).sum()
 
     @property
     def num_packs(self) -> int:
-        """The bound; 0 without documents."""
+        """The number of packs that the documents need at least, or 0 without documents."""
         cap = self._packing.token_cap
-        bound = max(-(-self._num_tokens // cap), _martello_toth(self._by_tokens, min(cap, LEVELS)))
+        bound = max(
+            ceil_div(self._num_tokens, cap), _martello_toth(self._by_tokens, min(cap, LEVELS))
+        )
         if self._packing.strategy == "batch_padding":
-            return max(bound, -(-self._num_documents // self._packing.batch_size))
+            return max(bound, ceil_div(self._num_documents, self._packing.batch_size))
         if not self._limits_cost:
             return bound
+
         _, _, capacity = scale_sizes(
             np.zeros(0, np.int64), np.zeros(0), self._packing, self._budget
         )
-        by_cost = max(-(-self._scaled_cost // capacity), _martello_toth(self._by_cost, LEVELS))
-        small = np.cumsum(self._small_tokens[::-1])[::-1]  # tokens of each ratio and all above it
-        weight = float((small + self._large_weights)[1:].max())
-        jointly = math.ceil(weight * (1 - 1e-9) - 1e-6)  # the sums are exact to this precision
-        return max(bound, by_cost, jointly)
+        by_cost = max(ceil_div(self._scaled_cost, capacity), _martello_toth(self._by_cost, LEVELS))
+
+        # For each ratio, add up the small documents with this ratio or a higher one.
+        small_tokens = np.cumsum(self._small_tokens[::-1])[::-1]
+        weight = float((small_tokens + self._large_weights)[1:].max())
+        joint_bound = math.ceil(weight * (1 - 1e-9) - 1e-6)  # The margins cover rounding errors.
+        return max(bound, by_cost, joint_bound)
 
 
 def _martello_toth(number_by_size: Int64, capacity: int) -> int:
-    """Return the bound L2, where ``number_by_size[s]`` is the number of items of size s.
+    """Return the bound L2 of Martello and Toth on the number of bins of size ``capacity``.
 
-    It is the maximum over all thresholds k up to half the capacity, where items above
+    ``number_by_size[s]`` is the number of items of size s.
+
+    L2 is the maximum over all thresholds k up to half the capacity, where items above
     ``capacity - k`` are alone in their packs and items below k are ignored.
     """
-    values = np.flatnonzero(number_by_size)
-    counts = number_by_size[values]
-    number = np.append(0, np.cumsum(counts))  # of items smaller than each value
-    total = np.append(0, np.cumsum(counts * values))
-    half = np.searchsorted(values, capacity // 2, side="right")  # the first value above half
+    sizes = np.flatnonzero(number_by_size)
+    counts = number_by_size[sizes]
+    num_before = np.append(0, np.cumsum(counts))
+    volume_before = np.append(0, np.cumsum(counts * sizes))
+    first_large = np.searchsorted(sizes, capacity // 2, side="right")
+    num_large = num_before[-1] - num_before[first_large]  # Each of them needs its own bin.
+
     # Only these thresholds can increase the bound.
-    k = np.append(0, capacity + 1 - values[half:])
-    k = k[k <= capacity // 2]
-    below, alone = np.searchsorted(values, k), np.searchsorted(values, capacity - k, side="right")
-    room = (number[alone] - number[half]) * capacity - (total[alone] - total[half])
-    beside = np.maximum(total[half] - total[below] - room, 0)
-    return int(number[-1] - number[half] + (-(-beside // capacity)).max())
+    thresholds = np.append(0, capacity + 1 - sizes[first_large:])
+    thresholds = thresholds[thresholds <= capacity // 2]
+    first_counted = np.searchsorted(sizes, thresholds)
+    first_alone = np.searchsorted(sizes, capacity - thresholds, side="right")
+
+    # Small items fill the room beside the large items, and the overflow needs further bins.
+    num_open = num_before[first_alone] - num_before[first_large]
+    room = num_open * capacity - (volume_before[first_alone] - volume_before[first_large])
+    small_volume = volume_before[first_large] - volume_before[first_counted]
+    overflow = np.maximum(small_volume - room, 0)
+    return int(num_large) + ceil_div(int(overflow.max()), capacity)

@@ -1,4 +1,4 @@
-"""The seeded order of documents: a hash of their ids, independent of the order of the input.
+"""Shuffle documents by a seeded hash of their ids, which does not depend on the input order.
 
 Repeats and pieces of a document are ordered independently. The caller sorts by key and, among equal
 keys, by id, repeat and piece.
@@ -9,9 +9,12 @@ from collections import abc
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
+from nextscale.infra.arithmetic import ceil_div
+
 _REPEAT_FACTOR = np.uint64(0x9E3779B97F4A7C15)
-_PIECE_FACTOR = np.uint64(0xD1B54A32D192ED03)  # odd, and not a small multiple of the other factor
-_BATCH_SIZE = 1 << 16  # ids per batch, because fixed-width strings take about 128 bytes each
+# This factor is odd, and not a small multiple of the other one.
+_PIECE_FACTOR = np.uint64(0xD1B54A32D192ED03)
+_BATCH_SIZE = 1 << 16  # Ids are hashed in batches, because each takes about 128 bytes in NumPy.
 
 UInt64 = NDArray[np.uint64]
 
@@ -21,16 +24,22 @@ def order_keys(
 ) -> UInt64:
     """Return a 64-bit sort key for each row, which depends only on the row and the seed.
 
-    ``repeats`` and ``pieces`` are the numbers of the repeat and the piece, from 0. Ids may be an Arrow
-    array. The probability that two of 10^9 rows have the same key is 3%.
+    The probability that any two of 10^9 rows have the same key is 3%.
+
+    Args:
+        doc_ids: The document id of each row. This may be an Arrow array.
+        repeats: The repeat number of each row, or one number for all rows.
+        pieces: The piece number of each row within a cut document, or one number for all rows.
+        seed: The seed of the order.
     """
     hashes = _hash_ids(doc_ids, seed)
-    repeat, piece = (np.atleast_1d(np.asarray(numbers, np.uint64)) for numbers in (repeats, pieces))
+    repeat = np.atleast_1d(np.asarray(repeats, np.uint64))
+    piece = np.atleast_1d(np.asarray(pieces, np.uint64))
     return mix_bits(hashes + repeat * _REPEAT_FACTOR + piece * _PIECE_FACTOR)
 
 
 def _hash_ids(doc_ids: abc.Sequence[str], seed: int) -> UInt64:
-    """Return 64 bits of each id and the seed. Vectorised, unlike the MD5 in `infra.schema`."""
+    """Return a seeded 64-bit hash of each id. Unlike MD5 in `infra.schema`, this is vectorised."""
     hashes = np.empty(len(doc_ids), np.uint64)
     for start in range(0, len(doc_ids), _BATCH_SIZE):
         batch = slice(start, start + _BATCH_SIZE)
@@ -39,11 +48,13 @@ def _hash_ids(doc_ids: abc.Sequence[str], seed: int) -> UInt64:
 
 
 def _hash_batch(ids: NDArray[np.str_], seed: int) -> UInt64:
+    """Hash strings by mixing their UTF-8 bytes into the seed, eight bytes at a time."""
     try:
         encoded = ids.astype(np.bytes_)
     except UnicodeEncodeError:
         encoded = np.char.encode(ids, "utf-8")
-    num_words = -(-max(encoded.dtype.itemsize, 1) // 8)
+
+    num_words = ceil_div(max(encoded.dtype.itemsize, 1), 8)
     words = encoded.astype(f"S{num_words * 8}").view(np.uint64).reshape(len(ids), num_words)
     state = np.full(len(ids), seed, np.int64).view(np.uint64)
     for word in words.T:
@@ -53,7 +64,10 @@ def _hash_batch(ids: NDArray[np.str_], seed: int) -> UInt64:
 
 
 def mix_bits(value: UInt64) -> UInt64:
-    """The finaliser of SplitMix64 (Steele, Lea, Flood 2014): every bit depends on every bit."""
+    """Scramble 64-bit integers, so that every output bit depends on every input bit.
+
+    This is the finaliser of SplitMix64 (Steele, Lea and Flood, 2014).
+    """
     value = (value ^ (value >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
     value = (value ^ (value >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
     return value ^ (value >> np.uint64(31))

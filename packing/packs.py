@@ -47,13 +47,14 @@ from nextscale.packing.shards import (
 from nextscale.packing.strategies import Strategy
 
 METADATA = "packs.json"
-CODEBOOK = "codebook.safetensors"  # missing if the tokenizer was not available when packing
-MAX_SHARD_BYTES = 1 << 43  # above the maximum size of an S3 object
-ATTEMPTS = 4  # per file or pack, because stores fail for seconds or return truncated responses
-WAIT_S = 0.5  # before the second attempt; doubles before each further attempt
-ATTEMPT_S = 60.0  # timeout of an attempt; a store that does not respond fails after 4 minutes
-CACHED_FILES = 32  # of the index, for each process
-COMPLETION = "_table.json"  # completion record in a workspace, which names the current version
+# This file is missing if the tokenizer was not available when packing.
+CODEBOOK = "codebook.safetensors"
+MAX_SHARD_BYTES = 1 << 43  # This exceeds the maximum size of an S3 object.
+ATTEMPTS = 4  # Reads are retried, because stores fail for seconds or truncate responses.
+WAIT_S = 0.5  # The wait before the second attempt, which doubles for each further attempt.
+ATTEMPT_S = 60.0  # Timeout per attempt. An unresponsive store thus fails after 4 minutes.
+CACHED_FILES = 32  # Number of index files that each process keeps in memory.
+COMPLETION = "_table.json"  # The record of a workspace table, which names its current version.
 
 
 @dataclass(frozen=True)
@@ -64,22 +65,22 @@ class PackMetadata:
     invalid vocabulary size.
     """
 
-    tokenizer_id: str  # name of the visual tokenizer, and a hash of its weights and schedules
-    vocabulary_id: str  # hash of the text vocabulary
+    tokenizer_id: str  # Name of the visual tokenizer, with a hash of its weights and schedules.
+    vocabulary_id: str  # Hash of the text vocabulary.
     num_codes: int
     text_vocab_size: int
     level: int
     strategy: Strategy
-    token_cap: int  # maximum number of tokens in a pack
+    token_cap: int  # Maximum number of tokens in a pack.
     seed: int
-    budget: float | None = None  # maximum cost of a pack in `cost_unit`; None: unlimited
+    budget: float | None = None  # Maximum cost of a pack in `cost_unit`, or None for no limit.
     cost_unit: str = "FLOP"
-    bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
-    schedules: tuple[str, ...] = ()  # all that the tokenizer has at this level
-    chat: bool = False  # whether the prompts of images are messages in ChatML
+    bitwise: bool = False  # Whether the codes consist of bits. Then `num_codes` is 2 ** bits.
+    schedules: tuple[str, ...] = ()  # All schedules that the tokenizer has at this level.
+    chat: bool = False  # Whether the prompts of images are ChatML messages.
 
     def __post_init__(self) -> None:
-        _ = self.vocabulary
+        _ = self.vocabulary  # Creating the vocabulary validates its sizes.
 
     @property
     def vocabulary(self) -> Vocabulary:
@@ -91,10 +92,10 @@ class PackMetadata:
 
 @dataclass(frozen=True, eq=False, repr=False)
 class Pack:
-    """A pack, or an error and no documents."""
+    """The documents of one training sequence. An unreadable pack has an ``error`` instead."""
 
-    index: int  # position in the global order
-    records: Sequence[DocumentRecord] = ()  # the documents without ids and codes
+    index: int  # The pack's number in the global order.
+    records: Sequence[DocumentRecord] = ()  # The documents' metadata, without text ids and codes.
     segments: PackSegments = field(default_factory=partial(join_segments, ()))
     error: str | None = None
 
@@ -106,7 +107,8 @@ class Pack:
     def __repr__(self) -> str:
         tasks = Counter(record.task for record in self.records).most_common()
         counts = ", ".join(f"{count:,} {task}" for task, count in tasks)
-        return f"Pack {self.index}: {self.error or f'documents: {counts or 0}'}"
+        content = self.error or f"documents: {counts or 0}"
+        return f"Pack {self.index}: {content}"
 
 
 @dataclass(frozen=True, eq=False, repr=False)
@@ -118,16 +120,19 @@ class Packs:
 
     storage: Storage
     metadata: PackMetadata
-    folders: dict[str, IndexFile | ShardList]  # by their prefix, such as "" or "v-…/", in order
-    codebook: str = CODEBOOK  # path in the storage; the file may be missing
+    # The first index level of each folder, in pack order. Keys are prefixes such as "" or "v-…/".
+    # Appending packs to a table adds a folder.
+    folders: dict[str, IndexFile | ShardList]
+    codebook: str = CODEBOOK  # Path of the codebook in the storage. The file may be missing.
 
     @cached_property
     def shards(self) -> pa.Table:
         """One row per shard, with the schema `packing.index.SHARD_LIST`."""
-        return pa.concat_tables(
-            _with_folder(folder, top.rows if isinstance(top, ShardList) else list_shards(top.rows))
-            for folder, top in self.folders.items()
-        )
+        tables = []
+        for folder, index in self.folders.items():
+            rows = index.rows if isinstance(index, ShardList) else list_shards(index.rows)
+            tables.append(_with_folder(folder, rows))
+        return pa.concat_tables(tables)
 
     @cached_property
     def index(self) -> pa.Table:
@@ -135,7 +140,7 @@ class Packs:
         return pa.concat_tables(self.read_index())
 
     def read_index(self) -> Iterator[pa.Table]:
-        """Yield the rows of `index` file by file. Raises PackError."""
+        """Yield the pack index one file at a time. Raises PackError for an unreadable file."""
         pack = 0
         while pack < self.num_packs:
             folder, file = self._find(pack)
@@ -143,56 +148,69 @@ class Packs:
             pack += len(file.rows)
 
     def describe(self, i: int) -> dict[str, Any]:
-        """Return the row of pack ``i`` in `index`. Raises PackError."""
+        """Return the index row of pack ``i``. Raises PackError if the index is unreadable."""
         folder, file = self._find(i)
-        return dict(_with_folder(folder, file.rows.slice(i - file.first, 1)).to_pylist()[0])
+        row = file.rows.slice(i - file.first, 1)
+        return dict(_with_folder(folder, row).to_pylist()[0])
 
     def total(self, name: str) -> Any:
         """Return the sum of a column of `index` over all packs, such as ``num_tokens``."""
-        return sum(pc.sum(top.rows[name], min_count=0).as_py() for top in self.folders.values())
+        return sum(pc.sum(index.rows[name], min_count=0).as_py() for index in self.folders.values())
 
     def longest(self) -> tuple[int, int]:
-        """Return the number of the first pack with the most tokens, and its tokens."""
+        """Return the number and the token count of the longest pack (the first one, in a tie)."""
         tokens = self.shards["max_tokens"]
         row = pc.index(tokens, pc.max(tokens)).as_py()
         return self.shards["longest_pack"][row].as_py(), tokens[row].as_py()
 
-    def _find(self, i: int, missing: str = "") -> tuple[str, IndexFile]:
-        """Return the folder and the index of a pack. A ``missing`` shard reads it again."""
+    def _find(self, i: int, missing_shard: str = "") -> tuple[str, IndexFile]:
+        """Return the folder of pack ``i``, and the index file that lists the pack.
+
+        Pass the name of a shard that has disappeared as ``missing_shard`` to reread the index.
+        """
         number = bisect_right(self._starts, i) - 1
-        folder, top = self._numbered_folders[number]
-        if isinstance(top, IndexFile) and not missing:
-            return folder, top
-        name, packs = INDEX, range(*self._starts[number : number + 2])
+        folder, first_level = self._numbered_folders[number]
+        if isinstance(first_level, IndexFile) and not missing_shard:
+            return folder, first_level
+
+        name = INDEX
+        packs = range(self._starts[number], self._starts[number + 1])
         try:
-            name, packs = top.find(i) if isinstance(top, ShardList) else (name, packs)
-            return folder, self._read_file(f"{folder}{name}", packs, missing)
+            if isinstance(first_level, ShardList):
+                name, packs = first_level.find(i)
+            return folder, self._read_file(f"{folder}{name}", packs, missing_shard)
         except (PackError, OSError, ValueError, pa.ArrowException) as error:
             raise PackError(f"pack {i}: cannot read {folder}{name}: {error}") from None
 
     @cached_property
     def _starts(self) -> list[int]:
-        return [0, *accumulate(map(count_packs, self.folders.values()))]
+        """The number of the first pack in each folder, followed by the total number of packs."""
+        counts = [count_packs(index) for index in self.folders.values()]
+        return list(accumulate(counts, initial=0))
 
     @cached_property
     def _numbered_folders(self) -> list[tuple[str, IndexFile | ShardList]]:
+        """The items of ``folders`` as a list, for access by position."""
         return list(self.folders.items())
 
     @cached_property
     def _read_file(self) -> Callable[[str, range, str], IndexFile]:
+        """A function that reads index files, and caches the most recently used ones."""
         return lru_cache(CACHED_FILES)(partial(_read_index_file, self.storage))
 
     def __repr__(self) -> str:
-        counts = map(self.total, ("num_documents", "num_tokens"))
+        num_documents = self.total("num_documents")
+        num_tokens = self.total("num_tokens")
         metadata = self.metadata
         return (
             f"Packs in {self.storage.root}\n"
-            + "  {:,} packs, {:,} documents, {:,} tokens\n".format(len(self), *counts)
-            + f"  level {metadata.level}, up to {metadata.token_cap:,} tokens per pack, "
+            f"  {len(self):,} packs, {num_documents:,} documents, {num_tokens:,} tokens\n"
+            f"  level {metadata.level}, up to {metadata.token_cap:,} tokens per pack, "
             f"tokenizer {metadata.tokenizer_id}"
         )
 
     def __getstate__(self) -> dict[str, Any]:
+        """Pickle only the fields, and none of the cached properties."""
         return {field.name: getattr(self, field.name) for field in fields(self)}
 
     @property
@@ -214,46 +232,57 @@ def protect_loader_worker() -> None:
     A forked worker inherits the garbage of its parent, but not its threads. It hangs or crashes if
     it frees an object with threads, such as the process group of an earlier training run.
     """
-    loaders = sys.modules.get("torch.utils.data")
-    if loaders and loaders.get_worker_info():
+    torch_data = sys.modules.get("torch.utils.data")
+    if torch_data and torch_data.get_worker_info():
         _freeze_once(os.getpid())
 
 
 @cache
-def _freeze_once(process: int) -> None:
+def _freeze_once(process_id: int) -> None:
+    """Exempt all existing objects from garbage collection. The cache does this once per process."""
     gc.freeze()
 
 
 def open_packs(path: str | Path) -> Packs:
     """Open a folder of packs, or the current version of a pack table in a workspace.
 
-    The path of a file in the table's folder ``_pins`` opens the version that a run was trained on.
-    Reads only the metadata and the first level of the index. Raises PackError if they are missing,
-    unreadable or inconsistent, and ConfigError for invalid metadata.
+    Only the metadata and the first level of the index are read.
+
+    Args:
+        path: A local folder or an ``s3://`` prefix. The path of a file in a table's ``_pins``
+            folder opens the version that a run was trained on.
+
+    Raises:
+        PackError: The metadata or the index is missing, unreadable or inconsistent.
+        ConfigError: The metadata has invalid fields.
     """
     if not isinstance(path, str | os.PathLike) or str(path).endswith((".yaml", ".yml")):
         given = path if isinstance(path, str | os.PathLike) else f"the {type(path).__name__}"
         raise PackError(
             f"{given} is not a folder of packs: pass `nextscale.open(recipe).pack().packs`"
         )
+
     storage = Storage(os.fspath(path))
     record = COMPLETION
     table, has_pin, pin = storage.root.rpartition(f"/{PINS}/")
     if has_pin and pin.endswith(".json"):
         storage = Storage(table)
         record = f"{PINS}/{pin}"
+
     folders = [""]
     try:
         try:
             stored = _read(storage, METADATA)
         except FileNotFoundError:
+            # This may be a workspace table, whose record lists the folders with its packs.
             parts = json.loads(_read(storage, record))["parts"]
             folders = [f"{part['file'].rpartition('/')[0]}/" for part in parts]
             if len(folders) == 1:
-                storage, folders = Storage(storage.path(folders[0].rstrip("/"))), [""]
+                storage = Storage(storage.path(folders[0].rstrip("/")))
+                folders = [""]
             stored = _read(storage, f"{folders[-1]}{METADATA}")
         tree = json.loads(stored)
-        tops = _read_folders(storage, folders)
+        first_levels = _read_folders(storage, folders)
     except FileNotFoundError:
         raise PackError(
             f"{path} does not contain packs ({METADATA} or {INDEX} is missing): create them with "
@@ -261,9 +290,11 @@ def open_packs(path: str | Path) -> Packs:
         ) from None
     except PackError as error:
         raise PackError(f"{path}: {error}") from None
-    except (OSError, ValueError, pa.ArrowException) as error:  # raised for damaged Parquet or JSON
+    except (OSError, ValueError, pa.ArrowException) as error:  # The Parquet or JSON is damaged.
         raise PackError(f"{path}: metadata or index is damaged: {error}") from None
-    return Packs(storage, build(PackMetadata, tree, METADATA), tops, f"{folders[0]}{CODEBOOK}")
+
+    metadata = build(PackMetadata, tree, METADATA)
+    return Packs(storage, metadata, first_levels, codebook=f"{folders[0]}{CODEBOOK}")
 
 
 def read_pack(packs: Packs, i: int) -> Pack:
@@ -279,26 +310,32 @@ def fetch_pack(packs: Packs, i: int) -> bytes:
     """
     if not 0 <= i < packs.num_packs:
         raise IndexError(f"pack {i} does not exist: there are {packs.num_packs} packs")
+
     entry = _find_entry(packs, i)
     while True:
         try:
-            return _fetch(packs.storage, i, *entry)
+            return _fetch(packs.storage, i, entry)
         except FileNotFoundError:
-            # `nextscale forget` may have written the shard again, under another name.
-            missing, entry = entry, _find_entry(packs, i, entry.shard)
-            if entry == missing:
+            # A takedown (`nextscale forget`) may have rewritten the shard under another name.
+            old_entry = entry
+            entry = _find_entry(packs, i, missing_shard=entry.shard)
+            if entry == old_entry:
                 problem = f"the shard is missing from {packs.storage.root}"
                 raise PackError(f"shard {entry.shard}, pack {i}: {problem}") from None
 
 
-def _find_entry(packs: Packs, i: int, missing: str = "") -> PackLocation:
-    folder, file = packs._find(i, missing)
+def _find_entry(packs: Packs, i: int, missing_shard: str = "") -> PackLocation:
+    """Return the location of pack ``i`` in the storage. A ``missing_shard`` rereads the index."""
+    folder, file = packs._find(i, missing_shard)
     entry = file.entry(i)
     return entry._replace(shard=f"{folder}{entry.shard}") if folder else entry
 
 
-def _read_index_file(storage: Storage, path: str, packs: range, missing: str) -> IndexFile:
-    """Read the index of these packs. ``missing`` only makes a cache read the file again."""
+def _read_index_file(storage: Storage, path: str, packs: range, missing_shard: str) -> IndexFile:
+    """Read an index file, and raise ValueError unless it lists exactly ``packs``.
+
+    ``missing_shard`` is only part of the caller's cache key, so that a new value forces a new read.
+    """
     file = parse_index_file(_read(storage, path), packs.start)
     if len(file.rows) != len(packs):
         raise ValueError(f"it lists {len(file.rows)} packs instead of {len(packs)}")
@@ -306,30 +343,36 @@ def _read_index_file(storage: Storage, path: str, packs: range, missing: str) ->
 
 
 def _read_folders(storage: Storage, folders: Sequence[str]) -> dict[str, IndexFile | ShardList]:
-    """Read the first level of each folder's index. Raises as `_read` and `parse_index_file`."""
-    tops: dict[str, IndexFile | ShardList] = {}
+    """Read the first index level of each folder, and check that their packs are consecutive."""
+    first_levels: dict[str, IndexFile | ShardList] = {}
     first = 0
     for folder in folders:
         try:
-            tops[folder] = parse_index_file(_read(storage, f"{folder}{INDEX}"), first)
+            first_levels[folder] = parse_index_file(_read(storage, f"{folder}{INDEX}"), first)
         except FileNotFoundError:
-            tops[folder] = parse_shard_list(_read(storage, f"{folder}{SHARD_LIST_FILE}"), first)
-        first += count_packs(tops[folder])
-    return tops
+            first_levels[folder] = parse_shard_list(
+                _read(storage, f"{folder}{SHARD_LIST_FILE}"), first
+            )
+        first += count_packs(first_levels[folder])
+    return first_levels
 
 
 def _with_folder(folder: str, rows: pa.Table) -> pa.Table:
-    """Return rows whose shards are paths in the storage of the packs."""
+    """Prefix the ``shard`` column with ``folder``, which turns file names into storage paths."""
     if not folder:
         return rows
     shards = pc.binary_join_element_wise(folder, rows["shard"], "")
     return rows.set_column(rows.column_names.index("shard"), "shard", shards)
 
 
-def _fetch(storage: Storage, i: int, shard: str, offset: int, length: int, checksum: str) -> bytes:
-    """Return the bytes of pack ``i``. Raises FileNotFoundError and PackError."""
-    is_possible = 0 <= offset <= MAX_SHARD_BYTES and 0 < length <= MAX_PACK_BYTES
-    if not SHARD_NAME.fullmatch(shard) or not is_possible:
+def _fetch(storage: Storage, i: int, location: PackLocation) -> bytes:
+    """Read the bytes of pack ``i`` from its shard, and verify their length and checksum.
+
+    Raises FileNotFoundError for a missing shard, and PackError for any other problem.
+    """
+    shard, offset, length, checksum = location
+    is_valid_range = 0 <= offset <= MAX_SHARD_BYTES and 0 < length <= MAX_PACK_BYTES
+    if not SHARD_NAME.fullmatch(shard) or not is_valid_range:
         raise PackError(
             f"shard {shard}, pack {i}: invalid index entry with {length} bytes at offset {offset}"
         )
@@ -350,7 +393,8 @@ def _fetch(storage: Storage, i: int, shard: str, offset: int, length: int, check
 def decode_pack(packs: Packs, i: int, data: bytes) -> Pack:
     """Decode pack ``i`` from its bytes. Raises PackError if they are inconsistent."""
     try:
-        return Pack(i, *decode_members(split_members(data, i)))
+        records, segments = decode_members(split_members(data, i))
+        return Pack(i, records, segments)
     except ValueError as error:
         raise PackError(f"shard {packs.describe(i)['shard']}, pack {i}: {error}") from None
 
@@ -362,7 +406,11 @@ def _read(
     length: int = 0,
     find_problem: Callable[[bytes], str] = lambda _: "",
 ) -> bytes:
-    """Read bytes, with retries. Raises FileNotFoundError and PackError."""
+    """Read a file or a byte range, and retry with exponential backoff.
+
+    ``find_problem`` validates the bytes, and returns an error message or "". Raises
+    FileNotFoundError for a missing file, and PackError if no attempt gives valid bytes.
+    """
     problem = ""
     for attempt in range(ATTEMPTS):
         if attempt:
@@ -371,15 +419,16 @@ def _read(
             data = storage.read(name, offset, length, timeout_s=ATTEMPT_S)
         except FileNotFoundError:
             raise
-        except NotADirectoryError as error:  # the parent is a file
+        except NotADirectoryError as error:  # A parent in the path is a file.
             raise FileNotFoundError(*error.args) from None
         except client_errors(storage.root) as error:
             reason = " ".join(str(error).split()) or f"no complete response in {ATTEMPT_S:g} s"
             problem = f"the store failed ({type(error).__name__}: {reason})"
             continue
+
         problem = find_problem(data)
         if not problem:
             return data
         if storage.is_local:
-            break
+            break  # A local disk would return the same bytes again.
     raise PackError(problem)

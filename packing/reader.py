@@ -30,22 +30,32 @@ from nextscale.packing.packs import Pack, Packs, decode_pack, fetch_pack, protec
 if TYPE_CHECKING or find_spec("torch"):
     import torch
     from torch.utils.data import IterableDataset, get_worker_info
-else:  # the stream is a plain iterable
+else:  # Without PyTorch, the stream is a plain iterable.
     from collections.abc import Iterable as IterableDataset
 
-    torch, get_worker_info = None, lambda: None
+    torch = None
+
+    def get_worker_info():
+        """Return None, because there are no loader workers without PyTorch."""
+        return
+
 
 _MAX_EPOCHS = 1 << 31
-_NUMBERS_AT_ONCE = 1 << 16
+_NUMBERS_AT_ONCE = 1 << 16  # Pack numbers are computed in chunks of this size, to bound memory.
+
+# The two slots of `PackStream._progress`. The first holds the key of the last finished pass and the
+# next epoch, as `pass_key * _MAX_EPOCHS + epoch`. The second is 1 if loader workers read the packs.
+_PASS_AND_EPOCH = 0
+_HAS_WORKERS = 1
 
 
 class _Position(NamedTuple):
     """The position of a rank, or of one loader worker of a rank."""
 
     epoch: int
-    packs_consumed: int  # in the complete steps of this epoch
-    epoch_size: int  # number of packs when this epoch began
-    micro_step: int = 0  # the next one of the current step
+    packs_consumed: int  # Packs that all ranks have read in the complete steps of this epoch.
+    epoch_size: int  # Number of packs when this epoch began.
+    micro_step: int = 0  # The next micro-step within the current step.
 
 
 class PackStream(IterableDataset[Pack]):
@@ -75,14 +85,22 @@ class PackStream(IterableDataset[Pack]):
     ) -> None:
         """Create a stream that starts after ``packs_consumed`` packs of an ``epoch``.
 
-        The order depends on ``seed`` and the epoch. If packs were appended during the epoch, set
-        ``epoch_size`` to their number at its start.
+        Args:
+            packs: The result of `open_packs`.
+            rank: The data-parallel rank of this process, from 0.
+            num_ranks: The number of data-parallel ranks.
+            micro_steps: The number of packs that each rank reads per optimizer step.
+            epoch: The epoch to start in, from 0.
+            packs_consumed: The number of packs that all ranks together have read in this epoch.
+            epoch_size: The number of packs when the epoch began, if more were appended since.
+            seed: Determines the order of the packs, together with the epoch.
+            on_error: What happens at a damaged pack. "raise" raises PackError. "skip" yields an
+                empty Pack with its ``error``, so that all ranks have equally many micro-steps.
+            prefetch: The number of packs to read ahead, each in its own thread. The default is 2
+                for a remote store, and 0 for a local folder, where threads cost more than reading.
 
-        For a damaged pack, ``on_error="raise"`` raises PackError, and ``"skip"`` yields an empty
-        Pack with its ``error``, so that all ranks have the same number of micro-steps. ``prefetch``
-        packs are read ahead, each in its own thread. The default is 2 for a remote store and 0 for
-        a local folder, where threads take more time than reading. Raises ValueError for invalid
-        arguments.
+        Raises:
+            ValueError: An argument is out of range, or the packs do not fill one step.
         """
         super().__init__()
         if num_ranks < 1 or micro_steps < 1 or not 0 <= rank < num_ranks:
@@ -90,7 +108,7 @@ class PackStream(IterableDataset[Pack]):
                 f"rank is {rank}, num_ranks is {num_ranks} and micro_steps is {micro_steps}: use "
                 "1 or more ranks and micro-steps, and a rank from 0 to num_ranks - 1"
             )
-        if packs.num_packs < num_ranks * micro_steps:  # every epoch would be empty
+        if packs.num_packs < num_ranks * micro_steps:  # Every epoch would be empty.
             raise ValueError(
                 f"{packs.num_packs} packs do not fill a step of {num_ranks} ranks and "
                 f"{micro_steps} micro-steps: use fewer of them, or smaller packs"
@@ -99,7 +117,8 @@ class PackStream(IterableDataset[Pack]):
             raise ValueError(f"epoch is {epoch}: use 0 or more")
         if not 0 <= packs_consumed <= packs.num_packs:
             raise ValueError(f"packs_consumed is {packs_consumed}: use 0 to {packs.num_packs}")
-        epoch_size = packs.num_packs if epoch_size is None else epoch_size
+        if epoch_size is None:
+            epoch_size = packs.num_packs
         if not 1 <= epoch_size <= packs.num_packs:
             raise ValueError(f"epoch_size is {epoch_size}: use 1 to {packs.num_packs}")
         if on_error not in ("raise", "skip"):
@@ -108,13 +127,18 @@ class PackStream(IterableDataset[Pack]):
             prefetch = 0 if packs.storage.is_local else 2
         if prefetch < 0:
             raise ValueError(f"prefetch is {prefetch}: use 0 or more")
-        self.packs, self.seed = packs, seed
-        self.rank, self.num_ranks, self.micro_steps = rank, num_ranks, micro_steps
-        self.on_error, self.prefetch = on_error, prefetch
+
+        self.packs = packs
+        self.seed = seed
+        self.rank = rank
+        self.num_ranks = num_ranks
+        self.micro_steps = micro_steps
+        self.on_error = on_error
+        self.prefetch = prefetch
         self._start = self._position = _Position(epoch, packs_consumed, epoch_size)
         self._num_passes = 0
-        # [last complete pass and next epoch as one number, whether loader workers read the packs].
-        # Workers have repeats of the stream, but share this memory.
+
+        # Loader workers get copies of the stream, so they report their progress in shared memory.
         self._progress: Any = np.array([epoch, 0])
         if torch is not None:
             self._progress = torch.from_numpy(self._progress)
@@ -155,92 +179,123 @@ class PackStream(IterableDataset[Pack]):
         It does not depend on the rank. Raises RuntimeError if the workers of another loader read
         the packs, because this process does not know their position.
         """
-        if self._progress[1] and get_worker_info() is None:
+        if self._progress[_HAS_WORKERS] and get_worker_info() is None:
             raise RuntimeError(
                 "loader workers read the packs: use torchdata's StatefulDataLoader and its state, "
                 "or count `packs_consumed`"
             )
-        split = {"num_ranks": self.num_ranks, "micro_steps": self.micro_steps, "seed": self.seed}
-        return self._position._asdict() | split
+        settings = {"num_ranks": self.num_ranks, "micro_steps": self.micro_steps, "seed": self.seed}
+        return self._position._asdict() | settings
 
     def load_state_dict(self, state: dict[str, int]) -> None:
-        """Start the next pass at a position. Raises ValueError for other ranks or seeds."""
+        """Start the next pass at the position that `state_dict` returned.
+
+        Raises:
+            ValueError: The state has a different seed, or number of ranks or micro-steps.
+        """
         position = dict(state)
-        saved = position.pop("num_ranks"), position.pop("micro_steps")
-        if saved != (self.num_ranks, self.micro_steps):
+        num_ranks = position.pop("num_ranks")
+        micro_steps = position.pop("micro_steps")
+        if num_ranks != self.num_ranks or micro_steps != self.micro_steps:
             raise ValueError(
-                f"the state was saved with {saved[0]} ranks and {saved[1]} micro-steps, but the "
-                f"stream has {self.num_ranks} and {self.micro_steps}: create the stream with "
+                f"the state was saved with {num_ranks} ranks and {micro_steps} micro-steps, but "
+                f"the stream has {self.num_ranks} and {self.micro_steps}: create the stream with "
                 "`epoch` and `packs_consumed`, which are valid for any number of ranks"
             )
-        if (seed := position.pop("seed")) != self.seed:
+        seed = position.pop("seed")
+        if seed != self.seed:
             raise ValueError(f"seed is {self.seed}, but the state was saved with {seed}: use that")
+
         self._start = self._position = _Position(**position)
-        self._progress[0] = self._start.epoch
+        self._progress[_PASS_AND_EPOCH] = self._start.epoch
 
     def pack_numbers(self) -> list[int]:
         """Return the numbers of this rank's packs in the current or next pass."""
         return list(self.iter_pack_numbers())
 
     def iter_pack_numbers(self) -> Iterator[int]:
-        """Yield the `pack_numbers`, with constant memory."""
+        """Yield the numbers of this rank's packs in the current or next pass, lazily."""
         start = self._find_start()
         return self._numbers_at(start, range(start.micro_step, len(self)))
 
     def _numbers_at(self, start: _Position, micro_steps: range) -> Iterator[int]:
+        """Yield the pack number that this rank reads in each micro-step, counted from ``start``."""
         for first in range(0, len(micro_steps), _NUMBERS_AT_ONCE):
             steps = np.array(micro_steps[first : first + _NUMBERS_AT_ONCE], np.int64)
             positions = start.packs_consumed + steps * self.num_ranks + self.rank
             yield from packs_at(positions, start.epoch_size, start.epoch, self.seed).tolist()
 
     def _count_steps(self, packs_consumed: int) -> int:
+        """Return the number of complete steps that remain in an epoch after ``packs_consumed``."""
         return max(0, self.packs.num_packs - packs_consumed) // self.packs_per_step
 
     def _find_start(self, pass_key: int = 0) -> _Position:
-        """Return the start of a pass, given its key, or of the next pass."""
-        finished_pass, epoch = divmod(int(self._progress[0]), _MAX_EPOCHS)
-        if finished_pass == pass_key != 0:
-            epoch -= 1  # another worker has finished this pass before this worker started
-        is_first = epoch == self._start.epoch
-        return self._start if is_first else _Position(epoch, 0, self.packs.num_packs)
+        """Return the position at which a pass over the stream starts.
+
+        ``pass_key`` identifies a running pass in all loader workers. 0 stands for the next pass.
+        """
+        finished_pass, epoch = divmod(int(self._progress[_PASS_AND_EPOCH]), _MAX_EPOCHS)
+        if pass_key != 0 and finished_pass == pass_key:
+            epoch -= 1  # Another worker finished this pass before this worker started.
+        if epoch == self._start.epoch:
+            return self._start
+        return _Position(epoch, packs_consumed=0, epoch_size=self.packs.num_packs)
 
     def __iter__(self) -> Iterator[Pack]:
+        """Yield the packs of this rank, or of this loader worker, up to the end of the epoch."""
         protect_loader_worker()
         worker = get_worker_info()
-        first, stride, packs, seed = 0, 1, self.packs, 0
+        worker_id = 0
+        num_workers = 1
+        packs = self.packs
+        loader_seed = 0
         if worker is not None:
             # The loader takes packs from its W workers in turn, so each yields every W-th pack.
-            first, stride = worker.id, worker.num_workers
+            worker_id = worker.id
+            num_workers = worker.num_workers
             # A forked worker cannot share the storage client of its parent.
             packs = replace(packs, storage=Storage(packs.storage.root))
-            seed = worker.seed - worker.id  # the loader draws it for each pass
-        self._progress[1] = worker is not None
+            loader_seed = worker.seed - worker.id  # The loader draws this for each pass.
+        self._progress[_HAS_WORKERS] = worker is not None
+
+        # All workers compute the same key, from which they can see that their pass has ended.
         self._num_passes += 1
-        pass_key = 1 + hash((seed, self._num_passes)) % (_MAX_EPOCHS - 1)
+        pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
         start = self._position = self._find_start(pass_key)
         end = self._count_steps(start.packs_consumed) * self.micro_steps
-        last = start.micro_step - 1
-        micro_steps = range(start.micro_step + first, end, stride)
+        last_read = start.micro_step - 1
+        micro_steps = range(start.micro_step + worker_id, end, num_workers)
         numbers = self._numbers_at(start, micro_steps)
         loaded = read_ahead(packs, numbers, self.prefetch, self.on_error)
         # No pack grows beyond the longest one, for which a trainer has checked its memory.
         max_tokens = packs.longest()[1] if start.epoch else 0
+
         try:
-            for last, pack in zip(micro_steps, loaded, strict=True):
-                steps, micro_step = divmod(last - first + stride, self.micro_steps)
+            for last_read, pack in zip(micro_steps, loaded, strict=True):
+                # Record the position at which all workers have yielded as many packs as this one.
+                num_read = last_read - worker_id + num_workers
+                steps, micro_step = divmod(num_read, self.micro_steps)
                 consumed = start.packs_consumed + steps * self.packs_per_step
                 self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
                 yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
-        finally:  # also if the caller stops after the last pack
-            if last == end - 1:
+        finally:  # The epoch also ends if the caller stops right after the last pack.
+            if last_read == end - 1:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)
-                self._progress[0] = pass_key * _MAX_EPOCHS + start.epoch + 1
+                self._progress[_PASS_AND_EPOCH] = pass_key * _MAX_EPOCHS + start.epoch + 1
 
 
 def read_ahead(
     packs: Packs, numbers: Iterable[int], prefetch: int, on_error: str = "raise"
 ) -> Iterator[Pack]:
-    """Yield the packs with these numbers. The other arguments are those of `PackStream`."""
+    """Yield packs in the given order, while threads fetch the following ones.
+
+    Args:
+        packs: The result of `open_packs`.
+        numbers: The numbers of the packs to read.
+        prefetch: The number of packs to fetch ahead. 0 uses no threads.
+        on_error: For a damaged pack, "raise" raises PackError, and "skip" yields an empty Pack
+            with its ``error``.
+    """
 
     def decode(i: int, fetch: Callable[[], bytes]) -> Pack:
         try:
@@ -253,6 +308,7 @@ def read_ahead(
     if not prefetch:
         yield from (decode(i, partial(fetch_pack, packs, i)) for i in numbers)
         return
+
     # Threads only fetch and hash. Decoding holds the GIL, so it would not benefit from them.
     pending: deque[tuple[int, Future[bytes]]] = deque()
     with ThreadPoolExecutor(prefetch) as pool:
@@ -260,9 +316,9 @@ def read_ahead(
             for i in numbers:
                 pending.append((i, pool.submit(fetch_pack, packs, i)))
                 if len(pending) > prefetch:
-                    oldest, data = pending.popleft()
-                    yield decode(oldest, data.result)
-            yield from (decode(i, data.result) for i, data in pending)
-        finally:  # also if the caller stops iterating early
+                    oldest, future = pending.popleft()
+                    yield decode(oldest, future.result)
+            yield from (decode(i, future.result) for i, future in pending)
+        finally:  # The caller may stop iterating early.
             for _, future in pending:
                 future.cancel()

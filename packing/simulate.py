@@ -32,7 +32,7 @@ Barrier = Literal["step", "micro_step"]
 
 @dataclass(frozen=True, eq=False)
 class Lengths:
-    """Counts of documents to pack, each array [documents]."""
+    """The tokens, targets and attended pairs of documents, with one value per document."""
 
     num_tokens: Int64
     num_loss: Int64
@@ -42,22 +42,23 @@ class Lengths:
         return len(self.num_tokens)
 
     def take(self, rows: Int64) -> "Lengths":
+        """Return the counts of the documents at the indices ``rows``."""
         return Lengths(self.num_tokens[rows], self.num_loss[rows], self.num_pairs[rows])
 
 
 @dataclass(frozen=True, eq=False)
 class PackStatistics:
-    """Statistics of packs in their order, each array [packs]."""
+    """Statistics of a plan. Each array has one value per pack, in pack order."""
 
     packing: Packing
-    lower_bound: int  # on the number of packs
-    left_out: dict[str, int]  # number of rejected documents by reason
+    lower_bound: int  # The number of packs that any algorithm needs at least.
+    left_out: dict[str, int]  # Number of rejected documents, by reason.
     num_documents: Int64
-    num_tokens: Int64  # without padding
-    padded_tokens: Int64  # with padding, which determines the memory
-    document_cost: Float64  # of all documents, without padding
-    max_document_cost: Float64  # of a single document
-    cost: Float64  # with padding
+    num_tokens: Int64  # Tokens without padding.
+    padded_tokens: Int64  # Tokens with padding, which determine the memory.
+    document_cost: Float64  # Total cost of the pack's documents, without padding.
+    max_document_cost: Float64  # Cost of the pack's most expensive document.
+    cost: Float64  # Cost of the pack, with padding.
 
     @property
     def num_packs(self) -> int:
@@ -65,12 +66,12 @@ class PackStatistics:
 
     @property
     def imbalance(self) -> float:
-        """Maximum over mean cost of a pack."""
+        """The cost of the most expensive pack, divided by the mean cost."""
         return float(self.cost.max() / self.cost.mean())
 
     @property
     def fill(self) -> float:
-        """Share of tokens that are not padding."""
+        """The fraction of tokens that are not padding."""
         return int(self.num_tokens.sum()) / int(self.padded_tokens.sum())
 
 
@@ -79,11 +80,11 @@ class Simulation:
     """The simulated complete steps of a plan. Costs are in the unit of the cost model."""
 
     num_ranks: int
-    rank_cost: Float64  # [steps, ranks]
-    step_cost: Float64  # [steps]: until the last rank has finished
-    num_tokens: int  # without padding
-    document_cost: float  # of all documents, without padding
-    max_document_cost: float  # of a single document
+    rank_cost: Float64  # Work of each rank in each step, [steps, ranks].
+    step_cost: Float64  # Duration of each step, until its last rank has finished.
+    num_tokens: int  # Tokens in all steps, without padding.
+    document_cost: float  # Total cost of all documents, without padding.
+    max_document_cost: float  # Cost of the most expensive document.
 
     @property
     def throughput(self) -> float:
@@ -92,20 +93,21 @@ class Simulation:
 
     @property
     def imbalance(self) -> float:
-        """Time of all steps over the time with evenly loaded ranks; 1 is perfect."""
+        """The total time, divided by the time with evenly loaded ranks. 1 is perfect."""
         return float(self.step_cost.sum() / self.rank_cost.mean(axis=1).sum())
 
     @property
     def efficiency(self) -> float:
-        """Lower bound on the time of any schedule over the time of all steps; 1 is perfect."""
+        """A lower bound on the time of any schedule, divided by the total time. 1 is perfect."""
         bound = max(self.document_cost / self.num_ranks, self.max_document_cost)
         return bound / float(self.step_cost.sum())
 
     @property
     def shares(self) -> tuple[float, float, float]:
-        """Shares of the ranks' time for documents, padding and waiting."""
+        """The fractions of the ranks' time that go to documents, padding and waiting."""
         total = self.num_ranks * float(self.step_cost.sum())
-        documents, busy = self.document_cost / total, float(self.rank_cost.sum()) / total
+        documents = self.document_cost / total
+        busy = float(self.rank_cost.sum()) / total
         return documents, busy - documents, 1 - busy
 
 
@@ -117,8 +119,14 @@ def pack_lengths(
 ) -> PackStatistics:
     """Pack documents as `packing.plan.plan_windows` does, and return the statistics of the packs.
 
-    The packs have the same maximum cost with and without the ``excluded`` documents. Raises
-    ValueError if no document fits into a pack.
+    Args:
+        lengths: The counts of the documents.
+        packing: The strategy and its limits.
+        coefficients: The cost model.
+        excluded: A mask of documents to leave out. They still count for the cost budget of a pack.
+
+    Raises:
+        ValueError: No document fits into a pack.
     """
     pack, documents, summary = plan_lengths(lengths, packing, coefficients, excluded)
     packed = lengths.take(documents)
@@ -128,7 +136,7 @@ def pack_lengths(
 def find_rejected(
     lengths: Lengths, packing: Packing, coefficients: Coefficients
 ) -> NDArray[np.bool_]:
-    """Return for each document whether it does not fit into a pack."""
+    """Return a mask of the documents that are too long or too expensive for a pack."""
     tokens = lengths.num_tokens
     costs = cost(tokens, lengths.num_loss, lengths.num_pairs, coefficients)
     budget = default_budget(tokens, costs, packing)
@@ -141,10 +149,19 @@ def plan_lengths(
     coefficients: Coefficients,
     excluded: NDArray[np.bool_] | None = None,
 ) -> tuple[Int64, Int64, PlanSummary]:
-    """Return the packs and the indices of all packed documents, and the summary of the plan.
+    """Shuffle documents, of which only the counts are known, and assign them to packs.
 
-    The order of documents is random and depends on ``packing.seed``. Raises ValueError if no
-    document fits into a pack.
+    Args:
+        lengths: The counts of the documents.
+        packing: The strategy, its limits and the seed of the shuffle.
+        coefficients: The cost model.
+        excluded: A mask of documents to leave out. They still count for the cost budget of a pack.
+
+    Returns:
+        The pack of each packed document, its index in ``lengths``, and the summary of the plan.
+
+    Raises:
+        ValueError: No document fits into a pack.
     """
     order = np.random.default_rng(packing.seed).permutation(len(lengths))
     tokens = lengths.num_tokens[order]
@@ -158,12 +175,19 @@ def plan_lengths(
             "cost": costs,
         }
     )
+
     codes = rejection_codes(tokens, costs, packing.token_cap, budget)
     summary = PlanSummary(packing, budget)
     reasons, counts = np.unique(codes[codes > 0], return_counts=True)
-    summary.rejected = {REASONS[i]: int(n) for i, n in zip(reasons, counts, strict=True)}
-    is_packed = codes == 0 if excluded is None else (codes == 0) & ~excluded[order]
-    packs, documents = [], []
+    summary.rejected = {
+        REASONS[code]: int(count) for code, count in zip(reasons, counts, strict=True)
+    }
+    is_packed = codes == 0
+    if excluded is not None:
+        is_packed &= ~excluded[order]
+
+    packs = []
+    documents = []
     for table in plan_windows([rows.filter(pa.array(is_packed))], packing, budget):
         summary.add(table)
         packs.append(table["pack"].to_numpy())
@@ -183,22 +207,35 @@ def sum_packs(
     lower_bound: int,
     left_out: dict[str, int],
 ) -> PackStatistics:
-    """Return the statistics of packs from 0, where ``pack[i]`` is the pack of document i.
+    """Add up the counts and costs of documents by pack, including the cost of padding.
 
-    ``fixed_length`` also computes the linear layers for padding. ``batch_padding`` also computes
-    causal attention over the padded length of each document. The head only runs on targets.
+    With ``fixed_length``, padding passes through the linear layers. With ``batch_padding``, causal
+    attention also covers the padded length of each document. The head only runs on targets.
+
+    Args:
+        pack: The pack of each document, numbered from 0.
+        lengths: The counts of the same documents.
+        packing: The strategy, which determines the padding.
+        coefficients: The cost model.
+        lower_bound: The lower bound on the number of packs, which is copied to the result.
+        left_out: The number of rejected documents by reason, which is copied to the result.
     """
+
+    def sum_by_pack(counts: Int64) -> Int64:
+        return np.bincount(pack, weights=counts).astype(np.int64)  # Sums below 2^53 are exact.
+
     num_documents = np.bincount(pack)
-    tokens, loss, pairs = (
-        np.bincount(pack, counts).astype(np.int64)  # exact, because sums are below 2^53
-        for counts in (lengths.num_tokens, lengths.num_loss, lengths.num_pairs)
-    )
+    tokens = sum_by_pack(lengths.num_tokens)
+    loss = sum_by_pack(lengths.num_loss)
+    pairs = sum_by_pack(lengths.num_pairs)
+
     longest = np.zeros(len(num_documents), np.int64)
     np.maximum.at(longest, pack, lengths.num_tokens)
     padded = padded_tokens(packing, num_documents, tokens, longest)
     executed_pairs = pairs
     if packing.strategy == "batch_padding":
         executed_pairs = num_documents * (longest * (longest + 1) // 2)
+
     costs = cost(lengths.num_tokens, lengths.num_loss, lengths.num_pairs, coefficients)
     max_document_cost = np.zeros(len(num_documents))
     np.maximum.at(max_document_cost, pack, costs)
@@ -218,11 +255,17 @@ def sum_packs(
 def simulate(
     packed: PackStatistics, *, num_ranks: int, micro_steps: int = 1, barrier: Barrier = "step"
 ) -> Simulation:
-    """Run packs in the order in which `packing.reader` distributes them.
+    """Simulate training steps, with packs distributed to the ranks as in `packing.reader`.
 
-    With ZeRO-1 and 2, ranks wait for each other once per ``step``. With ZeRO-3, every layer gathers
-    its weights, so they wait in every ``micro_step``. Raises ValueError if the packs do not fill a
-    step.
+    Args:
+        packed: The packs in their order.
+        num_ranks: The number of data-parallel ranks.
+        micro_steps: The number of packs per rank and step.
+        barrier: When ranks wait for each other. With ZeRO-1 and 2, they wait once per "step". With
+            ZeRO-3, every layer gathers its weights, so they wait in every "micro_step".
+
+    Raises:
+        ValueError: The packs do not fill a step.
     """
     by_step = split_into_steps(packed.cost, num_ranks, micro_steps)
     num_used = by_step.size
@@ -239,7 +282,7 @@ def simulate(
 
 
 def split_into_steps(values: NDArray, num_ranks: int, micro_steps: int) -> NDArray:
-    """Return the values of packs as [steps, micro_steps, ranks], without an incomplete last step.
+    """Reshape one value per pack to [steps, micro_steps, ranks], dropping an incomplete last step.
 
     Raises ValueError if the packs do not fill a step.
     """

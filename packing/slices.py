@@ -28,11 +28,12 @@ EDITS = ("edit", "subject")
 """Tasks whose instructions follow the images to which they refer."""
 
 CANNOT_BE_CUT = "cannot_be_cut"
-"""Reason for a document with images that does not fit into a pack, and needs all its segments."""
+"""The rejection reason for an oversized document with images that needs all its segments."""
+_CANNOT_BE_CUT_CODE = len(REASONS)  # This follows the codes that `rejection_codes` returns.
 
 COUNTS = Counts._fields
 COLUMNS = ["doc_id", "task", *COUNTS, *SEGMENT_COLUMNS, CHOICE_COLUMN]
-"""Parquet columns of the tokens that `slice_documents` needs, without the codes."""
+"""The Parquet columns of a tokens table that `slice_documents` needs. They exclude the codes."""
 
 SLICES = make_schema(
     ("row", pa.int64()),
@@ -48,15 +49,19 @@ SLICES = make_schema(
 
 @dataclass(frozen=True, kw_only=True)
 class Slicing:
-    """Which documents are packed in part."""
+    """When a document is packed without its prompt, or cut into pieces."""
 
-    drop_captions: float = 0.1  # share of repeats that lose their prompt or their instructions
-    split_at_images: bool = False  # cut videos and web pages that do not fit into a pack
-    seed: int = 0  # for drop_captions
+    # Probability, from 0 to 1, that a document is packed without its prompt or its editing
+    # instructions. This trains the model for classifier-free guidance.
+    drop_captions: float = 0.1
+    # Whether to cut videos and web pages that are too long for a pack into pieces, after images.
+    # Otherwise, they are left out.
+    split_at_images: bool = False
+    seed: int = 0  # Seed for choosing the documents that lose their prompt.
 
     def __post_init__(self) -> None:
-        if not 0 <= self.drop_captions <= 1:  # also rejects NaN
-            raise ConfigError(f"drop_captions is {self.drop_captions}: use a share from 0 to 1")
+        if not 0 <= self.drop_captions <= 1:  # This also rejects NaN.
+            raise ConfigError(f"drop_captions is {self.drop_captions}: use a fraction from 0 to 1")
 
 
 def slice_documents(
@@ -69,27 +74,44 @@ def slice_documents(
     *,
     first_repeat: ArrayLike = 0,
 ) -> pa.Table:
-    """Return the slices of a tokens table with the schema `SLICES`, by row, repeat and piece.
+    """Decide for each repeat of each document which of its segments are packed.
 
-    ``tokens`` needs the columns that Parquet returns for `COLUMNS`. ``repeats`` is the number of
-    repeats of each row; it must be 0 for failed rows. Repeats are numbered from ``first_repeat``. A
-    document above ``token_cap`` or ``budget`` that is not cut is one slice with a ``reason``.
+    Segments are only inspected for rows that lose a prompt or do not fit into a pack.
 
-    Only rows that lose a prompt or do not fit into a pack have their segments inspected. Raises
-    ValueError for a row without segments, and if inspected segments do not match the row's counts.
+    Args:
+        tokens: Rows of a tokens table, with at least `COLUMNS`.
+        repeats: How often each row is used, or one number for all. It must be 0 for failed rows.
+        slicing: The settings for dropping prompts and cutting documents.
+        token_cap: The maximum number of tokens in a pack.
+        budget: The maximum cost of a pack.
+        coefficients: The cost model.
+        first_repeat: The number of each row's first repeat, or one number for all.
+
+    Returns:
+        A table with the schema `SLICES`, ordered by row, repeat and piece. An oversized document
+        that is not cut has one slice with a ``reason``.
+
+    Raises:
+        ValueError: A row has no segments, or its inspected segments do not match its counts.
     """
+    # From here on, arrays have one element per repeat, and `row` leads back to the document.
     num_repeats = np.broadcast_to(np.asarray(repeats, np.int64), len(tokens))
     row = np.repeat(np.arange(len(tokens)), num_repeats)
     repeat = np.arange(len(row)) - np.repeat(np.cumsum(num_repeats) - num_repeats, num_repeats)
     repeat += np.broadcast_to(np.asarray(first_repeat, np.int64), len(tokens))[row]
     segments = tokens["segments"].combine_chunks()
-    if (num_repeats[segments.is_null().to_numpy(zero_copy_only=False)] > 0).any():
+    has_failed = segments.is_null().to_numpy(zero_copy_only=False)
+    if (num_repeats[has_failed] > 0).any():
         raise ValueError("a row of tokens has no segments: exclude failed documents")
-    if has_choices(tokens):  # the repeats of a document have different lengths
+
+    # Repeats with different captions differ in length, so each becomes a row of its own.
+    if has_choices(tokens):
         chosen = _with_counts(choose_texts(tokens.take(pa.array(row)), repeat))
-        limits = token_cap, budget, coefficients
-        slices = slice_documents(chosen, 1, slicing, *limits, first_repeat=repeat)
+        slices = slice_documents(
+            chosen, 1, slicing, token_cap, budget, coefficients, first_repeat=repeat
+        )
         return slices.set_column(0, "row", pa.array(row[slices["row"].to_numpy()]))
+
     row_counts = np.stack(
         [pc.fill_null(tokens[name], 0).to_numpy().astype(np.int64) for name in COUNTS], axis=1
     )
@@ -102,62 +124,82 @@ def slice_documents(
     loses_caption = _sample_caption_drops(tokens, row, repeat, slicing) & (rejections == 0)
     is_inspected = loses_caption | (rejections > 0)
     loses_text = loses_caption & _is_task(tokens, EDITS)[row]
-    # Repeats with and without instructions have different measures.
-    inspected, place = np.unique((2 * row + loses_text)[is_inspected], return_inverse=True)
+
+    # A row is measured once with its instructions and once without, if its repeats need both.
+    # The lowest bit of the key distinguishes the two forms.
+    form_keys = 2 * row + loses_text
+    inspected, place = np.unique(form_keys[is_inspected], return_inverse=True)
     inspected_rows = inspected // 2
     measures, starts = measure_rows(segments.take(pa.array(inspected_rows)))
     measured_counts = measures.count(starts[:-1], starts[1:])
     _check_counts(tokens["doc_id"], inspected_rows, row_counts[inspected_rows], measured_counts)
     measures = measures.without_text(np.repeat(inspected % 2 == 1, np.diff(starts)))
-    offset = np.zeros(len(row), np.int64)  # of the row's first segment in `measures`
+    offset = np.zeros(len(row), np.int64)  # Index of each repeat's first segment in `measures`.
     offset[is_inspected] = starts[:-1][place]
 
+    # An edit loses its instructions, and a text-to-image document starts at its first image.
     counts[loses_text] = measures.count(offset[loses_text], (offset + stop)[loses_text])
     shortened = np.flatnonzero(loses_caption & ~loses_text)
     image = _first_prompted_image(measures, offset[shortened], (offset + stop)[shortened])
-    shortened, image = shortened[image >= 0], image[image >= 0]
+    shortened = shortened[image >= 0]
+    image = image[image >= 0]
     first[shortened] = image - offset[shortened]
     counts[shortened] = measures.count(image, (offset + stop)[shortened])
 
-    num_pieces = np.ones(len(row), np.int64)
-    bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # repeats share their cuts
     cuts: dict[int, Int64] = {}
-    is_interleaved = _is_task(tokens, ("interleaved",))[row]
-    for i in np.flatnonzero(rejections).tolist() if slicing.split_at_images else ():
-        key = int(offset[i]), int(offset[i] + stop[i])
-        if not measures.is_image[slice(*key)].any():
-            continue
-        if not is_interleaved[i] or measures.is_input[slice(*key)].any():
-            rejections[i] = len(REASONS)
-            continue
-        if key not in bounds_by_range:
-            bounds_by_range[key] = _cut(measures, *key, token_cap, budget, coefficients)
-        if (bounds := bounds_by_range[key]) is not None:
-            cuts[i], num_pieces[i], rejections[i] = bounds, len(bounds) - 1, 0
+    if slicing.split_at_images:
+        bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # Repeats reuse the same cuts.
+        is_interleaved = _is_task(tokens, ("interleaved",))[row]
+        for i in np.flatnonzero(rejections).tolist():
+            begin = int(offset[i])
+            end = int(offset[i] + stop[i])
+            if not measures.is_image[begin:end].any():
+                continue
+            if not is_interleaved[i] or measures.is_input[begin:end].any():
+                rejections[i] = _CANNOT_BE_CUT_CODE
+                continue
+            if (begin, end) not in bounds_by_range:
+                bounds_by_range[begin, end] = _cut(
+                    measures, begin, end, token_cap, budget, coefficients
+                )
+            bounds = bounds_by_range[begin, end]
+            if bounds is not None:
+                cuts[i] = bounds
+                rejections[i] = 0
 
-    source = np.repeat(np.arange(len(row)), num_pieces)
+    # Expand the arrays to one element per piece. `parent` leads back to the repeat.
+    num_pieces = np.ones(len(row), np.int64)
+    for i, bounds in cuts.items():
+        num_pieces[i] = len(bounds) - 1
+    parent = np.repeat(np.arange(len(row)), num_pieces)
     first_piece = np.cumsum(num_pieces) - num_pieces
-    piece = np.arange(len(source)) - first_piece[source]
-    first, stop, counts = first[source], stop[source], counts[source]
+    first = first[parent]
+    stop = stop[parent]
+    counts = counts[parent]
     for i, bounds in cuts.items():
         pieces = slice(first_piece[i], first_piece[i] + num_pieces[i])
         counts[pieces] = measures.count(bounds[:-1], bounds[1:])
-        first[pieces], stop[pieces] = bounds[:-1] - offset[i], bounds[1:] - offset[i]
-    columns = (
-        row[source],
-        repeat[source],
-        piece,
-        first,
-        stop - first,
-        loses_text[source],
-        *counts.T,
-    )
-    reasons = pa.array([None, *REASONS[1:], CANNOT_BE_CUT]).take(pa.array(rejections[source]))
-    return pa.table([*map(pa.array, columns), reasons], names=SLICES.names).cast(SLICES)
+        first[pieces] = bounds[:-1] - offset[i]
+        stop[pieces] = bounds[1:] - offset[i]
+
+    reason_by_code = pa.array([None, *REASONS[1:], CANNOT_BE_CUT])
+    columns = {
+        "row": row[parent],
+        "repeat": repeat[parent],
+        "piece": np.arange(len(parent)) - first_piece[parent],
+        "first_segment": first,
+        "num_segments": stop - first,
+        "without_text": loses_text[parent],
+        "num_tokens": counts[:, 0],
+        "num_loss": counts[:, 1],
+        "num_pairs": counts[:, 2],
+        "reason": reason_by_code.take(pa.array(rejections[parent])),
+    }
+    return pa.table(columns).cast(SLICES)
 
 
 def _with_counts(tokens: pa.Table) -> pa.Table:
-    """Return rows of tokens with the counts of their segments."""
+    """Recompute the columns ``num_tokens``, ``num_loss`` and ``num_pairs`` from the segments."""
     measures, starts = measure_rows(tokens["segments"].combine_chunks())
     for name, counts in zip(COUNTS, measures.count(starts[:-1], starts[1:]).T, strict=True):
         tokens = tokens.set_column(tokens.column_names.index(name), name, pa.array(counts))
@@ -169,26 +211,32 @@ def _sample_caption_drops(
 ) -> NDArray[np.bool_]:
     """Return for each repeat whether it loses its prompt or its instructions.
 
-    Repeats are sampled independently, so that a document with many repeats occurs both ways.
+    ``row`` and ``repeat`` contain the row in ``tokens`` and the number of each repeat. Repeats are
+    sampled independently, so that a document with many repeats occurs both ways.
     """
     is_dropped = np.zeros(len(row), bool)
     if slicing.drop_captions:
         prompted = np.flatnonzero(_is_task(tokens, ("t2i", *EDITS))[row])
         doc_ids = tokens["doc_id"].take(pa.array(row[prompted])).to_pylist()
-        is_dropped[prompted] = [
-            uniform(f"{doc_id}/{number}" if number else doc_id, slicing.seed)
-            < slicing.drop_captions
+        keys = (
+            f"{doc_id}/{number}" if number else doc_id
             for doc_id, number in zip(doc_ids, repeat[prompted].tolist(), strict=True)
-        ]
+        )
+        is_dropped[prompted] = [uniform(key, slicing.seed) < slicing.drop_captions for key in keys]
     return is_dropped
 
 
 def _is_task(tokens: pa.Table, tasks: Sequence[str]) -> NDArray[np.bool_]:
+    """Return a mask of the rows whose task is one of ``tasks``."""
     return np.asarray(pc.is_in(tokens["task"], pa.array(tasks)).to_numpy(), bool)
 
 
 def _first_prompted_image(measures: Measures, start: Int64, stop: Int64) -> Int64:
-    """Return the first image of each range, or -1 if it has no loss or no text precedes it."""
+    """Return the index of the first image in each segment range [start, stop).
+
+    The index is -1 unless the range has a prompt to drop: a text must precede the image, and the
+    model must predict the image.
+    """
     images = np.flatnonzero(measures.is_image)
     first = np.append(images, len(measures))[np.searchsorted(images, start)]
     has_prompt = (first > start) & (first < stop)
@@ -204,31 +252,39 @@ def _cut(
     budget: float,
     coefficients: Coefficients,
 ) -> Int64 | None:
-    """Return the bounds of the slices of [start, stop), or None if they cannot fit into packs.
+    """Cut the segments [start, stop) of a long document into slices that each fit into a pack.
 
-    Cuts are after images, so that text stays with the image that follows it. Every slice has loss.
-    The result has the fewest slices, then the longest first slice, and so on.
+    Cuts come after images, so that text stays with the image that follows it. Every slice must have
+    a target. Dynamic programming finds the fewest slices, and prefers long slices at the start.
+
+    Returns:
+        The segment indices that bound the slices, including ``start`` and ``stop``, or None if
+        there is no valid way to cut.
     """
     after_images = np.flatnonzero(measures.is_image[start:stop]) + start + 1
     bounds = np.unique(np.concatenate([[start], after_images, [stop]]))
     num_bounds = len(bounds)
     tokens = measures.tokens_before[bounds]
-    num_slices = np.append(np.full(num_bounds - 1, np.inf), 0)  # fewest after each bound
-    following = np.zeros(num_bounds, np.int64)
+
+    # Going backwards, find the fewest slices from each bound to the end, and the next cut for them.
+    num_slices = np.append(np.full(num_bounds - 1, np.inf), 0)
+    next_cut = np.zeros(num_bounds, np.int64)
     for i in range(num_bounds - 2, -1, -1):
         end = int(np.searchsorted(tokens, tokens[i] + token_cap, side="right"))
         ends = np.arange(i + 1, end)
         counts = measures.count(np.full(len(ends), bounds[i]), bounds[ends])
         fits = _rejections(counts, token_cap, budget, coefficients) == 0
-        ends = ends[fits & (counts[:, 1] > 0)][::-1]  # the longest slice first
+        has_targets = counts[:, 1] > 0
+        ends = ends[fits & has_targets][::-1]  # In this order, the longest slice wins a tie.
         if len(ends):
-            following[i] = ends[np.argmin(num_slices[ends])]
-            num_slices[i] = num_slices[following[i]] + 1
+            next_cut[i] = ends[np.argmin(num_slices[ends])]
+            num_slices[i] = num_slices[next_cut[i]] + 1
+
     if np.isinf(num_slices[0]):
         return None
     path = [0]
     while path[-1] < num_bounds - 1:
-        path.append(int(following[path[-1]]))
+        path.append(int(next_cut[path[-1]]))
     cuts: Int64 = bounds[path]
     return cuts
 
@@ -236,7 +292,10 @@ def _cut(
 def _rejections(
     counts: Int64, token_cap: int, budget: float, coefficients: Coefficients
 ) -> NDArray[np.int8]:
-    """Return the `rejection_codes` for counts [n, 3]."""
+    """Return why each document does not fit into a pack, as an index into `REASONS` (0: it fits).
+
+    ``counts`` [n, 3] contains the documents' tokens, targets and attended pairs.
+    """
     costs = cost(counts[:, 0], counts[:, 1], counts[:, 2], coefficients)
     return rejection_codes(counts[:, 0], costs, token_cap, budget)
 

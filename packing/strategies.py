@@ -18,8 +18,9 @@ from nextscale.packing.best_fit import pack_window
 Int64 = NDArray[np.int64]
 Float64 = NDArray[np.float64]
 
-MAX_PACK_TOKENS = (1 << 31) - 1  # so that the square of a pack's count is an exact integer
-MAX_WINDOW = 1 << 22  # documents in memory, at about 100 bytes each
+MAX_PACK_TOKENS = (1 << 31) - 1  # The square of this token count still fits into int64.
+MAX_WINDOW = 1 << 22  # A window's documents are in memory, at about 100 bytes each.
+_CAPACITY_BITS = 40  # Sizes are scaled to integers of about this many bits for bin packing.
 Strategy = Literal["fixed_compute", "fixed_length", "batch_padding"]
 
 REASONS = ("", "over_token_cap", "over_budget")
@@ -30,12 +31,20 @@ REASONS = ("", "over_token_cap", "over_budget")
 class Packing:
     """How documents are packed."""
 
+    # How documents are combined into packs. "fixed_compute" gives all packs the same training cost,
+    # "fixed_length" fills them up to a number of tokens, and "batch_padding" pads a batch of
+    # documents to the longest one.
     strategy: Strategy = "fixed_compute"
-    tokens_per_pack: int = 20_480  # on average for fixed_compute, at most for the others
-    token_slack: float = 1.25  # maximum over average tokens of a pack, for fixed_compute
-    batch_size: int = 8  # maximum number of documents per pack, for batch_padding
-    window: int = 32_768  # documents packed together; larger windows fill packs slightly better
-    seed: int = 0
+    # Number of tokens in a pack: the average for fixed_compute, and the maximum for the other
+    # strategies.
+    tokens_per_pack: int = 20_480
+    # With fixed_compute, the factor by which a pack may exceed `tokens_per_pack`.
+    token_slack: float = 1.25
+    batch_size: int = 8  # With batch_padding, the maximum number of documents in a pack.
+    # Number of documents that are assigned to packs at a time. Larger windows fill the packs
+    # slightly better.
+    window: int = 32_768
+    seed: int = 0  # Seed for shuffling the documents before they are packed.
 
     def __post_init__(self) -> None:
         if self.tokens_per_pack < 1 or self.batch_size < 1:
@@ -63,6 +72,7 @@ class Packing:
 
     @property
     def _max_tokens(self) -> float:
+        """The maximum number of tokens in a pack, before rounding down."""
         slack = self.token_slack if self.strategy == "fixed_compute" else 1.0
         return self.tokens_per_pack * slack
 
@@ -81,17 +91,25 @@ def pack_budget(cost_per_token: float, max_cost: float, packing: Packing) -> flo
 
 
 def default_budget(tokens: Int64, costs: Float64, packing: Packing) -> float:
-    """Return the `pack_budget` for documents in memory, independent of their order."""
+    """Return the maximum cost of a pack, given all documents' tokens and costs in any order."""
     if packing.strategy != "fixed_compute":
         return math.inf
     max_cost = float(costs[tokens <= packing.token_cap].max(initial=0.0))
-    return pack_budget(math.fsum(costs) / max(int(tokens.sum()), 1), max_cost, packing)
+    cost_per_token = math.fsum(costs) / max(int(tokens.sum()), 1)
+    return pack_budget(cost_per_token, max_cost, packing)
 
 
 def rejection_codes(
     tokens: Int64, costs: Float64, token_cap: int, budget: float
 ) -> NDArray[np.int8]:
-    """Return for each document the index into `REASONS`; 0 if it fits into a pack."""
+    """Return why each document does not fit into a pack, as an index into `REASONS` (0: it fits).
+
+    Args:
+        tokens: The token count of each document.
+        costs: The cost of each document.
+        token_cap: The maximum number of tokens in a pack. This reason takes precedence.
+        budget: The maximum cost of a pack.
+    """
     codes = np.zeros(len(tokens), np.int8)
     codes[costs > budget] = REASONS.index("over_budget")
     codes[tokens > token_cap] = REASONS.index("over_token_cap")
@@ -108,47 +126,77 @@ def assign_window(
 ) -> Int64:
     """Return the pack of each document in a window, from 0, or -1 to move it to the next window.
 
-    Each document must fit into a pack by itself. ``num_carries`` counts how often a document has
-    been moved. The cost of a pack may exceed the budget by one part in 10^8.
+    Args:
+        tokens: The token count of each document, which must fit into a pack by itself.
+        costs: The cost of each document.
+        packing: The strategy and its limits.
+        budget: The maximum cost of a pack. Rounding may exceed it by one part in 10^8.
+        num_carries: How often each document has already moved to a later window.
+        is_last: Whether this is the last window, in which all documents must be placed.
     """
     if packing.strategy == "batch_padding":
         packs = _assign_batches(tokens, packing)
-        return packs if is_last else np.where(packs == packs.max(initial=-1), -1, packs)
-    return pack_window(*scale_sizes(tokens, costs, packing, budget), num_carries, is_last)
+        if is_last:
+            return packs
+        # The last batch may be incomplete, so it continues in the next window.
+        return np.where(packs == packs.max(initial=-1), -1, packs)
+
+    scaled_costs, scaled_tokens, capacity = scale_sizes(tokens, costs, packing, budget)
+    return pack_window(scaled_costs, scaled_tokens, capacity, num_carries, is_last=is_last)
 
 
 def scale_sizes(
     tokens: Int64, costs: Float64, packing: Packing, budget: float
 ) -> tuple[Int64, Int64, int]:
-    """Return costs and tokens as integers, and the capacity of a pack for both, about 2^40.
+    """Scale costs and tokens to integers, so that a pack has the same capacity for both.
 
-    Tokens are exact. Costs are rounded down to one part in 10^12 of the budget.
+    Args:
+        tokens: The token count of each document, which is scaled exactly.
+        costs: The cost of each document, which is rounded down to one part in 10^12 of the budget.
+        packing: The settings with the token cap.
+        budget: The maximum cost of a pack.
+
+    Returns:
+        The scaled costs, the scaled tokens, and the capacity, which is about 2^40.
     """
-    shift = max(0, 40 - packing.token_cap.bit_length())
+    shift = max(0, _CAPACITY_BITS - packing.token_cap.bit_length())
     capacity = packing.token_cap << shift
-    return np.floor(costs / budget * capacity).astype(np.int64), tokens << shift, capacity
+    scaled_costs = np.floor(costs / budget * capacity).astype(np.int64)
+    return scaled_costs, tokens << shift, capacity
 
 
 def padded_tokens(packing: Packing, num_documents: Int64, tokens: Int64, longest: Int64) -> Int64:
     """Return the number of tokens of each pack, including padding.
 
-    The arguments are the number of documents, the number of tokens and the longest document of each
-    pack.
+    Args:
+        packing: The strategy, which determines the padding.
+        num_documents: The number of documents in each pack.
+        tokens: The number of tokens in each pack, without padding.
+        longest: The length of the longest document in each pack.
     """
     if packing.strategy == "fixed_length":
         return np.full(len(num_documents), packing.token_cap, np.int64)
-    return num_documents * longest if packing.strategy == "batch_padding" else tokens
+    if packing.strategy == "batch_padding":
+        return num_documents * longest
+    return tokens
 
 
 def _assign_batches(tokens: Int64, packing: Packing) -> Int64:
-    """Start a new pack at ``batch_size`` documents, or if padding would exceed the token cap."""
+    """Return the pack of each document for the strategy ``batch_padding``.
+
+    A new pack starts after ``batch_size`` documents, or if padding would exceed the token cap.
+    """
     packs = np.zeros(len(tokens), np.int64)
-    pack, num_documents, longest = 0, 0, 0
+    pack = 0
+    num_documents = 0
+    longest = 0
     for i, length in enumerate(tokens.tolist()):
         longest = max(longest, length)
         is_full = num_documents == packing.batch_size
         if is_full or (num_documents + 1) * longest > packing.token_cap:
-            pack, num_documents, longest = pack + 1, 0, length
+            pack += 1
+            num_documents = 0
+            longest = length
         num_documents += 1
         packs[i] = pack
     return packs

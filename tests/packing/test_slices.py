@@ -339,5 +339,5 @@ def test_how_a_table_is_cut_into_chunks_does_not_matter() -> None:
 
 @pytest.mark.parametrize("share", [-0.1, 1.1, float("nan")])
 def test_a_share_that_is_none_is_refused(share: float) -> None:
-    with pytest.raises(ValueError, match=f"drop_captions is {share}: use a share from 0 to 1"):
+    with pytest.raises(ValueError, match=f"drop_captions is {share}: use a fraction from 0 to 1"):
         Slicing(drop_captions=share)
