@@ -456,7 +456,7 @@ def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
     related = held_out_keys("pages", "related", hold_out=0.3)
     assert len(related) + len(held_out_keys("pages", hold_out=0.3)) == 12
     shutil.rmtree("workspace/held_out")
-    monkeypatch.setattr(held_out, "MAX_ORIGINS", 11)
+    monkeypatch.setattr(held_out, "MAX_SPLIT_KEYS", 11)
     assert not held_out_keys("pages", "related", hold_out=0.3)
 
 

@@ -1,7 +1,8 @@
 """Split a component into blocks, which tasks can process without reading any other block.
 
-A block contains the tokens from one part of a source. The samples of its documents are in that
-part, and so are their decisions (see `sources.parts`). New files of a source form new blocks.
+A block contains the tokens from one part of a source. The decisions for its samples are in a single
+part, too (see `sources.parts`). A document must therefore only contain samples from one part. New
+files of a source form new blocks, which makes packing incremental.
 """
 
 import re
@@ -19,85 +20,107 @@ from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
 HELD_OUT_VERSIONS = "versions_by_origin"
-"""Metadata of held-out samples: a digest of those in each part of a source that has any."""
+"""The metadata key under which a held-out table stores a digest per source part, by its origin.
+
+The digest covers the part's held-out samples. Parts without any have no entry.
+"""
 
 
 @dataclass(frozen=True)
 class Block:
-    """Consecutive parts of the tokens of a component."""
+    """Consecutive parts of a component's tokens table that derive from the same source part."""
 
-    name: str  # of the files that are derived from it
-    first_part: int  # in the whole table of tokens
-    component: PackComponent  # whose tables only list the parts for this block
-    version: str  # It changes with the tokens, the decisions and the held-out samples.
+    name: str  # Files that are derived from the block have this name.
+    first_part: int  # Index of the block's first part in the whole tokens table.
+    component: PackComponent  # The component, with its tables restricted to this block's parts.
+    version: str  # A hash that changes with the tokens, the decisions and the held-out samples.
 
     @property
     def part_starts(self) -> NDArray[np.int64]:
-        """The first row of each part in the block, and the number of all rows."""
-        return np.cumsum([0, *(part.num_rows for part in self.component.tokens.parts)])
+        """The row in the block at which each part starts, followed by the number of rows."""
+        part_rows = [part.num_rows for part in self.component.tokens.parts]
+        return np.cumsum([0, *part_rows])
 
     def read(self, storage: Storage, columns: list[str]) -> pa.Table:
-        """Return small columns of all its tokens."""
+        """Read columns of the block's tokens. They must be small enough to fit into memory."""
         return read_columns(storage, self.component.tokens, columns)
 
 
 def split_blocks(component: PackComponent) -> list[Block]:
-    """Return the blocks of a component, in the order of its tokens."""
-    tokens, blocks, start = component.tokens, [], 0
+    """Split a component into one block per source part, in the order of its tokens."""
+    tokens = component.tokens
+    # If a source part was divided, the origins of its pieces have a suffix such as "/2of5".
     origins = (
         re.sub(r"/\d+of\d+$", "", part.origin) or f"part/{number:05d}"
         for number, part in enumerate(tokens.parts)
     )
-    by_origin = {r.table: {part.origin: part for part in r.parts} for r in component.all_decisions}
+    decision_parts = {}
+    for record in component.all_decisions:
+        decision_parts[record.table] = {part.origin: part for part in record.parts}
 
     def decisions_of(record: TableRecord, origin: str) -> TableRecord:
-        part = by_origin[record.table].get(origin)
+        """Restrict a decisions table to the part with this origin, if it has one."""
+        part = decision_parts[record.table].get(origin)
         return _with_parts(record, record.parts if part is None else (part,))
 
-    for origin, equal in groupby(origins):
-        stop = start + len(list(equal))
-        # A noise variant with another number of parts gets none, which `find_mismatch` reports.
-        own, *noise_variants = (
-            _with_parts(r, r.parts[start:stop] if len(r.parts) == len(tokens.parts) else ())
-            for r in component.tables
-        )
+    blocks = []
+    start = 0
+    for origin, same_origin in groupby(origins):
+        stop = start + len(list(same_origin))
+        block_tokens = _with_parts(tokens, tokens.parts[start:stop])
+        noise_variants = []
+        for variant in component.noise_variants:
+            # A variant with a different number of parts gets none, which `find_mismatch` reports.
+            parts = variant.parts[start:stop] if len(variant.parts) == len(tokens.parts) else ()
+            noise_variants.append(_with_parts(variant, parts))
         restricted = replace(
             component,
-            tokens=own,
+            tokens=block_tokens,
             noise_variants=tuple(noise_variants),
             decisions=tuple(decisions_of(record, origin) for record in component.decisions),
             where=tuple(decisions_of(record, origin) for record in component.where),
             held_out=tuple(_with_parts(record, record.parts) for record in component.held_out),
         )
-        held_out = (_held_out_version(record, origin) for record in component.held_out)
-        decisions = (record.version for record in restricted.all_decisions)
-        version = digest(own.row_spec, own.version, *decisions, *held_out)
+
+        held_out_versions = (_held_out_version(record, origin) for record in component.held_out)
+        decision_versions = (record.version for record in restricted.all_decisions)
+        version = digest(
+            block_tokens.row_spec, block_tokens.version, *decision_versions, *held_out_versions
+        )
         blocks.append(Block(origin.replace("/", "."), start, restricted, version))
         start = stop
     return blocks
 
 
 def read_columns(storage: Storage, record: TableRecord, columns: list[str]) -> pa.Table:
-    """Return small columns of all parts of a table, which must have a part."""
-    parts = (storage.read_table(record.path(n), columns) for n in range(len(record.parts)))
+    """Read small columns from all parts of a table, which must have at least one part."""
+    parts = (storage.read_table(record.path(part), columns) for part in range(len(record.parts)))
     return pa.concat_tables(parts).combine_chunks()
 
 
 def min_over_samples(sample_ids: pa.ChunkedArray, values: NDArray[np.int64]) -> NDArray[np.int64]:
-    """Return the smallest value of each document's samples, or 1 if it has none.
+    """Return the minimum of ``values`` over each document's samples, or 1 if it has no samples.
 
-    ``values`` has one number for each id in the lists ``sample_ids``.
+    Args:
+        sample_ids: The list of sample ids for each document.
+        values: One number for each id in the flattened lists.
     """
     lengths = pc.fill_null(pc.list_value_length(sample_ids), 0).to_numpy()
     smallest = np.ones(len(lengths), np.int64)
-    smallest[lengths > 0] = np.minimum.reduceat(values, (np.cumsum(lengths) - lengths)[lengths > 0])
+    has_samples = lengths > 0
+    starts = np.cumsum(lengths) - lengths
+    smallest[has_samples] = np.minimum.reduceat(values, starts[has_samples])
     return smallest
 
 
 def is_in_split(
     storage: Storage, component: PackComponent, sample_ids: pa.ChunkedArray
 ) -> NDArray[np.bool_]:
-    """Return whether all samples of each document are for training, or else for validation."""
+    """Return a mask of the documents whose samples are all in the component's split.
+
+    The training split has the samples that no held-out table lists. The validation split has the
+    listed samples with the role "validation". ``sample_ids`` has a list of ids for each document.
+    """
     samples = pc.list_flatten(sample_ids)
     is_allowed = np.ones(len(samples), np.bool_)
     for record in component.held_out:
@@ -110,12 +133,13 @@ def is_in_split(
 
 
 def _with_parts(record: TableRecord, parts: tuple[Part, ...]) -> TableRecord:
-    """Return a record that is small enough to be sent with each task."""
+    """Return a record with only ``parts`` and no metadata, small enough to send with each task."""
     return replace(record, parts=parts, metadata={}, inputs={})
 
 
 def _held_out_version(record: TableRecord, origin: str) -> str:
-    versions = record.metadata.get(HELD_OUT_VERSIONS)
-    if versions is None or "" in versions:  # of earlier releases, or of parts without an origin
+    """Return a hash that changes when the held-out samples of the source part ``origin`` change."""
+    versions = record.metadata[HELD_OUT_VERSIONS]
+    if "" in versions:  # Parts without an origin cannot be told apart, so any change counts.
         return record.version
     return str(versions.get(origin, ""))

@@ -1,4 +1,4 @@
-"""Write the card with which Hugging Face's ``load_dataset`` finds the shards of packs.
+"""Write a dataset card, so that Hugging Face's ``load_dataset`` finds the shards.
 
 Without it, ``load_dataset`` returns the rows of the index. The card also makes the folder a dataset
 on the Hub. Users may add a licence and a description.
@@ -39,13 +39,20 @@ _DOCUMENT = {
 
 
 def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: int) -> None:
-    """Write the card of a folder, or update its list of ``shards`` (patterns) and its features.
+    """Write the dataset card of a folder, or update its header and keep the user's additions.
 
-    Raises ConfigError if a user has edited the card and its header is not valid YAML.
+    Args:
+        storage: The storage that contains the folder.
+        folder: The folder of the card.
+        shards: Glob patterns for the shards, relative to the folder.
+        num_codes: The size of the tokenizer's codebook, which determines the dtype of the codes.
+
+    Raises:
+        ConfigError: The existing card has a header that is not a valid YAML mapping.
     """
     path = f"{folder}/{CARD}"
-    old = storage.read(path).decode() if storage.exists(path) else ""
-    header = re.match(r"---\n(.*?)^---\n", old, re.DOTALL | re.MULTILINE)
+    old_card = storage.read(path).decode() if storage.exists(path) else ""
+    header = re.match(r"---\n(.*?)^---\n", old_card, re.DOTALL | re.MULTILINE)
     try:
         fields = yaml.safe_load(header[1]) if header else {}
         fields |= _describe(shards, num_codes)
@@ -53,21 +60,28 @@ def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: 
         raise ConfigError(
             f"{storage.path(path)} has an invalid header: correct or delete it"
         ) from None
-    text = old[header.end() :] if header else old or _TEXT
-    new = f"---\n{yaml.safe_dump(fields, sort_keys=False)}---\n{text}"
-    if new != old:
-        storage.write(path, new.encode())
+
+    text = old_card or _TEXT
+    if header:
+        text = old_card[header.end() :]
+    new_card = f"---\n{yaml.safe_dump(fields, sort_keys=False)}---\n{text}"
+    if new_card != old_card:
+        storage.write(path, new_card.encode())
 
 
 def _describe(shards: Sequence[str], num_codes: int) -> dict[str, Any]:
-    """Return the fields of the card that Hugging Face's datasets reads.
+    """Return the card's YAML header, with the data files and the features.
 
-    It would infer the features from the first five packs, which may not contain images.
+    Without explicit features, Hugging Face infers them from the first five packs, which may not
+    contain images.
     """
     codes = code_dtype(num_codes).name
-    documents = [*_columns(_DOCUMENT), {"name": "segments", "list": _columns(_SEGMENT)}]
-    text = [{"name": "ids", "list": "int32"}, *_columns({"loss": "bool"})]
-    documents.append({"name": "dropped", "list": text})
+    dropped_text = [{"name": "ids", "list": "int32"}, {"name": "loss", "dtype": "bool"}]
+    documents = [
+        *_columns(_DOCUMENT),
+        {"name": "segments", "list": _columns(_SEGMENT)},
+        {"name": "dropped", "list": dropped_text},
+    ]
     return {
         "configs": [
             {"config_name": "default", "data_files": [{"split": "train", "path": list(shards)}]}
@@ -85,4 +99,5 @@ def _describe(shards: Sequence[str], num_codes: int) -> dict[str, Any]:
 
 
 def _columns(types: dict[str, str]) -> list[dict[str, Any]]:
+    """Convert dtypes by column name to the list of features that a dataset card uses."""
     return [{"name": name, "dtype": dtype} for name, dtype in types.items()]

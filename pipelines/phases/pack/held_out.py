@@ -1,11 +1,12 @@
 """Hold samples out of the training packs, and pack them for validation.
 
-A hash of its *origin* decides whether a sample is held out: of its file, its video, the first input
-of an edit, or the first image of a conversation. The split therefore stays the same when rules
-change, a dataset grows or an image is renamed, and datasets with equal shares choose equal files.
+A hash of a sample's *split key* decides whether it is held out. By default, the key identifies its
+file, its video, the first input of an edit, or the first image of a conversation. The split thus
+stays the same when rules change, a dataset grows or an image is renamed. Datasets that hold out the
+same fraction choose the same files.
 
-Samples that share a file or a group of duplicates with a held-out sample are in neither kind of
-packs.
+A sample that has a file or a group of duplicates in common with a validation sample is *related*.
+Related samples would leak validation data, so they are in neither training nor validation packs.
 """
 
 import logging
@@ -32,25 +33,26 @@ from nextscale.pipelines.sources.source import find_modality
 
 logger = logging.getLogger(__name__)
 
-_SEED = 6_271  # unlike the seeds of balancing and inversion, whose choices must be independent
-MAX_ORIGINS = 100
-"""A file in samples of more origins, such as a logo, does not make them related."""
+# This differs from the seeds of balancing and inversion, so that their choices are independent.
+_SEED = 6_271
+MAX_SPLIT_KEYS = 100
+"""A file that occurs under more split keys than this, such as a logo, does not relate samples."""
 
 
 @dataclass(frozen=True)
 class Split:
-    """The samples of a dataset, and the share of them that is held out."""
+    """The samples of a dataset, and the fraction of them that is held out."""
 
     dataset: str
-    # Its samples, scores and duplicates. If its decisions are among them, only kept samples are
-    # held out.
+    # The dataset's samples, scores and duplicates. If its decisions are included, only kept samples
+    # are chosen for validation.
     tables: tuple[TableRecord, ...]
-    share: float = 0.0
-    by: str | None = None  # SQL expression that replaces the origin of a sample, unless it is null
+    share: float = 0.0  # The fraction of the split keys to hold out.
+    by: str | None = None  # An SQL expression that overrides the split key wherever it is not null.
 
     def of_kind(self, kind: Tables) -> list[TableRecord]:
-        """Return the tables with files whose paths start with this folder."""
-        return [r for r in self.tables if kind.includes(r.table) and r.parts]
+        """Return the dataset's tables of one kind, such as scores, except tables without parts."""
+        return [record for record in self.tables if kind.includes(record.table) and record.parts]
 
 
 @dataclass(frozen=True)
@@ -61,11 +63,17 @@ class HeldOutTable(DriverTable):
 
     @classmethod
     def from_splits(cls, table: str, splits: tuple[Split, ...]) -> "HeldOutTable":
+        """Describe the held-out table at the path ``table``, with one split per dataset."""
         spec = {"splits": [{"share": split.share, "by": split.by} for split in splits]}
-        return cls(table, spec, tuple(r for split in splits for r in split.tables), splits)
+        inputs = tuple(record for split in splits for record in split.tables)
+        return cls(table, spec, inputs, splits)
 
     def write(self, storage: Storage) -> TableRecord:
-        """Raises ConfigError if ``by`` is always null."""
+        """Choose the validation samples and their related samples, and write them as the table.
+
+        Raises:
+            ConfigError: A custom split key is null for all samples.
+        """
         with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
             _create_links(con, storage, self.splits)
             rows = _select_roles(con).cast(HELD_OUT)
@@ -77,27 +85,32 @@ class HeldOutTable(DriverTable):
 def _create_links(
     con: duckdb.DuckDBPyConnection, storage: Storage, splits: tuple[Split, ...]
 ) -> None:
-    """Create the table ``links``: a row for each file, origin and group of duplicates of a sample.
+    """Create the temporary table ``links``, in which an equal ``link`` connects related samples.
 
-    Equal values of ``link`` connect samples. ``is_chosen`` marks those for validation.
+    A sample has a row for its split key, for each of its files, and for each of its groups of
+    duplicates. ``is_chosen`` is true for the key and the files of a validation sample.
     """
     con.execute("""
-        CREATE TEMP TABLE links (sample_id VARCHAR, origin UBIGINT, link UBIGINT, is_chosen BOOLEAN)
+        CREATE TEMP TABLE links (
+            sample_id VARCHAR, split_key UBIGINT, link UBIGINT, is_chosen BOOLEAN
+        )
     """)
     for split in splits:
         _check_key(con, storage, split)
-        is_chosen = f"{uniform_sql('origin', _SEED)} < {split.share}"
+        is_chosen = f"{uniform_sql('split_key', _SEED)} < {split.share}"
         for decisions in split.of_kind(Tables.DECISIONS):
             kept = f"SELECT sample_id FROM {scan(storage, decisions)} WHERE status = 'kept'"
             is_chosen += f" AND sample_id IN ({kept})"
-        for origins in _select_origins(con, storage, split):
+
+        for query in _select_split_keys(con, storage, split):
             con.execute(f"""
-                INSERT INTO links SELECT sample_id, hash(origin), hash(file), is_chosen FROM (
-                    SELECT sample_id, origin, {is_chosen} AS is_chosen,
-                        unnest(list_distinct(list_append(files, origin))) AS file
-                    FROM ({origins})
+                INSERT INTO links SELECT sample_id, hash(split_key), hash(file), is_chosen FROM (
+                    SELECT sample_id, split_key, {is_chosen} AS is_chosen,
+                        unnest(list_distinct(list_append(files, split_key))) AS file
+                    FROM ({query})
                 )
             """)
+
         for duplicates in split.of_kind(Tables.DUPLICATES):
             con.execute(
                 f"""INSERT INTO links SELECT sample_id, NULL, hash($table || "group"), false
@@ -107,12 +120,13 @@ def _create_links(
 
 
 def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -> None:
-    """Raise ConfigError if no sample has a value for ``by``, as after a typo in a field's name."""
+    """Raise ConfigError if the custom split key is null for all samples, as after a typo."""
     if split.by is None:
         return
     has_key = f"{value_sql(split.by)} IS NOT NULL"
     queries = (
-        f"FROM {scan(storage, r)} WHERE {has_key} LIMIT 1" for r in split.of_kind(Tables.SAMPLES)
+        f"FROM {scan(storage, samples)} WHERE {has_key} LIMIT 1"
+        for samples in split.of_kind(Tables.SAMPLES)
     )
     if not any(con.sql(query).fetchall() for query in queries):
         raise ConfigError(
@@ -121,13 +135,22 @@ def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -
         )
 
 
-def _select_origins(
+def _select_split_keys(
     con: duckdb.DuckDBPyConnection, storage: Storage, split: Split
 ) -> Iterator[str]:
-    """Yield a query for each source, with the columns sample_id, origin and files."""
-    for samples in (record for record in split.of_kind(Tables.SAMPLES) if record.num_rows):
+    """Yield an SQL query for each source, with the columns sample_id, split_key and files.
+
+    ``files`` identifies the files that the sample uses. A source without content hashes is skipped.
+    """
+    for samples in split.of_kind(Tables.SAMPLES):
+        if not samples.num_rows:
+            continue
         source = parse_table(samples.table).name
-        groups = [r for r in split.of_kind(Tables.SCORES) if parse_table(r.table).name == source]
+        groups = [
+            scores
+            for scores in split.of_kind(Tables.SCORES)
+            if parse_table(scores.table).name == source
+        ]
         hashes = next((group for group in groups if _has_hashes(group)), None)
         if hashes is None:
             logger.warning(
@@ -135,11 +158,13 @@ def _select_origins(
                 "are not found: add a score group to its recipe"
             )
             continue
-        [(media,)] = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()
-        modality = find_modality(media)
-        chosen = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"
+
+        first_sample = con.sql(f"SELECT media FROM {scan(storage, samples)} LIMIT 1").fetchall()[0]
+        modality = find_modality(first_sample[0])
+        custom_key = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"
         yield f"""
-            SELECT sample_id, coalesce({chosen}, {modality.origin_sql}, sample_id) AS origin,
+            SELECT sample_id,
+                coalesce({custom_key}, {modality.origin_sql}, sample_id) AS split_key,
                 list_append({modality.files_sql}::VARCHAR[], sha256) AS files
             FROM {scan(storage, samples)} AS s LEFT JOIN {scan(storage, hashes)} USING (sample_id)
             WHERE s.error IS NULL
@@ -147,18 +172,24 @@ def _select_origins(
 
 
 def _has_hashes(scores: TableRecord) -> bool:
+    """Return whether a score table has the column ``sha256``."""
     return any(name == "sha256" for name, *_ in scores.metadata["columns"])
 
 
 def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
-    """Return the chosen samples of ``links``, and those that share a link with one."""
+    """Return the ``sample_id`` and ``role`` of all held-out samples, from the table ``links``.
+
+    Chosen samples have the role "validation". Samples that have a link in common with them are
+    "related". A very common link, such as a logo, only counts if it is itself a chosen split key.
+    """
     return con.sql(f"""
         WITH validation AS (SELECT DISTINCT sample_id FROM links WHERE is_chosen),
         used AS (SELECT link FROM links SEMI JOIN validation USING (sample_id)),
         shared AS (FROM links SEMI JOIN used USING (link)),
         relating AS (
             SELECT link FROM shared GROUP BY link
-            HAVING count(DISTINCT origin) <= {MAX_ORIGINS} OR bool_or(is_chosen AND link = origin)
+            HAVING count(DISTINCT split_key) <= {MAX_SPLIT_KEYS}
+                OR bool_or(is_chosen AND link = split_key)
         )
         SELECT sample_id, 'validation' AS role FROM validation
         UNION
@@ -170,10 +201,14 @@ def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
 def _digest_by_origin(
     con: duckdb.DuckDBPyConnection, storage: Storage, splits: tuple[Split, ...], held_out: pa.Table
 ) -> dict[str, str]:
-    """Return the `HELD_OUT_VERSIONS` of these rows."""
+    """Return a digest of the held-out samples in each source part, by the part's origin.
+
+    Later phases use the digests to recompute only the parts whose held-out samples have changed.
+    """
     con.register("held_out", held_out)
     versions: dict[str, str] = {}
-    for samples in (record for split in splits for record in split.of_kind(Tables.SAMPLES)):
+    sample_tables = [record for split in splits for record in split.of_kind(Tables.SAMPLES)]
+    for samples in sample_tables:
         rows = con.sql(f"""
             SELECT part, md5(string_agg(sample_id || role ORDER BY sample_id))
             FROM (SELECT file_index AS part, sample_id FROM {scan(storage, samples)})
@@ -184,7 +219,17 @@ def _digest_by_origin(
 
 
 def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | None = None) -> Split:
-    """Return the split of a dataset as its decisions were made. Raises ConfigError without them."""
+    """Return the split of a dataset, with the table versions on which its decisions are based.
+
+    Args:
+        storage: The workspace.
+        dataset: The name of the dataset.
+        share: The fraction to hold out.
+        by: An SQL expression for a custom split key.
+
+    Raises:
+        ConfigError: The dataset has no decisions yet.
+    """
     decisions = load_existing(storage, Tables.DECISIONS.of(dataset), "run `nextscale curate` first")
     tables = (
         load_input(storage, decisions, table)
@@ -195,16 +240,21 @@ def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | Non
 
 
 def held_out_table(recipe: Recipe) -> HeldOutTable:
-    """Return the held-out samples of a recipe whose decisions are up to date."""
+    """Describe the held-out table of a recipe, whose decisions must be up to date."""
     split = load_split(recipe.storage, recipe.dataset, recipe.hold_out, recipe.hold_out_by)
     return HeldOutTable.from_splits(Tables.HELD_OUT.of(recipe.dataset), (split,))
 
 
 def validation_packs(name: str, training: PackTable) -> PackTable:
-    """Return the packs with each held-out document once, always with its prompt."""
+    """Describe the validation packs that go with the ``training`` packs.
+
+    They contain each validation document once, and always with its prompt.
+    """
     components = tuple(
-        replace(c, noise_variants=(), decisions=(), repeats=1, max_epochs=1, is_validation=True)
-        for c in training.components
+        replace(
+            component, noise_variants=(), decisions=(), repeats=1, max_epochs=1, is_validation=True
+        )
+        for component in training.components
     )
     return replace(
         training,

@@ -1,4 +1,4 @@
-"""The packs of a mixture, from the stored tokens of its components (see `pipelines.mix`)."""
+"""Describe the packs of a mixture, given its components' stored tokens (see `pipelines.mix`)."""
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
@@ -27,9 +27,9 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
-    """Raise ConfigError if the packs would replace others, or components have equal documents.
+    """Raise ConfigError if the mixture would overwrite other packs, or its components overlap.
 
-    ``datasets`` contains the dataset of each component.
+    ``datasets`` maps each component's name to the name of its dataset.
     """
     if load_record(mixture.storage, Tables.TOKENS.of(mixture.name)) is not None:
         raise ConfigError(
@@ -37,9 +37,13 @@ def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
             "replace: choose another name"
         )
     if mixture.name.endswith("-validation"):
-        raise ConfigError(f"name {mixture.name} is that of validation packs: choose another name")
+        raise ConfigError(
+            f"name {mixture.name} is reserved for validation packs: choose another name"
+        )
+
     for first, second in combinations(mixture.components, 2):
-        has_common_task = not (first.tasks and second.tasks) or set(first.tasks) & set(second.tasks)
+        takes_all_tasks = not first.tasks or not second.tasks
+        has_common_task = takes_all_tasks or bool(set(first.tasks) & set(second.tasks))
         if datasets[first.name] == datasets[second.name] and has_common_task:
             raise ConfigError(
                 f"components {first.name} and {second.name} both contain documents of "
@@ -50,17 +54,29 @@ def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
 def dataset_of(storage: Storage, tokens: str) -> str:
     """Return the dataset of a tokens table. Raises ConfigError if the table does not exist."""
     inputs = load_existing(storage, Tables.TOKENS.of(tokens)).inputs
-    # The name of the table is not always `<dataset>-<level>`, as for chats.
-    datasets = (parse_table(name).name for name in inputs if Tables.DOCUMENTS.includes(name))
-    return next(datasets, tokens.rpartition("-")[0])
+    # Prefer the input's name, because not all tokens are named `<dataset>-<level>`, such as chats.
+    for name in inputs:
+        if Tables.DOCUMENTS.includes(name):
+            return parse_table(name).name
+    return tokens.rpartition("-")[0]
 
 
 def load_component(
     storage: Storage, component: MixtureComponent, tokens: str, dataset: str
 ) -> PackComponent:
-    """Return a component with stored tables. Raises ConfigError for missing or outdated tokens."""
+    """Load the records of the tokens and decisions that one component of a mixture packs.
+
+    Args:
+        storage: The workspace.
+        component: The component's settings in the mixture.
+        tokens: The name of its tokens table.
+        dataset: The name of its dataset.
+
+    Raises:
+        ConfigError: The tokens are missing, or their documents have changed.
+    """
     variants = range(component.noise_variants)
-    tables = [load_existing(storage, noise_variant_table(tokens, n)) for n in variants]
+    tables = [load_existing(storage, noise_variant_table(tokens, variant)) for variant in variants]
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset))
     for table in tables:
         if documents is not None and not _is_computed_from(table, documents):
@@ -69,12 +85,15 @@ def load_component(
                 "was computed, or has another level now. Name its `recipe` instead of `tokens`, or "
                 "run `nextscale run --until tokenize`"
             )
-    decisions = (load_record(storage, f"{k}/{dataset}") for k in ("decisions", "caption_decisions"))
+
+    decisions = (
+        load_record(storage, f"{kind}/{dataset}") for kind in ("decisions", "caption_decisions")
+    )
     return PackComponent(
-        component.name,
-        tables[0],
-        tuple(tables[1:]),
-        tuple(record for record in decisions if record is not None),
+        name=component.name,
+        tokens=tables[0],
+        noise_variants=tuple(tables[1:]),
+        decisions=tuple(record for record in decisions if record is not None),
         tasks=component.tasks,
         share=component.share,
         max_epochs=component.max_epochs,
@@ -82,52 +101,70 @@ def load_component(
 
 
 def _is_computed_from(tokens: TableRecord, documents: TableRecord) -> bool:
-    inputs = map(DocumentInput(documents).part, range(len(documents.parts)))
+    """Return whether the tokens are up to date with this version of the documents."""
+    document_input = DocumentInput(documents)
+    inputs = (document_input.part(number) for number in range(len(documents.parts)))
     expected = [part.fingerprint(tokens.row_spec) for part in inputs]
     return expected == [part.fingerprint for part in tokens.parts]
 
 
 def held_out_of(mixture: Mixture, datasets: Sequence[str]) -> HeldOutTable | None:
-    """Return the held-out samples of all datasets with their relatives in all of them, if any."""
+    """Describe the held-out table of a mixture, or return None if no dataset holds samples out.
+
+    The table covers all datasets together, so that a copy of one dataset's validation sample is
+    also removed from the others.
+    """
     storage = mixture.storage
-    own = {name: load_record(storage, Tables.HELD_OUT.of(name)) for name in datasets}
-    if not any(own.values()):
+    held_out_by_dataset = {
+        name: load_record(storage, Tables.HELD_OUT.of(name)) for name in datasets
+    }
+    if not any(held_out_by_dataset.values()):
         return None
-    splits = (
-        load_split(storage, name, **(record.metadata["splits"][0] if record else {}))
-        for name, record in own.items()
-    )
+
+    splits = []
+    for name, record in held_out_by_dataset.items():
+        settings = record.metadata["splits"][0] if record else {}
+        splits.append(load_split(storage, name, **settings))
     return HeldOutTable.from_splits(mixture.held_out_table, tuple(splits))
 
 
 def mixture_table(
     mixture: Mixture, components: Sequence[PackComponent], tokenizer: VisualTokenizer | None = None
 ) -> PackTable:
-    """Return the training packs. Raises ConfigError if the tokens of components do not match.
+    """Describe the training packs of a mixture.
 
-    ``tokenizer`` is that of the recipes, whose codebook is stored with the packs.
+    Args:
+        mixture: The settings of the mixture.
+        components: Its components, from `load_component`.
+        tokenizer: The recipes' visual tokenizer, whose codebook is stored with the packs. The
+            mixture's own ``tokenizer`` takes precedence.
+
+    Raises:
+        ConfigError: The components have different tokenizers, vocabularies or levels.
     """
-    storage, tables = mixture.storage, [component.tokens for component in components]
+    storage = mixture.storage
+    tables = [component.tokens for component in components]
     leading = _first_with_images(storage, components) or 0
     for table in tables:
         check_metadata(storage, table, tables[leading])
+
     code_rows = vocabulary_of(tables[leading]).code_rows
     return PackTable(
-        mixture.name,
-        tuple(components),
-        mixture.packing,
-        cost_coefficients(mixture.cost_model, code_rows, mixture.checkpointing),
-        mixture.slicing,
-        mixture.num_tokens,
-        leading,
-        mixture.tokenizer or tokenizer or Nextscale(),
+        name=mixture.name,
+        components=tuple(components),
+        packing=mixture.packing,
+        coefficients=cost_coefficients(mixture.cost_model, code_rows, mixture.checkpointing),
+        slicing=mixture.slicing,
+        num_tokens=mixture.num_tokens,
+        leading=leading,
+        tokenizer=mixture.tokenizer or tokenizer or Nextscale(),
     )
 
 
 def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
-    """Return the validation packs of the components that have held-out documents.
+    """Describe a mixture's validation packs, from the components that have held-out documents.
 
-    Returns None without such documents, and if a mixture with images only holds out texts.
+    Returns None if there are no such documents, or if a mixture with images only holds out texts.
     """
     packs = validation_packs(f"{training.name}-validation", training)
     components = tuple(
@@ -135,8 +172,9 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
         for component in packs.components
         if component.held_out and has_documents(storage, component, packs.packing.token_cap)
     )
+
     leading = _first_with_images(storage, components)
-    # Tables of texts may have another visual tokenizer, which trainers would reject.
+    # A text-only table may name a different visual tokenizer, which the trainer would reject.
     lacks_images = leading is None and _first_with_images(storage, packs.components) is not None
     if not components or lacks_images:
         return None
@@ -144,4 +182,8 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
 
 
 def _first_with_images(storage: Storage, components: Sequence[PackComponent]) -> int | None:
-    return next((i for i, c in enumerate(components) if has_images(storage, c.tokens)), None)
+    """Return the index of the first component that has images, or None if all are text-only."""
+    for index, component in enumerate(components):
+        if has_images(storage, component.tokens):
+            return index
+    return None

@@ -1,8 +1,8 @@
-"""Compare tokens tables that are packed together, above all noise variants.
+"""Check that tokens tables can be packed together, especially the noise variants of a table.
 
-Self-correction draws the codes that the model reads (`tokenize_offline.correction`). Noise variants
-are tables with the same documents and lengths, but different noise. Copy c of a document comes from
-variant c modulo their number, so that repeated documents do not repeat the same wrong codes.
+Self-correction adds noise to the codes that the model reads (`tokenize_offline.correction`). Noise
+variants are tables with the same documents and lengths, but different noise. With n variants,
+repeat r of a document comes from variant r modulo n, so that its repeats have different noise.
 """
 
 from collections.abc import Mapping
@@ -21,7 +21,7 @@ from nextscale.packing.slices import COUNTS
 SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size", "level")
 """Metadata that must be equal in all tokens tables of a set of packs."""
 
-OF_TOKENIZER = ("bitwise", "schedules")
+TOKENIZER_METADATA = ("bitwise", "schedules")
 """Metadata that `tokenizer_id` and `level` determine."""
 
 IMAGE_METADATA = ("tokenizer_id", "num_codes", "level")
@@ -29,9 +29,11 @@ IMAGE_METADATA = ("tokenizer_id", "num_codes", "level")
 
 
 def vocabulary_of(tokens: TableRecord) -> Vocabulary:
-    """Return the vocabulary of tokens or packs."""
-    sizes = tokens.metadata["num_codes"], tokens.metadata["text_vocab_size"]
-    return Vocabulary(*sizes, tokens.metadata.get("bitwise", False))
+    """Return the vocabulary that the record of a tokens table or a pack table describes."""
+    metadata = tokens.metadata
+    return Vocabulary(
+        metadata["num_codes"], metadata["text_vocab_size"], bitwise=metadata.get("bitwise", False)
+    )
 
 
 def noise_variant_table(name: str, noise_variant: int = 0) -> str:
@@ -42,7 +44,10 @@ def noise_variant_table(name: str, noise_variant: int = 0) -> str:
 def find_differences(
     storage: Storage, tokens: TableRecord, expected: Mapping[str, Any]
 ) -> list[str]:
-    """Return the names of the metadata that must be equal to ``expected``, but differ."""
+    """Return the metadata keys in which a tokens table is incompatible with ``expected``.
+
+    The visual tokenizer and the level do not matter for a table without images.
+    """
     names = [name for name in SHARED if tokens.metadata[name] != expected[name]]
     if names and not has_images(storage, tokens):
         return [name for name in names if name not in IMAGE_METADATA]
@@ -51,7 +56,9 @@ def find_differences(
 
 def check_metadata(storage: Storage, tokens: TableRecord, expected: TableRecord) -> None:
     """Raise ConfigError if two tokens tables cannot be packed together."""
-    for name in find_differences(storage, tokens, expected.metadata):
+    differences = find_differences(storage, tokens, expected.metadata)
+    if differences:
+        name = differences[0]
         raise ConfigError(
             f"{tokens.table} has {name} {tokens.metadata[name]}, but {expected.table} has "
             f"{expected.metadata[name]}: run `nextscale run --until tokenize` again for one of them"
@@ -71,15 +78,22 @@ def find_mismatch(
     part: int,
     first_part: int = 0,
 ) -> str | None:
-    """Return an error message if a noise variant has other documents or lengths in a part.
+    """Check that a noise variant has the same documents, lengths and failures in one part.
 
-    The records may list only the parts of their tables from ``first_part`` on.
+    Args:
+        storage: The workspace.
+        tokens: The record of the main tokens table, which may be restricted to a block.
+        noise_variant: The record of the variant, restricted in the same way.
+        part: The index of the part in both records.
+        first_part: The index of the records' first part in the whole table, for the message.
+
+    Returns:
+        An error message, or None if the parts match.
     """
     if len(tokens.parts) == len(noise_variant.parts):
-        rows, other_rows = (
-            _read_lengths(storage, table.path(part)) for table in (tokens, noise_variant)
-        )
-        if rows.equals(other_rows):
+        rows = _read_lengths(storage, tokens.path(part))
+        variant_rows = _read_lengths(storage, noise_variant.path(part))
+        if rows.equals(variant_rows):
             return None
     return (
         f"{tokens.table} and its noise variant {noise_variant.table} have different documents or "
@@ -89,7 +103,7 @@ def find_mismatch(
 
 
 def _read_lengths(storage: Storage, path: str) -> pa.Table:
-    """Read the ids and lengths of documents, and which of them failed, but not with which error."""
+    """Read the ids and counts of a part's documents, with ``error`` reduced to a success flag."""
     rows = storage.read_table(path, ["doc_id", *COUNTS, "error"])
     index = rows.schema.get_field_index("error")
     return rows.set_column(index, "error", rows["error"].is_null()).combine_chunks()

@@ -1,13 +1,14 @@
-"""The version and the samples of each packed repeat of a document.
+"""Track the version and the samples of each packed repeat, for incremental packing and takedowns.
 
-The versions show when appended packs become outdated. A stricter rule removes documents from the
-dataset, and balancing changes their number of repeats. A document may also change and keep its id,
-such as a web page without one of its images. `forget` finds packed documents by their samples.
+Comparing the stored versions with the tokens shows which repeats are new, and which are outdated. A
+stricter rule removes documents from the dataset, and balancing changes their repeats. A document
+may also change and keep its id, such as a web page that loses an image. `forget` uses the stored
+``sample_ids`` to find packed documents.
 
-The packed repeats of a document always have the numbers from 0 on, without gaps.
+The packed repeats of a document are always numbered from 0, without gaps.
 
-A task compares each block of the tokens with its packed documents, and only returns the
-differences. A block without any is *complete*, and is not read again until it changes.
+A task compares each block of the tokens with its packed documents, and returns the differences. A
+block without differences is *complete*, and is not read again until it changes.
 """
 
 from collections import defaultdict
@@ -31,47 +32,52 @@ from nextscale.pipelines.phases.pack.selection import read_repeats
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
 VERSIONS = "versions"
-"""The folder next to the plan of packs with a file ``<component>-<block>.parquet`` for each block.
+"""The subfolder of the packs that has a file ``<component>-<block>.parquet`` for each block.
 
 The files have the columns of `SCHEMA` and sample_ids, and are sorted by doc_id. For a mixture, they
-list one epoch, including the documents beyond a component's share.
+list one whole epoch, including the documents beyond a component's quota.
 """
 SCHEMA = pa.schema([("doc_id", pa.string()), ("repeat", pa.int64()), ("version", pa.uint64())])
 """The columns that are compared. The version is null while a repeat is being removed."""
 COMPLETE = "_complete.json"
-"""The file in a table of packs with the digests of complete blocks. It only saves time."""
+"""The file in a pack table that lists the digests of complete blocks. It is only a cache."""
 
 
 def write_versions(
     storage: Storage, folder: str, selected: str, component: PackComponent, number: int
 ) -> None:
-    """Write the versions of the component with this ``number`` into a ``folder`` of packs.
+    """Store the version and the samples of each repeat that a component has selected for packing.
 
-    ``selected`` is the folder of `selection.select_documents`.
+    Args:
+        storage: The workspace.
+        folder: The folder of the new packs.
+        selected: The folder that `selection.select_documents` has written.
+        component: The component whose documents were selected.
+        number: The index of the component in its mixture.
     """
     existing = set(storage.names(f"{folder}/{VERSIONS}"))
-    with_repeats = set(storage.names(selected))
+    selected_files = set(storage.names(selected))
     tasks = []
     for block in split_blocks(component):
         name = f"{block.name}.parquet"
         target = f"{number:02d}-{name}"
-        if name in with_repeats and target not in existing:
+        if name in selected_files and target not in existing:
             tasks.append((storage, block, f"{selected}/{name}", f"{folder}/{VERSIONS}/{target}"))
     for _ in parallel_map(_write_block, tasks):
         pass
 
 
 def block_name_of(path: str) -> str:
-    """Return the name of the block whose versions are in a file."""
+    """Return the block name from the path of a file ``<component>-<block>.parquet``."""
     name = path.rpartition("/")[2].removesuffix(".parquet")
     return name.partition("-")[2]
 
 
 def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> dict[str, int]:
-    """Return the number of the first outdated repeat of packed documents, by their doc_id.
+    """Map the doc_id of each outdated packed document to its first outdated repeat.
 
-    A repeat is outdated if the tokens lack its document or contain another version, if the decisions
-    ask for fewer repeats, or if a new duplicate of one of its samples is held out.
+    A repeat is outdated if its document was removed or changed, if the decisions ask for fewer
+    repeats, or if a new duplicate of one of its samples is held out.
     """
     with _compare(storage, packs, component) as con:
         rows = con.sql("""
@@ -85,7 +91,11 @@ def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent
 def find_new(
     storage: Storage, packs: TableRecord, component: PackComponent
 ) -> Iterator[tuple[Block, pa.Table]]:
-    """Yield the `selection.Candidates` with the repeats that the packs lack in any version."""
+    """Yield each block that has repeats which are not packed yet, with a table of them.
+
+    The table has each such document's ``row`` in the block, and the ``first_repeat`` that is
+    missing. A repeat that is packed in an outdated version does not count as missing.
+    """
     blocks = split_blocks(component)
     with _compare(storage, packs, component) as con:
         con.execute("""
@@ -102,53 +112,61 @@ def find_new(
 
 
 def store_complete(storage: Storage, packs: TableRecord, component: PackComponent) -> None:
-    """Store which blocks are complete, so that later runs do not read them."""
+    """Remember which blocks are fully packed and up to date, so that later runs skip them."""
     with _compare(storage, packs, component):
-        pass
+        pass  # The comparison itself writes the file.
 
 
 @contextmanager
 def _compare(
     storage: Storage, packs: TableRecord, component: PackComponent
 ) -> Iterator[duckdb.DuckDBPyConnection]:
-    """Yield a database with the results of `_compare_block`, and update the file `COMPLETE`.
+    """Compare the repeats that should be packed with the packed ones, and yield a database.
 
-    Its tables are ``only_tokens`` and ``only_packed``. A document that has moved to another block
-    is in both.
+    Its table ``only_tokens`` has the repeats that the packs lack, and ``only_packed`` has the
+    repeats that the tokens lack. A document that has moved to another block is in both. Blocks
+    without differences are cached in the file `COMPLETE`, and are skipped until they change.
     """
-    sizes = _list_files(storage, packs)
+    files_by_block = _list_files(storage, packs)
     path = f"{packs.table}/{COMPLETE}"
-    stored = set(storage.read_json(path)) if storage.exists(path) else set()
-    complete, unknown = set(), []
+    known_complete = set(storage.read_json(path)) if storage.exists(path) else set()
+    complete = set()
+    pending = []
+    tasks = []
     for number, block in enumerate(split_blocks(component)):
-        files = sizes.pop(block.name, {})
-        key = digest(block.version, str(files))  # `purge_packs` changes the sizes
-        if key in stored:
+        files = files_by_block.pop(block.name, {})
+        key = digest(block.version, str(files))  # Removing documents changes the file sizes.
+        if key in known_complete:
             complete.add(key)
         else:
-            unknown.append((number, key, (storage, block, list(files))))
+            pending.append((number, key))
+            tasks.append((storage, block, list(files)))
+
     with catalog.connect(storage, views=False) as con:
         columns = "doc_id VARCHAR, repeat BIGINT, version UBIGINT"
         con.execute(f"CREATE TEMP TABLE only_packed ({columns})")
         con.execute(f"CREATE TEMP TABLE only_tokens ({columns}, row BIGINT, block BIGINT)")
-        results = parallel_map(_compare_block, (task for _, _, task in unknown))
-        for (number, key, _), (only_tokens, only_packed) in zip(unknown, results, strict=True):
+        results = parallel_map(_compare_block, tasks)
+        for (number, key), (only_tokens, only_packed) in zip(pending, results, strict=True):
             if len(only_tokens) or len(only_packed):
                 con.from_arrow(only_tokens).select(f"*, {number}").insert_into("only_tokens")
                 con.from_arrow(only_packed).insert_into("only_packed")
             else:
                 complete.add(key)
-        without_block = [file for files in sizes.values() for file in files]
-        if without_block:
-            rows = con.sql(f"FROM {scan_files(storage, without_block)}")
+
+        # The remaining files belong to blocks that no longer exist.
+        orphaned_files = [file for files in files_by_block.values() for file in files]
+        if orphaned_files:
+            rows = con.sql(f"FROM {scan_files(storage, orphaned_files)}")
             rows.select(*SCHEMA.names).insert_into("only_packed")
-        if complete != stored:
+
+        if complete != known_complete:
             storage.write_json(path, sorted(complete))
         yield con
 
 
 def _list_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int]]:
-    """Return the size of each file with versions, by block and path."""
+    """Return the files with the packs' document versions, as {block name: {path: size}}."""
     sizes: dict[str, dict[str, int]] = defaultdict(dict)
     for number in range(len(packs.parts)):
         folder = packs.path(number).rpartition("/")[0]
@@ -161,13 +179,18 @@ def _list_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int
 def _compare_block(
     storage: Storage, block: Block, files: Sequence[str]
 ) -> tuple[pa.Table, pa.Table]:
-    """Return the repeats that the files lack, with their rows, and the files' other repeats."""
+    """Compare the repeats that a block should have with the packed repeats that ``files`` list.
+
+    Returns the repeats that are not packed in their current version, with their ``row`` in the
+    block, and the packed repeats that the block no longer has.
+    """
     decided = read_repeats(storage, block, ["doc_id"])
     index, repeat = _number_repeats(decided["repeats"].to_numpy() * block.component.repeats)
     decided = decided.take(index)
     versions = _read_versions(storage, block).take(decided["row"])
     documents = pa.table([decided["doc_id"], repeat, versions], schema=SCHEMA)
     documents = documents.append_column("row", decided["row"])
+
     stored = (storage.read_table(path, SCHEMA.names) for path in files)
     packed = pa.concat_tables([SCHEMA.empty_table(), *stored])
 
@@ -178,10 +201,12 @@ def _compare_block(
 
 
 def _write_block(storage: Storage, block: Block, selected: str, path: str) -> None:
+    """Expand a block's ``selected`` documents to one row per repeat, and write their versions."""
     rows = storage.read_table(selected)
     index, repeat = _number_repeats(rows["repeats"].to_numpy())
     rows = rows.take(index)
     repeat += rows["first_repeat"].to_numpy()
+
     versions = _read_versions(storage, block).take(rows["row"])
     table = pa.table([rows["doc_id"], repeat, versions], schema=SCHEMA)
     table = table.append_column("sample_ids", rows["sample_ids"])
@@ -189,12 +214,18 @@ def _write_block(storage: Storage, block: Block, selected: str, path: str) -> No
 
 
 def _number_repeats(counts: NDArray[np.int64]) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Return the document and the number of each repeat: [0, 0, 1] and [0, 1, 0] for [2, 1]."""
+    """Return the document index and the repeat number of every repeat, given their ``counts``.
+
+    For example, the counts [2, 1] give the documents [0, 0, 1] and the numbers [0, 1, 0].
+    """
     index = np.repeat(np.arange(len(counts)), counts)
     starts = np.cumsum(counts) - counts
     return index, np.arange(len(index)) - starts[index]
 
 
 def _read_versions(storage: Storage, block: Block) -> pa.Array:
+    """Return a hash for each document in a block, which changes when the document changes."""
     tokens = block.component.tokens
-    return pa.concat_arrays([row_versions(storage, tokens, n) for n in range(len(tokens.parts))])
+    return pa.concat_arrays(
+        [row_versions(storage, tokens, part) for part in range(len(tokens.parts))]
+    )

@@ -19,6 +19,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.blend import blend, quotas
@@ -33,32 +34,43 @@ from nextscale.pipelines.phases.pack.noise_variants import check_metadata
 from nextscale.pipelines.phases.pack.packed_versions import find_new
 from nextscale.pipelines.phases.pack.spec import PackPhase
 
-PLAN_PART_ROWS = 1 << 18  # minimum number of rows in a part of the plan; packs are not split
+PLAN_PART_ROWS = 1 << 18  # A plan file ends at a pack boundary after at least this many rows.
 
 
 def plan_packs(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     """Write the plan if it does not exist, and return its metadata.
 
-    Raises ConfigError if there is nothing to pack, or if tables or shares do not match.
+    Raises:
+        ConfigError: There is nothing to pack, the tables are incompatible, or the mixture's weights
+            cannot be met.
     """
-    done = f"{phase.folder}/_plan/plan.json"
-    if not storage.exists(done):
+    metadata_path = f"{phase.folder}/_plan/plan.json"
+    if not storage.exists(metadata_path):
         for component in phase.components:
             for variant in component.noise_variants:
                 check_metadata(storage, variant, component.tokens)
-        storage.write_json(done, _write_plan(storage, phase))
-    metadata: dict[str, Any] = storage.read_json(done)
+        storage.write_json(metadata_path, _write_plan(storage, phase))
+    metadata: dict[str, Any] = storage.read_json(metadata_path)
     return metadata
 
 
 def selected_folder(phase: PackPhase, component: int) -> str:
-    """Return the folder of a component for `selection.select_documents`."""
+    """Return the temporary folder that lists a component's selected documents."""
     return f"{phase.folder}/_plan/component-{component:02d}/selected"
 
 
 def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
-    packing, components, earlier = phase.packing, phase.components, phase.earlier
-    selected, totals = [], []
+    """Select, shuffle and blend the documents, assign them to packs, and return the metadata.
+
+    When appending to earlier packs, only new repeats are planned, so the plan may be empty.
+    """
+    packing = phase.packing
+    components = phase.components
+    earlier = phase.earlier
+
+    # Select each component's documents. Their totals determine the cost budget of a pack.
+    selected = []
+    totals = []
     for number, component in enumerate(components):
         candidates: selection.Candidates = ((block, None) for block in split_blocks(component))
         if earlier is not None:
@@ -72,6 +84,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         if earlier is not None and not selected[-1]:
             return {"plan": [], "num_packs": 0}
         totals.append(selection.add_up(component, [total for _, total in blocks]))
+
     if earlier is None:  # Otherwise, the earlier packs have passed this check.
         _check_repeats(phase, totals)
     budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
@@ -85,56 +98,72 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         manifest = Manifest(storage, folder.rpartition("/")[0], folder, number, limits)
         return manifest.write_epoch(epoch, selected[number])
 
+    # The size of a component's first epoch shows how many epochs it needs.
     first_epochs = [write_epoch(number, 0) for number in range(len(components))]
     if earlier is not None and not first_epochs[0].num_rows:
         reasons = Counter[str]()
         for path in first_epochs[0].rejected:
             reasons.update(storage.read_table(path, ["reason"])["reason"].to_pylist())
         return {"plan": [], "num_packs": 0, "rejected": reasons}
-    epochs = [
-        [first_epochs[number], *(write_epoch(number, epoch) for epoch in range(1, count))]
-        for number, count in enumerate(_count_epochs(phase, first_epochs))
-    ]
-    # Later epochs drop other prompts than the first, so they may have slightly fewer tokens.
-    available = [sum(epoch.num_tokens for epoch in of_component) for of_component in epochs]
+
+    epochs = []
+    for number, num_epochs in enumerate(_count_epochs(phase, first_epochs)):
+        later_epochs = [write_epoch(number, epoch) for epoch in range(1, num_epochs)]
+        epochs.append([first_epochs[number], *later_epochs])
+
+    # Later epochs drop different prompts than the first, so they may have slightly fewer tokens.
+    available = [sum(epoch.num_tokens for epoch in component_epochs) for component_epochs in epochs]
     num_tokens = _count_tokens(phase, available)
-    shares = [count / sum(num_tokens) for count in num_tokens]
+    fractions = [count / sum(num_tokens) for count in num_tokens]
     streams = [
-        take_tokens((storage.read_table(f) for epoch in of_component for f in epoch.files), count)
-        for of_component, count in zip(epochs, num_tokens, strict=True)
+        take_tokens(_read_epochs(storage, component_epochs), count)
+        for component_epochs, count in zip(epochs, num_tokens, strict=True)
     ]
-    writer = _PlanWriter(f"{phase.folder}/plan", PlanSummary(packing, budget, shares))
+
+    writer = _PlanWriter(f"{phase.folder}/plan", PlanSummary(packing, budget, fractions))
     if earlier is not None:
-        writer.first_pack, writer.num_rows = (
-            earlier.metadata[name] for name in ("num_packs", "num_rows")
-        )
-    num_rows = sum(
+        writer.first_pack = earlier.metadata["num_packs"]
+        writer.num_rows = earlier.metadata["num_rows"]
+    expected_rows = sum(
         round(epoch.num_rows * count / epoch.num_tokens)
         for epoch, count in zip(first_epochs, num_tokens, strict=True)
     )
-    progress = Progress(f"plan of {phase.table}", num_rows, "documents")
-    packed = plan_windows(blend(streams, shares), packing, budget)
-    rejected = (_read_rejected(storage, file) for e in chain(*epochs) for file in e.rejected)
+    progress = Progress(f"plan of {phase.table}", expected_rows, "documents")
+
+    packed = plan_windows(blend(streams, fractions), packing, budget)
+    rejected = _read_rejected(storage, chain.from_iterable(epochs))
     parts = writer.split_parts(chain(packed, rejected))
-    for count in parallel_map(_write_part, ((storage, *part) for part in parts)):
+    tasks = ((storage, path, rows) for path, rows in parts)
+    for count in parallel_map(_write_part, tasks):
         progress.add(count)
     progress.close()
-    return _metadata(phase, writer, first_epochs, shares)
+    return _metadata(phase, writer, first_epochs, fractions)
 
 
-def _read_rejected(storage: Storage, path: str) -> pa.Table:
-    rows = storage.read_table(path)
-    rows = rows.append_column("pack", pa.nulls(len(rows), pa.int64()))
-    return rows.append_column("position", pa.nulls(len(rows), pa.int32()))
+def _read_epochs(storage: Storage, epochs: Iterable[Epoch]) -> Iterator[pa.Table]:
+    """Yield the manifest rows that fit into a pack, one file at a time."""
+    for epoch in epochs:
+        for path in epoch.files:
+            yield storage.read_table(path)
+
+
+def _read_rejected(storage: Storage, epochs: Iterable[Epoch]) -> Iterator[pa.Table]:
+    """Yield the manifest rows that do not fit into a pack, with null as their pack and position."""
+    for epoch in epochs:
+        for path in epoch.rejected:
+            rows = storage.read_table(path)
+            rows = rows.append_column("pack", pa.nulls(len(rows), pa.int64()))
+            yield rows.append_column("position", pa.nulls(len(rows), pa.int32()))
 
 
 def _write_part(storage: Storage, path: str, rows: pa.Table) -> int:
+    """Write one file of the plan, and return its number of rows."""
     storage.write_part(path, rows, PLAN, "row")
     return len(rows)
 
 
 def _check_repeats(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
-    """Raise ConfigError if a noise variant would never be used."""
+    """Raise ConfigError if no document is repeated often enough to use every noise variant."""
     for component, total in zip(phase.components, totals, strict=True):
         max_repeats = total.max_repeats * component.max_epochs
         if max_repeats < len(component.tables):
@@ -145,23 +174,24 @@ def _check_repeats(phase: PackPhase, totals: Sequence[selection.Totals]) -> None
             )
 
 
-def _count_epochs(phase: PackPhase, sizes: Sequence[Epoch]) -> list[int]:
-    """Return the number of epochs that each component needs to reach its share.
+def _count_epochs(phase: PackPhase, first_epochs: Sequence[Epoch]) -> list[int]:
+    """Return the number of epochs that each component needs to fill its quota of the mixture.
 
-    ``sizes`` are those of the first epochs. Raises ConfigError if ``max_epochs`` is too low.
+    Raises ConfigError if a component's first epoch is empty, or its ``max_epochs`` is too low.
     """
-    for component, size in zip(phase.components, sizes, strict=True):
-        if not size.num_tokens:
+    for component, epoch in zip(phase.components, first_epochs, strict=True):
+        if not epoch.num_tokens:
             raise ConfigError(
                 f"component {component.name} has no document that fits into a pack: raise "
                 "packing.tokens_per_pack, or remove the component"
             )
+
     available = [
-        component.max_epochs * size.num_tokens
-        for component, size in zip(phase.components, sizes, strict=True)
+        component.max_epochs * epoch.num_tokens
+        for component, epoch in zip(phase.components, first_epochs, strict=True)
     ]
-    shares = [component.share for component in phase.components]
-    num_tokens = quotas(shares, available, phase.num_tokens)
+    weights = [component.share for component in phase.components]
+    num_tokens = quotas(weights, available, phase.num_tokens)
     for component, count, limit in zip(phase.components, num_tokens, available, strict=True):
         if count > limit:
             raise ConfigError(
@@ -170,18 +200,21 @@ def _count_epochs(phase: PackPhase, sizes: Sequence[Epoch]) -> list[int]:
                 "share or num_tokens"
             )
     return [
-        max(1, -(-count // size.num_tokens)) for count, size in zip(num_tokens, sizes, strict=True)
+        max(1, ceil_div(count, epoch.num_tokens))
+        for count, epoch in zip(num_tokens, first_epochs, strict=True)
     ]
 
 
 def _count_tokens(phase: PackPhase, available: Sequence[int]) -> list[int]:
     """Return the number of tokens to pack from each component, at most ``available``."""
-    if phase.components[0].is_validation:  # every held-out document counts, whatever the shares
+    # Validation uses every held-out document, regardless of the weights.
+    if phase.components[0].is_validation:
         return list(available)
-    shares = [component.share for component in phase.components]
-    num_tokens = quotas(shares, available, None)
+    weights = [component.share for component in phase.components]
+    num_tokens = quotas(weights, available, num_tokens=None)
     if phase.num_tokens is not None and sum(num_tokens) > phase.num_tokens:
-        num_tokens = quotas(shares, available, phase.num_tokens)
+        num_tokens = quotas(weights, available, phase.num_tokens)
+
     for component, count in zip(phase.components, num_tokens, strict=True):
         if not count:
             raise ConfigError(
@@ -199,57 +232,66 @@ class _PlanWriter:
     summary: PlanSummary
     files: list[str] = field(default_factory=list)
     num_rows: int = 0
-    first_pack: int = 0  # number of the earlier packs
+    first_pack: int = 0  # When appending, this is the number of earlier packs.
     num_dropped_captions: int = 0
-    num_cut: int = 0  # repeats of documents that are cut into several pieces
+    num_cut: int = 0  # Number of repeats that are cut into several pieces.
 
     def split_parts(self, tables: Iterable[pa.Table]) -> Iterator[tuple[str, pa.Table]]:
         """Yield the path and the rows of each part, given all tables of the plan in their order."""
         pending: list[pa.Table] = []
         for table in tables:
             pending.append(self._add(table))
-            if sum(map(len, pending)) >= PLAN_PART_ROWS:
+            if sum(len(rows) for rows in pending) >= PLAN_PART_ROWS:
                 yield self._next_path(), pa.concat_tables(pending)
                 pending = []
         if pending:
             yield self._next_path(), pa.concat_tables(pending)
 
     def _next_path(self) -> str:
+        """Add the plan's next file to ``files``, and return its path."""
         self.files.append(f"{self.folder}/part-{len(self.files):06d}.parquet")
         return self.files[-1]
 
     def _add(self, table: pa.Table) -> pa.Table:
-        rows = pa.array(np.arange(self.num_rows, self.num_rows + len(table)))
-        numbers = pc.add(table["pack"], self.first_pack)
-        numbered = table.set_column(table.column_names.index("pack"), "pack", numbers)
+        """Add planned rows to the statistics, and return them with global row and pack numbers."""
+        row_numbers = pa.array(np.arange(self.num_rows, self.num_rows + len(table)))
+        pack_numbers = pc.add(table["pack"], self.first_pack)
+        numbered = table.set_column(table.column_names.index("pack"), "pack", pack_numbers)
         self.num_rows += len(table)
         self.summary.add(table)
-        piece, first_segment = table["piece"].to_numpy(), table["first_segment"].to_numpy()
+
+        piece = table["piece"].to_numpy()
+        first_segment = table["first_segment"].to_numpy()
         loses_text = (first_segment > 0) | table["without_text"].to_numpy()
         is_packed = table["pack"].is_valid().to_numpy()
         self.num_dropped_captions += int((is_packed & (piece == 0) & loses_text).sum())
         self.num_cut += int((is_packed & (piece == 1)).sum())
-        return numbered.append_column("row", rows).select(PLAN.names)
+        return numbered.append_column("row", row_numbers).select(PLAN.names)
 
 
 def _metadata(
-    phase: PackPhase, writer: _PlanWriter, first_epochs: Sequence[Epoch], quota: Sequence[float]
+    phase: PackPhase,
+    writer: _PlanWriter,
+    first_epochs: Sequence[Epoch],
+    target_fractions: Sequence[float],
 ) -> dict[str, Any]:
-    """Return the metadata of the plan for the record of the packs."""
+    """Return the plan's files and statistics, which the pack table stores in its record."""
     summary = writer.summary
-    shares, deviations = summary.mixture.tolist(), summary.deviation.tolist()
+    fractions = summary.mixture.tolist()
+    deviations = summary.deviation.tolist()
     components = []
     for number, (component, epoch) in enumerate(zip(phase.components, first_epochs, strict=True)):
-        num_tokens, num_documents = int(summary.tokens[number]), int(summary.num_documents[number])
+        num_tokens = int(summary.tokens[number])
+        num_documents = int(summary.num_documents[number])
         components.append(
             {
                 "name": component.name,
                 "tables": [record.table for record in component.tables],
                 "versions": [record.version for record in component.tables],
                 "tasks": list(component.tasks),
-                "quota": quota[number],  # share of the tokens that the recipe asks for
-                "share": shares[number],
-                "deviation": deviations[number],  # see `PlanSummary.deviation`
+                "quota": target_fractions[number],  # The requested fraction of the tokens.
+                "share": fractions[number],  # The actual fraction.
+                "deviation": deviations[number],  # See `PlanSummary.deviation`.
                 "num_tokens": num_tokens,
                 "epochs": num_tokens / epoch.num_tokens,
                 "left_out_tokens": max(epoch.num_tokens - num_tokens, 0),

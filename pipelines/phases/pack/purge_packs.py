@@ -1,4 +1,7 @@
-"""Remove documents from packs, which keep their numbers, so that trainers can continue."""
+"""Remove documents from existing packs, for takedowns and for outdated documents.
+
+Only the affected shards are rewritten. All packs keep their numbers, so training can continue.
+"""
 
 import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -26,44 +29,67 @@ _Edit = Callable[[pa.Table, pa.Array], pa.Table]  # It receives rows and a mask 
 
 
 def affected_packs(storage: Storage, folder: str, documents: frozenset[str]) -> set[int]:
-    """Return the numbers of the packs in a folder ``packs/<name>/v-…`` that contain documents."""
+    """Return the numbers of the packs in ``packs/<name>/v-…`` that contain any given doc_id."""
     return _find_packs(storage, folder, dict.fromkeys(documents, 0))
 
 
 def _find_packs(storage: Storage, folder: str, documents: FirstRepeats) -> set[int]:
+    """Search a folder's plan for the repeats to remove, and return the numbers of their packs."""
     plan = own_parquet_files(storage, f"{folder}/plan")
     wanted = {"doc_id": Ids(frozenset(documents))}
     rows = read_matches(storage, plan, wanted, ["pack", "doc_id", "repeat"])
     removed = (row for row in rows if _is_removed(documents, row["doc_id"], row["repeat"]))
-    return {row["pack"] for row in removed} - {None}
+    return {row["pack"] for row in removed if row["pack"] is not None}
 
 
 def _is_removed(documents: FirstRepeats, doc_id: str, repeat: int) -> bool:
+    """Return whether a repeat is at or after the first one to remove for its document."""
     return doc_id in documents and repeat >= documents[doc_id]
 
 
 def unfinished_files(storage: Storage, table: str) -> Iterator[str]:
-    """Yield the files that a killed run or `gc` has left. They may contain any document."""
+    """Yield the files that a killed run or `gc` has left in a pack table.
+
+    They may contain any document, so a takedown must delete them.
+    """
     complete = pack_folders(storage, table)
-    for folder in (f"{table}/{name}" for name in storage.names(table) if name.startswith("v-")):
-        for name in ("/_shuffle", "/_units", "/_plan") if folder in complete else ("",):
-            yield from own_files(storage, folder + name)
+    for name in storage.names(table):
+        if not name.startswith("v-"):
+            continue
+        folder = f"{table}/{name}"
+        if folder in complete:
+            for temporary in ("_shuffle", "_units", "_plan"):
+                yield from own_files(storage, f"{folder}/{temporary}")
+        else:
+            yield from own_files(storage, folder)
 
 
 def pack_folders(storage: Storage, table: str) -> list[str]:
-    """Return the folders with complete packs of a table, also of earlier versions."""
+    """Return a table's folders with complete packs, including earlier and pinned versions."""
     return sorted(_records_by_folder(storage, table))
 
 
 def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
-    records = load_versions(storage, table).values()
-    return {f"{table}/{part.file.partition('/')[0]}": r for r in records for part in r.parts}
+    """Map each folder with complete packs to the record of a table version that includes it."""
+    records = {}
+    for record in load_versions(storage, table).values():
+        for part in record.parts:
+            folder_name = part.file.partition("/")[0]
+            records[f"{table}/{folder_name}"] = record
+    return records
 
 
 def purge_packs(
     storage: Storage, table: str, folders: Iterable[str], documents: frozenset[str]
 ) -> None:
-    """Remove all repeats of the documents from these folders of a table."""
+    """Remove all repeats of some documents from packs, for a takedown.
+
+    Args:
+        storage: The workspace.
+        table: The pack table, ``packs/<name>``.
+        folders: The table's folders to remove them from (see `pack_folders`).
+        documents: The doc_ids to remove.
+    """
     _remove_repeats(storage, table, folders, dict.fromkeys(documents, 0))
 
 
@@ -80,10 +106,10 @@ def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeat
 def _remove_repeats(
     storage: Storage, table: str, folders: Iterable[str], documents: FirstRepeats
 ) -> None:
-    """Write the shards in these folders of a table again without the repeats.
+    """Remove repeats from the shards, the plans and the stored versions in a table's ``folders``.
 
-    The index is replaced before the old shards are deleted. A reader that has opened the packs
-    before finds its shard missing and reads the index again (`packing.packs.fetch_pack`).
+    The index is replaced before the old shards are deleted. A reader that is already running then
+    finds its shard missing, and rereads the index (`packing.packs.fetch_pack`).
     """
     for folder in folders:
         packs = _find_packs(storage, folder, documents)
@@ -92,36 +118,44 @@ def _remove_repeats(
             run = run_of(storage, _records_by_folder(storage, table)[folder])
             run = run or load_run(storage, table)[1]
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
-            _write_shards_again(storage, folder, packs, documents, coefficients)
-        for listing in ("plan", VERSIONS):  # last, because they list the documents
+            _rewrite_shards(storage, folder, packs, documents, coefficients)
+        # The listings change last, because a retry needs them to find the documents.
+        for listing in ("plan", VERSIONS):
             _edit_listing(storage, f"{folder}/{listing}", documents, _drop_repeats)
-    if record := load_record(storage, table):
-        metadata = record.metadata | {"purged": True}  # `verify` accepts that the tokens changed
+
+    record = load_record(storage, table)
+    if record:
+        # With this flag, `verify` accepts that the packs no longer match their tokens.
+        metadata = record.metadata | {"purged": True}
         storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
 
 
-def _write_shards_again(
+def _rewrite_shards(
     storage: Storage,
     folder: str,
     packs: set[int],
     documents: FirstRepeats,
     coefficients: Coefficients,
 ) -> None:
+    """Rewrite the shards that contain ``packs`` without the documents, and delete the old files."""
     num_codes = storage.read_json(f"{folder}/{METADATA}")["num_codes"]
 
-    def write_again(rows: pa.Table) -> pa.Table:
-        """Write a shard without the documents, and return its new rows of the index."""
+    def rewrite(rows: pa.Table) -> pa.Table:
+        """Write a new version of one shard, given its index rows, and return its new index rows."""
         shard = rows["shard"][0].as_py()
         kept = list(_read_without(storage, f"{folder}/{shard}", rows, documents))
-        if sum(len(pack) for _, pack in kept) == pc.sum(rows["num_documents"]).as_py():
-            return rows  # written again by an interrupted removal
+        num_kept = sum(len(pack) for _, pack in kept)
+        if num_kept == pc.sum(rows["num_documents"]).as_py():
+            return rows  # An interrupted removal has already rewritten this shard.
+
         number, version = split_shard_name(shard)
-        buffer, name = io.BytesIO(), shard_name(number, version + 1)
+        buffer = io.BytesIO()
+        name = shard_name(number, version + 1)
         rows = write_shard(buffer, name, kept, coefficients, num_codes)
         storage.write(f"{folder}/{name}", buffer.getvalue())
         return rows
 
-    for shard in replace_shards(storage, folder, packs, write_again, parallel_map):
+    for shard in replace_shards(storage, folder, packs, rewrite, parallel_map):
         number, version = split_shard_name(shard)
         for earlier in range(version):
             storage.remove(f"{folder}/{shard_name(number, earlier)}")
@@ -130,25 +164,25 @@ def _write_shards_again(
 def _read_without(
     storage: Storage, shard: str, index: pa.Table, documents: FirstRepeats
 ) -> Iterator[tuple[int, Sequence[Document]]]:
-    """Yield the packs of a shard without these documents."""
+    """Yield the number and the remaining documents of each pack in a shard."""
     for row in index.to_pylist():
         data = storage.read(shard, row["offset"], row["length"])
         decoded = decode_documents(split_members(data, row["pack"]))
-        yield (
-            row["pack"],
-            [doc for doc in decoded if not _is_removed(documents, doc.doc_id, doc.repeat)],
-        )
+        kept = [doc for doc in decoded if not _is_removed(documents, doc.doc_id, doc.repeat)]
+        yield row["pack"], kept
 
 
 def _edit_listing(storage: Storage, folder: str, documents: FirstRepeats, edit: _Edit) -> None:
-    """Apply an edit to the files of a plan, or of versions, that list the repeats."""
+    """Apply ``edit`` to each Parquet file in ``folder`` that lists a repeat to remove."""
     wanted = {"doc_id": Ids(frozenset(documents))}
     paths = find_rows(storage, own_parquet_files(storage, folder), wanted)
-    for _ in parallel_map(_edit_file, ((storage, path, documents, edit) for path in paths)):
+    tasks = ((storage, path, documents, edit) for path in paths)
+    for _ in parallel_map(_edit_file, tasks):
         pass
 
 
 def _edit_file(storage: Storage, path: str, documents: FirstRepeats, edit: _Edit) -> None:
+    """Rewrite a Parquet file as ``edit(rows, is_removed)``, if it lists a repeat to remove."""
     rows = storage.read_table(path)
     repeats = zip(rows["doc_id"].to_pylist(), rows["repeat"].to_pylist(), strict=True)
     is_removed = [_is_removed(documents, doc_id, repeat) for doc_id, repeat in repeats]
@@ -161,5 +195,6 @@ def _drop_repeats(rows: pa.Table, is_removed: pa.Array) -> pa.Table:
 
 
 def _clear_versions(rows: pa.Table, is_removed: pa.Array) -> pa.Table:
+    """Set the version of the masked rows to null, so that they always count as outdated."""
     versions = pc.if_else(is_removed, None, rows["version"])
     return rows.set_column(rows.column_names.index("version"), "version", versions)

@@ -1,4 +1,4 @@
-"""Count the documents of each component of a mixture by the step that has removed them."""
+"""Explain how many documents each component of a mixture loses, and at which step."""
 
 from collections.abc import Iterator, Mapping
 
@@ -14,30 +14,43 @@ PACKED = "packed"
 def count_removals(
     storage: Storage, component: PackComponent, number: int, packs: TableRecord
 ) -> dict[str, int]:
-    """Return the number of a component's documents by their first step of removal, and `PACKED`.
+    """Count a component's documents by the first step that removes them.
 
-    ``number`` is the index of the component in ``packs``. A document with several repeats or pieces
-    counts once, and is packed if one of them is. The steps are in their order, without empty ones.
+    A document with several repeats or pieces counts once, and is packed if any of them is.
+
+    Args:
+        storage: The workspace.
+        component: The component whose tokens are counted.
+        number: The index of the component in the mixture.
+        packs: The record of the mixture's packs.
+
+    Returns:
+        The nonzero counts by step name, in the order of the steps. The last key is `PACKED`.
     """
     tokens = scan(storage, component.tokens)
 
     def has_sample(record: TableRecord, condition: str) -> str:
+        """Return SQL for whether a document has a sample that meets ``condition`` in a table."""
         samples = f"SELECT doc_id, unnest(sample_ids) AS sample_id FROM {tokens}"
         matching = f"FROM {scan(storage, record)} WHERE {condition}"
         return f"doc_id IN (SELECT doc_id FROM ({samples}) JOIN ({matching}) USING (sample_id))"
 
-    # Conditions with the SQL for the name of their step.
+    # Each step is an SQL condition and an SQL expression for its name. The first match wins.
     steps = [
         ("error IS NOT NULL", "error.type"),
         (f"NOT ({component.row_filter})", "'tasks'"),
-        *((has_sample(record, "repeats = 0"), "'rules'") for record in component.decisions),
-        *((has_sample(record, "repeats = 0"), "'where'") for record in component.where),
-        *((has_sample(r, "role = 'related'"), "'related to held out'") for r in component.held_out),
-        *((has_sample(record, "true"), "'held out'") for record in component.held_out),
+    ]
+    steps += [(has_sample(record, "repeats = 0"), "'rules'") for record in component.decisions]
+    steps += [(has_sample(record, "repeats = 0"), "'where'") for record in component.where]
+    for record in component.held_out:
+        steps.append((has_sample(record, "role = 'related'"), "'related to held out'"))
+    steps += [(has_sample(record, "true"), "'held out'") for record in component.held_out]
+    steps += [
         ("NOT is_packed", "reason"),
         ("is_packed IS NULL", "'beyond its share'"),
         ("true", f"'{PACKED}'"),
     ]
+
     cases = " ".join(
         f"WHEN {condition} THEN {{'place': {place}, 'name': {name}}}"
         for place, (condition, name) in enumerate(steps)
@@ -58,12 +71,18 @@ def count_removals(
 def format_removals(
     components: tuple[PackComponent, ...], removals: Mapping[str, Mapping[str, int]]
 ) -> Iterator[str]:
-    """Yield the lines with the numbers of samples, of documents, and of removed documents."""
+    """Yield a line per component, such as ``photos: 100 documents - 5 held out = 95 packed``.
+
+    ``removals`` maps each component's name to its result of `count_removals`.
+    """
     for component in components:
-        counts, start = removals[component.name], ""
+        counts = removals[component.name]
+        start = ""
         if component.decisions:
             start = f"{component.decisions[0].num_rows:,} samples, after the recipe's rules "
-        removed = "".join(f" - {n:,} {step}" for step, n in counts.items() if step != PACKED)
+        removed = "".join(
+            f" - {count:,} {step}" for step, count in counts.items() if step != PACKED
+        )
         yield (
             f"{component.name}: {start}{component.tokens.num_rows:,} documents{removed} = "
             f"{counts.get(PACKED, 0):,} packed"

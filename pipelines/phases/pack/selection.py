@@ -1,7 +1,7 @@
-"""Count the documents to pack, their repeats and their cost, before the manifest is written.
+"""Select the documents to pack, and add up their repeats and their cost.
 
-Tasks read the columns without segments, one block each. All sums are integers, so that the budget
-does not depend on the blocks or the order of rows.
+Each task reads one block of the tokens, without the large column ``segments``. All sums are
+integers, so that the cost budget does not depend on the blocks or on the order of rows.
 """
 
 import math
@@ -39,13 +39,13 @@ Candidates = Iterable[tuple[Block, pa.Table | None]]
 class Totals:
     """Totals of one epoch of a block or a component. The sums include all repeats."""
 
-    num_documents: int  # also those without a repeat
+    num_documents: int  # This includes documents with 0 repeats.
     num_repeats: int
-    max_repeats: int  # of one document
+    max_repeats: int  # The most repeats that any document has.
     num_tokens: int
     num_loss: int
     num_pairs: int
-    max_cost: float  # of a document within the token cap; 0 if there is none
+    max_cost: float  # The highest cost of a document within the token cap, or 0 if there is none.
 
 
 def select_documents(
@@ -57,10 +57,17 @@ def select_documents(
 ) -> list[tuple[Block, Totals]]:
     """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
 
-    The columns are doc_id, sample_ids, row (in the block), first_repeat and repeats. Earlier packs
-    contain the repeats before first_repeat, which are not counted. A block without repeats has no file.
+    The columns are doc_id, sample_ids, row (in the block), first_repeat and repeats. The repeats
+    before first_repeat are already packed, and do not count. A block without repeats has no file.
+
+    Args:
+        storage: The workspace.
+        folder: The folder to write to.
+        candidates: The blocks, each with its new documents, or with None to consider all.
+        packing: The settings with the token cap.
+        coefficients: The cost model.
     """
-    tasks = ((storage, folder, *candidate, packing, coefficients) for candidate in candidates)
+    tasks = ((storage, folder, block, rows, packing, coefficients) for block, rows in candidates)
     return list(parallel_map(_select, tasks))
 
 
@@ -72,6 +79,10 @@ def _select(
     packing: Packing,
     coefficients: Coefficients,
 ) -> tuple[Block, Totals]:
+    """Write the list of one block's documents to pack, and return the block with their totals.
+
+    When appending, ``candidates`` has the ``row`` and ``first_repeat`` of the documents to add.
+    """
     rows = read_repeats(storage, block, ["doc_id", *COUNTS])
     num_documents = len(rows)
     rows = rows.filter(pc.field("repeats") > 0)
@@ -80,49 +91,69 @@ def _select(
         rows = rows.take(pc.index_in(candidates["row"], rows["row"].combine_chunks()))
         first_repeat = candidates["first_repeat"].to_numpy()
     repeats = rows["repeats"].to_numpy() * block.component.repeats - first_repeat
+
     if len(rows):
         selected = rows.select(["doc_id", "sample_ids", "row"])
         selected = selected.append_column("first_repeat", pa.array(first_repeat))
         selected = selected.append_column("repeats", pa.array(repeats))
         storage.write_rows(f"{folder}/{block.name}.parquet", selected)
-    tokens, loss, pairs = (rows[name].to_numpy() for name in COUNTS)
+
+    tokens = rows["num_tokens"].to_numpy()
+    loss = rows["num_loss"].to_numpy()
+    pairs = rows["num_pairs"].to_numpy()
     costs = cost(tokens, loss, pairs, coefficients)
-    factors = repeats.tolist()  # Python's integers, because sums of pairs may exceed 64 bits
+    repeat_counts = repeats.tolist()
+
+    def sum_over_repeats(counts: np.ndarray) -> int:
+        # This uses Python's integers, because sums of pairs may exceed 64 bits.
+        return sum(map(mul, counts.tolist(), repeat_counts))
+
     return block, Totals(
-        num_documents,
-        num_repeats=sum(factors),
-        max_repeats=max(factors, default=0),
-        num_tokens=sum(map(mul, tokens.tolist(), factors)),
-        num_loss=sum(map(mul, loss.tolist(), factors)),
-        num_pairs=sum(map(mul, pairs.tolist(), factors)),
+        num_documents=num_documents,
+        num_repeats=sum(repeat_counts),
+        max_repeats=max(repeat_counts, default=0),
+        num_tokens=sum_over_repeats(tokens),
+        num_loss=sum_over_repeats(loss),
+        num_pairs=sum_over_repeats(pairs),
         max_cost=float(costs[tokens <= packing.token_cap].max(initial=0)),
     )
 
 
 def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table:
-    """Return columns of a block's documents, with their ``sample_ids``, ``row`` and ``repeats``.
+    """Read a block's documents, and compute how often each of them should be packed.
 
-    The repeats of a sample are the product over all decisions, and 0 if it has none any more. Those
-    of a document are the minimum over its samples, without the factor of the component.
+    A sample's repeats are the product over all decision tables, or 0 if none lists it any more. A
+    document gets the minimum over its samples, or 0 if it is outside the split or the subset. The
+    factor `PackComponent.repeats` is not applied.
+
+    Returns:
+        The given ``columns`` of the tokens, with ``sample_ids``, ``row`` (in the block) and
+        ``repeats``. Failed documents and excluded tasks are left out.
     """
     component = block.component
     rows = block.read(storage, ["sample_ids", "task", "error", *columns])
     sample_ids = rows["sample_ids"]
     samples = pc.list_flatten(sample_ids)
-    of_samples = np.ones(len(samples), np.int64)
+
+    sample_repeats = np.ones(len(samples), np.int64)
     is_decided = np.full(len(samples), not component.all_decisions)
-    for record in (record for record in component.all_decisions if record.parts):
+    for record in component.all_decisions:
+        if not record.parts:
+            continue
         decisions = read_columns(storage, record, ["sample_id", "repeats"])
         index = pc.index_in(samples, decisions["sample_id"].combine_chunks())
-        of_samples *= decisions["repeats"].take(index).fill_null(1).to_numpy()
+        sample_repeats *= decisions["repeats"].take(index).fill_null(1).to_numpy()
         is_decided |= index.is_valid().to_numpy()
-    repeats = min_over_samples(sample_ids, of_samples * is_decided)
+
+    repeats = min_over_samples(sample_ids, sample_repeats * is_decided)
     repeats *= is_in_split(storage, component, sample_ids)
-    if subset := component.subset:
-        lists = sample_ids.to_pylist()
-        repeats *= np.array(
-            [not i or uniform(i[0], subset.seed) < subset.limit for i in lists], bool
-        )
+    subset = component.subset
+    if subset:
+        is_in_subset = [
+            not ids or uniform(ids[0], subset.seed) < subset.limit for ids in sample_ids.to_pylist()
+        ]
+        repeats *= np.array(is_in_subset, bool)
+
     is_included = rows["error"].is_null()
     if component.tasks:
         is_included = pc.and_(is_included, pc.is_in(rows["task"], pa.array(component.tasks)))
@@ -136,34 +167,45 @@ def count_repeats(
 ) -> None:
     """Create the table ``repeats_<number>`` with the documents whose number of repeats is not 1.
 
-    Its columns are part, token_row and repeats, without the factor of the component.
+    Its columns are part, token_row and repeats. The factor `PackComponent.repeats` is not applied.
+
+    Args:
+        con: The database in which to create the table.
+        storage: The workspace.
+        component: The component whose documents are listed.
+        number: The suffix of the table's name, which distinguishes components.
     """
     con.execute(f"CREATE TABLE repeats_{number} (part INTEGER, token_row INTEGER, repeats BIGINT)")
-    for rows in parallel_map(
-        _locate_repeats, ((storage, block) for block in split_blocks(component))
-    ):
+    tasks = ((storage, block) for block in split_blocks(component))
+    for rows in parallel_map(_locate_repeats, tasks):
         con.from_arrow(rows).insert_into(f"repeats_{number}")
 
 
 def _locate_repeats(storage: Storage, block: Block) -> pa.Table:
+    """Return the part, the row in it and the repeats of documents whose repeats are not 1."""
     rows = read_repeats(storage, block, ["doc_id"]).filter(pc.field("repeats") != 1)
     row = rows["row"].to_numpy()
     part = np.searchsorted(block.part_starts, row, side="right") - 1
-    place = {"part": block.first_part + part, "token_row": row - block.part_starts[part]}
-    return pa.table(place | {"repeats": rows["repeats"]})
+    return pa.table(
+        {
+            "part": block.first_part + part,
+            "token_row": row - block.part_starts[part],
+            "repeats": rows["repeats"],
+        }
+    )
 
 
 def has_documents(storage: Storage, component: PackComponent, token_cap: int) -> bool:
-    """Return whether a component has a repeat of a document with at most ``token_cap`` tokens."""
+    """Return whether a component selects any document with at most ``token_cap`` tokens."""
     tables = (read_repeats(storage, block, ["num_tokens"]) for block in split_blocks(component))
     fits = (pc.field("repeats") > 0) & (pc.field("num_tokens") <= token_cap)
     return any(len(rows.filter(fits)) for rows in tables)
 
 
 def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
-    """Return the totals of a component, given those of its blocks.
+    """Add up the totals of a component's blocks.
 
-    Raises ConfigError if the component does not have any documents, or any repeats of them.
+    Raises ConfigError if the component has no documents, or all of them have 0 repeats.
     """
     totals = Totals(
         num_documents=sum(block.num_documents for block in blocks),
@@ -174,6 +216,7 @@ def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
         num_pairs=sum(block.num_pairs for block in blocks),
         max_cost=max((block.max_cost for block in blocks), default=0),
     )
+
     if not totals.num_documents:
         tasks = f" of task {' or '.join(component.tasks)}" if component.tasks else ""
         raise ConfigError(
@@ -196,16 +239,23 @@ def mixture_budget(
     packing: Packing,
     coefficients: Coefficients,
 ) -> float:
-    """Return the `pack_budget` at the mean cost per token of the mixture."""
-    weight = math.fsum(component.share for component in components)
-    per_token = [
-        component.share
-        * float(cost(total.num_tokens, total.num_loss, total.num_pairs, coefficients))
-        / total.num_tokens
-        for component, total in zip(components, totals, strict=True)
-    ]
+    """Return the maximum cost of a pack, based on the mixture's mean cost per token.
+
+    Args:
+        components: The components, whose ``share`` weights the mean.
+        totals: The totals of each component.
+        packing: The strategy and its limits.
+        coefficients: The cost model.
+    """
+    weighted_costs = []
+    for component, total in zip(components, totals, strict=True):
+        total_cost = float(cost(total.num_tokens, total.num_loss, total.num_pairs, coefficients))
+        weighted_costs.append(component.share * total_cost / total.num_tokens)
+    total_weight = math.fsum(component.share for component in components)
+    cost_per_token = math.fsum(weighted_costs) / total_weight
+
     max_cost = max(total.max_cost for total in totals)
-    return pack_budget(math.fsum(per_token) / weight, max_cost, packing)
+    return pack_budget(cost_per_token, max_cost, packing)
 
 
 def scan_documents(storage: Storage, component: PackComponent, columns: str) -> str:

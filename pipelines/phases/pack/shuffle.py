@@ -3,12 +3,12 @@
 Tokens are sorted by id, and packs have a random order, so each shard has documents from all parts.
 Shards are therefore written in groups that fit into a worker's memory:
 
-1. The parts are divided into batches, by the bytes that the plan selects from them.
-2. Routes: the rows of the plan are brought to the batch that contains their tokens.
-3. Runs: each batch is read once, and its documents are brought to their groups.
+1. The parts are divided into *batches*, by the bytes that the plan selects from them.
+2. The plan's rows are partitioned by the batch that has their tokens. These files are the *routes*.
+3. Each batch is read once, and its documents are partitioned by group. These files are the *runs*.
 
-Both use `pipelines.engine.exchange`. The runs take as much disk space as the shards. A resumed
-run keeps the files that exist.
+Steps 2 and 3 use `pipelines.engine.exchange`. The runs take as much disk space as the shards. After
+an interruption, existing files are reused.
 """
 
 from collections import abc
@@ -24,19 +24,20 @@ from nextscale.infra.schema import TOKEN_SEGMENT
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.choices import CHOICE_COLUMN, choose_texts
-from nextscale.packing.members import code_dtype
+from nextscale.packing.members import TEXT_DTYPE, code_dtype
 from nextscale.pipelines.engine.exchange import Section, gather_groups, group_by_size, write_run
 from nextscale.pipelines.engine.tasks import parallel_map
 
 Ints = NDArray[np.int64]
 
-FILES_PER_ROUTE = 16  # files of the plan, with about 4 million rows of 40 bytes
-RUN_BYTES = 1 << 28  # documents of a batch; a worker writes several runs if it has twice as many
-MAX_BATCH_PARTS = 256  # so that tasks stay short if few documents of each part are packed
-DOCUMENT_BYTES = 256  # of a document in a run, without its codes and ids
-BATCH_ROWS = 256  # rows of tokens that are read at a time: 3 MB at level 256, 30 MB at level 1024
+FILES_PER_ROUTE = 16  # This many plan files have about 4 million rows of 40 bytes.
+RUN_BYTES = 1 << 28  # Target size of a batch. At twice this size, a worker starts another run.
+MAX_BATCH_PARTS = 256  # This keeps tasks short if few documents from each part are packed.
+DOCUMENT_BYTES = 256  # Estimated size of a document in a run, without its codes and text ids.
+BATCH_ROWS = 256  # Documents that are read at a time: 3 MB at level 256, and 30 MB at level 1024.
 
-_PLACE = ["pack", "position", "repeat", "first_segment", "without_text"]  # columns of the plan
+# These columns of the plan stay with each document until it is in its pack.
+_PLACE = ["pack", "position", "repeat", "first_segment", "without_text"]
 _DOCUMENT = ["doc_id", "task", "source"]
 _CODES = ("input_codes", "target_codes")
 _SEGMENT = ("kind", "role", "loss", "text_ids", "schedule", *_CODES)
@@ -51,87 +52,116 @@ def shuffle_documents(
     group_packs: range,
     num_codes: int,
 ) -> list[Section]:
-    """Write the documents of all packs below ``folder``, and return those of each group.
+    """Copy all planned documents to temporary files, partitioned by their group of shards.
 
-    They have the columns of tokens, with only the segments to pack and the prompts to drop, and
-    those of `_PLACE`. ``tables`` contains the tokens and the noise variants of each component.
-    ``group_packs`` has the first pack of each group. Raises ValueError for a code that does not
-    exist in a tokenizer with ``num_codes`` codes.
+    Args:
+        storage: The workspace.
+        folder: The folder for the temporary files.
+        plan: The files of the plan.
+        tables: For each component, its tokens table followed by its noise variants.
+        group_packs: The first pack of each group.
+        num_codes: The size of the tokenizer's codebook, which determines the dtype of the codes.
+
+    Returns:
+        The location of each group's documents. They have doc_id, task, source, the columns in
+        `_PLACE`, and the segments to pack, still including any prompt to drop.
+
+    Raises:
+        ValueError: A code is too large, or a document lacks segments that the plan selects.
     """
+    # Number the parts of all tables consecutively.
     all_tables = [table for variants in tables for table in variants]
     paths = [table.path(part) for table in all_tables for part in range(len(table.parts))]
     num_parts = np.array([len(table.parts) for table in all_tables], np.int64)
-    ends = np.cumsum([len(variants) for variants in tables])
-    first_parts = np.split(np.cumsum(num_parts) - num_parts, ends[:-1])
-    blocks = [plan[i : i + FILES_PER_ROUTE] for i in range(0, len(plan), FILES_PER_ROUTE)]
+    table_starts = np.cumsum(num_parts) - num_parts
+    component_ends = np.cumsum([len(variants) for variants in tables])
+    first_parts = np.split(table_starts, component_ends[:-1])
+
+    # Divide the parts into batches.
+    plan_chunks = [plan[i : i + FILES_PER_ROUTE] for i in range(0, len(plan), FILES_PER_ROUTE)]
     part_bytes = np.zeros(len(paths), np.int64)
-    for sizes in parallel_map(
-        _count_bytes, ((storage, files, first_parts, num_codes) for files in blocks)
-    ):
+    count_tasks = ((storage, files, first_parts, num_codes) for files in plan_chunks)
+    for sizes in parallel_map(_count_bytes, count_tasks):
         part_bytes[: len(sizes)] += sizes
     batches = batch_parts(part_bytes)
 
-    routes = [f"{folder}/routes/{number:06d}" for number in range(len(blocks))]
+    # Partition the plan by batch.
+    routes = [f"{folder}/routes/{number:06d}" for number in range(len(plan_chunks))]
     existing = {f"{folder}/routes/{name}" for name in storage.names(f"{folder}/routes")}
-    starts = np.array([batch.start for batch in batches])
-    missing = (pair for pair in zip(routes, blocks, strict=True) if pair[0] not in existing)
-    for _ in parallel_map(
-        _write_route, ((storage, *pair, first_parts, starts) for pair in missing)
-    ):
+    batch_starts = np.array([batch.start for batch in batches])
+    route_tasks = (
+        (storage, route, files, first_parts, batch_starts)
+        for route, files in zip(routes, plan_chunks, strict=True)
+        if route not in existing
+    )
+    for _ in parallel_map(_write_route, route_tasks):
         pass
     routed = gather_groups(storage, f"{folder}/split-routes", routes, len(batches))
 
-    finished = (name.split("-") for name in storage.names(f"{folder}/finished"))
-    num_runs = {int(batch): int(count) for batch, count in finished}
-    unfinished = [number for number in range(len(batches)) if number not in num_runs]
-    tasks = (
-        (storage, folder, n, {i: paths[i] for i in batches[n]}, routed[n], group_packs, num_codes)
-        for n in unfinished
+    def paths_of(batch: int) -> dict[int, str]:
+        return {part: paths[part] for part in batches[batch]}
+
+    # Partition the documents by group. A finished batch has a marker `<batch>-<number of runs>`.
+    markers = (name.split("-") for name in storage.names(f"{folder}/finished"))
+    num_runs = {int(batch): int(count) for batch, count in markers}
+    unfinished = [batch for batch in range(len(batches)) if batch not in num_runs]
+    run_tasks = (
+        (storage, folder, batch, paths_of(batch), routed[batch], group_packs, num_codes)
+        for batch in unfinished
     )
-    num_runs |= dict(zip(unfinished, parallel_map(_write_runs, tasks), strict=True))
-    runs = [_run_path(folder, n, run) for n in range(len(batches)) for run in range(num_runs[n])]
+    num_runs |= dict(zip(unfinished, parallel_map(_write_runs, run_tasks), strict=True))
+
+    runs: list[str] = []
+    for batch in range(len(batches)):
+        runs += [_run_path(folder, batch, run) for run in range(num_runs[batch])]
     groups = gather_groups(storage, f"{folder}/split-runs", runs, len(group_packs))
-    if groups[0].runs != tuple(runs):  # a further pass has copied them
+    if groups[0].runs != tuple(runs):  # A further pass of the exchange has copied the runs.
         storage.remove(f"{folder}/runs")
     return groups
 
 
 def batch_parts(part_bytes: Ints) -> list[range]:
     """Return the parts that each task reads, given the bytes that are packed from each part."""
-    sizes = np.where(part_bytes > 0, np.maximum(part_bytes, RUN_BYTES // MAX_BATCH_PARTS), 0)
+    min_part_bytes = RUN_BYTES // MAX_BATCH_PARTS  # This limits the number of parts per task.
+    sizes = np.where(part_bytes > 0, np.maximum(part_bytes, min_part_bytes), 0)
     return group_by_size(sizes.tolist(), RUN_BYTES)
 
 
 def token_bytes(num_codes: int) -> int:
-    """Return the most bytes of a token in a run: an input and a target code, or a text id."""
-    return max(2 * code_dtype(num_codes).itemsize, 4)
+    """Return the maximum size of a stored token: an input and a target code, or a text id."""
+    return max(2 * code_dtype(num_codes).itemsize, TEXT_DTYPE.itemsize)
 
 
 def _read_plan(
     storage: Storage, files: abc.Sequence[str], columns: list[str], first_parts: abc.Sequence[Ints]
 ) -> tuple[pa.Table, Ints]:
-    """Return the packed rows of some files of the plan, and the part that contains their tokens.
+    """Read the packed rows from plan files, and find the part that contains each row's tokens.
 
-    The parts of all tables are numbered consecutively. ``first_parts`` contains the number of the
-    first part of each component's tables. ``columns`` must include pack and repeat.
+    The parts of all tables are numbered consecutively. ``first_parts[c][v]`` is the number of the
+    first part in noise variant v of component c. ``columns`` must include pack and repeat.
     """
-    rows = pa.concat_tables([storage.read_table(f, ["component", "part", *columns]) for f in files])
+    rows = pa.concat_tables(
+        [storage.read_table(path, ["component", "part", *columns]) for path in files]
+    )
     rows = rows.filter(pc.field("pack").is_valid())
-    component, repeat = rows["component"].to_numpy(), rows["repeat"].to_numpy()
+
+    component = rows["component"].to_numpy()
+    repeat = rows["repeat"].to_numpy()
     part = rows["part"].to_numpy().astype(np.int64)
-    for number, first_part in enumerate(first_parts):
+    for number, variant_starts in enumerate(first_parts):
         is_component = component == number
-        part[is_component] += first_part[repeat[is_component] % len(first_part)]
+        variant = repeat[is_component] % len(variant_starts)
+        part[is_component] += variant_starts[variant]
     return rows.select(columns), part
 
 
 def _count_bytes(
     storage: Storage, files: abc.Sequence[str], first_parts: abc.Sequence[Ints], num_codes: int
 ) -> Ints:
-    """Return about how many bytes these files of the plan select from each part."""
+    """Estimate how many bytes the plan ``files`` select from each part of the tokens."""
     rows, part = _read_plan(storage, files, ["pack", "repeat", "num_tokens"], first_parts)
     sizes = rows["num_tokens"].to_numpy() * token_bytes(num_codes) + DOCUMENT_BYTES
-    return np.bincount(part, sizes).astype(np.int64)
+    return np.bincount(part, weights=sizes).astype(np.int64)
 
 
 def _write_route(
@@ -141,7 +171,10 @@ def _write_route(
     first_parts: abc.Sequence[Ints],
     batch_starts: Ints,
 ) -> None:
-    """Split some files of the plan by the batch that contains their tokens."""
+    """Copy the rows of plan ``files`` to ``path``, partitioned by the batch that has their tokens.
+
+    A batch is a range of token parts that one task reads. ``batch_starts`` has each first part.
+    """
     rows, part = _read_plan(storage, files, ["token_row", "num_segments", *_PLACE], first_parts)
     batch = np.searchsorted(batch_starts, part, side="right") - 1
     write_run(storage, path, rows.append_column("part", pa.array(part)), batch, len(batch_starts))
@@ -156,7 +189,11 @@ def _write_runs(
     group_packs: range,
     num_codes: int,
 ) -> int:
-    """Read the parts of a batch once, and write their runs. Returns the number of runs."""
+    """Copy the planned documents from one batch of token parts into files, grouped by shards.
+
+    ``paths`` has the file of each part, and ``routed`` has the plan's rows for the batch. A new
+    file (a run) starts whenever the documents take too much memory. Returns the number of runs.
+    """
     documents: list[pa.Table] = []
     num_bytes = num_runs = 0
     for part, rows in _split_by_part(routed.read(storage)):
@@ -165,40 +202,48 @@ def _write_runs(
             num_bytes += table.nbytes
             if num_bytes >= 2 * RUN_BYTES:
                 _write_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
-                num_bytes, num_runs = 0, num_runs + 1
+                num_bytes = 0
+                num_runs += 1
     if documents:
         _write_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
         num_runs += 1
+
+    # This marker lets a resumed command skip the batch.
     storage.write(f"{folder}/finished/{batch:06d}-{num_runs}", b"")
     return num_runs
 
 
 def _split_by_part(rows: pa.Table | None) -> abc.Iterator[tuple[int, pa.Table]]:
-    """Yield each part of routed rows, and its rows in the order of the tokens."""
-    if rows is not None:
-        order = ("part", "token_row", "pack", "position")
-        rows = rows.sort_by([(name, "ascending") for name in order])
-        parts, starts = np.unique(rows["part"].to_numpy(), return_index=True)
-        for part, (start, end) in zip(parts, pairwise([*starts, len(rows)]), strict=True):
-            yield int(part), rows.slice(start, end - start)
+    """Group plan rows by their part of the tokens, and yield each part's rows in reading order."""
+    if rows is None:
+        return
+    order = ("part", "token_row", "pack", "position")
+    rows = rows.sort_by([(name, "ascending") for name in order])
+    parts, starts = np.unique(rows["part"].to_numpy(), return_index=True)
+    bounds = pairwise([*starts, len(rows)])
+    for part, (start, end) in zip(parts, bounds, strict=True):
+        yield int(part), rows.slice(start, end - start)
 
 
 def _read_slices(
     storage: Storage, path: str, rows: pa.Table, num_codes: int
 ) -> abc.Iterator[pa.Table]:
-    """Yield the documents that ``rows`` of a route select, at most `BATCH_ROWS` at a time."""
+    """Read the documents that plan ``rows`` select from a tokens file, `BATCH_ROWS` at a time.
+
+    ``rows`` must be sorted by ``token_row``. Row groups without a selected document are skipped.
+    """
     token_rows = rows["token_row"].to_numpy()
     with storage.open(path) as file:
         parquet = pq.ParquetFile(file)
         first = 0
         for group in range(parquet.num_row_groups):
             stop = first + parquet.metadata.row_group(group).num_rows
-            if np.searchsorted(token_rows, first) < np.searchsorted(token_rows, stop):
+            is_needed = np.searchsorted(token_rows, first) < np.searchsorted(token_rows, stop)
+            if is_needed:
                 for batch in parquet.iter_batches(BATCH_ROWS, row_groups=[group], columns=_COLUMNS):
                     start, end = np.searchsorted(token_rows, (first, first + len(batch))).tolist()
-                    for i in range(
-                        start, end, BATCH_ROWS
-                    ):  # more rows than the batch, with repeats
+                    # With repeats, the plan may select more rows than the batch has.
+                    for i in range(start, end, BATCH_ROWS):
                         selected = rows.slice(i, min(BATCH_ROWS, end - i))
                         yield _select_segments(batch, first, selected, num_codes)
                     first += len(batch)
@@ -206,40 +251,53 @@ def _read_slices(
 
 
 def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_codes: int) -> pa.Table:
-    """Return the documents that ``rows`` select from a batch that starts at row ``first``."""
-    row, first_segment, num_segments = (
-        rows[name].to_numpy().astype(np.int64)
-        for name in ("token_row", "first_segment", "num_segments")
-    )
-    # The pack also stores the prompt before the first segment of such a document.
-    has_prompt = pc.equal(batch.column("task"), "t2i").to_numpy(zero_copy_only=False)[row - first]
-    num_segments += first_segment * has_prompt
-    first_segment *= ~has_prompt
+    """Return a document for each of the plan's ``rows``, with only its planned segments.
+
+    Args:
+        batch: Consecutive rows of a tokens file.
+        first: The row number in the file at which ``batch`` starts.
+        rows: Plan rows whose ``token_row`` is in the batch.
+        num_codes: The size of the tokenizer's codebook, which determines the dtype of the codes.
+    """
+    token_row = rows["token_row"].to_numpy().astype(np.int64)
+    first_segment = rows["first_segment"].to_numpy().astype(np.int64)
+    num_segments = rows["num_segments"].to_numpy().astype(np.int64)
+    batch_row = token_row - first
+
+    # A text-to-image document keeps its dropped prompt, because the pack also stores it.
+    is_t2i = pc.equal(batch.column("task"), "t2i").to_numpy(zero_copy_only=False)[batch_row]
+    num_segments[is_t2i] += first_segment[is_t2i]
+    first_segment[is_t2i] = 0
+
     segments = batch.column("segments")
     offsets = segments.offsets.to_numpy().astype(np.int64)
-    start = offsets[row - first] + first_segment
-    invalid = row[start + num_segments > offsets[row - first + 1]]
+    start = offsets[batch_row] + first_segment
+    invalid = token_row[start + num_segments > offsets[batch_row + 1]]
     if len(invalid):
         raise ValueError(f"row {invalid[0]} of a part lacks segments that the plan selects")
+
+    # Gather the selected segments into new lists, and choose each repeat's caption.
     new_offsets = np.cumsum([0, *num_segments])
     index = np.repeat(start - new_offsets[:-1], num_segments) + np.arange(new_offsets[-1])
-    # Codes have the same type as in the shards, because they are nearly all bytes.
-    code = pa.from_numpy_dtype(code_dtype(num_codes))
-    types = {name: TOKEN_SEGMENT.field(name).type for name in _SEGMENT}
-    types |= dict.fromkeys(_CODES, pa.list_(code))
     values = segments.values.take(pa.array(index))
-    table = pa.Table.from_batches([batch.select(_DOCUMENT).take(pa.array(row - first))])
     lists = pa.ListArray.from_arrays(pa.array(new_offsets, pa.int32()), values)
+    table = pa.Table.from_batches([batch.select(_DOCUMENT).take(pa.array(batch_row))])
     table = choose_texts(table.append_column("segments", lists), rows["repeat"].to_numpy())
-    packed = table["segments"].cast(pa.list_(pa.struct(list(types.items()))))
-    table = table.set_column(len(_DOCUMENT), "segments", packed)
+
+    # Codes take nearly all the space, so they get the same narrow type as in the shards.
+    code_type = pa.from_numpy_dtype(code_dtype(num_codes))
+    types = {name: TOKEN_SEGMENT.field(name).type for name in _SEGMENT}
+    types |= dict.fromkeys(_CODES, pa.list_(code_type))
+    narrowed = table["segments"].cast(pa.list_(pa.struct(list(types.items()))))
+    table = table.set_column(len(_DOCUMENT), "segments", narrowed)
+
     for name in _PLACE:
         table = table.append_column(name, rows[name])
     return table.combine_chunks()
 
 
 def _write_run(storage: Storage, path: str, documents: list[pa.Table], group_packs: range) -> None:
-    """Write documents by group, and empty the list to free its memory."""
+    """Write documents partitioned by their group of shards, and empty the list to free memory."""
     rows = pa.concat_tables(documents).combine_chunks()
     documents.clear()
     group = (rows["pack"].to_numpy() - group_packs.start) // group_packs.step
@@ -247,4 +305,5 @@ def _write_run(storage: Storage, path: str, documents: list[pa.Table], group_pac
 
 
 def _run_path(folder: str, batch: int, run: int) -> str:
+    """Return the path of one temporary file with documents from a batch of token parts."""
     return f"{folder}/runs/{batch:06d}-{run:04d}"

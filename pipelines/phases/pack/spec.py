@@ -22,7 +22,7 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
 class Subset(NamedTuple):
-    """The documents whose first sample has ``uniform(sample_id, seed) < limit``."""
+    """A random subset: the documents whose first sample has ``uniform(id, seed) < limit``."""
 
     seed: int
     limit: float
@@ -30,22 +30,21 @@ class Subset(NamedTuple):
 
 @dataclass(frozen=True)
 class PackComponent:
-    """Documents of one tokens table."""
+    """The documents that one dataset contributes to a set of packs."""
 
     name: str
     tokens: TableRecord
-    noise_variants: tuple[TableRecord, ...] = ()  # see `pipelines.phases.pack.noise_variants`
-    decisions: tuple[TableRecord, ...] = ()  # they determine the repeats of each sample
-    repeats: int = 1  # multiplies the repeats of every document
-    tasks: tuple[str, ...] = ()  # tasks to include; empty: all
-    share: float = 1.0  # of all tokens, relative to the shares of the other components
-    max_epochs: int = 1  # maximum number of passes over the documents to reach the share
-    held_out: tuple[
-        TableRecord, ...
-    ] = ()  # samples to leave out, see `pipelines.phases.pack.held_out`
-    is_validation: bool = False  # whether to pack only the validation samples of `held_out`
-    subset: Subset | None = None  # null: all documents
-    where: tuple[TableRecord, ...] = ()  # decisions of a mixture, which also apply to validation
+    noise_variants: tuple[TableRecord, ...] = ()  # The same tokens with different noise.
+    decisions: tuple[TableRecord, ...] = ()  # Tables that determine the repeats of each sample.
+    repeats: int = 1  # A factor for the repeats of every document.
+    tasks: tuple[str, ...] = ()  # The tasks to include. An empty tuple includes all.
+    share: float = 1.0  # The component's weight in tokens, relative to the other components.
+    max_epochs: int = 1  # Maximum number of passes over the documents to fill the quota.
+    held_out: tuple[TableRecord, ...] = ()  # Tables with the samples to keep out of training.
+    is_validation: bool = False  # Whether to pack only the validation samples in `held_out`.
+    subset: Subset | None = None  # A random subset to pack, or None for all documents.
+    # Decisions from the mixture's `where`. Unlike `decisions`, they also apply to validation.
+    where: tuple[TableRecord, ...] = ()
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
@@ -54,18 +53,21 @@ class PackComponent:
 
     @property
     def all_decisions(self) -> tuple[TableRecord, ...]:
-        """The tables with the repeats of samples."""
+        """All tables that determine how often a sample is used: the recipe's and the mixture's."""
         return (*self.decisions, *self.where)
 
     @property
     def row_filter(self) -> str:
         """SQL condition for the rows of the tokens table that belong to the component."""
-        tasks = ", ".join(map(literal, self.tasks))
-        return "error IS NULL" + (f" AND task IN ({tasks})" if tasks else "")
+        if not self.tasks:
+            return "error IS NULL"
+        tasks = ", ".join(literal(task) for task in self.tasks)
+        return f"error IS NULL AND task IN ({tasks})"
 
     @property
     def spec(self) -> dict[str, Any]:
-        return {
+        """The component's settings, which are part of the packs' fingerprint."""
+        spec: dict[str, Any] = {
             "held_out": {record.table: record.row_spec for record in self.held_out},
             "is_validation": self.is_validation,
             "name": self.name,
@@ -75,34 +77,41 @@ class PackComponent:
             "tasks": self.tasks,
             "share": self.share,
             "max_epochs": self.max_epochs,
-            **({"subset": self.subset} if self.subset else {}),
-            **({"where": [record.table for record in self.where]} if self.where else {}),
         }
+        if self.subset:
+            spec["subset"] = self.subset
+        if self.where:
+            spec["where"] = [record.table for record in self.where]
+        return spec
 
 
 @dataclass(frozen=True)
 class PackPhase:
-    """Packs of one dataset, or of a mixture with several components."""
+    """The inputs and settings for packing one dataset, or a mixture of several."""
 
     name: str
     components: tuple[PackComponent, ...]
     packing: Packing
     coefficients: Coefficients
     slicing: Slicing = field(default_factory=Slicing)
-    num_tokens: int | None = None  # of all packs; None: as many as shares and epochs allow
-    leading: int = 0  # index of the component that determines the tokenizer and level of the packs
-    tokenizer: VisualTokenizer = field(default_factory=Nextscale)  # to store its codebook
-    append: bool = False  # keep existing packs, and write new ones for new documents only
-    outdated: str = "stop"  # with `append`, see `recipes.recipe.Pack`
-    earlier: TableRecord | None = None  # the packs to which new ones are added
-    num_purges: int = 0  # how often outdated documents were removed from packs of this table
+    # Total tokens to pack. None packs as many as the weights and `max_epochs` allow.
+    num_tokens: int | None = None
+    leading: int = 0  # Index of the component that determines the packs' tokenizer and level.
+    # The visual tokenizer, whose codebook is stored with the packs.
+    tokenizer: VisualTokenizer = field(default_factory=Nextscale)
+    append: bool = False  # Whether to keep existing packs, and only pack the new documents.
+    outdated: str = "stop"  # What `append` does with outdated documents (`recipes.recipe.Pack`).
+    earlier: TableRecord | None = None  # The existing packs to which new ones are appended.
+    num_purges: int = 0  # How often outdated documents were removed from this table's packs.
 
     @property
     def table(self) -> str:
+        """The path of the pack table in the workspace."""
         return Tables.PACKS.of(self.name)
 
     @property
     def spec(self) -> dict[str, Any]:
+        """The settings that determine the content of the packs."""
         return {
             "members_version": members.VERSION,
             "packing": self.packing,
@@ -114,19 +123,20 @@ class PackPhase:
 
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
-        return tuple(
-            record
-            for component in self.components
-            for tables in (component.tables, component.all_decisions, component.held_out)
-            for record in tables
-        )
+        """The records of all tables that packing reads."""
+        inputs: list[TableRecord] = []
+        for component in self.components:
+            inputs += component.tables + component.all_decisions + component.held_out
+        return tuple(inputs)
 
     @cached_property
     def row_spec(self) -> str:
+        """A hash of the settings. New packs are only appended to packs with the same hash."""
         return records.row_spec(self.spec)
 
     @cached_property
     def fingerprint(self) -> str:
+        """A hash of the settings and all inputs. While it is unchanged, the packs are reused."""
         # Every pack depends on all documents, and stores the ids of their tokenizers.
         tokenizers = [component.tokens.metadata for component in self.components]
         return digest(
@@ -137,7 +147,7 @@ class PackPhase:
     def folder(self) -> str:
         """The folder of the new packs in the workspace."""
         name = self.fingerprint
-        if self.num_purges:  # an earlier folder with this fingerprint may lack documents
+        if self.num_purges:  # An earlier folder with this fingerprint may have lost documents.
             name = digest(name, str(self.num_purges))
         if self.earlier is not None:
             name = digest(name, *(part.file for part in self.earlier.parts))
@@ -156,7 +166,8 @@ def count_text_ids(storage: Storage, tokens: TableRecord) -> int:
         for segments in rows["segments"].chunks:
             ids = segments.values.field("text_ids").values
             occurs[ids.to_numpy()] = True
-        for segments in rows["segments"].chunks if has_choices(rows) else ():
-            ids = segments.values.field(CHOICES).values.field("text_ids").values
-            occurs[ids.to_numpy()] = True
+        if has_choices(rows):
+            for segments in rows["segments"].chunks:
+                ids = segments.values.field(CHOICES).values.field("text_ids").values
+                occurs[ids.to_numpy()] = True
     return max(int(occurs.sum()), 1)

@@ -1,6 +1,12 @@
 """Write packs from tokens: first the plan, then the shards with their index and metadata.
 
-A resumed run keeps everything that is complete.
+1. Tasks select the documents of each block (`blocks`, `selection`).
+2. Tasks slice the documents, and sort the slices by a random key (`manifest`).
+3. The driver assigns the slices to packs, one window at a time (`plan`).
+4. Tasks move the documents to their shards (`shuffle`, `write_shards`).
+
+A resumed run keeps everything that is complete. When a dataset grows, only new and changed blocks
+are compared with the existing packs (`packed_versions`), and appended packs get a new folder.
 """
 
 import logging
@@ -9,6 +15,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from typing import Any
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import as_dict
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
@@ -20,7 +27,7 @@ from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.phases.pack.dataset_card import write_card
-from nextscale.pipelines.phases.pack.noise_variants import OF_TOKENIZER, SHARED
+from nextscale.pipelines.phases.pack.noise_variants import SHARED, TOKENIZER_METADATA
 from nextscale.pipelines.phases.pack.packed_versions import (
     find_outdated,
     store_complete,
@@ -39,10 +46,13 @@ class PackTable(PackPhase, Table):
     """The table ``packs/<name>`` of the workspace."""
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
+        """Keep up-to-date packs, but clean up after them and restore a missing card or codebook."""
         folder = old.path(-1).rpartition("/")[0]
-        storage.remove(f"{folder}/_plan")  # if the last run was killed before it did this
+        storage.remove(f"{folder}/_plan")  # The last run may have been killed before its cleanup.
         _write_card(storage, old)
-        codebook = f"{old.path(0).rpartition('/')[0]}/{CODEBOOK}"
+
+        first_folder = old.path(0).rpartition("/")[0]
+        codebook = f"{first_folder}/{CODEBOOK}"
         if not storage.exists(codebook):
             self._write_codebook(storage.path(codebook))
         return old
@@ -50,49 +60,61 @@ class PackTable(PackPhase, Table):
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         """Write the packs, and return their record.
 
-        Raises ConfigError if there is nothing to pack, if tables or shares do not match, or if
-        existing packs contain outdated documents and ``outdated`` is `stop`.
+        Raises:
+            ConfigError: There is nothing to pack, the tables are incompatible, the mixture's
+                weights cannot be met, or packed documents are outdated and ``outdated`` is "stop".
         """
         old = records.load_record(storage, self.table)
         started = time.time()
-        tokenizer_id(self.tokenizer)  # fails if the file does not exist
+        tokenizer_id(self.tokenizer)  # This fails early if the tokenizer's file does not exist.
         new, num_outdated = self._prepare(storage, old)
         plan = plan_packs(storage, new)
+
         parts = () if new.earlier is None else new.earlier.parts
         metadata = plan if new.earlier is None else _add_up(new.earlier.metadata, plan)
         metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
         if plan["num_packs"]:
             metadata |= as_dict(new.write(storage, plan))
-            index = f"{new.folder.rpartition('/')[2]}/{top_file(plan['num_packs'])}"
+            folder_name = new.folder.rpartition("/")[2]
+            index = f"{folder_name}/{top_file(plan['num_packs'])}"
             parts = (*parts, Part(index, plan["num_packs"]))
+
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
         if self.append:
             store_complete(storage, record, self.components[0])
         record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(f"{new.folder}/_plan")
         _write_card(storage, record)
-        if rejected := plan.get("rejected"):
+
+        rejected = plan.get("rejected")
+        if rejected:
             counts = ", ".join(f"{count:,} {reason}" for reason, count in sorted(rejected.items()))
             logger.warning(
                 f"  note: {self.table} lacks documents that do not fit into a pack ({counts}): "
                 "raise packing.tokens_per_pack to include them"
             )
         if new.earlier is not None:
-            added, total = plan["num_packs"], new.earlier.num_rows
+            added = plan["num_packs"]
+            total = new.earlier.num_rows
             logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
         return record
 
     def has_work_left(self, old: TableRecord, retry: Retry | None) -> bool:
-        """Return whether the packs must be rebuilt, or must lose their outdated documents."""
+        """Return whether the packs need an update, although their inputs have not changed."""
         if not self.append and len(old.parts) != 1:
-            return True
+            return True  # Packs that were appended in several runs must be rebuilt as a whole.
         keeps_outdated = self.append and self.outdated == "keep"
         return bool(old.metadata.get("num_outdated")) and not keeps_outdated
 
     def _prepare(self, storage: Storage, old: TableRecord | None) -> tuple["PackTable", int]:
-        """Apply the choice ``outdated`` to the stored packs.
+        """Decide whether to append to the ``old`` packs, and handle their outdated documents.
 
-        Returns this table with the packs that it continues, and their outdated documents' number.
+        Depending on ``outdated``, this raises ConfigError, starts from scratch, keeps the outdated
+        documents or removes them.
+
+        Returns:
+            This table, with ``earlier`` set if it appends, and the number of outdated documents
+            that remain in the packs.
         """
         fresh = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
         if old is None or not self._continues(old):
@@ -100,6 +122,7 @@ class PackTable(PackPhase, Table):
         documents = find_outdated(storage, old, self.components[0])
         if not documents:
             return replace(fresh, earlier=old), 0
+
         problem = (
             f"{len(documents):,} packed documents were since rejected, deleted or changed, or "
             "have too many repeats"
@@ -115,7 +138,8 @@ class PackTable(PackPhase, Table):
             return fresh, 0
         if self.outdated == "keep":
             return replace(fresh, earlier=old), len(documents)
-        # First, so that half of a removal is never up to date
+
+        # The record is saved first, so that an interrupted removal never looks up to date.
         metadata = old.metadata | {"num_purges": fresh.num_purges + 1, "purged": True}
         old = replace(old, metadata=metadata | {"num_outdated": len(documents)})
         records.save_record(storage, old)
@@ -123,7 +147,7 @@ class PackTable(PackPhase, Table):
         return replace(self, earlier=old, num_purges=fresh.num_purges + 1), 0
 
     def _continues(self, old: TableRecord) -> bool:
-        """Return whether new packs can be added to existing ones."""
+        """Return whether appending is on, and ``old`` has the same settings and tokenizers."""
         tokens = self.components[self.leading].tokens.metadata
         return (
             self.append
@@ -146,14 +170,16 @@ class PackTable(PackPhase, Table):
             coefficients=self.coefficients,
             num_codes=tokens["num_codes"],
             first_pack=sum(part.num_rows for part in parts),
-            first_shard=sum(-(-part.num_rows // PACKS_PER_SHARD) for part in parts),
+            first_shard=sum(ceil_div(part.num_rows, PACKS_PER_SHARD) for part in parts),
         )
         write_shards(storage, job)
         for number, component in enumerate(self.components):
             write_versions(storage, self.folder, selected_folder(self, number), component, number)
         self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
+
+        inherited = {name: tokens[name] for name in SHARED + TOKENIZER_METADATA if name in tokens}
         metadata = PackMetadata(
-            **{name: tokens[name] for name in (*SHARED, *OF_TOKENIZER) if name in tokens},
+            **inherited,
             chat=any(component.tokens.metadata.get("chat") for component in self.components),
             strategy=self.packing.strategy,
             token_cap=self.packing.token_cap,
@@ -166,8 +192,10 @@ class PackTable(PackPhase, Table):
         return metadata
 
     def _write_codebook(self, path: str) -> None:
+        """Write the configured tokenizer's codebook, or warn if the tokens came from another."""
         expected = self.components[self.leading].tokens.metadata["tokenizer_id"]
-        if (given := tokenizer_id(self.tokenizer)) == expected:
+        given = tokenizer_id(self.tokenizer)
+        if given == expected:
             write_codebook(path, self.tokenizer)
         else:
             logger.warning(
@@ -177,20 +205,21 @@ class PackTable(PackPhase, Table):
 
 
 def _write_card(storage: Storage, record: TableRecord) -> None:
+    """Write the table's Hugging Face dataset card, which lists the shards of all its folders."""
     folders = [part.file.rpartition("/")[0] for part in record.parts]
     shards = [f"{folder}/shard-*.tar" for folder in folders]
     write_card(storage, record.table, shards, record.metadata["num_codes"])
 
 
 def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
-    """Return the metadata of earlier and new packs together."""
+    """Merge the plan metadata of the earlier packs and the newly appended packs."""
     if not new["num_packs"]:
         return dict(earlier)
     total = earlier | new
     for name in ("plan", "num_packs", "lower_bound", "dropped_captions", "cut"):
         total[name] = earlier[name] + new[name]
     total["rejected"] = dict(Counter(earlier["rejected"]) + Counter(new["rejected"]))
-    for name in ("imbalance", "token_fill"):  # means over all packs
+    for name in ("imbalance", "token_fill"):  # Average these, weighted by the number of packs.
         weighted = (metadata[name] * metadata["num_packs"] for metadata in (earlier, new))
         total[name] = sum(weighted) / total["num_packs"]
     return total
@@ -202,4 +231,5 @@ def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
 
     from nextscale.trainer import codebook
 
-    codebook.write(path, tokenizer.load(torch.device("cpu")).codebook, tokenizer_id(tokenizer))
+    loaded = tokenizer.load(torch.device("cpu"))
+    codebook.write(path, loaded.codebook, tokenizer_id(tokenizer))
