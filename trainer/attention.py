@@ -14,9 +14,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
-Mask = Any  # the `Rows` of each document, or a FlexAttention BlockMask
+Mask = Any  # A FlexAttention BlockMask, or a list with the `Rows` of each document.
 
-_ROWS = 256  # queries per call; smaller blocks compute fewer masked pairs
+_QUERIES_PER_BLOCK = 256  # Smaller blocks waste less work on masked pairs.
 
 
 class Rows(NamedTuple):
@@ -25,42 +25,54 @@ class Rows(NamedTuple):
     start: int
     stop: int
     num_keys: int
-    bias: Tensor | None  # [queries, num_keys] fp32: -inf for masked pairs; None: nothing is masked
-    causal: bool = False  # every query attends to itself and the keys before it
+    bias: Tensor | None  # Additive fp32 mask [queries, num_keys], or None if none is needed.
+    causal: bool = False  # Whether every query attends to itself and the keys before it.
 
 
 def build_mask(key_start: Tensor, key_end: Tensor) -> Mask:
-    """Return the mask of a pack from its intervals, two integer tensors [T]."""
-    length, device = len(key_start), key_start.device
+    """Return the attention mask of a pack, in the form that `attend` needs on its device.
+
+    Args:
+        key_start: The first key that each query attends to, as integers [T].
+        key_end: The key after the last one that each query attends to, as integers [T].
+    """
+    length = len(key_start)
+    device = key_start.device
     if device.type == "cuda":
-        from torch.nn.attention.flex_attention import create_block_mask  # slow to import
+        from torch.nn.attention.flex_attention import create_block_mask  # This import is slow.
 
         visible = interval_rule(key_start, key_end)
-        # None: the same mask for all heads. Without _compile, this needs T x T memory.
+        # The two Nones broadcast over batch and heads. Without _compile, this needs T x T memory.
         return create_block_mask(visible, None, None, length, length, device, _compile=True)
-    changes = (key_start[1:] != key_start[:-1]).nonzero().flatten() + 1  # starts of documents
-    bounds = [0, *changes.tolist(), length]
-    return [_rows(key_end[start:stop] - start) for start, stop in pairwise(bounds)]
+
+    # All queries of a document have the same first key, so a change starts a new document.
+    document_starts = (key_start[1:] != key_start[:-1]).nonzero().flatten() + 1
+    bounds = [0, *document_starts.tolist(), length]
+    return [_split_queries(key_end[start:stop] - start) for start, stop in pairwise(bounds)]
 
 
-def _rows(key_end: Tensor) -> list[Rows]:
-    """Split the queries of a document into blocks. ``key_end`` [T] counts from its start."""
+def _split_queries(key_end: Tensor) -> list[Rows]:
+    """Split a document's queries into blocks, each with only the keys and the mask that it needs.
+
+    ``key_end`` [T] is the number of the document's keys that each query attends to.
+    """
     length = len(key_end)
     if torch.equal(key_end, torch.arange(1, length + 1)):
-        return [Rows(0, length, length, None, causal=True)]
+        return [Rows(start=0, stop=length, num_keys=length, bias=None, causal=True)]
+
     blocks = []
-    for start in range(0, length, _ROWS):
-        ends = key_end[start : start + _ROWS]
+    for start in range(0, length, _QUERIES_PER_BLOCK):
+        ends = key_end[start : start + _QUERIES_PER_BLOCK]
         num_keys = int(ends.max())
-        hidden = torch.arange(num_keys) >= ends[:, None]
-        # fp32, because PyTorch would convert a bool mask again in every layer.
-        bias = torch.zeros(hidden.shape).masked_fill_(hidden, float("-inf"))
-        blocks.append(Rows(start, start + len(ends), num_keys, bias if hidden.any() else None))
+        is_masked = torch.arange(num_keys) >= ends[:, None]
+        # The mask is fp32, because PyTorch would convert a boolean mask again in every layer.
+        bias = torch.zeros(is_masked.shape).masked_fill_(is_masked, float("-inf"))
+        blocks.append(Rows(start, start + len(ends), num_keys, bias if is_masked.any() else None))
     return blocks
 
 
 def interval_rule(key_start: Tensor, key_end: Tensor) -> Callable[..., Tensor]:
-    """Return the intervals as a mask function of FlexAttention."""
+    """Return a FlexAttention mask function in which query q sees [key_start[q], key_end[q])."""
 
     def visible(_batch: Tensor, _head: Tensor, query: Tensor, key: Tensor) -> Tensor:
         return (key >= key_start[query]) & (key < key_end[query])
@@ -69,35 +81,44 @@ def interval_rule(key_start: Tensor, key_end: Tensor) -> Callable[..., Tensor]:
 
 
 def attend(query: Tensor, key: Tensor, value: Tensor, mask: Mask) -> Tensor:
-    """Return attention [heads, T, head_dim]. Keys and values are [kv heads, T, head_dim]."""
+    """Compute grouped-query attention over a pack, and return [heads, T, head_dim].
+
+    Args:
+        query: [heads, T, head_dim].
+        key: [kv heads, T, head_dim].
+        value: [kv heads, T, head_dim].
+        mask: The result of `build_mask`.
+    """
     if not isinstance(mask, list):
-        batch = (query[None], key[None], value[None])
-        return _flex_attention()(*batch, block_mask=mask, enable_gqa=True)[0]
-    # A split, because the gradient of a slice would have the length of the pack.
-    lengths = [rows[-1].stop for rows in mask]
-    documents = zip(
-        *(torch.split(x, lengths, dim=1) for x in (query, key, value)), mask, strict=True
-    )
-    return torch.cat(
-        [
-            F.scaled_dot_product_attention(
-                q[None, :, rows.start : rows.stop],
-                k[None, :, : rows.num_keys],
-                v[None, :, : rows.num_keys],
+        flex_attention = _flex_attention()
+        return flex_attention(
+            query[None], key[None], value[None], block_mask=mask, enable_gqa=True
+        )[0]
+
+    # Split instead of slicing, because the gradient of each slice would be as long as the pack.
+    lengths = [blocks[-1].stop for blocks in mask]
+    queries = torch.split(query, lengths, dim=1)
+    keys = torch.split(key, lengths, dim=1)
+    values = torch.split(value, lengths, dim=1)
+    outputs = []
+    for document, blocks in enumerate(mask):
+        for rows in blocks:
+            attended = F.scaled_dot_product_attention(
+                queries[document][None, :, rows.start : rows.stop],
+                keys[document][None, :, : rows.num_keys],
+                values[document][None, :, : rows.num_keys],
                 attn_mask=rows.bias,
                 is_causal=rows.causal,
                 enable_gqa=True,
-            )[0]
-            for q, k, v, document in documents
-            for rows in document
-        ],
-        dim=1,
-    )
+            )
+            outputs.append(attended[0])
+    return torch.cat(outputs, dim=1)
 
 
 @lru_cache(maxsize=1)
 def _flex_attention() -> Callable[..., Tensor]:
+    """Return FlexAttention, compiled once per process."""
     from torch.nn.attention.flex_attention import flex_attention
 
-    # dynamic, because T differs between packs and a compilation takes longer than many steps.
+    # Shapes are dynamic, because packs differ in length and compiling takes longer than many steps.
     return torch.compile(flex_attention, dynamic=True)

@@ -1,6 +1,6 @@
 """The tensors of a pack for the decoder and the loss.
 
-They contain index lists for each kind of position of `infra.sequence.layout`, so that the model
+They contain an index list for each kind of position in `infra.sequence.layout`, so that the model
 processes each kind with a single operation.
 """
 
@@ -27,36 +27,39 @@ Label = tuple[str, str]
 
 @dataclass(frozen=True, eq=False)
 class PackTensors:
-    """A pack of T positions: T_t text-like, T_v vision, T_l with a target."""
+    """The model's inputs and targets for a pack of T positions.
 
-    text_index: Tensor  # [T_t] positions of text, <boi>, <eoi>
-    text_ids: Tensor  # [T_t]
-    vision_index: Tensor  # [T_v]
-    input_codes: Tensor  # of all images, without offset
-    tap_index: Tensor  # [T_v, taps] indices of input codes, see `vision_inputs`
-    tap_weights: Tensor  # [T_v, taps] fp32
-    cell_centres: Tensor  # [T_v, 2] fp32: y and x as shares of the image's height and width
-    scale: Tensor  # [T_v] scale of the position's grid, 1-based
-    length_index: Tensor  # positions with a scale-length embedding: <boi> and vision
-    length: Tensor  # K, their number of scales
-    positions: Tensor  # [T, 3] fp32
-    key_start: Tensor  # [T]
-    key_end: Tensor  # [T]
-    loss_index: Tensor  # [T_l] positions with a target
-    targets: Tensor  # [T_l] vocabulary ids
-    target_codes: Tensor  # of the positions that predict a code, without offset
-    weights: Tensor  # [T_l] fp32: 1 for text, equation 2 for codes
-    target_scale: Tensor  # [T_l] 0 for text, s for a code of scale s
-    loss_document: Tensor  # [T_l] index of the document in the pack
+    T_t positions are text or special tokens, T_v are image cells, and T_l have a target.
+    """
+
+    text_index: Tensor  # [T_t] Positions of text, <boi> and <eoi>.
+    text_ids: Tensor  # [T_t] Vocabulary ids at the text positions.
+    vision_index: Tensor  # [T_v] Positions of image cells.
+    input_codes: Tensor  # The input codes of all images, without the vocabulary offset.
+    tap_index: Tensor  # [T_v, taps] The input codes that each cell reads (`vision_inputs`).
+    tap_weights: Tensor  # [T_v, taps] Interpolation weights for `tap_index`, in fp32.
+    cell_centres: Tensor  # [T_v, 2] The y and x of each cell as fractions of the image, in fp32.
+    scale: Tensor  # [T_v] The scale of each cell's grid, from 1.
+    length_index: Tensor  # Positions with a scale-length embedding: <boi> and image cells.
+    length: Tensor  # The image's number of scales K, for each position in `length_index`.
+    positions: Tensor  # [T, 3] Rotary coordinates, in fp32.
+    key_start: Tensor  # [T] The first key that each position attends to.
+    key_end: Tensor  # [T] The key after the last one that each position attends to.
+    loss_index: Tensor  # [T_l] Positions with a target.
+    targets: Tensor  # [T_l] Vocabulary ids of the targets.
+    target_codes: Tensor  # The targets that are codes, without the vocabulary offset.
+    weights: Tensor  # [T_l] Loss weights in fp32 (see `loss_weights`).
+    target_scale: Tensor  # [T_l] The scale of each target code, or 0 for text.
+    loss_document: Tensor  # [T_l] Index of each target's document in the pack.
     images: tuple[ImageSpan, ...]
-    labels: tuple[Label, ...] = ()  # one per document, or empty
+    labels: tuple[Label, ...] = ()  # The task and source of each document. This may be empty.
 
     @property
     def num_tokens(self) -> int:
         return len(self.positions)
 
     def to(self, device: torch.device) -> "PackTensors":
-        """Return a copy on ``device``, without waiting for its earlier operations."""
+        """Return a copy on ``device``. The transfer to a GPU does not block the host."""
         tensors: Any = {
             name: value.to(device, non_blocking=device.type == "cuda")
             for name, value in vars(self).items()
@@ -72,13 +75,31 @@ def pack_tensors(
     labels: abc.Iterable[Label] = (),
     answer_weight: float = 1.0,
 ) -> PackTensors:
-    """Return the tensors of a pack on the CPU. ``scale_alpha`` is the exponent of equation 2."""
-    tap_index, tap_weights = sequence_taps(sequence, config.image_inputs == "accumulated")
-    is_vision, has_length = sequence.scale > 0, sequence.num_scales > 0
-    has_target, is_text = sequence.targets != NO_TARGET, ~is_vision
-    cells = sequence.cells.T[is_vision].astype(np.float32)  # row, column, height, width
-    has_loss = np.array([image.loss for image in sequence.images], bool)
-    lengths = np.array([image.schedule.num_codes for image in sequence.images], np.int64)
+    """Convert a laid-out pack to the model's inputs and targets, on the CPU.
+
+    Args:
+        sequence: The result of `infra.sequence.layout.layout`.
+        config: The decoder's settings, which determine image inputs and rotary positions.
+        scale_alpha: The exponent of the loss weights by scale (paper, equation 2).
+        labels: The task and source of each document, for the log.
+        answer_weight: The loss weight of text after a condition image.
+    """
+    tap_index, tap_weights = sequence_taps(
+        sequence, accumulated=config.image_inputs == "accumulated"
+    )
+    is_vision = sequence.scale > 0
+    has_length = sequence.num_scales > 0
+    has_target = sequence.targets != NO_TARGET
+    is_text = ~is_vision
+
+    cells = sequence.cells.T[is_vision].astype(np.float32)
+    row_and_column = cells[:, :2]
+    height_and_width = cells[:, 2:]
+    cell_centres = (row_and_column + np.float32(0.5)) / height_and_width
+
+    image_has_loss = np.array([image.loss for image in sequence.images], bool)
+    codes_per_image = np.array([image.schedule.num_codes for image in sequence.images], np.int64)
+    code_has_loss = np.repeat(image_has_loss, codes_per_image)
 
     def integers(values: NDArray[np.integer]) -> Tensor:
         return torch.from_numpy(values.astype(np.int64, copy=False))
@@ -90,7 +111,7 @@ def pack_tensors(
         input_codes=integers(sequence.input_codes),
         tap_index=torch.from_numpy(tap_index),
         tap_weights=torch.from_numpy(tap_weights),
-        cell_centres=torch.from_numpy((cells[:, :2] + np.float32(0.5)) / cells[:, 2:]),
+        cell_centres=torch.from_numpy(cell_centres),
         scale=integers(sequence.scale[is_vision]),
         length_index=integers(np.flatnonzero(has_length)),
         length=integers(sequence.num_scales[has_length]),
@@ -99,7 +120,7 @@ def pack_tensors(
         key_end=integers(sequence.key_end),
         loss_index=integers(np.flatnonzero(has_target)),
         targets=integers(sequence.targets[has_target]),
-        target_codes=integers(sequence.target_codes[np.repeat(has_loss, lengths)]),
+        target_codes=integers(sequence.target_codes[code_has_loss]),
         weights=torch.from_numpy(loss_weights(sequence, scale_alpha, answer_weight)[has_target]),
         target_scale=integers(sequence.target_scale[has_target]),
         loss_document=integers(sequence.document[has_target]),
@@ -111,22 +132,24 @@ def pack_tensors(
 def loss_weights(
     sequence: Sequence, scale_alpha: float, answer_weight: float = 1.0
 ) -> NDArray[np.float32]:
-    """Return [T] weights of the cross-entropy: equation 2 for codes, and 1 for text.
+    """Return the weight of each position's cross-entropy, as an array [T].
 
-    Text after a condition image has ``answer_weight`` instead.
+    Codes are weighted by their scale, with the exponent ``scale_alpha`` (paper, equation 2). Text
+    has the weight 1, or ``answer_weight`` if it follows a condition image.
     """
     weights = np.ones(sequence.num_tokens, np.float32)
     for image in sequence.images:
         if image.role == "condition":
-            end = np.searchsorted(sequence.document, image.document, side="right")
-            weights[image.stop - 1 : end] = answer_weight
-        elif image.loss:  # <boi> predicts the 1 x 1 code
-            codes = _code_weights(image.schedule, scale_alpha)
-            weights[image.start : image.stop - 1] = codes
+            document_end = np.searchsorted(sequence.document, image.document, side="right")
+            weights[image.stop - 1 : document_end] = answer_weight
+        elif image.loss:  # The weights start at <boi>, which predicts the 1 x 1 code.
+            code_weights = _code_weights(image.schedule, scale_alpha)
+            weights[image.start : image.stop - 1] = code_weights
     return weights
 
 
 @lru_cache(maxsize=256)
 def _code_weights(schedule: Schedule, scale_alpha: float) -> NDArray[np.float64]:
-    grids = schedule.grids
-    return np.repeat(scale_weights(grids, scale_alpha), [h * w for h, w in grids])
+    """Return the loss weight of each code in an image, which is the same within each scale."""
+    codes_per_scale = [height * width for height, width in schedule.grids]
+    return np.repeat(scale_weights(schedule.grids, scale_alpha), codes_per_scale)

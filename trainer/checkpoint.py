@@ -1,9 +1,11 @@
 """Checkpoints of the decoder: DeepSpeed's files in the folders of `infra.training.checkpoint`.
 
-``engine/`` contains parameters and optimizer state, partitioned for a number of ranks.
-Before a run with another number of ranks resumes, they are converted once into ``universal/``.
-With an output in a store, each machine converts a temporary copy.
-``state.json`` contains the learning rates and checksums of all weights, which a resume verifies.
+``engine/`` contains the parameters and the optimizer state, partitioned for a number of ranks. To
+resume with a different number of ranks, they are converted once into ``universal/``. ``state.json``
+contains the learning-rate schedule and checksums of all weights, which a resumed run verifies.
+
+DeepSpeed only sees local folders. If the output is on S3, `infra.training.remote` copies the files,
+and each machine converts its own temporary copy.
 """
 
 import gc
@@ -48,7 +50,8 @@ from nextscale.trainer.partitions import read_master, read_weight, write_weight
 
 logger = logging.getLogger(__name__)
 
-_TAG, _UNIVERSAL = "engine", "universal"
+_TAG = "engine"
+_UNIVERSAL = "universal"
 
 
 @contextmanager
@@ -61,9 +64,21 @@ def finish_steps(
     log: TrainingLog,
     on_step: Callable[[Any, int], None] | None,
 ) -> Iterator[tuple[Callable[[], bool], Callable[[Any, bool], None]]]:
-    """Yield the function of `watch_sigterm`, and one that logs a step and writes due checkpoints.
+    """Provide logging, checkpointing and SIGTERM handling to a training loop.
 
-    The latter also writes a checkpoint if the run stops, on which all ranks must agree.
+    Args:
+        config: The settings, with the output folder and the checkpoint interval.
+        steps: The number of steps in the whole run.
+        engine: The DeepSpeed engine to save.
+        state: The run's state, which the loop updates in place.
+        ranks: The process group.
+        log: The log that receives each step.
+        on_step: Called on the first rank with each log entry and ``steps``.
+
+    Yields:
+        Two functions. ``has_signal()`` returns whether this process has received SIGTERM.
+        ``finish(entry, stops)`` logs a step, and writes a checkpoint if one is due or ``stops`` is
+        true. All ranks must pass the same ``stops``.
     """
     log.start(state["step"])
     with watch_sigterm() as has_signal:
@@ -82,15 +97,22 @@ def finish_steps(
 def log_samples(
     log: TrainingLog, step: int, ranks: Ranks, draw: Callable[[], Mapping[str, Sample]]
 ) -> None:
-    """Log the samples that the first rank draws, or warn. All ranks must call this."""
-    ranks.watch(None)
+    """Generate samples on the first rank and log them. All ranks must call this.
+
+    Args:
+        log: The log that receives the samples.
+        step: The step to which they belong.
+        ranks: The process group, whose other ranks wait.
+        draw: Generates the samples, by name. If it fails, training continues with a warning.
+    """
+    ranks.watch(None)  # Sampling may take any time, so the watchdog is turned off.
     if ranks.is_first:
         try:
             log.track(step, draw())
-        except Exception as error:  # noqa: BLE001 - samples are not worth the end of a long run
+        except Exception as error:  # noqa: BLE001 - Failed samples must not end a long run.
             reason = " ".join(f"{type(error).__name__}: {error}".split())[:200]
             logger.warning(f"warning: step {step} has no samples ({reason}). Training continues")
-        gc.collect()  # the next step may need the memory of the sampled model
+        gc.collect()  # The next step may need the memory that sampling has used.
         torch.cuda.empty_cache()
     ranks.barrier()
 
@@ -98,7 +120,15 @@ def log_samples(
 def save_engine(
     config: LoopConfig, engine: Any, state: Mapping[str, Any], ranks: Ranks, log: TrainingLog
 ) -> None:
-    """Write a checkpoint of ``engine`` and remove the oldest. All ranks must call this."""
+    """Write a checkpoint and remove the oldest ones. All ranks must call this.
+
+    Args:
+        config: The settings, with the output folder and the number of checkpoints to keep.
+        engine: The DeepSpeed engine with the weights and the optimizer.
+        state: The run's state, which is stored as ``state.json``.
+        ranks: The process group.
+        log: The log, which is uploaded with the checkpoint if the output is on S3.
+    """
     ranks.watch("a checkpoint")
     latents = engine.module.vision.latents
 
@@ -109,7 +139,8 @@ def save_engine(
 
     state = {**state, "ranks": ranks.size, "checksums": _checksums(engine)}
     state["has_calibration"] = latents is not None
-    folder, keep = locate(config.output, "checkpoints"), config.keep_checkpoints
+    folder = locate(config.output, "checkpoints")
+    keep = config.keep_checkpoints
     if isinstance(folder, Path):
         save_checkpoint(folder, state["step"], state, write_files, ranks, keep)
     else:
@@ -117,7 +148,7 @@ def save_engine(
 
 
 def _checksums(engine: Any) -> dict[str, list[int]]:
-    """Return the checksums of each tensor's master weights, and of the values in the model."""
+    """Return two checksums per tensor: for its fp32 master weights and for the model's copy."""
     return {
         name: [checksum(read_master(tensor)), checksum(read_weight(tensor))]
         for name, tensor in engine.module.state_dict(keep_vars=True).items()
@@ -125,24 +156,26 @@ def _checksums(engine: Any) -> dict[str, list[int]]:
 
 
 def keep_schedule(config: LoopConfig, steps: int, state: dict[str, Any]) -> None:
-    """Store the learning rates of a run of ``steps`` in its state.
+    """Store the learning-rate schedule in ``state``, and check that a resumed run keeps it.
 
-    Raises ConfigError if it resumes with other rates, unless ``reschedule_at`` allows that.
+    ``steps`` is the length of the whole run. Raises ConfigError if the schedule differs from the
+    stored one, unless ``reschedule_at`` names the current step.
     """
-    ours = config.rate_schedule(steps)
-    stored = state.get("rate_schedule", ours)
-    if stored != ours and config.reschedule_at != state["step"]:
-        name = next(name for name in ours if ours[name] != stored.get(name))
-        change = f"{name} is {ours[name]} instead of {stored[name]}"
+    schedule = config.rate_schedule(steps)
+    stored = state.get("rate_schedule", schedule)  # A new run has no stored schedule.
+    if stored != schedule and config.reschedule_at != state["step"]:
+        name = next(name for name in schedule if schedule[name] != stored.get(name))
+        change = f"{name} is {schedule[name]} instead of {stored[name]}"
         remedy = f"set {name} to {stored[name]}"
         if name == "steps":
             change = f"the decay ends at step {steps} instead of {stored[name]}"
-            remedy += "" if steps > stored[name] else " with enough epochs"
+            if steps <= stored[name]:
+                remedy += " with enough epochs"
         raise ConfigError(
             f"the run in {config.output} would resume with other learning rates, because {change}: "
             f"{remedy} to keep them, or reschedule_at to {state['step']} to change them"
         )
-    state["rate_schedule"] = ours
+    state["rate_schedule"] = schedule
 
 
 def start_engine(
@@ -152,22 +185,32 @@ def start_engine(
     checkpoint: Location | None,
     state: Mapping[str, Any],
 ) -> Any:
-    """Return the engine, with the weights and the optimizer of ``checkpoint`` if there is one.
+    """Create the DeepSpeed engine, and restore a checkpoint into it. All ranks must call this.
 
-    All ranks must call this. Raises ConfigError if any restored tensor has another checksum.
+    Args:
+        model: The decoder, after `prepare_model`.
+        config: The settings of the optimizer and of ZeRO.
+        ranks: The process group. Its size may differ from the one that wrote the checkpoint.
+        checkpoint: The checkpoint to resume from, or None for a new run.
+        state: The checkpoint's state, with the expected checksums.
+
+    Raises:
+        ConfigError: The checkpoint is damaged, or a restored tensor has a different checksum.
     """
     if checkpoint is None:
         return _build_together(model, config, ranks)
+
     # Without ZeRO, every rank has the same state, and any number of them can load it.
     universal = state["ranks"] != ranks.size and state["settings"]["zero_stage"] > 0
-    with _open_files(checkpoint, universal, ranks) as folder:
-        engine = _build_together(model, config, ranks, universal)
+    with _open_files(checkpoint, ranks, universal=universal) as folder:
+        engine = _build_together(model, config, ranks, universal=universal)
         try:
             _load_engine(folder, engine)
             if universal:
                 _load_frozen(folder, engine)
         except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
             raise damaged_checkpoint(checkpoint, error) from None
+
     restored = _checksums(engine)
     with ranks.raise_on_all_ranks():
         verify_checksums(checkpoint, state["checksums"], restored)
@@ -175,34 +218,43 @@ def start_engine(
 
 
 def _build_together(
-    model: Decoder, config: LoopConfig, ranks: Ranks, universal: bool = False
+    model: Decoder, config: LoopConfig, ranks: Ranks, *, universal: bool = False
 ) -> Any:
-    """Return the engine. DeepSpeed's own process group would time out after ten minutes."""
-    ranks.barrier()  # some may still download weights
-    engine = build_engine(model, config, ranks.device, universal)
+    """Wait for all ranks, and then build the engine with our timeout for collectives.
+
+    DeepSpeed's own process group would time out after ten minutes.
+    """
+    ranks.barrier()  # Some ranks may still be downloading weights.
+    engine = build_engine(model, config, ranks.device, universal=universal)
     if ranks.size > 1:
         torch.distributed.set_timeout(TIMEOUT, engine.data_parallel_group)
     return engine
 
 
 @contextmanager
-def _open_files(checkpoint: Location, universal: bool, ranks: Ranks) -> Iterator[Path]:
+def _open_files(checkpoint: Location, ranks: Ranks, *, universal: bool) -> Iterator[Path]:
     """Yield a local folder with the checkpoint, converted for any number of ranks if ``universal``.
 
     All ranks must call this. Raises ConfigError for a damaged checkpoint.
     """
     if is_url(checkpoint):
-        with machine_folder(ranks, partial(_download, str(checkpoint), universal)) as folder:
+        download = partial(_download, str(checkpoint), universal=universal)
+        with machine_folder(ranks, download) as folder:
             yield folder
         return
+
     with ranks.raise_on_all_ranks():
         if universal and ranks.is_first and not Path(checkpoint, _UNIVERSAL).exists():
             _convert_partitions(Path(checkpoint), checkpoint)
     yield Path(checkpoint)
 
 
-def _download(checkpoint: str, universal: bool, folder: Path, ranks: list[int]) -> None:
-    """Download what these ranks load. Of other partitions, DeepSpeed only needs the names."""
+def _download(checkpoint: str, folder: Path, ranks: list[int], *, universal: bool) -> None:
+    """Download the checkpoint files that one machine's ``ranks`` load.
+
+    DeepSpeed only needs the file names of the other ranks' partitions. With ``universal``, all
+    partitions are downloaded and converted for any number of ranks.
+    """
 
     def is_needed(name: str) -> bool:
         partition = re.search(r"zero_pp_rank_(\d+)_", name)
@@ -214,39 +266,44 @@ def _download(checkpoint: str, universal: bool, folder: Path, ranks: list[int]) 
 
 
 def _convert_partitions(folder: Path, checkpoint: Location) -> None:
-    """Write ``universal/`` into the local ``folder`` of a checkpoint."""
-    # A new folder, because the conversion of a killed run may still be writing to its own.
-    writing = Path(tempfile.mkdtemp(prefix=f".{_UNIVERSAL}.", dir=folder))
+    """Convert the checkpoint in ``folder`` to DeepSpeed's format for any number of ranks.
+
+    The result is the subfolder ``universal/``. ``checkpoint`` is only used in error messages.
+    """
+    # Use a new folder, because the conversion of a killed run may still be writing to its own.
+    temporary = Path(tempfile.mkdtemp(prefix=f".{_UNIVERSAL}.", dir=folder))
     # The conversion starts processes, which must not inherit this process group.
-    run = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal"]
-    folders = ["--input_folder", str(folder / _TAG), "--output_folder", str(writing)]
-    done = subprocess.run(
-        [*run, *folders, "--inject_missing_state"], check=False, capture_output=True, text=True
-    )
-    if done.returncode:
-        raise damaged_checkpoint(checkpoint, done.stderr[-500:])
-    writing.rename(folder / _UNIVERSAL)
+    command = [sys.executable, "-m", "deepspeed.checkpoint.ds_to_universal"]
+    command += ["--input_folder", str(folder / _TAG), "--output_folder", str(temporary)]
+    command += ["--inject_missing_state"]
+    result = subprocess.run(command, check=False, capture_output=True, text=True)
+    if result.returncode:
+        raise damaged_checkpoint(checkpoint, result.stderr[-500:])
+
+    temporary.rename(folder / _UNIVERSAL)
     for unfinished in folder.glob(f".{_UNIVERSAL}.*"):
         shutil.rmtree(unfinished, ignore_errors=True)
 
 
 def _load_engine(folder: Path, engine: Any) -> None:
-    """Restore parameters and optimizer state."""
-    groups = engine.optimizer.param_groups
-    names = ("weight_decay", "betas", "is_muon")
-    settings = [{name: group[name] for name in names} for group in groups]
+    """Restore parameters and optimizer state, but keep this run's optimizer settings."""
+    settings = []
+    for group in engine.optimizer.param_groups:
+        settings.append({name: group[name] for name in ("weight_decay", "betas", "is_muon")})
+
     universal = engine.load_universal_checkpoint()
     tag = _UNIVERSAL if universal else _TAG
-    # Every rank reads all weights. Mapped files are in the host's memory once, and only as a cache.
+    # Every rank reads all weights. With mmap, the host holds them only once, in the page cache.
     is_mapped = engine.device.type != "cpu"
     with serialization_config.patch("load.mmap", is_mapped):  # type: ignore[attr-defined]
         path, _ = engine.load_checkpoint(str(folder), tag=tag)
     if path is None:
         raise FileNotFoundError("files are missing")
-    # The settings of this run apply, not those of the checkpoint. (From a converted checkpoint,
-    # DeepSpeed 0.19 also gives all groups the settings of the first.)
-    for group, ours in zip(engine.optimizer.param_groups, settings, strict=True):
-        group.update(ours)
+
+    # Loading has overwritten the settings. From a converted checkpoint, DeepSpeed 0.19 even gives
+    # every group the settings of the first group.
+    for group, group_settings in zip(engine.optimizer.param_groups, settings, strict=True):
+        group.update(group_settings)
     if universal:
         # DeepSpeed shares one step counter between all parameters, and each would increment it.
         for moments in engine.optimizer.optimizer.state.values():
@@ -256,7 +313,8 @@ def _load_engine(folder: Path, engine: Any) -> None:
 def _load_frozen(folder: Path, engine: Any) -> None:
     """Restore frozen parameters and buffers, which a converted checkpoint does not contain."""
     tensors = engine.module.state_dict(keep_vars=True)
-    if frozen := [name for name, tensor in tensors.items() if not tensor.requires_grad]:
+    frozen = [name for name, tensor in tensors.items() if not tensor.requires_grad]
+    if frozen:
         stored = stored_weights(folder / _TAG, engine.zero_optimization_stage())
         for name in frozen:
             write_weight(tensors[name], stored[name].contiguous())

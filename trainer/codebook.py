@@ -1,8 +1,8 @@
 """The codebook file, from which the visual embeddings are initialised.
 
-A safetensors file next to ``packs.json``, with the tensors of a `Codebook` and the id of its
-tokenizer as metadata. For the tokenizer `latent`, it is the `Calibration`, and checkpoints and
-exported models have a copy.
+It is a safetensors file next to ``packs.json``, with the tensors of a `Codebook`, and the
+tokenizer's id as metadata. For the tokenizer `latent`, the file contains the `Calibration`, and
+checkpoints and exported models have a copy of it.
 """
 
 import json
@@ -22,19 +22,22 @@ from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.packing.packs import Packs
 
+_HEADER_START = 8  # A safetensors file begins with the length of its JSON header, in 8 bytes.
+
 
 def write(path: str | Path, codebook: Codebook, tokenizer: str) -> None:
-    """Write a codebook with the id of its tokenizer."""
+    """Write a codebook as a safetensors file, with the id ``tokenizer`` as its metadata."""
     folder, name = os.path.split(path)
     if isinstance(codebook, LatentCodebook):
         Storage(folder).write(name, codebook.calibration.to_bytes({"tokenizer": tokenizer}))
         return
+
     tensors = {
         name: value.detach().to("cpu", torch.float32, copy=True).contiguous()
         for name, value in vars(codebook).items()
         if isinstance(value, Tensor)
     }
-    # Not metadata, because safetensors writes several entries in a random order.
+    # The flags are tensors, because safetensors writes several metadata entries in a random order.
     tensors["bitwise"] = torch.tensor(codebook.bitwise)
     tensors["bilinear"] = torch.tensor(codebook.interpolation == "bilinear")
     Storage(folder).write(name, save(tensors, {"tokenizer": tokenizer}))
@@ -46,15 +49,25 @@ def of_packs(packs: Packs) -> str | None:
 
 
 def load_codebook(packs: Packs, path: str | Path | None = None) -> Codebook:
-    """Return the codebook of packs, or that at ``path``. Raises ConfigError like `read`."""
-    path, metadata = path or packs.storage.path(packs.codebook), packs.metadata
+    """Load the codebook that is stored with the packs, or the one at ``path``.
+
+    Raises ConfigError if it is unreadable, or does not belong to the packs' tokenizer.
+    """
+    path = path or packs.storage.path(packs.codebook)
+    metadata = packs.metadata
     return read(path, metadata.vocabulary.code_rows, metadata.tokenizer_id)
 
 
 def read(path: str | Path, num_codes: int, tokenizer: str) -> Codebook:
-    """Return a codebook with ``num_codes`` codes or bits.
+    """Read a codebook file, and check that it belongs to the expected tokenizer.
 
-    Raises ConfigError if it is not readable, or belongs to another tokenizer or number of codes.
+    Args:
+        path: The file, local or ``s3://``.
+        num_codes: The expected number of vectors: one per code, or one per bit for bitwise codes.
+        tokenizer: The expected tokenizer id.
+
+    Raises:
+        ConfigError: The file is unreadable, or has a different tokenizer or number of vectors.
     """
     folder, name = os.path.split(path)
     storage = Storage(folder)
@@ -67,12 +80,14 @@ def read(path: str | Path, num_codes: int, tokenizer: str) -> Codebook:
     try:
         data = storage.read(name)
         codebook = _parse(data)
-        header = json.loads(data[8 : 8 + int.from_bytes(data[:8], "little")])
+        header_length = int.from_bytes(data[:_HEADER_START], "little")
+        header = json.loads(data[_HEADER_START : _HEADER_START + header_length])
         owner = header.get("__metadata__", {}).get("tokenizer")
     except unreadable as error:
         raise ConfigError(
             f"codebook {path} is not readable ({error}): export it from the tokenizer"
         ) from None
+
     if owner != tokenizer:
         raise ConfigError(
             f"codebook {path} is of tokenizer {owner}, the packs are of tokenizer {tokenizer}: "
@@ -87,8 +102,9 @@ def read(path: str | Path, num_codes: int, tokenizer: str) -> Codebook:
 
 
 def _parse(data: bytes) -> Codebook:
+    """Create a codebook from the bytes of a safetensors file that `write` has written."""
     tensors: dict[str, Any] = load(data)
-    if "weights_hash" in tensors:
+    if "weights_hash" in tensors:  # Only the calibration of the tokenizer `latent` has this entry.
         return LatentCodebook.from_calibration(parse_calibration(data))
     tensors["bitwise"] = bool(tensors["bitwise"])
     tensors["interpolation"] = "bilinear" if tensors.pop("bilinear") else "bicubic"

@@ -17,39 +17,46 @@ from nextscale.packing.cost import ModelShape
 class ModelConfig:
     """Shape of the decoder. The defaults are small.
 
-    With `TrainConfig.initialise_from`, the fields up to ``qk_norm`` are those of the initial model.
+    With `TrainConfig.initialise_from`, the initial model determines the fields up to ``qk_norm``.
     """
 
-    hidden_size: int = 256
-    intermediate_size: int = 704
-    num_layers: int = 4
-    num_heads: int = 8
-    num_kv_heads: int = 2
-    head_dim: int = 32
-    rope_theta: float = 1e3
-    rope_divisors: tuple[float, ...] = ()  # of each rotary frequency, as in Llama 3; empty: all 1
-    rms_norm_eps: float = 1e-6
-    attention_bias: bool = True  # of queries, keys and values, as in Qwen2
-    qk_norm: bool = False  # RMSNorm of queries and keys, as in Qwen3
-    # Input of a scale: the codes of the previous one (paper, section 2.2), or the sum of all
-    # earlier ones, similar to VAR. Small models learn much faster from the sum. With the
-    # tokenizer `latent`, it is always the exact sum, and the embeddings of codes are not trained.
+    hidden_size: int = 256  # Width of the decoder's hidden states.
+    intermediate_size: int = 704  # Width of the inner layer in each MLP.
+    num_layers: int = 4  # Number of transformer layers.
+    num_heads: int = 8  # Number of attention heads for queries.
+    num_kv_heads: int = 2  # Number of key and value heads. It must divide `num_heads`.
+    head_dim: int = 32  # Width of each attention head.
+    rope_theta: float = 1e3  # Base of the frequencies in the rotary position embedding (RoPE).
+    # A divisor for each of the `head_dim` / 2 rotary frequencies, as in Llama 3's long-context
+    # scaling. An empty list leaves the frequencies unchanged.
+    rope_divisors: tuple[float, ...] = ()
+    rms_norm_eps: float = 1e-6  # Epsilon that RMSNorm adds for numerical stability.
+    # Whether the query, key and value projections have a bias, as in Qwen2.
+    attention_bias: bool = True
+    qk_norm: bool = False  # Whether to apply RMSNorm to queries and keys, as in Qwen3.
+    # What the model reads to predict the next scale of an image. "previous_scale" is the codes of
+    # the previous scale (paper, section 2.2). "accumulated" is the sum of all earlier scales,
+    # similar to VAR, from which small models learn much faster. With the tokenizer `latent`, the
+    # input is always the exact sum, and the code embeddings are not trained.
     image_inputs: Literal["previous_scale", "accumulated"] = "previous_scale"
-    # "shared": a row for each text id and code, in one softmax (paper, section 2.2). "codebook":
-    # the model predicts a vector, and the logits of codes are its products with the fixed codebook.
-    # Similar codes then get similar logits, which small models would have to learn first.
-    # A bitwise tokenizer always gets a logit per bit, and "codebook" only fixes its embeddings.
+    # How the model predicts image codes. "shared" uses one softmax over all text ids and codes
+    # (paper, section 2.2). "codebook" predicts a vector, whose dot products with the fixed codebook
+    # are the logits. Similar codes then get similar logits, which small models would otherwise have
+    # to learn. With a bitwise tokenizer, there is always one logit per bit, and "codebook" only
+    # freezes the code embeddings.
     head: Literal["shared", "codebook"] = "shared"
-    # C of equation 1, which the paper does not specify. With 64, neighbouring cells of the 64 x 64
-    # grid (level 1024) differ by 1, like the patches of Qwen2.5-VL.
+    # Range of the rotary x and y coordinates across a square image. This is C in the paper's
+    # equation 1, which gives no value. With 64, neighbouring cells of the 64 x 64 grid (level 1024)
+    # differ by 1, like the patches of Qwen2.5-VL.
     spatial_range: float = 64.0
-    # "absolute": equation 1, with the same coordinates for every image of a document.
-    # "follow_text": adds the text position of its <boi> to all axes.
+    # Rotary coordinates of image cells. "absolute" gives every image in a document the same
+    # coordinates (paper, equation 1). "follow_text" shifts all axes by the text position at which
+    # the image begins.
     image_positions: Literal["absolute", "follow_text"] = "absolute"
-    # Position of the text after an image. "next": the next text position.
-    # "after": after the largest coordinate of the image, as in Qwen2.5-VL.
+    # Rotary position of the text after an image. "next" continues with the next text position.
+    # "after" skips past the image's largest coordinate, as in Qwen2.5-VL.
     text_after_image: Literal["next", "after"] = "next"
-    init_std: float = 0.02
+    init_std: float = 0.02  # Standard deviation of randomly initialised weights.
 
     def __post_init__(self) -> None:
         check_range(self, ("hidden_size", "intermediate_size", "num_layers"), 1)
@@ -83,35 +90,55 @@ class ModelConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class LoopConfig:
-    """Settings of the loop and the optimizer, which all trainings of the decoder share."""
+    """Settings of the loop and the optimizer, for both training and reinforcement learning."""
 
-    output: FilePath  # folder or s3:// for the logs and checkpoints/; an existing run is resumed
-    steps: int
-    micro_batches: int = 1  # packs per rank and step
-    learning_rate: float = 1e-4
-    warmup_steps: int = 0
+    # Local folder or s3:// prefix for the logs and checkpoints. If it contains a run, that run is
+    # resumed.
+    output: FilePath
+    steps: int  # Maximum number of training steps in the whole run.
+    # Number of packs that each rank processes per optimizer step (gradient accumulation).
+    micro_batches: int = 1
+    learning_rate: float = 1e-4  # Peak learning rate, which is reached after the warm-up.
+    warmup_steps: int = 0  # Number of steps over which the learning rate rises linearly.
+    # Learning-rate schedule after the warm-up: "constant", or a "cosine" decay to 0.
     decay: Literal["constant", "cosine"] = "constant"
-    # A resumed run must have the learning rates of its checkpoint. To change them, set this to the
-    # step of that checkpoint.
+    # To resume a run with a different learning-rate schedule, set this to the step of its newest
+    # checkpoint. Otherwise, a changed schedule is an error.
     reschedule_at: int | None = None
-    # "muon": Muon for the matrices of the layers, with the update size of AdamW (arXiv 2502.16982)
+    # The optimizer. "muon" uses Muon for the layers' matrices, scaled to the update size of AdamW
+    # (arXiv 2502.16982), and AdamW for all other weights. Muon is for small models only, because
+    # every rank gathers and orthogonalises every matrix in each step.
     optimizer: Literal["adamw", "muon"] = "adamw"
-    betas: tuple[float, float] = (0.9, 0.95)
+    betas: tuple[float, float] = (0.9, 0.95)  # Decay rates of AdamW's first and second moments.
+    # Decoupled weight decay. It does not apply to biases and norm weights.
     weight_decay: float = 0.05
-    trainable: Literal["all", "new"] = "all"  # new: see `engine.train_new_parts`
-    gradient_clip: float = 1.0
-    scale_alpha: float = 0.9  # equation 2; 0: uniform; the paper uses 0.9 from level 512
-    zero_stage: Literal[0, 1, 2, 3] = 2  # in bf16 at least 2, which adds gradients in fp32
-    # "auto": bf16 on a GPU, and fp32 on a CPU. Master weights and the optimizer always use fp32.
+    # Which parameters are trained. "new" freezes the language model, and trains only the parts that
+    # were added for images, as in the paper's alignment stage.
+    trainable: Literal["all", "new"] = "all"
+    gradient_clip: float = 1.0  # Maximum global norm of the gradient.
+    # How strongly the loss favours an image's coarse scales. The weight of a code is proportional
+    # to its grid's area to the power of -scale_alpha (paper, equation 2). 0 weights all codes
+    # equally. The paper uses 0.9 from level 512 on.
+    scale_alpha: float = 0.9
+    # DeepSpeed ZeRO stage. In bf16, stages 0 and 1 are raised to 2, which accumulates gradients in
+    # fp32.
+    zero_stage: Literal[0, 1, 2, 3] = 2
+    # Precision of the forward and backward passes. "auto" is bf16 on a GPU, and fp32 on a CPU.
+    # Master weights and the optimizer always use fp32.
     precision: Literal["auto", "bf16", "fp32"] = "auto"
-    checkpoint_every: int = 100  # steps; the last step also writes a checkpoint
-    keep_checkpoints: int = 2
-    # Activation checkpointing, which saves memory and takes a quarter more time. "auto": on a GPU,
-    # for as many layers as its memory requires, and in `reinforce` for all.
+    # Number of steps between checkpoints. The last step always writes one.
+    checkpoint_every: int = 100
+    keep_checkpoints: int = 2  # Number of recent checkpoints to keep. Older ones are deleted.
+    # Whether to use activation checkpointing, which saves memory and takes about 25% more time.
+    # "auto" uses it only on a GPU: for as many layers as the memory requires, or for all layers in
+    # reinforcement learning.
     recompute: bool | Literal["auto"] = "auto"
-    seed: int = 0  # of new weights, and of the order of the packs or the sampled images
-    num_threads: int | None = None  # CPU threads per rank; null: PyTorch's default
-    wandb_project: str | None = None  # also log to this project of Weights & Biases
+    # Seed for new weights and the order of the packs, or for the images that reinforcement learning
+    # samples.
+    seed: int = 0
+    num_threads: int | None = None  # Number of CPU threads per rank. Null uses PyTorch's default.
+    # Name of a Weights & Biases project that also receives the logs.
+    wandb_project: str | None = None
 
     not_in_output: ClassVar[tuple[str, ...]] = ("wandb_project",)
 
@@ -130,13 +157,21 @@ class LoopConfig:
             raise ValueError(f"betas are {self.betas}: use numbers in [0, 1)")
 
     def rate_schedule(self, steps: int) -> dict[str, float | str]:
-        """Return all that `learning_rate_at` depends on, for a run of ``steps``."""
-        names = "learning_rate", "warmup_steps", "decay"
-        length = {} if self.decay == "constant" else {"steps": steps}
-        return {name: getattr(self, name) for name in names} | length
+        """Return the settings that determine the learning rates in a run of ``steps`` steps."""
+        schedule: dict[str, float | str] = {
+            "learning_rate": self.learning_rate,
+            "warmup_steps": self.warmup_steps,
+            "decay": self.decay,
+        }
+        if self.decay != "constant":
+            schedule["steps"] = steps
+        return schedule
 
     def learning_rate_at(self, step: int, steps: int) -> float:
-        """Return the rate of a 1-based step: linear warm-up, then constant or a cosine to 0."""
+        """Return the learning rate at ``step`` (from 1) in a run of ``steps`` steps.
+
+        After a linear warm-up, the rate stays constant or follows a cosine towards 0.
+        """
         if step < self.warmup_steps:
             return self.learning_rate * step / self.warmup_steps
         if self.decay == "constant":
@@ -149,27 +184,42 @@ class LoopConfig:
 class TrainConfig(LoopConfig):
     """A training run over the packs of a folder."""
 
-    packs: FilePath  # folder with packs.json
-    validation_packs: FilePath | None = None  # the log contains their losses at every checkpoint
-    prompts: tuple[str, ...] = ()  # `nextscale train` logs their images at every checkpoint
-    text_prompts: tuple[str, ...] = ()  # likewise, the texts that continue or answer them
-    # Of the loss of texts after a condition image, such as captions. Their few tokens have little
-    # influence next to the codes of other documents.
+    packs: FilePath  # Folder with the packs to train on, which `nextscale pack` has written.
+    # Folder with validation packs, whose losses are logged at every checkpoint.
+    validation_packs: FilePath | None = None
+    # Prompts for which `nextscale train` generates and logs images at every checkpoint.
+    prompts: tuple[str, ...] = ()
+    # Prompts that the model continues or answers with text at every checkpoint, for the log.
+    text_prompts: tuple[str, ...] = ()
+    # Loss weight of text that follows an input image, such as a caption or an answer. At 1, its few
+    # tokens have little influence next to the many image codes in other documents.
     answer_weight: float = 1.0
-    # Codebook file for the visual embeddings; null: the file in `packs`, or random embeddings.
+    # Codebook file that initialises the visual embeddings. Null uses the codebook that is stored
+    # with the packs, or random embeddings if there is none.
     codebook: FilePath | None = None
-    # An exported model; or Llama, Qwen2, Qwen3 (hub id or folder)
+    # Model to take the initial weights from: an exported nextscale model, or a Llama, Qwen2 or
+    # Qwen3 model (Hugging Face id or folder). Null starts from random weights.
     initialise_from: PathOrName | None = None
-    same_vocabulary: bool = False  # skip the check that this language model has the packs' text ids
-    code_dim: int = 40  # width of the visual embeddings without a codebook
-    model: ModelConfig = field(default_factory=ModelConfig)
-    restrict_text_vocabulary: bool = False  # leave out text ids that do not occur in the packs
-    epochs: int = 1  # maximum number of passes over the packs
-    # torch.compile for the layers. "auto": on a GPU, without ZeRO-3.
+    # Whether to skip the check that the language model in `initialise_from` has the same text
+    # vocabulary as the packs.
+    same_vocabulary: bool = False
+    code_dim: int = 40  # Width of the visual embeddings, if no codebook determines it.
+    model: ModelConfig = field(default_factory=ModelConfig)  # Size and architecture of the decoder.
+    # Whether to shrink the embeddings and the output head to the text ids that occur in the packs.
+    restrict_text_vocabulary: bool = False
+    epochs: int = 1  # Maximum number of passes over the packs.
+    # Whether to compile the layers with torch.compile. "auto" compiles them on a GPU, except with
+    # ZeRO-3.
     compile: bool | Literal["auto"] = "auto"
-    verify_packs: bool = True  # check all packs before step 1, not at a resume: 3 s per GB and rank
-    reader_workers: int = 0  # processes that read ahead; 0: read between steps
-    peak_tflops: float | None = None  # peak of a rank in the run's dtype; null: no MFU in the log
+    # Whether to check the packs for damage before the first step. This takes about 3 seconds per GB
+    # that a rank reads. A resumed run skips the check.
+    verify_packs: bool = True
+    # Number of DataLoader worker processes per rank. With 0, the training process reads the packs
+    # itself.
+    reader_workers: int = 0
+    # Peak speed of one device in TFLOP/s, at the run's precision. If it is set, the log reports the
+    # model FLOPs utilisation (MFU).
+    peak_tflops: float | None = None
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -191,20 +241,29 @@ class TrainConfig(LoopConfig):
 class ReinforceConfig(LoopConfig):
     """A run of reinforcement learning, from an exported model to an exported model."""
 
-    model: FilePath  # folder of the exported model to start from, which is also the reference
-    micro_batches: int = 4  # prompts per rank and step
-    group_size: int = 8  # images per prompt
-    trained_scales: int = 8  # the first scales; `model` samples the later ones without a change
-    guidance: float = 1.0  # of the later scales; trained scales are sampled without guidance
-    updates: int = 1  # optimizer steps for the same images; the ratio is only clipped after one
-    clip: float = 0.2  # largest change of a code's probability ratio that has a gradient
-    kl_weight: float = 0.04  # of the KL divergence from the reference
+    # Folder of the exported model to start from. It is also the reference for the KL penalty.
+    model: FilePath
+    micro_batches: int = 4  # Number of prompts per rank and step.
+    group_size: int = 8  # Number of images that are sampled and compared for each prompt.
+    # Number of coarse image scales that are trained. The unchanged initial model samples the
+    # remaining scales.
+    trained_scales: int = 8
+    # Classifier-free guidance for the scales that are not trained, where 1 means none. Trained
+    # scales are always sampled without guidance.
+    guidance: float = 1.0
+    # Number of optimizer updates on the same sampled images. `clip` only has an effect from the
+    # second update on.
+    updates: int = 1
+    # Clipping range as in PPO: the ratio of a code's new to its old probability is clipped to
+    # between 1 - clip and 1 + clip.
+    clip: float = 0.2
+    kl_weight: float = 0.04  # Weight of the penalty on the KL divergence from the initial model.
     learning_rate: float = 1e-6
     weight_decay: float = 0.0
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_range(self, ("group_size",), 2)  # images are compared
+        check_range(self, ("group_size",), 2)  # An advantage needs other images to compare with.
         check_range(self, ("updates", "trained_scales"), 1)
         check_range(self, ("kl_weight", "guidance"), 0)
         if not 0 < self.clip < 1:

@@ -15,11 +15,11 @@ from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.model import Decoder
 
 Key = tuple[str, str, str]
-"""Measure, grouping and group of a result."""
+"""The measure, grouping and group of a result, such as ("loss", "task", "t2i")."""
 
 
 def read_packed(path: str, limit: int) -> list[Document]:
-    """Return the first ``limit`` documents of packs."""
+    """Return the first ``limit`` documents from the packs at ``path``."""
     packs = open_packs(path)
     documents = (document for number in range(len(packs)) for document in packs[number].documents)
     return list(islice(documents, limit))
@@ -28,50 +28,72 @@ def read_packed(path: str, limit: int) -> list[Document]:
 def held_out_losses(
     model: Decoder, documents: Sequence[Document], topics: Mapping[str, str]
 ) -> dict[Key, list[float]]:
-    """Return the mean cross-entropy in nats of each document, in all groups that it belongs to.
+    """Compute each document's mean cross-entropy in nats, without weighting the scales.
 
-    ``topics`` are by the id of a document. Scales are not weighted.
+    Args:
+        model: The decoder to evaluate.
+        documents: The held-out documents.
+        topics: The topic of each document that has one, by doc_id.
+
+    Returns:
+        For each `Key`, a list with one value per document. The measure "loss" is grouped by task,
+        source, topic and scale. "loss_rise_with_wrong_caption" is how much an image's loss grows
+        with another document's caption, which shows whether the model uses captions.
     """
     values: dict[Key, list[float]] = defaultdict(list)
-    for document, wrong in zip(documents, _wrong_captions(documents), strict=True):
+    for document, wrong_caption in zip(documents, _wrong_captions(documents), strict=True):
         losses, scales = _cross_entropy(model, document.segments)
         if not len(losses):
             continue
+
         groups = {"all": "", "task": document.task, "source": document.source}
-        if topic := topics.get(document.doc_id):
+        topic = topics.get(document.doc_id)
+        if topic:
             groups["topic"] = topic
         for grouping, group in groups.items():
             values["loss", grouping, group].append(float(losses.mean()))
+
         for scale in np.unique(scales):
             name = f"{scale:02}" if scale else "text"
             values["loss", "scale", name].append(float(losses[scales == scale].mean()))
         if scales.any():
             values["loss", "scale", "images"].append(float(losses[scales > 0].mean()))
-        if wrong is not None and scales.any():
-            others, other_scales = _cross_entropy(model, (wrong, *document.segments[1:]))
-            rise = others[other_scales > 0].mean() - losses[scales > 0].mean()
+
+        if wrong_caption is not None and scales.any():
+            wrong_losses, wrong_scales = _cross_entropy(
+                model, (wrong_caption, *document.segments[1:])
+            )
+            rise = wrong_losses[wrong_scales > 0].mean() - losses[scales > 0].mean()
             values["loss_rise_with_wrong_caption", "all", ""].append(float(rise))
     return values
 
 
 def _wrong_captions(documents: Sequence[Document]) -> Iterator[Text | None]:
-    """Yield the next different caption for each text-to-image document, and None for others."""
-    captions = [
-        first
-        if document.task == "t2i" and isinstance(first := document.segments[0], Text)
-        else None
-        for document in documents
-    ]
-    for number, own in enumerate(captions):
+    """Yield a wrong caption for each document: the next different one in the list, cyclically.
+
+    Yields None if a document is not a captioned text-to-image document, or all captions are equal.
+    """
+    captions: list[Text | None] = []
+    for document in documents:
+        first_segment = document.segments[0] if document.task == "t2i" else None
+        captions.append(first_segment if isinstance(first_segment, Text) else None)
+
+    for number, caption in enumerate(captions):
+        if caption is None:
+            yield None
+            continue
         others = captions[number + 1 :] + captions[:number]
-        yield own and next((c for c in others if c and not np.array_equal(c.ids, own.ids)), None)
+        different = (
+            other for other in others if other and not np.array_equal(other.ids, caption.ids)
+        )
+        yield next(different, None)
 
 
 @torch.inference_mode()
 def _cross_entropy(
     model: Decoder, segments: Sequence[Segment]
 ) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
-    """Return the loss of each target of a document, and its scale, which is 0 for text."""
-    pack = pack_tensors(layout([segments], model.vocabulary), model.config, 0.0)
+    """Return the loss and the scale of each target in a document. Text has the scale 0."""
+    pack = pack_tensors(layout([segments], model.vocabulary), model.config, scale_alpha=0.0)
     result = model(pack.to(model.lm_head.weight.device))
     return result.cross_entropy.cpu().numpy(), pack.target_scale.numpy()

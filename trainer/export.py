@@ -1,6 +1,7 @@
-"""A trained model as a folder: ``config.json`` and safetensors, sharded above 5 GB.
+"""Export and load a trained model as a folder: ``config.json`` and safetensors, sharded above 5 GB.
 
-    export("run/checkpoints/step-00001000", "model")        model = load_model("model")
+    export("run/checkpoints/step-00001000", "model")
+    model = load_model("model")
 
 Sampling and the next training stage (`TrainConfig.initialise_from`) read this folder. Parameters
 are named as in the decoder. The config contains its shape, its vocabulary and its tokenizer.
@@ -47,10 +48,11 @@ from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder, Weights
 
 CONFIG = "config.json"
-OF_PACKS = ("level", "schedules", "bitwise", "chat")
-"""Metadata that a model takes from its packs, by way of the state of its checkpoint."""
-_UNFINISHED = f".{CONFIG}.writing"  # marks the files of a killed export as ours
-_LATER = "later_scales"  # folder of the model for the scales that `reinforce` has not trained
+INHERITED_METADATA = ("level", "schedules", "bitwise", "chat")
+"""The pack metadata that is copied into checkpoints, and from there into exported models."""
+# This marker shows that leftover files belong to a killed export, and may be replaced.
+_UNFINISHED = f".{CONFIG}.writing"
+_LATER = "later_scales"  # Subfolder with the model for the scales that `reinforce` has not trained.
 
 
 @dataclass(frozen=True)
@@ -63,14 +65,18 @@ class ModelMetadata:
     code_dim: int
     tokenizer_id: str
     vocabulary_id: str
-    step: int  # of the training run
-    level: int = 256  # of the images in training, and the default of sampling
-    text_ids: tuple[int, ...] | None = None  # of a restricted vocabulary; null: all
-    trained_scales: int = 0  # of `reinforce`: the model in later_scales/ samples the others
-    bitwise: bool = False  # whether the codes consist of bits, and `num_codes` is 2 ** bits
-    schedules: tuple[str, ...] = ()  # the grids of `level`, for each aspect ratio
-    chat: bool = False  # whether its prompts were messages in ChatML, and the default of sampling
-    has_calibration: bool = False  # of the tokenizer `latent`, in codebook.safetensors
+    step: int  # The training step at which the model was saved.
+    level: int = 256  # The image size in training, which is the default for sampling.
+    text_ids: tuple[int, ...] | None = None  # The ids in a restricted vocabulary, or None for all.
+    # The number of scales that `reinforce` has trained. The model in later_scales/ samples the
+    # rest.
+    trained_scales: int = 0
+    bitwise: bool = False  # Whether the codes consist of bits. Then `num_codes` is 2 ** bits.
+    schedules: tuple[str, ...] = ()  # The series of grids at `level`, for each aspect ratio.
+    # Whether the prompts were ChatML messages, which is then the default for sampling.
+    chat: bool = False
+    # Whether codebook.safetensors contains a calibration of the tokenizer `latent`.
+    has_calibration: bool = False
     model_type: Literal["nextscale"] = "nextscale"
 
     @property
@@ -79,16 +85,25 @@ class ModelMetadata:
 
 
 def export(checkpoint: Location, folder: Location, dtype: torch.dtype = torch.bfloat16) -> None:
-    """Write the model of a training checkpoint into ``folder``; the config comes last.
+    """Convert a training checkpoint to a model folder.
 
-    Both may be URLs. Raises ConfigError if the checkpoint is invalid, or the folder already
-    contains a model.
+    The config is written last, so a folder with a config is complete.
+
+    Args:
+        checkpoint: A folder ``step-…`` of a run, local or ``s3://``.
+        folder: The folder for the model, local or ``s3://``.
+        dtype: The dtype in which the weights are stored.
+
+    Raises:
+        ConfigError: The checkpoint is invalid, or the folder already contains a model.
     """
-    source, target = Storage(str(checkpoint)), Storage(str(folder))
+    source = Storage(str(checkpoint))
+    target = Storage(str(folder))
     if not source.exists(STATE):
         advice = _last_checkpoint_below(checkpoint) or "a folder step-… in the checkpoints of a run"
         raise ConfigError(f"{checkpoint} is not a checkpoint: use {advice}")
     state = read_state(checkpoint)
+
     if target.is_file():
         raise ConfigError(f"{folder} is a file: use a folder")
     names = target.names()
@@ -99,67 +114,80 @@ def export(checkpoint: Location, folder: Location, dtype: torch.dtype = torch.bf
         raise ConfigError(f"{folder} already contains {weights[0]}: use another folder")
     if not target.is_local:
         target.check(writable=True)
+
     with tempfile.TemporaryDirectory(prefix="nextscale-") as temporary:
-        files = Path(checkpoint) if source.is_local else Path(temporary, "checkpoint")
-        model = Path(folder) if target.is_local else Path(temporary, "model")
+        local_checkpoint = Path(checkpoint) if source.is_local else Path(temporary, "checkpoint")
+        local_folder = Path(folder) if target.is_local else Path(temporary, "model")
         if not source.is_local:
-            download_files(source, files)
-        _write_model(checkpoint, files, state, model, dtype)
+            download_files(source, local_checkpoint)
+        _write_model(checkpoint, local_checkpoint, state, local_folder, dtype)
         if not target.is_local:
             target.write(_UNFINISHED, b"")
             for name in weights:
                 target.remove(name)
-            upload_files(model, target, sorted(list_files(model), key=lambda name: name == CONFIG))
+            config_last = sorted(list_files(local_folder), key=lambda name: name == CONFIG)
+            upload_files(local_folder, target, config_last)
             target.remove(_UNFINISHED)
 
 
 def _last_checkpoint_below(folder: Location) -> Location | None:
+    """Find the last checkpoint anywhere below a folder, to suggest it in an error message."""
     try:
         paths = [Path(path) for path, _, _ in Storage(str(folder)).find()]
-    except FileNotFoundError:  # the bucket
+    except FileNotFoundError:  # The bucket does not exist.
         return None
-    last = max((path.parent for path in paths if path.match(f"step-*/{STATE}")), default=None)
-    return last and locate(folder, str(last))
+    checkpoints = [path.parent for path in paths if path.match(f"step-*/{STATE}")]
+    if not checkpoints:
+        return None
+    return locate(folder, str(max(checkpoints)))
 
 
 def _write_model(
     checkpoint: Location, files: Path, state: dict[str, Any], folder: Path, dtype: torch.dtype
 ) -> None:
-    """Write the model of a checkpoint, whose local copy is ``files``, into a local folder."""
+    """Verify a checkpoint's weights, and write them with their config into a local ``folder``.
+
+    ``files`` is a local copy of the checkpoint. ``checkpoint`` is only used in error messages.
+    """
     try:
         settings = state["settings"]
         shape = dict(settings["model"])
         code_dim = shape.pop("code_dim")
         weights = stored_weights(files / "engine", settings["zero_stage"])
-        masters = {name: master for name, (master, _) in state["checksums"].items()}
-        found = {name: checksum(values.contiguous()) for name, values in weights.items()}
-        num_rows, bitwise = weights["vision.codebook"].shape[0], state["bitwise"]
+        expected_checksums = {name: master for name, (master, _) in state["checksums"].items()}
+        checksums = {name: checksum(values.contiguous()) for name, values in weights.items()}
+        num_rows = weights["vision.codebook"].shape[0]
+        bitwise = state["bitwise"]
         num_codes = 2**num_rows if bitwise else num_rows
         vocabulary = Vocabulary(num_codes, settings["text_vocab_size"], bitwise)
     except (OSError, RuntimeError, ValueError, KeyError, TypeError) as error:
         raise damaged_checkpoint(checkpoint, error) from None
-    verify_checksums(checkpoint, masters, found)
+    verify_checksums(checkpoint, expected_checksums, checksums)
+
     metadata = ModelMetadata(
-        build(ModelConfig, shape),
-        num_codes,
-        vocabulary.text_size,
-        code_dim,
-        settings["tokenizer"],
-        settings["vocabulary"],
-        state["step"],
-        state["level"],
-        state["text_ids"],
-        settings.get("trained_scales", 0),
-        bitwise,
-        tuple(state["schedules"]),
-        state.get("chat", False),
-        state.get("has_calibration", False),
+        model=build(ModelConfig, shape),
+        num_codes=num_codes,
+        text_vocab_size=vocabulary.text_size,
+        code_dim=code_dim,
+        tokenizer_id=settings["tokenizer"],
+        vocabulary_id=settings["vocabulary"],
+        step=state["step"],
+        level=state["level"],
+        text_ids=state["text_ids"],
+        trained_scales=settings.get("trained_scales", 0),  # Only `reinforce` sets this.
+        bitwise=bitwise,
+        schedules=tuple(state["schedules"]),
+        chat=state["chat"],
+        has_calibration=state["has_calibration"],
     )
     latents = _read_latents(files, metadata)
+
     folder.mkdir(parents=True, exist_ok=True)
-    (temporary := folder / _UNFINISHED).touch()
+    temporary = folder / _UNFINISHED
+    temporary.touch()
     if metadata.trained_scales:
-        source, later = later_scales(local_model(settings["reference"])), folder / _LATER
+        source = later_scales(local_model(settings["reference"]))
+        later = folder / _LATER
         later.mkdir(exist_ok=True)
         for path in (*source.glob("*.safetensors*"), source / CONFIG):
             shutil.copyfile(path, later / path.name)
@@ -171,7 +199,10 @@ def _write_model(
 
 
 def _read_latents(folder: Path, metadata: ModelMetadata) -> LatentCodebook | None:
-    """Return the calibration of a checkpoint or a model, if it needs one. Raises ConfigError."""
+    """Read the `latent` tokenizer's codebook from a checkpoint or model folder.
+
+    Returns None for other tokenizers. Raises ConfigError if the file is unreadable or mismatched.
+    """
     if not metadata.has_calibration:
         return None
     stored = codebook.read(folder / CODEBOOK, metadata.vocabulary.code_rows, metadata.tokenizer_id)
@@ -180,28 +211,35 @@ def _read_latents(folder: Path, metadata: ModelMetadata) -> LatentCodebook | Non
 
 
 def _save(weights: dict[str, Any], folder: Path, dtype: torch.dtype) -> None:
-    """Write ``weights`` file by file, to convert only one file at a time in memory."""
+    """Write ``weights`` as safetensors files in ``dtype``, and empty the dictionary.
+
+    Only the tensors of one file are converted at a time, to save memory.
+    """
     from huggingface_hub import split_torch_state_dict_into_shards
 
-    for left in folder.glob("model*.safetensors*"):  # from a killed export
-        left.unlink()
+    for leftover in folder.glob("model*.safetensors*"):  # A killed export may have left files.
+        leftover.unlink()
+
     shapes = {
         name: torch.empty(value.shape, dtype=dtype, device="meta")
         for name, value in weights.items()
     }
     split = split_torch_state_dict_into_shards(shapes)
-    for name, tensors in split.filename_to_tensors.items():
+    for name, tensor_names in split.filename_to_tensors.items():
         # DeepSpeed's tensors are views of a flat tensor, which safetensors rejects.
-        copies = {key: weights.pop(key).contiguous().to(dtype, copy=True) for key in tensors}
+        copies = {key: weights.pop(key).contiguous().to(dtype, copy=True) for key in tensor_names}
         save_file(copies, folder / name, {"format": "pt"})
-        (folder / name).chmod(0o644)  # safetensors makes it readable only for its owner
+        (folder / name).chmod(0o644)  # safetensors makes the file readable only for its owner.
     if split.is_sharded:
         index = {"metadata": split.metadata, "weight_map": split.tensor_to_filename}
         (folder / "model.safetensors.index.json").write_text(json.dumps(index, indent=2) + "\n")
 
 
 def local_model(folder: Location) -> Path:
-    """Return the folder of a model, or a cached copy if it is a URL. Raises ConfigError."""
+    """Return a local folder with an exported model, and download it to the cache if it is a URL.
+
+    Raises ConfigError if the URL does not contain a model.
+    """
     if not is_url(folder):
         return Path(folder)
     storage = Storage(str(folder))
@@ -213,21 +251,22 @@ def local_model(folder: Location) -> Path:
 
 def is_exported(folder: str | Path) -> bool:
     """Return whether `export` wrote the folder. Raises ConfigError if its config is damaged."""
-    return (Path(folder) / CONFIG).exists() and _read(folder).get(
-        "model_type"
-    ) == ModelMetadata.model_type
+    if not (Path(folder) / CONFIG).exists():
+        return False
+    return _read_config(folder).get("model_type") == ModelMetadata.model_type
 
 
 def read_model_metadata(folder: str | Path) -> ModelMetadata:
     """Return the config of an exported model. Raises ConfigError if it is missing or invalid."""
-    tree = _read(folder)
+    tree = _read_config(folder)
     if tree.get("model_type") != ModelMetadata.model_type:
         fix = "use a folder of `nextscale model export`"
         raise ConfigError(f"{folder} is not an exported model: {fix}")
     return build(ModelMetadata, tree, CONFIG)
 
 
-def _read(folder: str | Path) -> dict[str, Any]:
+def _read_config(folder: str | Path) -> dict[str, Any]:
+    """Parse a model's ``config.json``. Raises ConfigError if it is missing or damaged."""
     path = Path(folder) / CONFIG
     try:
         return dict(json.loads(path.read_text(encoding="utf-8")))
@@ -243,26 +282,32 @@ def load_model(folder: str | Path, device: str | torch.device = "cpu") -> Decode
     Raises ConfigError if weights are missing or damaged, or their shapes differ from the config.
     """
     model, weights = open_model(folder)
-    with torch.random.fork_rng([]):  # sampling must not change the random state of its caller
-        model.materialize(weights, torch.device(device), weights["norm.weight"]().dtype)
+    stored_dtype = weights["norm.weight"]().dtype
+    with torch.random.fork_rng(devices=[]):  # Loading must not change the caller's random state.
+        model.materialize(weights, torch.device(device), stored_dtype)
     return model.eval()
 
 
 def open_model(folder: str | Path) -> tuple[Decoder, Weights]:
-    """Return the exported decoder on the device `meta`, and its weights. Raises as `load_model`."""
+    """Return the exported decoder on the device `meta`, and functions that read its weights.
+
+    Raises ConfigError if weights are missing or damaged, or their shapes differ from the config.
+    """
     metadata = read_model_metadata(folder)
     latents = _read_latents(Path(folder), metadata)
     with torch.device("meta"):
         model = Decoder(
             metadata.model, metadata.vocabulary, metadata.code_dim, metadata.text_ids, latents
         )
+
     stored = stored_tensors(folder)
     try:
+        # Loading empty tensors checks all names and shapes without reading any weights.
         model.load_state_dict(
             {name: torch.empty(tensor.shape, device="meta") for name, tensor in stored.items()}
         )
     except RuntimeError as error:
-        reason = " ".join(str(error).split())[:200]  # PyTorch writes a line per tensor
+        reason = " ".join(str(error).split())[:200]  # PyTorch writes one line per tensor.
         raise ConfigError(
             f"weights in {folder} do not fit its config ({reason}): run `nextscale model export` "
             "again"
@@ -271,7 +316,11 @@ def open_model(folder: str | Path) -> tuple[Decoder, Weights]:
 
 
 def later_scales(folder: str | Path) -> Path:
-    """Return the folder of the exported model that samples the last scales."""
+    """Return the folder of the model that samples an image's finest scales.
+
+    Reinforcement learning only trains the first scales, and keeps the original model in a subfolder
+    for the rest. Any other model samples all scales itself.
+    """
     later = Path(folder) / _LATER
     return later if read_model_metadata(folder).trained_scales else Path(folder)
 
@@ -279,40 +328,48 @@ def later_scales(folder: str | Path) -> Path:
 def load_for_sampling(
     folder: str | Path, device: torch.device
 ) -> tuple[Decoder, dict[int, Decoder]]:
-    """Return the model, and the decoders of later scales for `sample_images`. Raises ConfigError.
+    """Load an exported model for `sample_images`. A CPU gets float32, which is faster there.
 
-    On the CPU, they are in float32, which is faster than bfloat16.
+    Returns:
+        The model, and the decoders that take over from it, by their first scale (from 0). Only a
+        model from reinforcement learning has such a decoder.
+
+    Raises:
+        ConfigError: The folder does not contain a valid model.
     """
-    first, trained = load_model(folder, device), read_model_metadata(folder).trained_scales
-    later = {trained: load_model(later_scales(folder), device)} if trained else {}
+    first_model = load_model(folder, device)
+    trained_scales = read_model_metadata(folder).trained_scales
+    later = {trained_scales: load_model(later_scales(folder), device)} if trained_scales else {}
     if device.type == "cpu":
-        for model in (first, *later.values()):
+        for model in (first_model, *later.values()):
             model.float()
-    return first, later
+    return first_model, later
 
 
 @dataclass(frozen=True)
 class StoredTensor:
-    """A tensor in a safetensors file. Its call reads it."""
+    """A reference to a tensor in a safetensors file. Calling it reads the tensor."""
 
     path: Path
     name: str
     shape: list[int]
 
     def __call__(self) -> torch.Tensor:
+        """Read the tensor from its file."""
         # A file that stayed open would keep all tensors in the memory of this process.
         with safe_open(str(self.path), framework="pt") as file:
             return file.get_tensor(self.name)
 
 
 def stored_tensors(folder: str | Path) -> dict[str, StoredTensor]:
-    """Return all tensors of the safetensors files, without reading them.
+    """List the tensors in a model's safetensors files by name, without reading their values.
 
     Raises ConfigError if the folder has no such file, or a file is damaged.
     """
     files = sorted(path for path in Path(folder).glob("*.safetensors") if path.name != CODEBOOK)
     if not files:
         raise ConfigError(f"{folder} has no .safetensors file: use the folder of a model")
+
     tensors = {}
     for path in files:
         try:
@@ -327,17 +384,20 @@ def stored_tensors(folder: str | Path) -> dict[str, StoredTensor]:
 
 
 def stored_weights(engine: Path, zero_stage: int) -> dict[str, Any]:
-    """Return the parameters in DeepSpeed's files, the trainable ones in fp32.
+    """Return the weights in DeepSpeed's checkpoint folder ``engine``. Trainable ones are in fp32.
 
-    Each has a shape. Call ``contiguous()`` to get the tensor, which ZeRO-3 gathers only then.
+    The values may be lazy, but always have a ``shape``. Call ``contiguous()`` to get the tensor,
+    which is only then assembled from its ZeRO-3 partitions.
     """
     weights: dict[str, Any] = {}
-    if zero_stage < 3:  # with the frozen parameters, which the function below misses at stage 1
+    # This file also has the frozen parameters, which DeepSpeed's converter misses at stage 1.
+    if zero_stage < 3:
         file = engine / "mp_rank_00_model_states.pt"
         weights |= torch.load(file, map_location="cpu", mmap=True, weights_only=False)["module"]
     if zero_stage:
         if not torch.cuda.is_available():
-            os.environ.setdefault("DS_ACCELERATOR", "cpu")  # or DeepSpeed warns that it guesses
+            # Otherwise, DeepSpeed warns that it has to guess the accelerator.
+            os.environ.setdefault("DS_ACCELERATOR", "cpu")
         from deepspeed.utils.zero_to_fp32 import get_fp32_state_dict_from_zero_checkpoint
 
         # DeepSpeed prints its progress.

@@ -17,19 +17,21 @@ from nextscale.packing.packs import Pack, Packs, read_pack
 from nextscale.packing.reader import PackStream, read_ahead
 from nextscale.packing.shards import split_shard_name
 
-_REMOTE_FETCHES = 16  # in parallel, from a remote store; a single thread reads local disks fastest
+_REMOTE_FETCHES = 16  # Parallel reads from a remote store. For a local disk, one thread is fastest.
 
 
 def check_shards(packs: Packs, ranks: Ranks) -> None:
     """Raise PackError for a missing or truncated shard. All ranks must call this."""
     with ranks.raise_on_all_ranks(PackError):
-        if not ranks.is_first:  # one listing is enough
+        if not ranks.is_first:  # One rank is enough to list the files.
             return
         files = (packs.storage.find(folder, is_deep=False) for folder in packs.folders)
         sizes = {path: size for path, size, _ in chain.from_iterable(files)}
-        columns = [packs.shards[name].to_pylist() for name in ("shard", "size")]
-        for shard, required in zip(*columns, strict=True):
-            if (size := sizes.get(shard, 0)) < required:
+        shards = packs.shards["shard"].to_pylist()
+        required_sizes = packs.shards["size"].to_pylist()
+        for shard, required in zip(shards, required_sizes, strict=True):
+            size = sizes.get(shard, 0)
+            if size < required:
                 raise PackError(
                     f"shard {shard} of {packs.storage.root} has {size:,} bytes, but the index "
                     f"requires {required:,}: pack again"
@@ -37,20 +39,21 @@ def check_shards(packs: Packs, ranks: Ranks) -> None:
 
 
 def identify_shards(packs: Packs) -> dict[str, str]:
-    """Return hashes of the packs that stay valid if packs are appended or documents removed.
+    """Return hashes by shard number, with which a checkpoint recognises its training packs.
 
-    Each shard has one, by its number. It is "" if `nextscale forget` has written the shard again.
-    A large folder has only one, because its list of shards remembers their earlier content.
+    Appending packs or removing documents must not prevent a resume. A shard that was rewritten
+    without some documents therefore has the hash "", which matches any. A folder with a two-level
+    index has a single hash, because its shard list remembers the shards' original content.
     """
     hashes = {}
-    for top in packs.folders.values():
-        if isinstance(top, ShardList):
-            batches = top.rows.select(["identity"]).to_batches(10_000)
-            joined = (digest(*batch["identity"].to_pylist()) for batch in batches)
-            number, _ = split_shard_name(top.rows["shard"][0].as_py())
-            hashes[f"{number:06d}"] = digest(*joined)
+    for index in packs.folders.values():
+        if isinstance(index, ShardList):
+            batches = index.rows.select(["identity"]).to_batches(10_000)
+            batch_hashes = (digest(*batch["identity"].to_pylist()) for batch in batches)
+            number, _ = split_shard_name(index.rows["shard"][0].as_py())
+            hashes[f"{number:06d}"] = digest(*batch_hashes)
             continue
-        for shard in list_shards(top.rows).to_pylist():
+        for shard in list_shards(index.rows).to_pylist():
             number, version = split_shard_name(shard["shard"])
             hashes[f"{number:06d}"] = "" if version else shard["identity"]
     return hashes
@@ -62,9 +65,10 @@ def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
     All ranks must call this. Raises PackError on all ranks if any rank finds a damaged pack, or ids
     outside the vocabulary of the packs.
     """
-    packs, limit = stream.packs, steps * stream.micro_steps
+    packs = stream.packs
+    limit = steps * stream.micro_steps
     numbers: Iterable[int] = islice(stream.iter_pack_numbers(), limit)
-    if steps > stream.num_steps:  # later epochs also read the packs that this one skips
+    if steps > stream.num_steps:  # Later epochs also read the packs that this one skips.
         numbers = range(ranks.rank, packs.num_packs, ranks.size)
     prefetch = 0 if packs.storage.is_local else _REMOTE_FETCHES
     with _report_damage(packs, ranks):
@@ -73,20 +77,26 @@ def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
 
 
 def find_text_ids(packs: Packs, ranks: Ranks, first: int = 0) -> list[int]:
-    """Return the text ids in the packs from ``first`` on, sorted. All ranks must call this.
+    """Return the sorted text ids that occur in the packs, starting at pack number ``first``.
 
-    Raises PackError like `check_packs`.
+    The ranks divide the packs among themselves, so all ranks must call this. Raises PackError for a
+    damaged pack, or for ids outside the vocabulary.
     """
     occurs = torch.zeros(packs.metadata.text_vocab_size, device=ranks.device)
     with _report_damage(packs, ranks):
         for number in range(first + ranks.rank, packs.num_packs, ranks.size):
-            occurs[_read_text_ids(packs, read_pack(packs, number)).astype(np.int64)] = 1
+            pack_ids = _read_text_ids(packs, read_pack(packs, number))
+            occurs[pack_ids.astype(np.int64)] = 1
+
     ids = ranks.all_reduce_sum(occurs).nonzero().flatten().tolist()
-    return ids if ids or first else [0]  # a vocabulary is never empty
+    if not ids and first == 0:
+        return [0]  # A vocabulary must not be empty.
+    return ids
 
 
 @contextmanager
 def _report_damage(packs: Packs, ranks: Ranks) -> Iterator[None]:
+    """Raise a PackError from any rank on all ranks, with the packs' location and a remedy."""
     with ranks.raise_on_all_ranks(PackError):
         try:
             yield
@@ -98,7 +108,8 @@ def _read_text_ids(packs: Packs, pack: Pack) -> NDArray[np.int32]:
     """Return all text ids of a pack. Raises PackError for codes or ids outside the vocabulary."""
     segments = pack.segments
     dropped = [text.ids for record in pack.records for text in record.dropped if text.ids]
-    text_ids = np.concatenate([segments.text_ids, *dropped])  # later epochs read dropped prompts
+    # Later epochs restore dropped prompts.
+    text_ids = np.concatenate([segments.text_ids, *dropped])
     for name, ids, size in (
         ("codes", segments.input_codes, packs.metadata.num_codes),
         ("codes", segments.target_codes, packs.metadata.num_codes),

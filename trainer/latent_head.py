@@ -1,9 +1,10 @@
-"""The distribution of the bits of the tokenizer `latent`.
+"""The output distribution over the bits of a code, for the tokenizer `latent`.
 
 These bits are digits of numbers, so they are far from independent: a value near 0 is 0111 or 1000.
-The model therefore predicts the cell's residual, and a precision for each bit. The logit of a bit
-is its precision times what the earlier bits have left of this residual along its vector. This is
-the tokenizer's own search, made uncertain. The product over the bits is a normalised distribution.
+The model therefore predicts the cell's residual vector, and a precision for each bit. Each bit adds
+or subtracts a fixed vector. Its logit is its precision times the part of the residual that earlier
+bits have not explained, projected onto its vector. This is a probabilistic version of the
+tokenizer's own search. The product over the bits is a normalised distribution.
 """
 
 import torch
@@ -14,22 +15,37 @@ _MAX_LOG_PRECISION = 6.0
 
 
 def bit_parameters(outputs: Tensor, vectors: Tensor) -> Tensor:
-    """Return [n, 2, bits] offsets and slopes of the logits. Guidance can mix them like logits.
+    """Convert the head's outputs to an offset and a slope for each bit's logit (see `bit_logits`).
 
-    ``outputs`` [n, D + bits] are those of the head, and ``vectors`` are [n or 1, bits, D].
+    Args:
+        outputs: [n, D + bits], each cell's predicted residual followed by the bits' log precisions.
+        vectors: [n or 1, bits, D], the latent vector that each bit adds or subtracts.
+
+    Returns:
+        The offsets and slopes, [n, 2, bits]. Classifier-free guidance can mix them like logits.
     """
-    residual, log_precision = torch.split(
-        outputs.float(), [vectors.shape[2], vectors.shape[1]], dim=1
-    )
-    unit = vectors.norm(dim=2).mean(dim=1, keepdim=True)  # so that all scales have outputs near 1
+    _, num_bits, latent_dim = vectors.shape
+    residual, log_precision = torch.split(outputs.float(), [latent_dim, num_bits], dim=1)
+    # The residual is in units of the mean vector length, so that outputs are near 1 at all scales.
+    mean_length = vectors.norm(dim=2).mean(dim=1, keepdim=True)
     precision = log_precision.clamp(max=_MAX_LOG_PRECISION).exp()
-    along = (residual[:, None] * F.normalize(vectors, dim=2)).sum(dim=2)
-    return torch.stack([precision * along, precision / unit], dim=1)
+    projection = (residual[:, None] * F.normalize(vectors, dim=2)).sum(dim=2)
+    return torch.stack([precision * projection, precision / mean_length], dim=1)
 
 
 def bit_logits(parameters: Tensor, vectors: Tensor, bits: Tensor) -> Tensor:
-    """Return the logits [n, bits] of each of the ``bits`` [n, bits], given the earlier ones."""
+    """Return the logit of each bit of a code, given the bits before it, as [n, bits].
+
+    Args:
+        parameters: [n, 2, bits], the offsets and slopes from `bit_parameters`.
+        vectors: [n or 1, bits, D], the latent vector that each bit adds or subtracts.
+        bits: [n, bits], the boolean values of the bits.
+    """
     terms = torch.where(bits[..., None], vectors, -vectors)
+    # Project the sum of the earlier bits' terms onto each bit's direction.
     explained = ((terms.cumsum(dim=1) - terms) * F.normalize(vectors, dim=2)).sum(dim=2)
+
+    offsets = parameters[:, 0]
     # After guidance, a slope may be negative, which would drive later bits away from the residual.
-    return parameters[:, 0] - parameters[:, 1].clamp_min(0) * explained
+    slopes = parameters[:, 1].clamp_min(0)
+    return offsets - slopes * explained

@@ -1,4 +1,8 @@
-"""Read the packs of each step, so that neither SIGTERM nor a failed read loses the run's state."""
+"""Read the packs of each step, so that neither SIGTERM nor a failed read loses the run's state.
+
+The loop reads a step's packs during the previous step. A failed read is returned instead of raised,
+so that all ranks can still save the complete previous step.
+"""
 
 import gc
 import multiprocessing
@@ -27,42 +31,62 @@ class Batch(NamedTuple):
     """The packs of one rank for one step."""
 
     packs: list[PackTensors]
-    position: dict[str, int]  # the values of the run's state after this step
-    error: str  # why a pack is missing; "" if all were read
+    position: dict[str, int]  # The reading position after this step, for the run's state.
+    error: str  # Why a pack is missing, or "" if all were read.
 
 
 def read_batches(
     config: TrainConfig, packs: Packs, ranks: Ranks, state: Mapping[str, Any], to_tensors: ToTensors
 ) -> Iterator[Batch]:
-    """Yield this rank's batches from the position in ``state``, without an end.
+    """Yield this rank's packs for each step, epoch after epoch, without an end.
 
     The last packs of an epoch are skipped if they do not fill a step, and count as consumed. Packs
     that were appended before a resume are read at the end of the current epoch.
+
+    Args:
+        config: The settings with the seed, the micro-batches and the number of reader workers.
+        packs: The training packs.
+        ranks: The process group.
+        state: The run's state, with the position to start from (see `open_stream`).
+        to_tensors: Converts a pack to tensors. It runs in the reader workers, if there are any.
     """
     position = {name: state[name] for name in _POSITION}
     if config.reader_workers:
-        gc.collect()  # or a worker may free an old process group before `protect_loader_worker`
+        # Otherwise, a worker may free an old process group before `protect_loader_worker` runs.
+        gc.collect()
+
     while True:
         stream = open_stream(config, packs, ranks, position)
         loaded = _start_loader(stream, config.reader_workers, partial(_convert, to_tensors))
         for _ in range(stream.num_steps):
             position["packs_consumed"] += stream.packs_per_step
-            tensors, error = [], ""
+            tensors = []
+            error = ""
             for pack in islice(loaded, config.micro_batches):
                 if isinstance(pack, str):
                     error = f"{packs.storage.root}: {pack}"
-                    break  # each further attempt may take minutes
+                    break  # Each further failing read may take minutes.
                 tensors.append(pack)
             yield Batch(tensors, dict(position), error)
+
         position["epoch"] += 1
         position["epoch_start"] += packs.num_packs
-        position |= {"packs_consumed": position["epoch_start"], "epoch_size": packs.num_packs}
+        position["packs_consumed"] = position["epoch_start"]
+        position["epoch_size"] = packs.num_packs
 
 
 def open_stream(
     config: TrainConfig, packs: Packs, ranks: Ranks, position: Mapping[str, Any]
 ) -> PackStream:
-    """Return this rank's packs in the rest of the current epoch."""
+    """Return a stream with this rank's packs for the rest of the current epoch.
+
+    Args:
+        config: The settings with the seed and the number of micro-batches.
+        packs: The training packs.
+        ranks: The process group.
+        position: Contains ``epoch``, ``packs_consumed`` (since the run began), ``epoch_start`` (the
+            packs consumed before this epoch) and ``epoch_size`` (the packs when this epoch began).
+    """
     return PackStream(
         packs,
         rank=ranks.rank,
@@ -72,35 +96,45 @@ def open_stream(
         packs_consumed=position["packs_consumed"] - position["epoch_start"],
         epoch_size=position["epoch_size"],
         seed=config.seed,
-        on_error="skip",  # a DataLoader would put the worker's traceback into the message
+        # If a worker raised, the DataLoader would add its traceback to the message.
+        on_error="skip",
     )
 
 
 def _convert(to_tensors: ToTensors, pack: Pack) -> PackTensors | str:
+    """Return a pack's tensors, or its error message if it could not be read."""
     return pack.error or to_tensors(pack)
 
 
 def _start_loader(stream: PackStream, num_workers: int, convert: Any) -> Iterator[Any]:
-    """Start workers that survive a SIGTERM to the whole job. PyTorch would raise if one died."""
-    can_tell_sender = hasattr(signal, "sigwaitinfo")  # not on macOS
+    """Start a DataLoader whose workers survive a SIGTERM that is sent to the whole job.
+
+    If a worker died, PyTorch would raise before the trainer has written its checkpoint.
+    """
+    can_tell_sender = hasattr(signal, "sigwaitinfo")  # macOS lacks this function.
     loader = DataLoader(
         stream,
         batch_size=None,
         num_workers=num_workers,
         collate_fn=convert,
         worker_init_fn=_exit_at_sigterm_of_parent if can_tell_sender else None,
-        generator=torch.Generator(),  # or the loader draws from the global random state
+        generator=torch.Generator(),  # Otherwise, the loader draws from the global random state.
     )
-    # Workers inherit the mask, which protects them from their first moment.
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM] if can_tell_sender else [])
+
+    # Workers inherit the signal mask, which protects them from the moment they start.
+    blocked = [signal.SIGTERM] if can_tell_sender else []
+    old_mask = signal.pthread_sigmask(signal.SIG_BLOCK, blocked)
     try:
         return iter(loader)
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+        signal.pthread_sigmask(signal.SIG_SETMASK, old_mask)
 
 
-def _exit_at_sigterm_of_parent(_: int) -> None:
-    """Let the trainer still end this worker, for which it would otherwise wait at its exit."""
+def _exit_at_sigterm_of_parent(_worker_id: int) -> None:
+    """Make a loader worker exit on a SIGTERM from its parent, and ignore all other senders.
+
+    Workers block SIGTERM. Without this exception, the trainer would wait for them at its own exit.
+    """
     parent = multiprocessing.parent_process()
     assert parent is not None
 

@@ -1,4 +1,8 @@
-"""What a training step reports: speed, and losses by modality, scale, task and source."""
+"""What a training step reports: speed, and losses by modality, scale, task and source.
+
+The forward and backward passes never read values from the device. A step's metrics, signals and
+failed reads all use a single all-reduce and a single copy to the host (`StepTotals.reduce`).
+"""
 
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -15,44 +19,44 @@ from nextscale.infra.training.log import Curves
 from nextscale.trainer.batch import Label, PackTensors
 from nextscale.trainer.loss import TokenLoss
 
-_BINS = MAX_SCALES + 1  # text, then the scales
+_BINS = MAX_SCALES + 1  # One column for text, followed by one for each scale.
 
 
 @dataclass(frozen=True)
-class Share:
-    """Loss and accuracy over the positions with a target of a task or source."""
+class GroupMetrics:
+    """The loss and accuracy over the targets that belong to one task or source."""
 
     num_targets: int
-    loss: float  # weighted mean
+    loss: float  # The weighted mean, in nats.
     accuracy: float
 
 
 @dataclass(frozen=True)
 class StepLog:
-    """A step over all ranks and micro-batches. Losses are in nats; None means no targets."""
+    """The metrics of a step over all ranks. Losses are in nats, and None means no targets."""
 
-    step: int  # 1-based
-    loss: float  # the training loss: weighted mean over all positions with a target
+    step: int  # Steps count from 1.
+    loss: float  # The training loss, which is the weighted mean over all targets.
     text_loss: float | None
-    vision_loss: float | None  # weighted by equation 2
+    vision_loss: float | None  # Codes are weighted by their scale (paper, equation 2).
     text_accuracy: float | None
-    scale_losses: list[float | None]  # unweighted means of scales 1 to 18
+    scale_losses: list[float | None]  # The unweighted mean for each of the scales 1 to 18.
     scale_accuracies: list[float | None]
-    tasks: dict[str, Share]
-    sources: dict[str, Share]
+    tasks: dict[str, GroupMetrics]
+    sources: dict[str, GroupMetrics]
     gradient_norm: float
     learning_rate: float
-    num_tokens: int  # of all packs of the step
+    num_tokens: int  # Tokens in all packs of the step.
     tokens_per_s: float
     duration_s: float
-    data_s: float  # part of duration_s that the first rank waited for packs
-    mfu: float | None  # model FLOPs (without recomputation) as a share of the peak of all ranks
+    data_s: float  # The part of `duration_s` that the first rank spent waiting for packs.
+    mfu: float | None  # Model FLOPs, without recomputation, as a fraction of all ranks' peak.
     packs_consumed: int
     # The fields from `loss` to `sources` for the validation packs, if the step has a checkpoint.
     validation: dict[str, Any] | None = None
 
     def curves(self) -> Curves:
-        """Return the values in the groups of TensorBoard."""
+        """Return the metrics, grouped into TensorBoard's sections."""
         speed = ("tokens_per_s", "mfu", "num_tokens", "duration_s", "data_s")
         validation = _loss_curves(self.validation) if self.validation else {}
         return {
@@ -64,7 +68,7 @@ class StepLog:
 
 
 def _loss_curves(losses: dict[str, Any]) -> Curves:
-    """Return the groups for a result of `StepTotals.losses`."""
+    """Group the result of `StepTotals.losses` into TensorBoard's sections."""
     curves = {
         "loss": {
             "all": losses["loss"],
@@ -75,27 +79,30 @@ def _loss_curves(losses: dict[str, Any]) -> Curves:
         "accuracy": {"text": losses["text_accuracy"]},
         "accuracy_by_scale": losses["scale_accuracies"],
     }
-    for label, shares in (("task", losses["tasks"]), ("source", losses["sources"])):
-        curves[f"loss_by_{label}"] = {name: share.loss for name, share in shares.items()}
-        curves[f"accuracy_by_{label}"] = {name: share.accuracy for name, share in shares.items()}
+    for kind, groups in (("task", losses["tasks"]), ("source", losses["sources"])):
+        curves[f"loss_by_{kind}"] = {name: group.loss for name, group in groups.items()}
+        curves[f"accuracy_by_{kind}"] = {name: group.accuracy for name, group in groups.items()}
     return curves
 
 
 class StepTotals:
-    """Sums over a step by modality, scale and label. They stay on the device until `reduce`.
+    """Loss sums over a step by modality, scale and label. They stay on the device until `reduce`.
 
-    ``shared_labels`` numbers the earlier labels, equally on all ranks. `reduce` extends it.
+    A label is a pair of task and source. ``shared_labels`` lists the labels from earlier steps, in
+    the same order on all ranks, so that their sums can be all-reduced. `reduce` extends the list.
     """
 
     def __init__(self, device: torch.device, shared_labels: list[Label]) -> None:
-        self.shared_labels, self.num_tokens = shared_labels, 0
+        self.shared_labels = shared_labels
+        self.num_tokens = 0
         self.columns = {label: _BINS + number for number, label in enumerate(shared_labels)}
-        # rows: count, weight, weight x loss, loss, correct; columns: text, scales, and labels
+        # The rows are the sums of 1, weight, weight x loss, loss and correct predictions.
+        # The columns are text, then each scale, and then each label.
         self.sums = torch.zeros(5, _BINS + len(shared_labels), dtype=torch.float64, device=device)
         self.by_label: dict[Label, NDArray[np.float64]] = {}
 
     def add(self, pack: PackTensors, result: TokenLoss) -> None:
-        """Add the losses of a pack."""
+        """Add the losses of a pack to the sums for their scales, and for their task and source."""
         loss = result.cross_entropy.double()
         weight = pack.weights.double()
         rows = torch.stack(
@@ -103,43 +110,60 @@ class StepTotals:
         )
         self.num_tokens += pack.num_tokens
         self.sums.index_add_(1, pack.target_scale, rows)
+
         if pack.labels:
-            columns = [self.columns.setdefault(x, _BINS + len(self.columns)) for x in pack.labels]
-            of_document = torch.tensor(columns).to(rows.device, non_blocking=True)
-            self.sums = F.pad(self.sums, (0, _BINS + len(self.columns) - self.sums.shape[1]))
-            self.sums.index_add_(1, of_document[pack.loss_document], rows)
+            for label in pack.labels:
+                self.columns.setdefault(label, _BINS + len(self.columns))
+            num_new_columns = _BINS + len(self.columns) - self.sums.shape[1]
+            self.sums = F.pad(self.sums, (0, num_new_columns))
+
+            columns = [self.columns[label] for label in pack.labels]
+            document_columns = torch.tensor(columns).to(rows.device, non_blocking=True)
+            self.sums.index_add_(1, document_columns[pack.loss_document], rows)
 
     def reduce(self, ranks: Ranks, *numbers: float | Tensor) -> list[float]:
-        """Sum the totals and other ``numbers`` over the ranks, and return the sums of the latter.
+        """Sum the totals over all ranks, in place. All ranks must call this.
 
-        This takes one `all_reduce` and one copy to the host. Only a step in which a label occurs
-        for the first time also gathers objects. All ranks must call this.
+        This takes one all-reduce and one copy to the host. Only a step in which a task or source
+        occurs for the first time also needs an all-gather.
+
+        Args:
+            ranks: The process group.
+            numbers: Further scalars to sum in the same all-reduce.
+
+        Returns:
+            The sum over all ranks for each of the ``numbers``.
         """
-        width, new_labels = (
-            _BINS + len(self.shared_labels),
-            [*self.columns][len(self.shared_labels) :],
-        )
-        scalars = [
-            value.to(self.sums).view(1)
-            if isinstance(value, Tensor)
-            else self.sums.new_full([1], value)
-            for value in (self.num_tokens, len(new_labels), *numbers)
-        ]
-        totals = ranks.all_reduce_sum(torch.cat([*scalars, self.sums[:, :width].flatten()])).cpu()
-        num_tokens, num_new_labels, *others = totals[: len(scalars)].tolist()
-        of_new_labels, self.sums = self.sums[:, width:], totals[len(scalars) :].view(-1, width)
+        num_shared_labels = len(self.shared_labels)
+        num_shared_columns = _BINS + num_shared_labels
+        new_labels = list(self.columns)[num_shared_labels:]
+        shared_sums = self.sums[:, :num_shared_columns]
+        new_label_sums = self.sums[:, num_shared_columns:]
+
+        scalars = []
+        for value in (self.num_tokens, len(new_labels), *numbers):
+            if isinstance(value, Tensor):
+                scalars.append(value.to(self.sums).view(1))
+            else:
+                scalars.append(self.sums.new_full([1], value))
+        totals = ranks.all_reduce_sum(torch.cat([*scalars, shared_sums.flatten()])).cpu()
+
+        num_tokens, num_new_labels, *summed_numbers = totals[: len(scalars)].tolist()
+        self.sums = totals[len(scalars) :].view(-1, num_shared_columns)
         self.num_tokens = int(num_tokens)
         self.by_label = dict(zip(self.shared_labels, self.sums[:, _BINS:].T.numpy(), strict=True))
+
+        # New labels have different columns on each rank, so their sums are exchanged by name.
         if num_new_labels:
-            own = dict(zip(new_labels, of_new_labels.T.tolist(), strict=True))
-            for of_rank in ranks.all_gather_objects(own):
-                for label, sums in of_rank.items():
+            local_sums = dict(zip(new_labels, new_label_sums.T.tolist(), strict=True))
+            for rank_sums in ranks.all_gather_objects(local_sums):
+                for label, sums in rank_sums.items():
                     self.by_label[label] = self.by_label.get(label, 0) + np.array(sums)
-            self.shared_labels[:] = self.by_label
-        return others
+            self.shared_labels[:] = self.by_label.keys()
+        return summed_numbers
 
     def log(self, duration_s: float, **measured: Any) -> StepLog:
-        """Return the log entry of the step; ``measured`` has its remaining fields."""
+        """Return the step's log entry. ``measured`` has the fields that the sums do not provide."""
         return StepLog(
             num_tokens=self.num_tokens,
             tokens_per_s=self.num_tokens / duration_s,
@@ -149,34 +173,41 @@ class StepTotals:
         )
 
     def losses(self) -> dict[str, Any]:
-        """Return the fields of `StepLog` from ``loss`` to ``sources``, after `reduce`."""
+        """Return the mean losses and accuracies, named as in `StepLog`. Call `reduce` first."""
         count, weight, weighted, loss, correct = self.sums[:, :_BINS]
-        means, accuracies = _ratios(loss, count), _ratios(correct, count)
+        means = _ratios(loss, count)
+        accuracies = _ratios(correct, count)
         return {
-            "loss": _ratios(weighted.sum()[None], weight.sum()[None])[0] or 0.0,
+            "loss": _ratio(weighted.sum().item(), weight.sum().item()) or 0.0,
             "text_loss": means[0],
-            "vision_loss": _ratios(weighted[1:].sum()[None], weight[1:].sum()[None])[0],
+            "vision_loss": _ratio(weighted[1:].sum().item(), weight[1:].sum().item()),
             "text_accuracy": accuracies[0],
             "scale_losses": means[1:],
             "scale_accuracies": accuracies[1:],
-            "tasks": self._shares(0),
-            "sources": self._shares(1),
+            "tasks": self._metrics_by("task"),
+            "sources": self._metrics_by("source"),
         }
 
-    def _shares(self, part: Literal[0, 1]) -> dict[str, Share]:
-        """Return the results by task (part 0) or source (part 1) with a target in this step."""
+    def _metrics_by(self, kind: Literal["task", "source"]) -> dict[str, GroupMetrics]:
+        """Return the loss and accuracy of each task or source that has a target in this step."""
         totals: dict[str, NDArray[np.float64]] = {}
-        for label, sums in sorted(self.by_label.items()):
-            name = label[part]
+        for (task, source), sums in sorted(self.by_label.items()):
+            name = task if kind == "task" else source
             totals[name] = totals.get(name, 0) + sums
-        shares = {}
+
+        metrics = {}
         for name, sums in totals.items():
             count, weight, weighted, _, correct = sums.tolist()
             if count:
-                shares[name] = Share(int(count), weighted / weight, correct / count)
-        return shares
+                metrics[name] = GroupMetrics(int(count), weighted / weight, correct / count)
+        return metrics
 
 
 def _ratios(sums: Tensor, counts: Tensor) -> list[float | None]:
+    """Divide two vectors element by element, with None wherever the count is 0."""
     pairs = zip(sums.tolist(), counts.tolist(), strict=True)
-    return [total / count if count else None for total, count in pairs]
+    return [_ratio(total, count) for total, count in pairs]
+
+
+def _ratio(total: float, count: float) -> float | None:
+    return total / count if count else None

@@ -1,8 +1,8 @@
 """The loss: weighted cross-entropy over text and codes, without storing all logits.
 
 The forward pass computes logits and gradients in chunks of positions. This is possible because the
-weights (equation 2) are known before. All logits of T = 20,480 positions and V = 168,450 ids would
-need 13.8 GB in fp32.
+loss weights (paper, equation 2) are known in advance. All logits of T = 20,480 positions and
+V = 168,450 ids would need 13.8 GB in fp32.
 """
 
 from collections.abc import Sequence
@@ -18,9 +18,9 @@ from torch.nn import functional as F
 from nextscale.infra.networks.codebook import to_bits
 from nextscale.infra.sequence.schedules import Grid
 
-_CPU_CHUNK_LOGITS = 1 << 19  # 2 MiB, which stay in the cache of a core
-# Of a GPU's memory. A logit takes 6 bytes, so that a chunk takes 5%. Smaller chunks are slow,
-# because each one reads and writes the whole gradient of the head.
+_CPU_CHUNK_LOGITS = 1 << 19  # These logits take 2 MiB, and stay in the cache of a core.
+# A chunk has one logit for this many bytes of GPU memory. A logit takes 6 bytes, so a chunk takes
+# 5%. Smaller chunks are slow, because each one reads and writes the head's whole gradient.
 _BYTES_PER_CHUNK_LOGIT = 120
 _MIN_ROWS = 128
 # Tensor cores are fastest if all sizes are multiples of this (NVIDIA's guide "Matrix
@@ -29,19 +29,20 @@ _ALIGNMENT = 64
 
 
 class TokenLoss(NamedTuple):
-    """The loss of a pack, and two values per position without a gradient."""
+    """The differentiable loss of a pack, and detached metrics for each of its N targets."""
 
-    loss: Tensor  # sum of weight x cross-entropy
-    cross_entropy: Tensor  # [N] nats
-    correct: Tensor  # [N] whether the target has the largest logit; or the share of such bits
+    loss: Tensor  # The sum of weight x cross-entropy.
+    cross_entropy: Tensor  # [N] The unweighted loss, in nats.
+    correct: Tensor  # [N] Whether the target has the largest logit, or the fraction of right bits.
 
 
 def scale_weights(grids: Sequence[Grid], alpha: float) -> NDArray[np.float64]:
-    """Return [K] weights of the codes by scale: (h w)^-alpha, with a mean of 1 over the image.
+    """Return the loss weight of a code at each scale (paper section 2.2, equation 2).
 
-    Paper section 2.2, equation 2. The weights of an image have the same sum for every ``alpha``.
+    The weight is proportional to (height x width)^-alpha, which favours coarse grids. The mean over
+    all codes of the image is 1, so an image has the same total weight for every ``alpha``.
     """
-    areas = np.array([h * w for h, w in grids], np.float64)
+    areas = np.array([height * width for height, width in grids], np.float64)
     weights = areas**-alpha
     return weights * (areas.sum() / (weights * areas).sum())
 
@@ -52,8 +53,9 @@ def bit_cross_entropy(logits: Tensor, codes: Tensor, weights: Tensor) -> TokenLo
     This is the infinite-vocabulary classifier of Infinity (arXiv:2412.04431, section 3.3).
     """
     bits = to_bits(codes, logits.shape[1])
-    of_bits = F.binary_cross_entropy_with_logits(logits.float(), bits.float(), reduction="none")
-    cross_entropy, correct = of_bits.sum(dim=1), ((logits > 0) == bits).float().mean(dim=1)
+    bit_losses = F.binary_cross_entropy_with_logits(logits.float(), bits.float(), reduction="none")
+    cross_entropy = bit_losses.sum(dim=1)
+    correct = ((logits > 0) == bits).float().mean(dim=1)
     return TokenLoss((weights * cross_entropy).sum(), cross_entropy.detach(), correct)
 
 
@@ -62,21 +64,38 @@ def fused_linear_cross_entropy(
 ) -> TokenLoss:
     """Return the weighted cross-entropy of ``hidden @ head.T``, with gradients for both.
 
-    ``hidden`` [N, H], ``head`` [V, H], ``targets`` [N] ids, ``weights`` [N] fp32. The softmax and
-    the sums are always computed in fp32.
+    The logits are computed in chunks and never stored. The softmax and the sums always use fp32.
+
+    Args:
+        hidden: [N, H], the hidden states at the positions with a target.
+        head: [V, H], the weight of the output head.
+        targets: [N], the target row of ``head`` for each position.
+        weights: [N], the loss weights in fp32.
+        chunk_rows: The number of positions per chunk. The default depends on the device.
     """
-    if not torch.is_grad_enabled():  # a Function cannot see this
-        hidden, head = hidden.detach(), head.detach()
-    num_ids, num_logits = len(head), _CPU_CHUNK_LOGITS
+    if not torch.is_grad_enabled():  # An autograd Function cannot see the caller's grad mode.
+        hidden = hidden.detach()
+        head = head.detach()
+
+    num_ids = len(head)
+    logits_per_chunk = _CPU_CHUNK_LOGITS
     if not hidden.is_cpu:
         memory = torch.cuda.get_device_properties(hidden.device).total_memory
-        num_logits = memory // _BYTES_PER_CHUNK_LOGIT
-        head = F.pad(head, (0, 0, 0, -num_ids % _ALIGNMENT))
-    rows = chunk_rows or max(_MIN_ROWS, num_logits // len(head) // _ALIGNMENT * _ALIGNMENT)
-    return TokenLoss(*_FusedLinearCrossEntropy.apply(hidden, head, targets, weights, rows, num_ids))
+        logits_per_chunk = memory // _BYTES_PER_CHUNK_LOGIT
+        padding_rows = -num_ids % _ALIGNMENT
+        head = F.pad(head, (0, 0, 0, padding_rows))
+    aligned_rows = logits_per_chunk // len(head) // _ALIGNMENT * _ALIGNMENT
+    rows = chunk_rows or max(_MIN_ROWS, aligned_rows)
+
+    loss, cross_entropy, correct = _FusedLinearCrossEntropy.apply(
+        hidden, head, targets, weights, rows, num_ids
+    )
+    return TokenLoss(loss, cross_entropy, correct)
 
 
 class _FusedLinearCrossEntropy(torch.autograd.Function):
+    """A linear layer with a cross-entropy, whose forward pass already computes the gradients."""
+
     @staticmethod
     def forward(
         ctx: Any,
@@ -85,31 +104,42 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
         targets: Tensor,
         weights: Tensor,
         rows: int,
-        num_ids: int,  # later rows of the head are padding
+        num_ids: int,
     ) -> tuple[Tensor, Tensor, Tensor]:
+        """Compute the loss and its gradients for ``rows`` positions at a time.
+
+        The rows of ``head`` from ``num_ids`` on are padding. Returns the fields of `TokenLoss`.
+        """
         cross_entropy = hidden.new_empty(len(hidden), dtype=torch.float32)
         correct = torch.empty(len(hidden), dtype=torch.bool, device=hidden.device)
         grad_hidden = torch.empty_like(hidden) if any(ctx.needs_input_grad) else None
-        # fp32, because bf16 would lose the later of many chunks in rounding.
+        # Accumulate in fp32, because bf16 would round away the later of many chunks.
         grad_head = torch.zeros_like(head, dtype=torch.float32) if ctx.needs_input_grad[1] else None
 
-        def add_chunk(chunk: slice) -> None:  # a function, which frees its logits before the next
+        def add_chunk(chunk: slice) -> None:
+            """Process one chunk. As a function, it frees its logits before the next one starts."""
             target = targets[chunk, None]
             logits = hidden[chunk] @ head.T
             logits[:, num_ids:] = -torch.inf
             largest = logits.amax(dim=-1, keepdim=True).float()
-            chosen = logits.gather(1, target).float() - largest
-            correct[chunk] = (chosen >= 0).squeeze(1)
-            # Memory traffic dominates, so each pass over the logits works in place or also converts
-            # their type. They become their gradient: (softmax - 1 at the target) x weight.
-            powers = (logits.sub_ if logits.dtype == largest.dtype else logits.sub)(largest).exp_()
-            total = powers.sum(dim=-1, keepdim=True)
-            cross_entropy[chunk] = (total.log() - chosen).squeeze(1)
+            target_logit = logits.gather(1, target).float() - largest
+            correct[chunk] = (target_logit >= 0).squeeze(1)
+
+            # Memory traffic dominates, so each pass over the logits either works in place, or also
+            # converts their dtype.
+            if logits.dtype == largest.dtype:
+                exponentials = logits.sub_(largest).exp_()
+            else:
+                exponentials = logits.sub(largest).exp_()
+            total = exponentials.sum(dim=-1, keepdim=True)
+            cross_entropy[chunk] = (total.log() - target_logit).squeeze(1)
             if grad_hidden is None:
                 return
-            powers.scatter_add_(1, target, -total)
-            torch.mul(powers, weights[chunk, None] / total, out=logits)
-            del powers
+
+            # Overwrite the logits with their gradient: (softmax - 1 at the target) x weight.
+            exponentials.scatter_add_(1, target, -total)
+            torch.mul(exponentials, weights[chunk, None] / total, out=logits)
+            del exponentials
             torch.mm(logits, head, out=grad_hidden[chunk])
             if grad_head is None:
                 return
@@ -120,6 +150,7 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
 
         for start in range(0, len(hidden), rows):
             add_chunk(slice(start, start + rows))
+
         ctx.save_for_backward(grad_hidden, grad_head)
         ctx.head_dtype = head.dtype
         ctx.mark_non_differentiable(cross_entropy, correct)
@@ -128,9 +159,9 @@ class _FusedLinearCrossEntropy(torch.autograd.Function):
     @staticmethod
     @once_differentiable
     def backward(ctx: Any, grad_loss: Tensor, *_: Tensor) -> tuple[Tensor | None, ...]:
+        """Scale the gradients that the forward pass has stored by the gradient of the loss."""
         grad_hidden, grad_head = ctx.saved_tensors
-        return (
-            grad_hidden * grad_loss.to(grad_hidden.dtype),
-            None if grad_head is None else (grad_head * grad_loss).to(ctx.head_dtype),
-            *[None] * 4,
-        )
+        grad_hidden = grad_hidden * grad_loss.to(grad_hidden.dtype)
+        if grad_head is not None:
+            grad_head = (grad_head * grad_loss).to(ctx.head_dtype)
+        return grad_hidden, grad_head, None, None, None, None

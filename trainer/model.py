@@ -1,8 +1,8 @@
-"""The decoder: the blocks of a language model over text and multi-scale visual codes.
+"""The decoder: a transformer over text and multi-scale visual codes (paper section 2.2).
 
-Paper section 2.2. Grouped-query attention, SwiGLU, RMSNorm and multi-scale 3D RoPE. Parameters have
-the names of Llama and Qwen, so that their text weights load by name. A pack is a single sequence
-without padding, so tensors are [T, hidden] without a batch axis.
+It uses grouped-query attention, SwiGLU, RMSNorm and multi-scale 3D RoPE. Parameters are named as in
+Llama and Qwen, so that their text weights load by name. A pack is a single sequence without
+padding, so tensors are [T, hidden] without a batch axis.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -28,9 +28,10 @@ from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rot
 
 NEW_PARTS = ("vision.", "length_gain", "code_head.")
 """Prefixes of the parameters that a language model does not have."""
-_INITIAL_ROWS = 1024  # of a matrix that the host draws at once
+_INITIAL_ROWS = 1024  # Random matrices are drawn on the host, this many rows at a time.
 
 Rotation = tuple[Tensor, Tensor]
+"""The cosines and sines of the rotary angles, each [T, head_dim]."""
 Attend = Callable[[Tensor, Tensor, Tensor], Tensor]
 """Attention over queries, keys and values [heads, T, head_dim], with a mask or a cache."""
 Weights = Mapping[str, Callable[[], Tensor]]
@@ -40,22 +41,26 @@ _checkpoint = partial(checkpoint, use_reentrant=False, preserve_rng_state=False)
 
 
 class Attention(nn.Module):
+    """The projections before and after grouped-query attention, which an `Attend` computes."""
+
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
         self.head_dim = config.head_dim
-        queries, keys = (n * config.head_dim for n in (config.num_heads, config.num_kv_heads))
-        self.q_proj = nn.Linear(config.hidden_size, queries, config.attention_bias)
-        self.k_proj = nn.Linear(config.hidden_size, keys, config.attention_bias)
-        self.v_proj = nn.Linear(config.hidden_size, keys, config.attention_bias)
-        self.o_proj = nn.Linear(queries, config.hidden_size, bias=False)
+        query_width = config.num_heads * config.head_dim
+        key_width = config.num_kv_heads * config.head_dim
+        self.q_proj = nn.Linear(config.hidden_size, query_width, bias=config.attention_bias)
+        self.k_proj = nn.Linear(config.hidden_size, key_width, bias=config.attention_bias)
+        self.v_proj = nn.Linear(config.hidden_size, key_width, bias=config.attention_bias)
+        self.o_proj = nn.Linear(query_width, config.hidden_size, bias=False)
         norm = nn.RMSNorm if config.qk_norm else nn.Identity
         self.q_norm = norm(config.head_dim, config.rms_norm_eps)
         self.k_norm = norm(config.head_dim, config.rms_norm_eps)
 
     def heads(self, x: Tensor, rotation: Rotation) -> tuple[Tensor, Tensor, Tensor]:
-        """Return rotated queries, rotated keys and values [heads, T, head_dim] for [T, hidden]."""
+        """Project [T, hidden] to queries, keys and values [heads, T, head_dim], and apply RoPE."""
 
-        def split(projected: Tensor) -> Tensor:  # [T, n d] -> [n, T, d]
+        def split(projected: Tensor) -> Tensor:
+            """Reshape [T, heads x head_dim] to [heads, T, head_dim]."""
             return projected.view(len(x), -1, self.head_dim).transpose(0, 1)
 
         query = rotate(self.q_norm(split(self.q_proj(x))), rotation)
@@ -63,11 +68,13 @@ class Attention(nn.Module):
         return query, key, split(self.v_proj(x))
 
     def join(self, attended: Tensor) -> Tensor:
-        """Return [T, hidden] for [heads, T, head_dim]."""
+        """Concatenate the heads [heads, T, head_dim], and project them to [T, hidden]."""
         return self.o_proj(attended.transpose(0, 1).flatten(1))
 
 
 class MLP(nn.Module):
+    """The SwiGLU feed-forward network of a layer."""
+
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
         self.gate_proj = nn.Linear(config.hidden_size, config.intermediate_size, bias=False)
@@ -79,6 +86,8 @@ class MLP(nn.Module):
 
 
 class DecoderLayer(nn.Module):
+    """A pre-norm transformer layer, split around attention so that both halves can be compiled."""
+
     def __init__(self, config: ModelConfig) -> None:
         super().__init__()
         self.input_layernorm = nn.RMSNorm(config.hidden_size, config.rms_norm_eps)
@@ -87,20 +96,23 @@ class DecoderLayer(nn.Module):
         self.mlp = MLP(config)
 
     def forward(self, x: Tensor, rotation: Rotation, attend: Attend) -> Tensor:
+        """Apply the layer to ``x`` [T, hidden], with ``attend`` as the attention function."""
         return self.after(x, attend(*self.before(x, rotation)))
 
     def before(self, x: Tensor, rotation: Rotation) -> tuple[Tensor, Tensor, Tensor]:
+        """Run the half before attention, which returns the queries, keys and values."""
         return self.self_attn.heads(self.input_layernorm(x), rotation)
 
     def after(self, x: Tensor, attended: Tensor) -> Tensor:
+        """Run the half after attention: the output projection and the MLP, each with a residual."""
         x = x + self.self_attn.join(attended)
         return x + self.mlp(self.post_attention_layernorm(x))
 
     def compile_parts(self) -> None:
-        """Compile the parts before and after attention, for any T. All layers share the code.
+        """Compile the halves before and after attention, for any length. Layers share the kernels.
 
-        They keep only the results of matrix products, because fused kernels recompute the other
-        activations at almost no cost. This halves their memory.
+        Only the results of matrix products are kept for the backward pass, because fused kernels
+        recompute the other activations at almost no cost. This halves the activation memory.
         """
         products = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
         selective = partial(create_selective_checkpoint_contexts, products)
@@ -110,7 +122,7 @@ class DecoderLayer(nn.Module):
 
 
 class VisionInputs(nn.Module):
-    """Visual embeddings, the connector to the decoder's width, and embeddings of the cells."""
+    """Embeds image cells: their upsampled codes, their position in the image and their scale."""
 
     def __init__(
         self,
@@ -120,8 +132,9 @@ class VisionInputs(nn.Module):
         latents: LatentCodebook | None,
     ) -> None:
         super().__init__()
-        self.latents = latents  # if there are any, they replace the embeddings in `codebook`
-        self.bitwise, codebook = vocabulary.bitwise, torch.empty(vocabulary.code_rows, code_dim)
+        self.latents = latents  # If given, the latents replace the embeddings in `codebook`.
+        self.bitwise = vocabulary.bitwise
+        codebook = torch.empty(vocabulary.code_rows, code_dim)
         is_fixed = config.head == "codebook" or latents is not None
         self.codebook = nn.Buffer(codebook) if is_fixed else nn.Parameter(codebook)
         self.connector = nn.Sequential(
@@ -133,46 +146,69 @@ class VisionInputs(nn.Module):
         self.position_embedding = nn.Linear(NUM_CELL_FEATURES, config.hidden_size, bias=False)
 
     def forward(self, pack: PackTensors) -> Tensor:
-        """Return [T_v, hidden]: embeddings upsampled in fp32, then passed to the connector."""
+        """Return the input embedding [T_v, hidden] of each image cell in a pack."""
         vision = self.connector(self.upsample(pack).to(self.scale_embedding.weight.dtype))
         position = self.position_embedding(cell_features(pack.cell_centres).to(vision.dtype))
         return vision + position + self.scale_embedding(pack.scale - 1)
 
     def upsample(self, pack: PackTensors) -> Tensor:
-        """Return [T_v, code_dim]: the codes that each position reads, on its own grid."""
+        """Return the code vectors that each cell reads, interpolated to the cell's grid in fp32.
+
+        The result is [T_v, code_dim]. With the tokenizer `latent`, the vectors are the latents that
+        the codes describe. Otherwise, they are embeddings.
+        """
         if self.latents is None:
             vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
             return F.embedding_bag(
                 pack.tap_index, vectors, mode="sum", per_sample_weights=pack.tap_weights
             )
+
         if self.latents.device != pack.input_codes.device:
             self.latents = self.latents.to(pack.input_codes.device)
-        inputs = [self.latents.vectors[:0]]
+        inputs = [self.latents.vectors[:0]]  # `cat` needs a tensor, even in a pack without images.
         for image in pack.images:
-            codes = pack.input_codes[image.first_code :][: image.schedule.num_codes]
+            code_end = image.first_code + image.schedule.num_codes
+            codes = pack.input_codes[image.first_code : code_end]
             grids = (image.whole_schedule or image.schedule).grids
-            inputs.append(self.latents.model_inputs(codes, grids, image.role == "target"))
+            is_target = image.role == "target"
+            inputs.append(self.latents.model_inputs(codes, grids, is_target))
         return torch.cat(inputs)
 
 
 class Head(nn.Linear):
-    """A row for each predicted id. Its call returns the loss: ZeRO-3 gathers weights per call."""
+    """The output head, which returns the loss instead of logits.
+
+    The loss is computed inside ``forward``, because ZeRO-3 only gathers the weight during a call.
+    """
 
     def forward(  # type: ignore[override]
         self, hidden: Tensor, targets: Tensor, weights: Tensor, first_id: int = 0
     ) -> TokenLoss:
+        """Return the weighted cross-entropy of N positions.
+
+        Args:
+            hidden: [N, hidden], the final hidden states.
+            targets: [N], the target row for each position.
+            weights: [N], the loss weights.
+            first_id: Rows before this one are left out of the softmax.
+        """
         head = self.weight[first_id:]
         return fused_linear_cross_entropy(hidden, head, targets - first_id, weights)
 
 
 class Decoder(nn.Module):
-    """The whole model. Its call returns the loss of a pack.
-
-    With ``text_ids`` (sorted), its tables have rows for only these text ids, and one more that all
-    others share. Packs always contain the ids of ``vocabulary``. With ``latents``, its inputs are
-    the latents that the codes describe, instead of embeddings.
+    """The whole model. Calling it returns the loss of a pack.
 
     Create a large model on the device `meta`, and then call `materialize`.
+
+    Args:
+        config: The size and architecture.
+        vocabulary: The full vocabulary, whose ids the packs always contain.
+        code_dim: The width of the visual embeddings.
+        text_ids: Sorted text ids that restrict the vocabulary. The embeddings and the head then
+            have a row for each of them, and one more row for all other text ids.
+        latents: The codebook of the tokenizer `latent`. The model then reads the latents that the
+            codes describe, instead of embeddings.
     """
 
     def __init__(
@@ -185,17 +221,21 @@ class Decoder(nn.Module):
     ) -> None:
         super().__init__()
         self.config = config
-        self.vocabulary, self.text_ids = vocabulary, text_ids
-        self.rows = vocabulary  # of the tables
+        self.vocabulary = vocabulary
+        self.text_ids = text_ids
+        self.rows = vocabulary  # The layout of the rows in the embeddings and the head.
         if text_ids is not None:
             self.rows = replace(vocabulary, text_size=len(text_ids) + 1)
         self.row_of_id = nn.Buffer(_rows_of_ids(vocabulary, text_ids), persistent=False)
-        self.num_recomputed = 0  # the first layers, which use activation checkpointing
+        self.num_recomputed = 0  # Number of leading layers that use activation checkpointing.
         self.is_compiled = False
+
         is_shared = config.head == "shared" and not vocabulary.bitwise
         num_rows = self.rows.size if is_shared else self.rows.first_code
-        outputs = vocabulary.code_rows if vocabulary.bitwise else code_dim
-        outputs += 0 if latents is None else code_dim  # see `latent_head`
+        code_head_width = vocabulary.code_rows if vocabulary.bitwise else code_dim
+        if latents is not None:
+            code_head_width += code_dim  # The head also predicts the residual (see `latent_head`).
+
         width = config.hidden_size
         with torch.device("meta"):
             # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
@@ -205,7 +245,7 @@ class Decoder(nn.Module):
             self.layers = nn.ModuleList(DecoderLayer(config) for _ in range(config.num_layers))
             self.norm = nn.RMSNorm(width, config.rms_norm_eps)
             self.lm_head = Head(width, num_rows, bias=False)
-            self.code_head = None if is_shared else nn.Linear(width, outputs, bias=False)
+            self.code_head = None if is_shared else nn.Linear(width, code_head_width, bias=False)
         if torch.get_default_device().type != "meta":
             self.materialize({}, torch.get_default_device())
 
@@ -216,11 +256,16 @@ class Decoder(nn.Module):
         dtype: torch.dtype = torch.float32,
         partition: Callable[[nn.Parameter], Any] | None = None,
     ) -> None:
-        """Create all tensors on ``device``, one after another, and call ``partition`` for each.
+        """Allocate and fill all tensors, one at a time.
 
-        Tensors that are not in ``weights`` get initial values, and so do the rows of a table after
-        the given ones. These depend on PyTorch's seed, but not on ``weights`` or the device.
-        Buffers are in fp32.
+        Random initial values depend on PyTorch's seed, but not on ``weights`` or the device.
+
+        Args:
+            weights: Readers for given tensors. Missing tensors are initialised from scratch, and so
+                are the remaining rows if a given table is too short.
+            device: The device of the new tensors.
+            dtype: The dtype of the parameters. Buffers are in fp32.
+            partition: Called with each new parameter, so that ZeRO-3 can shard it at once.
         """
         first_seed = int(torch.randint(1 << 31, ()))
         for number, (name, empty) in enumerate(self.state_dict(keep_vars=True).items()):
@@ -230,6 +275,7 @@ class Decoder(nn.Module):
             if len(given) < len(values):
                 self._initialise(name, values, first_seed + number)
             values[: len(given)] = given
+
             owner, _, attribute = name.rpartition(".")
             tensor = nn.Parameter(values) if is_parameter else values
             setattr(self.get_submodule(owner), attribute, tensor)
@@ -238,22 +284,26 @@ class Decoder(nn.Module):
         self.row_of_id = nn.Buffer(self.row_of_id.to(device), persistent=False)
 
     def _initialise(self, name: str, values: Tensor, seed: int) -> None:
+        """Fill ``values`` in place with the initial values for the parameter ``name``."""
         std = self.config.init_std
         constants = {"norm.weight": 1.0, "bias": 0.0, "length_gain": std}
         for suffix, constant in constants.items():
             if name.endswith(suffix):
                 values.fill_(constant)
                 return
-        if name.endswith(("o_proj.weight", "down_proj.weight")):  # smaller, because layers add up
+
+        # These projections start smaller, because all layers add to the residual stream.
+        if name.endswith(("o_proj.weight", "down_proj.weight")):
             std /= (2 * self.config.num_layers) ** 0.5
         elif name == "vision.codebook":
             std = 1.0
-        generator = torch.Generator().manual_seed(seed)  # those of GPUs depend on their type
+        # Draw on the CPU, because a GPU's random numbers depend on its type.
+        generator = torch.Generator().manual_seed(seed)
         for rows in torch.split(values, _INITIAL_ROWS):
             rows.copy_(torch.randn(rows.shape, generator=generator, device="cpu").mul_(std))
 
     def compile_layers(self) -> None:
-        """Compile the layers without attention, which is always compiled on a GPU."""
+        """Compile all layers, except for attention itself, which is always compiled on a GPU."""
         for layer in self.layers:
             assert isinstance(layer, DecoderLayer)
             layer.compile_parts()
@@ -262,32 +312,40 @@ class Decoder(nn.Module):
     def codebook_weights(self, codebook: Tensor) -> Weights:
         """Return the initial visual embeddings for a codebook [code_rows, code_dim].
 
-        They have the mean 0 and the variance 1, so that tokenizers need no own learning rates.
+        They are scaled to mean 0 and variance 1, so that one learning rate suits all tokenizers.
         """
-        if self.vocabulary.bitwise:  # the vectors of all bits are added, with random signs
+        if self.vocabulary.bitwise:  # A code is the sum of all bit vectors, with varying signs.
             return {"vision.codebook": lambda: codebook / codebook.square().sum(0).mean().sqrt()}
         centred = codebook - codebook.mean(dim=0)
         return {"vision.codebook": lambda: centred / centred.std()}
 
     def embed(self, pack: PackTensors) -> Tensor:
-        """Return the inputs [T, hidden] of the first block."""
+        """Embed a pack's text and images, and return the first layer's input [T, hidden]."""
         text = self.embed_tokens(self.row_of_id[pack.text_ids])
-        # Also for packs without images, because ZeRO needs the same gradients on all ranks.
+        # This also runs without images, because ZeRO needs the same set of gradients on all ranks.
         vision = self.vision(pack)
         x = text.new_zeros(pack.num_tokens, text.shape[1])
         x = x.index_copy(0, pack.text_index, text)
         x = x.index_copy(0, pack.vision_index, vision.to(x.dtype))
+
+        # The scale-length embedding encodes how many scales the image will have.
         length = self.length_gain * sinusoid(pack.length, x.shape[1])
         return x.index_add(0, pack.length_index, length.to(x.dtype))
 
     def hidden(self, pack: PackTensors) -> Tensor:
-        """Return [T, hidden] after the last norm."""
+        """Run the transformer on a pack, and return the final hidden states [T, hidden]."""
         mask = attention.build_mask(pack.key_start, pack.key_end)
         masked = partial(attention.attend, mask=mask)
         return self.run(self.embed(pack), pack.positions, [masked] * len(self.layers))
 
     def run(self, x: Tensor, positions: Tensor, attends: Sequence[Attend]) -> Tensor:
-        """Apply the layers to [T, hidden] at ``positions`` [T, 3], with an `Attend` for each."""
+        """Apply all layers and the final norm.
+
+        Args:
+            x: [T, hidden], the input embeddings.
+            positions: [T, 3], the rotary coordinates.
+            attends: The attention function for each layer, which holds a mask or a KV cache.
+        """
         rotation = rotary(positions, self.config)
         for number, (layer, attend) in enumerate(zip(self.layers, attends, strict=True)):
             if number < self.num_recomputed and torch.is_grad_enabled():
@@ -301,7 +359,10 @@ class Decoder(nn.Module):
         return F.linear(hidden, self.lm_head.weight[: self.rows.first_code])
 
     def code_logits(self, hidden: Tensor) -> Tensor:
-        """Return [..., code_rows] logits of the codes or bits, or the outputs for `latent_head`."""
+        """Return the logits [..., code_rows] of the image codes, or of their bits.
+
+        For the tokenizer `latent`, the result is instead the input of `latent_head.bit_parameters`.
+        """
         if self.code_head is None:
             return F.linear(hidden, self.lm_head.weight[self.rows.first_code :])
         if self.vocabulary.bitwise:
@@ -309,56 +370,74 @@ class Decoder(nn.Module):
         return F.linear(self.code_head(hidden), self.vision.codebook.to(hidden.dtype))
 
     def logits(self, pack: PackTensors) -> Tensor:
-        """Return [T, rows.size] logits, which training never stores."""
+        """Return all logits [T, rows.size] of a pack. Training avoids this, to save memory."""
         hidden = self.hidden(pack)
         return torch.cat([self.text_logits(hidden), self.code_logits(hidden)], dim=-1)
 
     def forward(self, pack: PackTensors, only_codes: bool = False) -> TokenLoss:
         """Return the weighted loss of a pack, with the cross-entropy of every target.
 
-        Set ``only_codes`` for probabilities among the codes, if all targets are codes.
+        If all targets are codes, ``only_codes`` leaves text out of the softmax, as sampling does.
         """
-        hidden, first_code = self.hidden(pack)[pack.loss_index], self.rows.first_code
-        targets, weights = self.row_of_id[pack.targets], pack.weights
+        hidden = self.hidden(pack)[pack.loss_index]
+        first_code = self.rows.first_code
+        targets = self.row_of_id[pack.targets]
+        weights = pack.weights
         if self.code_head is None:
             return self.lm_head(hidden, targets, weights, first_code if only_codes else 0)
-        # Unlike a mask, this does not wait for the device.
+
+        # Text and codes have separate heads. Sorting separates their targets without waiting for
+        # the device, which indexing with a boolean mask would do.
         by_kind = (targets >= first_code).argsort(stable=True)
-        text, codes = by_kind.tensor_split([len(targets) - len(pack.target_codes)])
-        of_text = self.lm_head(hidden[text], targets[text], weights[text])
-        predicted = self.code_head(hidden[codes])
+        num_text_targets = len(targets) - len(pack.target_codes)
+        text_index, code_index = by_kind.tensor_split([num_text_targets])
+        text_loss = self.lm_head(hidden[text_index], targets[text_index], weights[text_index])
+
+        predicted = self.code_head(hidden[code_index])
         if self.vision.latents is not None:
-            predicted = _latent_logits(self.vision.latents, predicted, pack, codes)
+            predicted = _latent_logits(self.vision.latents, predicted, pack, code_index)
         if self.vocabulary.bitwise:
-            of_codes = bit_cross_entropy(predicted, pack.target_codes, weights[codes])
+            code_loss = bit_cross_entropy(predicted, pack.target_codes, weights[code_index])
         else:
-            table = self.vision.codebook.to(hidden.dtype)  # DeepSpeed does not cast buffers
-            of_codes = fused_linear_cross_entropy(
-                predicted, table, pack.target_codes, weights[codes]
+            table = self.vision.codebook.to(hidden.dtype)  # DeepSpeed does not cast buffers.
+            code_loss = fused_linear_cross_entropy(
+                predicted, table, pack.target_codes, weights[code_index]
             )
-        order = by_kind.argsort()
+
+        original_order = by_kind.argsort()
         return TokenLoss(
-            of_text.loss + of_codes.loss,
-            torch.cat([of_text.cross_entropy, of_codes.cross_entropy])[order],
-            torch.cat([of_text.correct, of_codes.correct])[order],
+            text_loss.loss + code_loss.loss,
+            torch.cat([text_loss.cross_entropy, code_loss.cross_entropy])[original_order],
+            torch.cat([text_loss.correct, code_loss.correct])[original_order],
         )
 
 
 def _latent_logits(
-    latents: LatentCodebook, outputs: Tensor, pack: PackTensors, codes: Tensor
+    latents: LatentCodebook, outputs: Tensor, pack: PackTensors, code_index: Tensor
 ) -> Tensor:
-    """Return the logits [n, bits] of the target codes. ``codes`` index the targets of the pack."""
+    """Return the logits [n, bits] for the bits of a pack's target codes, with teacher forcing.
+
+    ``outputs`` are the code head's outputs for the tokenizer `latent`. ``code_index`` [n] selects
+    the codes among the pack's targets.
+    """
+    # The bit vectors depend on the code's scale, and on the number of scales in its image.
     num_scales = torch.zeros_like(pack.key_end).index_copy(0, pack.length_index, pack.length)
-    vectors = latents.table[num_scales[pack.loss_index[codes]], pack.target_scale[codes] - 1]
+    positions = pack.loss_index[code_index]
+    vectors = latents.table[num_scales[positions], pack.target_scale[code_index] - 1]
     bits = to_bits(pack.target_codes, vectors.shape[1])
     return bit_logits(bit_parameters(outputs, vectors), vectors, bits)
 
 
 def _rows_of_ids(vocabulary: Vocabulary, text_ids: Sequence[int] | None) -> Tensor:
-    """Return the row of each id [vocabulary.size]. It has values also for a model on `meta`."""
+    """Map each vocabulary id to its row in the embeddings and the head.
+
+    If ``text_ids`` restricts the vocabulary, they come first, then one row for all other text ids,
+    and then the special tokens and codes. The result is on the CPU, even for a model on `meta`.
+    """
     rows = torch.arange(vocabulary.size, device="cpu")
     if text_ids is not None:
         rows[: vocabulary.text_size] = len(text_ids)
         rows[list(text_ids)] = torch.arange(len(text_ids), device="cpu")
-        rows[vocabulary.text_size :] -= vocabulary.text_size - len(text_ids) - 1
+        num_removed_rows = vocabulary.text_size - len(text_ids) - 1
+        rows[vocabulary.text_size :] -= num_removed_rows
     return rows

@@ -1,7 +1,7 @@
-"""Read and write whole parameters, of which ZeRO keeps a partition on each rank.
+"""Read and write whole parameters, although ZeRO keeps only a partition on each rank.
 
-A trainable parameter has master weights in fp32, and the copy with which the model computes. All
-ranks must call these functions, for the same parameters in the same order.
+A trainable parameter has master weights in fp32, and a working copy that the model computes with.
+All ranks must call the reading and writing functions for the same parameters, in the same order.
 """
 
 from typing import Any
@@ -12,12 +12,12 @@ from torch.nn import functional as F
 
 
 def whole_shape(parameter: Tensor) -> torch.Size:
-    """Return the shape of a parameter, whose own shape is empty with ZeRO-3."""
+    """Return the full shape of a parameter, also with ZeRO-3, where ``shape`` is empty."""
     return torch.Size(getattr(parameter, "ds_shape", parameter.shape))
 
 
 def read_weight(parameter: Tensor) -> Tensor:
-    """Return the values with which the model computes."""
+    """Gather a parameter from all ranks, and return a copy in the model's precision."""
     from deepspeed import zero
 
     with zero.GatheredParameters([parameter]):
@@ -25,7 +25,7 @@ def read_weight(parameter: Tensor) -> Tensor:
 
 
 def read_master(parameter: Tensor) -> Tensor:
-    """Return the master weights, or the values of a parameter or buffer that has none."""
+    """Gather a parameter's fp32 master weights, or its plain values if it has no master copy."""
     from deepspeed.utils import safe_get_full_fp32_param
 
     master: Tensor | None = safe_get_full_fp32_param(parameter)
@@ -33,7 +33,7 @@ def read_master(parameter: Tensor) -> Tensor:
 
 
 def read_moment(engine: Any, parameter: Tensor, key: str) -> Tensor:
-    """Return a state of the optimizer with the shape of the parameter."""
+    """Gather a parameter's optimizer state ``key``, such as "exp_avg", from all ranks."""
     from deepspeed.utils import safe_get_full_optimizer_state
 
     state: Tensor | None = safe_get_full_optimizer_state(parameter, key)
@@ -42,16 +42,19 @@ def read_moment(engine: Any, parameter: Tensor, key: str) -> Tensor:
 
 @torch.no_grad()
 def write_weight(parameter: Tensor, values: Tensor) -> None:
-    """Set a parameter or buffer, and its master weights."""
+    """Overwrite a parameter or buffer, and its fp32 master weights, at any ZeRO stage."""
     from deepspeed import zero
     from deepspeed.utils import safe_set_full_fp32_param, safe_set_local_fp32_param
 
-    if not hasattr(parameter, "ds_id"):
+    is_zero3 = hasattr(parameter, "ds_id")
+    if not is_zero3:
         safe_set_full_fp32_param(parameter, values)
     elif parameter.requires_grad:
-        # For ZeRO-3, the function above fails if the ranks do not divide the number of values.
-        size, rank = torch.distributed.get_world_size(), torch.distributed.get_rank()
-        padded = F.pad(values.flatten(), (0, -values.numel() % size))
-        safe_set_local_fp32_param(parameter, padded.chunk(size)[rank])
+        # With ZeRO-3, `safe_set_full_fp32_param` fails unless the values divide evenly by ranks.
+        num_ranks = torch.distributed.get_world_size()
+        rank = torch.distributed.get_rank()
+        padded = F.pad(values.flatten(), (0, -values.numel() % num_ranks))
+        safe_set_local_fp32_param(parameter, padded.chunk(num_ranks)[rank])
+
     with zero.GatheredParameters([parameter], modifier_rank=0):
         parameter.copy_(values)

@@ -1,4 +1,8 @@
-"""Keep the packs of a run in their workspace, and find them again after they were replaced."""
+"""Keep the packs of a run in their workspace, and find them again after they were replaced.
+
+Before its first step, the trainer *pins* its packs: it copies their record to the table's folder
+``_pins`` (`infra.tables.pins`). A pinned version never expires, but takedowns still reach it.
+"""
 
 import logging
 import os
@@ -15,7 +19,10 @@ logger = logging.getLogger(__name__)
 
 
 def pin_or_warn(packs: Packs, output: str) -> None:
-    """Pin the packs of the run in ``output``. A read-only workspace only causes a warning."""
+    """Protect the packs from garbage collection, so that the run in ``output`` can resume.
+
+    A read-only workspace only causes a warning.
+    """
     try:
         pins.pin_packs(_list_folders(packs), output)
     except client_errors(packs.storage.root) as error:
@@ -26,23 +33,34 @@ def pin_or_warn(packs: Packs, output: str) -> None:
 
 
 def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: Location) -> None:
-    """Raise ConfigError with the pin of a checkpoint's packs, if their table now has other packs.
+    """Refuse to resume on packs that were rebuilt, if the checkpoint's own packs are still pinned.
 
-    ``shards`` is the result of `intact.identify_shards` for ``packs``.
+    Args:
+        packs: The packs that the run is about to read.
+        shards: The result of `intact.identify_shards` for ``packs``.
+        checkpoint: The checkpoint from which the run resumes.
+
+    Raises:
+        ConfigError: The packs were replaced. The message names the pin that opens the old ones.
     """
     location = pins.find_table(_list_folders(packs)[0])
     if location is None:
         return
+
     storage, table = location
     state = read_state(checkpoint)
-    trained = state.get("pack_versions", [])
-    # After `forget`, shards have no hashes, so only the versions show that they differ.
-    has_equal_hashes = all(old and shards.get(name) == old for name, old in state["shards"].items())
-    if has_equal_hashes or list_versions(packs)[: len(trained)] == trained:
+    trained_versions = state["pack_versions"]
+    # Shards lose their hashes in a takedown. Then only the versions show whether the packs differ.
+    has_equal_hashes = all(
+        old_hash and shards.get(name) == old_hash for name, old_hash in state["shards"].items()
+    )
+    if has_equal_hashes or list_versions(packs)[: len(trained_versions)] == trained_versions:
         return
+
     for path in pins.list_pins(storage, table):
         parts = storage.read_json(path)["parts"]
-        if [part["file"].partition("/")[0] for part in parts] == trained:
+        pinned_versions = [part["file"].partition("/")[0] for part in parts]
+        if pinned_versions == trained_versions:
             raise ConfigError(
                 f"checkpoint {checkpoint} was trained on an earlier version of {table}: set "
                 f"`packs` of the training to {storage.path(path)} to resume, or choose another "
@@ -51,11 +69,12 @@ def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: L
 
 
 def list_versions(packs: Packs) -> list[str]:
-    """Return the names ``v-…`` of the folders of packs, or nothing outside of a workspace."""
+    """Return the names ``v-…`` of the packs' folders, or an empty list outside a workspace."""
     return [folder.rpartition("/")[2] for folder in _list_folders(packs) if pins.find_table(folder)]
 
 
 def _list_folders(packs: Packs) -> list[str]:
+    """Return the full paths of the folders that contain the packs' shards."""
     folders = [packs.storage.path(folder).rstrip("/") for folder in packs.folders]
     if packs.storage.is_local and not pins.find_table(folders[0]):
         return [os.path.realpath(folder) for folder in folders]  # A link may lead into a workspace.

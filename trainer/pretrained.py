@@ -38,7 +38,8 @@ _PREFIX = re.compile(r"^(?:model\.language_model\.|language_model\.model\.|model
 _TABLES = ("embed_tokens.weight", "lm_head.weight")
 _CONFIG = ("config.json",)
 _FAMILIES = ("llama", "qwen2", "qwen2_vl", "qwen2_5_vl", "qwen3", "qwen3_vl")
-_QWEN_ROWS = (151_936, 152_064)  # of the embedding tables of Qwen's small and large models
+_QWEN_ROWS = (151_936, 152_064)  # Embedding rows in Qwen's small and large models.
+# The fields of `ModelConfig`, by their names in a Hugging Face config.
 _FIELDS = {
     "hidden_size": "hidden_size",
     "intermediate_size": "intermediate_size",
@@ -50,36 +51,47 @@ _FIELDS = {
 
 
 def with_initial_shape(config: TrainConfig, checkpoint: Location | None = None) -> TrainConfig:
-    """Return the settings with the `ModelConfig` of ``initialise_from``, if there is one.
+    """Return the settings with ``model`` set to the architecture of ``initialise_from``, if any.
 
-    A run that resumes reads it from its ``checkpoint``. Raises ConfigError if the recipe sets a
-    field of the model to another value.
+    Args:
+        config: The settings of the run.
+        checkpoint: The checkpoint of a resumed run, from which the architecture is read instead.
+
+    Raises:
+        ConfigError: The recipe sets a field of ``model`` that contradicts the initial model.
     """
     if config.initialise_from is None:
         return config
+
     if checkpoint is not None:
         stored = read_state(checkpoint)["settings"]["model"]
-        theirs = build(ModelConfig, {k: v for k, v in stored.items() if k != "code_dim"})
-    elif is_exported(folder := _find_model(config.initialise_from).download(_CONFIG, also=())):
-        theirs = replace(read_model_metadata(folder).model, init_std=config.model.init_std)
+        fields = {name: value for name, value in stored.items() if name != "code_dim"}
+        initial = build(ModelConfig, fields)
     else:
-        theirs = model_config(folder, config.model)
+        folder = _find_model(config.initialise_from).download(_CONFIG, also=())
+        if is_exported(folder):
+            initial = replace(read_model_metadata(folder).model, init_std=config.model.init_std)
+        else:
+            initial = model_config(folder, config.model)
+
+    defaults = ModelConfig()
     for name, value in vars(config.model).items():
-        if value not in (getattr(theirs, name), getattr(ModelConfig(), name)):
+        if value not in (getattr(initial, name), getattr(defaults, name)):
             raise ConfigError(
                 f"model.{name} is {value}, but {checkpoint or config.initialise_from} has "
-                f"{getattr(theirs, name)}: remove the setting"
+                f"{getattr(initial, name)}: remove the setting"
             )
     try:
-        return replace(config, model=theirs)
+        return replace(config, model=initial)
     except ValueError as error:
         raise ConfigError(str(error)) from None
 
 
 def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) -> Weights:
-    """Return the weights of ``initialise_from`` for a model with the `with_initial_shape`.
+    """Return functions that read the weights of ``config.initialise_from``, by tensor name.
 
-    Raises ConfigError if its tokenizer or vocabulary differs from the packs.
+    ``model`` must have the architecture from `with_initial_shape`. Raises ConfigError if the
+    initial model's tokenizer, vocabulary or ``code_dim`` does not match the packs.
     """
     source = str(config.initialise_from)
     folder = _find_model(source).download(("*.safetensors",), also=_CONFIG)
@@ -87,61 +99,80 @@ def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) ->
         if not config.same_vocabulary:
             _check_vocabulary(source, folder, packs.vocabulary_id)
         return text_weights(model, folder)
+
     metadata = read_model_metadata(folder)
-    for name, ours, theirs in (
+    for name, model_id, packs_id in (
         ("tokenizer", metadata.tokenizer_id, packs.tokenizer_id),
         ("vocabulary", metadata.vocabulary_id, packs.vocabulary_id),
     ):
-        if ours != theirs:
-            raise ConfigError(f"model {source} has {name} {ours}, the packs have {theirs}")
+        if model_id != packs_id:
+            raise ConfigError(f"model {source} has {name} {model_id}, the packs have {packs_id}")
     if metadata.code_dim != model.vision.codebook.shape[1]:
         raise ConfigError(
             f"model {source} has code_dim {metadata.code_dim}, this run has "
             f"{model.vision.codebook.shape[1]}: set train.code_dim, or use its codebook"
         )
+
     initial, weights = open_model(folder)
 
-    def read_all_rows(name: str) -> Tensor:  # the initial model may have a restricted vocabulary
-        return weights[name]()[initial.row_of_id[: len(model.get_parameter(name))]]
+    def read_all_rows(name: str) -> Tensor:
+        """Read a table, and expand it if the initial model has a restricted vocabulary."""
+        num_rows = len(model.get_parameter(name))
+        table = weights[name]()
+        return table[initial.row_of_id[:num_rows]]
 
-    return {**weights, **{name: partial(read_all_rows, name) for name in _TABLES}}
+    tables = {name: partial(read_all_rows, name) for name in _TABLES}
+    return {**weights, **tables}
 
 
 def _find_model(name: str) -> Checkpoint:
+    """Locate a model by its Hugging Face id, folder or URL. A URL is downloaded to the cache."""
     return find_checkpoint(str(local_model(name)) if is_url(name) else name)
 
 
-def _check_vocabulary(source: str, folder: Path, packs: str) -> None:
-    """Raise ConfigError unless the model is known to have the vocabulary of the packs."""
+def _check_vocabulary(source: str, folder: Path, packs_vocabulary: str) -> None:
+    """Raise ConfigError unless the model ``source`` is known to have the packs' text vocabulary."""
     config = _read_config(folder)
     # Other publishers use the architecture of Qwen with their own vocabularies.
     is_qwen = config["model_type"] != "llama" and config.get("vocab_size") in _QWEN_ROWS
     known = {QWEN_VOCABULARY_ID} if is_qwen else set()
-    with suppress(ConfigError):  # a folder without a text tokenizer
+    with suppress(ConfigError):  # The folder may not contain a text tokenizer.
         known |= {vocabulary_id(source), vocabulary_id(without_revision(source))}
-    if packs not in known:
+    if packs_vocabulary not in known:
         raise ConfigError(
-            f"the packs have text vocabulary {packs}, but {source} has another or an unknown one: "
+            f"the packs have text vocabulary {packs_vocabulary}, but {source} has another or an "
+            "unknown one: "
             "tokenize with the vocabulary of this model, or set same_vocabulary: true if you did"
         )
 
 
 def _read_config(folder: str | Path) -> dict[str, Any]:
-    """Return the settings of the language model. Raises ConfigError for another architecture."""
+    """Read a Hugging Face config, or only its text section for a vision-language model.
+
+    Raises ConfigError if it is unreadable, or the model is not from a supported family.
+    """
     path = Path(folder) / "config.json"
     try:
-        whole = json.loads(path.read_text(encoding="utf-8"))
+        config = json.loads(path.read_text(encoding="utf-8"))
     except (OSError, json.JSONDecodeError, UnicodeDecodeError) as error:
         raise ConfigError(f"{path} is not readable: {error}") from None
-    if (family := whole.get("model_type")) not in _FAMILIES:
+
+    family = config.get("model_type")
+    if family not in _FAMILIES:
         raise ConfigError(f"{path} is a {family}: use a model of type {', '.join(_FAMILIES)}")
-    return {**(whole.get("text_config") or whole), "model_type": family}
+    text_config = config.get("text_config") or config
+    return {**text_config, "model_type": family}
 
 
 def model_config(folder: str | Path, choices: ModelConfig | None = None) -> ModelConfig:
-    """Return the decoder shape for a language model, with all other settings from ``choices``.
+    """Translate the Hugging Face config of a language model to a `ModelConfig`.
 
-    Raises ConfigError for an architecture that the decoder cannot reproduce.
+    Args:
+        folder: The folder with the model's ``config.json``.
+        choices: Provides the fields that a language model does not determine, such as ``head``.
+
+    Raises:
+        ConfigError: The model has a feature that the decoder cannot reproduce.
     """
     text = _read_config(folder)
     text.setdefault("num_key_value_heads", text["num_attention_heads"])
@@ -153,13 +184,16 @@ def model_config(folder: str | Path, choices: ModelConfig | None = None) -> Mode
         f"the hidden_act {text.get('hidden_act')}": text.get("hidden_act", "silu") != "silu",
         "use_sliding_window": text.get("use_sliding_window"),
         "mlp_bias": text.get("mlp_bias"),
-        "attention_bias": text.get("attention_bias") and not is_qwen2,  # also of the output
+        # Except in Qwen2, this flag also gives the output projection a bias.
+        "attention_bias": text.get("attention_bias") and not is_qwen2,
     }
-    if features := [feature for feature, is_used in unsupported.items() if is_used]:
+    features = [feature for feature, is_used in unsupported.items() if is_used]
+    if features:
         raise ConfigError(f"{folder} has {features[0]}, which is not supported: use another model")
+
     head_dim = text.get("head_dim") or text["hidden_size"] // text["num_attention_heads"]
     theta = float(rope.get("rope_theta") or text.get("rope_theta") or 1e4)
-    sizes: dict[str, Any] = {ours: text[theirs] for theirs, ours in _FIELDS.items()}
+    sizes: dict[str, Any] = {field: text[key] for key, field in _FIELDS.items()}
     return replace(
         choices or ModelConfig(),
         **sizes,
@@ -172,20 +206,23 @@ def model_config(folder: str | Path, choices: ModelConfig | None = None) -> Mode
 
 
 def _llama3_divisors(rope: dict[str, Any], theta: float, head_dim: int) -> tuple[float, ...]:
-    """Return how much Llama 3.1 slows each frequency (`apply_scaling` in meta-llama/llama-models).
+    """Return the divisor for each rotary frequency in Llama 3.1's long-context scaling.
 
-    Frequencies with few periods in the original context are divided by ``factor``, those with many
-    are unchanged, and the others are interpolated.
+    Frequencies with few periods in the original context are divided by ``factor``. Frequencies with
+    many periods stay unchanged, and the rest are interpolated. The source is `apply_scaling` in
+    meta-llama/llama-models.
     """
     frequencies = theta ** -(torch.arange(0, head_dim, 2, dtype=torch.float64) / head_dim)
     periods = rope["original_max_position_embeddings"] * frequencies / (2 * math.pi)
-    low, high = rope["low_freq_factor"], rope["high_freq_factor"]
+    low = rope["low_freq_factor"]
+    high = rope["high_freq_factor"]
     unchanged = ((periods - low) / (high - low)).clamp(0, 1)
-    return tuple((1 / (unchanged + (1 - unchanged) / rope["factor"])).tolist())
+    multipliers = unchanged + (1 - unchanged) / rope["factor"]
+    return tuple((1 / multipliers).tolist())
 
 
 def text_weights(model: Decoder, folder: str | Path) -> Weights:
-    """Return the weights of the language model in a checkpoint, for `Decoder.materialize`.
+    """Return functions that read a Hugging Face language model, for `Decoder.materialize`.
 
     A head that is tied to the embeddings is copied. Raises ConfigError if a parameter is missing or
     has another shape, or the checkpoint has more text rows than the vocabulary.
@@ -196,14 +233,17 @@ def text_weights(model: Decoder, folder: str | Path) -> Weights:
             stored[_PREFIX.sub("", name)] = tensor
     if "embed_tokens.weight" in stored:
         stored.setdefault("lm_head.weight", stored["embed_tokens.weight"])
-    weights, text_rows = {}, model.vocabulary.text_size
+
+    weights = {}
+    text_rows = model.vocabulary.text_size
     for name, parameter in model.named_parameters():
         if name.startswith(NEW_PARTS):
             continue
         if name not in stored:
             raise ConfigError(f"{folder} has no {name}: download the model again")
-        weights[name], shape = stored[name], stored[name].shape
-        first_axis = 1 if name in _TABLES else 0  # tables get new rows
+        weights[name] = stored[name]
+        shape = stored[name].shape
+        first_axis = 1 if name in _TABLES else 0  # The embeddings and the head get additional rows.
         if shape[first_axis:] != list(parameter.shape[first_axis:]):
             raise ConfigError(
                 f"{folder}: {name} is {shape}, train.model requires {list(parameter.shape)}: set "

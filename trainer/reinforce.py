@@ -45,7 +45,7 @@ from nextscale.trainer.engine import (
 )
 from nextscale.trainer.export import (
     CONFIG,
-    OF_PACKS,
+    INHERITED_METADATA,
     export,
     load_for_sampling,
     local_model,
@@ -56,15 +56,16 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.trainer.sampling import Prompt, Sampling, image_documents, sample_images
 
-MAX_LOST_STEPS = 10  # in a row, without the rewards of any group
-LOGGED_PROMPTS, LOGGED_IMAGES = 4, 8  # the first prompts, and the images of each
+MAX_LOST_STEPS = 10  # A run stops after this many steps in a row without a fully rated group.
+LOGGED_PROMPTS = 4  # The log shows images for this many prompts.
+LOGGED_IMAGES = 8  # Number of logged images per prompt.
 
 
 class Condition(NamedTuple):
-    """What the images of a group are sampled for."""
+    """A prompt for which a group of images is sampled."""
 
-    segments: Prompt  # texts and input images, without loss
-    schedule: Schedule | None = None  # of the images; None: that of the run
+    segments: Prompt  # Texts and input images, which have no loss.
+    schedule: Schedule | None = None  # The grids of the images. None uses the run's schedule.
 
 
 class Conditions(Protocol):
@@ -76,10 +77,10 @@ class Conditions(Protocol):
 
 
 class ImageGroup(NamedTuple):
-    """Images for one prompt."""
+    """The images that were sampled for one prompt."""
 
-    prompt: int  # index of the prompt
-    codes: NDArray[np.int64]  # [G, N]
+    prompt: int  # Index of the prompt.
+    codes: NDArray[np.int64]  # The sampled codes, [images, codes].
     segments: Prompt
     schedule: Schedule
 
@@ -96,21 +97,21 @@ ToSamples = Callable[[ImageGroup], Mapping[str, Sample]]
 
 @dataclass(frozen=True)
 class ReinforceLog:
-    """A step over all ranks. Values are means over the images; None means no image has a value."""
+    """The metrics of a step, as means over all ranks' images. None means that no image has one."""
 
-    step: int  # 1-based
-    reward: float | None  # weighted sum of all rewards
+    step: int  # Steps count from 1.
+    reward: float | None  # The weighted sum of all rewards.
     rewards: dict[str, float | None]
-    divergence: float | None  # KL from the reference, per code of the loss in nats
-    clipped: float | None  # share of these codes whose ratio was clipped in the last update
-    lost_groups: int  # without the rewards of all images: not trained
+    divergence: float | None  # KL divergence from the reference model, in nats per trained code.
+    clipped: float | None  # Fraction of trained codes whose ratio was clipped in the last update.
+    lost_groups: int  # Groups that were not trained, because an image lacked a reward.
     gradient_norm: float
     learning_rate: float
     duration_s: float
-    rewards_s: float  # part of duration_s that the first rank waited for rewards
+    rewards_s: float  # The part of `duration_s` that the first rank spent waiting for rewards.
 
     def curves(self) -> Curves:
-        """Return the values in the groups of TensorBoard."""
+        """Return the metrics, grouped into TensorBoard's sections."""
         return {
             "reward": {"weighted_sum": self.reward, "lost_groups": self.lost_groups},
             "reward_by_name": self.rewards,
@@ -122,14 +123,16 @@ class ReinforceLog:
 
 @dataclass(eq=False)
 class _ReinforceRun:
+    """A reinforcement learning run between two steps."""
+
     config: ReinforceConfig
     ranks: Ranks
-    engine: Any  # DeepSpeed's, around the decoder
-    reference: Decoder
-    later: Decoder  # samples the scales that are not trained
+    engine: Any  # The DeepSpeed engine that wraps the decoder.
+    reference: Decoder  # The frozen initial model, for the KL penalty.
+    later: Decoder  # The frozen model that samples the scales which are not trained.
     prompts: Conditions
     schedule: Schedule
-    weights: Mapping[str, float]
+    weights: Mapping[str, float]  # The weight of each reward, by name.
     get_rewards: GetRewards
     state: dict[str, Any]
 
@@ -143,13 +146,21 @@ def reinforce(
     on_step: Callable[[ReinforceLog, int], None] | None = None,
     to_samples: ToSamples | None = None,
 ) -> Location:
-    """Start or resume a run, and return the folder of the exported model.
+    """Start or resume reinforcement learning, and return the folder of the exported model.
 
-    ``prompts`` are used in turn. ``weights`` are those of the rewards by name. ``to_samples``
-    decodes images of the first prompts for the log, before the first step and at every checkpoint.
-    Groups without the rewards of all images are not trained. Raises ConfigError if the model or the
-    checkpoint does not fit or if the rewards train nothing, and FloatingPointError if the gradient
-    is not finite.
+    Args:
+        config: The settings of the run.
+        prompts: The prompts, which are used in turn.
+        schedule: The grids of the sampled images, unless a prompt has its own.
+        weights: The weight of each reward, by name.
+        get_rewards: Rates groups of images. A group in which any reward is missing is not trained.
+        on_step: Called on the first rank with each log entry and the total number of steps.
+        to_samples: Decodes a group's images for the log. It is called for the first prompts, before
+            the first step and at every checkpoint.
+
+    Raises:
+        ConfigError: The model or the checkpoint does not fit, or the rewards train nothing.
+        FloatingPointError: The gradient is not finite.
     """
     if config.trained_scales > schedule.num_scales:
         raise ConfigError(
@@ -158,20 +169,30 @@ def reinforce(
         )
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
+
     with process_group() as ranks, open_output(config.output, config, ranks) as log:
         config = for_device(config, ranks.device)
         engine, reference, later, state = _prepare(config, schedule, ranks)
         run = _ReinforceRun(
-            *(config, ranks, engine, reference, later),
-            *(prompts, schedule, weights, get_rewards, state),
+            config=config,
+            ranks=ranks,
+            engine=engine,
+            reference=reference,
+            later=later,
+            prompts=prompts,
+            schedule=schedule,
+            weights=weights,
+            get_rewards=get_rewards,
+            state=state,
         )
-        steps = finish_steps(config, config.steps, engine, state, ranks, log, on_step)
-        with steps as (has_signal, finish_step):
+
+        step_context = finish_steps(config, config.steps, engine, state, ranks, log, on_step)
+        with step_context as (has_signal, finish_step):
             if to_samples and not state["step"]:
                 _log_samples(run, log, to_samples)
             while state["step"] < config.steps:
                 entry, stops = _take_step(run, has_signal)
-                if not math.isfinite(entry.gradient_norm):  # before a checkpoint stores it
+                if not math.isfinite(entry.gradient_norm):  # Stop before a checkpoint is written.
                     raise FloatingPointError(
                         f"step {entry.step} has gradient norm {entry.gradient_norm}: resume from "
                         "the last checkpoint with a lower learning_rate, and its step as "
@@ -184,6 +205,7 @@ def reinforce(
                 finish_step(entry, stops)
                 if stops:
                     raise KeyboardInterrupt
+
         engine.destroy()
         exported = locate(config.output, f"model-{state['step']:08d}")
         if ranks.is_first and not Storage(str(exported)).exists(CONFIG):
@@ -197,18 +219,25 @@ def _log_samples(run: _ReinforceRun, log: TrainingLog, to_samples: ToSamples) ->
     model = _whole_model(run)
 
     def draw() -> dict[str, Sample]:
-        prompts = range(min(LOGGED_PROMPTS, len(run.prompts)))
-        groups = (_sample_group(run, model, prompt, LOGGED_IMAGES) for prompt in prompts)
-        return {tag: sample for group in groups for tag, sample in to_samples(group).items()}
+        samples: dict[str, Sample] = {}
+        for prompt in range(min(LOGGED_PROMPTS, len(run.prompts))):
+            group = _sample_group(run, model, prompt, LOGGED_IMAGES)
+            samples.update(to_samples(group))
+        return samples
 
     log_samples(log, run.state["step"], run.ranks, draw)
 
 
 def _check_progress(run: _ReinforceRun, entry: ReinforceLog) -> None:
     """Raise ConfigError if the rewards keep failing, or if the model would stay unchanged."""
-    state, num_groups = run.state, run.ranks.size * run.config.micro_batches
-    state["lost_steps"] = state["lost_steps"] + 1 if entry.lost_groups == num_groups else 0
+    state = run.state
+    num_groups = run.ranks.size * run.config.micro_batches
+    if entry.lost_groups == num_groups:
+        state["lost_steps"] += 1
+    else:
+        state["lost_steps"] = 0
     state["is_trained"] |= entry.gradient_norm > 0
+
     is_unchanged = entry.step == run.config.steps and not state["is_trained"]
     if state["lost_steps"] >= MAX_LOST_STEPS or (is_unchanged and state["lost_steps"]):
         raise ConfigError(
@@ -225,7 +254,12 @@ def _check_progress(run: _ReinforceRun, entry: ReinforceLog) -> None:
 def _prepare(
     config: ReinforceConfig, schedule: Schedule, ranks: Ranks
 ) -> tuple[Any, Decoder, Decoder, dict[str, Any]]:
-    """Return the engine, the reference, the model of later scales, and the state."""
+    """Load the models for a new or resumed run. All ranks must call this.
+
+    Returns:
+        The DeepSpeed engine with the trained model, the frozen reference model, the frozen model
+        that samples the untrained scales, and the run's state.
+    """
     folder = local_model(config.model)
     metadata = read_model_metadata(folder)
     if metadata.trained_scales not in (0, config.trained_scales):
@@ -233,7 +267,10 @@ def _prepare(
             f"trained_scales is {config.trained_scales}, but {config.model} was trained with "
             f"{metadata.trained_scales}: use the same number"
         )
+
     model, weights = open_model(folder)
+    checksums = [str(checksum(read_tensor())) for read_tensor in weights.values()]
+    # A resumed run must have the same settings as its checkpoint.
     settings = {
         "tokenizer": metadata.tokenizer_id,
         "vocabulary": metadata.vocabulary_id,
@@ -243,23 +280,25 @@ def _prepare(
         "zero_stage": config.zero_stage,
         "trainable": config.trainable,
         "reference": as_written(config.model),
-        "reference checksum": digest(*(str(checksum(read())) for read in weights.values())),
+        "reference checksum": digest(*checksums),
         "micro_batches x ranks": ranks.size * config.micro_batches,
         "schedule": str(schedule),
-        **{
-            name: getattr(config, name)
-            for name in ("group_size", "trained_scales", "seed", "optimizer")
-        },
+        "group_size": config.group_size,
+        "trained_scales": config.trained_scales,
+        "seed": config.seed,
+        "optimizer": config.optimizer,
     }
+
     newest = newest_checkpoint(config.output)
-    state: dict[str, Any] = {"step": 0, "settings": settings}
-    state |= {key: getattr(metadata, key) for key in ("text_ids", *OF_PACKS)}
+    state: dict[str, Any] = {"is_trained": False, "step": 0, "settings": settings}
+    state |= {key: getattr(metadata, key) for key in ("text_ids", *INHERITED_METADATA)}
     if newest:
         state = read_state(newest, settings)
-    state = {"is_trained": False} | state | {"lost_steps": 0}
+    state["lost_steps"] = 0
     if state["step"] > config.steps:
         raise ConfigError(f"steps is {config.steps}, but {newest} has more: choose another output")
     keep_schedule(config, config.steps, state)
+
     prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, newest, state)
     reference, later = load_for_sampling(folder, ranks.device)
@@ -268,53 +307,70 @@ def _prepare(
 
 
 def _take_step(run: _ReinforceRun, has_signal: Callable[[], bool]) -> tuple[ReinforceLog, bool]:
-    """Return the log of a step, and whether any rank has received a signal."""
-    config, ranks, state = run.config, run.ranks, run.state
+    """Sample groups of images, rate them and train on them. All ranks must call this.
+
+    Returns the step's log entry, and whether any rank has received SIGTERM.
+    """
+    config = run.config
+    ranks = run.ranks
+    state = run.state
     ranks.watch("sampling")
     start = time.perf_counter()
-    first = (state["step"] * ranks.size + ranks.rank) * config.micro_batches
+    first_group = (state["step"] * ranks.size + ranks.rank) * config.micro_batches
     model = _whole_model(run)
-    numbers = range(first, first + config.micro_batches)
-    groups = [_sample_group(run, model, number, config.group_size) for number in numbers]
+    group_numbers = range(first_group, first_group + config.micro_batches)
+    groups = [_sample_group(run, model, number, config.group_size) for number in group_numbers]
     del model
+
     ranks.barrier()
-    ranks.watch(None)  # a server may be busy for any time
-    sampled = time.perf_counter()
+    ranks.watch(None)  # A reward server may take any time, so the watchdog is turned off.
+    rewards_start = time.perf_counter()
     rewards = run.get_rewards(groups)
-    rewarded = time.perf_counter()
+    rewards_end = time.perf_counter()
     ranks.barrier()
+
     ranks.watch("a step")
     totals = [
-        sum(w * rated[name] for name, w in run.weights.items() if name in rated)
+        sum(weight * rated[name] for name, weight in run.weights.items() if name in rated)
         for rated in rewards
     ]
     state["step"] += 1
     rate = config.learning_rate_at(state["step"], config.steps)
     set_learning_rate(run.engine, rate)
     norm, losses = _update(run, groups, [torch.from_numpy(total) for total in totals])
+
     values: dict[str, list[Any]] = {
         "reward": totals,
         "divergence": [loss.divergence.mean().cpu() for loss in losses],
         "clipped": [loss.is_clipped.double().mean().cpu() for loss in losses],
-        **{f"rewards.{name}": [rated.get(name, ()) for rated in rewards] for name in run.weights},
     }
+    for name in run.weights:
+        values[f"rewards.{name}"] = [rated.get(name, ()) for rated in rewards]
     num_lost = sum(not np.isfinite(total).all() for total in totals)
-    own = [(num_lost, has_signal()), *map(_sum_and_count, values.values())]
-    summed = ranks.all_reduce_sum(torch.tensor(own, dtype=torch.float64, device=ranks.device))
-    (num_lost, num_signals), *sums = summed.tolist()
+
+    # One all-reduce sums two counters, and then a sum and a count for each metric.
+    local_rows: list[tuple[float, int]] = [(num_lost, has_signal())]
+    local_rows += [_sum_and_count(metric) for metric in values.values()]
+    local_sums = torch.tensor(local_rows, dtype=torch.float64, device=ranks.device)
+    summed_rows = ranks.all_reduce_sum(local_sums).tolist()
+    num_lost, num_signals = summed_rows[0]
+    sums = summed_rows[1:]
     means = {
         name: total / count if count else None
         for name, (total, count) in zip(values, sums, strict=True)
     }
+
     entry = ReinforceLog(
         step=state["step"],
-        rewards={name: means.pop(f"rewards.{name}") for name in run.weights},
+        reward=means["reward"],
+        rewards={name: means[f"rewards.{name}"] for name in run.weights},
+        divergence=means["divergence"],
+        clipped=means["clipped"],
         lost_groups=int(num_lost),
         gradient_norm=norm,
         learning_rate=rate,
         duration_s=time.perf_counter() - start,
-        rewards_s=rewarded - sampled,
-        **means,
+        rewards_s=rewards_end - rewards_start,
     )
     return entry, num_signals > 0
 
@@ -322,13 +378,19 @@ def _take_step(run: _ReinforceRun, has_signal: Callable[[], bool]) -> tuple[Rein
 def _update(
     run: _ReinforceRun, groups: Sequence[ImageGroup], rewards: Sequence[Tensor]
 ) -> tuple[float, list[CodeLoss]]:
-    """Train on the groups with complete rewards; return the gradient norm and the last losses."""
-    config, ranks, engine = run.config, run.ranks, run.engine
+    """Take ``config.updates`` GRPO updates on sampled groups. All ranks must call this.
+
+    ``rewards`` has a tensor with the images' rewards for each group. A group with a missing reward
+    gets the weight 0. Returns the gradient norm and each group's loss from the last update.
+    """
+    config = run.config
+    ranks = run.ranks
+    engine = run.engine
     is_complete = [bool(reward.isfinite().all()) for reward in rewards]
     num_complete = int(ranks.all_reduce_sum(torch.tensor(sum(is_complete), device=ranks.device)))
     if not num_complete:
         return 0.0, []
-    # DeepSpeed averages over all groups of the step, which this factor reverts.
+    # DeepSpeed averages over all groups. This factor gives the mean over the complete groups.
     factor = ranks.size * len(groups) / num_complete
 
     @torch.no_grad()
@@ -338,33 +400,36 @@ def _update(
     packs = [_trained_codes(run, group) for group in groups]
     reference = [log_probabilities(run.reference, pack) for pack in packs]
     old = [log_probabilities(engine, pack) for pack in packs]
-    advantages = [
-        (normalise_rewards(reward.nan_to_num(0, 0, 0)) * complete).to(old[0])[:, None]
-        for reward, complete in zip(rewards, is_complete, strict=True)
-    ]
+    advantages = []
+    for reward, complete in zip(rewards, is_complete, strict=True):
+        advantage = normalise_rewards(reward.nan_to_num(nan=0, posinf=0, neginf=0)) * complete
+        advantages.append(advantage.to(old[0])[:, None])
+
     losses: list[CodeLoss] = []
     for update in range(config.updates):
         losses = []
         for i, pack in enumerate(packs):
             weights, loss = cross_entropy_weights(
-                log_probabilities(engine, pack) if update else old[i],
-                old[i],
-                reference[i],
-                advantages[i],
-                pack.weights.view_as(old[i]),
-                config.clip,
-                config.kl_weight,
+                # Before the first update, the policy is still the one that sampled the images.
+                current=log_probabilities(engine, pack) if update else old[i],
+                old=old[i],
+                reference=reference[i],
+                advantages=advantages[i],
+                code_weights=pack.weights.view_as(old[i]),
+                clip=config.clip,
+                kl_weight=config.kl_weight,
             )
             losses.append(loss)
             weights = weights.flatten() * factor * is_complete[i]
-            engine.backward(engine(replace(pack, weights=weights), only_codes=True).loss)
+            weighted_pack = replace(pack, weights=weights)
+            engine.backward(engine(weighted_pack, only_codes=True).loss)
             norm = finish_pass(engine)
     return float(norm), losses
 
 
 @torch.no_grad()
 def _whole_model(run: _ReinforceRun) -> Decoder:
-    """Return the decoder with all weights, of which ZeRO-3 has only a part on each rank."""
+    """Return the trained decoder for sampling. With ZeRO-3, this gathers it into a full copy."""
     model: Decoder = run.engine.module
     if run.config.zero_stage < 3:
         return model
@@ -378,40 +443,49 @@ def _whole_model(run: _ReinforceRun) -> Decoder:
 
 
 def _sample_group(run: _ReinforceRun, model: Decoder, number: int, size: int) -> ImageGroup:
-    """Return the group with this number since the start of the run, always with the same seeds."""
-    config, prompt = run.config, number % len(run.prompts)
-    # A hash, because PyTorch's generator reads only the lowest 32 bits of a seed.
+    """Sample a group of ``size`` images for one prompt.
+
+    ``number`` counts the groups since the start of the run. It determines the prompt and the seeds,
+    so that a resumed run samples the same images.
+    """
+    config = run.config
+    prompt = number % len(run.prompts)
+    # Hash the two numbers, because PyTorch's generator reads only the lowest 32 bits of a seed.
     seed = int(digest(str(config.seed), str(number))[:8], 16)
-    # The loss needs probabilities without guidance.
+    # The trained scales are sampled without guidance, because the loss uses unguided probabilities.
     guidance = (1.0,) * config.trained_scales + (config.guidance,)
     sampling = Sampling(seed=seed, guidance=guidance, temperature=1.0)
-    segments, own_schedule = run.prompts[prompt]
-    schedule, later = own_schedule or run.schedule, {config.trained_scales: run.later}
+
+    segments, prompt_schedule = run.prompts[prompt]
+    schedule = prompt_schedule or run.schedule
+    later = {config.trained_scales: run.later}
     codes = sample_images(model, [segments] * size, schedule, sampling, later)
     return ImageGroup(prompt, codes, segments, schedule)
 
 
 def _trained_codes(run: _ReinforceRun, group: ImageGroup) -> PackTensors:
-    """Return the images up to the last scale of the loss, in which only the codes have targets."""
-    config, model = run.config, run.engine.module
+    """Pack a group's prompts and images for training, with only the trained scales as targets."""
+    config = run.config
+    model = run.engine.module
     # Other aspect ratios may have fewer scales than the run's schedule.
-    end = group.schedule.code_ends[: config.trained_scales][-1]
+    num_trained_codes = group.schedule.code_ends[: config.trained_scales][-1]
     sequence = image_documents(
         [group.segments] * len(group.codes),
         group.schedule,
-        group.codes[:, :end],
+        group.codes[:, :num_trained_codes],
         model.vocabulary,
     )
     pack = pack_tensors(sequence, model.config, config.scale_alpha)
-    is_code = pack.target_scale > 0  # the prompt predicts <boi>
-    names = ("loss_index", "targets", "weights", "target_scale", "loss_document")
-    return replace(pack, **{name: getattr(pack, name)[is_code] for name in names}).to(
-        run.ranks.device
-    )
+
+    is_code = pack.target_scale > 0  # This excludes <boi>, which the prompt's last token predicts.
+    target_fields = ("loss_index", "targets", "weights", "target_scale", "loss_document")
+    code_targets = {name: getattr(pack, name)[is_code] for name in target_fields}
+    return replace(pack, **code_targets).to(run.ranks.device)
 
 
 def _sum_and_count(values: Iterable[Any]) -> tuple[float, int]:
-    """Return the sum and the number of all finite values."""
-    flat = np.concatenate([np.zeros(0), *(np.ravel(value) for value in values)])
+    """Return the sum and the count of the finite numbers in a list of scalars or arrays."""
+    arrays = [np.ravel(value) for value in values]
+    flat = np.concatenate([np.zeros(0), *arrays])  # The first array allows an empty list.
     finite = flat[np.isfinite(flat)]
     return float(finite.sum()), finite.size

@@ -4,7 +4,8 @@ Text-like tokens have the position (t, t, t). The cell (i, j) of an H x W grid a
 (s, C (i + 0.5) / sqrt(HW), C (j + 0.5) / sqrt(HW)). These axes replace (time, height, width) in the
 interleaved M-RoPE of Qwen3-VL (arXiv 2511.21631): they take the frequencies of a head in turn, so
 that each has high and low ones. In the contiguous sections of Qwen2.5-VL, x only has frequencies
-that are too low to distinguish left from right. Text has the angles of a language model with both.
+that are too low to distinguish left from right. With either layout, text gets the same angles as in
+a plain language model.
 
 Positions and angles are always fp32, because bf16 rounds position 257 to 256.
 """
@@ -27,53 +28,65 @@ NUM_CELL_FEATURES = 32
 
 
 def positions_3d(sequence: Sequence, config: ModelConfig) -> NDArray[np.float32]:
-    """Return [T, 3] positions: (t, t, t) for text and (s, y, x) for vision."""
-    t = sequence.text_position.astype(np.float64)
+    """Return a pack's rotary coordinates [T, 3]: (t, t, t) for text and (scale, y, x) for cells."""
+    text_position = sequence.text_position.astype(np.float64)
     if config.text_after_image == "after":
         for image in sequence.images:
             height, width = image.schedule.grids[-1]
-            longest = config.spatial_range * max(height, width) / math.sqrt(height * width)
-            after = np.arange(len(t)) >= image.stop - 1  # from <eoi> on
-            t[after & (sequence.document == image.document)] += math.ceil(longest)
-    positions, end = np.empty((len(t), 3), np.float32), 0
+            max_coordinate = config.spatial_range * max(height, width) / math.sqrt(height * width)
+            is_after = np.arange(len(text_position)) >= image.stop - 1  # This includes <eoi>.
+            text_position[is_after & (sequence.document == image.document)] += math.ceil(
+                max_coordinate
+            )
+
+    positions = np.empty((len(text_position), 3), np.float32)
+    end = 0
     for image in sequence.images:
-        text, vision = slice(end, image.start + 1), slice(image.start + 1, image.stop - 1)
+        # <boi> and <eoi> count as text.
+        text = slice(end, image.start + 1)
+        vision = slice(image.start + 1, image.stop - 1)
         cells = _image_positions(image.schedule, image.role, config.spatial_range)
         follows_text = config.image_positions == "follow_text"
-        positions[text] = t[text, None]
-        positions[vision] = cells + t[image.start] if follows_text else cells
+        positions[text] = text_position[text, None]
+        positions[vision] = cells + text_position[image.start] if follows_text else cells
         end = vision.stop
-    positions[end:] = t[end:, None]
+    positions[end:] = text_position[end:, None]
     return positions
 
 
 @lru_cache(maxsize=256)
 def _image_positions(schedule: Schedule, role: Role, spatial_range: float) -> Any:
-    """Return the positions [cells, 3] of equation 1 for an image."""
-    row, col, height, width, _, scale, _ = image_template(schedule, role)[:, 1:-1]
+    """Return the coordinates (scale, y, x) of an image's cells, [cells, 3] (paper, equation 1)."""
+    cells = image_template(schedule, role)[:, 1:-1]  # Leave out <boi> and <eoi>.
+    row, col, height, width, _, scale, _ = cells
     per_cell = spatial_range / np.sqrt(height * width)
     return np.stack([scale, (row + 0.5) * per_cell, (col + 0.5) * per_cell], axis=1)
 
 
 def frequency_axes(head_dim: int) -> list[int]:
-    """Return the axis of each frequency, highest first: 0 for t or the scale, 1 for y, 2 for x."""
+    """Return the coordinate axis that each rotary frequency encodes, highest frequency first.
+
+    Axis 0 is the text position or the scale, 1 is y, and 2 is x. The axes take turns.
+    """
     turns, remainder = divmod(head_dim // 2, 3)
     return [0, 1, 2] * turns + [0] * remainder
 
 
 def rotary(positions: Tensor, config: ModelConfig) -> tuple[Tensor, Tensor]:
-    """Return cos and sin, each [T, head_dim] in fp32, for positions [T, 3]."""
-    device, head_dim = positions.device, config.head_dim
-    # Not a module buffer, because casting the model to bf16 would round the frequencies.
+    """Return the cosines and sines [T, head_dim] of the rotary angles for ``positions`` [T, 3]."""
+    device = positions.device
+    head_dim = config.head_dim
+    # The frequencies are not a module buffer, because casting the model to bf16 would round them.
     exponent = torch.arange(0, head_dim, 2, dtype=torch.float32, device=device) / head_dim
     divisors = torch.tensor(config.rope_divisors or 1.0, device=device)
-    angle = positions.float()[:, frequency_axes(head_dim)] / config.rope_theta**exponent / divisors
+    coordinates = positions.float()[:, frequency_axes(head_dim)]
+    angle = coordinates / config.rope_theta**exponent / divisors
     angle = torch.cat([angle, angle], dim=-1)
     return angle.cos(), angle.sin()
 
 
 def rotate(x: Tensor, rotation: tuple[Tensor, Tensor]) -> Tensor:
-    """Rotate queries or keys [..., T, head_dim] in fp32. The result has the dtype of ``x``."""
+    """Apply RoPE to queries or keys [..., T, head_dim] in fp32, and return the input's dtype."""
     cos, sin = rotation
     low, high = x.float().chunk(2, dim=-1)
     turned = torch.cat([-high, low], dim=-1)
@@ -91,8 +104,8 @@ def sinusoid(values: Tensor, size: int) -> Tensor:
 def cell_features(centres: Tensor) -> Tensor:
     """Return [n, NUM_CELL_FEATURES] Fourier features of cell centres [n, 2] between 0 and 1.
 
-    Rotations only show where a cell is relative to others. These features show where it is in the
-    image, in the same way for both axes and at every level.
+    RoPE only encodes where a cell is relative to others. These features encode its absolute place
+    in the image, in the same way for both axes and at every image size.
     """
     half_periods = torch.arange(1, NUM_CELL_FEATURES // 4 + 1, device=centres.device)
     angle = (math.pi * centres[:, :, None] * half_periods).flatten(1)

@@ -1,9 +1,9 @@
 """Continue documents with images and texts, in batches and with a KV cache.
 
 An image is sampled scale by scale, all codes of a scale in parallel. Positions come from the same
-layout as in training, so that the logits equal those of a forward pass over the whole document.
+layout as in training, so that the logits match a forward pass over the whole document.
 
-Logits stay on the model's device. Random numbers come from generators of the host, so that a seed
+Logits stay on the model's device. Random numbers come from CPU generators, so that a seed
 selects the same codes on every device, unless rounding changes their probabilities.
 """
 
@@ -31,36 +31,41 @@ from nextscale.trainer.model import Attend, Decoder
 Prompt = Sequence[Segment]
 """The start of a document."""
 Generators = Sequence[torch.Generator]
-"""A generator of the host for each prompt. The prompts have equally many rows of logits."""
+"""One CPU generator per prompt. Each prompt owns equally many consecutive rows of the logits."""
 
-MAX_VALUES = 1 << 26  # from which codes are drawn at once: the logits of 4,096 x 16,384 codes
+# Codes are drawn from about this many values at a time, such as 4,096 cells x 16,384 logits.
+MAX_VALUES = 1 << 26
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sampling:
     """Settings of the sampler."""
 
-    temperature: float = 0.6  # of codes; 0: always the most likely one
+    # Sampling temperature for image codes. 0 always picks the most likely code.
+    temperature: float = 0.6
+    # Sampling temperature for text. 0 always picks the most likely token.
     text_temperature: float = 0.0
-    top_k: int = 0  # 0: all codes or text ids
+    top_k: int = 0  # Sample only from this many most likely codes or text tokens. 0 means no limit.
+    # Sample only from the most likely codes or text tokens whose probabilities add up to this
+    # fraction (nucleus sampling).
     top_p: float = 1.0
-    # Classifier-free guidance of images; 1: none, at half the cost. Several values are those of the
-    # scales, and the last one also applies to all later scales.
+    # Strength of classifier-free guidance for images. 1 turns it off, which halves the cost. A list
+    # gives one value per scale, and its last value also applies to all later scales.
     guidance: float | tuple[float, ...] = 3.0
-    max_tokens: int = 256  # of one text
-    seed: int = 0  # of the first prompt; the following prompts have the following seeds
+    max_tokens: int = 256  # Maximum number of tokens in each generated text.
+    seed: int = 0  # Random seed for the first prompt. Each further prompt uses the next integer.
 
     def __post_init__(self) -> None:
         check_range(self, ("temperature", "text_temperature", "top_k"), 0)
         check_range(self, ("max_tokens",), 1)
         if not 0 < self.top_p <= 1:
-            raise ConfigError(f"top_p is {self.top_p}: use a share in (0, 1]")
+            raise ConfigError(f"top_p is {self.top_p}: use a fraction in (0, 1]")
         values = np.atleast_1d(self.guidance)
         if not (len(values) and np.isfinite(values).all() and values.min() >= 0):
             raise ConfigError(f"guidance is {self.guidance}: use numbers of at least 0")
 
     def guidance_at(self, scale: int) -> float:
-        """Return the guidance of a scale (0-based)."""
+        """Return the guidance strength at a scale (from 0). The last value covers later scales."""
         return float(np.atleast_1d(self.guidance).take(scale, mode="clip"))
 
     def generators(self, num_prompts: int) -> list[torch.Generator]:
@@ -77,30 +82,47 @@ def sample_images(
     later: Mapping[int, Decoder] | None = None,
     generators: Generators | None = None,
 ) -> NDArray[np.int64]:
-    """Return the codes [B, N] of an image after each of the B prompts.
+    """Sample an image after each of B prompts, scale by scale, and return the codes [B, N].
 
-    Guidance compares a prompt with its images alone, as in training documents that have lost their
-    caption or instruction. It therefore follows the text.
+    For classifier-free guidance, the unconditional prompt keeps its images and loses its text, like
+    training documents without their caption or instruction. Only the text is thus amplified.
 
-    ``later`` contains decoders that replace the model from a scale on (0-based). They read the
-    prompt and all codes again, so that their distributions do not depend on the model's weights.
+    Args:
+        model: The decoder.
+        prompts: The texts and input images that precede each sampled image.
+        schedule: The grids of the sampled images.
+        sampling: The settings of the sampler.
+        later: Decoders that take over from the model, by their first scale (from 0). They reread
+            the prompt and all codes, so that they do not depend on the model's weights.
+        generators: One random generator per prompt. By default, they come from ``sampling.seed``.
     """
-    ends = (0, *schedule.code_ends)
+    code_bounds = (0, *schedule.code_ends)
     codes = np.zeros((len(prompts), schedule.num_codes), np.int64)
     generators = generators or sampling.generators(len(prompts))
-    without_text = [[s for s in prompt if isinstance(s, Image)] for prompt in prompts]
+    without_text = []
+    for prompt in prompts:
+        without_text.append([segment for segment in prompt if isinstance(segment, Image)])
     has_text = any(isinstance(segment, Text) for prompt in prompts for segment in prompt)
     decoders = {0: model, **(later or {})}
+
     for scale in range(schedule.num_scales):
-        start, end, guidance = ends[scale], ends[scale + 1], sampling.guidance_at(scale)
+        start = code_bounds[scale]
+        end = code_bounds[scale + 1]
+        guidance = sampling.guidance_at(scale)
         if scale in decoders:
             decoder = decoders[scale]
             contexts = [(prompts, _Cache(decoder)), (without_text, _Cache(decoder))]
+
+        is_guided = has_text and guidance != 1
+        active_contexts = contexts if is_guided else contexts[:1]
+        num_cells = end - start
         states = []
-        for starts, cache in contexts[: 2 if has_text and guidance != 1 else 1]:
-            pack = image_documents(starts, schedule, codes[:, :end], model.vocabulary)
-            hidden = cache.read(pack, schedule.num_codes - end, without_last=True)  # without <eoi>
-            states.append(hidden[:, start - end :])
+        for context_prompts, cache in active_contexts:
+            # This scale's codes are still zeros, which is fine because they are only targets.
+            pack = image_documents(context_prompts, schedule, codes[:, :end], model.vocabulary)
+            hidden = cache.read(pack, schedule.num_codes - end, without_last=True)  # Skip <eoi>.
+            states.append(hidden[:, -num_cells:])
+
         drawn = _draw_scale(decoder, states, schedule, scale, sampling, generators)
         codes[:, start:end] = drawn.cpu().numpy()
     return codes
@@ -114,23 +136,30 @@ def _draw_scale(
     sampling: Sampling,
     generators: Generators,
 ) -> Tensor:
-    """Return the codes [B, n] of a scale, from states [B, n, hidden] with and without the text."""
+    """Sample the codes [B, n] of one scale (from 0) in B images.
+
+    ``states`` contains the hidden states [B, n, hidden] for the full prompts. For classifier-free
+    guidance, a second element contains the states for the prompts without their text.
+    """
     num_images, num_cells, _ = states[0].shape
-    latents, num_values = model.vision.latents, num_cells * model.vocabulary.code_rows
+    latents = model.vision.latents
+    values_per_image = num_cells * model.vocabulary.code_rows
     draw_codes = draw_bits if model.vocabulary.bitwise else draw
     if latents is not None:
         vectors = latents.table[schedule.num_scales, scale, None]
         draw_codes = partial(draw_successive_bits, vectors)
-        num_values *= vectors.shape[2]
+        values_per_image *= vectors.shape[2]
 
     def predict(images: Tensor) -> Tensor:
-        # One by one, because the size of a batch affects the last bits of the result.
+        """Return the logits of all cells, or their `bit_parameters` for the tokenizer `latent`."""
+        # Images are processed one by one, because the batch size affects the result's last bits.
         logits = torch.cat([model.code_logits(image) for image in images]).float()
         return logits if latents is None else bit_parameters(logits, vectors)
 
-    drawn, size = [], max(1, MAX_VALUES // num_values)
-    for first in range(0, num_images, size):
-        images = slice(first, first + size)
+    drawn = []
+    images_per_chunk = max(1, MAX_VALUES // values_per_image)
+    for first in range(0, num_images, images_per_chunk):
+        images = slice(first, first + images_per_chunk)
         logits = predict(states[0][images])
         if len(states) > 1:
             unguided = predict(states[1][images])
@@ -148,24 +177,32 @@ def sample_texts(
     banned_ids: Collection[int] = (),
     generators: Generators | None = None,
 ) -> list[list[int]]:
-    """Return the text ids after each prompt, which must not be empty.
+    """Continue each prompt with text, one token at a time, and return the new text ids.
 
-    A text ends with one of ``stop_ids``, which may contain ``<boi>``, or has ``max_tokens`` ids.
+    Args:
+        model: The decoder.
+        prompts: The starts of the documents, which must not be empty.
+        stop_ids: Ids that end a text, and are included in it. They may contain ``<boi>``.
+        sampling: The settings, including ``text_temperature`` and the limit ``max_tokens``.
+        banned_ids: Ids that are never sampled.
+        generators: One random generator per prompt. By default, they come from ``sampling.seed``.
     """
-    vocabulary, cache = model.vocabulary, _Cache(model)
+    vocabulary = model.vocabulary
+    cache = _Cache(model)
     generators = generators or sampling.generators(len(prompts))
     settings = replace(sampling, temperature=sampling.text_temperature)
     known_ids = range(vocabulary.text_size) if model.text_ids is None else model.text_ids
-    ids = sorted({*known_ids, vocabulary.boi} - {*banned_ids})
-    rows = model.row_of_id[ids]
+    allowed_ids = sorted({*known_ids, vocabulary.boi} - set(banned_ids))
+    allowed_rows = model.row_of_id[allowed_ids]
+
     texts: list[list[int]] = [[] for _ in prompts]
     unfinished = list(range(len(prompts)))
     hidden = cache.read(layout(prompts, vocabulary), sampling.max_tokens)[:, -1]
     for _ in range(sampling.max_tokens):
-        logits = model.text_logits(hidden)[unfinished][:, rows].float()
+        logits = model.text_logits(hidden)[unfinished][:, allowed_rows].float()
         drawn = draw(logits, settings, [generators[i] for i in unfinished])
         for i, choice in zip(unfinished, drawn.tolist(), strict=True):
-            texts[i].append(ids[choice])
+            texts[i].append(allowed_ids[choice])
         unfinished = [i for i in unfinished if texts[i][-1] not in stop_ids]
         if not unfinished:
             break
@@ -179,14 +216,23 @@ def image_documents(
     codes: NDArray[np.int64],
     vocabulary: Vocabulary,
 ) -> Pack:
-    """Return a document for each prompt: it is followed by the first scales ``codes`` [B, n].
+    """Lay out a pack in which each prompt is followed by the first scales of an image.
 
-    The positions are those of the image with all scales, as none depends on later scales.
+    The positions are the same as in the complete image, because none depends on later scales.
+
+    Args:
+        prompts: The starts of B documents.
+        schedule: The grids of the complete images.
+        codes: [B, n], the codes of a whole number of scales.
+        vocabulary: The model's vocabulary.
     """
-    first_scales = schedule.first(schedule.code_ends.index(codes.shape[1]) + 1)
+    num_scales = schedule.code_ends.index(codes.shape[1]) + 1
+    first_scales = schedule.first(num_scales)
     images = (Image(first_scales, row, row) for row in codes)
     documents = [[*prompt, image] for prompt, image in zip(prompts, images, strict=True)]
     sequence = layout(documents, vocabulary)
+
+    # The model must see how many scales the complete image will have.
     last_images = {span.document: span for span in sequence.images}
     for span in last_images.values():
         sequence.num_scales[span.start : span.stop - 1] = schedule.num_scales
@@ -198,31 +244,38 @@ def image_documents(
 
 
 def draw(logits: Tensor, sampling: Sampling, generators: Generators) -> Tensor:
-    """Sample indices [n] from logits [n, choices]."""
+    """Sample an index per row of ``logits`` [n, choices], with temperature, top-k and top-p."""
     if sampling.temperature == 0:
         return logits.argmax(dim=-1)
+
     order = None
     if sampling.top_k or sampling.top_p < 1:
         num_choices = logits.shape[1]
         logits, order = logits.topk(min(sampling.top_k or num_choices, num_choices))
-    # Relative to the maximum, and bounded, so that the values are finite at any temperature.
+
+    # Subtracting the maximum and bounding the divisor keeps the softmax finite at any temperature.
     relative = (logits - logits.amax(dim=-1, keepdim=True)) / max(sampling.temperature, 1e-30)
     probabilities = relative.softmax(dim=-1)
-    if sampling.top_p < 1:  # keep the most likely ones until their sum reaches top_p
+    if sampling.top_p < 1:  # Keep the most likely choices until their sum reaches top_p.
         probabilities.masked_fill_(
             probabilities.cumsum(dim=-1) - probabilities >= sampling.top_p, 0
         )
-    # The inverse of the distribution function takes a twentieth of the time of torch.multinomial.
+
+    # Inverse transform sampling takes a twentieth of the time of torch.multinomial.
     # Numbers in (0, 1] never select a code with probability 0.
     cumulative = probabilities.cumsum(dim=-1)
-    uniform = [torch.rand(len(logits) // len(generators), 1, generator=g) for g in generators]
+    rows_per_prompt = len(logits) // len(generators)
+    uniform = [torch.rand(rows_per_prompt, 1, generator=generator) for generator in generators]
     numbers = to_device(1 - torch.cat(uniform), logits.device)
     drawn = torch.searchsorted(cumulative, numbers * cumulative[:, -1:])
-    return (drawn if order is None else order.gather(1, drawn)).squeeze(1)
+    if order is not None:
+        drawn = order.gather(1, drawn)
+    return drawn.squeeze(1)
 
 
 def draw_bits(logits: Tensor, sampling: Sampling, generators: Generators) -> Tensor:
     """Sample codes [n] from the logits [n, bits] of their bits, which are independent."""
+    # Each bit is a choice between two values, with the logits 0 and its own.
     choices = torch.stack([torch.zeros_like(logits), logits], dim=-1).flatten(0, 1)
     return from_bits(draw(choices, sampling, generators).view_as(logits))
 
@@ -230,7 +283,14 @@ def draw_bits(logits: Tensor, sampling: Sampling, generators: Generators) -> Ten
 def draw_successive_bits(
     vectors: Tensor, parameters: Tensor, sampling: Sampling, generators: Generators
 ) -> Tensor:
-    """Sample codes [n] bit after bit, from the `bit_parameters` of a scale with these vectors."""
+    """Sample codes [n] of the tokenizer `latent`, each bit conditioned on the earlier bits.
+
+    Args:
+        vectors: [1, bits, D], the latent vector that each bit adds or subtracts at this scale.
+        parameters: [n, 2, bits], the result of `latent_head.bit_parameters`.
+        sampling: The settings of the sampler.
+        generators: One random generator per prompt.
+    """
     bits = torch.zeros_like(parameters[:, 0], dtype=torch.bool)
     for index in range(bits.shape[1]):
         known = slice(index + 1)
@@ -240,61 +300,84 @@ def draw_successive_bits(
 
 
 class _Cache:
-    """The keys and values of B documents, which are padded at their start to the same length."""
+    """A KV cache for B documents, which are left-padded to the same length."""
 
     def __init__(self, model: Decoder) -> None:
-        self.model, self.length = model, 0
+        self.model = model
+        self.length = 0
         self.device = model.lm_head.weight.device
-        self.memory: Tensor | None = None  # [layers, 2, B, kv heads, final length, head_dim]
+        # The keys and values, [layers, 2, B, kv heads, final length, head_dim].
+        self.memory: Tensor | None = None
 
-    def read(self, documents: Pack, num_later: int, without_last: bool = False) -> Tensor:
-        """Return the states [B, n, hidden] of the positions that are not in the cache yet.
+    def read(self, documents: Pack, num_later: int, *, without_last: bool = False) -> Tensor:
+        """Run the model on the positions that are not cached yet, and return [B, n, hidden].
 
-        All documents must have grown by the same number of positions since the last call. The first
-        call allocates the cache, with space for ``num_later`` positions of later calls.
+        Args:
+            documents: The whole documents, which must all have grown equally since the last call.
+            num_later: The positions that later calls will add. The first call reserves their space.
+            without_last: Whether to leave out each document's last position.
         """
-        config, lengths = self.model.config, np.bincount(documents.document)[:, None]
-        width, starts = int(lengths.max()), lengths.cumsum(0) - lengths
-        padding, columns = width - lengths, np.arange(self.length, width - without_last)
-        index = starts + (columns - padding).clip(0)  # padding repeats the first position
+        config = self.model.config
+        lengths = np.bincount(documents.document)[:, None]
+        width = int(lengths.max())
+        starts = lengths.cumsum(0) - lengths
+        padding = width - lengths
+
+        # Map the new columns of the padded batch to positions in the pack.
+        end_column = width - 1 if without_last else width
+        columns = np.arange(self.length, end_column)
+        index = starts + (columns - padding).clip(0)  # Padding repeats the first position.
         key_end = documents.key_end[index] - starts + padding
-        if (key_end == key_end[:, :1]).all():  # the cells of a scale share one row of the mask
+        if (key_end == key_end[:, :1]).all():  # All cells of a scale can use one row of the mask.
             key_end = key_end[:, :1]
-        self.padding, rows, ends = (
-            to_device(torch.from_numpy(values), self.device) for values in (padding, index, key_end)
-        )
-        pack = pack_tensors(documents, config, 0.0).to(self.device)
+
+        self.padding = to_device(torch.from_numpy(padding), self.device)
+        rows = to_device(torch.from_numpy(index), self.device)
+        ends = to_device(torch.from_numpy(key_end), self.device)
+        pack = pack_tensors(documents, config, scale_alpha=0.0).to(self.device)
         x = self.model.embed(pack)[rows]
         if self.memory is None:
-            shape = len(x), config.num_kv_heads, x.shape[1] + num_later, config.head_dim
-            self.memory = x.new_empty(config.num_layers, 2, *shape)
+            final_length = x.shape[1] + num_later
+            self.memory = x.new_empty(
+                config.num_layers, 2, len(x), config.num_kv_heads, final_length, config.head_dim
+            )
         return self._run(x, pack.positions[rows], ends)
 
     def read_text_ids(self, ids: Sequence[int]) -> Tensor:
-        """Append a text id to each document, after a text or ``<eoi>``. Returns [B, hidden]."""
+        """Append one text id to each document, and return the new hidden states [B, hidden].
+
+        Each document must end with text or ``<eoi>``.
+        """
         embedded = self.model.embed_tokens(self.model.row_of_id[list(ids)])
         key_end = torch.full_like(self.padding, self.length + 1)
         return self._run(embedded[:, None], self.last_position + 1, key_end)[:, 0]
 
     def _run(self, x: Tensor, positions: Tensor, key_end: Tensor) -> Tensor:
-        """Apply the model to ``x`` [B, n, hidden] at ``positions`` [B, n, 3].
+        """Run the model on n new positions, cache their keys and values, and return their states.
 
-        ``key_end`` [B, n or 1] is the first position that each of them does not attend to.
+        Args:
+            x: [B, n, hidden], the input embeddings.
+            positions: [B, n, 3], the rotary coordinates.
+            key_end: [B, n or 1], the first cache column that each position does not attend to.
         """
         assert self.memory is not None
-        self.length, self.last_position = self.length + x.shape[1], positions[:, -1:]
+        batch_size, num_new, _ = x.shape
+        self.length += num_new
+        self.last_position = positions[:, -1:]
         columns = torch.arange(self.length, device=self.device)
         visible = (columns >= self.padding[..., None]) & (columns < key_end[..., None])
 
-        def attend(memory: Tensor, *heads: Tensor) -> Tensor:
-            # [heads, B n, head_dim] -> [B, heads, n, head_dim]
-            query, key, value = (
-                torch.unflatten(head, 1, x.shape[:2]).transpose(0, 1) for head in heads
-            )
+        def to_batch(heads: Tensor) -> Tensor:
+            """Reshape [heads, B x n, head_dim] to [B, heads, n, head_dim]."""
+            return torch.unflatten(heads, 1, (batch_size, num_new)).transpose(0, 1)
+
+        def attend(memory: Tensor, query: Tensor, key: Tensor, value: Tensor) -> Tensor:
+            """Add the new keys and values to one layer's cache, and attend to the cache."""
             keys, values = memory[..., : self.length, :]
-            keys[:, :, -x.shape[1] :], values[:, :, -x.shape[1] :] = key, value
+            keys[:, :, -num_new:] = to_batch(key)
+            values[:, :, -num_new:] = to_batch(value)
             attended = F.scaled_dot_product_attention(
-                query, keys, values, attn_mask=visible[:, None], enable_gqa=True
+                to_batch(query), keys, values, attn_mask=visible[:, None], enable_gqa=True
             )
             return attended.transpose(0, 1).flatten(1, 2)
 

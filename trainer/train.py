@@ -2,6 +2,13 @@
 
 A run resumes from the newest checkpoint in its output folder. On the CPU, a resumed run computes
 the same weights as an uninterrupted run, bit for bit.
+
+These rules keep the ranks from hanging or waiting:
+
+- An error that only some ranks can have is raised inside `Ranks.raise_on_all_ranks`.
+- The loop names its work with `Ranks.watch`, and a watchdog ends the process if the work hangs.
+  Work of unknown duration begins with ``watch(None)``, and ends with a collective.
+- The forward and backward passes never read values from the device (see `trainer.log`).
 """
 
 import logging
@@ -16,6 +23,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
@@ -39,7 +47,7 @@ from nextscale.trainer.engine import (
     process_group,
     set_learning_rate,
 )
-from nextscale.trainer.export import OF_PACKS
+from nextscale.trainer.export import INHERITED_METADATA
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids, identify_shards
 from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
@@ -65,13 +73,12 @@ class TrainingRun:
     packs: Packs
     validation_packs: Packs | None
     ranks: Ranks
-    engine: Any  # DeepSpeed's, around the decoder
-    to_tensors: Callable[[Any], PackTensors]  # of a Pack
-    steps: int  # of the whole run
-    # As in a checkpoint: step, packs_consumed, packs_per_step, epoch, epoch_start, epoch_size,
-    # settings, rate_schedule, text_ids, shards, num_packs, pack_versions, and `OF_PACKS`.
+    engine: Any  # The DeepSpeed engine that wraps the decoder.
+    to_tensors: Callable[[Any], PackTensors]  # Converts a `Pack` to the model's inputs.
+    steps: int  # Number of steps in the whole run.
+    # The progress and settings that a checkpoint stores (see `_load_state` and `keep_schedule`).
     state: dict[str, Any]
-    labels: list[Label] = field(default_factory=list)  # see `StepTotals`
+    labels: list[Label] = field(default_factory=list)  # The tasks and sources seen so far.
 
 
 class TrainResult(NamedTuple):
@@ -79,8 +86,8 @@ class TrainResult(NamedTuple):
 
     steps: int
     packs_consumed: int
-    resumed_from: int  # step of the checkpoint; 0: a new run
-    last: StepLog | None  # None if the run was complete before
+    resumed_from: int  # The step of the checkpoint that was loaded, or 0 for a new run.
+    last: StepLog | None  # The last log entry, or None if the run was already complete.
     checkpoint: Location
     log: Location
 
@@ -92,29 +99,41 @@ def train(
     on_checkpoint: OnCheckpoint | None = None,
     pins_packs: bool = True,
 ) -> TrainResult:
-    """Start or resume a run. All checks come before the first step.
+    """Start or resume a training run. All checks come before the first step.
 
-    With ``pins_packs``, the workspace keeps the packs for the checkpoints (`infra.tables.pins`).
-    ``print_line`` receives notes for the user. Raises ConfigError if packs, codebook and checkpoint
-    do not match, PackError for damaged packs, and FloatingPointError if the loss is not finite.
+    Args:
+        config: The settings of the run.
+        on_step: Called on the first rank with each log entry and the total number of steps.
+        print_line: Receives notes for the user.
+        on_checkpoint: Called on the first rank with each regular checkpoint. It returns samples for
+            the log.
+        pins_packs: Whether the workspace must keep this version of the packs, so that the run can
+            resume after they are replaced (`infra.tables.pins`).
+
+    Raises:
+        ConfigError: The packs, the codebook and the checkpoint do not match.
+        PackError: The packs are damaged.
+        FloatingPointError: The loss or the gradient is not finite.
     """
     packs = open_packs(config.packs)
-    stored = None
-    if path := config.codebook or codebook.of_packs(packs):
-        stored = codebook.load_codebook(packs, path)
+    stored_codebook = None
+    path = config.codebook or codebook.of_packs(packs)
+    if path:
+        stored_codebook = codebook.load_codebook(packs, path)
     elif packs.metadata.tokenizer_id.startswith("latent-"):
         raise ConfigError(
             f"{config.packs} has no codebook, which the tokenizer `latent` needs: set `tokenizer` "
-            "in the mixture and pack it again, or set `codebook` to that of its datasets' packs"
+            "in the mixture and pack it again, or set `codebook` to the file in a dataset's packs"
         )
     elif config.model.head == "codebook":
         raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
+
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     with process_group() as ranks:
         check_shards(packs, ranks)
         with open_output(config.output, config, ranks) as log:
-            run = prepare_run(config, packs, stored, ranks, print_line)
+            run = prepare_run(config, packs, stored_codebook, ranks, print_line)
             if pins_packs and ranks.is_first:
                 pin_or_warn(packs, config.output)
             resumed_from = run.state["step"]
@@ -131,7 +150,7 @@ def train(
 
 
 def _last_checkpoint(run: TrainingRun) -> Location:
-    """Return the checkpoint of the run's current step."""
+    """Return the location of the checkpoint for the run's current step."""
     return locate(run.config.output, "checkpoints", checkpoint_name(run.state["step"]))
 
 
@@ -139,31 +158,39 @@ def _run_steps(
     run: TrainingRun, log: TrainingLog, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
 ) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
-    config, state, entry = run.config, run.state, None
+    config = run.config
+    state = run.state
+    entry = None
     peak_flops = run.ranks.size * (config.peak_tflops or 0) * 1e12
     batches = read_batches(config, run.packs, run.ranks, state, run.to_tensors)
-    steps = finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step)
-    with steps as (has_signal, finish_step):
+    step_context = finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step)
+    with step_context as (has_signal, finish_step):
         if state["step"] < run.steps:
-            following = next(batches)
-            _require_packs(run, following.error)
+            next_batch = next(batches)
+            _require_packs(run, next_batch.error)
+
         while state["step"] < run.steps:
             run.ranks.watch("a step")
-            start, batch = time.perf_counter(), following
-            state |= batch.position | {"step": state["step"] + 1}
+            start = time.perf_counter()
+            batch = next_batch
+            state.update(batch.position)
+            state["step"] += 1
             rate = config.learning_rate_at(state["step"], run.steps)
-            totals, own_norm = _step(run, batch.packs, rate)
-            # Now, while the device is busy, and so that all ranks learn of a failed read in time.
-            reading = time.perf_counter()
-            following = next(batches) if state["step"] < run.steps else batch
-            data_s = time.perf_counter() - reading
-            norm, flops, num_signals, num_lacking = totals.reduce(
+            totals, local_norm = _step(run, batch.packs, rate)
+
+            # Read ahead while the device is busy. All ranks then learn of a failed read in time to
+            # save this step.
+            read_start = time.perf_counter()
+            next_batch = next(batches) if state["step"] < run.steps else batch
+            data_s = time.perf_counter() - read_start
+            norm, flops, num_signals, num_failed_reads = totals.reduce(
                 run.ranks,
-                own_norm if run.ranks.is_first else 0,
+                local_norm if run.ranks.is_first else 0,  # All ranks have the same norm.
                 _count_flops(run, batch.packs),
                 has_signal(),
-                bool(following.error),
+                bool(next_batch.error),
             )
+
             duration_s = time.perf_counter() - start
             is_saved = state["step"] % config.checkpoint_every == 0 or state["step"] == run.steps
             entry = totals.log(
@@ -176,17 +203,19 @@ def _run_steps(
                 mfu=flops / (peak_flops * duration_s) if flops else None,
                 validation=_validate(run) if run.validation_packs and is_saved else None,
             )
-            if not math.isfinite(entry.loss + norm):  # before a checkpoint stores it
+            if not math.isfinite(entry.loss + norm):  # Stop before a checkpoint is written.
                 raise FloatingPointError(
                     f"step {entry.step} has loss {entry.loss} and gradient norm {norm}: resume "
                     "from the last checkpoint with a lower learning_rate, and its step as "
                     "reschedule_at"
                 )
-            finish_step(entry, num_signals + num_lacking > 0)
+
+            must_stop = num_signals > 0 or num_failed_reads > 0
+            finish_step(entry, must_stop)
             if num_signals:
                 raise KeyboardInterrupt
-            if num_lacking:
-                _require_packs(run, following.error)
+            if num_failed_reads:
+                _require_packs(run, next_batch.error)
             if is_saved and on_checkpoint:
                 log_samples(
                     log, entry.step, run.ranks, lambda: on_checkpoint(_last_checkpoint(run))
@@ -195,7 +224,7 @@ def _run_steps(
 
 
 def _require_packs(run: TrainingRun, error: str) -> None:
-    """Raise PackError on all ranks if any of them has an ``error``. All ranks must call this."""
+    """Raise PackError on all ranks if any rank failed to read a pack. All ranks must call this."""
     with run.ranks.raise_on_all_ranks(PackError):
         if error:
             saved = f". Step {run.state['step']} has a checkpoint" if run.state["step"] else ""
@@ -205,14 +234,18 @@ def _require_packs(run: TrainingRun, error: str) -> None:
 def _step(
     run: TrainingRun, batch: Sequence[PackTensors], rate: float
 ) -> tuple[StepTotals, Tensor | float]:
-    """Take an optimizer step on the packs of this rank; return its totals and the gradient norm."""
-    engine, ranks = run.engine, run.ranks
+    """Take one optimizer step on this rank's packs, and return the loss sums and gradient norm."""
+    engine = run.engine
+    ranks = run.ranks
     set_learning_rate(engine, rate)
     batch = [pack.to(ranks.device) for pack in batch]
-    # Every position has the same influence, so divide by the weight of the whole step. DeepSpeed
-    # averages over ranks and micro-batches, which this factor reverts.
-    weight = ranks.all_reduce_sum(torch.stack([pack.weights.sum() for pack in batch]).sum())
-    factor = ranks.size * len(batch) / weight.clamp_min(1.0)
+
+    # Divide by the weight of the whole step, so that a position's influence does not depend on its
+    # pack. The factor also undoes DeepSpeed's averaging over ranks and micro-batches.
+    local_weight = torch.stack([pack.weights.sum() for pack in batch]).sum()
+    total_weight = ranks.all_reduce_sum(local_weight)
+    factor = ranks.size * len(batch) / total_weight.clamp_min(1.0)
+
     totals = StepTotals(ranks.device, run.labels)
     for pack in batch:
         result = engine(pack)
@@ -224,24 +257,33 @@ def _step(
 
 @torch.no_grad()
 def _validate(run: TrainingRun) -> dict[str, Any] | None:
-    """Return the losses of all validation packs, or warn if one is unreadable.
+    """Return the losses over all validation packs. All ranks must call this.
 
-    It does not raise, because the checkpoint of this step is not written yet.
+    An unreadable pack gives a warning and None. Raising would lose this step's checkpoint, which is
+    not written yet.
     """
-    packs, ranks = run.validation_packs, run.ranks
-    totals, error = StepTotals(ranks.device, run.labels), ""
+    packs = run.validation_packs
+    ranks = run.ranks
+    totals = StepTotals(ranks.device, run.labels)
+    error = ""
     assert packs is not None
     ranks.watch("validation")
-    for number in range(ranks.rank, packs.num_packs + -packs.num_packs % ranks.size, ranks.size):
-        # ZeRO-3 needs all ranks in every call, so some read the last pack again, or use no pack.
-        try:
-            read = Pack(number) if error else read_pack(packs, min(number, packs.num_packs - 1))
-        except PackError as problem:
-            read, error = Pack(number), f"{packs.storage.root}: {problem}"
-        pack = run.to_tensors(read).to(ranks.device)
+
+    # With ZeRO-3, all ranks must run the model equally often. A rank that has run out of packs
+    # reads the last one again, and a rank with a read error continues with empty packs.
+    num_rounds = ceil_div(packs.num_packs, ranks.size)
+    for number in range(ranks.rank, num_rounds * ranks.size, ranks.size):
+        loaded = Pack(number)
+        if not error:
+            try:
+                loaded = read_pack(packs, min(number, packs.num_packs - 1))
+            except PackError as problem:
+                error = f"{packs.storage.root}: {problem}"
+        pack = run.to_tensors(loaded).to(ranks.device)
         result = run.engine(pack)
         if number < packs.num_packs:
             totals.add(pack, result)
+
     # ZeRO-3 has begun to gather weights for a backward pass, which a checkpoint could not read.
     run.engine.empty_partition_cache()
     (num_errors,) = totals.reduce(ranks, bool(error))
@@ -251,17 +293,22 @@ def _validate(run: TrainingRun) -> dict[str, Any] | None:
 
 
 def _count_flops(run: TrainingRun, batch: Sequence[PackTensors]) -> float:
-    """Return the model FLOPs of packs on the host, or 0 if the run does not report MFU."""
+    """Return the model FLOPs for training on ``batch``, or 0 if the run does not report MFU.
+
+    The packs must be on the CPU, so that counting does not wait for the device.
+    """
     if run.config.peak_tflops is None or run.config.trainable != "all":
-        return 0.0  # frozen layers skip a part of the work
-    counts = [(p.num_tokens, len(p.targets), int((p.key_end - p.key_start).sum())) for p in batch]
+        return 0.0  # Frozen layers skip a part of the work, so the count would be wrong.
+
+    num_tokens = [pack.num_tokens for pack in batch]
+    num_targets = [len(pack.targets) for pack in batch]
+    num_pairs = [int((pack.key_end - pack.key_start).sum()) for pack in batch]
+
+    # Unlike the cost model, MFU excludes the scores that attention recomputes in the backward pass.
     shape = run.config.model.shape(run.engine.module.rows)
-    # The cost of packs includes the scores that the backward pass of attention computes again.
     per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
-    tokens, loss, pairs = np.array(counts).T
-    return float(
-        cost(tokens, loss, pairs, replace(flop_coefficients(shape), per_pair=per_pair)).sum()
-    )
+    coefficients = replace(flop_coefficients(shape), per_pair=per_pair)
+    return float(cost(num_tokens, num_targets, num_pairs, coefficients).sum())
 
 
 def prepare_run(
@@ -271,46 +318,64 @@ def prepare_run(
     ranks: Ranks,
     print_line: PrintLine | None = None,
 ) -> TrainingRun:
-    """Return a run that starts, or resumes from the newest checkpoint. All ranks must call this.
+    """Set up the model and the engine for a new run, or from the newest checkpoint.
 
-    Raises ConfigError if packs, model and checkpoint do not match or do not fit into memory, and
-    PackError for damaged packs.
+    All ranks must call this.
+
+    Args:
+        config: The settings of the run.
+        packs: The training packs.
+        codebook: The tokenizer's codebook, which initialises the visual embeddings, or None.
+        ranks: The process group.
+        print_line: Receives notes for the user, on the first rank.
+
+    Raises:
+        ConfigError: The packs, model and checkpoint do not match, or do not fit into memory.
+        PackError: The packs are damaged.
     """
     metadata = packs.metadata
-    if validation_packs := _open_validation_packs(config, metadata):
+    validation_packs = _open_validation_packs(config, metadata)
+    if validation_packs:
         check_shards(validation_packs, ranks)
     newest = newest_checkpoint(config.output)
     config = for_device(with_initial_shape(config, newest), ranks.device)
+
     vectors = None
     if codebook is not None:
         vectors = codebook.vectors if codebook.embeddings is None else codebook.embeddings
     code_dim = config.code_dim if vectors is None else vectors.shape[1]
+
     state = _load_state(config, packs, ranks, newest, code_dim)
-    steps, per_step = _num_steps(config, packs, ranks, state), ranks.size * config.micro_batches
+    steps = _num_steps(config, packs, ranks, state)
+    packs_per_step = ranks.size * config.micro_batches
     keep_schedule(config, steps, state)
     if ranks.is_first and print_line:
-        for note in _notes(config, packs, state, steps, per_step):
+        for note in _notes(config, packs, state, steps, packs_per_step):
             print_line(note)
         if codebook is None and config.initialise_from is None and not newest:
             print_line("no codebook and no initial model: visual embeddings start at random")
-    state["packs_per_step"] = per_step
+    state["packs_per_step"] = packs_per_step
 
     torch.manual_seed(config.seed)
     latents = codebook if isinstance(codebook, LatentCodebook) else None
     with torch.device("meta"):
         model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
-    weights = {} if vectors is None else {**model.codebook_weights(vectors)}
-    if newest:  # the checkpoint replaces them, and drawing those of a large model takes minutes
+    weights = {} if vectors is None else dict(model.codebook_weights(vectors))
+    if newest:
+        # Start from zeros, which the checkpoint overwrites. Random values can take minutes to draw.
         weights = {
-            name: partial(torch.zeros(1).expand, x.shape) for name, x in model.state_dict().items()
+            name: partial(torch.zeros(1).expand, tensor.shape)
+            for name, tensor in model.state_dict().items()
         }
     elif config.initialise_from is not None:
         weights |= initial_weights(model, config, metadata)
+
     # This may take hours for large packs, so it comes after all fast checks.
     if config.verify_packs and not newest:
         check_packs(open_stream(config, packs, ranks, state), ranks, steps)
         if validation_packs:
-            find_text_ids(validation_packs, ranks)  # checks every pack
+            find_text_ids(validation_packs, ranks)  # This reads and checks every pack.
+
     prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, newest, state)
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
@@ -327,49 +392,69 @@ def _load_state(
 
     Raises ConfigError if the checkpoint belongs to other packs or settings.
     """
-    settings, shards = _settings(config, packs, code_dim), identify_shards(packs)
-    of_packs = {
+    settings = _settings(config, packs, code_dim)
+    shards = identify_shards(packs)
+    pack_state = {
         "shards": shards,
         "num_packs": packs.num_packs,
         "pack_versions": list_versions(packs),
     }
     if newest is None:
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
-        counts = "step", "packs_consumed", "packs_per_step", "epoch", "epoch_start"
-        others = {"settings": settings, "text_ids": text_ids, **of_packs}
-        images = {name: getattr(packs.metadata, name) for name in OF_PACKS}
-        return dict.fromkeys(counts, 0) | {"epoch_size": packs.num_packs} | others | images
+        inherited = {name: getattr(packs.metadata, name) for name in INHERITED_METADATA}
+        return {
+            "step": 0,
+            "packs_consumed": 0,
+            "packs_per_step": 0,
+            "epoch": 0,
+            "epoch_start": 0,
+            "epoch_size": packs.num_packs,
+            "settings": settings,
+            "text_ids": text_ids,
+            **pack_state,
+            **inherited,
+        }
+
     refuse_replaced_packs(packs, shards, newest)
     state = read_state(newest, settings)
-    if any(shards.get(name) not in (old, "") for name, old in state["shards"].items()):
+    # A shard from which documents were removed has the hash "", and is accepted.
+    if any(shards.get(name) not in (old_hash, "") for name, old_hash in state["shards"].items()):
         raise ConfigError(
             f"checkpoint {newest} was trained on other packs than {config.packs}: restore them, or "
             "choose another output"
         )
-    known_ids, has_grown = state["text_ids"], len(shards) > len(state["shards"])
-    num_old = state.get("num_packs", 0)  # older checkpoints do not have it
-    if known_ids and has_grown and {*find_text_ids(packs, ranks, num_old)} - {*known_ids}:
-        raise ConfigError(
-            f"the new packs contain text ids that checkpoint {newest} does not have: set "
-            "restrict_text_vocabulary to false, and train again"
-        )
-    return state | of_packs
+
+    known_ids = state["text_ids"]
+    has_grown = len(shards) > len(state["shards"])
+    if known_ids and has_grown:
+        appended_ids = find_text_ids(packs, ranks, first=state["num_packs"])
+        if not set(appended_ids).issubset(known_ids):
+            raise ConfigError(
+                f"the new packs contain text ids that checkpoint {newest} does not have: set "
+                "restrict_text_vocabulary to false, and train again"
+            )
+    return state | pack_state
 
 
 def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs | None:
+    """Open the validation packs, if any, and check that they use the training packs' tokenizers."""
     if config.validation_packs is None:
         return None
     packs = open_packs(config.validation_packs)
     for name in ("tokenizer_id", "vocabulary_id"):
-        ours, theirs = getattr(packs.metadata, name), getattr(expected, name)
-        if ours != theirs:
-            raise ConfigError(f"{config.validation_packs} has {name} {ours}, the packs {theirs}")
+        validation_id = getattr(packs.metadata, name)
+        training_id = getattr(expected, name)
+        if validation_id != training_id:
+            raise ConfigError(
+                f"{config.validation_packs} has {name} {validation_id}, the packs {training_id}"
+            )
     return packs
 
 
 def _to_tensors(vocabulary: Vocabulary, config: TrainConfig, pack: Pack) -> PackTensors:
+    """Lay out a pack's documents as one sequence, and return the model's inputs and targets."""
     labels = ((record.task, record.source) for record in pack.records)
-    # `nextscale forget` may have removed all documents, but models need a position.
+    # A takedown may have removed all documents, but the model needs at least one position.
     placeholder = (Text(np.zeros(1, np.int32), loss=False),)
     sequence = layout(pack.segments or [placeholder], vocabulary)
     return pack_tensors(sequence, config.model, config.scale_alpha, labels, config.answer_weight)
@@ -392,17 +477,23 @@ def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any
 
 
 def _num_steps(config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str, Any]) -> int:
-    """Return the steps of the whole run. Earlier epochs may have had fewer packs."""
+    """Return the run's total number of steps: ``config.steps``, or fewer if the epochs end first.
+
+    This counts on from the current position, because earlier epochs may have had fewer packs.
+    Raises ConfigError if the packs do not fill a step, or the run would end during its warm-up.
+    """
     per_step = ranks.size * config.micro_batches
     if packs.num_packs < per_step:
         raise ConfigError(
             f"{config.packs} has {packs.num_packs} packs, but a step of {ranks.size} ranks with "
             f"micro_batches {config.micro_batches} needs {per_step}: use fewer of them"
         )
+
     consumed = state["packs_consumed"] - state["epoch_start"]
-    in_epoch = state["step"] + (packs.num_packs - consumed) // per_step
+    step_at_epoch_end = state["step"] + (packs.num_packs - consumed) // per_step
     later_epochs = config.epochs - state["epoch"] - 1
-    steps = min(config.steps, in_epoch + later_epochs * (packs.num_packs // per_step))
+    steps_per_epoch = packs.num_packs // per_step
+    steps = min(config.steps, step_at_epoch_end + later_epochs * steps_per_epoch)
     if config.warmup_steps >= steps:
         raise ConfigError(
             f"warmup_steps is {config.warmup_steps}, but {config.epochs} epochs of "
@@ -414,7 +505,10 @@ def _num_steps(config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str,
 def _notes(
     config: TrainConfig, packs: Packs, state: dict[str, Any], steps: int, per_step: int
 ) -> Iterator[str]:
-    """Yield what users may not expect of a run. ``per_step`` is its number of packs per step."""
+    """Yield notes about effects of the settings that may surprise the user.
+
+    ``steps`` is the run's actual length, and ``per_step`` is its number of packs per step.
+    """
     if state["text_ids"] is not None and state["step"] < steps:
         yield (
             f"restrict_text_vocabulary: the model has only the {len(state['text_ids']):,} of "
@@ -427,8 +521,10 @@ def _notes(
                 f"{per_step:,} instead of {state['packs_per_step']:,}"
             )
         return
+
     num_dropped = packs.num_packs % per_step
-    if num_dropped > packs.num_packs / 100 and steps * per_step <= packs.num_packs:
+    is_single_epoch = steps * per_step <= packs.num_packs
+    if num_dropped > packs.num_packs / 100 and is_single_epoch:
         yield (
             f"micro_batches: the last {num_dropped:,} of {packs.num_packs:,} packs do not fill a "
             f"step of {per_step:,}, and are never read"
@@ -441,12 +537,14 @@ def _notes(
 
 
 def _fit_into_memory(run: TrainingRun, print_line: PrintLine | None) -> None:
-    """Try the longest pack, and recompute only as many layers as it requires.
+    """Try the longest pack, and limit automatic activation checkpointing to what it requires.
 
     All ranks must call this. Raises ConfigError if the pack does not fit into memory.
     """
-    config, ranks, model = run.config, run.ranks, run.engine.module
-    longest = run.packs.longest()[0]
+    config = run.config
+    ranks = run.ranks
+    model = run.engine.module
+    longest, _ = run.packs.longest()
     pack = run.to_tensors(read_pack(run.packs, longest)).to(ranks.device)
     try:
         needed = layers_to_recompute(run.engine, pack, has_moments=run.state["step"] > 0)
@@ -456,8 +554,9 @@ def _fit_into_memory(run: TrainingRun, print_line: PrintLine | None) -> None:
             f"the longest pack, {longest} with {pack.num_tokens:,} tokens, does not fit into the "
             f"memory of the device: {remedy}, or lower tokens_per_pack"
         ) from None
+
     if config.recompute == "auto":
-        # The same on all ranks, because ZeRO-3 gathers the weights of a recomputed layer again.
+        # All ranks must agree, because ZeRO-3 gathers the weights of a recomputed layer again.
         model.num_recomputed = ranks.all_reduce_max(needed)
         if model.num_recomputed and ranks.is_first and print_line:
             print_line(f"recompute: {model.num_recomputed} of {len(model.layers)} layers")

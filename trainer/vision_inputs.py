@@ -19,28 +19,39 @@ from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Role
 
 NUM_TAPS = 16
-_A = -0.75  # the cubic convolution coefficient of PyTorch and OpenCV
+_A = -0.75  # The cubic convolution coefficient that PyTorch and OpenCV use.
 
 
 def sequence_taps(
     sequence: Sequence, accumulated: bool = False
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Return indices and weights, both [num_vision, taps], for the vision positions of a pack.
+    """Return the bicubic interpolation indices and weights [cells, taps] for a pack's images.
 
     The input of position n is the sum of ``weights[n, k] * embedding[input_codes[index[n, k]]]``.
     Positions of condition images read their own grid, so they have their own code with weight 1.
     There are 16 taps, or 16 per scale if inputs are ``accumulated``.
     """
     if not accumulated:
-        return _sequence_taps(sequence, 0)
+        return _sequence_taps(sequence, lag=0)
+
     num_scales = max((image.schedule.num_scales for image in sequence.images), default=1)
-    index, weights = zip(*(_sequence_taps(sequence, lag) for lag in range(num_scales)), strict=True)
+    index = []
+    weights = []
+    for lag in range(num_scales):
+        lag_index, lag_weights = _sequence_taps(sequence, lag)
+        index.append(lag_index)
+        weights.append(lag_weights)
     return np.concatenate(index, axis=1), np.concatenate(weights, axis=1)
 
 
 def _sequence_taps(sequence: Sequence, lag: int) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Return the 16 taps in the scale that is ``lag`` before the last one that a position reads."""
-    index, weights = [np.zeros((0, NUM_TAPS), np.int64)], [np.zeros((0, NUM_TAPS), np.float32)]
+    """Return the indices and weights [cells, 16] with which a pack's cells interpolate one scale.
+
+    With ``lag`` 0, each cell reads the finest scale that it may see. A larger ``lag`` goes back by
+    that many scales. The indices point into the input codes of the whole pack.
+    """
+    index = [np.zeros((0, NUM_TAPS), np.int64)]
+    weights = [np.zeros((0, NUM_TAPS), np.float32)]
     for image in sequence.images:
         cells, weight = _image_taps(image.schedule, image.role, lag)
         index.append(cells + image.first_code)
@@ -50,35 +61,53 @@ def _sequence_taps(sequence: Sequence, lag: int) -> tuple[NDArray[np.int64], NDA
 
 @lru_cache(maxsize=1024)
 def _image_taps(schedule: Schedule, role: Role, lag: int) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return the indices of the source codes and their weights for all cells, both [cells, 16]."""
+    """Return the indices and weights [cells, 16] with which an image's cells interpolate one scale.
+
+    A cell in a target image reads the previous scale, and a cell in a condition image reads its own
+    scale. ``lag`` goes back by that many more scales. If no such scale exists, the weights are 0.
+    """
     grids = schedule.grids
-    index, weights = [np.zeros((0, NUM_TAPS), np.int64)], [np.zeros((0, NUM_TAPS), np.float32)]
+    index = [np.zeros((0, NUM_TAPS), np.int64)]
+    weights = [np.zeros((0, NUM_TAPS), np.float32)]
     code_starts = (0, *schedule.code_ends)
-    for last_read, target in enumerate(grids[1:] if role == "target" else grids):
-        source_scale = max(last_read - lag, 0)
-        source, first_code = grids[source_scale], code_starts[source_scale]
-        row_index, row_weight = _taps_1d(source[0], target[0])
-        col_index, col_weight = _taps_1d(source[1], target[1])
-        cells = row_index[:, None, :, None] * source[1] + col_index[None, :, None, :]
-        index.append(first_code + cells.reshape(-1, NUM_TAPS))
-        weight = row_weight[:, None, :, None] * col_weight[None, :, None, :] * (lag <= last_read)
+    # The first scale of a target image has no cells, because <boi> predicts its code.
+    cell_grids = grids[1:] if role == "target" else grids
+    for finest_visible, (height, width) in enumerate(cell_grids):
+        source_scale = max(finest_visible - lag, 0)
+        source_height, source_width = grids[source_scale]
+        row_index, row_weight = _taps_1d(source_height, height)
+        col_index, col_weight = _taps_1d(source_width, width)
+
+        # Combine the two axes to [height, width, 4, 4].
+        cells = row_index[:, None, :, None] * source_width + col_index[None, :, None, :]
+        weight = row_weight[:, None, :, None] * col_weight[None, :, None, :]
+        if lag > finest_visible:
+            weight *= 0
+        index.append(code_starts[source_scale] + cells.reshape(-1, NUM_TAPS))
         weights.append(weight.reshape(-1, NUM_TAPS).astype(np.float32))
     return np.concatenate(index), np.concatenate(weights)
 
 
 def _taps_1d(source: int, target: int) -> tuple[NDArray[Any], NDArray[Any]]:
-    """Return source cells, clamped at the border, and their weights, both [target, 4]."""
+    """Return the taps for cubic resizing of one axis from ``source`` to ``target`` cells.
+
+    The result is the source cells, clamped at the border, and their weights, both [target, 4].
+    """
     position = (np.arange(target) + 0.5) * source / target - 0.5
     first = np.floor(position)
-    t = position - first
-    weights = np.stack([_far(t + 1), _near(t), _near(1 - t), _far(2 - t)], axis=1)
+    offset = position - first
+    weights = np.stack(
+        [_far(offset + 1), _near(offset), _near(1 - offset), _far(2 - offset)], axis=1
+    )
     cells = first[:, None].astype(np.int64) + np.arange(-1, 3)
     return cells.clip(0, source - 1), weights
 
 
-def _near(x: NDArray[Any]) -> NDArray[Any]:  # |x| <= 1
+def _near(x: NDArray[Any]) -> NDArray[Any]:
+    """Evaluate the cubic convolution kernel at distances from 0 to 1."""
     return ((_A + 2) * x - (_A + 3)) * x * x + 1
 
 
-def _far(x: NDArray[Any]) -> NDArray[Any]:  # 1 < |x| < 2
+def _far(x: NDArray[Any]) -> NDArray[Any]:
+    """Evaluate the cubic convolution kernel at distances from 1 to 2."""
     return ((_A * x - 5 * _A) * x + 8 * _A) * x - 4 * _A

@@ -76,12 +76,12 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
         totals.add(pack, TokenLoss(cost.sum(), cost, pack.loss_document == 1))
     entry = _log(totals)
     assert entry.tasks == {
-        "text": log.Share(2 * (3 + 2), pytest.approx((3 * 1 + 2 * 3) / 5), 0.0),
-        "t2i": log.Share(2 * 5, 2.0, 1.0),
+        "text": log.GroupMetrics(2 * (3 + 2), pytest.approx((3 * 1 + 2 * 3) / 5), 0.0),
+        "t2i": log.GroupMetrics(2 * 5, 2.0, 1.0),
     }
     assert entry.sources == {
-        "web": log.Share(2 * (3 + 5), pytest.approx((3 * 1 + 5 * 2) / 8), 5 / 8),
-        "books": log.Share(2 * 2, 3.0, 0.0),
+        "web": log.GroupMetrics(2 * (3 + 5), pytest.approx((3 * 1 + 5 * 2) / 8), 5 / 8),
+        "books": log.GroupMetrics(2 * 2, 3.0, 0.0),
     }
     shares = entry.tasks.values()
     whole = sum(share.loss * share.num_targets for share in shares)
@@ -112,7 +112,7 @@ def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
         norm = torch.full((), 1.5, device="cuda")
         assert transfers.num_waits == 0
         assert totals.reduce(Ranks(0, 1, torch.device("cuda")), norm, True) == [1.5, 1]
-        assert totals.losses()["sources"]["aaa"] == log.Share(10, 3.0, 1.0)
+        assert totals.losses()["sources"]["aaa"] == log.GroupMetrics(10, 3.0, 1.0)
     assert transfers.num_waits == 1
     assert transfers.bytes_to_host < 2000
 
@@ -139,7 +139,7 @@ def log_on_two_ranks():
             assert (reduce.call_count, gather.call_count) == (1, has_new_label)
             counts = Counter(sources[0] + sources[1])
             assert totals.losses()["sources"] == {
-                name: log.Share(2 * count, len(name), len(name) > 1)
+                name: log.GroupMetrics(2 * count, len(name), len(name) > 1)
                 for name, count in counts.items()
             }
 

@@ -60,7 +60,7 @@ def test_prompts_without_latin_letters_have_different_names(
         (["--aspect", "wide"], "aspect is 'wide': write width:height"),
         (["--aspect", "0:3"], "aspect is '0:3'"),
         (["--images", "0"], "--images is 0: use at least 1"),
-        (["--top-p", "2"], "top_p is 2.0: use a share"),
+        (["--top-p", "2"], "top_p is 2.0: use a fraction"),
         (["--image", "gone.png"], "image gone.png: [Errno 2] No such file"),
     ],
 )
