@@ -1,6 +1,8 @@
-"""Sources that a recipe names by import path: a class that lists files and reads samples.
+"""Read a source through a user's class, which lists its files and reads its samples.
 
-{name: scans, kind: my_lab.scans:Scans, options: {host: archive}}
+A recipe names the class by its import path:
+
+    {name: scans, kind: my_lab.scans:Scans, options: {host: archive}}
 """
 
 from collections.abc import Iterable, Iterator, Mapping
@@ -19,17 +21,20 @@ from nextscale.pipelines.sources.source import Source, SourceEntry, failure, sam
 
 
 class CustomSource(Protocol):
-    """What a class must define. Implement it as a frozen dataclass of the ``options``.
+    """The interface of a custom reader. Implement it as a frozen dataclass of the ``options``.
 
-    Each worker process has one object of the class. If a file or a sample does not exist any more,
-    raise FileNotFoundError: it becomes a failed row. Any other exception stops the run.
+    Each worker process creates one instance. Raise FileNotFoundError if a file or a sample no
+    longer exists, so that it becomes a failed row. Any other exception stops the run.
     """
 
     def list_files(self) -> Iterable[tuple[str, str]]:
         """Yield the name of each file, and a version that changes when the file does."""
 
     def list_samples(self, file: str) -> Iterable[Mapping[str, Any]]:
-        """Yield ``key`` (unique in the file), and optionally ``caption`` and ``metadata``."""
+        """Yield a dict for each sample in a file.
+
+        It has a ``key`` that is unique in the file, and optionally ``caption`` and ``metadata``.
+        """
 
     def read(self, file: str, key: str) -> bytes | Mapping[str, Any]:
         """Return an encoded image, or a text as {"text": ...} or {"messages": [...]}."""
@@ -37,43 +42,50 @@ class CustomSource(Protocol):
 
 @lru_cache(maxsize=16)
 def reader(source: Source) -> CustomSource:
-    """Return this process's object for a source. Raises ConfigError."""
+    """Return this process's instance of a source's custom reader class.
+
+    Raises:
+        ConfigError: If the class is not found, lacks a method, or does not accept the options.
+    """
     place = f"source `{source.name}`"
     try:
         for method in ("list_files", "list_samples", "read"):
             class_ = Plugin("source", "nextscale.pipelines.sources", method).find(source.kind)
     except ValueError as error:
         raise ConfigError(f"{place}: {error}") from None
-    object_: CustomSource = config.build(class_, source.options, f"{place}.options")
-    return object_
+    instance: CustomSource = config.build(class_, source.options, f"{place}.options")
+    return instance
 
 
 def list_entries(source: Source) -> list[SourceEntry]:
-    """Return the files of the source."""
+    """List a custom source's files. Their versions include the version of the reader's code."""
     files: dict[str, SourceEntry] = {}
     reader.cache_clear()  # Its module may have been edited or reloaded since the last run.
     custom = reader(source)
     # New code may read other samples from the same files.
-    code = getattr(custom, "version", None) or code_version(type(custom))
-    with _errors_of(source, "list_files"):
+    reader_version = getattr(custom, "version", None) or code_version(type(custom))
+
+    with _wrap_reader_errors(source, "list_files"):
         for file in custom.list_files():
             if not isinstance(file, tuple) or [type(value) for value in file] != [str, str]:
                 raise TypeError(f"it yielded {file!r}: yield two strings, (name, version)")
             name, version = file
             if name in files:
                 raise ValueError(f"it yielded the file {name!r} twice: yield each file once")
-            files[name] = SourceEntry(name, (), 0, f"{version} {code}")
+            files[name] = SourceEntry(
+                name, sidecars=(), size_bytes=0, version=f"{version} {reader_version}"
+            )
     return list(files.values())
 
 
 def index(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `samples` for the samples of these files."""
+    """Yield a row of `samples` for each sample that the custom reader lists in these files."""
     for file in entries["uri"].to_pylist():
         keys = set()
-        with _errors_of(source, "list_samples"):
+        with _wrap_reader_errors(source, "list_samples"):
             try:
                 for sample in reader(source).list_samples(file):
-                    row = _row(source, file, sample)
+                    row = _to_sample_row(source, file, sample)
                     if row["key"] in keys:
                         raise ValueError(
                             f"it yielded {sample['key']!r} of {file} twice: use unique keys"
@@ -85,16 +97,20 @@ def index(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
                 yield sample_row(source, f"{file}#missing", file, error=error)
 
 
-def _row(source: Source, file: str, sample: Mapping[str, Any]) -> dict[str, Any]:
+def _to_sample_row(source: Source, file: str, sample: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert a dict from `list_samples` to a row of `samples`. Raises TypeError if malformed."""
     if not (isinstance(sample, Mapping) and isinstance(sample.get("key"), str)):
         raise TypeError(f"it yielded {str(sample)[:100]}: yield a dictionary with a string `key`")
-    if unknown := sample.keys() - {"key", "caption", "metadata"}:
+    unknown = sample.keys() - {"key", "caption", "metadata"}
+    if unknown:
         raise TypeError(f"it yielded `{min(unknown)}`: use `key`, `caption` and `metadata` only")
-    caption, metadata = sample.get("caption"), sample.get("metadata")
+    caption = sample.get("caption")
+    metadata = sample.get("metadata")
     if not isinstance(caption, str | None):
         raise TypeError(f"the caption of {sample['key']!r} is {caption!r}: use a string or None")
     if not isinstance(metadata, Mapping | None):
         raise TypeError(f"the metadata of {sample['key']!r} is {metadata!r}: use a dictionary")
+
     key = f"{file}#{sample['key']}"
     try:
         values: dict[str, Any] = {
@@ -109,16 +125,17 @@ def _row(source: Source, file: str, sample: Mapping[str, Any]) -> dict[str, Any]
 def read_samples(
     source: Source, rows: pa.Table, errors: list[dict[str, str] | None]
 ) -> list[bytes | None]:
-    """Return the bytes of each row of `samples`, or None with its ``errors`` entry set."""
+    """Read each sample through the custom reader. A failed row gives None and sets ``errors``."""
     data: list[bytes | None] = [None] * len(rows)
-    for i, (file, key) in enumerate(
-        zip(rows["uri"].to_pylist(), rows["key"].to_pylist(), strict=True)
-    ):
+    files = rows["uri"].to_pylist()
+    keys = rows["key"].to_pylist()
+    for i, (file, key) in enumerate(zip(files, keys, strict=True)):
         if errors[i] is not None:
             continue
-        with _errors_of(source, "read"):
+        with _wrap_reader_errors(source, "read"):
             try:
-                data[i] = _encode(source, reader(source).read(file, key.removeprefix(f"{file}#")))
+                sample = reader(source).read(file, key.removeprefix(f"{file}#"))
+                data[i] = _encode(source, sample)
             except FileNotFoundError:
                 errors[i] = failure("load", "missing", f"{key} does not exist")
             except TextError as error:
@@ -127,16 +144,23 @@ def read_samples(
 
 
 def _encode(source: Source, sample: Any) -> bytes:
-    expected = source.modality.custom_type
-    if isinstance(sample, expected or ()):
-        content: Any = sample
-        return bytes(content if expected is bytes else source.modality.content(source, content))
-    wanted = "bytes" if expected is bytes else "a dictionary"
-    raise TypeError(f"it returned {type(sample).__name__}: return {wanted}")
+    """Convert a custom reader's result to bytes: an image stays as it is, and a text becomes JSON.
+
+    Raises TypeError if the result has the wrong type for the source's modality.
+    """
+    expected_type = source.modality.custom_type
+    if expected_type is None or not isinstance(sample, expected_type):
+        wanted = "bytes" if expected_type is bytes else "a dictionary"
+        raise TypeError(f"it returned {type(sample).__name__}: return {wanted}")
+
+    content: Any = sample
+    if expected_type is bytes:
+        return bytes(content)
+    return bytes(source.modality.content(source, content))
 
 
 @contextmanager
-def _errors_of(source: Source, method: str) -> Iterator[None]:
+def _wrap_reader_errors(source: Source, method: str) -> Iterator[None]:
     """Raise the errors of a custom class as PluginError, which names the class and the method."""
     try:
         yield

@@ -3,26 +3,34 @@
 import re
 from collections.abc import Iterable
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.pipelines.sources.compressed import compression_of, is_packed
 from nextscale.pipelines.sources.source import File, Modality, Source, SourceEntry
 
-# Names with a dot (but not ``./a.jpg``), and what macOS, Synology, Windows, Spark and Delta add.
+# Matches names that start with a dot (but not ``./a.jpg``), and the helper folders of macOS,
+# Synology, Windows, Spark and Delta Lake.
 _HIDDEN = re.compile(
     r"(^|/)(\.(?!\.?/)|(__MACOSX|@eaDir|#recycle|\$RECYCLE\.BIN|_temporary|_delta_log)/)"
 )
+# Matches the magic bytes of compressed files. Each group is named after the format's extension.
 _COMPRESSED = re.compile(
     rb"(?P<gz>\x1f\x8b\x08)|(?P<zst>\x28\xb5\x2f\xfd)|(?P<bz2>BZh[1-9]1AY)|(?P<xz>\xfd7zXZ)"
     rb"|(?P<zip>PK\x03\x04)"
 )
-TABLES = {  # the extensions of the files of each kind, without those of their compression
+_MAGIC_BYTES = 7
+# The file extensions for each kind of source, without any compression extension.
+TABLES = {
     "webdataset": ("tar",),
     "parquet": ("parquet", "pq", "arrow"),
     "jsonl": ("jsonl", "ndjson", "json"),
     "csv": ("csv", "tsv"),
 }
-MAX_PIECES = 16  # of a file in which finding the rows of a piece requires all rows before them
-LARGE_BYTES = 16 << 20  # of a compressed file that forms a part of its own
-# What to do if a source only contains files with these extensions.
+# Some files can only be parsed from their start, so each piece rereads all earlier pieces. This
+# limit on their number bounds the repeated work.
+MAX_PIECES = 16
+LARGE_BYTES = 16 << 20  # A larger compressed file forms a part of its own.
+_MAX_DESCRIBED_SUFFIXES = 5
+# Advice for the user if a source only contains files with these extensions.
 _FIXES = {
     "tfrecord": "write tars instead (`output_format=webdataset` of img2dataset)",
 } | dict.fromkeys("txz lz4 zip 7z rar".split(), "unpack the compressed files")
@@ -46,49 +54,80 @@ def is_hidden(uri: str) -> bool:
 def table_suffix(uri: str) -> str:
     """Return the extension of a file's content: ``jsonl`` for ``a.jsonl.gz``."""
     stem, suffix = split_name(uri)
-    return "tar" if suffix == "tgz" else split_name(stem)[1] if compression_of(uri) else suffix
+    if suffix == "tgz":
+        return "tar"
+    if compression_of(uri):
+        _, suffix = split_name(stem)
+    return suffix
 
 
 def find_tables(source: Source, files: list[File], *suffixes: str) -> list[SourceEntry]:
-    """Return the files with these extensions, also compressed ones.
+    """Return an entry for each file that has one of the extensions, even if it is compressed.
 
-    Raises ValueError if the name of the first one does not state its compression.
+    Raises:
+        ValueError: If the first file is compressed, but its name lacks the compression extension.
     """
-    tables = [
-        SourceEntry(
-            uri, (), size, f"{size}|{version}", is_large=is_packed(uri) and size > LARGE_BYTES
-        )
-        for uri, size, version in files
-        if table_suffix(uri) in suffixes
-    ]
-    for uri, _, size, *_ in tables[:1]:
-        is_plain = size and not is_packed(uri) and table_suffix(uri) != "zip"
-        if is_plain and (match := _COMPRESSED.match(source.storage.read(uri, 0, 7))):
-            raise ValueError(f"{uri} is compressed: rename it to {uri}.{match.lastgroup}")
+    tables = []
+    for uri, size, version in files:
+        if table_suffix(uri) in suffixes:
+            is_large = is_packed(uri) and size > LARGE_BYTES
+            tables.append(
+                SourceEntry(
+                    uri,
+                    sidecars=(),
+                    size_bytes=size,
+                    version=f"{size}|{version}",
+                    is_large=is_large,
+                )
+            )
+
+    if tables and tables[0].size_bytes:
+        _check_compression_suffix(source, tables[0].uri)
     return tables
 
 
+def _check_compression_suffix(source: Source, uri: str) -> None:
+    """Raise ValueError if a file's first bytes show a compression that its name does not."""
+    if is_packed(uri) or table_suffix(uri) == "zip":
+        return
+    match = _COMPRESSED.match(source.storage.read(uri, 0, _MAGIC_BYTES))
+    if match:
+        raise ValueError(f"{uri} is compressed: rename it to {uri}.{match.lastgroup}")
+
+
 def piece_bytes(size_bytes: int, min_bytes: int) -> int:
-    """Return the size of the pieces of a file that can only be read from its start."""
-    return max(min_bytes, -(-size_bytes // MAX_PIECES))
+    """Return a piece size of at least ``min_bytes`` that gives a file at most `MAX_PIECES` pieces.
+
+    It is meant for files that can only be parsed from their start, where more pieces waste work.
+    """
+    return max(min_bytes, ceil_div(size_bytes, MAX_PIECES))
 
 
 def describe_files(files: Iterable[File]) -> str:
-    """Return the number of files per extension, with an example: ``: 3 .md (such as a.md)``."""
-    by_suffix: dict[str, list[str]] = {}
+    """Summarise files by extension for the end of a message, as in ``: 3 .md (such as a.md)``.
+
+    The result is empty if there are no files.
+    """
+    uris_by_suffix: dict[str, list[str]] = {}
     for file in files:
-        by_suffix.setdefault(split_name(file.uri)[1], []).append(file.uri)
-    counts = sorted(by_suffix.items(), key=lambda item: -len(item[1]))
-    texts = [
-        f"{len(uris):,} {f'.{s}' if s else 'without extension'} (such as {uris[0]})"
-        for s, uris in counts[:5]
-    ]
-    more = [f"{len(counts) - 5} other extensions"] if len(counts) > 5 else []
-    return ": " * bool(texts) + ", ".join(texts + more)
+        _, suffix = split_name(file.uri)
+        uris_by_suffix.setdefault(suffix, []).append(file.uri)
+    if not uris_by_suffix:
+        return ""
+
+    most_common = sorted(uris_by_suffix.items(), key=lambda item: len(item[1]), reverse=True)
+    descriptions = []
+    for suffix, uris in most_common[:_MAX_DESCRIBED_SUFFIXES]:
+        file_type = f".{suffix}" if suffix else "without extension"
+        descriptions.append(f"{len(uris):,} {file_type} (such as {uris[0]})")
+    num_omitted = len(most_common) - _MAX_DESCRIBED_SUFFIXES
+    if num_omitted > 0:
+        descriptions.append(f"{num_omitted} other extensions")
+    return ": " + ", ".join(descriptions)
 
 
 def find_fix(modality: Modality, files: Iterable[File]) -> str:
-    """Return how a source of a modality can read the largest of these files."""
+    """Return advice on how to read files that a source ignores, based on the largest known one."""
     for file in sorted(files, key=lambda file: -file.size_bytes):
         suffix = table_suffix(file.uri)
         for kind, suffixes in TABLES.items():
@@ -98,6 +137,7 @@ def find_fix(modality: Modality, files: Iterable[File]) -> str:
             return "set `kind: folder`"
         if suffix == "tar":
             return "unpack the tars"
-        if fix := _FIXES.get(split_name(file.uri)[1]):
-            return fix
+        _, last_suffix = split_name(file.uri)
+        if last_suffix in _FIXES:
+            return _FIXES[last_suffix]
     return "check `path` and `kind`, or convert them"

@@ -1,7 +1,8 @@
-"""A folder of images or videos at any depth, with their sidecars.
+"""Index a folder of images or videos, including all subfolders.
 
-The sidecars of ``a.jpg`` are ``a.json``, ``a.txt`` and ``a.caption``, or ``a.jpg.json`` and so on.
-A `folder_metadata` file describes all files of a folder.
+Captions and metadata come from *sidecar* files. The sidecars of ``a.jpg`` are ``a.json``, ``a.txt``
+and ``a.caption``, or ``a.jpg.json`` and so on. One table can also describe all files of a folder
+(see `folder_metadata`).
 """
 
 from collections.abc import Iterator, Sequence
@@ -30,20 +31,24 @@ VIDEOS = frozenset(
     "mp4 m4v mov qt mkv webm avi divx mpg mpeg mpe m2v vob ogv ogm ts m2t m2ts mts flv f4v wmv asf "
     "rm rmvb 3gp 3g2 mxf dv y4m".split()
 )
-_MASKS = ("-masklabel", "-condlabel")  # the masks of ``a.png`` in OneTrainer
+_MASKS = ("-masklabel", "-condlabel")  # OneTrainer appends these to the names of an image's masks.
 
-# The first bytes of files whose names have no extension, for `Modality.signature`.
-_START_BYTES = 189  # a packet of MPEG-TS, and the first byte of the next one
-_MAX_CHECKED = 1_000  # files without an extension; further ones are like these
+# Files without an extension are recognised by this many bytes. They cover one MPEG-TS packet and
+# the first byte of the next one.
+_START_BYTES = 189
+_MAX_CHECKED = 1_000  # At most this many files without an extension are inspected.
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """Return the images or videos with their sidecars."""
-    suffixes = source.modality.suffixes | ({"zip"} if source.reads_zips else set())  # refused ones
+    """Return an entry for each image or video, with its caption and metadata files as sidecars."""
+    suffixes = source.modality.suffixes
+    if source.reads_zips:
+        suffixes = suffixes | {"zip"}  # An unreadable archive must become a failed row.
+
     media: list[File] = []
-    unnamed: list[File] = []
-    sidecars: dict[str, list[File]] = {}
-    tables: dict[str, File] = {}
+    without_extension: list[File] = []
+    sidecars_by_stem: dict[str, list[File]] = {}
+    tables_by_folder: dict[str, File] = {}
     for file in files:
         stem, suffix = split_name(file.uri)
         if stem.endswith(_MASKS):
@@ -51,60 +56,85 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
         if suffix in suffixes:
             media.append(file)
         elif not file.size_bytes:
-            continue  # pipes would block
+            continue  # It may be a named pipe, and reading it would block.
         elif suffix in SIDECARS:
-            sidecars.setdefault(stem, []).append(file)
+            sidecars_by_stem.setdefault(stem, []).append(file)
         elif not suffix:
-            unnamed.append(file)
-        elif file.uri.rpartition("/")[2] in folder_metadata.NAMES:
-            tables.setdefault(file.uri.rpartition("/")[0], file)
+            without_extension.append(file)
+        else:
+            folder, _, name = file.uri.rpartition("/")
+            if name in folder_metadata.NAMES:
+                tables_by_folder.setdefault(folder, file)
+
     entries = []
-    for file in media + _media_of(source, unnamed):
-        stem, _ = split_name(file.uri)
-        beside = sidecars.get(stem, []) + (sidecars.get(file.uri, []) if stem != file.uri else [])
-        if len(beside) > 1:
-            beside.sort(key=lambda each: SIDECARS.index(split_name(each.uri)[1]))
-        if tables:
-            beside += folder_metadata.nearest(tables, file.uri)
-        version = "|".join(each.version for each in beside)
-        version = f"{file.size_bytes}|{file.version}|{version}"
-        uris = tuple(each.uri for each in beside)
-        entries.append(SourceEntry(file.uri, uris, file.size_bytes, version))
+    for file in media + _detect_media(source, without_extension):
+        sidecars = _find_sidecars(sidecars_by_stem, file.uri)
+        if tables_by_folder:
+            sidecars += folder_metadata.nearest(tables_by_folder, file.uri)
+        sidecar_versions = "|".join(sidecar.version for sidecar in sidecars)
+        version = f"{file.size_bytes}|{file.version}|{sidecar_versions}"
+        sidecar_uris = tuple(sidecar.uri for sidecar in sidecars)
+        entries.append(SourceEntry(file.uri, sidecar_uris, file.size_bytes, version))
     return entries
 
 
-def _media_of(source: Source, unnamed: Sequence[File]) -> list[File]:
-    """Return those files without an extension that contain media."""
-    start = source.modality.signature
-    if start is None:
+def _find_sidecars(sidecars_by_stem: dict[str, list[File]], uri: str) -> list[File]:
+    """Return files such as ``a.txt`` and ``a.jpg.json`` for ``a.jpg``, in order of preference."""
+    stem, _ = split_name(uri)
+    sidecars = list(sidecars_by_stem.get(stem, ()))
+    if stem != uri:
+        sidecars += sidecars_by_stem.get(uri, [])
+    if len(sidecars) > 1:
+        sidecars.sort(key=lambda sidecar: SIDECARS.index(split_name(sidecar.uri)[1]))
+    return sidecars
+
+
+def _detect_media(source: Source, files: Sequence[File]) -> list[File]:
+    """Find the images or videos among files without an extension, by their magic bytes.
+
+    Only the first `_MAX_CHECKED` files are read. If any of them matches, all later ones are kept.
+    """
+    signature = source.modality.signature
+    if signature is None:
         return []
-    checked = unnamed[:_MAX_CHECKED]
+    checked = files[:_MAX_CHECKED]
     paths = [source.storage.path(file.uri) for file in checked]
     heads = source.storage.read_ranges(paths, [0] * len(paths), [_START_BYTES] * len(paths))
     media = [
         file
         for file, head in zip(checked, heads, strict=True)
-        if isinstance(head, bytes) and start.match(head)
+        if isinstance(head, bytes) and signature.match(head)
     ]
-    return media + list(unnamed[_MAX_CHECKED:]) if media else []
+    if not media:
+        return []
+    return media + list(files[_MAX_CHECKED:])
+
+
+def _read_sidecars(storage: Storage, entries: pa.Table) -> dict[str, bytes | BaseException]:
+    """Read the caption and JSON files of all entries in one batch, and return them by path."""
+    all_uris: list[str] = []
+    for sidecars in entries["sidecars"].to_pylist():
+        all_uris += sidecars or ()
+    uris = [uri for uri in dict.fromkeys(all_uris) if split_name(uri)[1] in SIDECARS]
+
+    paths = [storage.path(uri) for uri in uris]
+    ends = [MAX_SIDECAR_BYTES + 1] * len(uris)  # The extra byte reveals a file above the limit.
+    contents = storage.read_ranges(paths, [0] * len(uris), ends)
+    return dict(zip(uris, contents, strict=True))
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield one row of `samples` per image or video."""
-    names = [uri for uris in entries["sidecars"].to_pylist() for uri in uris or ()]
-    paths = [uri for uri in dict.fromkeys(names) if split_name(uri)[1] in SIDECARS]
-    contents = storage.read_ranges(
-        [storage.path(uri) for uri in paths], [0] * len(paths), [MAX_SIDECAR_BYTES + 1] * len(paths)
-    )
-    content_of = dict(zip(paths, contents, strict=True))
+    """Yield one row of `samples` per image or video, with the caption and metadata beside it."""
+    contents = _read_sidecars(storage, entries)
     for entry in entries.to_pylist():
         uri = entry["uri"]
-        notes = [
-            read_sidecar(source, name, content_of[name])
-            if name in content_of
-            else folder_metadata.note_of(source, storage, name, uri)
-            for name in entry["sidecars"] or ()
-        ]
+        notes = []
+        for sidecar in entry["sidecars"] or ():
+            if sidecar in contents:
+                notes.append(read_sidecar(source, sidecar, contents[sidecar]))
+            else:  # It is a table that describes the whole folder.
+                notes.append(folder_metadata.look_up_note(source, storage, sidecar, uri))
+
         values = {"offset": 0, "length": entry["size_bytes"]} | combine(notes)
         if split_name(uri)[1] == "zip":
             values["error"] = zip_problem(source, uri)

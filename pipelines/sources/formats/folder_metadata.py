@@ -1,7 +1,7 @@
-"""Files that describe all images or videos of a folder (`imagefolder` of `datasets`).
+"""Read tables that describe all files of a folder, as in Hugging Face's `imagefolder` layout.
 
-``metadata.jsonl``, ``.csv`` or ``.parquet`` has a row per file, named by ``file_name`` relative to
-the folder of the metadata. An image with several captions may have several rows.
+``metadata.jsonl``, ``.csv`` or ``.parquet`` has a row per file. Its ``file_name`` is relative
+to the table's folder. An image with several captions may have several rows.
 """
 
 import json
@@ -29,10 +29,14 @@ from nextscale.pipelines.sources.media_files import MISSING
 from nextscale.pipelines.sources.source import File, Source
 
 NAMES = ("metadata.csv", "metadata.jsonl", "metadata.parquet")
+_PROBLEM_KEY = ""  # No normalised path is empty, so this key cannot collide with a file.
 
 
 def nearest(tables: Mapping[str, File], uri: str) -> list[File]:
-    """Return the metadata file in the folder of ``uri``, or in the nearest folder above it."""
+    """Return a list with the metadata table nearest above the file ``uri``, or an empty list.
+
+    ``tables`` maps folders to their metadata tables.
+    """
     folder = uri
     while folder:
         folder = folder.rpartition("/")[0]
@@ -41,16 +45,30 @@ def nearest(tables: Mapping[str, File], uri: str) -> list[File]:
     return []
 
 
-def note_of(source: Source, storage: Storage, table: str, uri: str) -> Note:
-    """Return the caption and the metadata of the file ``uri``."""
+def look_up_note(source: Source, storage: Storage, table: str, uri: str) -> Note:
+    """Look up a file's caption and metadata in the metadata table of its folder.
+
+    If the file has several rows, the last one provides the metadata. An image keeps all captions.
+
+    Args:
+        source: The source that contains both files.
+        storage: The source's storage.
+        table: The path of the table, such as ``train/metadata.jsonl``.
+        uri: The path of the image or video.
+    """
     try:
         rows = _read_rows(source, storage, table, source.storage.version(table))
     except MISSING as error:
         return Note(problem=f"{table}: {error}")
-    own = rows.get(_normalize(posixpath.relpath(uri, posixpath.dirname(table) or ".")))
-    if own is None:
-        return Note(problem=rows.get("", [b""])[0].decode() or None)
-    notes = [read_sidecar(source, f"{table} ({uri}).json", row) for row in own]
+
+    file_name = posixpath.relpath(uri, posixpath.dirname(table) or ".")
+    file_rows = rows.get(_normalize(file_name))
+    if file_rows is None:
+        # If the table is damaged, the file's row may be among the unreadable ones.
+        problems = rows.get(_PROBLEM_KEY)
+        return Note(problem=problems[0].decode() if problems else None)
+
+    notes = [read_sidecar(source, f"{table} ({uri}).json", row) for row in file_rows]
     if len(notes) == 1 or not source.modality.is_image:
         return notes[-1]
     several = given_choices(source, ((note.caption, note.metadata) for note in notes))
@@ -61,34 +79,47 @@ def note_of(source: Source, storage: Storage, table: str, uri: str) -> Note:
 def _read_rows(
     source: Source, storage: Storage, table: str, version: str
 ) -> dict[str, list[bytes]]:
-    """Return the rows of each file as JSON, and under "" why some rows have no file."""
+    """Read a metadata table, and return its rows as JSON, grouped by the file that they describe.
+
+    The first problem with the table is stored under `_PROBLEM_KEY`. ``version`` only serves to
+    invalidate the cache.
+    """
     option = source.modality.file_option
-    names = ("file_name", f"{source.media}_file_name", getattr(source, option))
+    path_columns = ("file_name", f"{source.media}_file_name", getattr(source, option))
     rows: dict[str, list[bytes]] = {}
     number = 0
     try:
         with storage.open(table, AHEAD_BYTES) as file:
-            for number, row in enumerate(_iterate(source, file, table)):
-                name = next((row.pop(name) for name in names if name in row), None) if row else None
+            for number, row in enumerate(_iterate_table(source, file, table)):
+                name = _pop_first(row, path_columns) if row else None
                 if isinstance(name, str):
                     encoded = json.dumps(row, default=str).encode()
                     rows.setdefault(_normalize(name), []).append(encoded)
                 else:
                     fix = f"set `{option}` to one of {', '.join(row or ())}"
                     problem = f"has no valid `file_name`: {fix}" if row else "is damaged"
-                    rows.setdefault("", [f"{table}: row {number} {problem}".encode()])
-    except (ValueError, *UNREADABLE) as error:  # earlier rows are valid
+                    rows.setdefault(_PROBLEM_KEY, [f"{table}: row {number} {problem}".encode()])
+    except (ValueError, *UNREADABLE) as error:  # The earlier rows remain valid.
         message = explain(error, "index", f"{table} after row {number}")["message"]
-        rows.setdefault("", [message.encode()])
+        rows.setdefault(_PROBLEM_KEY, [message.encode()])
     return rows
 
 
+def _pop_first(row: dict[str, Any], columns: tuple[str, ...]) -> Any:
+    """Remove the first of the columns that the row has, and return its value, or else None."""
+    for column in columns:
+        if column in row:
+            return row.pop(column)
+    return None
+
+
 def _normalize(path: str) -> str:
-    """Return the path as on Linux. Windows writes backslashes, and macOS accents as letters."""
+    """Normalise a path for comparison. Windows uses backslashes, and macOS decomposes accents."""
     return unicodedata.normalize("NFC", posixpath.normpath(path.replace("\\", "/")))
 
 
-def _iterate(source: Source, file: BinaryIO, table: str) -> Iterator[dict[str, Any] | None]:
+def _iterate_table(source: Source, file: BinaryIO, table: str) -> Iterator[dict[str, Any] | None]:
+    """Yield the rows of a Parquet, CSV or JSON Lines table as dicts. A damaged row is None."""
     if table.endswith(".parquet"):
         parquet = pq.ParquetFile(file)
         yield from iterate_rows(parquet, parquet.schema_arrow.names)
@@ -98,7 +129,9 @@ def _iterate(source: Source, file: BinaryIO, table: str) -> Iterator[dict[str, A
         caption = caption_column(source, header)
         for row in cells:
             values = dict(zip(header, row, strict=False))
-            yield {k: v if k == caption else parse_cell(v) for k, v in values.items()}
+            yield {
+                name: cell if name == caption else parse_cell(cell) for name, cell in values.items()
+            }
     else:
         for line in filter(bytes.strip, file):
             try:

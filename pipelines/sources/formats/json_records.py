@@ -1,7 +1,7 @@
-"""The records of files that can only be read from their start: JSON arrays and compressed lines.
+"""Split JSON arrays and compressed JSON Lines into records, without loading the whole file.
 
-Only the ends of the records are searched, without parsing them. Memory does not depend on the size
-of the file.
+These files can only be read from their start. They are scanned block by block for the boundaries
+between records, which are not parsed here. Memory use does not depend on the file size.
 """
 
 import re
@@ -13,11 +13,14 @@ import numpy as np
 from nextscale.pipelines.sources.compressed import ArchiveError, stored_position
 
 BLOCK_BYTES = 1 << 20
-START_BYTES = 256  # that show whether a file is an array
+START_BYTES = 256  # This many bytes are read to detect whether a file is an array.
 ARRAY = re.compile(rb"(\xef\xbb\xbf)?\s*\[")
 
-_MARKS = np.isin(np.arange(256), list(b'"[]{},'))
-_STEPS = np.isin(np.arange(256), list(b"[{")).astype(np.int8) - np.isin(np.arange(256), list(b"]}"))
+# Lookup tables by byte value: whether the byte structures JSON, and how it changes the nesting.
+_IS_STRUCTURAL = np.isin(np.arange(256), list(b'"[]{},'))
+_DEPTH_CHANGE = np.zeros(256, np.int8)
+_DEPTH_CHANGE[list(b"[{")] = 1
+_DEPTH_CHANGE[list(b"]}")] = -1
 
 
 class BrokenArrayError(ValueError):
@@ -25,52 +28,85 @@ class BrokenArrayError(ValueError):
 
 
 def iterate_records(
-    file: BinaryIO, is_array: bool, start: int, stop: int, max_bytes: int
+    file: BinaryIO, *, is_array: bool, start: int, stop: int, max_bytes: int
 ) -> Iterator[tuple[int, bytes | None]]:
-    """Yield the offset and the bytes of each line or item; None if it exceeds ``max_bytes``.
+    """Yield (offset, bytes) for the lines or array items that belong to one piece of a file.
 
-    Only records that are found while the position in the stored file is after ``start`` and not
-    after ``stop`` are yielded, so that several workers can share a file. ArchiveError and
-    BrokenArrayError are raised on the same condition, after all records before the damage.
+    Several workers can divide a file among themselves. Each scans it from the beginning, but only
+    yields the records that it finds while the stored file's position is in (``start``, ``stop``].
+
+    Args:
+        file: The file, positioned at its beginning. Offsets refer to its decompressed content.
+        is_array: Whether the file is one JSON array, rather than lines.
+        start: The start of the piece, in bytes of the stored (possibly compressed) file.
+        stop: The end of the piece, in the same unit.
+        max_bytes: A longer line is yielded as None. An array counts as damaged if an item is still
+            unfinished after this many bytes.
+
+    Raises:
+        ArchiveError: If the compressed data are damaged within this piece.
+        BrokenArrayError: If the array is damaged within this piece. In both cases, the records
+            before the damage are yielded first.
     """
+    blocks = _split_items(file, max_bytes) if is_array else _split_lines(file, max_bytes)
     try:
-        for records in (_items if is_array else _lines)(file, max_bytes):
-            if (position := stored_position(file)) > stop:
+        for records in blocks:
+            position = stored_position(file)
+            if position > stop:
                 return
             if position > start:
                 yield from records
     except (ArchiveError, BrokenArrayError):
-        if (start or -1) < stored_position(file) <= stop:
+        position = stored_position(file)
+        has_reached_piece = start == 0 or position > start
+        if has_reached_piece and position <= stop:
             raise
 
 
-def _lines(file: BinaryIO, max_bytes: int) -> Iterator[list[tuple[int, bytes | None]]]:
-    """Yield the lines that end in each block."""
-    offset, length, rest = 0, 0, b""  # of the unfinished line; `rest` is its start
+def _split_lines(file: BinaryIO, max_bytes: int) -> Iterator[list[tuple[int, bytes | None]]]:
+    """For each block of a file, yield (offset, bytes) of the lines that end in it.
+
+    A line that exceeds ``max_bytes`` is not buffered, and is yielded as None.
+    """
+    # The unfinished line starts at `offset`, and `buffered` holds its first `length` bytes.
+    offset = 0
+    length = 0
+    buffered = b""
     while block := file.read(BLOCK_BYTES):
-        *ends, last = block.split(b"\n")
+        line_ends = block.split(b"\n")
+        unfinished = line_ends.pop()
+
         lines: list[tuple[int, bytes | None]] = []
-        for end in ends:
-            length += len(end)
-            lines.append((offset, rest + end if length <= max_bytes else None))
-            offset, length, rest = offset + length + 1, 0, b""
-        length += len(last)
-        rest += last if length <= max_bytes else b""
+        for line_end in line_ends:
+            length += len(line_end)
+            line = buffered + line_end if length <= max_bytes else None
+            lines.append((offset, line))
+            offset += length + 1
+            length = 0
+            buffered = b""
+
+        length += len(unfinished)
+        if length <= max_bytes:
+            buffered += unfinished
         yield lines
-    yield [(offset, rest if length <= max_bytes else None)]
+    yield [(offset, buffered if length <= max_bytes else None)]
 
 
-def _items(file: BinaryIO, max_bytes: int) -> Iterator[list[tuple[int, bytes | None]]]:
-    """Yield the items of an array that end in each block."""
+def _split_items(file: BinaryIO, max_bytes: int) -> Iterator[list[tuple[int, bytes | None]]]:
+    """For each block of a JSON array, yield (offset, bytes) of the items that end in it."""
     data = file.read(START_BYTES)
     offset = data.index(b"[") + 1
-    data = data[offset:]  # always starts with an item
+    data = data[offset:]  # From here on, `data` always starts at the beginning of an item.
     while True:
-        data += (block := file.read(BLOCK_BYTES))
-        ends, is_closed = _find_ends(data)
-        starts = [0, *(end + 1 for end in ends)]
-        yield [(offset + first, data[first:end]) for first, end in zip(starts, ends, strict=False)]
-        offset, data = offset + starts[-1], data[starts[-1] :]
+        block = file.read(BLOCK_BYTES)
+        data += block
+        ends, is_closed = _find_item_ends(data)
+        starts = [0] + [end + 1 for end in ends]
+        yield [(offset + start, data[start:end]) for start, end in zip(starts, ends, strict=False)]
+
+        num_consumed = starts[-1]
+        offset += num_consumed
+        data = data[num_consumed:]
         if is_closed and (data + file.read(BLOCK_BYTES)).strip():
             raise BrokenArrayError(f"the array ends at byte {offset:,}, but the file does not")
         if is_closed:
@@ -79,14 +115,26 @@ def _items(file: BinaryIO, max_bytes: int) -> Iterator[list[tuple[int, bytes | N
             raise BrokenArrayError(f"the item at byte {offset:,} is damaged, cut or too long")
 
 
-def _find_ends(data: bytes) -> tuple[list[int], bool]:
-    """Return the positions of the commas between items and of the last bracket, if it is there."""
-    plain = np.frombuffer(data.replace(b"\\\\", b"..").replace(b'\\"', b".."), np.uint8)
-    places = np.flatnonzero(_MARKS[plain])
-    is_outside = np.cumsum(plain[places] == ord('"')) % 2 == 0  # of texts
-    places = places[is_outside]
-    depths = np.cumsum(_STEPS[plain[places]])
-    closing = np.flatnonzero(depths < 0)[:1]
-    is_comma = (depths == 0) & (plain[places] == ord(","))
-    commas = np.flatnonzero(is_comma[: closing[0] if len(closing) else None])
-    return places[np.concatenate([commas, closing])].tolist(), bool(len(closing))
+def _find_item_ends(data: bytes) -> tuple[list[int], bool]:
+    """Find where the top-level items end in a fragment of a JSON array that starts with an item.
+
+    Returns:
+        The position of the comma or closing bracket after each complete item, and whether the
+        array's closing bracket is among them.
+    """
+    # Once escapes are masked, every remaining quote opens or closes a string.
+    masked = np.frombuffer(data.replace(b"\\\\", b"..").replace(b'\\"', b".."), np.uint8)
+    positions = np.flatnonzero(_IS_STRUCTURAL[masked])
+    is_outside_string = np.cumsum(masked[positions] == ord('"')) % 2 == 0
+    positions = positions[is_outside_string]
+
+    depths = np.cumsum(_DEPTH_CHANGE[masked[positions]])
+    is_end = (depths == 0) & (masked[positions] == ord(","))
+
+    outside_array = np.flatnonzero(depths < 0)
+    is_closed = len(outside_array) > 0
+    if is_closed:
+        closing_bracket = outside_array[0]
+        is_end[closing_bracket] = True
+        is_end[closing_bracket + 1 :] = False
+    return positions[is_end].tolist(), is_closed

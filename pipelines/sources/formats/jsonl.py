@@ -1,8 +1,8 @@
-"""JSON Lines and JSON arrays: a text, a chat, a document or a video's span per line or item.
+"""Index JSON Lines and JSON arrays, whose records are texts, chats, web documents or video clips.
 
-Files may have any size. They are listed in pieces, so that many workers index a large file. A line
-belongs to the piece that contains its first byte. Its ``table_row`` is ``<file>#<byte>``, with its
-offset after decompression. Blank lines, a byte order mark and CRLF are ignored.
+Files of any size are listed in pieces, so that many workers can index a large file. A line belongs
+to the piece that contains its first byte. Its ``table_row`` is ``<file>#<byte>``, with the offset
+after decompression. Blank lines, a byte order mark and CRLF line endings are accepted.
 """
 
 import re
@@ -31,53 +31,71 @@ from nextscale.pipelines.sources.keys import table_sample
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing
 from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
-PIECE_BYTES = 8 << 20  # what a worker indexes at a time
-MAX_LINE_BYTES = 8 << 20  # several books; a file with longer lines is damaged
-LARGE_PIECE_BYTES = 32 << 20  # the minimum for arrays and compressed files
+PIECE_BYTES = 8 << 20  # The size of the pieces in which an uncompressed file is indexed.
+MAX_LINE_BYTES = 8 << 20  # This fits several books, so a longer line indicates damage.
+LARGE_PIECE_BYTES = 32 << 20  # The minimum piece size for arrays and compressed files.
 
-_MARK = b"\xef\xbb\xbf"
-_LONG_OBJECT = re.compile(rb"(\xef\xbb\xbf)?\s*\{\s*\n")  # such as the description of a dataset
+_UTF8_BOM = b"\xef\xbb\xbf"
+# Matches the start of a pretty-printed object, such as the description of a dataset.
+_MULTILINE_OBJECT = re.compile(rb"(\xef\xbb\xbf)?\s*\{\s*\n")
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """Return the pieces of all files. Raises ValueError if they are neither lines nor arrays."""
-    tables = find_tables(source, files, "jsonl", "ndjson")
-    for table, start in zip(tables, _read_starts(source, tables[:1]), strict=False):
-        if ARRAY.match(start) or _LONG_OBJECT.match(start):
-            raise _not_lines(table.uri, start)
-    lines = [piece for table in tables for piece in _pieces(table, is_packed(table.uri))]
-    others = find_tables(source, files, "json")  # lines if `Dataset.to_json` has written them
-    starts = _read_starts(source, others)
-    pieces = [
-        piece
-        for table, start in zip(others, starts, strict=True)
-        if not _LONG_OBJECT.match(start)
-        # Next to JSON Lines, a small object describes the dataset.
-        if not lines or ARRAY.match(start) or is_packed(table.uri) or table.size_bytes > PIECE_BYTES
-        for piece in _pieces(table, is_packed(table.uri) or bool(ARRAY.match(start)))
-    ]
-    if others and not lines + pieces:
-        raise _not_lines(others[0].uri, starts[0])
-    return lines + pieces
+    """List the JSON Lines files and JSON arrays of a source, divided into pieces.
+
+    Raises:
+        ValueError: If the first .jsonl file does not consist of lines, or if the source only has
+            .json files that are single objects.
+    """
+    line_files = find_tables(source, files, "jsonl", "ndjson")
+    if line_files:
+        [head] = _read_heads(source, line_files[:1])
+        if ARRAY.match(head) or _MULTILINE_OBJECT.match(head):
+            raise _wrong_layout_error(line_files[0].uri, head)
+
+    pieces: list[SourceEntry] = []
+    for file in line_files:
+        pieces += _split_into_pieces(file, is_sequential=is_packed(file.uri))
+
+    # A .json file may be an array, a single object, or lines as `Dataset.to_json` writes them.
+    json_files = find_tables(source, files, "json")
+    heads = _read_heads(source, json_files)
+    for file, head in zip(json_files, heads, strict=True):
+        if _MULTILINE_OBJECT.match(head):
+            continue
+        is_sequential = is_packed(file.uri) or bool(ARRAY.match(head))
+        if line_files and not is_sequential and file.size_bytes <= PIECE_BYTES:
+            continue  # Next to JSON Lines, a small object only describes the dataset.
+        pieces += _split_into_pieces(file, is_sequential=is_sequential)
+
+    if json_files and not pieces:
+        raise _wrong_layout_error(json_files[0].uri, heads[0])
+    return pieces
 
 
-def _read_starts(source: Source, tables: list[SourceEntry]) -> list[bytes]:
-    paths = [source.storage.path(table.uri) for table in tables]
-    starts = source.storage.read_ranges(paths, [0] * len(paths), [START_BYTES] * len(paths))
-    return [start if isinstance(start, bytes) else b"" for start in starts]
+def _read_heads(source: Source, files: list[SourceEntry]) -> list[bytes]:
+    """Return the first `START_BYTES` of each file, or empty bytes if it is unreadable."""
+    paths = [source.storage.path(file.uri) for file in files]
+    heads = source.storage.read_ranges(paths, [0] * len(paths), [START_BYTES] * len(paths))
+    return [head if isinstance(head, bytes) else b"" for head in heads]
 
 
-def _not_lines(uri: str, start: bytes) -> ValueError:
-    if ARRAY.match(start):
+def _wrong_layout_error(uri: str, head: bytes) -> ValueError:
+    """Return an error with advice for a file whose first bytes show that it is not JSON Lines."""
+    if ARRAY.match(head):
         return ValueError(f"{uri} is a JSON array: rename it to .json")
-    if b'"annotation"' in start:  # the meta file of InternVL
+    if b'"annotation"' in head:  # This is the meta file of InternVL.
         advice = "add a source for each, with `annotation` as `path` and `root` as `image_folder`"
         return ValueError(f"{uri} lists datasets: {advice}")
     command = f"jq -c '.NAME[]' {uri} > rows.jsonl"
     return ValueError(f"{uri} is one JSON object: if NAME is its list of rows, use `{command}`")
 
 
-def _pieces(table: SourceEntry, is_sequential: bool) -> Iterator[SourceEntry]:
+def _split_into_pieces(table: SourceEntry, *, is_sequential: bool) -> Iterator[SourceEntry]:
+    """Divide a file into byte ranges that workers index independently.
+
+    A sequential file can only be read from its start, so it gets fewer and larger pieces.
+    """
     step = piece_bytes(table.size_bytes, LARGE_PIECE_BYTES) if is_sequential else PIECE_BYTES
     is_large = is_sequential and table.size_bytes > LARGE_BYTES
     for start in range(0, max(table.size_bytes, 1), step):
@@ -85,16 +103,17 @@ def _pieces(table: SourceEntry, is_sequential: bool) -> Iterator[SourceEntry]:
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `samples` for all lines or items of these pieces."""
+    """Yield the samples in these pieces of JSON files. Unreadable data become failed rows."""
     for entry in entries.to_pylist():
-        uri, start = entry["uri"], entry["start"]
+        uri = entry["uri"]
+        start = entry["start"]
         try:
-            for offset, line in _records(storage, uri, start, entry["size_bytes"]):
+            for offset, line in _read_piece(storage, uri, start, entry["size_bytes"]):
                 if line is None:
                     message = f"the line is longer than {MAX_LINE_BYTES:,} bytes"
                     problem = failure("index", "too_long", message)
                     yield table_sample(source, uri, offset, offset=offset, error=problem)
-                elif line.removeprefix(_MARK).strip():
+                elif line.removeprefix(_UTF8_BOM).strip():
                     yield from source.modality.index_line(source, uri, offset, line)
         except BrokenArrayError as error:
             problem = failure("index", "bad_json", f"{uri}: {error}: the rest is not read")
@@ -104,19 +123,23 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
             yield sample_row(source, f"{uri}#missing-{start}", uri, offset=start, error=problem)
 
 
-def _records(
+def _read_piece(
     storage: Storage, uri: str, start: int, size_bytes: int
 ) -> Iterator[tuple[int, bytes | None]]:
+    """Yield (offset, bytes) for each line or array item in the piece that begins at ``start``."""
     is_json = table_suffix(uri) == "json" and size_bytes > 0
     if not is_json and not is_packed(uri):
         yield from lines_of(storage, uri, start, size_bytes)
         return
+
     with storage.open(uri, AHEAD_BYTES) as file:
         is_array = is_json and bool(ARRAY.match(file.read(START_BYTES)))
         if is_array or is_packed(uri):
             file.seek(0)
             stop = start + piece_bytes(size_bytes, LARGE_PIECE_BYTES)
-            yield from iterate_records(file, is_array, start, stop, MAX_LINE_BYTES)
+            yield from iterate_records(
+                file, is_array=is_array, start=start, stop=stop, max_bytes=MAX_LINE_BYTES
+            )
         else:
             yield from lines_of(storage, uri, start, size_bytes)
 
@@ -124,47 +147,66 @@ def _records(
 def lines_of(
     storage: Storage, uri: str, start: int, size_bytes: int
 ) -> Iterator[tuple[int, bytes | None]]:
-    """Yield (offset, line) for the lines that begin in the piece at ``start``.
+    """Yield (byte offset, line) for the lines that begin in one piece of an uncompressed file.
 
-    A line longer than `MAX_LINE_BYTES` is None. ``size_bytes`` is the size of the file.
+    A line longer than `MAX_LINE_BYTES` is yielded as None.
+
+    Args:
+        storage: The source's storage.
+        uri: The file's path.
+        start: The offset of the piece, which is `PIECE_BYTES` long.
+        size_bytes: The size of the whole file.
     """
     if not size_bytes:
         return
     stop = min(start + PIECE_BYTES, size_bytes)
-    before = min(start, 1)  # the previous byte shows whether a line begins at ``start``
-    first = start - before
-    data = storage.read(uri, first, stop - first)
-    at = data.find(b"\n") + 1 if before else 0
-    if before and not at:
-        return
-    while at < len(data) and first + at < stop:
-        end = data.find(b"\n", at)
-        if end < 0:
-            data, end = _read_on(storage, uri, first, data, at, size_bytes)
-        offset = first + at
-        yield offset, data[at:end] if end - at <= MAX_LINE_BYTES else None
-        at = end + 1
+    # The byte before the piece shows whether a line begins exactly at `start`.
+    data_offset = max(start - 1, 0)
+    data = storage.read(uri, data_offset, stop - data_offset)
+
+    line_start = 0
+    if start > 0:
+        first_newline = data.find(b"\n")
+        if first_newline < 0:
+            return
+        line_start = first_newline + 1
+
+    while line_start < len(data) and data_offset + line_start < stop:
+        line_end = data.find(b"\n", line_start)
+        if line_end < 0:
+            data, line_end = _read_rest_of_line(
+                storage, uri, data_offset, data, line_start, size_bytes
+            )
+        line = data[line_start:line_end] if line_end - line_start <= MAX_LINE_BYTES else None
+        yield data_offset + line_start, line
+        line_start = line_end + 1
 
 
-def _read_on(
-    storage: Storage, uri: str, first: int, data: bytes, at: int, size_bytes: int
+def _read_rest_of_line(
+    storage: Storage, uri: str, data_offset: int, data: bytes, line_start: int, size_bytes: int
 ) -> tuple[bytes, int]:
-    """Return ``data`` with the rest of its last line, which begins ``at``, and the line's end."""
-    step = 64 << 10
-    while first + len(data) < size_bytes and len(data) - at <= MAX_LINE_BYTES:
-        more = storage.read(uri, first + len(data), min(step, size_bytes - first - len(data)))
-        end = more.find(b"\n")
-        data += more
-        if end >= 0:
-            return data, len(data) - len(more) + end
-        if not more:  # the file was truncated after it was listed
+    """Extend a buffer with growing reads, until its last line ends or exceeds `MAX_LINE_BYTES`.
+
+    The buffer ``data`` starts at ``data_offset`` in the file, and ``line_start`` is an index into
+    it. Returns the extended buffer and the index at which the line ends.
+    """
+    request_bytes = 64 << 10
+    while data_offset + len(data) < size_bytes and len(data) - line_start <= MAX_LINE_BYTES:
+        old_length = len(data)
+        position = data_offset + old_length
+        chunk = storage.read(uri, position, min(request_bytes, size_bytes - position))
+        if not chunk:  # The file was truncated after it was listed.
             break
-        step *= 4
+        data += chunk
+        line_end = data.find(b"\n", old_length)
+        if line_end >= 0:
+            return data, line_end
+        request_bytes *= 4
     return data, len(data)
 
 
 def parse_object(line: bytes) -> dict[str, Any]:
-    """Return the object of a line. Raises TextError."""
+    """Parse a line as a JSON object. Raises TextError if it is anything else, or is not UTF-8."""
     try:
         values = parse_json(line.decode("utf-8-sig"))
     except UnicodeDecodeError as error:
@@ -183,7 +225,15 @@ def read_rows(
     data: list[bytes | None],
     errors: list[dict[str, str] | None],
 ) -> None:
-    """Fill ``data[i]`` with the text of each wanted (i, uri, offset, length), or ``errors[i]``."""
+    """Read JSON records by byte range, and extract the content of each.
+
+    Args:
+        source: The source, whose modality extracts the content.
+        storage: The source's storage.
+        wanted: The records as (output index, uri, byte offset, byte length).
+        data: Receives the content of each record at its output index.
+        errors: Receives the error of each unreadable record at its output index.
+    """
     contents = storage.read_ranges(
         [storage.path(uri) for _, uri, _, _ in wanted],
         [offset for _, _, offset, _ in wanted],

@@ -1,4 +1,4 @@
-"""The caption and the metadata of a sample: values of a table's row, or of the files beside it."""
+"""Extract a sample's caption and metadata from a table row, or from sidecar files beside it."""
 
 import itertools
 import json
@@ -10,52 +10,68 @@ from typing import Any, NamedTuple
 from nextscale.pipelines.sources.formats.caption_lines import split_lines
 from nextscale.pipelines.sources.source import Source, failure
 
-# What datasets on the Hugging Face Hub call the column, in order of preference.
+# The usual names of the caption column on the Hugging Face Hub, in order of preference.
 CAPTION_COLUMNS = ("caption", "text", "txt", "prompt")
-SEVERAL = "captions"  # the field of the metadata with the captions of several lines or rows
-WEIGHTS = "caption_weights"  # the field with a number for each caption of a list
-# In order of preference. Trainers of kohya-ss/sd-scripts read `.caption` by default.
+SEVERAL = "captions"  # The metadata field that collects captions from several lines or rows.
+WEIGHTS = "caption_weights"  # The metadata field with a weight for each caption of a list.
+# Sidecar extensions in order of preference. kohya-ss/sd-scripts reads `.caption` by default.
 SIDECARS = ("json", "txt", "caption", "text")
 MAX_SIDECAR_BYTES = 16 << 20
-MAX_METADATA_BYTES = 64 << 10  # of a sample; masks of segments would need gigabytes per tar
-MAX_DEPTH = 100  # of JSON. Python's own limit depends on the caller, and others parse it later.
+# The limit for one sample. Without it, segmentation masks would need gigabytes per tar.
+MAX_METADATA_BYTES = 64 << 10
+# The maximum nesting of JSON. Python's own limit depends on the call stack, so a value that can be
+# parsed here might otherwise fail later.
+MAX_DEPTH = 100
+UTF16_BOMS = (b"\xff\xfe", b"\xfe\xff")
 
-_YOLO_BOX = re.compile(r"\d+( [\d.]+){4,}")  # a class and coordinates, which are not a caption
-UTF16_MARKS = (b"\xff\xfe", b"\xfe\xff")
-_TOKEN = re.compile(r'"(?:\\.|[^"\\])*+(?:"|\Z)|[][{}]', re.DOTALL)  # brackets, also in texts
-_STEPS = {"[": 1, "{": 1, "]": -1, "}": -1}
+_MAX_WEIGHT = 1e30
+_YOLO_BOX = re.compile(r"\d+( [\d.]+){4,}")  # A class with coordinates is not a caption.
+# Whole strings are matched, so that the brackets inside them are skipped.
+_STRING_OR_BRACKET = re.compile(r'"(?:\\.|[^"\\])*+(?:"|\Z)|[][{}]', re.DOTALL)
+_DEPTH_CHANGE = {"[": 1, "{": 1, "]": -1, "}": -1}
 
 
 class Note(NamedTuple):
-    """What a sidecar file contributes to its sample."""
+    """The parsed content of a sidecar: a caption or metadata file that accompanies a sample."""
 
     caption: str | None = None
-    metadata: str | None = None  # JSON, or "" for a JSON file that only contains the caption
-    problem: str | None = None  # why the file was ignored
-    several: tuple[Any, ...] = ()  # texts, or objects with text and weight; they replace `caption`
+    metadata: str | None = None  # A JSON object, or "" if a JSON file only contains the caption.
+    problem: str | None = None  # The reason why the file could not be used.
+    # Several captions, as strings or as {text, weight}. If present, they replace `caption`.
+    several: tuple[Any, ...] = ()
 
 
 def caption_column(source: Source, names: Collection[str]) -> str | None:
-    """Return the name of the caption among these columns or fields, or None."""
+    """Return which of the column ``names`` holds the caption, or None.
+
+    A name that the recipe sets must match exactly. Otherwise, common names are tried in any case.
+    """
     if source.caption_column != Source.caption_column:
         return source.caption_column if source.caption_column in names else None
-    by_name = {name.lower(): name for name in names}  # LAION has `TEXT`
+    by_name = {name.lower(): name for name in names}  # LAION calls the column `TEXT`.
     return next((by_name[name] for name in CAPTION_COLUMNS if name in by_name), None)
 
 
 def split_caption(
     name: str | None, values: Mapping[str, Any]
 ) -> tuple[str | None, Mapping[str, Any]]:
-    """Return the caption, which is called ``name``, and all other values.
+    """Split a row into its caption, which is in the column ``name``, and the remaining values.
 
-    Of a list, the caption is the first text, or all tags. Raises ValueError if it is not text.
+    If the column holds a list, as in COCO and Flickr30k, its first text is the caption. A list of
+    tags is joined with commas instead. In both cases, the list stays among the remaining values.
+
+    Raises:
+        ValueError: If the caption is not valid text.
     """
     caption = None if name is None else values[name]
-    if isinstance(caption, list):  # as in COCO and Flickr30k; the list remains in the metadata
-        texts = [text for text in map(_text_of, caption) if text.strip()]
-        count = len(texts) if re.search("tag|keyword|label", name or "", re.IGNORECASE) else 1
-        return check_text(", ".join(texts[:count]) or None), values
-    if isinstance(caption, float) and math.isnan(caption):  # pandas writes missing texts as NaN
+    if isinstance(caption, list):
+        texts = [text for text in map(_caption_text, caption) if text.strip()]
+        if not texts:
+            return None, values
+        is_tag_list = re.search("tag|keyword|label", name or "", re.IGNORECASE)
+        return check_text(", ".join(texts) if is_tag_list else texts[0]), values
+
+    if isinstance(caption, float) and math.isnan(caption):  # Missing texts are NaN in pandas.
         caption = None
     if not isinstance(caption, str | None):
         raise ValueError(f"`{name}` is {type(caption).__name__}, expected text")
@@ -65,69 +81,94 @@ def split_caption(
 def given_choices(
     source: Source, rows: Iterable[tuple[str | None, str | None]]
 ) -> list[dict[str, Any]]:
-    """Return text and weight of the different captions of an image, given its rows.
+    """Collect the distinct captions that a source gives for one image, as {text, weight}.
 
-    A row is a caption with its metadata, which may contain the list that the caption is the first
-    of. Rows and items have the weight 1 unless they have a number ``weight``, or the row has a
-    list `WEIGHTS`. 0 leaves them out.
+    A caption's weight comes from its field ``weight`` or from the row's list `WEIGHTS`, and is 1 by
+    default. Captions with weight 0 are dropped, and the weights of equal captions are added.
+
+    Args:
+        source: The image's source.
+        rows: The (caption, metadata as JSON) of each row that has this image. If the metadata has
+            a caption list that starts with the row's caption, the whole list is used.
     """
-    names = {*CAPTION_COLUMNS, SEVERAL, source.caption_column.lower()}
     weights: dict[str, float] = {}
     for caption, metadata in rows:
         values = json.loads(metadata or "{}")
-        lists = (v for k, v in values.items() if k.lower() in names and isinstance(v, list))
-        with_texts = ([item for item in items if _text_of(item).strip()] for items in lists)
-        single = [{"text": caption, "weight": values.get("weight")}]
-        items = next((i for i in with_texts if i and _text_of(i[0]) == caption), single)
-        listed = values.get(WEIGHTS)
-        listed = listed if isinstance(listed, list) and len(listed) == len(items) else None
-        for item, other in zip(items, listed or [None] * len(items), strict=True):
-            weight = item.get("weight") if isinstance(item, dict) else other
-            weight = weight if isinstance(weight, int | float) and 0 <= weight < 1e30 else 1
-            if weight and (text := _text_of(item).replace("\0", "").strip()):
+        items = _find_caption_list(source, caption, values)
+        if items is None:
+            items = [{"text": caption, "weight": values.get("weight")}]
+        listed_weights = values.get(WEIGHTS)
+        if not isinstance(listed_weights, list) or len(listed_weights) != len(items):
+            listed_weights = [None] * len(items)
+
+        for item, listed_weight in zip(items, listed_weights, strict=True):
+            weight = item.get("weight") if isinstance(item, dict) else listed_weight
+            weight = weight if isinstance(weight, int | float) and 0 <= weight < _MAX_WEIGHT else 1
+            text = _caption_text(item).replace("\0", "").strip()
+            if weight and text:
                 weights[text] = weights.get(text, 0) + weight
     return [{"text": text, "weight": weight} for text, weight in weights.items()]
 
 
-def _text_of(item: Any) -> str:
-    """Return the text of an item in a list of captions, or ""."""
+def _find_caption_list(
+    source: Source, caption: str | None, metadata: Mapping[str, Any]
+) -> list[Any] | None:
+    """Return the non-blank items of the metadata's caption list that starts with ``caption``."""
+    caption_fields = {*CAPTION_COLUMNS, SEVERAL, source.caption_column.lower()}
+    for name, value in metadata.items():
+        if name.lower() in caption_fields and isinstance(value, list):
+            items = [item for item in value if _caption_text(item).strip()]
+            if items and _caption_text(items[0]) == caption:
+                return items
+    return None
+
+
+def _caption_text(item: Any) -> str:
+    """Return the text of a caption list's item, which is a string or a dict. Others give ""."""
     if isinstance(item, dict):
         item = next((item[name] for name in CAPTION_COLUMNS if name in item), None)
     return item if isinstance(item, str) else ""
 
 
 def parse_json(text: str) -> Any:
-    """Return a JSON value. Raises ValueError, also if it is nested too deeply."""
+    """Parse JSON. Raises ValueError if it is invalid or nested deeper than `MAX_DEPTH`."""
+    # Counting brackets is cheap, and spares most texts the exact check.
     if text.count("[") + text.count("{") > MAX_DEPTH:
-        steps = (_STEPS.get(match[0], 0) for match in _TOKEN.finditer(text))
-        if max(itertools.accumulate(steps)) > MAX_DEPTH:
+        changes = (_DEPTH_CHANGE.get(match[0], 0) for match in _STRING_OR_BRACKET.finditer(text))
+        if max(itertools.accumulate(changes)) > MAX_DEPTH:
             raise ValueError("it is nested too deeply")
     return json.loads(text)
 
 
 def check_text(text: str | None) -> str | None:
-    """Return the text without NUL characters. Raises ValueError for half an emoji."""
+    """Remove NUL characters from a text. Raises ValueError if it has an unpaired surrogate."""
+    if text is None:
+        return None
     try:
-        (text or "").encode()
+        text.encode()
     except UnicodeEncodeError:
         raise ValueError(f"the text contains half a surrogate pair: {text!a:.100}") from None
-    return text and text.replace("\0", "")
+    return text.replace("\0", "")
 
 
 def to_json(values: Mapping[str, Any]) -> str | None:
-    """Return values as standard JSON, or None without values.
+    """Serialise a sample's metadata as strictly valid JSON, or return None if it is empty.
 
-    NaN and infinity are null, half an emoji is `?`, and ``omitted`` names too large fields. Raises
-    ValueError.
+    NaN and infinity become null, and unpaired surrogates become `?`. If the result exceeds
+    `MAX_METADATA_BYTES`, large fields are dropped, and their names are listed in ``omitted``.
+
+    Raises:
+        ValueError: If the values are nested too deeply.
     """
     try:
         text = _dump(values)
         if len(text) > MAX_METADATA_BYTES:
-            share = MAX_METADATA_BYTES // len(values)
-            omitted = [name for name in values if len(_dump(values[name])) > share]
+            max_field_bytes = MAX_METADATA_BYTES // len(values)
+            omitted = [name for name in values if len(_dump(values[name])) > max_field_bytes]
             kept = {name: values[name] for name in values if name not in omitted}
             text = _dump(kept | {"omitted": sorted(omitted)})
         if "\\ud" in text:
+            # A round trip through UTF-8 replaces unpaired surrogates, and keeps valid pairs.
             text = json.dumps(json.loads(text), ensure_ascii=False)
             text = json.dumps(json.loads(text.encode(errors="replace")))
     except RecursionError:
@@ -136,73 +177,101 @@ def to_json(values: Mapping[str, Any]) -> str | None:
 
 
 def _dump(values: Any) -> str:
+    """Serialise values as JSON with sorted keys, and with null for NaN and infinity."""
     try:
         return json.dumps(values, sort_keys=True, default=str, allow_nan=False)
-    except ValueError:  # DuckDB rejects NaN, and with it the whole query
-        return json.dumps(_finite(values), sort_keys=True, default=str)
+    except ValueError:  # One NaN would make DuckDB reject the whole query.
+        return json.dumps(_replace_non_finite(values), sort_keys=True, default=str)
 
 
-def _finite(value: Any) -> Any:
+def _replace_non_finite(value: Any) -> Any:
+    """Return a nested value in which every NaN and infinity is replaced by None."""
     if isinstance(value, float):
         return value if math.isfinite(value) else None
     if isinstance(value, Mapping):
-        return {key: _finite(item) for key, item in value.items()}
-    return [_finite(item) for item in value] if isinstance(value, list | tuple) else value
+        return {key: _replace_non_finite(item) for key, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_replace_non_finite(item) for item in value]
+    return value
 
 
 def read_sidecar(source: Source, name: str, content: bytes | BaseException) -> Note:
-    """Return what a ``.json``, ``.txt`` or ``.caption`` file contains, or its problem."""
+    """Parse a sample's caption or metadata file. Errors are returned in `Note.problem`.
+
+    Args:
+        source: The sample's source.
+        name: The file name. The extension ``.json`` selects JSON, and all others plain text.
+        content: The file's bytes, or the exception from reading it.
+    """
     try:
         if isinstance(content, BaseException):
             raise ValueError(f"cannot be read ({type(content).__name__})")
         if len(content) > MAX_SIDECAR_BYTES:
             raise ValueError(f"has more than {MAX_SIDECAR_BYTES:,} bytes")
         # Windows writes UTF-16.
-        text = content.decode("utf-16" if content.startswith(UTF16_MARKS) else "utf-8-sig")
-        if not name.lower().endswith(".json"):
-            lines = text.strip().splitlines()
-            if lines and all(map(_YOLO_BOX.fullmatch, lines)):
-                return Note(metadata=to_json({"annotations": lines}))
-            caption = check_text(text.strip()) or None
-            mode = source.caption_lines if source.modality.is_image else "together"
-            return Note(caption, several=split_lines(caption or "", mode))
-        values = parse_json(text) if text.strip() else {}
-        if isinstance(values, list) and values and isinstance(values[0], str):
-            texts = [check_text(_text_of(item).strip()) or None for item in values]
-            is_several = source.modality.is_image and len(texts) > 1
-            return Note(texts[0], several=tuple(filter(None, texts)) if is_several else ())
-        if isinstance(values, str):
-            return Note(check_text(values.strip()) or None)
-        if isinstance(values, list) and values and all(isinstance(v, dict) for v in values):
-            values = {"annotations": values}  # such as boxes
-        if not isinstance(values, dict):
-            raise ValueError(f"contains {type(values).__name__}, expected an object with `caption`")
-        caption, others = split_caption(caption_column(source, values), values)
-        return Note(caption, to_json(others) or "")
+        text = content.decode("utf-16" if content.startswith(UTF16_BOMS) else "utf-8-sig")
+        if name.lower().endswith(".json"):
+            return _parse_json_sidecar(source, text)
+        return _parse_text_sidecar(source, text)
     except ValueError as error:
         return Note(problem=f"{name}: {error}")
 
 
-def combine(notes: Iterable[Note]) -> dict[str, Any]:
-    """Return the columns of a sample from its sidecars, in order of preference.
+def _parse_text_sidecar(source: Source, text: str) -> Note:
+    """Parse a text file as one or several captions. YOLO bounding boxes become metadata instead."""
+    lines = text.strip().splitlines()
+    if lines and all(_YOLO_BOX.fullmatch(line) for line in lines):
+        return Note(metadata=to_json({"annotations": lines}))
+    caption = check_text(text.strip()) or None
+    mode = source.caption_lines if source.modality.is_image else "together"
+    return Note(caption, several=split_lines(caption or "", mode))
 
-    A damaged sidecar only fails the sample if no other one has a caption. Otherwise, the problem is
-    the field ``sidecar_error`` of the metadata.
+
+def _parse_json_sidecar(source: Source, text: str) -> Note:
+    """Parse a JSON file with a caption, a list of captions or annotations, or a metadata object.
+
+    Raises ValueError for any other content.
+    """
+    values = parse_json(text) if text.strip() else {}
+    if isinstance(values, str):
+        return Note(check_text(values.strip()) or None)
+    if isinstance(values, list) and values and isinstance(values[0], str):
+        captions = [check_text(_caption_text(item).strip()) or None for item in values]
+        if source.modality.is_image and len(captions) > 1:
+            return Note(captions[0], several=tuple(caption for caption in captions if caption))
+        return Note(captions[0])
+
+    if isinstance(values, list) and values and all(isinstance(item, dict) for item in values):
+        values = {"annotations": values}  # These may be bounding boxes, for example.
+    if not isinstance(values, dict):
+        raise ValueError(f"contains {type(values).__name__}, expected an object with `caption`")
+    caption, metadata = split_caption(caption_column(source, values), values)
+    return Note(caption, to_json(metadata) or "")
+
+
+def combine(notes: Iterable[Note]) -> dict[str, Any]:
+    """Merge a sample's parsed sidecars into its ``caption`` and ``metadata``. Earlier ones win.
+
+    A damaged sidecar gives the sample an ``error`` only if no other sidecar has a caption.
+    Otherwise, the problem is stored in the metadata field ``sidecar_error``.
     """
     notes = list(notes)
     best = next((note for note in notes if note.several or (note.caption or "").strip()), Note())
-    caption = _text_of(best.several[0]) if best.several else best.caption
+    caption = _caption_text(best.several[0]) if best.several else best.caption
     problem = next((note.problem for note in notes if note.problem), None)
     if problem and not caption:
         return {"error": failure("index", "bad_sidecar", problem)}
-    texts = [note.metadata for note in notes if note.metadata]
-    if best.several:
-        texts.insert(0, to_json({SEVERAL: best.several}) or "")
+
+    json_objects = []
     if problem:
-        texts.insert(0, json.dumps({"sidecar_error": problem}))
-    if len(texts) < 2:
-        return {"caption": caption, "metadata": texts[0] if texts else None}
+        json_objects.append(json.dumps({"sidecar_error": problem}))
+    if best.several:
+        json_objects.append(to_json({SEVERAL: best.several}) or "")
+    json_objects += [note.metadata for note in notes if note.metadata]
+    if len(json_objects) < 2:
+        return {"caption": caption, "metadata": json_objects[0] if json_objects else None}
+
     merged: dict[str, Any] = {}
-    for text in reversed(texts):
-        merged |= json.loads(text)
+    for json_object in reversed(json_objects):
+        merged |= json.loads(json_object)
     return {"caption": caption, "metadata": to_json(merged)}

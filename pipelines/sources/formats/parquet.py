@@ -1,6 +1,7 @@
-"""Parquet and Arrow files: images and their URIs, texts and chats, web documents, tables of videos.
+"""Index and read Parquet and Arrow files with images, texts, chats, web documents or video paths.
 
-An image is a file's bytes, also as base64 or in a struct with ``bytes``, or the URI of a file.
+If a sample's content is in the table, its ``offset`` is the row number. An image cell holds encoded
+bytes, base64, a struct with ``bytes``, or the path or URL of a file.
 """
 
 import binascii
@@ -27,9 +28,7 @@ from nextscale.pipelines.sources.formats.parquet_rows import (
     iterate_rows,
     open_arrow,
 )
-from nextscale.pipelines.sources.formats.parquet_schema import (
-    WrongSchemaError,
-)
+from nextscale.pipelines.sources.formats.parquet_schema import WrongSchemaError
 from nextscale.pipelines.sources.formats.video_rows import failed_row
 from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
@@ -45,23 +44,30 @@ from nextscale.pipelines.sources.source import (
 )
 
 PIECE_BYTES = 32 << 20
-"""Of a table with URLs, which a worker indexes at a time: about 300,000 rows of LAION."""
+"""Tables of URLs are indexed in pieces of this size, which is about 300,000 rows of LAION."""
 
 # The start of a JPEG, PNG, GIF, WebP, BMP, TIFF or AVIF in base64, or a data URI.
 BASE64 = re.compile(
     r"data:[^,]{0,90};base64,|([/_]9j[/_]|iVBOR|R0lGO|UklGR|Qk|SUkqA|TU0AK|AAAA)[\w+/\s-]{90}",
     re.ASCII,
 )
-_URL_SAFE = str.maketrans("-_", "+/")  # TensorFlow writes this variant
+_FROM_URL_SAFE = str.maketrans("-_", "+/")  # TensorFlow writes the URL-safe variant of base64.
+_BASE64_HEAD_BYTES = 200  # This is enough for `BASE64` to match.
 
-_CACHE = re.compile(r"(^|/)cache-\w+\.arrow$")  # copies that `Dataset.map` leaves behind
-_BUFFER_BYTES = 32 << 20  # per request; larger pages are read at once
-_CONTENT_ROWS = 64  # `iterate_contents` holds the media of this many rows in memory.
-_MAX_DAMAGED = 100  # files, before a source is rejected
+_CACHE = re.compile(r"(^|/)cache-\w+\.arrow$")  # `Dataset.map` leaves these copies behind.
+_BUFFER_BYTES = 32 << 20  # The size of one read request. Larger Parquet pages are read at once.
+_CONTENT_ROWS = 64  # `iterate_contents` holds the content of this many rows in memory.
+_MAX_DAMAGED = 100  # A source is rejected if it starts with this many damaged files.
+_MAX_CHECKED_FOLDERS = 100  # With more subfolders, no advice on excluding some is given.
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """Return the Parquet and Arrow files. Raises ValueError for a wrong schema."""
+    """List the Parquet and Arrow files of a source. Large tables of URLs are divided into pieces.
+
+    Raises:
+        ValueError: If a Parquet file is compressed as a whole, if no file is readable, or if the
+            first readable file has the wrong columns.
+    """
     tables = find_tables(source, files, *TABLES["parquet"])
     tables = [table for table in tables if not _CACHE.search(table.uri)]
     for table in tables:
@@ -69,18 +75,21 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
             raise ValueError(f"{table.uri} is compressed and cannot be read by range: unpack it")
     if not tables:
         return []
+
     try:
-        has_uris = source.modality.find_columns(
-            source, *_first_schema(source, sorted(tables))
-        ).has_uris
+        uri, schema = _first_schema(source, sorted(tables))
+        columns = source.modality.find_columns(source, uri, schema)
     except WrongSchemaError as error:
         raise WrongSchemaError(_advise_folders(source, tables) or str(error)) from None
-    return [
-        table._replace(start=start)
-        for table in tables
-        for step in [PIECE_BYTES if has_uris and not _is_arrow(table.uri) else sys.maxsize]
-        for start in range(0, max(table.size_bytes, 1), step)
-    ]
+
+    pieces = []
+    for table in tables:
+        if columns.has_uris and not _is_arrow(table.uri):
+            starts = range(0, max(table.size_bytes, 1), PIECE_BYTES)
+            pieces += [table._replace(start=start) for start in starts]
+        else:
+            pieces.append(table)
+    return pieces
 
 
 def _is_arrow(uri: str) -> bool:
@@ -88,17 +97,24 @@ def _is_arrow(uri: str) -> bool:
 
 
 def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
-    """Return which subfolders to exclude, if only some of them have the right columns."""
-    firsts = {table.uri.partition("/")[0]: table for table in sorted(tables, reverse=True)}
-    wrong = []
-    for name in sorted(firsts) if len(firsts) <= _MAX_DAMAGED else ():
-        try:
-            source.modality.find_columns(source, *_first_schema(source, [firsts[name]]))
-        except ValueError:
-            wrong.append(name)
-    if not 0 < len(wrong) < len(firsts):
+    """Return advice on which subfolders to exclude, if only some have the expected columns."""
+    first_table_by_folder: dict[str, SourceEntry] = {}
+    for table in sorted(tables):
+        first_table_by_folder.setdefault(table.uri.partition("/")[0], table)
+    if len(first_table_by_folder) > _MAX_CHECKED_FOLDERS:
         return None
-    right = min(firsts.keys() - {*wrong})
+
+    wrong = []
+    for folder, table in sorted(first_table_by_folder.items()):
+        try:
+            uri, schema = _first_schema(source, [table])
+            source.modality.find_columns(source, uri, schema)
+        except ValueError:
+            wrong.append(folder)
+    if not wrong or len(wrong) == len(first_table_by_folder):
+        return None
+
+    right = min(first_table_by_folder.keys() - set(wrong))
     return (
         f"{', '.join(wrong)} does not have the columns of {source.media}s, but {right} has them: "
         f"add `exclude: {json.dumps(wrong, ensure_ascii=False)}` to the source"
@@ -106,7 +122,7 @@ def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
 
 
 def _first_schema(source: Source, tables: list[SourceEntry]) -> tuple[str, pa.Schema]:
-    """Return the first file that is not damaged, and its schema. Raises ValueError without one."""
+    """Return the path and schema of the first readable file. Raises ValueError if there is none."""
     problem = None
     for table in tables[:_MAX_DAMAGED]:
         try:
@@ -121,7 +137,7 @@ def _first_schema(source: Source, tables: list[SourceEntry]) -> tuple[str, pa.Sc
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `samples` for all rows of these files."""
+    """Yield the samples in these Parquet or Arrow files. A damaged file becomes a failed row."""
     for entry in entries.to_pylist():
         uri = entry["uri"]
         try:
@@ -129,40 +145,58 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
                 if _is_arrow(uri):
                     yield from _index_arrow(source, uri, file)
                 else:
-                    yield from _index_file(source, entry, pq.ParquetFile(file))
+                    yield from _index_parquet(source, entry, pq.ParquetFile(file))
         except (WrongSchemaError, *UNREADABLE) as error:
             key = f"{uri}#broken{entry['start'] or ''}"
             yield sample_row(source, key, uri, error=explain(error, "index", uri))
 
 
 def _index_arrow(source: Source, uri: str, file: BinaryIO) -> Iterator[dict[str, Any]]:
+    """Yield the samples for all rows of an Arrow file."""
     columns = source.modality.find_columns(source, uri, open_arrow(file).schema)
-    for number, values in enumerate(arrow_rows(file, _indexed(source, columns))):
+    for number, values in enumerate(arrow_rows(file, _columns_to_index(source, columns))):
         yield from index_row(source, columns, uri, number, values)
 
 
-def _indexed(source: Source, columns: Columns) -> list[str]:
-    names_files = columns.has_uris or source.modality.is_streamed
-    return columns.metadata + (columns.media if names_files else [])
+def _columns_to_index(source: Source, columns: Columns) -> list[str]:
+    """Return the columns that indexing reads: metadata and file paths, but no large content."""
+    refers_to_files = columns.has_uris or source.modality.is_streamed
+    return columns.metadata + (columns.media if refers_to_files else [])
 
 
-def _index_file(
+def _index_parquet(
     source: Source, entry: Mapping[str, Any], file: "pq.ParquetFile"
 ) -> Iterator[dict[str, Any]]:
-    uri, size, start = entry["uri"], max(entry["size_bytes"], 1), entry["start"]
+    """Yield the samples of a Parquet file, or of the piece of it that ``entry`` describes."""
+    uri = entry["uri"]
     columns = source.modality.find_columns(source, uri, file.schema_arrow)
-    read = _indexed(source, columns)
-    first, stop = 0, file.metadata.num_rows
-    if columns.has_uris:  # the piece's share of the rows
-        first, stop = (stop * min(byte, size) // size for byte in (start, start + PIECE_BYTES))
-    for number, values in enumerate(iterate_rows(file, read, first, stop), first):
+
+    num_rows = file.metadata.num_rows
+    first_row = 0
+    stop_row = num_rows
+    if columns.has_uris:
+        # A piece covers the same fraction of the rows as of the file's bytes.
+        size = max(entry["size_bytes"], 1)
+        first_row = num_rows * min(entry["start"], size) // size
+        stop_row = num_rows * min(entry["start"] + PIECE_BYTES, size) // size
+
+    rows = iterate_rows(file, _columns_to_index(source, columns), first_row, stop_row)
+    for number, values in enumerate(rows, start=first_row):
         yield from index_row(source, columns, uri, number, values)
 
 
 def index_row(
     source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any] | None
 ) -> Iterator[dict[str, Any]]:
-    """Yield the samples of a row of a table, given None if it is not UTF-8."""
+    """Yield the samples for one table row.
+
+    Args:
+        source: The source, whose modality interprets the row.
+        columns: The table's columns, grouped by purpose.
+        uri: The table's path, relative to the source.
+        number: The 0-based row number.
+        values: The row's cells. None means that they are not UTF-8, and gives a failed row.
+    """
     if values is None:
         yield failed_row(source, uri, number, "bad_utf8", f"row {number} is not UTF-8")
     else:
@@ -170,7 +204,7 @@ def index_row(
 
 
 def identify_rows(source: Source, rows: Sequence[Row]) -> None:
-    """Identify rows of `samples` by the media in their cells, which are read for this."""
+    """Read the content of samples stored in Parquet cells, and derive their keys from it."""
     if source.kind != "parquet" or not source.modality.columns(source):
         return
     with_cells = [row for row in rows if row.get("table_row") and row.get("offset") is not None]
@@ -179,7 +213,7 @@ def identify_rows(source: Source, rows: Sequence[Row]) -> None:
 
 
 def iterate_contents(source: Source, rows: Sequence[Row]) -> Iterator[tuple[Row, Any]]:
-    """Yield rows of `samples` with their `Modality.content`.
+    """Yield each row of `samples` together with the content from its Parquet cells.
 
     Unreadable rows are skipped, because they fail when the first scores are computed.
     """
@@ -201,15 +235,23 @@ def read_rows(
     data: list[Any],
     errors: list[dict[str, str] | None],
 ) -> None:
-    """Fill ``data[i]`` with the media of each wanted (i, uri, row), or ``errors[i]``.
+    """Read the content of Parquet or Arrow rows. If a cell holds a path, that file is read.
 
-    The media of a pair are the values of its columns with images.
+    Args:
+        source: The source, whose modality extracts the content.
+        storage: The source's storage.
+        wanted: The rows as (output index, uri, row number).
+        data: Receives each row's content at its output index. For an editing pair, the content is
+            a dict with its image cells.
+        errors: Receives the error of each unreadable row at its output index.
     """
     _read_cells(source, storage, wanted, data, errors)
+
     with_paths = [(i, uri, data[i]) for i, uri, _ in wanted if isinstance(data[i], str)]
     for i, _, _ in with_paths:
         data[i] = None
     read_files(source, [(i, path, 0, None) for i, _, path in with_paths], data, errors)
+
     for i, uri, _ in with_paths:
         problem = errors[i]
         if problem is not None and problem["type"] != "outside_source":
@@ -224,20 +266,25 @@ def _read_cells(
     data: list[Any],
     errors: Errors,
 ) -> None:
-    """Do the same as `read_rows`, but leave the path of a file that a cell only names."""
+    """Read the content of each (i, uri, row number) into ``data[i]``, or set ``errors[i]``.
+
+    Unlike `read_rows`, this returns a path in a cell as a string, without reading that file.
+    """
     # A row may be wanted several times, because each turn of an edit is a sample.
     by_file: dict[str, list[tuple[int, int]]] = {}
     for i, uri, number in wanted:
         by_file.setdefault(uri, []).append((number, i))
+
     for uri, rows in by_file.items():
         try:
             version = source.storage.version(uri)
-            first = 0
-            for group, count in enumerate(_group_rows(storage, uri, version)):
-                in_group = [(n - first, i) for n, i in rows if first <= n < first + count]
+            start = 0
+            for group, num_rows in enumerate(_row_group_sizes(storage, uri, version)):
+                stop = start + num_rows
+                in_group = [(number - start, i) for number, i in rows if start <= number < stop]
                 if in_group:
                     _read_group(source, storage, (uri, version, group), in_group, data, errors)
-                first += count
+                start = stop
         except UNREADABLE as error:
             for _, i in rows:
                 errors[i] = explain(error, "load", uri)
@@ -251,43 +298,57 @@ def _read_group(
     data: list[Any],
     errors: list[dict[str, str] | None],
 ) -> None:
-    uri, _, number = group
+    """Read rows of one Parquet row group into ``data``, or set their ``errors``.
+
+    ``group`` is (uri, file version, group number). ``wanted`` has pairs of a row number within the
+    group and an output index.
+    """
+    uri, version, number = group
     rows_in_order = sorted(wanted)
     for row, i in rows_in_order:
-        label = f"{uri} row {row} of row group {number}"
+        location = f"{uri} row {row} of row group {number}"
         try:
-            rows, position = _reader(source, storage, *group).find(row)
+            rows, position = _reader(source, storage, uri, version, number).find(row)
         except (WrongSchemaError, *UNREADABLE) as error:
-            # Rows of other groups may be fine, and the result must not depend on the batch.
-            for later, i in rows_in_order:
-                if later >= row:
-                    errors[i] = explain(error, "load", f"{uri} row group {number}")
+            # Only the rest of this group fails, so that results do not depend on the batching.
+            for other_row, other_index in rows_in_order:
+                if other_row >= row:
+                    errors[other_index] = explain(error, "load", f"{uri} row group {number}")
             break
+
         try:
             values = {name: rows[name][position].as_py() for name in rows.column_names}
             data[i] = source.modality.content(source, values)
         except UnicodeDecodeError:
-            errors[i] = failure("load", "bad_utf8", f"{label} is not UTF-8")
+            errors[i] = failure("load", "bad_utf8", f"{location} is not UTF-8")
         except TextError as error:
-            errors[i] = failure("load", error.type, f"{label}: {error}")
+            errors[i] = failure("load", error.type, f"{location}: {error}")
 
 
 def image_of(value: Any) -> bytes | str:
-    """Return the encoded image in a cell, or the path of its file. Raises TextError."""
+    """Extract the encoded image (bytes) or the image's path (str) from a table cell.
+
+    The cell may hold bytes, base64, a path, a struct {bytes, path}, or a list with one of them.
+
+    Raises:
+        TextError: If the cell has no image, several images, or invalid base64.
+    """
     if isinstance(value, list):
         if len(value) > 1:
             raise TextError("several_images", f"the row has {len(value)} images, expected one")
         value = value[0] if value else None
-    if isinstance(value, dict):  # `Dataset.to_parquet` only stores the paths of local files
+    if isinstance(value, dict):  # For local files, `Dataset.to_parquet` stores only the path.
         value = value["bytes"] if value["bytes"] is not None else value.get("path")
-    if isinstance(value, bytes) and BASE64.match(value[:200].decode("latin-1")):
+    if isinstance(value, bytes) and BASE64.match(value[:_BASE64_HEAD_BYTES].decode("latin-1")):
         value = value.decode("latin-1")
+
     if isinstance(value, str):
         if not BASE64.match(value):
             return value
         try:
-            text = (value.partition(",")[2] or value).translate(_URL_SAFE)
-            return binascii.a2b_base64(text + "==")  # often unpadded
+            _, _, data_uri_payload = value.partition(",")
+            text = (data_uri_payload or value).translate(_FROM_URL_SAFE)
+            return binascii.a2b_base64(text + "==")  # The padding is often missing.
         except binascii.Error as error:
             raise TextError("bad_base64", f"the image is not base64: {error}") from None
     if value is None:
@@ -296,7 +357,11 @@ def image_of(value: Any) -> bytes | str:
 
 
 @lru_cache(maxsize=4)
-def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
+def _row_group_sizes(storage: Storage, uri: str, version: str) -> list[int]:
+    """Return the number of rows in each row group. An Arrow file counts as one unbounded group.
+
+    ``version`` invalidates the cache when the file changes.
+    """
     if _is_arrow(uri):
         return [sys.maxsize]
     with storage.open(uri) as file:
@@ -306,10 +371,16 @@ def _group_rows(storage: Storage, uri: str, version: str) -> list[int]:
 
 @lru_cache(maxsize=1)
 def _reader(source: Source, storage: Storage, uri: str, version: str, group: int) -> GroupReader:
+    """Open a reader for the content columns of a row group.
+
+    It is cached, so that the next batch continues where the last one stopped. ``version``
+    invalidates the cache when the file changes.
+    """
     if _is_arrow(uri):
         stream = storage.open(uri, _BUFFER_BYTES)
         columns = source.modality.find_columns(source, uri, open_arrow(stream).schema).media
         return GroupReader(partial(arrow_batches, stream, columns))
+
     # By default, pyarrow reads all columns of a row group completely, and ignores `buffer_size`.
     file = pq.ParquetFile(storage.open(uri), buffer_size=_BUFFER_BYTES, pre_buffer=False)
     columns = source.modality.find_columns(source, uri, file.schema_arrow).media
@@ -319,10 +390,19 @@ def _reader(source: Source, storage: Storage, uri: str, version: str, group: int
 def explain(
     error: Exception, stage: str, place: str, type_: str = "broken_parquet"
 ) -> dict[str, str]:
-    """Return the error of an unreadable file. Raises errors of the storage again."""
+    """Convert an exception from reading a table to a row error. Storage outages are raised again.
+
+    Args:
+        error: The exception.
+        stage: The step that has failed, such as "index" or "load".
+        place: The file, and optionally the position in it, for the message.
+        type_: The error type to report for a damaged file.
+    """
     # Arrow also raises OSError for damaged files, but without an errno.
-    is_in_store = isinstance(error, ConnectionError) or getattr(error, "errno", None) is not None
-    if isinstance(error, MISSING) or is_in_store:
+    is_storage_error = (
+        isinstance(error, ConnectionError) or getattr(error, "errno", None) is not None
+    )
+    if isinstance(error, MISSING) or is_storage_error:
         return explain_missing(place, error, stage)
     if isinstance(error, WrongSchemaError):
         return failure(stage, "wrong_schema", str(error))

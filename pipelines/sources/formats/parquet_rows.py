@@ -1,4 +1,4 @@
-"""Rows of Parquet and Arrow files, read in chunks of limited size.
+"""Read the rows of Parquet and Arrow files in chunks of limited size.
 
 pandas and pyarrow write up to a million rows into a row group, which can exceed the memory. pyarrow
 cannot read a group with more than 2 GiB of nested bytes at once (apache/arrow#32723).
@@ -16,36 +16,54 @@ UNREADABLE = (pa.ArrowInvalid, pa.ArrowNotImplementedError, UnicodeDecodeError, 
 
 _CHUNK_BYTES = 64 << 20
 _NO_ROWS = pa.record_batch([], names=[])
-_CHUNK_ROWS = 4_096  # equal values are stored once, and may be larger than they seem
+# Parquet stores equal values only once, so rows can need far more memory than their stored size.
+_CHUNK_ROWS = 4_096
 
 
 def iterate_rows(
     file: "pq.ParquetFile", columns: list[str], first: int = 0, stop: int = sys.maxsize
 ) -> Iterator[dict[str, Any] | None]:
-    """Yield the values of the rows from ``first`` to ``stop``, or None if a text is not UTF-8."""
-    number = 0
+    """Yield a range of Parquet rows as dicts. A row with invalid UTF-8 is yielded as None.
+
+    Args:
+        file: The open file.
+        columns: The columns to read.
+        first: The 0-based number of the first row.
+        stop: The number of the first row that is no longer read.
+    """
+    position = 0
     for group in range(file.num_row_groups):
-        if number + (num_rows := file.metadata.row_group(group).num_rows) <= first:
-            number += num_rows
+        num_rows = file.metadata.row_group(group).num_rows
+        if position + num_rows <= first:
+            position += num_rows
             continue
         for batch in iterate_batches(file, group, columns):
-            if number >= stop:
+            if position >= stop:
                 return
-            yield from _to_rows(batch[max(first - number, 0) : stop - number])
-            number += len(batch)
+            num_skipped = max(first - position, 0)
+            yield from _to_rows(batch[num_skipped : stop - position])
+            position += len(batch)
 
 
 def _to_rows(batch: pa.RecordBatch) -> list[dict[str, Any] | None]:
+    """Convert a batch to dicts, and retry row by row if a value cannot be converted.
+
+    A row with invalid UTF-8 becomes None. Any other unconvertible cell becomes None in its row.
+    """
     try:
         rows: list[dict[str, Any] | None] = batch.to_pylist()
         return rows
     except (ValueError, OverflowError) as error:
         if len(batch) > 1:
-            return [row for i in range(len(batch)) for row in _to_rows(batch.slice(i, 1))]
+            rows = []
+            for i in range(len(batch)):
+                rows += _to_rows(batch.slice(i, 1))
+            return rows
         if isinstance(error, UnicodeDecodeError):
             return [None]
+
         row: dict[str, Any] = dict.fromkeys(batch.schema.names)
-        for name in row:  # Python cannot represent some times, such as the year 10000
+        for name in row:  # Python cannot represent some times, such as the year 10000.
             with suppress(ValueError, OverflowError):
                 row[name] = batch[name][0].as_py()
         return [row]
@@ -53,33 +71,39 @@ def _to_rows(batch: pa.RecordBatch) -> list[dict[str, Any] | None]:
 
 def open_arrow(file: BinaryIO) -> pa.RecordBatchReader:
     """Open an Arrow file: a stream, as Hugging Face's `datasets` writes it, or a Feather file."""
-    is_feather, _ = file.read(6) == b"ARROW1", file.seek(0)
+    is_feather = file.read(6) == b"ARROW1"
+    file.seek(0)
     if not is_feather:
         return pa.ipc.open_stream(file)
     reader = pa.ipc.open_file(file)
-    batches = map(reader.get_batch, range(reader.num_record_batches))
+    batches = (reader.get_batch(i) for i in range(reader.num_record_batches))
     return pa.RecordBatchReader.from_batches(reader.schema, batches)
 
 
 def arrow_batches(file: BinaryIO, columns: list[str]) -> Iterator[pa.RecordBatch]:
-    """Yield the batches of an Arrow file from its start."""
+    """Yield the given columns of an Arrow file in batches, starting from its beginning."""
     file.seek(0)
+    # A nested field such as `video.path` cannot be selected, so its whole column is used.
     names = list(dict.fromkeys(column.removesuffix(".path") for column in columns))
     for batch in open_arrow(file):
-        batch.validate(full=True)  # unlike Parquet, the format is not checked while it is read
+        batch.validate(full=True)  # Unlike Parquet, Arrow data are not checked on reading.
         yield batch.select(names)
 
 
 def arrow_rows(file: BinaryIO, columns: list[str]) -> Iterator[dict[str, Any] | None]:
-    """Yield the values of all rows of an Arrow file."""
-    return (row for batch in arrow_batches(file, columns) for row in _to_rows(batch))
+    """Yield all rows of an Arrow file as dicts. A row with invalid UTF-8 is yielded as None."""
+    for batch in arrow_batches(file, columns):
+        yield from _to_rows(batch)
 
 
 class GroupReader:
-    """Reads a row group or an Arrow file in order. Only the last chunk remains in memory."""
+    """Gives access by row number to a row group or Arrow file, with only one chunk in memory.
 
-    chunk: pa.RecordBatch  # the rows from `first`
-    first: int
+    Rows should be requested in ascending order, because going back restarts ``read_chunks``.
+    """
+
+    chunk: pa.RecordBatch  # The rows that are currently in memory.
+    first: int  # The row number at which `chunk` starts.
 
     def __init__(self, read_chunks: Callable[[], Iterator[pa.RecordBatch]]) -> None:
         self.read_chunks = read_chunks
@@ -94,7 +118,7 @@ class GroupReader:
             self._restart()
         while row >= self.first + len(self.chunk):
             self.first += len(self.chunk)
-            self.chunk = _NO_ROWS  # only one chunk is in memory
+            self.chunk = _NO_ROWS  # Free the old chunk before the next one is read.
             try:
                 self.chunk = next(self.chunks)
             except UNREADABLE:
@@ -103,6 +127,7 @@ class GroupReader:
         return self.chunk, row - self.first
 
     def _restart(self) -> None:
+        """Start reading again from the first row."""
         self.first = 0
         self.chunk = _NO_ROWS
         self.chunks = self.read_chunks()
@@ -111,9 +136,14 @@ class GroupReader:
 def iterate_batches(
     file: "pq.ParquetFile", group: int, columns: list[str]
 ) -> Iterator[pa.RecordBatch]:
-    """Yield the rows of a row group in chunks."""
+    """Yield the given columns of a Parquet row group, in batches of up to about `_CHUNK_BYTES`."""
     metadata = file.metadata.row_group(group)
-    chunks = (metadata.column(i) for i in range(metadata.num_columns))
-    sizes = [c.total_uncompressed_size for c in chunks if c.path_in_schema.split(".")[0] in columns]
-    rows = metadata.num_rows * _CHUNK_BYTES // max(sum(sizes), 1)
-    yield from file.iter_batches(max(1, min(rows, _CHUNK_ROWS)), [group], columns)
+    total_bytes = 0
+    for i in range(metadata.num_columns):
+        column = metadata.column(i)
+        if column.path_in_schema.split(".")[0] in columns:
+            total_bytes += column.total_uncompressed_size
+
+    rows_that_fit = metadata.num_rows * _CHUNK_BYTES // max(total_bytes, 1)
+    batch_size = max(1, min(rows_that_fit, _CHUNK_ROWS))
+    yield from file.iter_batches(batch_size, row_groups=[group], columns=columns)

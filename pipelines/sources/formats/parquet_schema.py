@@ -1,4 +1,4 @@
-"""What the columns of a Parquet file contain, by their types."""
+"""Classify the columns of an input table by their Arrow types."""
 
 from collections.abc import Collection, Sequence
 
@@ -13,30 +13,37 @@ class WrongSchemaError(ValueError):
 
 
 def metadata_columns(schema: pa.Schema, content: Collection[str]) -> list[str]:
-    """Return the columns that are neither ``content``, nor files, nor vectors."""
+    """Return the columns to keep as metadata: all except ``content``, files and embeddings."""
     others = (field for field in schema if field.name not in content)
-    return [f.name for f in others if _is_metadata(f.type) or f.name == WEIGHTS]
+    return [field.name for field in others if _is_metadata(field.type) or field.name == WEIGHTS]
 
 
 def require_columns(
     source: Source, uri: str, schema: pa.Schema, *options: str, if_renamed: Sequence[str] = ()
 ) -> None:
-    """Raise WrongSchemaError if a column that one of the source's ``options`` names is missing.
+    """Raise WrongSchemaError if a table lacks a column that the source's settings name.
 
-    The columns of ``if_renamed`` are optional, unless the recipe changes their names.
+    Args:
+        source: The source with the settings.
+        uri: The table's path, for the message.
+        schema: The table's schema.
+        options: Fields of `Source`, such as "image_column", whose columns are required.
+        if_renamed: Fields whose columns are only required if the recipe changes their default.
     """
     names = schema.names
     renamed = [name for name in if_renamed if getattr(source, name) != getattr(Source, name)]
     for option in (*options, *renamed):
-        if (name := getattr(source, option)) not in names:
-            others = ", ".join(name[:40] for name in names[:40])  # of a CSV file, any text
+        name = getattr(source, option)
+        if name not in names:
+            # The list is shortened, because the first line of a CSV file may be any text.
+            others = ", ".join(other[:40] for other in names[:40])
             raise WrongSchemaError(
                 f"{uri} has no column `{name}`: set `{option}` to one of {others}"
             )
 
 
 def is_text(type_: pa.DataType) -> bool:
-    """Return whether a column contains texts, or JSON as `datasets` writes it for mixed types."""
+    """Return whether a type holds strings. This includes JSON, which `datasets` may write."""
     type_ = plain_type(type_)
     return (
         pa.types.is_string(type_)
@@ -46,6 +53,7 @@ def is_text(type_: pa.DataType) -> bool:
 
 
 def is_bytes(type_: pa.DataType) -> bool:
+    """Return whether a type is one of Arrow's binary types."""
     type_ = plain_type(type_)
     return (
         pa.types.is_binary(type_)
@@ -56,7 +64,7 @@ def is_bytes(type_: pa.DataType) -> bool:
 
 
 def plain_type(type_: pa.DataType) -> pa.DataType:
-    """Return the type of the values of dictionaries and extension types."""
+    """Unwrap dictionary encoding and extension types, and return the underlying value type."""
     if isinstance(type_, pa.BaseExtensionType):
         return plain_type(type_.storage_type)
     return plain_type(type_.value_type) if pa.types.is_dictionary(type_) else type_
@@ -76,33 +84,40 @@ def item_type(type_: pa.DataType) -> pa.DataType | None:
 
 
 def is_file(type_: pa.DataType) -> bool:
-    """Return whether this is an image of `datasets`: a struct with `bytes`, and often `path`."""
+    """Return whether a type is a struct with `bytes`, as Hugging Face's `datasets` stores files."""
     return pa.types.is_struct(type_) and type_.get_field_index("bytes") >= 0
 
 
 def is_messages(type_: pa.DataType) -> bool:
+    """Return whether a type is a list of chat messages in one of the known layouts."""
     message = item_type(type_)
-    if message is None or not pa.types.is_struct(message):  # `datasets` writes tool calls as JSON
-        return message is not None and isinstance(plain_type(type_).value_type, pa.JsonType)
+    if message is None:
+        return False
+    if not pa.types.is_struct(message):  # `datasets` writes messages with tool calls as JSON.
+        return isinstance(plain_type(type_).value_type, pa.JsonType)
+
     names = {field.name for field in message if is_text(field.type) or item_type(field.type)}
     layouts = ("role", "content"), ("from", "value"), ("user", "assistant"), ("human", "assistant")
     return any(names.issuperset(layout) for layout in layouts)
 
 
 def is_caption(type_: pa.DataType) -> bool:
+    """Return whether a type can hold captions: a string, or a list of strings or {text, weight}."""
     item = item_type(type_)
     if item is not None and pa.types.is_struct(item):
-        return {"text", "weight"} <= {*item.names}
+        return "text" in item.names and "weight" in item.names
     return is_text(type_ if item is None else item)
 
 
 def _is_metadata(type_: pa.DataType) -> bool:
-    """Return whether a column is kept: not files, and not vectors such as embeddings."""
+    """Return whether a column is kept as metadata, which excludes binary data and float vectors."""
     item = item_type(type_)
-    return not (has_bytes(type_) or (item is not None and pa.types.is_floating(item)))
+    is_vector = item is not None and pa.types.is_floating(item)
+    return not has_bytes(type_) and not is_vector
 
 
 def has_bytes(type_: pa.DataType) -> bool:
+    """Return whether a type is binary, or contains a binary field at any depth."""
     type_ = plain_type(type_)
     if is_bytes(type_):
         return True

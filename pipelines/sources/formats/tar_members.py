@@ -1,7 +1,7 @@
-"""Members of tars, also of damaged ones, with the position of their data.
+"""List the members of a tar with the byte positions of their data, even if the tar is damaged.
 
-`tarfile` reads the headers. It does not report archives after the first one in a file, and
-allocates any amount of memory that a header requests.
+`tarfile` parses the headers, but it ignores concatenated archives after the first one, and
+allocates any amount of memory that a header requests. This module works around both problems.
 """
 
 import copy
@@ -18,26 +18,31 @@ from nextscale.pipelines.sources.compressed import Unpacked
 from nextscale.pipelines.sources.media_files import MAX_FILE_BYTES, MISSING, explain_missing
 from nextscale.pipelines.sources.source import failure
 
-HEADER_BYTES = 8 << 10  # the end of a sample and the start of the next one, with their sidecars
-SKIPPED_BYTES = 512 << 10
-BLOCK_BYTES = 16 << 20
-MAX_DAMAGES = 100  # in a file, before the rest is skipped
+# A small read, which covers the end of a sample and the start of the next, with their sidecars.
+HEADER_BYTES = 8 << 10
+SKIPPED_BYTES = 512 << 10  # Reading this much takes about as long as starting a new request.
+BLOCK_BYTES = 16 << 20  # A large read, for tars with small members.
+MAX_DAMAGES = 100  # After this many damaged positions, the rest of the file is skipped.
+_MAX_REPORTED_DAMAGES = 3
+_MAGIC_OFFSET = 257  # The position of the string "ustar" within a tar header.
 
-# `tarfile` raises them for damaged headers.
+# `tarfile` raises these errors for damaged headers.
 DAMAGED = (tarfile.TarError, EOFError, ValueError, IndexError, OverflowError, RecursionError)
 
 
 class HeaderFile:
-    """A tar in an object store, of which only the headers are read if its members are large.
+    """A read buffer for scanning the headers of a tar in an object store.
 
-    A request takes as long as reading `SKIPPED_BYTES`, so small members are read, too.
+    Large members are skipped, with one small request per header. Skipping a member smaller than
+    `SKIPPED_BYTES` would not save time, so such tars are read in large blocks.
     """
 
     def __init__(self, file: BinaryIO) -> None:
         self.file = file
         self.size = file.seek(0, os.SEEK_END)
-        self.position = self.start = 0
-        self.block = b""  # the bytes from `start`
+        self.position = 0
+        self.block = b""  # The buffered bytes.
+        self.start = 0  # The file offset of `block`.
 
     def tell(self) -> int:
         return self.position
@@ -47,28 +52,35 @@ class HeaderFile:
         return self.position
 
     def read(self, size: int) -> bytes:
-        first, end = self.position, self.start + len(self.block)
-        if not self.start <= first <= first + size <= end:
-            is_near = self.block and 0 <= first - end < SKIPPED_BYTES
-            self.start = self.file.seek(first)
+        """Read through the buffer. Refills are large after a short seek, and small otherwise."""
+        block_end = self.start + len(self.block)
+        is_buffered = self.start <= self.position <= self.position + size <= block_end
+        if not is_buffered:
+            is_near = bool(self.block) and 0 <= self.position - block_end < SKIPPED_BYTES
+            self.start = self.file.seek(self.position)
             self.block = self.file.read(max(size, BLOCK_BYTES if is_near else HEADER_BYTES))
-        offset = first - self.start
+
+        offset = self.position - self.start
         data = self.block[offset : offset + size]
         self.position += len(data)
         return data
 
 
 def header_file(storage: Storage, file: BinaryIO) -> BinaryIO:
-    """Return a file for `iterate_members` that reads little from an object store."""
+    """Wrap a remote tar so that scanning its headers skips the data of large members.
+
+    Local and compressed files are returned unchanged.
+    """
     is_direct = storage.is_local or isinstance(file, Unpacked)
     return file if is_direct else cast(BinaryIO, HeaderFile(file))
 
 
 class _LimitedReader:
-    """A file of which only `MAX_FILE_BYTES` can be read at once, and nothing past its end."""
+    """A file wrapper that rejects the huge reads and invalid seeks that damaged headers cause."""
 
     def __init__(self, file: BinaryIO) -> None:
-        self.file, self.tell = file, file.tell
+        self.file = file
+        self.tell = file.tell
         self.size = file.seek(0, os.SEEK_END)
 
     def seek(self, position: int) -> int:
@@ -83,55 +95,75 @@ class _LimitedReader:
 
 
 def iterate_members(file: BinaryIO) -> Iterator[tuple[int, tarfile.TarFile, tarfile.TarInfo]]:
-    """Yield the start of the archive, the archive and its member for all files in a tar.
+    """Yield (offset of the archive, open archive, member) for each file and link in a tar.
 
-    Concatenated tars contain several archives. A link has the position of the file that it refers
-    to, or remains a link if the archive does not contain this file. After a damaged header, the
-    next valid one is searched. Raises ReadError with the damaged positions after the last member.
+    Concatenated tars contain several archives. Links come after the files of their archive, and
+    are resolved to their targets if possible. After a damaged header, reading resumes at the next
+    valid one.
+
+    Raises:
+        tarfile.ReadError: After the last member, if the tar was damaged. It lists the positions.
     """
     size = file.seek(0, os.SEEK_END)
-    start = position = 0
+    position = 0
+    next_archive_start = 0
     files: dict[str, tarfile.TarInfo] = {}
     damages = [] if size else ["the file is empty"]
     while position < size and len(damages) < MAX_DAMAGES:
-        archive, links = start, []
+        archive_start = next_archive_start
+        links = []
         try:
-            tar = _open(file, position)
+            tar = _open_archive(file, position)
             for member in tar:
                 if member.size < 0 or member.offset < position:
                     raise tarfile.ReadError(f"{member.name} has an impossible size")
+                # `tar.offset` is the next header's position, unless the member's size is wrong.
                 is_inside = member.offset_data <= tar.offset <= size
                 position = tar.offset if is_inside else member.offset_data
                 if member.isfile():
                     files[posixpath.normpath(member.name)] = member
-                    yield archive, tar, member
+                    yield archive_start, tar, member
                 elif member.issym() or member.islnk():
                     links.append(member)
-            start = position = _find_next_archive(file, tar.offset)
+            position = _find_next_archive(file, tar.offset)
+            next_archive_start = position
         except DAMAGED as error:
             damages.append(f"damaged at byte {position:,} ({error})")
             position = _find_header(file, position + 1, size)
+
         for link in links:
-            folder = posixpath.dirname(link.name) if link.issym() else ""
-            target = files.get(posixpath.normpath(posixpath.join(folder, link.linkname)))
-            resolved = copy.copy(target or link)
-            resolved.name = link.name
-            yield archive, tar, resolved
-        files = files if start == archive else {}
+            yield archive_start, tar, _resolve_link(link, files)
+        if next_archive_start != archive_start:
+            files = {}  # Links cannot refer to another archive.
+
     if damages:
-        raise tarfile.ReadError(", ".join(damages[:3]) + ", …" * (len(damages) > 3))
+        message = ", ".join(damages[:_MAX_REPORTED_DAMAGES])
+        if len(damages) > _MAX_REPORTED_DAMAGES:
+            message += ", …"
+        raise tarfile.ReadError(message)
 
 
-def _open(file: BinaryIO, start: int) -> tarfile.TarFile:
+def _resolve_link(link: tarfile.TarInfo, files: dict[str, tarfile.TarInfo]) -> tarfile.TarInfo:
+    """Return a link's target under the link's name. It remains a link if ``files`` lacks it."""
+    # A symbolic link is relative to its own folder, and a hard link to the archive's root.
+    folder = posixpath.dirname(link.name) if link.issym() else ""
+    target = files.get(posixpath.normpath(posixpath.join(folder, link.linkname)))
+    resolved = copy.copy(target or link)
+    resolved.name = link.name
+    return resolved
+
+
+def _open_archive(file: BinaryIO, start: int) -> tarfile.TarFile:
+    """Open an uncompressed tar at the header at byte ``start``, with limits on its reads."""
     reader: Any = _LimitedReader(file)
     reader.seek(start)
     return tarfile.open(fileobj=reader, mode="r:", errors="backslashreplace")
 
 
 def _find_next_archive(file: BinaryIO, end: int) -> int:
-    """Return the position of the archive after the one that ends at ``end``, or the file's size.
+    """Skip the zero blocks at ``end``, and return the next archive's offset or the file size.
 
-    Raises ReadError if there is no end mark, because `tarfile` stops at damage without an error.
+    Raises ReadError if there is no zero block, because `tarfile` silently stops at damage.
     """
     file.seek(end)
     block = file.read(tarfile.BLOCKSIZE)
@@ -145,29 +177,43 @@ def _find_next_archive(file: BinaryIO, end: int) -> int:
     return end
 
 
-def _find_header(file: BinaryIO, first: int, size: int) -> int:
-    """Return the position of the next valid header, or ``size`` if no image can be that long."""
+def _find_header(file: BinaryIO, position: int, size: int) -> int:
+    """Search a damaged tar from ``position`` for the next valid header, and return its offset.
+
+    Returns the file ``size`` if there is none within `MAX_FILE_BYTES`, the largest allowed image.
+    """
+    overlap = tarfile.BLOCKSIZE - 1  # A header may span two reads.
+    stop = min(position + MAX_FILE_BYTES, size)
     block = b""
-    stop = min(first + MAX_FILE_BYTES, size)
-    while first + len(block) < stop:
-        file.seek(first + len(block))
+    while position + len(block) < stop:
+        file.seek(position + len(block))
         block += file.read(SKIPPED_BYTES)
         for magic in re.finditer(b"ustar", block):
-            start = max(magic.start() - 257, 0)
-            with suppress(tarfile.HeaderError):  # such as a wrong checksum
-                tarfile.TarInfo.frombuf(block[start : start + 512], "utf-8", "replace")
-                return first + start
-        first += max(len(block) - 511, 0)
-        block = block[-511:]
+            start = max(magic.start() - _MAGIC_OFFSET, 0)
+            header = block[start : start + tarfile.BLOCKSIZE]
+            with suppress(tarfile.HeaderError):  # A chance match fails the header's checksum.
+                tarfile.TarInfo.frombuf(header, "utf-8", "replace")
+                return position + start
+        position += max(len(block) - overlap, 0)
+        block = block[-overlap:]
     return size
 
 
 def read_sparse(
     storage: Storage, uri: str, header: int
 ) -> tuple[bytes | None, dict[str, str] | None]:
-    """Return the content of the member with this header, with its holes, or an error."""
+    """Read a sparse tar member, whose content is not one contiguous byte range.
+
+    Args:
+        storage: The source's storage.
+        uri: The tar's path.
+        header: The byte offset of the member's header.
+
+    Returns:
+        Either (content, None), with zeros in the holes, or (None, row error).
+    """
     try:
-        with storage.open(uri) as file, _open(file, header) as tar:
+        with storage.open(uri) as file, _open_archive(file, header) as tar:
             member = tar.next()
             reader = None if member is None else tar.extractfile(member)
             return (reader.read() if reader else b""), None

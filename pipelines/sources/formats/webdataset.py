@@ -1,10 +1,11 @@
-"""WebDataset tars (the layout that img2dataset writes): members with one basename are one sample.
+"""Index WebDataset tars, as img2dataset writes them. Members with one basename form a sample.
 
-Only headers are read. A row has the tar and the byte offset of its image or video. A damaged tar
-gives all samples with valid headers, and one failed row with the damaged positions.
+Only headers, captions and metadata are read. Each row stores the tar and the byte range of its
+image or video. A damaged tar gives all samples with valid headers, and one failed row that lists
+the damaged positions.
 
-A sample may have several images with names, such as ``0001.input.jpg`` and ``0001.output.jpg``. The
-recipe's ``image_column`` selects one of them.
+The member ``0001.input.jpg`` has the *key* ``0001`` and the *field* ``input``. If a sample has
+images in several fields, the source's ``image_column`` selects one of them.
 """
 
 import os
@@ -39,20 +40,21 @@ class _Field:
     """The members of a sample that have the same name before their extension."""
 
     media: list[tarfile.TarInfo] = field(default_factory=list)
-    notes: dict[str, Note] = field(default_factory=dict)  # by path: `tar --update` appends files
+    # Parsed sidecars by path. A newer member, which `tar --update` appends, replaces the older one.
+    notes: dict[str, Note] = field(default_factory=dict)
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """Return the tars. Raises ValueError for compressed tars of videos."""
+    """List the source's tars. Raises ValueError for compressed tars of videos."""
     tars = find_tables(source, files, "tar")
-    for tar in tars if source.modality.is_streamed else ():
-        if compression_of(tar.uri):
+    for tar in tars:
+        if source.modality.is_streamed and compression_of(tar.uri):
             raise ValueError(f"{tar.uri} is compressed, and decoders must seek: unpack it to .tar")
     return tars
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `samples` for all samples of these tars."""
+    """Yield a row of `samples` for each sample in the tars that ``entries`` lists."""
     for entry in entries.to_pylist():
         yield from _index_tar(source, storage, entry["uri"], entry["size_bytes"])
 
@@ -60,6 +62,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
 def _index_tar(
     source: Source, storage: Storage, uri: str, size_bytes: int
 ) -> Iterator[dict[str, Any]]:
+    """Group a tar's members into samples and yield their rows, plus a failed row for any damage."""
     samples: dict[str, dict[str, _Field]] = {}
     broken = None
     try:
@@ -69,11 +72,13 @@ def _index_tar(
             for start, tar, member in iterate_members(header_file(storage, file)):
                 if compression_of(uri):
                     check_member(member.name)
-                path = posixpath.normpath(member.name)  # `tar` may write a.jpg and ./a.txt
+                path = posixpath.normpath(member.name)  # A tar may contain a.jpg and ./a.txt.
                 if is_hidden(path):
                     continue
+
                 key, name, suffix = split_member(path)
-                name = "" if name in source.modality.suffixes else name  # 0001.jpg.txt
+                if name in source.modality.suffixes:  # The file 0001.jpg.txt belongs to 0001.jpg.
+                    name = ""
                 # Archives that were concatenated may use the same names.
                 fields = samples.setdefault(f"{start}/{key}" if start else key, {})
                 if suffix in source.modality.suffixes:
@@ -82,18 +87,23 @@ def _index_tar(
                     note = _read_note(source, tar, member)
                     fields.setdefault(name, _Field()).notes[path] = note
     except RefusedError as error:
-        samples, broken = {}, ("#refused", "bad_archive", str(error))
+        samples = {}
+        broken = _failed_row(source, uri, "#refused", "bad_archive", str(error))
     except DAMAGED as error:
-        broken = "#broken", "broken_tar", f"{error}: found {len(samples):,} samples"
+        message = f"{error}: found {len(samples):,} samples"
+        broken = _failed_row(source, uri, "#broken", "broken_tar", message)
     except MISSING as error:
-        broken = "#missing", explain_missing(uri, error)["type"], "the tar cannot be opened"
+        type_ = explain_missing(uri, error)["type"]
+        broken = _failed_row(source, uri, "#missing", type_, "the tar cannot be opened")
+
     for key, fields in samples.items():
-        yield from _rows(source, uri, key, fields, size_bytes)
+        yield from _sample_rows(source, uri, key, fields, size_bytes)
     if broken:
-        yield _failed_row(source, uri, *broken)
+        yield broken
 
 
 def _read_note(source: Source, tar: tarfile.TarFile, member: tarfile.TarInfo) -> Note:
+    """Read and parse a tar member with a caption or metadata."""
     reader = tar.extractfile(member) if member.isfile() else None
     if reader is None:
         return Note(problem=f"{member.name} is a link to a file outside the tar")
@@ -102,30 +112,28 @@ def _read_note(source: Source, tar: tarfile.TarFile, member: tarfile.TarInfo) ->
     return read_sidecar(source, member.name, reader.read())
 
 
-def _rows(
+def _sample_rows(
     source: Source, uri: str, key: str, fields: dict[str, _Field], size_bytes: int
 ) -> Iterator[dict[str, Any]]:
-    """Yield the samples and errors of the members with one key."""
+    """Yield the rows of `samples` for all tar members with the same key. This is usually one row.
+
+    ``fields`` groups the members by the NAME in ``key.NAME.jpg``, which is "" for ``key.jpg``.
+    """
     names = [name for name, members in fields.items() if members.media]
-    shared = fields.get("", _Field()).notes.values()
-    selected = _select(source, names)
+    selected = _select_field(source, names)
     if selected is not None:
-        own = fields[selected].notes.values() if selected else ()
-        others = {name: fields[name].notes for name in fields if name not in ("", selected)}
-        named = {name: note for name, notes in others.items() for note in notes.values()}
-        caption = named.pop(caption_column(source, named) or "", Note())
-        texts = {k: n.caption for k, n in named.items() if n.caption and n.metadata is None}
-        more = (n._replace(problem=None) for n in named.values() if n.metadata is not None)
-        values = combine([caption, *own, *shared, *more, Note(metadata=to_json(texts))])
+        values = _combine_sidecars(source, fields, selected)
         yield from _media_rows(source, uri, key, fields[selected].media, values, size_bytes)
-    elif len(names) < 2 or not _is_default(source):
-        name = "" if _is_default(source) else f" `{_column(source)}`"
+    elif len(names) < 2 or not _uses_default_field(source):
+        name = "" if _uses_default_field(source) else f" `{_configured_field(source)}`"
         message = f"{key} has no {source.media}{name}"
         yield _failed_row(source, uri, key, f"no_{source.media}", message)
-    else:  # the names of the files have dots, or the images share a caption
+    else:
+        # These are separate samples with dots in their names, unless they share a sidecar.
+        has_shared_sidecar = bool(fields.get("", _Field()).notes)
         for name in names:
             values = combine(fields[name].notes.values())
-            if shared:
+            if has_shared_sidecar:
                 fix = f"set `{source.modality.file_option}` to one of {', '.join(names)}"
                 message = f"{key} has several {source.media}s: {fix}"
                 values["error"] = failure("index", "several_files", message)
@@ -133,19 +141,57 @@ def _rows(
             yield from _media_rows(source, uri, f"{key}.{name}", members, values, size_bytes)
 
 
-def _column(source: Source) -> str:
+def _combine_sidecars(source: Source, fields: dict[str, _Field], selected: str) -> dict[str, Any]:
+    """Merge the text and JSON members of a WebDataset sample into its caption and metadata.
+
+    A caption field such as ``1.caption.txt`` has precedence. Next are the sidecars of the
+    ``selected`` image, unnamed ones such as ``1.txt``, and other JSON files. Any other text file
+    becomes a metadata field.
+    """
+    other_notes = {}
+    for name, members in fields.items():
+        if name not in ("", selected):
+            for note in members.notes.values():
+                other_notes[name] = note
+
+    caption_field = caption_column(source, other_notes)
+    notes = [other_notes.pop(caption_field)] if caption_field else []
+    if selected:
+        notes += fields[selected].notes.values()
+    if "" in fields:
+        notes += fields[""].notes.values()
+
+    texts = {}
+    for name, note in other_notes.items():
+        if note.metadata is not None:
+            notes.append(note._replace(problem=None))
+        elif note.caption:
+            texts[name] = note.caption
+    notes.append(Note(metadata=to_json(texts)))
+    return combine(notes)
+
+
+def _configured_field(source: Source) -> str:
+    """Return the source's ``image_column`` or ``video_column``, depending on its modality."""
     return str(getattr(source, source.modality.file_option))
 
 
-def _is_default(source: Source) -> bool:
-    return _column(source) == getattr(Source, source.modality.file_option)
+def _uses_default_field(source: Source) -> bool:
+    """Return whether the recipe leaves ``image_column`` or ``video_column`` at its default."""
+    return _configured_field(source) == getattr(Source, source.modality.file_option)
 
 
-def _select(source: Source, names: list[str]) -> str | None:
-    """Return which of a sample's images is used, or None. ``0001.jpg`` has the name ""."""
-    if not _is_default(source):
-        return _column(source) if _column(source) in names else None
-    candidates = ["", _column(source), *(names if len(names) == 1 else [])]
+def _select_field(source: Source, names: list[str]) -> str | None:
+    """Choose which of a sample's media files to use, or return None if none clearly fits.
+
+    ``names`` has the NAME of each ``0001.NAME.jpg``, and "" for ``0001.jpg``.
+    """
+    configured = _configured_field(source)
+    if not _uses_default_field(source):
+        return configured if configured in names else None
+    if len(names) == 1:
+        return names[0]
+    candidates = ("", configured)
     return next((name for name in candidates if name in names), None)
 
 
@@ -157,13 +203,16 @@ def _media_rows(
     values: dict[str, Any],
     size_bytes: int,
 ) -> Iterator[dict[str, Any]]:
-    """Yield the sample of the first member, and an error for each of the others.
+    """Yield one sample from media files that have the same key, and a failed row for each other.
 
-    If its name is repeated, the last member is used, because `tar --update` appends newer files.
+    The first file name is used. If it appears several times, its last member wins, because
+    `tar --update` appends newer files.
     """
     used = next(member for member in reversed(members) if member.name == members[0].name)
     yield _media_row(source, uri, key, used, values, size_bytes)
-    others = {member.offset_data: member for member in members if member is not used}  # or links
+
+    # Several links to one file have the same offset, and must give only one failed row.
+    others = {member.offset_data: member for member in members if member is not used}
     for offset, member in others.items():
         message = f"{member.name} is not used, but {used.name} at byte {used.offset_data:,}"
         yield _failed_row(source, uri, f"{key}#{offset}", "duplicate_key", message)
@@ -177,8 +226,12 @@ def _media_row(
     values: dict[str, Any],
     size_bytes: int,
 ) -> dict[str, Any]:
+    """Create the row of `samples` for an image or video in a tar. An unusable member fails.
+
+    ``values`` has its caption and metadata, and ``size_bytes`` is the size of the tar.
+    """
     full_key = clip_key(f"{uri}/{key}", source.video_stream)
-    place: dict[str, int | None] = {"offset": member.offset_data, "length": member.size}
+    byte_range: dict[str, int | None] = {"offset": member.offset_data, "length": member.size}
     problem = None
     if not member.isfile():
         problem = "missing", "is a link to a file outside the tar: use `tar --dereference`"
@@ -187,28 +240,36 @@ def _media_row(
     elif not source.modality.is_streamed and member.size > MAX_FILE_BYTES:
         problem = "too_large", f"has {member.size:,} bytes"
     elif member.issparse() and not source.modality.is_streamed:
-        place = {"offset": member.offset, "length": None}  # `read_sparse` reads it
+        byte_range = {
+            "offset": member.offset,
+            "length": None,
+        }  # `read_sparse` starts at the header.
     elif member.issparse():
         problem = "sparse", "is sparse: create the tar without `--sparse`"
+
     if problem:
         type_, message = problem
         error = failure("index", type_, f"{uri}: {member.name} {message}")
-        return sample_row(source, full_key, uri, **values | {"error": error})
-    return sample_row(source, full_key, uri, **place, **values)
+        failed_values = values | {"error": error}
+        return sample_row(source, full_key, uri, **failed_values)
+    return sample_row(source, full_key, uri, **byte_range, **values)
 
 
 def _failed_row(source: Source, uri: str, key: str, type_: str, message: str) -> dict[str, Any]:
+    """Create a failed row of `samples` for the entry ``key`` of the tar ``uri``."""
     full_key = clip_key(f"{uri}/{key}", source.video_stream)
     return sample_row(source, full_key, uri, error=failure("index", type_, f"{uri}: {message}"))
 
 
 def split_member(name: str) -> tuple[str, str, str]:
-    """``dir/22.05.seg.png`` -> (``dir/22.05``, ``seg``, ``png``).
+    """Split a tar member's path into the sample's key, the field name and the extension.
 
-    WebDataset splits at the first dot, which merges files named after numbers, versions and dates.
+    For example, ``dir/22.05.seg.png`` gives (``dir/22.05``, ``seg``, ``png``). The `webdataset`
+    library splits at the first dot instead, which merges files named after versions or dates.
     """
     folder, slash, base = name.rpartition("/")
     stem, *parts = base.split(".")
-    while len(parts) > 1 and not all(part.isidentifier() for part in parts[:-1]):
+    suffix = parts.pop() if parts else ""
+    while not all(part.isidentifier() for part in parts):
         stem += f".{parts.pop(0)}"
-    return f"{folder}{slash}{stem}", ".".join(parts[:-1]).lower(), "".join(parts[-1:]).lower()
+    return f"{folder}{slash}{stem}", ".".join(parts).lower(), suffix.lower()

@@ -127,7 +127,11 @@ def test_the_items_of_any_array_are_those_of_the_json_module(items, indent):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_records, "START_BYTES", 1)
         patch.setattr(json_records, "BLOCK_BYTES", 3)
-        records = list(iterate_records(io.BytesIO(data), True, 0, len(data), len(data)))
+        records = list(
+            iterate_records(
+                io.BytesIO(data), is_array=True, start=0, stop=len(data), max_bytes=len(data)
+            )
+        )
     assert [json.loads(item) for _, item in records] == items
     assert all(data[offset:].startswith(item) for offset, item in records)
 
