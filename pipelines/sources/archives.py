@@ -1,7 +1,9 @@
-"""Images in tars and ZIP archives, to which the tables of a dataset refer by path.
+"""Index the images in tar and ZIP archives, so that a dataset's tables can refer to them by path.
 
-A large tar is often published in pieces of equal size: ``a.tar.split.000``, ``a.tar.split.001``, …
-They are read as one file. An image that continues in the next piece has the position of its start.
+The table ``archives/<source>`` maps the path that each image would have after unpacking to its
+byte range. A large tar is often published in pieces of equal size, such as ``a.tar.split.000`` and
+``a.tar.split.001``, which are read as one file. If an image spans two pieces, its row names the
+piece in which it starts.
 """
 
 import bisect
@@ -33,15 +35,17 @@ from nextscale.pipelines.sources.source import File, Source, SourceEntry, failur
 
 
 def is_archive(uri: str) -> bool:
+    """Return whether a file name belongs to a tar, a ZIP archive, or a piece of a split tar."""
     return table_suffix(uri) in ("tar", "zip") or bool(PIECE.fullmatch(uri))
 
 
 def split_archives(
     source: Source, entries: Sequence[SourceEntry]
 ) -> tuple[list[SourceEntry], list[SourceEntry]]:
-    """Return the files with samples, and the archives with images to which they refer."""
+    """Split a source's files into the files with samples and the image archives they refer to."""
     tables = [entry for entry in entries if not contains_images(source, entry.uri)]
-    return tables, [entry for entry in entries if contains_images(source, entry.uri)]
+    archives = [entry for entry in entries if contains_images(source, entry.uri)]
+    return tables, archives
 
 
 def contains_images(source: Source, uri: str) -> bool:
@@ -52,30 +56,38 @@ def contains_images(source: Source, uri: str) -> bool:
 
 
 def list_archives(files: Sequence[File]) -> list[SourceEntry]:
-    """Return the archives, with the later pieces of each tar as its sidecars."""
-    pieces: dict[str, list[File]] = {}
+    """Return one entry for each archive among the files.
+
+    The entry of a split tar names its first piece, and lists the other pieces as ``sidecars``.
+    """
+    pieces_by_archive: dict[str, list[File]] = {}
     for file in sorted(files):
-        match = PIECE.fullmatch(file.uri)
         if is_archive(file.uri):
-            pieces.setdefault(match["archive"] if match else file.uri, []).append(file)
-    return [
-        SourceEntry(
-            first.uri,
-            tuple(file.uri for file in others),
-            sum(file.size_bytes for file in (first, *others)),
-            digest(*(f"{file.size_bytes}|{file.version}" for file in (first, *others))),
+            match = PIECE.fullmatch(file.uri)
+            archive = match["archive"] if match else file.uri
+            pieces_by_archive.setdefault(archive, []).append(file)
+
+    entries = []
+    for pieces in pieces_by_archive.values():
+        versions = [f"{piece.size_bytes}|{piece.version}" for piece in pieces]
+        entry = SourceEntry(
+            uri=pieces[0].uri,
+            sidecars=tuple(piece.uri for piece in pieces[1:]),
+            size_bytes=sum(piece.size_bytes for piece in pieces),
+            version=digest(*versions),
         )
-        for first, *others in pieces.values()
-    ]
+        entries.append(entry)
+    return entries
 
 
 class JoinedFile(io.RawIOBase):
-    """Several files as one, of which any range can be read."""
+    """A seekable, read-only view of several files as if they were concatenated."""
 
     def __init__(self, storage: Storage, uris: Sequence[str]) -> None:
         self.files = [storage.open(uri) for uri in uris]
         sizes = (file.seek(0, io.SEEK_END) for file in self.files)
-        self.starts = [0, *itertools.accumulate(sizes)]  # and the end of the last file
+        # The position at which each file starts, followed by the total size.
+        self.starts = [0, *itertools.accumulate(sizes)]
         self.position = 0
 
     def seek(self, position: int, whence: int = io.SEEK_SET) -> int:
@@ -86,19 +98,22 @@ class JoinedFile(io.RawIOBase):
         return self.position
 
     def read(self, size: int = -1) -> bytes:
-        end = self.starts[-1] if size < 0 else min(self.position + size, self.starts[-1])
-        parts = []
+        """Read up to ``size`` bytes across file boundaries, or everything if it is negative."""
+        total_size = self.starts[-1]
+        end = total_size if size < 0 else min(self.position + size, total_size)
+        chunks = []
         while self.position < end:
             number, offset = self.find(self.position)
             self.files[number].seek(offset)
-            parts.append(self.files[number].read(end - self.position))
-            if not parts[-1]:
+            chunk = self.files[number].read(end - self.position)
+            if not chunk:
                 break
-            self.position += len(parts[-1])
-        return b"".join(parts)
+            chunks.append(chunk)
+            self.position += len(chunk)
+        return b"".join(chunks)
 
     def find(self, position: int) -> tuple[int, int]:
-        """Return the number of the file that contains a position, and the offset in it."""
+        """Convert a position in the concatenation to (file index, byte offset in that file)."""
         number = bisect.bisect_right(self.starts, position, hi=len(self.files)) - 1
         return number, position - self.starts[number]
 
@@ -109,22 +124,31 @@ class JoinedFile(io.RawIOBase):
 
 
 def index_images(source: Source, uris: Sequence[str]) -> Iterator[dict[str, Any]]:
-    """Yield a row of `samples` for each image in an archive.
+    """Yield a row of `samples` for each image in an archive, and a failed row if it is damaged.
 
-    Its key is the path after unpacking. Of equal paths, the last one is used, as by ``tar -x``.
+    An image's key is the path that it would have after unpacking. If a path appears twice, the
+    last member wins, as with ``tar -x``.
+
+    Args:
+        source: The source that contains the archive.
+        uris: The archive's file, or all pieces of a split tar in order.
     """
     folder = posixpath.dirname(uris[0])
     images: dict[str, tuple[str, int, int]] = {}
     problem = None
     try:
-        for name, *place in list_members(source.storage, uris):
-            if split_name(name)[1] in IMAGES:
-                images[posixpath.normpath(posixpath.join(folder, name))] = tuple(place)
+        for name, uri, offset, length in list_members(source.storage, uris):
+            _, suffix = split_name(name)
+            if suffix in IMAGES:
+                unpacked_path = posixpath.normpath(posixpath.join(folder, name))
+                images[unpacked_path] = (uri, offset, length)
     except RefusedError as error:
-        images, problem = {}, explain_missing(uris[0], error, "index")
+        images = {}
+        problem = explain_missing(uris[0], error, "index")
     except (FileNotFoundError, *DAMAGED) as error:
         type_ = "bad_archive" if isinstance(error, ArchiveError) else "broken_tar"
         problem = failure("index", type_, f"{uris[0]}: {error}")
+
     for key, (uri, offset, length) in images.items():
         yield sample_row(source, key, uri, offset=offset, length=length)
     if problem:
@@ -132,15 +156,19 @@ def index_images(source: Source, uris: Sequence[str]) -> Iterator[dict[str, Any]
 
 
 def list_members(storage: SourceStorage, uris: Sequence[str]) -> Iterator[tuple[Any, ...]]:
-    """Yield the name, the uri, the offset and the length of each member of an archive."""
+    """Yield (member name, file to read, byte offset, byte length) for each member of an archive.
+
+    ``uris`` is the archive's file, or all pieces of a split tar in order.
+    """
     if table_suffix(uris[0]) == "zip":
         for uri, size, _ in storage.members(uris[0]):
             yield uri.removeprefix(f"{uris[0]}/"), uri, 0, size
         return
+
     reader: Any = JoinedFile(storage, uris)
     with reader as file:
-        is_stream = bool(compression_of(uris[0]))
-        for _, _, member in iterate_members(file if is_stream else header_file(storage, file)):
+        tar_file = file if compression_of(uris[0]) else header_file(storage, file)
+        for _, _, member in iterate_members(tar_file):
             check_member(member.name)
             number, offset = file.find(member.offset_data)
             yield member.name, uris[number], offset, member.size
@@ -149,16 +177,26 @@ def list_members(storage: SourceStorage, uris: Sequence[str]) -> Iterator[tuple[
 def find_members(
     storage: Storage, archives: TableRecord | None, paths: set[str]
 ) -> dict[str, dict[str, Any]]:
-    """Return the places of those images that are in archives, by their path after unpacking."""
+    """Look up images in the index of a source's archives.
+
+    Args:
+        storage: The workspace.
+        archives: The table ``archives/<source>``, or None if the source has no archives.
+        paths: The paths that the images would have after unpacking.
+
+    Returns:
+        The ``uri``, ``offset`` and ``length`` for each path that is in an archive.
+    """
     if archives is None or not archives.parts:
         return {}
-    members = _read_members(storage, tuple(map(archives.path, range(len(archives.parts)))))
+    part_files = tuple(archives.path(number) for number in range(len(archives.parts)))
+    members = _read_members(storage, part_files)
     is_wanted = pc.is_in(members["key"], pa.array(sorted(paths), pa.string()))
     return {row.pop("key"): row for row in members.filter(is_wanted).to_pylist()}
 
 
 @lru_cache(maxsize=1)
 def _read_members(storage: Storage, files: tuple[str, ...]) -> pa.Table:
-    """Return the images in archives. The next rows of the same source use them again."""
+    """Read the index of archived images. It is cached because every batch of a source needs it."""
     columns = ["key", "uri", "offset", "length"]
     return pa.concat_tables(storage.read_table(file, columns) for file in files)

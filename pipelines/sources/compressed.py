@@ -1,8 +1,8 @@
 """Read compressed files and members of ZIP archives as if they were unpacked.
 
-The positions in ``a.jsonl.gz`` are those of its content, and ``a.zip/b.jpg`` is a member of
-``a.zip``. Nothing is written to disk. A compressed file can only be read from its start, so each
-process keeps its last files open, and phases read the rows of a file in order.
+Offsets in ``a.jsonl.gz`` refer to its decompressed content, and the path ``a.zip/b.jpg`` names a
+member of ``a.zip``. Nothing is written to disk. A compressed file can only be read sequentially, so
+each process keeps its most recent files open, and phases read a file's rows in order.
 """
 
 import bz2
@@ -36,14 +36,16 @@ OPENERS: dict[str, Callable[[Any], Any]] = {
     "xz": lzma.open,
     "bz2": bz2.open,
 }
-MAX_EXPANSION = 200.0  # texts reach about 10
-AHEAD_BYTES = 1 << 20  # of a request to an object store, and of a step of decompression
+MAX_EXPANSION = 200.0  # Ordinary text expands by a factor of about 10.
+AHEAD_BYTES = 1 << 20  # The size of one object store request, and of one decompression step.
 
-_FREE_BYTES = 64 << 10  # are added to the compressed size, so that small files may expand more
-_KEPT_BYTES = 16 << 10  # before the position; `tarfile` goes back by a header
-_MEMBER = re.compile(r"(.+?\.zip)/(.+)", re.IGNORECASE)
+# This is added to the compressed size in the expansion check, so that small files may expand more.
+_SIZE_ALLOWANCE_BYTES = 64 << 10
+# This much earlier data stays buffered, because `tarfile` seeks backwards by one header.
+_LOOKBACK_BYTES = 16 << 10
+_ZIP_MEMBER = re.compile(r"(?P<archive>.+?\.zip)/(?P<member>.+)", re.IGNORECASE)
 _DAMAGED = (OSError, EOFError, zlib.error, lzma.LZMAError, zstd.ZstdError, zipfile.BadZipFile)
-_LOCK = threading.RLock()  # of the open files, which the threads of a worker share
+_OPEN_FILES_LOCK = threading.RLock()  # All threads of a worker share the cached open files.
 
 
 class ArchiveError(OSError, ValueError):
@@ -62,82 +64,102 @@ def compression_of(uri: str) -> str:
 
 def is_packed(uri: str) -> bool:
     """Return whether a file is compressed, or in a ZIP archive."""
-    return bool(compression_of(uri) or _MEMBER.fullmatch(uri))
+    return bool(compression_of(uri) or _ZIP_MEMBER.fullmatch(uri))
 
 
 def check_member(name: str) -> None:
     """Raise RefusedError if unpacking would write this member outside the archive's folder."""
-    if posixpath.normpath(name.replace("\\", "/")).partition("/")[0] in ("", ".."):
+    normalized = posixpath.normpath(name.replace("\\", "/"))
+    top_folder = normalized.partition("/")[0]  # This is empty for an absolute path.
+    if top_folder in ("", ".."):
         raise RefusedError(f"the member {name[:200]!r} is outside the archive's folder")
 
 
 def _check_expansion(size_bytes: int, stored_bytes: int, limit: float) -> None:
-    if size_bytes > limit * (stored_bytes + _FREE_BYTES):
+    """Raise RefusedError if a file unpacks to more than about ``limit`` times its stored size."""
+    if size_bytes > limit * (stored_bytes + _SIZE_ALLOWANCE_BYTES):
         raise RefusedError(
             f"it expands to more than {limit:g} times its size: if you trust it, raise "
             "`max_expansion` of the source"
         )
 
 
-def _as_damage(error: Exception) -> ArchiveError:
-    """Return the error of a library as ours. Raises faults of the store again."""
+def _to_archive_error(error: Exception) -> ArchiveError:
+    """Convert a decompression error to ArchiveError.
+
+    Storage and network errors are raised instead, because they do not mean that the file is bad.
+    """
     if isinstance(error, ArchiveError):
         return error
-    for cause in (error, error.__context__):  # zipfile replaces any OSError by BadZipFile
+    for cause in (error, error.__context__):  # `zipfile` replaces any OSError with BadZipFile.
         if isinstance(cause, StorageError | PermissionError):
             raise cause from None
     if isinstance(error, ConnectionError | TimeoutError) or getattr(error, "errno", None):
         raise error
-    # A checksum covers a whole file, and is only known at its end.
+
+    # A checksum is only verified at the end of the file, after earlier data have been used.
     is_altered = re.search("crc|checksum", str(error), re.IGNORECASE)
     note = ", so that what was read from it may be altered" if is_altered else ""
     return ArchiveError(f"it is damaged ({error}){note}: download it again")
 
 
 class Unpacked(io.RawIOBase):
-    """The content of a compressed ``file``. Going back far means decompressing it again.
+    """A seekable view of a compressed file's content.
 
-    `read` returns all data before a damage, and then raises ArchiveError.
+    Seeking far backwards restarts the decompression. If the file is damaged, `read` first returns
+    all intact data and then raises ArchiveError.
+
+    Args:
+        file: The compressed file, opened in binary mode.
+        opener: A function such as `gzip.open`, which wraps the file in a decompressing stream.
+        max_expansion: The highest allowed ratio of decompressed to compressed bytes.
     """
 
     def __init__(self, file: Any, opener: Callable[[Any], Any], max_expansion: float) -> None:
-        self.file, self.opener, self.max_expansion = file, opener, max_expansion
+        self.file = file
+        self.opener = opener
+        self.max_expansion = max_expansion
         self.position = 0
         self._restart()
 
     def _restart(self) -> None:
+        """Start decompressing from the beginning of the file."""
         self.file.seek(0)
         self.stream = self.opener(self.file)
-        self.start, self.block = 0, b""  # the latest data, and their position
+        self.block = b""  # The most recently decompressed data.
+        self.start = 0  # The offset of `block` in the decompressed content.
         self.damage: ArchiveError | None = None
 
     def _advance(self) -> bool:
-        """Decompress the next block. Returns False at the end and at a damage."""
+        """Decompress the next block. Return False if the file has ended or is damaged."""
         try:
-            more = b"" if self.damage else self.stream.read1(AHEAD_BYTES)
-            end = self.start + len(self.block) + len(more)
+            new_data = b"" if self.damage else self.stream.read1(AHEAD_BYTES)
+            end = self.start + len(self.block) + len(new_data)
             _check_expansion(end, self.file.tell(), self.max_expansion)
         except _DAMAGED as error:
-            self.damage = _as_damage(error)
+            self.damage = _to_archive_error(error)
             return False
-        self.block = self.block[-_KEPT_BYTES:] + more
+        self.block = self.block[-_LOOKBACK_BYTES:] + new_data
         self.start = end - len(self.block)
-        return bool(more)
+        return bool(new_data)
 
     def read(self, size: int = -1) -> bytes:
+        """Read up to ``size`` decompressed bytes. Raises ArchiveError if no intact data remain."""
         if self.position < self.start:
             self._restart()
+
         stop = sys.maxsize if size < 0 else self.position + size
-        parts = []
+        chunks = []
         while self.position < stop:
             if self.position < self.start + len(self.block):
-                parts.append(self.block[self.position - self.start : stop - self.start])
-                self.position += len(parts[-1])
+                chunks.append(self.block[self.position - self.start : stop - self.start])
+                self.position += len(chunks[-1])
             elif not self._advance():
                 break
-        if self.damage and size and not parts:
+
+        if self.damage and size and not chunks:
             raise self.damage.with_traceback(None)
-        return b"".join(parts)
+        return b"".join(chunks)
 
     def readinto(self, buffer: Any) -> int:
         data = self.read(len(buffer))
@@ -145,13 +167,20 @@ class Unpacked(io.RawIOBase):
         return len(data)
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Move the position. The end is that of the readable data. Raises RefusedError."""
+        """Move to an offset in the decompressed content.
+
+        Seeking from the end decompresses the whole file, and raises RefusedError if it expands
+        too much. A damaged file ends after its last intact byte.
+        """
         if whence == io.SEEK_END:
             while self._advance():
                 pass
             if isinstance(self.damage, RefusedError):
                 raise self.damage
-        self.position = (0, self.position, self.start + len(self.block))[whence] + offset
+            offset += self.start + len(self.block)
+        elif whence == io.SEEK_CUR:
+            offset += self.position
+        self.position = offset
         return self.position
 
     def readable(self) -> bool:
@@ -166,13 +195,17 @@ class Unpacked(io.RawIOBase):
 
 
 def stored_position(file: Any) -> int:
-    """Return how many bytes of a file, as the storage lists it, have been read."""
-    return int((file.file if isinstance(file, Unpacked) else file).tell())
+    """Return the read position in the stored file. For a compressed file, it counts raw bytes."""
+    stored_file = file.file if isinstance(file, Unpacked) else file
+    return int(stored_file.tell())
 
 
 @dataclass(frozen=True)
 class SourceStorage(Storage):
-    """The folder of a source. Reading a damaged or refused file gives ArchiveError."""
+    """A storage that transparently decompresses files and reads members of ZIP archives.
+
+    Reading a damaged or refused file raises ArchiveError.
+    """
 
     max_expansion: float = MAX_EXPANSION
 
@@ -180,33 +213,43 @@ class SourceStorage(Storage):
         return {"root": self.root, "max_expansion": self.max_expansion}
 
     def members(self, uri: str) -> list[tuple[str, int, str]]:
-        """Return the files in a ZIP archive as `find` does. Their version is their checksum."""
+        """Return the sorted (path, size in bytes, checksum) of the files in a ZIP archive."""
         archive = _open_zip(self, uri, self.version(uri))
         files = {f"{uri}/{name}": member for name, member in archive.files.items()}
         return sorted((name, member.file_size, str(member.CRC)) for name, member in files.items())
 
     def version(self, uri: str) -> str:
-        """Return a text that changes with a file, so that no outdated content is used."""
-        return self._locate(uri)[2]
+        """Return a string that changes whenever the file does, for use in cache keys."""
+        _, _, version = self._locate(uri)
+        return version
 
     def _locate(self, uri: str) -> tuple[str, str, str]:
-        """Return the stored file, the name of the member in it or "", and the file's version."""
-        match = _MEMBER.fullmatch(uri)
-        info = self.fs.info(self.path(match[1])) if match else None
-        if info is None or info["type"] != "file":  # a folder may be called a.zip
-            match, info = None, self.fs.info(self.path(uri))
+        """Resolve a path to (stored file, ZIP member name or "", version of the stored file)."""
+        match = _ZIP_MEMBER.fullmatch(uri)
+        info = self.fs.info(self.path(match["archive"])) if match else None
+        if info is None or info["type"] != "file":  # An ordinary folder may be called a.zip.
+            match = None
+            info = self.fs.info(self.path(uri))
+
         version = f"{info['size']}|{version_of(info)}"
-        return (match[1], match[2], version) if match else (uri, "", version)
+        if match:
+            return match["archive"], match["member"], version
+        return uri, "", version
 
     def open(self, relative: str, ahead_bytes: int = 0) -> BinaryIO:
+        """Open a file for reading, and decompress it if it is compressed or in a ZIP archive."""
         if not is_packed(relative):
             return super().open(relative, ahead_bytes)
-        return cast(BinaryIO, self._unpack(*self._locate(relative)))
+        uri, member, version = self._locate(relative)
+        return cast(BinaryIO, self._unpack(uri, member, version))
 
     def _unpack(self, uri: str, member: str, version: str) -> Any:
+        """Open the decompressed content of the file ``uri``, or of its ZIP ``member`` if given."""
         file: Any
         if member:
-            file = Unpacked(_open_zip(self, uri, version).open(member), lambda same: same, 1)
+            # `zipfile` already decompresses. The wrapper only adds buffering and error handling.
+            member_file = _open_zip(self, uri, version).open(member)
+            file = Unpacked(member_file, opener=lambda stream: stream, max_expansion=1)
         else:
             file = super().open(uri, AHEAD_BYTES)
         suffix = compression_of(member or uri)
@@ -215,6 +258,7 @@ class SourceStorage(Storage):
     def read(
         self, relative: str, offset: int = 0, length: int = 0, timeout_s: float | None = None
     ) -> bytes:
+        """Read ``length`` bytes of the decompressed content at ``offset``. 0 reads to the end."""
         if not is_packed(relative):
             return super().read(relative, offset, length, timeout_s)
         with self.open(relative) as file:
@@ -223,25 +267,38 @@ class SourceStorage(Storage):
     def read_ranges(
         self, paths: Sequence[str], starts: Sequence[int], ends: Sequence[int]
     ) -> list[bytes | BaseException]:
+        """Return the decompressed bytes of each range, or the exception from reading it.
+
+        Ranges in compressed files are read in ascending order, which needs only one pass per file.
+        """
         prefix = f"{self.root.rstrip('/')}/"
-        uris = {path: path.removeprefix(prefix) for path in {*paths} if path.startswith(prefix)}
-        uris = {path: uri for path, uri in uris.items() if is_packed(uri)}
-        if not uris:
+        uris = {path: path.removeprefix(prefix) for path in set(paths) if path.startswith(prefix)}
+        packed_uris = {path: uri for path, uri in uris.items() if is_packed(uri)}
+        if not packed_uris:
             return super().read_ranges(paths, starts, ends)
+
         ranges = list(zip(paths, starts, ends, strict=True))
-        plain = [range_ for range_ in ranges if range_[0] not in uris]
-        found = super().read_ranges(*zip(*plain, strict=True)) if plain else []
-        contents = dict(zip(plain, found, strict=True))
-        versions: dict[str, tuple[str, str, str]] = {}  # by stored file: one request for each
-        for path, start, end in sorted({*ranges} - {*plain}):
+        plain_ranges = [
+            (path, start, end) for path, start, end in ranges if path not in packed_uris
+        ]
+        contents: dict[tuple[str, int, int], bytes | BaseException] = {}
+        if plain_ranges:
+            plain_paths, plain_starts, plain_ends = zip(*plain_ranges, strict=True)
+            plain_contents = super().read_ranges(plain_paths, plain_starts, plain_ends)
+            contents = dict(zip(plain_ranges, plain_contents, strict=True))
+
+        # Locating a file costs a request, so it is done only once per stored file.
+        versions: dict[str, str] = {}
+        for path, start, end in sorted(set(ranges) - set(plain_ranges)):
             try:
-                match = _MEMBER.fullmatch(uris[path])
-                stored = match[1] if match else uris[path]
-                if stored not in versions or (match and not versions[stored][1]):
-                    versions[stored] = self._locate(uris[path])
-                uri, member, version = versions[stored]
-                with _LOCK:
-                    file = _open_stream(self, uri, match[2] if match and member else "", version)
+                match = _ZIP_MEMBER.fullmatch(packed_uris[path])
+                uri = match["archive"] if match else packed_uris[path]
+                member = match["member"] if match else ""
+                if uri not in versions:
+                    uri, member, version = self._locate(packed_uris[path])
+                    versions[uri] = version
+                with _OPEN_FILES_LOCK:
+                    file = _open_stream(self, uri, member, versions[uri])
                     contents[path, start, end] = _read_range(file, start, end - start)
             except OSError as error:
                 contents[path, start, end] = error
@@ -249,48 +306,52 @@ class SourceStorage(Storage):
 
 
 def _read_range(file: BinaryIO, start: int, length: int) -> bytes:
+    """Read a byte range of an unpacked file. Raises ArchiveError if damage cuts it short."""
     file.seek(start)
     data = file.read(min(length, sys.maxsize - start))
     if len(data) < length:
-        file.read(1)  # raises if the data end at a damage
+        file.read(1)  # This raises for a damaged file, but not at the regular end.
     return data
 
 
 @lru_cache(maxsize=4)
 def _open_stream(storage: SourceStorage, uri: str, member: str, version: str) -> BinaryIO:
+    """Open a compressed file and keep it open, so that later reads resume the decompression."""
     return cast(BinaryIO, storage._unpack(uri, member, version))
 
 
 class _Zip:
-    """A ZIP archive that has passed the checks. Raises ArchiveError."""
+    """An open ZIP archive. The constructor raises ArchiveError if it is damaged or unsafe."""
 
     def __init__(self, file: BinaryIO, max_expansion: float) -> None:
         try:
             self.archive = zipfile.ZipFile(file)
         except (*_DAMAGED, ValueError, NotImplementedError) as error:
-            raise _as_damage(error) from None
+            raise _to_archive_error(error) from None
+
         members = [member for member in self.archive.infolist() if not member.is_dir()]
         for member in members:
             check_member(member.filename)
             is_encrypted = member.flag_bits & 1
-            if is_encrypted or member.compress_type not in (
-                zipfile.ZIP_STORED,
-                zipfile.ZIP_DEFLATED,
-            ):
+            is_supported = member.compress_type in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED)
+            if is_encrypted or not is_supported:
                 raise ArchiveError("it uses a password or another method than Deflate: unpack it")
+
         size_bytes = sum(member.file_size for member in members)
         _check_expansion(size_bytes, file.seek(0, io.SEEK_END), max_expansion)
         self.files = {posixpath.normpath(member.filename): member for member in members}
 
     def open(self, name: str) -> Any:
+        """Open a member. Raises FileNotFoundError if it is missing, and ArchiveError if damaged."""
         if name not in self.files:
             raise FileNotFoundError(name)
         try:
             return self.archive.open(self.files[name])
         except (*_DAMAGED, ValueError, NotImplementedError) as error:
-            raise _as_damage(error) from None
+            raise _to_archive_error(error) from None
 
 
 @lru_cache(maxsize=8)
 def _open_zip(storage: SourceStorage, uri: str, version: str) -> _Zip:
+    """Open and cache a ZIP archive. ``version`` invalidates the cache when the file changes."""
     return _Zip(Storage.open(storage, uri, AHEAD_BYTES), storage.max_expansion)

@@ -1,4 +1,4 @@
-"""Look at the first samples of a source before any work starts."""
+"""Inspect the first samples of a source, so that wrong settings are reported before a long run."""
 
 import itertools
 import json
@@ -26,16 +26,17 @@ from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
 CHECKED_SAMPLES = 1_000
-READ_SAMPLES = 8  # that are read at once, until one is readable
-NOTED_SAMPLES = 64  # in which unknown fields are searched
-_EXPLAINED = (
+READ_SAMPLES = 8  # Samples are read in batches of this size until one is readable.
+NOTED_SAMPLES = 64  # This many samples are searched for unused fields.
+# The messages of these error types need no further advice.
+_SELF_EXPLANATORY_ERRORS = (
     "no_key",
     "no_text",
     "has_images",
     "unsupported",
     "chat_template",
     "bad_archive",
-)  # by their messages
+)
 
 
 def first_media(source: Source, entries: Iterable[SourceEntry]) -> bytes | None:
@@ -50,7 +51,7 @@ def first_media(source: Source, entries: Iterable[SourceEntry]) -> bytes | None:
 
 
 def samples_to_check(source: Source, entries: list[SourceEntry]) -> Iterator[dict[str, Any]]:
-    """Yield the first `CHECKED_SAMPLES` samples."""
+    """Index a source's files lazily, and yield its first `CHECKED_SAMPLES` samples."""
     entries, _ = split_archives(source, entries)
     samples = index_files(source, files_table(entries[:CHECKED_SAMPLES]))
     return itertools.islice(samples, CHECKED_SAMPLES)
@@ -60,87 +61,137 @@ def check_samples(
     storage: Storage,
     source: Source,
     entries: list[SourceEntry],
+    *,
     needs_captions: bool,
     shows_faces: bool = False,
 ) -> None:
-    """Check the first `CHECKED_SAMPLES` samples, unless their settings were used before.
+    """Check the first `CHECKED_SAMPLES` samples of a source that is new or has new settings.
 
-    Raises ConfigError if none of them can be read, or if none has a caption.
+    Args:
+        storage: The workspace.
+        source: The source to check.
+        entries: The source's files.
+        needs_captions: Whether the recipe relies on captions from the source.
+        shows_faces: Whether the recipe leaves faces unblurred. If so, samples that come with face
+            boxes cause a warning.
+
+    Raises:
+        ConfigError: If none of the samples is readable, if none has a required caption, or if a
+            changed ``path`` would give existing samples new ids.
     """
     record = stored_index(storage, source, Tables.SAMPLES.of(source.name))
     if record is not None and not source.is_custom:
         _check_root(storage, source, entries, record)
     if record is not None and record.row_spec == index_spec(source):
         return
-    checked = [*samples_to_check(source, entries)]
-    errors = _find_errors(source, checked)
-    error = next(errors, None)
-    # Only a few files of a large table may have been downloaded.
-    is_part = len(checked) == CHECKED_SAMPLES and "missing" in str(error)
-    if error and all(errors) and not is_part:
-        is_text = error["type"] == "bad_sidecar"
-        fix = "save captions as UTF-8" if is_text else "check `path` and the names of the columns"
-        raise ConfigError(
-            f"source `{source.name}`: none of the first {len(checked):,} samples can be read: "
-            f"{error['message'][:300]}{'' if error['type'] in _EXPLAINED else f': {fix}'}"
-        )
-    if note := source.modality.describe_unused(source, checked[:NOTED_SAMPLES]):
+
+    samples = list(samples_to_check(source, entries))
+    _require_readable_sample(source, samples)
+
+    note = source.modality.describe_unused(source, samples[:NOTED_SAMPLES])
+    if note:
         warn_once(f"  source `{source.name}`: {note}")
-    if shows_faces and has_faces(checked):
+    if shows_faces and has_faces(samples):
         fix = f"to blur them, set `documents.blur_boxes: {FACES}`"
         warn_once(f"  source `{source.name}`: the faces in `{FACES}` stay visible: {fix}")
-    first = [sample for sample in checked if not sample.get("error")]
-    if not first or not needs_captions or any((s.get("caption") or "").strip() for s in first):
+
+    valid_samples = [sample for sample in samples if not sample.get("error")]
+    if needs_captions and valid_samples:
+        _require_caption(source, valid_samples)
+
+
+def _require_readable_sample(source: Source, samples: list[dict[str, Any]]) -> None:
+    """Raise ConfigError if all of a source's first samples fail, which suggests wrong settings."""
+    errors = _find_errors(source, samples)
+    first_error = next(errors, None)
+    if not first_error or not all(errors):
         return
-    values = [item for s in first for item in json.loads(s.get("metadata") or "{}").items()]
-    names = {name for name, value in values if isinstance(value, str | list)}
-    columns = f"set `caption_column` to one of {', '.join(sorted(names))}"
-    advice = columns if names else "add a column `caption`, or a.txt next to a.jpg"
-    advice = "yield their `caption`" if source.is_custom else advice
+    # The user may have downloaded only some of the files that a large table refers to.
+    if len(samples) == CHECKED_SAMPLES and "missing" in str(first_error):
+        return
+
+    message = first_error["message"][:300]
+    if first_error["type"] == "bad_sidecar":
+        message += ": save captions as UTF-8"
+    elif first_error["type"] not in _SELF_EXPLANATORY_ERRORS:
+        message += ": check `path` and the names of the columns"
     raise ConfigError(
-        f"source `{source.name}`: the first {len(first):,} samples have no caption: "
+        f"source `{source.name}`: none of the first {len(samples):,} samples can be read: {message}"
+    )
+
+
+def _require_caption(source: Source, samples: list[dict[str, Any]]) -> None:
+    """Raise ConfigError if no sample has a caption, and suggest columns that could provide one."""
+    if any((sample.get("caption") or "").strip() for sample in samples):
+        return
+
+    text_fields: set[str] = set()
+    for sample in samples:
+        metadata = json.loads(sample.get("metadata") or "{}")
+        text_fields |= {name for name, value in metadata.items() if isinstance(value, str | list)}
+
+    if source.is_custom:
+        advice = "yield their `caption`"
+    elif text_fields:
+        advice = f"set `caption_column` to one of {', '.join(sorted(text_fields))}"
+    else:
+        advice = "add a column `caption`, or a.txt next to a.jpg"
+    raise ConfigError(
+        f"source `{source.name}`: the first {len(samples):,} samples have no caption: "
         f"{advice}, or {source.modality.without_captions}"
     )
 
 
 def has_faces(samples: Iterable[dict[str, Any]]) -> bool:
-    """Return whether the metadata of any sample has the field for boxes of faces."""
+    """Return whether any sample's metadata has the field with face bounding boxes."""
     return any(FACES in json.loads(sample.get("metadata") or "{}") for sample in samples)
 
 
 def _check_root(
-    storage: Storage, source: Source, entries: list[SourceEntry], old: TableRecord
+    storage: Storage, source: Source, entries: list[SourceEntry], previous: TableRecord
 ) -> None:
-    """Raise ConfigError if files that have not moved would get other ids."""
-    before, root = old.metadata.get("path", ""), source.storage.root
-    if before == root or not (f"{before}/".startswith(f"{root}/") or root.startswith(f"{before}/")):
+    """Raise ConfigError if a new root folder would change the ids of already indexed files.
+
+    Ids are derived from paths relative to the root. They change if the user widens or narrows
+    ``path`` while the files stay where they are.
+    """
+    old_root = previous.metadata.get("path", "")
+    root = source.storage.root
+    is_nested = old_root.startswith(f"{root}/") or root.startswith(f"{old_root}/")
+    if not is_nested:
         return
+
     paths = {source.storage.path(entry.uri) for entry in entries}
-    for listing in old.metadata.get("files", ()):
-        if any(
-            f"{before}/{uri}" in paths
-            for uri in storage.read_table(listing, ["uri"])[0].to_pylist()
-        ):
+    for listing in previous.metadata.get("files", ()):
+        old_uris = storage.read_table(listing, ["uri"])["uri"].to_pylist()
+        if any(f"{old_root}/{uri}" in paths for uri in old_uris):
             raise ConfigError(
-                f"source `{source.name}`: its folder was {before} and is {root} now, so all "
+                f"source `{source.name}`: its folder was {old_root} and is {root} now, so all "
                 "samples would get new ids, also forgotten ones: restore `path`, and use `exclude` "
                 "or another source"
             )
 
 
 def _find_errors(source: Source, samples: list[dict[str, Any]]) -> Iterator[dict[str, str] | None]:
-    """Yield the error of each sample. Files are not read if they were listed or have a URL."""
+    """Lazily yield each sample's error, or None if it has none.
+
+    Samples in tables are read to find out. For folders, tars, pairs and URLs, only the errors from
+    indexing are reported.
+    """
     is_listed = source.kind in ("folder", "webdataset", "pairs")
-    has_media = bool(source.modality.columns(source))
-    is_read = has_media and not is_listed and not any(is_url(s["uri"]) for s in samples)
+    has_content = bool(source.modality.columns(source))
+    should_read = (
+        has_content and not is_listed and not any(is_url(sample["uri"]) for sample in samples)
+    )
     for start in range(0, len(samples), READ_SAMPLES):
         rows = pa.Table.from_pylist(samples[start : start + READ_SAMPLES], BARE_SAMPLES)
-        yield from (read_media(source, rows) if is_read else rows)["error"].to_pylist()
+        if should_read:
+            rows = read_media(source, rows)
+        yield from rows["error"].to_pylist()
 
 
 def first_samples(source: Source, entries: Iterable[SourceEntry], count: int) -> pa.Table:
-    """Return rows of `samples` from the first file of a source."""
-    files = files_table(itertools.islice(entries, 1))
-    return pa.Table.from_pylist(
-        [*itertools.islice(index_files(source, files), count)], BARE_SAMPLES
-    )
+    """Return up to ``count`` rows of `samples` from the first file of a source."""
+    first_file = files_table(itertools.islice(entries, 1))
+    samples = list(itertools.islice(index_files(source, first_file), count))
+    return pa.Table.from_pylist(samples, BARE_SAMPLES)

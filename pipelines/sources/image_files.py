@@ -1,4 +1,4 @@
-"""Collect all images of a sample, of any modality, for `Blocklist`."""
+"""Collect all images of a sample in any modality, so that `Blocklist` can check them."""
 
 import sys
 from typing import Any
@@ -12,18 +12,20 @@ from nextscale.pipelines.sources.source import Source
 
 
 def read_image_files(source: Source, rows: pa.Table) -> pa.Table:
-    """Do the same as `read_media`, and append the lists ``image_files`` and ``image_urls``.
+    """Load samples with `read_media`, and append the lists ``image_files`` and ``image_urls``.
 
-    A failed row only has the images that were downloaded for it, because these are stored.
+    The lists hold each sample's encoded images, and its download URLs before and after redirects.
+    A failed row still gets its downloaded images, because the workspace stores them.
     """
     rows = read_media(source, rows)
     if source.modality.image_names_in == "bytes":
         wanted = [wanted_names(page.as_py(), sys.maxsize) for page in rows["bytes"]]
         pages = read_page_images(source, rows, wanted).to_pylist()
-        files = [[image["data"] for image in page] for page in pages]
+        files = [_encoded_images(page) for page in pages]
     else:
         loaded = rows.select(source.modality.loaded.names).to_pylist()
-        files = [[file for value in row.values() for file in _as_list(value)] for row in loaded]
+        files = [_flatten_values(row) for row in loaded]
+
     urls: list[list[str]] = [[] for _ in files]
     if "downloads" in rows.column_names:
         for i, row in enumerate(rows.select(["downloads", "error"]).to_pylist()):
@@ -31,18 +33,33 @@ def read_image_files(source: Source, rows: pa.Table) -> pa.Table:
             if row["error"]:
                 downloads = [download for download in downloads if download["uri"]]
                 files[i] = _read_downloads(source, downloads)
-            urls[i] = [url for d in downloads for url in (d["url"], d["final_url"]) if url]
-    readable = [[*filter(None, row)] for row in files]
+            for download in downloads:
+                urls[i] += [url for url in (download["url"], download["final_url"]) if url]
+
+    readable = [list(filter(None, row_files)) for row_files in files]
     rows = rows.append_column("image_files", pa.array(readable, pa.list_(pa.large_binary())))
     return rows.append_column("image_urls", pa.array(urls, pa.list_(pa.string())))
 
 
-def _as_list(value: Any) -> list[Any]:
-    return value if isinstance(value, list) else [value]
+def _encoded_images(page_images: list[dict[str, Any]]) -> list[bytes | None]:
+    """Return the bytes of each image of a web document, or None for an unreadable image."""
+    return [image["data"] for image in page_images]
+
+
+def _flatten_values(row: dict[str, Any]) -> list[Any]:
+    """Return a row's values as one list, in which list values are replaced by their items."""
+    values: list[Any] = []
+    for value in row.values():
+        values += value if isinstance(value, list) else [value]
+    return values
 
 
 def _read_downloads(source: Source, downloads: list[dict[str, Any]]) -> list[bytes | None]:
+    """Read downloaded images from the workspace. An unreadable image gives None."""
     data: list[bytes | None] = [None] * len(downloads)
-    places = [(i, d["uri"], d["offset"], d["length"]) for i, d in enumerate(downloads)]
-    read_files(source, places, data, [None] * len(downloads))
+    ranges = [
+        (i, download["uri"], download["offset"], download["length"])
+        for i, download in enumerate(downloads)
+    ]
+    read_files(source, ranges, data, errors=[None] * len(downloads))
     return data

@@ -1,10 +1,12 @@
-"""List the files of a source, and turn them into `samples`: the phase that starts every pipeline.
+"""Index a source: list its files and turn them into the table `samples`.
 
-A source is listed once per run. Its files are grouped into parts, and each part becomes rows that
-state where a sample's bytes are, its given caption, or why it cannot be read. Media are not copied.
+This phase starts every pipeline. A source is listed once per run, and its files are grouped into
+parts. Each sample becomes a row with the location of its bytes and its given caption, or with the
+reason why it cannot be read. Media are not copied.
 
-A file stays in its part, and new files form new parts or join a small one. The files of a part are
-in ``samples/<source>/_files``, so that a growing source only changes the parts of changed files.
+Indexing is incremental. The file list of each part is stored in ``samples/<source>/_files``, and a
+file always stays in its part. New files form new parts, or join the last part if it has fewer than
+`MIN_PART_ROWS` rows. Adding data therefore changes at most one existing part.
 """
 
 import itertools
@@ -53,25 +55,27 @@ from nextscale.pipelines.sources.source import (
 )
 
 logger = logging.getLogger(__name__)
-# Files with less data share a part, because each part has a fixed cost.
+# Small files are grouped into parts of at least this size, because each part has a fixed cost.
 MIN_PART_BYTES = {"webdataset": 256 << 20, "parquet": 16 << 20, "jsonl": 16 << 20}
 # New files join the last part of a source until it has this size, so that small updates share it.
 # Streamed media always form a new part, because their tables contain large frames.
 MIN_PART_ROWS = 256
-MAX_UNIT_BYTES = 16 << 20  # of small tars or tables that are indexed together
-MIN_REMOTE_UNITS = 256
+MAX_UNIT_BYTES = 16 << 20  # Small tars or tables are indexed together up to this total size.
+MAX_UNIT_FILES = 64  # At most this many tars or tables are indexed together.
+FOLDER_UNIT_FILES = 4096  # This many files of a folder are indexed together.
+MIN_REMOTE_UNITS = 256  # Remote files are spread over about this many units of work, or more.
 
 
 class Format(Protocol):
-    """What the module of each built-in kind of source defines."""
+    """The functions that the module of each built-in file format defines."""
 
     def list_entries(self, source: Source, files: list[File], /) -> list[SourceEntry]:
-        """Return the files that contain media. Raises ValueError if they cannot be read."""
+        """Select the files that contain samples. Raises ValueError if they cannot be read."""
 
     def index(
         self, source: Source, storage: Storage, entries: pa.Table, /
     ) -> Iterable[dict[str, Any]]:
-        """Yield the rows of `samples` for these files."""
+        """Yield the rows of `samples` for the files in ``entries``, a table like `LISTING`."""
 
 
 FORMATS: Mapping[str, Format] = {
@@ -82,10 +86,10 @@ FORMATS: Mapping[str, Format] = {
     "csv": csv,
     "pairs": pairs,
 }
-Listings = Mapping[str, list[SourceEntry]]  # the files of each source, by its name
+Listings = Mapping[str, list[SourceEntry]]  # Maps each source's name to its files.
 LISTING = pa.schema(
     [
-        ("entry", pa.string()),  # uri and start, which are unique together
+        ("entry", pa.string()),  # A unique key that combines `uri` and `start`.
         ("uri", pa.string()),
         ("sidecars", pa.list_(pa.string())),
         ("size_bytes", pa.int64()),
@@ -95,20 +99,24 @@ LISTING = pa.schema(
 )
 BARE_SAMPLES = pa.schema([field.remove_metadata() for field in SAMPLES])
 _MEDIA_VERSION = "_media_version"
-_UNKNOWN = 0  # version of a file to which a table only refers
-INDEX_ROWS = 8_192  # rows of `samples` that are Python objects at the same time
-MANY_PARTS = 64  # from which `compact` is recommended
+_UNKNOWN_VERSION = 0  # A file that a table refers to is not listed, so its version is unknown.
+INDEX_ROWS = 8_192  # At most this many samples are held as Python objects at a time.
+# Compaction is recommended if a table has at least `MANY_PARTS` parts, and if it would reduce their
+# number by more than `COMPACTION_FACTOR`.
+MANY_PARTS = 64
+COMPACTION_FACTOR = 4
 
 
 @dataclass(frozen=True)
 class IndexInput:
-    """The files of a source, part by part, turned into rows of `samples`."""
+    """The input of the indexing phase. Its rows are files, and loading them yields samples."""
 
     source: Source
-    listings: tuple[str, ...] = ()  # path of each part's files in the workspace
-    layout: int = 0  # how often the files were divided into parts again
-    archives: TableRecord | None = None  # tars that contain the images of pairs
-    reads_cells: bool = True  # Without it, the caller must `identify` the rows that it uses.
+    listings: tuple[str, ...] = ()  # The workspace path of each part's file list.
+    layout: int = 0  # How often compaction has regrouped the files into parts.
+    archives: TableRecord | None = None  # The index of the images in the source's archives.
+    # Whether `load` calls `identify`. If not, the caller must call it for the rows that it uses.
+    reads_cells: bool = True
     columns: tuple[str, ...] = tuple(SAMPLES.names)
 
     @property
@@ -116,59 +124,72 @@ class IndexInput:
         return self.source.is_remote
 
     def part(self, number: int) -> InputPart:
+        """Return a part's stable name, and the versions of its file list and the archive index."""
         layout = f"c{self.layout}-" if self.layout else ""
         origin = f"{self.source.name}/{layout}{number:05d}"
         versions = (self.archives.version,) if self.archives else ()
         return InputPart(origin, (self.listings[number], *versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        tars = f"|{self.archives.version}" if self.archives else ""  # may contain missing images
-        return _with_versions(storage.read_table(self.listings[part]), tars)
+        """Return one row for each input file of a part, with the file's version."""
+        # A changed archive may provide images that were missing, so all files are reindexed.
+        version_suffix = f"|{self.archives.version}" if self.archives else ""
+        return _with_versions(storage.read_table(self.listings[part]), version_suffix)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Return the samples in these files, with INPUT_DIGEST and FILE_VERSION of their files."""
-        samples: Iterator[tuple[dict[str, Any], int]]
-        if "error" in rows.column_names:  # reading the file ends the process
-            [file] = rows.select(["uri", "error"]).to_pylist()
-            samples = iter([(sample_row(self.source, f"{file['uri']}#crashed", **file), 0)])
-        elif self.source.kind == "folder":  # one sample per file, whose sidecars are read together
-            samples = zip(index_files(self.source, rows), range(len(rows)), strict=True)
-        else:
-            files = (rows.slice(i, 1) for i in range(len(rows)))
-            samples = (
-                (s, i) for i, file in enumerate(files) for s in index_files(self.source, file)
-            )
-        tables = [_table([], rows)]
-        # Millions of rows as dicts would need ten times the memory of a table.
-        while some := list(itertools.islice(samples, INDEX_ROWS)):
+        """Index the files in ``rows``, and return their samples.
+
+        The result also has the columns INPUT_DIGEST and FILE_VERSION, which let later runs reuse
+        rows. Samples that were taken down are replaced by tombstones.
+        """
+        samples = self._iterate_samples(rows)
+        tables = [_samples_table([], rows)]
+        # Millions of rows as dicts would need ten times the memory of an Arrow table.
+        while batch := list(itertools.islice(samples, INDEX_ROWS)):
             if self.reads_cells:
-                self.identify(storage, [row for row, _ in some])
-            tables.append(_table(some, rows))
+                self.identify(storage, [sample for sample, _ in batch])
+            tables.append(_samples_table(batch, rows))
+
         table = pa.concat_tables(tables)
         if self.source.modality.is_streamed:
             table = _hash_videos(self.source, table)
         return forgotten.replace_by_tombstones(storage, table)
 
+    def _iterate_samples(self, files: pa.Table) -> Iterator[tuple[Row, int]]:
+        """Yield each sample in the files, together with its file's row number in ``files``."""
+        if "error" in files.column_names:
+            # The engine has found that this file crashes the worker, so it becomes one failed row.
+            [file] = files.select(["uri", "error"]).to_pylist()
+            yield sample_row(self.source, f"{file['uri']}#crashed", **file), 0
+        elif self.source.kind == "folder":
+            # Each file is one sample. Indexing them in one call batches the reads of sidecars.
+            yield from zip(index_files(self.source, files), range(len(files)), strict=True)
+        else:
+            for number in range(len(files)):
+                for sample in index_files(self.source, files.slice(number, 1)):
+                    yield sample, number
+
     def identify(self, storage: Storage, rows: list[Row]) -> None:
-        """Complete the keys and the locations of samples, which may read media in tables."""
+        """Fill in content-based keys and the locations of pair images. This may read media."""
         self.source.modality.identify(self.source, rows)
         if self.source.kind == "pairs":
             locate_images(storage, self.source, self.archives, rows)
 
 
 def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
-    """Return samples whose FILE_VERSION and ``content_hash`` come from blocks of their videos.
+    """Derive FILE_VERSION and ``content_hash`` of video samples from a few blocks of each file.
 
-    Other media are compared when they are read again, but videos are never read as a whole.
+    Other content is hashed when it is loaded, but videos are never loaded as a whole.
     """
     versions = samples[FILE_VERSION].combine_chunks()
     # A video has no length if a table only refers to it.
     is_listed = pc.greater(samples["length"], 0).fill_null(False).combine_chunks()
-    of_content = video_versions(source.storage, samples.filter(is_listed))
+    content_versions = video_versions(source.storage, samples.filter(is_listed))
+
     hashes = samples["content_hash"].combine_chunks()
     columns = {
-        FILE_VERSION: pc.replace_with_mask(versions, is_listed, of_content),
-        "content_hash": pc.replace_with_mask(hashes, is_listed, video_hashes(of_content)),
+        FILE_VERSION: pc.replace_with_mask(versions, is_listed, content_versions),
+        "content_hash": pc.replace_with_mask(hashes, is_listed, video_hashes(content_versions)),
     }
     for name, values in columns.items():
         samples = samples.set_column(samples.column_names.index(name), name, values)
@@ -178,41 +199,51 @@ def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
 def _hide_forgotten_files(
     storage: Storage, source: Source, entries: list[SourceEntry]
 ) -> list[SourceEntry]:
-    """Return the files of a folder, with tombstones instead of the names of forgotten ones."""
+    """Replace the entries of taken-down files by tombstones, so that their names are not stored."""
     ids = [sample_id(source.name, clip_key(entry.uri, source.video_stream)) for entry in entries]
-    keys = forgotten.tombstone_keys(storage, ids)
-    return sorted(
-        SourceEntry(keys[id_], sidecars=(), size_bytes=0, version="") if id_ in keys else entry
-        for id_, entry in zip(ids, entries, strict=True)
-    )
+    tombstones = forgotten.tombstone_keys(storage, ids)
+    safe_entries = []
+    for id_, entry in zip(ids, entries, strict=True):
+        if id_ in tombstones:
+            entry = SourceEntry(tombstones[id_], sidecars=(), size_bytes=0, version="")
+        safe_entries.append(entry)
+    return sorted(safe_entries)
 
 
 def files_table(entries: Iterable[SourceEntry]) -> pa.Table:
-    """Return files as `IndexInput.load` expects them."""
-    return _with_versions(_listing(entries))
+    """Convert file entries to the table that `index_files` and `IndexInput.load` expect."""
+    return _with_versions(_listing_table(entries))
 
 
-def _listing(entries: Iterable[SourceEntry]) -> pa.Table:
+def _listing_table(entries: Iterable[SourceEntry]) -> pa.Table:
+    """Convert file entries to an Arrow table, with a unique key of path and start offset."""
     rows = [entry._asdict() | {"entry": f"{entry.uri}#{entry.start:015d}"} for entry in entries]
     return pa.Table.from_pylist(rows, LISTING)
 
 
 def _with_versions(files: pa.Table, suffix: str = "") -> pa.Table:
-    """Append FILE_VERSION, and _MEDIA_VERSION, which new captions in a sidecar do not change."""
-    names = (files[name].to_pylist() for name in ("uri", "start"))
-    places = [f"{uri}|{start}" for uri, start in zip(*names, strict=True)]
+    """Append two version hashes to a file list.
+
+    FILE_VERSION covers a file, its sidecars and ``suffix``. _MEDIA_VERSION covers only the file
+    itself, so that editing a caption in a sidecar does not invalidate the image's scores.
+    """
+    uris = files["uri"].to_pylist()
+    starts = files["start"].to_pylist()
+    pieces = [f"{uri}|{start}" for uri, start in zip(uris, starts, strict=True)]
     versions = [f"{version}{suffix}" for version in files["version"].to_pylist()]
-    media = ("|".join(version.split("|")[:2]) for version in versions)  # size and date
-    for name, values in ((FILE_VERSION, versions), (_MEDIA_VERSION, media)):
-        texts = (f"{place}|{value}" for place, value in zip(places, values, strict=True))
+    # The first two fields of a version are the file's own size and modification date.
+    media_versions = ("|".join(version.split("|")[:2]) for version in versions)
+
+    for name, values in ((FILE_VERSION, versions), (_MEDIA_VERSION, media_versions)):
+        texts = (f"{piece}|{value}" for piece, value in zip(pieces, values, strict=True))
         files = files.append_column(name, text_digests(texts))
     return files
 
 
 def compact(storage: Storage, source: Source, table: str) -> None:
-    """Let the next run divide the files of ``table`` into parts again.
+    """Flag a source's index ``table``, so that the next run merges its small parts.
 
-    All rows are reused, and the parts are those of a source that is indexed for the first time.
+    That run groups the files as if the source were indexed for the first time, but reuses all rows.
     """
     record = stored_index(storage, source, table)
     if record is not None:
@@ -220,44 +251,58 @@ def compact(storage: Storage, source: Source, table: str) -> None:
 
 
 def stored_index(storage: Storage, source: Source, table: str) -> TableRecord | None:
-    """Return the stored files of a source, if possible those that this recipe has indexed."""
-    spec = index_spec(source)
-    return load_record(storage, table, TableRecord(table, "", spec, "", ()).settings)
+    """Return the record of a source's index ``table``, or None if it has not been written.
+
+    If several recipes index the source differently, the record with matching settings is preferred.
+    """
+    # An empty record is enough to compute the hash of the settings.
+    settings = TableRecord(table, "", index_spec(source), "", ()).settings
+    return load_record(storage, table, settings)
 
 
 def index_spec(source: Source) -> str:
-    """Return the `row_spec` of a source's samples."""
+    """Return the hash of the settings that determine a source's samples (their `row_spec`)."""
     return records.row_spec({"operators": (), "source": source.identity})
 
 
 def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the samples of these files as rows of `samples`."""
+    """Yield a row of `samples` for each sample in ``entries``, a file list from `files_table`."""
     if source.is_custom:
         yield from custom.index(source, entries)
-    elif source.kind == "folder":  # its sidecars are read together
+        return
+    if source.kind == "folder":  # One call for all files batches the reads of their sidecars.
         yield from folder.index(source, source.storage, entries)
-    else:
-        for number, uri in enumerate(entries["uri"].to_pylist()):
-            if contains_images(source, uri):
-                yield from index_images(source, (uri, *entries["sidecars"][number].as_py()))
-            elif table_suffix(uri) == "zip":  # it was refused
-                yield sample_row(source, f"{uri}#broken", uri, error=zip_problem(source, uri))
-            else:
-                file = entries.slice(number, 1)
-                for row in FORMATS[source.kind].index(source, source.storage, file):
-                    if source.key_column:
-                        identify_by_column(source, row)
-                    yield row
+        return
+
+    for number, uri in enumerate(entries["uri"].to_pylist()):
+        if contains_images(source, uri):
+            later_pieces = entries["sidecars"][number].as_py()
+            yield from index_images(source, (uri, *later_pieces))
+        elif table_suffix(uri) == "zip":  # A readable archive was replaced by its members.
+            yield sample_row(source, f"{uri}#broken", uri, error=zip_problem(source, uri))
+        else:
+            file = entries.slice(number, 1)
+            for row in FORMATS[source.kind].index(source, source.storage, file):
+                if source.key_column:
+                    identify_by_column(source, row)
+                yield row
 
 
-def _table(samples: list[tuple[dict[str, Any], int]], files: pa.Table) -> pa.Table:
-    """Return samples as a table, given the index of each sample's file in ``files``."""
+def _samples_table(samples: list[tuple[Row, int]], files: pa.Table) -> pa.Table:
+    """Convert samples to an Arrow table, and append the versions of the files they came from.
+
+    Args:
+        samples: Each sample with the row number of its input file in ``files``.
+        files: The file list, with the columns of `_with_versions`.
+    """
     table = pa.Table.from_pylist([sample for sample, _ in samples], schema=BARE_SAMPLES)
-    file = files.take(pa.array([i for _, i in samples], pa.int64()))
-    is_in_file = pc.equal(table["uri"], file["uri"])
-    table = table.append_column(INPUT_DIGEST, file[FILE_VERSION])
-    unknown = pa.scalar(_UNKNOWN, pa.uint64())
-    return table.append_column(FILE_VERSION, pc.if_else(is_in_file, file[_MEDIA_VERSION], unknown))
+    input_files = files.take(pa.array([number for _, number in samples], pa.int64()))
+    table = table.append_column(INPUT_DIGEST, input_files[FILE_VERSION])
+
+    is_in_input_file = pc.equal(table["uri"], input_files["uri"])
+    unknown = pa.scalar(_UNKNOWN_VERSION, pa.uint64())
+    media_versions = pc.if_else(is_in_input_file, input_files[_MEDIA_VERSION], unknown)
+    return table.append_column(FILE_VERSION, media_versions)
 
 
 def index_phase(
@@ -269,13 +314,19 @@ def index_phase(
 ) -> Phase:
     """Return the phase that creates the samples of a source from its files.
 
-    ``table`` is ``samples/<source>`` by default. Other phases create the samples from
-    ``videos/<source>`` (`clip_samples.clip_phase`) and ``links/<source>`` (`downloads`).
-    ``archives`` contains the images of pairs that are in tars.
+    Args:
+        storage: The workspace.
+        source: The source to index.
+        entries: The source's files, from `list_source`.
+        table: The table to write, by default ``samples/<source>``. It is ``videos/<source>`` if
+            `clip_samples` cuts the videos afterwards, ``links/<source>`` if `downloads` fetches
+            the images afterwards, and ``archives/<source>`` for image archives.
+        archives: The index of the archived images to which the samples may refer.
     """
     table = table or Tables.SAMPLES.of(source.name)
     if source.kind == "folder" and forgotten.exist(storage):
         entries = _hide_forgotten_files(storage, source, entries)
+
     record = stored_index(storage, source, table)
     if record is not None and record.metadata["kind"] != source.kind:
         record = None
@@ -287,9 +338,12 @@ def index_phase(
     elif record is not None and record.metadata["files"] != listings:
         parts = _assign_parts(storage, source, entries, record)
         listings = listing_paths(table, parts)
-    unit_rows = 4096 if source.kind == "folder" else files_per_unit(entries)
-    if source.is_remote and source.kind != "folder":  # each file waits for several requests
+
+    unit_rows = FOLDER_UNIT_FILES if source.kind == "folder" else files_per_unit(entries)
+    if source.is_remote and source.kind != "folder":
+        # Each remote file waits for several requests, so smaller units allow more parallelism.
         unit_rows = min(unit_rows, math.ceil(len(entries) / MIN_REMOTE_UNITS) or 1)
+
     may_repeat_keys = source.may_repeat_keys and not Tables.ARCHIVES.includes(table)
     return Phase(
         table=table,
@@ -317,22 +371,27 @@ def index_phase(
 def _assign_parts(
     storage: Storage, source: Source, entries: list[SourceEntry], record: TableRecord
 ) -> list[list[SourceEntry]]:
-    """Return the files of each part. Files that the table contains stay in their parts."""
-    part_of: dict[tuple[str, int], int] = {}
+    """Group files into parts incrementally: a file that ``record`` already has keeps its part."""
+    part_by_file: dict[tuple[str, int], int] = {}
     for number, path in enumerate(record.metadata["files"]):
         files = storage.read_table(path, ["uri", "start"])
         keys = zip(files["uri"].to_pylist(), files["start"].to_pylist(), strict=True)
-        part_of |= dict.fromkeys(keys, number)
+        part_by_file |= dict.fromkeys(keys, number)
+
     parts: list[list[SourceEntry]] = [[] for _ in record.parts]
-    new: list[SourceEntry] = []
+    unassigned: list[SourceEntry] = []
     for entry in entries:
-        part = part_of.get((entry.uri, entry.start))
-        (new if part is None else parts[part]).append(entry)
-    is_small = parts and record.parts[-1].num_rows < MIN_PART_ROWS
-    if new and is_small and not source.modality.is_streamed:
-        new = parts.pop() + new
-    # In the order that the next run finds, which would otherwise see a change.
-    return parts + [sorted(part) for part in parts_of(source, new)]
+        part = part_by_file.get((entry.uri, entry.start))
+        if part is None:
+            unassigned.append(entry)
+        else:
+            parts[part].append(entry)
+
+    is_last_part_small = bool(parts) and record.parts[-1].num_rows < MIN_PART_ROWS
+    if unassigned and is_last_part_small and not source.modality.is_streamed:
+        unassigned = parts.pop() + unassigned
+    # The next run lists the files in sorted order, and must not see a change.
+    return parts + [sorted(part) for part in parts_of(source, unassigned)]
 
 
 def _write_listings(
@@ -343,24 +402,34 @@ def _write_listings(
     phase: PhaseSpec,
     retry: Retry | None,
 ) -> None:
-    """Write the files of each part, unless they are unchanged."""
-    files = list(itertools.chain(*parts)) if len(parts) >= MANY_PARTS else []
-    if files and len(parts) > 4 * (num_needed := len(parts_of(source, files))):
-        logger.warning(
-            f"  {phase.table:<28} has {len(parts)} small parts, which slow down new scores. "
-            f"`nextscale workspace compact` merges them into {num_needed}"
-        )
-    old, num_files = load_record(storage, phase.table), sum(map(len, parts))
-    if old is not None and (num_gone := old.metadata.get("num_files", 0) - num_files) > 0:
+    """Store the file list of each new or changed part, from which the workers will read it.
+
+    This is the phase's ``prepare`` hook. It also warns about small parts and vanished files.
+    """
+    if len(parts) >= MANY_PARTS:
+        files = list(itertools.chain.from_iterable(parts))
+        num_needed = len(parts_of(source, files))
+        if files and len(parts) > COMPACTION_FACTOR * num_needed:
+            logger.warning(
+                f"  {phase.table:<28} has {len(parts)} small parts, which slow down new scores. "
+                f"`nextscale workspace compact` merges them into {num_needed}"
+            )
+
+    previous = load_record(storage, phase.table)
+    num_previous_files = 0 if previous is None else previous.metadata.get("num_files", 0)
+    num_gone = num_previous_files - sum(len(entries) for entries in parts)
+    if num_gone > 0:
         logger.warning(
             f"  {phase.table:<28} {num_gone:,} files fewer than before: their samples are removed. "
             "If a disk is missing, mount it and run the command again"
         )
-    is_current = old is not None and old.row_spec == phase.row_spec  # else, columns may differ
+
+    # Lists that were written with other settings may have other columns.
+    is_current = previous is not None and previous.row_spec == phase.row_spec
     written = set(storage.names(f"{phase.table}/_files")) if is_current else set()
     for path, entries in zip(listings, parts, strict=True):
         if path.rpartition("/")[2] not in written:
-            storage.write_part(path, _listing(entries), LISTING, "entry")
+            storage.write_part(path, _listing_table(entries), LISTING, "entry")
 
 
 def list_sources(sources: Iterable[Source]) -> Listings:
@@ -369,72 +438,85 @@ def list_sources(sources: Iterable[Source]) -> Listings:
 
 
 def list_source(source: Source) -> list[SourceEntry]:
-    """Return the files of a source that contain media, sorted by uri. Raises ConfigError."""
+    """Return the files of a source that contain samples or their images, sorted by path.
+
+    Raises:
+        ConfigError: If the source has no usable files, or if they have the wrong format.
+    """
     if source.is_custom:
         entries = custom.list_entries(source)
         if not entries:
             raise ConfigError(f"source `{source.name}`: {source.kind} did not list any file")
         return sorted(entries)
-    place = f"source `{source.name}`: {source.storage.root}"
-    files, beside = select_files(source)
+
+    message_prefix = f"source `{source.name}`: {source.storage.root}"
+    files, auxiliary = select_files(source)
     try:
-        entries = FORMATS[source.kind].list_entries(source, sorted(files + beside))
+        entries = FORMATS[source.kind].list_entries(source, sorted(files + auxiliary))
     except ValueError as error:
-        raise ConfigError(f"{place}: {error}") from None
+        raise ConfigError(f"{message_prefix}: {error}") from None
     selected = {file.uri for file in files}
     entries = [entry for entry in entries if entry.uri in selected]
+
     if source.names_images and entries:
-        archives = list_archives(files + beside)
+        archives = list_archives(files + auxiliary)
         entries += [archive for archive in archives if contains_images(source, archive.uri)]
     elif source.kind in ("jsonl", "parquet", "csv") and source.reads_zips:
-        entries += find_tables(source, [f for f in files if f.uri.endswith(".zip")], "zip")
+        # Only unreadable ZIP archives are still among the files. Each becomes a failed row.
+        unreadable_zips = [file for file in files if file.uri.endswith(".zip")]
+        entries += find_tables(source, unreadable_zips, "zip")
+
     if not entries:
         content = source.media if source.kind == "folder" else source.kind
         raise ConfigError(
-            f"{place} does not contain any {content} files ({len(files)} other files"
+            f"{message_prefix} does not contain any {content} files ({len(files)} other files"
             f"{describe_files(files)}): {find_fix(source.modality, files)}"
         )
-    _note_ignored(source, place, files, entries)
+    _warn_about_ignored_files(source, message_prefix, files, entries)
     return sorted(entries)
 
 
-def _note_ignored(
-    source: Source, place: str, files: list[File], entries: list[SourceEntry]
+def _warn_about_ignored_files(
+    source: Source, message_prefix: str, files: list[File], entries: list[SourceEntry]
 ) -> None:
-    """Name the files that are not read, and how to read them if they are most of the data."""
-    used = {uri for entry in entries for uri in (entry.uri, *(entry.sidecars or ()))}
-    ignored = [file for file in files if file.uri not in used]
-    if not source.lists_media:  # tables may refer to media
-        media = folder.IMAGES | folder.VIDEOS
-        ignored = [f for f in ignored if f.uri.rpartition(".")[2].lower() not in media]
+    """Warn about the ``files`` that no entry uses, with advice if they hold most of the bytes."""
+    used_uris = set()
+    for entry in entries:
+        used_uris.add(entry.uri)
+        used_uris.update(entry.sidecars or ())
+    ignored = [file for file in files if file.uri not in used_uris]
+    if not source.lists_media:  # The tables may refer to any image or video.
+        media_suffixes = folder.IMAGES | folder.VIDEOS
+        ignored = [
+            file for file in ignored if file.uri.rpartition(".")[2].lower() not in media_suffixes
+        ]
     if not ignored:
         return
-    note = f"  {place}: {len(ignored):,} files are ignored{describe_files(ignored)}"
-    share = sum(file.size_bytes for file in ignored) / max(sum(f.size_bytes for f in files), 1)
-    if share > 0.5:
+
+    note = f"  {message_prefix}: {len(ignored):,} files are ignored{describe_files(ignored)}"
+    total_bytes = sum(file.size_bytes for file in files)
+    fraction = sum(file.size_bytes for file in ignored) / max(total_bytes, 1)
+    if fraction > 0.5:
         fix = find_fix(source.modality, ignored)
-        note += f". They are {share:.0%} of the bytes. To read them in another source, {fix}"
+        note += f". They are {fraction:.0%} of the bytes. To read them in another source, {fix}"
     warn_once(note)
 
 
 def parts_of(source: Source, entries: list[SourceEntry]) -> list[list[SourceEntry]]:
-    """Group the files into parts of limited number and size."""
+    """Group consecutive files into parts, each with a limited number of files and total size."""
     min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
     max_bytes = source.modality.max_parquet_bytes if source.kind == "parquet" else math.inf
+
     parts: list[list[SourceEntry]] = []
     size = 0
     for entry in entries:
         is_full = bool(parts) and len(parts[-1]) >= source.files_per_part and size >= min_bytes
         size += entry.size_bytes
-        is_piece = entry.start > 0 and source.kind != "jsonl"  # of a table with millions of URLs
-        if (
-            not parts
-            or is_full
-            or size > max_bytes
-            or is_piece
-            or entry.is_large
-            or parts[-1][-1].is_large
-        ):
+        # A table with millions of URLs is listed in pieces, each of which starts a new part.
+        is_later_piece = entry.start > 0 and source.kind != "jsonl"
+        follows_large = bool(parts) and parts[-1][-1].is_large
+        needs_own_part = is_later_piece or entry.is_large or follows_large
+        if not parts or is_full or size > max_bytes or needs_own_part:
             parts.append([])
             size = entry.size_bytes
         parts[-1].append(entry)
@@ -444,4 +526,6 @@ def parts_of(source: Source, entries: list[SourceEntry]) -> list[list[SourceEntr
 def files_per_unit(entries: list[SourceEntry]) -> int:
     """Return how many tars or tables are indexed together: one, or several small ones."""
     mean_bytes = sum(entry.size_bytes for entry in entries) // max(len(entries), 1)
-    return min(64, max(1, MAX_UNIT_BYTES // mean_bytes)) if mean_bytes else 1  # 0: not known
+    if not mean_bytes:  # The sizes are unknown.
+        return 1
+    return min(MAX_UNIT_FILES, max(1, MAX_UNIT_BYTES // mean_bytes))

@@ -1,8 +1,8 @@
-"""The key of a sample, which identifies it wherever its row is.
+"""Choose the key that identifies a sample, independently of its position in the source.
 
-The id of a sample is a hash of its source's name and its key. Scores, answers of models, labels and
-random choices belong to the id, so the key must not change when a table is edited. It is the first
-of these that exists:
+A sample's id is a hash of its source's name and its key. Scores, model answers, labels and random
+choices are tied to the id, so the key must not change when a table is edited. The key is the first
+available value in this list:
 
 1. the value of the source's ``key_column``;
 2. the path or URL of the media;
@@ -25,7 +25,7 @@ NO_KEY = "no_key"
 
 
 def table_sample(source: Source, table: str, position: int | str, **values: Any) -> Row:
-    """Return a row of `samples` for a row of a table. Its key is its position until `set_key`.
+    """Create a row of `samples` for a row of an input table, with its position as a temporary key.
 
     Args:
         source: The source of the table.
@@ -48,16 +48,23 @@ def set_key(row: Row, key: str) -> None:
 
 
 def identify_by_content(source: Source, row: Row, content: bytes | str) -> None:
-    """Identify a row by its media, or by the path or URL that it contains instead of them."""
+    """Derive a sample's key from its content, and update the row in place.
+
+    Args:
+        source: The sample's source. If it has a ``key_column``, only ``content_hash`` is set.
+        row: The sample's row.
+        content: Bytes, which are hashed, or a path or URL, which is used as it is.
+    """
     if isinstance(content, bytes):
         row["content_hash"] = hashlib.sha256(content).hexdigest()
         key = row["content_hash"][:HASH_KEY_CHARS]
     else:
         key = content
+
     if not source.key_column:
         set_key(row, key)
     elif not row.get("content_hash"):
-        # `forget` must recognise the path or URL, also when it appears with another key.
+        # A takedown must recognise the path or URL even if it reappears under another key.
         row["content_hash"] = digest(source.name, key)
 
 
@@ -72,7 +79,7 @@ def identify_by_column(source: Source, row: Row) -> None:
 
 
 def parse_key(value: Any) -> str | None:
-    """Return a text or a whole number as a key, and None for any other value."""
+    """Convert a non-blank string or a whole number to a key. Return None for other values."""
     # pandas converts a column of integers to floats as soon as one value is missing.
     if isinstance(value, float) and value.is_integer() and abs(value) < 2**53:
         value = int(value)
@@ -82,6 +89,7 @@ def parse_key(value: Any) -> str | None:
 
 
 def _explain_missing_key(source: Source, row: Row, fields: dict[str, Any]) -> str:
+    """Return the error message for a row whose metadata ``fields`` lack a valid key."""
     name = source.key_column
     if name in fields:
         value = json.dumps(fields[name])[:50]

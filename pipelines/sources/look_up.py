@@ -1,4 +1,8 @@
-"""Find samples by their ids, with their caption and their author."""
+"""Look up samples by id for display, with their captions and credits.
+
+All code that shows samples must use `look_up`. It gives blocklisted and taken-down samples an
+error, so that their media are never read.
+"""
 
 from collections.abc import Sequence
 
@@ -8,17 +12,26 @@ import pyarrow as pa
 from nextscale.infra.schema import FORGOTTEN, SAMPLES
 from nextscale.infra.tables import forgotten
 
-CREDIT_KEYS = ("attribution", "credit", "author", "photographer", "artist")  # of the metadata
+# The metadata fields that may name the author and the licence, in order of preference.
+CREDIT_KEYS = ("attribution", "credit", "author", "photographer", "artist")
 LICENCE_KEYS = ("licence", "license")
 
 
 def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) -> pa.Table:
-    """Return the samples with these ids. ``shown`` is their caption and ``credit`` their author.
+    """Return the rows of `samples` with the given ids, prepared for display.
 
-    Both are shortened, because metadata may contain texts of any length.
+    Args:
+        con: A connection with the workspace's views.
+        dataset: The dataset whose captions take precedence over the source's captions.
+        ids: The sample ids.
+
+    Returns:
+        The samples, with the caption in ``shown`` and the author and licence in ``credit``. Both
+        are truncated, because metadata may contain texts of any length.
     """
     views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
-    text, join = "s.caption", ""
+    text = "s.caption"
+    join = ""
     parameters: dict[str, object] = {"ids": list(ids)}
     if "captions" in views:
         parameters["dataset"] = dataset
@@ -26,7 +39,7 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
 
     error = "s.error"
-    if "scores_blocklist" in views:  # so that no page reads a listed image
+    if "scores_blocklist" in views:  # No page may read a blocklisted image.
         error = "coalesce(s.error, if(b.error.stage = 'blocklist', b.error, NULL))"
         join += " LEFT JOIN scores_blocklist AS b ON b.sample_id = s.sample_id"
     if "decisions" in views:  # No page may show forgotten content that has a new name.
@@ -35,15 +48,16 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         parameters["forgotten"] = forgotten.ERROR
 
     def first_of(keys: Sequence[str]) -> str:
+        """Return SQL for the first of these metadata fields that exists, cut to 500 characters."""
         values = ", ".join(f"try_cast(s.metadata AS JSON) ->> '$.{key}'" for key in keys)
         return f"nullif(substr(coalesce({values}), 1, 500), '')"
 
     names = [name for name in SAMPLES.names if name not in ("caption", "metadata", "error")]
     columns = ", ".join(f's."{name}"' for name in names)
     # `read_media` needs the metadata of some images to turn them upright.
-    turned = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
+    metadata = "CASE WHEN contains(s.metadata, 'Image Orientation') THEN s.metadata END AS metadata"
     sql = (
-        f"SELECT {columns}, {error} AS error, {turned}, substr({text}, 1, 1000) AS shown, "
+        f"SELECT {columns}, {error} AS error, {metadata}, substr({text}, 1, 1000) AS shown, "
         f"concat_ws(', ', {first_of(CREDIT_KEYS)}, {first_of(LICENCE_KEYS)}) AS credit "
         f"FROM samples AS s {join} WHERE s.sample_id IN (SELECT unnest($ids::VARCHAR[]))"
     )

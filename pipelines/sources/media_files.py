@@ -1,7 +1,7 @@
-"""Read the files that rows of `samples` name by byte range, and locate their videos.
+"""Read media files by byte range, and locate videos for their decoders.
 
-A missing or forbidden file is bad data. Other errors of the storage are raised, because running the
-phase again is the remedy.
+A missing or forbidden file is bad data, so only its row fails. Other storage errors are raised,
+because running the phase again can fix them.
 """
 
 import hashlib
@@ -21,14 +21,20 @@ from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.paths import real_path
 from nextscale.pipelines.sources.source import Errors, Source, failure
 
-# Errors that mean bad data. All others are errors of the storage and stop the run.
+# These errors concern a single file and fail its rows. All other storage errors stop the run.
 MISSING = (*FILE_ERRORS, ArchiveError)
 
-BLOCKS, BLOCK_BYTES = 8, 4096
+# A video is fingerprinted by this many evenly spaced blocks of this size.
+BLOCKS = 8
+BLOCK_BYTES = 4096
 PIECE = re.compile(r"(?P<archive>.+\.tar)\.(?:split\.|part-?)?(?P<number>\d+)")
-"""A piece of a large tar, such as ``a.tar.split.000``."""
+"""Matches a piece of a split tar, such as ``a.tar.split.000``."""
 
-MAX_FILE_BYTES = 200_000_000  # of an image; larger files would fill the memory of a worker
+MAX_FILE_BYTES = 200_000_000  # Larger images would fill a worker's memory.
+_MAX_S3_KEY_BYTES = 1024
+_MAX_PATH_CHARS = 4000
+_MAX_NAME_BYTES = 255
+_YT_DLP_SUFFIXES = (".mp4", ".webm", ".mkv")
 
 
 def read_files(
@@ -37,31 +43,39 @@ def read_files(
     data: list[bytes | None],
     errors: Errors,
 ) -> None:
-    """Do the same as `_read_ranges` for files of a source and its downloaded files.
+    """Read byte ranges from a source's files, or from its downloads in the workspace.
 
-    Files without a length were not listed, but named by a table, which is not trusted.
+    Args:
+        source: The source that the files belong to.
+        files: The ranges as (output index, uri, offset, length). A length of None reads a whole
+            file that an untrusted table refers to, so the file must be in an allowed folder.
+        data: Receives the bytes of each range at its output index.
+        errors: Receives the error of each unreadable range at its output index.
     """
-    downloaded, in_source = [], []
+    downloaded = []
+    in_source = []
     for i, uri, offset, length in files:
-        if length is None and (problem := outside_error(source, uri)):
+        problem = outside_error(source, uri) if length is None else None
+        if problem:
             errors[i] = problem
         elif length is not None and uri.startswith(WORKSPACE):
-            downloaded.append((i, uri, offset, length))
+            downloaded.append((i, uri.removeprefix(WORKSPACE), offset, length))
         else:
             in_source.append((i, uri, offset, length))
+
     if in_source:
         _read_ranges(source.storage, in_source, data, errors)
     if downloaded:
-        relative = [(i, uri.removeprefix(WORKSPACE), a, n) for i, uri, a, n in downloaded]
-        _read_ranges(Storage(source.workspace), relative, data, errors)
+        _read_ranges(Storage(source.workspace), downloaded, data, errors)
 
 
 def outside_error(source: Source, uri: str) -> dict[str, str] | None:
-    """Return the error of a name that leads out of the source's `readable_folders`, or None."""
+    """Return a row error if ``uri`` leads outside the source's allowed folders, or else None."""
     path = path_of(source.storage, uri)
     if path is None or f"{real_path(path)}/".startswith(source.readable_folders):
         return None
-    message = (  # without the resolved path, so that tables do not depend on the source's place
+    # The message omits the resolved path, so that tables do not depend on where the source is.
+    message = (
         f"{uri[:150]!r} leads outside the source: if you trust it, add the folder of the real file "
         "to `allowed_folders` of the source"
     )
@@ -70,13 +84,19 @@ def outside_error(source: Source, uri: str) -> dict[str, str] | None:
 
 def _read_ranges(
     storage: Storage,
-    ranged: Sequence[tuple[int, str, int, int | None]],
+    ranges: Sequence[tuple[int, str, int, int | None]],
     data: list[bytes | None],
     errors: Errors,
 ) -> None:
-    """Fill ``data[i]`` with the bytes of each (i, uri, offset, length), or ``errors[i]``."""
-    paths, starts, ends, valid = [], [], [], []
-    for i, uri, offset, length in ranged:
+    """Read each range (i, uri, offset, length) into ``data[i]``, or set ``errors[i]``.
+
+    A length of None reads to the end of the file.
+    """
+    paths = []
+    starts = []
+    ends = []
+    requested = []
+    for i, uri, offset, length in ranges:
         path = path_of(storage, uri)
         if path is None:
             errors[i] = _bad_uri(uri)
@@ -86,15 +106,18 @@ def _read_ranges(
             continue
         paths.append(path)
         starts.append(offset)
+        # If the length is unknown, one extra byte reveals a file that exceeds the limit.
         ends.append(offset + (MAX_FILE_BYTES + 1 if length is None else length))
-        valid.append((i, uri, length))
+        requested.append((i, uri, length))
+
     contents = storage.read_ranges(paths, starts, ends)
-    for (i, uri, length), content in zip(valid, contents, strict=True):
+    for (i, uri, length), content in zip(requested, contents, strict=True):
         if isinstance(content, BaseException):
             errors[i] = explain_missing(uri, content)
-        elif (
-            length is not None and len(content := _read_on(storage, uri, content, length)) < length
-        ):
+            continue
+        if length is not None:
+            content = _read_next_pieces(storage, uri, content, length)
+        if length is not None and len(content) < length:
             message = f"{uri}: {len(content)} of {length} bytes"
             errors[i] = failure("load", "truncated", message)
         elif len(content) > MAX_FILE_BYTES:
@@ -103,11 +126,15 @@ def _read_ranges(
             data[i] = content
 
 
-def _read_on(storage: Storage, uri: str, content: bytes, length: int) -> bytes:
-    """Return ``content`` with what follows in the next pieces of a tar, up to ``length`` bytes."""
-    while len(content) < length and (piece := PIECE.fullmatch(uri)):
+def _read_next_pieces(storage: Storage, uri: str, content: bytes, length: int) -> bytes:
+    """Extend ``content`` to ``length`` bytes if it continues in the next pieces of a split tar."""
+    while len(content) < length:
+        piece = PIECE.fullmatch(uri)
+        if piece is None:
+            break
         number = piece["number"]
-        uri = f"{uri.removesuffix(number)}{int(number) + 1:0{len(number)}d}"
+        next_number = str(int(number) + 1).zfill(len(number))
+        uri = uri.removesuffix(number) + next_number
         if not storage.exists(uri):
             break
         content += storage.read(uri, 0, length - len(content))
@@ -115,13 +142,21 @@ def _read_on(storage: Storage, uri: str, content: bytes, length: int) -> bytes:
 
 
 def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any] | None]:
-    """Return the location of each row's video as `schema.FILE_TYPE`, or None and set ``errors[i]``.
+    """Find the video file of each sample, without loading it.
 
-    Reads a byte of each file, so that missing files are detected here and not by a decoder.
+    One byte of each file is read, so that a missing file is detected here and not by a decoder.
+
+    Args:
+        source: The source that contains the videos.
+        rows: Rows of the table `samples`.
+        errors: One entry per row. Rows with an error are skipped, and new errors are stored.
+
+    Returns:
+        For each row, a location of the type `schema.FILE_TYPE`, or None if the row has failed.
     """
     storage = source.storage
     files: list[dict[str, Any] | None] = [None] * len(rows)
-    paths: dict[str, list[int]] = {}
+    rows_by_path: dict[str, list[int]] = {}
     columns = ("uri", "offset", "length", "start_s", "end_s")
     for i, values in enumerate(rows.select(columns).to_pylist()):
         if errors[i] is not None:
@@ -131,74 +166,88 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
         if path is None:
             errors[i] = _bad_uri(uri)
             continue
-        is_named = not source.lists_media
-        if is_named and (problem := outside_error(source, uri)):
+        problem = None if source.lists_media else outside_error(source, uri)
+        if problem:
             errors[i] = problem
             continue
+
         root = storage.root
-        if path != storage.path(uri):  # in another folder of the same storage
+        if path != storage.path(uri):  # The file is in another folder of the same storage.
             root, _, uri = path.rpartition("/")
         location = {"root": root or "/", "uri": uri, "offset": values["offset"] or 0}
         if source.kind == "folder":
-            location["length"] = None  # decoders open whole files themselves
+            location["length"] = None  # Decoders open whole files themselves.
         files[i] = values | location | {"stream": source.video_stream}
-        paths.setdefault(path, []).append(i)
-    first = storage.read_ranges(list(paths), [0] * len(paths), [1] * len(paths))
-    for (path, rows_of_file), content in zip(paths.items(), first, strict=True):
-        found = find_video(storage, path) if isinstance(content, FileNotFoundError) else None
-        for i in rows_of_file:
+        rows_by_path.setdefault(path, []).append(i)
+
+    paths = list(rows_by_path)
+    first_bytes = storage.read_ranges(paths, [0] * len(paths), [1] * len(paths))
+    for path, content in zip(paths, first_bytes, strict=True):
+        # A table may give a video id instead of a file name.
+        resolved = find_video(storage, path) if isinstance(content, FileNotFoundError) else None
+        for i in rows_by_path[path]:
             file = files[i]
-            if found and (problem := outside_error(source, found)):
-                files[i], errors[i] = None, problem
-            elif file is not None and found and (found.startswith(path) or file["end_s"]):
-                file["uri"] = posixpath.join(posixpath.dirname(file["uri"]), found.split("/")[-1])
+            problem = outside_error(source, resolved) if resolved else None
+            if problem:
+                files[i] = None
+                errors[i] = problem
+            # The whole video can replace a missing clip file only if the row has a time span.
+            elif file is not None and resolved and (resolved.startswith(path) or file["end_s"]):
+                folder = posixpath.dirname(file["uri"])
+                file["uri"] = posixpath.join(folder, posixpath.basename(resolved))
             elif isinstance(content, BaseException):
-                files[i], errors[i] = None, explain_missing(rows["uri"][i].as_py(), content)
+                files[i] = None
+                errors[i] = explain_missing(rows["uri"][i].as_py(), content)
     return files
 
 
 def find_video(storage: Storage, path: str) -> str | None:
-    """Return the path of a video of which a table only has the id, or None.
+    """Find the file for a path that ends in a video id without an extension, or return None.
 
-    The id ``a_3`` of a clip, as in Koala-36M, also finds the whole video ``a``.
+    A clip id such as ``a_3``, as in Koala-36M, falls back to the whole video ``a``.
     """
-    if "." in path.rpartition("/")[2]:
+    if "." in posixpath.basename(path):
         return None
-    stems = dict.fromkeys((path, re.sub(r"_\d+$", "", path)))
-    paths = (stem + suffix for stem in stems for suffix in (".mp4", ".webm", ".mkv"))  # of yt-dlp
-    return next(filter(storage.fs.exists, paths), None)
+    whole_video = re.sub(r"_\d+$", "", path)
+    for stem in dict.fromkeys((path, whole_video)):
+        for suffix in _YT_DLP_SUFFIXES:
+            if storage.fs.exists(stem + suffix):
+                return stem + suffix
+    return None
 
 
 def video_versions(storage: Storage, rows: pa.Table) -> pa.Array:
-    """Return a number per video that changes with its content.
+    """Return a 64-bit content fingerprint for each row's video (``uri``, ``offset``, ``length``).
 
-    Reading whole videos would take too long, so it covers the length and `BLOCKS` blocks. Encoders
-    change almost every byte, and a copy of a video has the same number.
+    Reading whole videos would take too long, so only the length and `BLOCKS` evenly spaced blocks
+    are hashed. Re-encoding changes almost every byte, while a copy has the same fingerprint.
     """
-    names = ("uri", "offset", "length")
+    videos = rows.select(["uri", "offset", "length"]).to_pylist()
     paths: list[str] = []
     starts: list[int] = []
-    places = list(zip(*(rows[name].to_pylist() for name in names), strict=True))
-    for uri, offset, length in places:
-        step = max(((length or 0) - BLOCK_BYTES) // (BLOCKS - 1), 0)
-        paths += [storage.path(uri)] * BLOCKS
-        starts += [(offset or 0) + i * step for i in range(BLOCKS)]
+    for video in videos:
+        offset = video["offset"] or 0
+        length = video["length"] or 0
+        step = max((length - BLOCK_BYTES) // (BLOCKS - 1), 0)
+        paths += [storage.path(video["uri"])] * BLOCKS
+        starts += [offset + i * step for i in range(BLOCKS)]
     ends = [start + BLOCK_BYTES for start in starts]
     blocks = storage.read_ranges(paths, starts, ends)
-    texts = (
-        f"{length} " + " ".join(_digest(block) for block in blocks[i * BLOCKS : (i + 1) * BLOCKS])
-        for i, (_, _, length) in enumerate(places)
-    )
-    return text_digests(texts)
+
+    summaries = []
+    for i, video in enumerate(videos):
+        block_hashes = [_hash_block(block) for block in blocks[i * BLOCKS : (i + 1) * BLOCKS]]
+        summaries.append(f"{video['length']} {' '.join(block_hashes)}")
+    return text_digests(summaries)
 
 
 def video_hashes(versions: pa.Array) -> pa.Array:
-    """Return the column ``content_hash`` of videos, given their `video_versions`."""
+    """Convert the fingerprints from `video_versions` to strings for the column ``content_hash``."""
     return pa.array((digest(str(version)) for version in versions.to_pylist()), pa.string())
 
 
 def hash_named_videos(source: Source, rows: pa.Table) -> list[str | None]:
-    """Return the `video_hashes` of files that a table names, or None for an unreadable file."""
+    """Return the ``content_hash`` of each video that a table refers to, or None if unreadable."""
     hashes: list[str | None] = []
     for file in locate(source, rows, rows["error"].to_pylist()):
         if file is None:
@@ -210,37 +259,53 @@ def hash_named_videos(source: Source, rows: pa.Table) -> list[str | None]:
     return hashes
 
 
-def _digest(block: bytes | BaseException) -> str:
+def _hash_block(block: bytes | BaseException) -> str:
+    """Return the hash of a block of bytes, or the error's name if it could not be read."""
     if isinstance(block, BaseException):
         return type(block).__name__
     return hashlib.blake2b(block, digest_size=16).hexdigest()
 
 
 def path_of(storage: Storage, uri: str) -> str | None:
-    """Return the path of a file for the client of the storage, or None for an impossible URI."""
-    scheme = "" if storage.is_local else storage.root.partition("://")[0] + "://"
-    if "\0" in uri or (scheme and len(uri.encode()) > 1024):  # S3's limit on keys
+    """Resolve a relative path, absolute path or URL to a full path in the storage's file system.
+
+    Returns None if no such file can exist there, for example because the name is too long or the
+    URL has another scheme.
+    """
+    if "\0" in uri:
         return None
-    if "://" in uri:
-        return uri if scheme and uri.startswith(scheme) else None
-    if scheme:
+
+    if not storage.is_local:
+        if len(uri.encode()) > _MAX_S3_KEY_BYTES:
+            return None
+        if "://" in uri:
+            scheme = storage.root.partition("://")[0]
+            return uri if uri.startswith(f"{scheme}://") else None
         return None if uri.startswith("/") else storage.path(uri)
+
+    if "://" in uri:
+        return None
     path = uri if uri.startswith("/") else storage.path(uri)
-    too_long = len(path) > 4000 or any(len(os.fsencode(name)) > 255 for name in path.split("/"))
-    return None if too_long else path
+    if len(path) > _MAX_PATH_CHARS:
+        return None
+    if any(len(os.fsencode(name)) > _MAX_NAME_BYTES for name in path.split("/")):
+        return None
+    return path
 
 
 def _bad_uri(uri: str) -> dict[str, str]:
+    """Return the row error for a path or URL that is invalid in the source's storage."""
     return failure("load", "bad_uri", f"{uri[:200]!r} cannot be a file of this storage")
 
 
 def _too_large(uri: str, size: str) -> dict[str, str]:
+    """Return the row error for a file that exceeds `MAX_FILE_BYTES`."""
     message = f"{uri}: {size} bytes, the limit is {MAX_FILE_BYTES:,}"
     return failure("load", "too_large", message)
 
 
 def zip_problem(source: Source, uri: str) -> dict[str, str] | None:
-    """Return why a ZIP archive cannot be read, or None."""
+    """Try to open a ZIP archive. Return a row error if that fails, or else None."""
     try:
         source.storage.members(uri)
     except MISSING as error:
@@ -249,7 +314,10 @@ def zip_problem(source: Source, uri: str) -> dict[str, str] | None:
 
 
 def explain_missing(uri: str, error: BaseException, stage: str = "load") -> dict[str, str]:
-    """Return the error of a missing file's rows. Raises errors of the storage again."""
+    """Convert the exception for a missing, forbidden or damaged file to a row error.
+
+    Any other exception is raised again, because a storage outage must stop the run.
+    """
     if not isinstance(error, MISSING):
         raise error
     if isinstance(error, ArchiveError):

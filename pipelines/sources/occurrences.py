@@ -7,6 +7,10 @@ of the id, and only the parts whose numbers change are written again.
 A row keeps the number that it had in the previous version. Deleting or reordering the other rows
 with its key therefore never gives it their labels. With a ``key_column``, a key names one sample,
 and all further occurrences fail.
+
+Because ids do not depend on positions, a sample can move to another part. This step also logs such
+moves in the table's record. Later tables then look for reusable rows and stored answers in the
+logged parts (see `infra.tables.moves`). Code that stores anything by part must allow for moves.
 """
 
 from collections import Counter
@@ -33,8 +37,8 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.sources.source import Row, failure
 
-# The queries read three views: the parts that this update has `written`, those of the previous
-# version that it has `replaced`, and the `unchanged` ones.
+# The queries read three views: `written` has the parts that this update wrote, `replaced` has the
+# parts that only the previous version uses, and `unchanged` has the parts of both versions.
 _ROWS = """
     SELECT {part} AS part, file_row_number AS row, sample_id, key, hash(key) AS key_hash,
         coalesce(occurrence, 0) AS occurrence,
@@ -50,16 +54,17 @@ _FIND_REPEATED_KEYS = """
     UNION SELECT key_hash FROM unchanged
     WHERE key_hash IN (SELECT key_hash FROM written UNION ALL SELECT key_hash FROM replaced)
 """
-_COLLECT_REPEATS = """
+# `numbered` collects the results: each row's `stored` occurrence, and the `number` it should have.
+_COLLECT_EQUAL_KEYS = """
     CREATE TABLE new_rows AS FROM written SEMI JOIN repeated USING (key_hash);
     CREATE TABLE old_rows AS FROM replaced SEMI JOIN repeated USING (key_hash);
     CREATE TABLE numbered AS
     SELECT part, row, key, occurrence AS stored, occurrence AS number
     FROM unchanged SEMI JOIN repeated USING (key_hash);
 """
-# Each pass pairs the remaining new and old rows that agree in these columns, in their order. The
-# last passes find edited rows. They give up if rows were also deleted, because a wrong pair would
-# move a label.
+# Each pass pairs the remaining new and old rows that agree in the given columns, in source order.
+# The flag states whether the pass also applies if some of these rows were deleted. The last passes,
+# which find edited rows, give up in that case, because a wrong pair would move a label.
 _MATCHES = (
     ("key, media, caption, metadata, file", True),
     ("key, media, caption, metadata", True),
@@ -82,6 +87,7 @@ _MATCH_ROWS = """
     DELETE FROM new_rows AS n USING pairs WHERE n.part = pairs.part AND n.row = pairs.row;
     DELETE FROM old_rows AS o USING pairs WHERE o.key = pairs.key AND o.occurrence = pairs.number;
 """
+# Rows without a match get numbers above all that their key has in either version.
 _NUMBER_NEW_ROWS = """
     INSERT INTO numbered
     WITH used AS (
@@ -105,7 +111,9 @@ _PROMOTE_LOWEST = """
 def assign_ids(
     storage: Storage, record: TableRecord, previous: TableRecord | None, key_column: str = ""
 ) -> TableRecord:
-    """Return a table of samples with unique ids, and with the moves of rows between its parts.
+    """Make the sample ids of a table unique, and return its updated record.
+
+    The record also logs which parts have received rows from other parts.
 
     Args:
         storage: The workspace.
@@ -126,16 +134,21 @@ def assign_ids(
         record = replace(record, parts=parts)
         if previous is None:
             return record
+
         if renumbered:
             _create_views(con, storage, record, previous)
         query = "SELECT DISTINCT w.part, r.part FROM written w JOIN replaced r USING (sample_id)"
-        pairs = con.execute(query).fetchall()
-    origins = [(parts[new].origin, previous.parts[old].origin) for new, old in pairs]
+        part_pairs = con.execute(query).fetchall()
+
+    origins = [(parts[new].origin, previous.parts[old].origin) for new, old in part_pairs]
     return add_moves(record, previous, origins)
 
 
 def number_in_order(rows: list[Row], key_column: str = "") -> None:
-    """Do the same as `assign_ids` for a few rows in memory, which have no previous version."""
+    """Give rows with equal keys distinct ids by numbering them in list order, in place.
+
+    This is the in-memory form of `assign_ids`, for a few rows without a previous version.
+    """
     seen: Counter[str] = Counter()
     for row in rows:
         _set_occurrence(row, seen[row["key"]], key_column)
@@ -148,6 +161,11 @@ def _create_views(
     record: TableRecord,
     previous: TableRecord | None,
 ) -> None:
+    """Create the SQL views ``written``, ``unchanged`` and ``replaced`` over a table's parts.
+
+    They contain the rows of parts that are only in ``record``, in both versions, and only in
+    ``previous``, respectively.
+    """
     new_parts = _numbers_by_path(record)
     old_parts = _numbers_by_path(previous) if previous else {}
     views = {
@@ -158,23 +176,33 @@ def _create_views(
     for name, parts in views.items():
         # A view without files still needs the types of the columns.
         files = scan_files(storage, parts or [record.path(0)])
-        part = f"({list(parts.values())}::INTEGER[])[file_index::BIGINT + 1]"
-        rows = _ROWS.format(part=part, files=files)
+        part_number_sql = f"({list(parts.values())}::INTEGER[])[file_index::BIGINT + 1]"
+        rows = _ROWS.format(part=part_number_sql, files=files)
         con.execute(f"CREATE OR REPLACE VIEW {name} AS {rows} WHERE {bool(parts)}")
 
 
 def _numbers_by_path(record: TableRecord) -> Mapping[str, int]:
+    """Map the file path of each part of a table to the part's number."""
     return {record.path(number): number for number in range(len(record.parts))}
 
 
 def _changed_numbers(
-    con: duckdb.DuckDBPyConnection, is_unique: bool
+    con: duckdb.DuckDBPyConnection, *, is_unique: bool
 ) -> Iterator[tuple[int, pa.Table]]:
-    """Yield each part that has wrong numbers, with the columns ``row`` and ``number``."""
+    """Number the rows with equal keys, and yield the numbers that differ from the stored ones.
+
+    Args:
+        con: A connection with the views of `_create_views`.
+        is_unique: Whether only occurrence 0 of a key is valid, so that some row must get it.
+
+    Yields:
+        A part number, and a table with the ``row`` in this part and its new occurrence ``number``.
+    """
     [(num_repeated,)] = con.execute(_FIND_REPEATED_KEYS).fetchall()
     if not num_repeated:
         return
-    con.execute(_COLLECT_REPEATS)
+
+    con.execute(_COLLECT_EQUAL_KEYS)
     for columns, allows_deletions in _MATCHES:
         if not con.execute("FROM old_rows LIMIT 1").fetchall():
             break
@@ -182,6 +210,7 @@ def _changed_numbers(
     con.execute(_NUMBER_NEW_ROWS)
     if is_unique:
         con.execute(_PROMOTE_LOWEST)
+
     # The order lets DuckDB skip the rows of all other parts in the loop.
     con.execute("CREATE TABLE changes AS FROM numbered WHERE number <> stored ORDER BY part")
     for (part,) in con.execute("SELECT DISTINCT part FROM changes").fetchall():
@@ -192,7 +221,10 @@ def _changed_numbers(
 def _renumber_part(
     storage: Storage, table: str, part: Part, numbers: pa.Table, key_column: str
 ) -> Part:
-    """Write a part again with the new numbers of some rows, and return its record."""
+    """Rewrite a part of `samples` with new occurrence numbers and ids, and return the new part.
+
+    ``numbers`` has the position (``row``) and the new occurrence (``number``) of each changed row.
+    """
     old_path = f"{table}/{part.file}"
     rows = storage.read_table(old_path)
     inputs = read_row_inputs(storage, old_path)
@@ -215,10 +247,15 @@ def _renumber_part(
 
 
 def _set_occurrence(row: Row, number: int, key_column: str) -> None:
+    """Make a row the occurrence ``number`` of its key (0 is the first), and update its id.
+
+    Values of a ``key_column`` must be unique, so all later occurrences get an error.
+    """
     row["occurrence"] = number or None
     row["sample_id"] = sample_id(row["source"], row["key"], number)
     if not key_column:
         return
+
     if row["error"] and row["error"]["type"] == REPEATED_KEY:
         row["error"] = None
     if number and not row["error"]:

@@ -1,7 +1,8 @@
-"""Read the images that web documents and conversations name.
+"""Read the images that web documents and conversations refer to.
 
-A name is a path, the path of an archive's member after unpacking, a URL that was downloaded, a data
-URI, or ``video#t=12.5`` for the frame of a video.
+A document refers to an image by a *name*. This is a file path, the path of an archive member after
+unpacking, a URL that was downloaded, a data URI, or ``video#t=12.5`` for a video frame. An image's
+*place* is its position in the document.
 """
 
 import os
@@ -26,14 +27,17 @@ from nextscale.pipelines.sources.formats.parquet import image_of
 from nextscale.pipelines.sources.media_files import find_video, outside_error, path_of, read_files
 from nextscale.pipelines.sources.source import Errors, Source, failure
 
-FRAME_LIMIT_S = 60.0  # for decoding one frame
+FRAME_LIMIT_S = 60.0  # The time limit for decoding one video frame.
 
-_FRAME = re.compile(r"(.+)#t=(\d+(?:\.\d+)?)")
-_PATH_BYTES = 4_096  # PATH_MAX of Linux; clients fail with other errors for longer paths
+_FRAME = re.compile(r"(?P<video>.+)#t=(?P<time_s>\d+(?:\.\d+)?)")
+_FRAME_JPEG_QUALITY = 100
+_MAX_PATH_BYTES = 4_096  # This is Linux's PATH_MAX. Longer paths raise unexpected errors.
+_LONG_NAME_CHARS = 1_000  # A longer name may be an image in base64.
+_MAX_CANDIDATES = 2  # A path is relative to either its table's folder or the source's folder.
 
 
 class Name(NamedTuple):
-    """The name of an image, and the folder of the table that contains it."""
+    """A document's reference to an image, and the folder of the table that holds the document."""
 
     text: str
     folder: str
@@ -47,20 +51,26 @@ class Content(NamedTuple):
 
 
 def stored_archives(source: Source) -> TableRecord | None:
-    """Return the table of the images in the source's archives, if a run has written it."""
+    """Return the index of the images in the source's archives, or None if no run has written it."""
     if not source.workspace:
         return None
     return load_record(Storage(source.workspace), Tables.ARCHIVES.of(source.name))
 
 
 def image_places(source: Source) -> str:
-    """Return a text that changes if the names in documents may lead to other files."""
+    """Return a version string for the folder and archives in which image paths are looked up.
+
+    When it changes, the same names may resolve to other files, so the images must be read again.
+    """
     archives = stored_archives(source)
     return source.image_folder + (archives.version if archives else "")
 
 
 def wanted_names(data: bytes | None, max_images: int) -> list[tuple[int, str]]:
-    """Return (place, name) of a document's images, or nothing if its operator will reject it."""
+    """Return (position, name) for the first ``max_images`` images of a JSON-encoded document.
+
+    Each name appears once. A malformed document gives no images, and an operator rejects it later.
+    """
     try:
         return wanted_images(parse(data), max_images)
     except TextError:
@@ -70,114 +80,192 @@ def wanted_names(data: bytes | None, max_images: int) -> list[tuple[int, str]]:
 def read_page_images(
     source: Source, rows: pa.Table, wanted: Sequence[Sequence[tuple[int, str]]]
 ) -> pa.Array:
-    """Return the files of the wanted (place, name) of each row. Every name is fetched once."""
-    folders = [posixpath.dirname(uri) for uri in rows["uri"].to_pylist()]
-    images = [
-        [(place, Name(text, folder)) for place, text in row]
-        for row, folder in zip(wanted, folders, strict=True)
-    ]
-    downloads = {}
+    """Read the images of web documents or conversations. Each distinct image is fetched once.
+
+    Args:
+        source: The source that contains the documents.
+        rows: The documents' samples, with the column ``uri`` and optionally ``downloads``.
+        wanted: For each row, the (position, name) of the images to read.
+
+    Returns:
+        For each row, a list of `PAGE_IMAGE_TYPE` with each image's position and bytes or error.
+    """
+    images_by_row = []
+    names: list[Name] = []
+    for uri, wanted_in_row in zip(rows["uri"].to_pylist(), wanted, strict=True):
+        folder = posixpath.dirname(uri)
+        images = [(place, Name(text, folder)) for place, text in wanted_in_row]
+        images_by_row.append(images)
+        names += [name for _, name in images]
+
+    downloads: dict[str, Any] = {}
     if "downloads" in rows.column_names:
-        downloads = {d["url"]: d for row in rows["downloads"].to_pylist() for d in row or ()}
-    found = _read(source, list({name: None for row in images for _, name in row}), downloads)
-    files = [[{"place": place} | found[name]._asdict() for place, name in row] for row in images]
+        for row_downloads in rows["downloads"].to_pylist():
+            downloads |= {download["url"]: download for download in row_downloads or ()}
+
+    contents = _read_images(source, list(dict.fromkeys(names)), downloads)
+    files = []
+    for images in images_by_row:
+        files.append([{"place": place} | contents[name]._asdict() for place, name in images])
     return pa.array(files, pa.list_(PAGE_IMAGE_TYPE))
 
 
-def _read(
+def _read_images(
     source: Source, names: Sequence[Name], downloads: Mapping[str, Any]
 ) -> dict[Name, Content]:
-    found: dict[Name, Content] = {}
-    downloaded, paths = {}, {}
+    """Return the bytes or the error for each image name. ``downloads`` is keyed by URL."""
+    contents: dict[Name, Content] = {}
+    downloaded = {}
+    candidates = {}
     for name in names:
-        if download := downloads.get(name.text):
-            if download["status"] == "ok":
-                downloaded[name] = download
-            else:
-                found[name] = Content(
-                    error=failure("download", download["status"], download["message"])
-                )
-        elif content := _read_other(source, name):
-            found[name] = content
+        download = downloads.get(name.text)
+        if download and download["status"] == "ok":
+            downloaded[name] = download
+        elif download:
+            error = failure("download", download["status"], download["message"])
+            contents[name] = Content(error=error)
         else:
-            paths[name] = _paths(source, name)
-    found |= _read_places(source, downloaded)
-    for choice in 0, 1:
-        some = {n: p[choice] for n, p in paths.items() if choice < len(p) and _is_open(found, n)}
-        found |= _read_places(source, {name: {"uri": path} for name, path in some.items()})
-    missing = {name: paths[name] for name in paths if _is_open(found, name)}
-    if missing and (archives := stored_archives(source)):
-        candidates = {path for some_paths in missing.values() for path in some_paths}
-        members = find_members(Storage(source.workspace), archives, candidates)
-        places = {
-            n: members[p] for n, options in missing.items() for p in options[::-1] if p in members
+            content = _read_inline_image_or_frame(source, name)
+            if content is None:
+                candidates[name] = _candidate_paths(source, name)
+            else:
+                contents[name] = content
+    contents |= _read_locations(source, downloaded)
+
+    # Each round tries the next candidate path of all images that are still missing.
+    for attempt in range(_MAX_CANDIDATES):
+        locations = {
+            name: {"uri": paths[attempt]}
+            for name, paths in candidates.items()
+            if attempt < len(paths) and _is_missing(contents, name)
         }
-        found |= _read_places(source, places)
-    return found
+        contents |= _read_locations(source, locations)
+
+    missing = {name: paths for name, paths in candidates.items() if _is_missing(contents, name)}
+    if missing:
+        contents |= _read_from_archives(source, missing)
+    return contents
 
 
-def _is_open(found: Mapping[Name, Content], name: Name) -> bool:
-    return name not in found or (found[name].error or {}).get("type") == "missing"
+def _read_from_archives(
+    source: Source, candidates: Mapping[Name, list[str]]
+) -> dict[Name, Content]:
+    """Read each image from the first of its candidate paths that the source's archives contain."""
+    archives = stored_archives(source)
+    if archives is None:
+        return {}
+    all_paths = {path for paths in candidates.values() for path in paths}
+    members = find_members(Storage(source.workspace), archives, all_paths)
+
+    locations = {}
+    for name, paths in candidates.items():
+        archived_paths = [path for path in paths if path in members]
+        if archived_paths:
+            locations[name] = members[archived_paths[0]]
+    return _read_locations(source, locations)
 
 
-def _paths(source: Source, name: Name) -> list[str]:
-    """Return the paths at which an image may be. If all are outside the source, only the first."""
+def _is_missing(contents: Mapping[Name, Content], name: Name) -> bool:
+    """Return whether an image has not been read yet, or was not found at the paths tried so far."""
+    if name not in contents:
+        return True
+    error = contents[name].error
+    return error is not None and error["type"] == "missing"
+
+
+def _candidate_paths(source: Source, name: Name) -> list[str]:
+    """Return the allowed paths at which an image may be, in order of preference.
+
+    If no path is allowed, the first one is returned, so that reading it reports the error.
+    """
     if "://" in name.text:
         return [name.text]
-    given = source.image_folder.removeprefix(f"{source.storage.root}/")
-    folders = [given] if given else [name.folder, ""]
-    paths = (posixpath.join(folder, name.text.removeprefix("./")) for folder in folders)
-    paths = (path if "://" in path else posixpath.normpath(path) for path in paths)
-    unique = list(dict.fromkeys(paths))
-    return [path for path in unique if not outside_error(source, path)] or unique[:1]
+    image_folder = source.image_folder.removeprefix(f"{source.storage.root}/")
+    folders = [image_folder] if image_folder else [name.folder, ""]
+
+    paths: list[str] = []
+    for folder in folders:
+        path = posixpath.join(folder, name.text.removeprefix("./"))
+        if "://" not in path:
+            path = posixpath.normpath(path)
+        if path not in paths:
+            paths.append(path)
+    allowed_paths = [path for path in paths if not outside_error(source, path)]
+    return allowed_paths or paths[:1]
 
 
-def _read_places(source: Source, places: Mapping[Name, Mapping[str, Any]]) -> dict[Name, Content]:
-    data: list[bytes | None] = [None] * len(places)
-    errors: Errors = [None] * len(places)
-    files = [
-        (i, p["uri"], p.get("offset", 0), p.get("length")) for i, p in enumerate(places.values())
+def _read_locations(
+    source: Source, locations: Mapping[Name, Mapping[str, Any]]
+) -> dict[Name, Content]:
+    """Read each image from its location: a ``uri``, optionally with ``offset`` and ``length``."""
+    data: list[bytes | None] = [None] * len(locations)
+    errors: Errors = [None] * len(locations)
+    ranges = [
+        (i, location["uri"], location.get("offset", 0), location.get("length"))
+        for i, location in enumerate(locations.values())
     ]
-    read_files(source, files, data, errors)
-    return dict(zip(places, map(Content, data, errors), strict=True))
+    read_files(source, ranges, data, errors)
+    return {name: Content(data[i], errors[i]) for i, name in enumerate(locations)}
 
 
-def _read_other(source: Source, name: Name) -> Content | None:
-    """Return the content of a name that is not the path of an image, or None."""
+def _read_inline_image_or_frame(source: Source, name: Name) -> Content | None:
+    """Return the content for a base64 image or a video frame, or the error for an invalid path.
+
+    Returns None for an ordinary image path, which the caller reads in a batch with the others.
+    """
     try:
-        may_be_base64 = name.text.startswith("data:") or len(name.text) > 1_000
-        if may_be_base64 and isinstance(image := image_of(name.text), bytes):
-            return Content(image)
-        for path in _paths(source, name):
+        if name.text.startswith("data:") or len(name.text) > _LONG_NAME_CHARS:
+            image = image_of(name.text)
+            if isinstance(image, bytes):
+                return Content(image)
+
+        for path in _candidate_paths(source, name):
             _check_path(source, name.text, path)
-        if frame := _FRAME.fullmatch(name.text):
-            return Content(_read_frame(source, name._replace(text=frame[1]), float(frame[2])))
+
+        frame = _FRAME.fullmatch(name.text)
+        if frame:
+            video = name._replace(text=frame["video"])
+            return Content(_read_frame(source, video, float(frame["time_s"])))
     except DecodeError as error:
         return Content(error=failure("load", error.type, str(error)))
     return None
 
 
 def _read_frame(source: Source, video: Name, time_s: float) -> bytes:
-    """Return a frame as a JPEG file. Raises DecodeError."""
-    storage = source.storage
-    paths = filter(None, (path_of(storage, path) for path in _paths(source, video)))
-    found = (path if storage.fs.isfile(path) else find_video(storage, path) for path in paths)
-    if (path := next(filter(None, found), None)) is None:
-        raise DecodeError("missing", f"the video {video.text[:200]} is missing")
+    """Return a video's frame at ``time_s`` as JPEG. Raises DecodeError if it cannot be read."""
+    path = _resolve_video(source, video)
     _check_path(source, video.text, path)
-    file = VideoFile(*posixpath.split(path))
+
+    folder, file_name = posixpath.split(path)
+    file = VideoFile(folder, file_name)
     [frame] = worker_process().call(read_frames, file, [time_s], None, limit_s=FRAME_LIMIT_S)
-    assert frame.rgb is not None  # or no frame was returned
-    return encode_jpeg(frame.rgb, 100)
+    assert frame.rgb is not None  # A frame without pixels would not have been returned.
+    return encode_jpeg(frame.rgb, _FRAME_JPEG_QUALITY)
+
+
+def _resolve_video(source: Source, video: Name) -> str:
+    """Return the full path for a video's file name or id. Raises DecodeError if it is missing."""
+    storage = source.storage
+    for uri in _candidate_paths(source, video):
+        path = path_of(storage, uri)
+        if path and not storage.fs.isfile(path):
+            path = find_video(storage, path)
+        if path:
+            return path
+    raise DecodeError("missing", f"the video {video.text[:200]} is missing")
 
 
 def _check_path(source: Source, name: str, uri: str) -> None:
-    """Raise DecodeError for a name outside the source, and for an impossible one."""
+    """Raise DecodeError if ``uri`` is outside the allowed folders, invalid, or a special file.
+
+    ``name`` is the reference as the document spells it, for the error message.
+    """
     storage = source.storage
     path = path_of(storage, uri)
-    if problem := outside_error(source, uri):
+    problem = outside_error(source, uri)
+    if problem:
         raise DecodeError(problem["type"], problem["message"])
-    if path is None or len(os.fsencode(path)) >= _PATH_BYTES:
+    if path is None or len(os.fsencode(path)) >= _MAX_PATH_BYTES:
         raise DecodeError("bad_uri", f"{name[:200]!r} is not a valid path")
     if storage.is_local and os.path.exists(path) and not os.path.isfile(path):
         # Reading a device or a pipe would never end.

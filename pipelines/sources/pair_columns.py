@@ -1,6 +1,7 @@
-"""Where the records of a dataset contain the images, the instruction and the turns of a pair.
+"""Describe which columns of an image-editing dataset hold the images and the instruction.
 
-`PRESETS` describes the published layouts.
+A record, such as a table row, contains one edit or several consecutive edits (turns). `PRESETS` has
+the layouts of published datasets.
 """
 
 import functools
@@ -14,12 +15,12 @@ from typing import Any, NamedTuple
 from nextscale.infra.errors import ConfigError
 
 TABLES = (".parquet", ".jsonl", ".json", ".csv", ".tsv")
-# Placeholders of images, and the scores that X2Edit appends to its instructions.
+# Image placeholders, and the scores that X2Edit appends, are removed from instructions.
 _NOT_INSTRUCTION = re.compile(r"<image>\s*|\s*\[[\d., -]+\]$")
 
 
 class EditTurn(NamedTuple):
-    """A turn of a record: the values that name its images, its instruction and its type."""
+    """The unvalidated values of one edit in a record. ``score`` is divided by the best rating."""
 
     images: list[Any]
     mask: Any
@@ -30,24 +31,43 @@ class EditTurn(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class PairColumns:
-    """The columns of a dataset of pairs.
+    """The column layout of a dataset of image-editing pairs.
 
-    A column may be a path such as ``data.0.prompt``. In a list of {id, url}, an id selects the url.
-    ``{turn}`` is 1, 2, … and ``{previous}`` is 0, 1, … in records with several turns. ``a|b`` is b
-    if the record has no a. ``_file`` is the name of the table's file.
+    A column name can use this syntax:
+
+    - ``data.0.prompt`` selects a nested value. In a list of {id, url}, an id selects its url.
+    - ``{turn}`` counts 1, 2, … and ``{previous}`` counts 0, 1, … in records with several turns.
+    - ``a|b`` falls back to column b if the record has no value for column a.
+    - ``_file`` is the name of the table's file, without its extension.
     """
 
-    images: tuple[str, ...]  # the input images, then the output; each an image or a list
-    instruction: str = "instruction"  # "": none, because `judge` writes them
+    # The columns with the input images, followed by the column with the output image. Each column
+    # can hold one image or a list of images.
+    images: tuple[str, ...]
+    # The column with the edit instruction. Set it to "" if the dataset has none, and a `judge`
+    # operator writes the instructions instead.
+    instruction: str = "instruction"
+    # The column with the category of the edit. It is stored as the metadata field `edit_type`.
     edit_type: str = "edit_type"
-    mask: str = ""  # an image of the region to edit, which is white or transparent
-    score: str = ""  # the dataset's own rating of the pair
-    max_score: float = 1.0  # the best possible rating
-    group: str = ""  # equal for rows that are turns of one conversation
-    turn: str = ""  # order of these rows
-    halves: bool = False  # one image contains input and output side by side
-    tables: str = ""  # pattern of the files with records (default: Parquet, JSON, JSONL, CSV)
-    roots: tuple[str, ...] = ()  # folders that contain the images, besides that of the table
+    # An optional column with a mask image, in which the region to edit is white or transparent.
+    mask: str = ""
+    # An optional column with the dataset's own quality rating. The rating is divided by
+    # `max_score` and stored as the metadata field `given_score`.
+    score: str = ""
+    # The best possible rating in the `score` column.
+    max_score: float = 1.0
+    # An optional column whose value is the same for all rows of one multi-turn editing session.
+    group: str = ""
+    # An optional column with the turn number, which orders the rows that have the same `group`.
+    turn: str = ""
+    # Whether a single image contains the input on its left and the output on its right.
+    halves: bool = False
+    # A glob pattern for the files that contain the records. By default, all Parquet, JSON, JSONL,
+    # CSV and TSV files are read.
+    tables: str = ""
+    # Additional folders against which image paths are resolved, after the source's folder and the
+    # table's folder.
+    roots: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if len(self.images) < 1 or not all(self.images):
@@ -63,60 +83,82 @@ class PairColumns:
     def names(self) -> tuple[str, ...]:
         """The columns that contain images or instructions. All others are metadata."""
         paths = "|".join((*self.images, self.instruction, self.mask)).split("|")
-        names = (name for path in paths if path for name in (path, path.split(".")[0]))
+        names = []
+        for path in paths:
+            if path:
+                # A dot may belong to the column's name, or select a value inside the column.
+                names += [path, path.split(".")[0]]
         return tuple(dict.fromkeys(names))
 
     def is_content(self, column: str) -> bool:
-        """Return whether a column of a record is one of the `names`, in any turn."""
+        """Return whether a column holds the images, mask or instruction of any turn."""
         return self._names_pattern.fullmatch(column) is not None
 
     @functools.cached_property
     def _names_pattern(self) -> re.Pattern[str]:
-        pieces = (re.split(r"\{.*?\}", name) for name in self.names)
-        return re.compile("|".join(r"\d+".join(map(re.escape, texts)) for texts in pieces))
+        """A pattern for the content columns, in which ``{turn}`` and the like match any number."""
+        patterns = []
+        for name in self.names:
+            literals = re.split(r"\{.*?\}", name)
+            patterns.append(r"\d+".join(re.escape(literal) for literal in literals))
+        return re.compile("|".join(patterns))
 
     def pairs(self, record: Mapping[str, Any]) -> Iterator[EditTurn]:
-        """Yield the turns of a record, and an incomplete pair if it has none."""
-        before = None
+        """Yield the edits of a record, until a turn has no new output image.
+
+        The first turn is yielded even if it is incomplete, so that the caller can report it.
+        """
+        previous_output_path = None
         for turn in itertools.count(1):
-            place, output = _find(record, self.images[-1], turn)
-            if turn > 1 and (place == before or output is None):
+            output_path, output = _find_value(record, self.images[-1], turn)
+            if turn > 1 and (output_path == previous_output_path or output is None):
                 return
-            before = place
-            images = [_find(record, column, turn)[1] for column in self.images]
-            text, type_, mask = (
-                _find(record, column, turn)[1]
-                for column in (self.instruction, self.edit_type, self.mask)
-            )
-            if isinstance(text, str):
-                text = _NOT_INSTRUCTION.sub("", text).strip()
-            score = _find(record, self.score, turn)[1]
+            previous_output_path = output_path
+
+            images = [_find_value(record, column, turn)[1] for column in self.images]
+            _, instruction = _find_value(record, self.instruction, turn)
+            _, edit_type = _find_value(record, self.edit_type, turn)
+            _, mask = _find_value(record, self.mask, turn)
+            _, score = _find_value(record, self.score, turn)
+
+            if isinstance(instruction, str):
+                instruction = _NOT_INSTRUCTION.sub("", instruction).strip()
             rating = score / self.max_score if isinstance(score, int | float) else None
-            yield EditTurn(images, mask, text, type_, rating)
+            yield EditTurn(images, mask, instruction, edit_type, rating)
 
 
-def _find(record: Mapping[str, Any], column: str, turn: int) -> tuple[str, Any]:
-    """Return the path and value of the first alternative that the record contains."""
-    path, value = "", None
-    for path in column.format(turn=turn, previous=turn - 1).split("|"):
-        value = record.get(path)
+def _find_value(record: Mapping[str, Any], column: str, turn: int) -> tuple[str, Any]:
+    """Resolve a column expression such as ``data.{previous}.prompt|text`` for a 1-based turn.
+
+    Returns the first alternative that has a value, with this value. If none has, the value is None.
+    """
+    alternatives = column.format(turn=turn, previous=turn - 1).split("|")
+    for path in alternatives:
+        value: Any = record.get(path)
         if value is None:
-            value = functools.reduce(_item, path.split("."), record)
+            value = record
+            for key in path.split("."):
+                value = _get_item(value, key)
         if value is not None and value != []:
             return path, value
-    return path, None
+    return alternatives[-1], None
 
 
-def _item(value: Any, key: str) -> Any:
-    """Return an item of a mapping or a list, or None."""
+def _get_item(value: Any, key: str) -> Any:
+    """Follow one step of a dotted path, or return None if it leads nowhere.
+
+    ``key`` is a mapping key, a list index, or an id that selects the url in a list of {id, url}.
+    """
     if isinstance(value, Mapping):
         return value.get(key)
     if not isinstance(value, list):
         return None
     if key.isdecimal():
         return value[int(key)] if int(key) < len(value) else None
-    named = (item for item in value if isinstance(item, Mapping) and item.get("id") == key)
-    return next(named, {}).get("url")
+    for item in value:
+        if isinstance(item, Mapping) and item.get("id") == key:
+            return item.get("url")
+    return None
 
 
 _CHATS = PairColumns(images=("image",), instruction="conversations.0.value", edit_type="_file")
@@ -130,7 +172,7 @@ PRESETS: Mapping[str, PairColumns] = {
         instruction="input_prompt",
         tables="*text_and_image_to_image.json",
     ),
-    # peter-sushko/RealEdit; the edits of a request are ordered by the votes of users
+    # peter-sushko/RealEdit orders the edits for a request by user votes, so the first is used.
     "realedit": PairColumns(
         images=("input_url", "edited_image_1_url"), tables="*train_split_urls.csv"
     ),
@@ -153,7 +195,7 @@ PRESETS: Mapping[str, PairColumns] = {
         score="o_score",
         max_score=10,
     ),
-    # apple/pico-banana-400k; `local_input_image` is added by its script for Open Images
+    # apple/pico-banana-400k has a script for Open Images, which adds `local_input_image`.
     "picobanana": PairColumns(
         images=(
             "files.edit_turn{previous}|local_input_image|open_image_input_url"

@@ -1,14 +1,13 @@
-"""The `path` of a source: a folder, a file, a pattern, or a list of them.
+"""Interpret the `path` of a source: a folder, a file, a glob pattern, or a list of them.
 
-In a pattern, ``*`` and ``?`` stand for characters of a name, ``**`` for any folders, and
-``{000..009}`` or ``{a,b}`` for each of these texts. A folder includes everything below it.
+In a pattern, ``*`` and ``?`` match characters within a name, and ``**`` matches any folders. Braces
+such as ``{000..009}`` or ``{a,b}`` expand as in a shell. A folder includes everything below it.
 """
 
 import os
 import posixpath
 import re
 from collections.abc import Callable, Iterable
-from itertools import takewhile
 from typing import NamedTuple
 
 from braceexpand import braceexpand
@@ -17,49 +16,67 @@ from fsspec.utils import glob_translate
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 
-_SPECIAL = re.compile(r"[*?\[]|\{.*(,|\.\.).*\}")
+_WILDCARD = re.compile(r"[*?\[]|\{.*(,|\.\.).*\}")
+_MATCHES_NOTHING = "(?!)"
 
 
 class Place(NamedTuple):
     """One of the paths of a source, relative to the source's root."""
 
-    name: str  # "" for the root
-    folder: str  # contains all of its files
+    name: str  # The path or pattern. It is empty for the root itself.
+    folder: str  # The folder that contains all files that `name` selects.
     is_pattern: bool = False
     is_file: bool = False
 
 
 def split_paths(paths: Iterable[str]) -> tuple[str, tuple[Place, ...]]:
-    """Return the folder that contains all paths, and their places in it. Raises ConfigError."""
-    places = [_place(path) for path in paths]
+    """Return the deepest folder that contains all paths, and the paths relative to it.
+
+    Raises:
+        ConfigError: If the paths are in different buckets, or are partly local and partly remote.
+    """
+    places = [_classify_path(path) for path in paths]
+    # This reduces a URL to its scheme and bucket, and a local path to "".
     stores = {re.sub(r"(?<=://)([^/]*).*|^/.*", r"\1", place.folder) for place in places}
     if len(stores) > 1:
         raise ConfigError(f"`path` has files in {len(stores)} stores: use a source for each")
-    levels = zip(*(place.folder.split("/") for place in places), strict=False)
-    root = "/".join(names[0] for names in takewhile(lambda names: len({*names}) == 1, levels))
-    return root or "/", tuple(
+
+    split_folders = [place.folder.split("/") for place in places]
+    common_names = []
+    for names in zip(*split_folders, strict=False):
+        if len(set(names)) > 1:
+            break
+        common_names.append(names[0])
+    root = "/".join(common_names)
+
+    relative_places = tuple(
         place._replace(
             name=place.name.removeprefix(root).lstrip("/"),
             folder=place.folder.removeprefix(root).lstrip("/"),
         )
         for place in places
     )
+    return root or "/", relative_places
 
 
-def _place(path: str) -> Place:
+def _classify_path(path: str) -> Place:
+    """Determine whether a path is a glob pattern, a file or a folder, and make it absolute."""
     storage = Storage(path)
     path = storage.root
-    special = _SPECIAL.search(path)
-    if special and not (storage.is_local and storage.exists()):  # as in `photos [2020]`
-        return Place(path, posixpath.dirname(path[: special.start()]), is_pattern=True)
-    # In an object store, this is a request. It is only worth it for a name with an extension.
-    if (storage.is_local or re.search(r"://.+/.+\.\w+$", path)) and storage.is_file():
+    wildcard = _WILDCARD.search(path)
+    # An existing name such as `photos [2020]` is not a pattern.
+    if wildcard and not (storage.is_local and storage.exists()):
+        return Place(path, posixpath.dirname(path[: wildcard.start()]), is_pattern=True)
+
+    # In an object store, `is_file` costs a request, so only names with an extension are checked.
+    may_be_file = storage.is_local or re.search(r"://.+/.+\.\w+$", path)
+    if may_be_file and storage.is_file():
         return Place(path, posixpath.dirname(path), is_file=True)
     return Place(path, path)
 
 
 def real_path(path: str) -> str:
-    """Return a local path without links and ``..``, or a URL without ``..``."""
+    """Resolve ``..`` in a path or URL. In a local path, also resolve symbolic links."""
     if "://" not in path:
         return os.path.realpath(path)
     scheme, _, rest = path.partition("://")
@@ -67,25 +84,36 @@ def real_path(path: str) -> str:
 
 
 def matcher(patterns: Iterable[str] = (), names: Iterable[str] = ()) -> Callable[[str], bool]:
-    """Return a test whether a path, or one of its folders, fits a pattern or has one of the names.
+    """Build a function that tests whether a path, or any folder above it, is selected.
 
-    Raises ConfigError for an invalid pattern.
+    Args:
+        patterns: Glob patterns, which may contain braces.
+        names: Literal paths. The empty string is the root folder, which selects everything.
+
+    Raises:
+        ConfigError: If a pattern is invalid.
     """
-    exact, expressions = set(names), []
+    literal_paths = set(names)
+    expressions = []
     for pattern in patterns:
         try:
             for text in braceexpand(pattern.rstrip("/")):
-                if _SPECIAL.search(text):
+                if _WILDCARD.search(text):
                     expressions.append(glob_translate(text))
                 else:
-                    exact.add(text)
+                    literal_paths.add(text)
         except ValueError as error:
             raise ConfigError(f"{pattern} is not a valid pattern ({error}): try */*.tar") from None
-    expression = re.compile("|".join(expressions) or "(?!)")
+    expression = re.compile("|".join(expressions) or _MATCHES_NOTHING)
+    if "" in literal_paths:
+        return lambda path: True
 
     def matches(path: str) -> bool:
-        while path and path not in exact and not expression.match(path):
+        """Return whether the path or one of its parent folders matches a name or a pattern."""
+        while path:
+            if path in literal_paths or expression.match(path):
+                return True
             path = path.rpartition("/")[0]
-        return bool(path)
+        return False
 
-    return (lambda path: True) if "" in exact else matches
+    return matches

@@ -1,4 +1,4 @@
-"""Read the media of samples by byte range. Videos are located, and decoded where they are."""
+"""Load the content of samples. Videos are only located, because decoders stream them."""
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -13,10 +13,10 @@ from nextscale.pipelines.sources.source import Errors, Source
 
 
 def read_media(source: Source, rows: pa.Table) -> pa.Table:
-    """Append the columns `Modality.loaded` to rows of `samples`, or set their errors.
+    """Load the content of rows of `samples`, and append it as the columns `Modality.loaded`.
 
-    A missing or forbidden file is bad data. Other faults of the store are raised, because running
-    the phase again is the remedy.
+    A missing or forbidden file only sets the ``error`` of its row. Other storage errors are
+    raised, because running the phase again can fix them.
     """
     errors = rows["error"].to_pylist()
     modality = source.modality
@@ -27,15 +27,23 @@ def read_media(source: Source, rows: pa.Table) -> pa.Table:
 
 
 def reject_forgotten(storage: Storage, source: Source, rows: pa.Table) -> pa.Table:
-    """Return the result of `read_media`, with an error instead of any forgotten content."""
+    """Enforce takedowns: replace loaded content by an error if its hash has been forgotten.
+
+    Args:
+        storage: The workspace, which stores the forgotten hashes.
+        source: The source that contains the samples.
+        rows: The result of `read_media`.
+    """
     names = [*source.modality.loaded.names, "error"]
     loaded = rows.select(names).to_pylist()
     hashes = [None if row["error"] else source.modality.sha256(row) for row in loaded]
-    listed = forgotten.find(storage, hashes)
-    if not listed:
+    forgotten_hashes = forgotten.find(storage, hashes)
+    if not forgotten_hashes:
         return rows
-    rejected = {"error": forgotten.ERROR}
-    loaded = [rejected if h in listed else row for row, h in zip(loaded, hashes, strict=True)]
+
+    for i, content_hash in enumerate(hashes):
+        if content_hash in forgotten_hashes:
+            loaded[i] = {"error": forgotten.ERROR}
     for name in names:
         values = pa.array([row.get(name) for row in loaded], rows[name].type)
         rows = rows.set_column(rows.column_names.index(name), name, values)
@@ -43,20 +51,33 @@ def reject_forgotten(storage: Storage, source: Source, rows: pa.Table) -> pa.Tab
 
 
 def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | None]:
-    """Return the file of each row, or its `Modality.content` if it is in a table."""
+    """Read each sample's file, or its `Modality.content` if the sample is stored in a table.
+
+    Args:
+        source: The source that contains the samples.
+        rows: Rows of the table `samples`.
+        errors: One entry per row. Rows with an error are skipped, and new errors are stored.
+
+    Returns:
+        The bytes of each row, or None if the row has failed.
+    """
     if source.is_custom:
         return custom.read_samples(source, rows, errors)
     storage = source.storage
     data: list[bytes | None] = [None] * len(rows)
-    ranged = []
+
+    # Rows are grouped by how they are stored, so that each group is read in one batch.
+    in_files = []
     in_parquet = []
     in_lines = []
-    columns = (rows[name].to_pylist() for name in ("uri", "offset", "length"))
-    for i, (uri, offset, length) in enumerate(zip(*columns, strict=True)):
+    uris = rows["uri"].to_pylist()
+    offsets = rows["offset"].to_pylist()
+    lengths = rows["length"].to_pylist()
+    for i, (uri, offset, length) in enumerate(zip(uris, offsets, lengths, strict=True)):
         if errors[i] is not None:
             continue
         if uri.startswith(WORKSPACE) and length is not None:
-            ranged.append((i, uri, offset, length))
+            in_files.append((i, uri, offset, length))
         elif source.kind == "parquet" and offset is not None:
             in_parquet.append((i, uri, offset))
         elif source.kind == "jsonl":
@@ -66,16 +87,17 @@ def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | N
         elif length == 0:
             data[i] = b""
         else:
-            ranged.append((i, uri, offset or 0, length))
+            in_files.append((i, uri, offset or 0, length))
+
     if in_parquet:
         parquet.read_rows(source, storage, in_parquet, data, errors)
     if in_lines:
         jsonl.read_rows(source, storage, in_lines, data, errors)
-    read_files(source, ranged, data, errors)
+    read_files(source, in_files, data, errors)
     return data
 
 
 def load_order(rows: pa.Table) -> pa.Table:
-    """Sort rows by the position of their bytes, so that units read sequentially."""
+    """Sort samples by file and offset, so that workers read each file sequentially."""
     keys = [("uri", "ascending"), ("offset", "ascending"), ("sample_id", "ascending")]
     return rows.take(pc.sort_indices(rows, sort_keys=keys))

@@ -1,7 +1,7 @@
-"""Read the rows and images of a benchmark with the readers of sources.
+"""Read the reference texts and images for decontamination, such as the problems of a benchmark.
 
-A reference is only a path, without a kind or columns. Each file is therefore read by its extension,
-and all columns are used.
+Unlike a source, a reference is only a path, without a kind or column settings. Each file's format
+is therefore chosen by its extension, and all columns are searched.
 """
 
 import io
@@ -38,8 +38,10 @@ from nextscale.pipelines.sources.selection import select_files
 from nextscale.pipelines.sources.source import File, Source
 
 _TABLES = frozenset(suffix for suffixes in TABLES.values() for suffix in suffixes)
-TEXT_FILES, IMAGE_FILES = _TABLES | {"txt"}, _TABLES | IMAGES
-# They describe a dataset, and contain none of its problems.
+TEXT_FILES = _TABLES | {"txt"}
+IMAGE_FILES = _TABLES | IMAGES
+_MAX_HEADER_WORDS = 4  # A CSV cell with more words is data, and not a column name.
+# These files describe a benchmark, and contain none of its problems.
 _DESCRIPTIONS = ("dataset_info.json", "dataset_infos.json", "state.json", "license.txt")
 
 
@@ -51,40 +53,61 @@ class ReferenceFile(NamedTuple):
 
 
 def list_references(path: str, suffixes: frozenset[str]) -> tuple[Source, list[File]]:
-    """Return a path as a source, and its files of all splits. Raises ConfigError without any."""
+    """List the reference files under ``path`` that have one of the extensions, in all splits.
+
+    Returns:
+        A source through which the files can be read, and the files.
+
+    Raises:
+        ConfigError: If there is no such file.
+    """
     source = Source(name="references", kind="jsonl", path=path, split="all")
     try:
-        found = select_files(source).files
+        all_files = select_files(source).files
     except ConfigError as error:
         message = str(error).replace("source `references`", "references")
         raise ConfigError(message.replace("`path`", "`paths`")) from None
-    files = [file for file in found if _is_wanted(file.uri, suffixes)]
-    if not files and "txt" in suffixes and source.places[0].is_file and len(found) == 1:
-        files = found  # plain text with any extension
+
+    wants_texts = "txt" in suffixes
+    files = [file for file in all_files if _is_wanted(file.uri, suffixes)]
+    if not files and wants_texts and source.places[0].is_file and len(all_files) == 1:
+        files = all_files  # A file that is named directly is read as text, whatever its extension.
     if not files:
         raise ConfigError(
-            f"references: no {'texts' if 'txt' in suffixes else 'images'} found in {path} "
-            f"({len(found)} other files{describe_files(found)}): check `paths`"
+            f"references: no {'texts' if wants_texts else 'images'} found in {path} "
+            f"({len(all_files)} other files{describe_files(all_files)}): check `paths`"
         )
     return source, files
 
 
 def _is_wanted(uri: str, suffixes: frozenset[str]) -> bool:
+    """Return whether a file has one of the extensions, and is neither hidden nor a description."""
     is_description = posixpath.basename(uri).lower() in _DESCRIPTIONS
     return table_suffix(uri) in suffixes and not is_description and not is_hidden(uri)
 
 
 def read_texts(path: str, fields: Sequence[str]) -> Iterator[tuple[str, list[str]]]:
-    """Yield the name of each row, and its texts in ``fields`` or in all. Raises ConfigError."""
-    missing, columns = set(fields), set[str]()
+    """Yield the name (``file:row``) and the texts of each reference row, without base64 images.
+
+    Args:
+        path: A file, folder or pattern.
+        fields: The columns to read. If it is empty, all columns are read.
+
+    Raises:
+        ConfigError: If a file is unreadable, or if no row has one of the ``fields``.
+    """
+    missing = set(fields)
+    columns: set[str] = set()
     with tempfile.TemporaryDirectory() as folder:
-        files = _unpack_tars(path, TEXT_FILES, folder)
-        for name, row in itertools.chain.from_iterable(map(_read_rows, files)):
-            if fields and isinstance(row, dict):
-                missing, columns = missing - row.keys(), columns | row.keys()
-                row = [row.get(field) for field in fields]
-            texts = (value for value in _leaves(row) if isinstance(value, str))
-            yield name, [text for text in texts if not BASE64.match(text)]
+        for file in _unpack_tars(path, TEXT_FILES, folder):
+            for name, row in _read_rows(file):
+                if fields and isinstance(row, dict):
+                    missing.difference_update(row)
+                    columns.update(row)
+                    row = [row.get(field) for field in fields]
+                texts = (value for value in _leaves(row) if isinstance(value, str))
+                yield name, [text for text in texts if not BASE64.match(text)]
+
     if missing and columns:
         raise ConfigError(
             f"references: {path} has no field `{min(missing)}`: set `fields` to some of "
@@ -93,64 +116,85 @@ def read_texts(path: str, fields: Sequence[str]) -> Iterator[tuple[str, list[str
 
 
 def read_images(path: str) -> Iterator[tuple[str, bytes]]:
-    """Yield a unique name and the file of each image. Raises ConfigError.
+    """Yield a unique name and the encoded bytes of each reference image under ``path``.
 
-    Images are files, or are in the rows of tables as bytes, base64 or paths.
+    An image can be a file, or a table cell with bytes, base64 or a path.
+
+    Raises:
+        ConfigError: If a table, or an image that it refers to, is unreadable.
     """
     with tempfile.TemporaryDirectory() as folder:
         files = _unpack_tars(path, IMAGE_FILES, folder)
-        has_files = any(table_suffix(file.uri) in IMAGES for file in files)
+        has_image_files = any(table_suffix(file.uri) in IMAGES for file in files)
         for file in files:
             if table_suffix(file.uri) in IMAGES:
                 yield file.uri, file.source.storage.read(file.uri)
-            elif not has_files or table_suffix(file.uri) != "json":  # not the sidecar of an image
-                for name, row in _read_rows(file):
-                    for number, data in enumerate(_row_images(file, name, row, has_files), 1):
-                        yield f"{name}#{number}" if number > 1 else name, data
+                continue
+            if (
+                has_image_files and table_suffix(file.uri) == "json"
+            ):  # It is the sidecar of an image.
+                continue
+            for row_name, row in _read_rows(file):
+                images = _row_images(file, row_name, row, follow_paths=not has_image_files)
+                for number, data in enumerate(images, start=1):
+                    name = f"{row_name}#{number}" if number > 1 else row_name
+                    yield name, data
 
 
-def _row_images(file: ReferenceFile, name: str, row: Any, has_files: bool) -> list[bytes]:
-    """Return the images in a row, or else those that it names, unless they are read as files."""
-    images, paths = [], []
+def _row_images(file: ReferenceFile, name: str, row: Any, *, follow_paths: bool) -> list[bytes]:
+    """Return the images that are embedded in a table row as bytes or base64.
+
+    If there are none and ``follow_paths`` is set, read the image files that the row refers to.
+    ``name`` identifies the row in the ConfigError for an unreadable file.
+    """
+    images = []
+    paths = []
     for value in _leaves(row):
         if isinstance(value, str) and table_suffix(value) in IMAGES and "\n" not in value:
             paths.append(value)
         elif isinstance(value, str) and BASE64.match(value):
-            with suppress(TextError):  # a text may start like base64
+            with suppress(TextError):  # Ordinary text may start like base64.
                 images.append(image_of(value))
         elif isinstance(value, bytes):
             images.append(image_of(value))
     encoded = [data for data in images if isinstance(data, bytes) and Images.signature.match(data)]
-    if encoded or has_files or not paths:
+    if encoded or not follow_paths or not paths:
         return encoded
-    place = pa.table({"uri": [file.uri]})
-    [named] = read_page_images(file.source, place, [list(enumerate(paths))]).to_pylist()
-    for error in filter(None, (image["error"] for image in named)):
-        raise ConfigError(
-            f"reference {name}: {error['message']}: set `paths` to the folder with the images"
-        )
-    return [image["data"] for image in named]
+
+    document = pa.table({"uri": [file.uri]})
+    [loaded] = read_page_images(file.source, document, [list(enumerate(paths))]).to_pylist()
+    for image in loaded:
+        error = image["error"]
+        if error:
+            raise ConfigError(
+                f"reference {name}: {error['message']}: set `paths` to the folder with the images"
+            )
+    return [image["data"] for image in loaded]
 
 
 def _unpack_tars(path: str, suffixes: frozenset[str], folder: str) -> list[ReferenceFile]:
-    """Return the files of a path. The members of tars are copied to an empty folder."""
+    """List the reference files under ``path``, and extract tar members to the empty ``folder``."""
     source, files = list_references(path, suffixes)
-    storage, unpacked = source.storage, Source(name=source.name, kind=source.kind, path=folder)
-    uris = {file.uri: source for file in files if table_suffix(file.uri) != "tar"}
-    for tar in (file.uri for file in files if file.uri not in uris):
+    storage = source.storage
+    unpacked_source = Source(name=source.name, kind=source.kind, path=folder)
+    source_by_uri = {file.uri: source for file in files if table_suffix(file.uri) != "tar"}
+    tars = [file.uri for file in files if table_suffix(file.uri) == "tar"]
+
+    for tar in tars:
         try:
             for member, _, offset, length in list(list_members(storage, [tar])):
                 if _is_wanted(member, suffixes - {"tar"}):
-                    uri = tar + posixpath.normpath("/" + member.lstrip("/"))  # never outside
+                    # Normalising an absolute path removes any `..` that would leave the folder.
+                    uri = tar + posixpath.normpath("/" + member.lstrip("/"))
                     Storage(folder).write(uri, storage.read(tar, offset, length))
-                    uris[uri] = unpacked
+                    source_by_uri[uri] = unpacked_source
         except DAMAGED as error:
             raise ConfigError(f"reference {storage.path(tar)}: {error}: replace it") from None
-    return [ReferenceFile(place, uri) for uri, place in uris.items()]
+    return [ReferenceFile(file_source, uri) for uri, file_source in source_by_uri.items()]
 
 
 def _read_rows(file: ReferenceFile) -> Iterator[tuple[str, Any]]:
-    """Yield the name and the values of each row or line. Raises ConfigError for a damaged one."""
+    """Yield ``file:number`` and the values of each row. Raises ConfigError for a damaged row."""
     number = 0
     try:
         with file.source.storage.open(file.uri) as stream:
@@ -159,13 +203,14 @@ def _read_rows(file: ReferenceFile) -> Iterator[tuple[str, Any]]:
                     raise ValueError("it is not UTF-8, or too long")
                 yield f"{file.uri}:{number}", row
     except (ValueError, TextError, *parquet_rows.UNREADABLE) as error:
-        # A row that is left out would stay in the dataset unnoticed.
+        # Skipping a reference would silently leave its copies in the training data.
         raise ConfigError(
             f"reference {file.uri} cannot be read after {number:,} rows ({error}): replace it"
         ) from None
 
 
 def _parse_rows(stream: BinaryIO, uri: str) -> Iterator[Any]:
+    """Parse a file according to its extension, and yield its rows. An unreadable row is None."""
     suffix = table_suffix(uri)
     if suffix == "arrow":
         yield from parquet_rows.arrow_rows(stream, parquet_rows.open_arrow(stream).schema.names)
@@ -173,43 +218,64 @@ def _parse_rows(stream: BinaryIO, uri: str) -> Iterator[Any]:
         table = pq.ParquetFile(stream)
         yield from parquet_rows.iterate_rows(table, table.schema_arrow.names)
     elif suffix in TABLES["csv"]:
-        rows = csv.read_cells(io.BytesIO(stream.read()), uri)
-        header = next(rows, [])
-        # The tables of MMLU have no header.
-        has_header = len({*header}) == len(header) and all(len(n.split()) < 5 for n in header)
-        for cells in rows if has_header else itertools.chain([header], rows):
-            "".join(cells).encode()  # raises ValueError for other encodings
-            yield dict(zip(header, cells, strict=False)) if has_header else cells
+        yield from _parse_csv_rows(stream, uri)
     elif suffix in TABLES["jsonl"]:
         yield from _parse_json_rows(stream, may_be_one_value=suffix == "json")
     else:
-        yield from (line and line.decode("utf-8-sig") for line in _records(stream, False))
+        for line in _records(stream, is_array=False):
+            yield line.decode("utf-8-sig") if line else line
 
 
-def _parse_json_rows(stream: BinaryIO, may_be_one_value: bool) -> Iterator[Any]:
-    """Yield lines, the items of an array, or those of the longest list of objects in an object."""
+def _parse_csv_rows(stream: BinaryIO, uri: str) -> Iterator[dict[str, str] | list[str]]:
+    """Yield CSV rows as dicts, or as lists if the file has no header, as in MMLU."""
+    rows = csv.read_cells(io.BytesIO(stream.read()), uri)
+    first_row = next(rows, [])
+    is_unique = len(set(first_row)) == len(first_row)
+    has_header = is_unique and all(len(cell.split()) <= _MAX_HEADER_WORDS for cell in first_row)
+    if not has_header:
+        rows = itertools.chain([first_row], rows)
+
+    for cells in rows:
+        "".join(cells).encode()  # This raises ValueError if the file is not UTF-8.
+        yield dict(zip(first_row, cells, strict=False)) if has_header else cells
+
+
+def _parse_json_rows(stream: BinaryIO, *, may_be_one_value: bool) -> Iterator[Any]:
+    """Yield the rows of a JSON Lines file, or with ``may_be_one_value`` also of a JSON document.
+
+    The rows of an array are its items. The rows of an object are the items of its longest list of
+    objects, followed by one row with its remaining fields.
+    """
     is_array = may_be_one_value and bool(ARRAY.match(stream.read(START_BYTES)))
     stream.seek(0)
     if may_be_one_value and not is_array:
-        with suppress(TextError):  # then it has several lines
-            row = jsonl.parse_object(stream.read())
-            lists = [v for v in row.values() if isinstance(v, list) and v and type(v[0]) is dict]
-            rows = max(lists, key=len, default=[])
-            yield from (*rows, {name: value for name, value in row.items() if value is not rows})
+        with suppress(TextError):  # If it is not one object, it is read as JSON Lines below.
+            document = jsonl.parse_object(stream.read())
+            lists = [value for value in document.values() if isinstance(value, list) and value]
+            object_lists = [items for items in lists if isinstance(items[0], dict)]
+            rows = max(object_lists, key=len, default=[])
+            yield from rows
+            yield {name: value for name, value in document.items() if value is not rows}
             return
         stream.seek(0)
-    for line in _records(stream, is_array):
-        yield line and parse_json(line.decode("utf-8-sig").strip() or "{}")
+
+    for line in _records(stream, is_array=is_array):
+        yield parse_json(line.decode("utf-8-sig").strip() or "{}") if line else line
 
 
-def _records(stream: BinaryIO, is_array: bool) -> Iterator[bytes | None]:
-    records = iterate_records(stream, is_array, 0, sys.maxsize, jsonl.MAX_LINE_BYTES)
+def _records(stream: BinaryIO, *, is_array: bool) -> Iterator[bytes | None]:
+    """Yield all lines of a file, or all items of a JSON array. An overlong record is None."""
+    records = iterate_records(
+        stream, is_array=is_array, start=0, stop=sys.maxsize, max_bytes=jsonl.MAX_LINE_BYTES
+    )
     return (record for _, record in records)
 
 
 def _leaves(value: Any) -> Iterator[Any]:
+    """Yield all scalar values in nested dicts, lists and tuples."""
     if isinstance(value, dict | list | tuple):
-        for item in value.values() if isinstance(value, dict) else value:
+        items = value.values() if isinstance(value, dict) else value
+        for item in items:
             yield from _leaves(item)
     else:
         yield value

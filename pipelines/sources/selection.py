@@ -15,19 +15,21 @@ from nextscale.pipelines.sources.paths import Place, matcher
 from nextscale.pipelines.sources.source import File, Source
 
 logger = logging.getLogger(__name__)
-warn_once = cache(logger.warning)  # each line once, because a run lists its sources several times
+# A run lists its sources several times, but each warning should appear only once.
+warn_once = cache(logger.warning)
 
-# The names of splits in Hugging Face's `datasets`: words in a path, or only whole folder names.
+# These are the split names of Hugging Face's `datasets`. `_SPLIT_WORD` finds them as words in a
+# name, and `_SPLIT_FOLDER` only as whole folder names.
 _SPLIT = "(?P<train>train(?:ing)?)|val(?:id|idation)?|dev|test(?:ing|mini)?|eval(?:uation)?"
-_WORD = re.compile(rf"(?<![^-._ =\d])(?:{_SPLIT})(?![^-._ /\d])", re.IGNORECASE)
-_FOLDER = re.compile(rf"^(?:{_SPLIT})[-_]?\d*(?:\.zip)?/", re.IGNORECASE)
+_SPLIT_WORD = re.compile(rf"(?<![^-._ =\d])(?:{_SPLIT})(?![^-._ /\d])", re.IGNORECASE)
+_SPLIT_FOLDER = re.compile(rf"^(?:{_SPLIT})[-_]?\d*(?:\.zip)?/", re.IGNORECASE)
 
 
 class SourceFiles(NamedTuple):
     """The files of a source. Members of ZIP archives replace the archives."""
 
-    files: list[File]  # that the source's paths select
-    beside: list[File]  # other sidecars and archives in their folders, which samples may need
+    files: list[File]  # The files that the source's paths select.
+    beside: list[File]  # Other sidecars and archives in the same folders, which samples may need.
 
 
 def select_files(source: Source) -> SourceFiles:
@@ -39,42 +41,54 @@ def select_files(source: Source) -> SourceFiles:
     for file in _without_excluded(source, _find_files(source)):
         is_zip = file.uri.lower().endswith(".zip") and source.reads_zips
         if not is_selected(file.uri):
-            beside += [] if _is_data(source, file.uri) else [file]
+            if not _contains_samples(source, file.uri):
+                beside.append(file)
+        elif is_zip:
+            zips.append(file)
         else:
-            (zips if is_zip else selected).append(file)
+            selected.append(file)
+
     for file in zips:
         try:
             members = (File(*member) for member in source.storage.members(file.uri))
-            selected += _without_excluded(source, [m for m in members if not is_hidden(m.uri)])
+            visible_members = [member for member in members if not is_hidden(member.uri)]
+            selected += _without_excluded(source, visible_members)
             beside.append(file)
         except ArchiveError:
-            selected.append(file)  # it becomes a failed row
+            selected.append(file)  # Indexing turns it into a failed row.
+
     for place in source.places:
-        if place.is_pattern and not any(map(_matcher(place), (file.uri for file in selected))):
+        matches_place = _matcher(place)
+        if place.is_pattern and not any(matches_place(file.uri) for file in selected):
             path = source.storage.path(place.name)
             raise ConfigError(f"source `{source.name}`: no file matches {path}: check `path`")
     return SourceFiles(_training_files(source, sorted(selected)), beside)
 
 
 def is_in_source(source: Source) -> Callable[[str], bool]:
-    """Return a test whether the paths of a source select a file (a full path)."""
-    is_selected, root = _matcher(*source.places), f"{source.storage.root.rstrip('/')}/"
+    """Build a function that tests whether the source's ``path`` covers a given absolute path."""
+    is_selected = _matcher(*source.places)
+    root = f"{source.storage.root.rstrip('/')}/"
     workspace = f"{Storage(source.workspace or '/').root}/"
+    contains_workspace = workspace.startswith(root) and workspace != root
 
     def is_read(path: str) -> bool:
-        if workspace.startswith(root) and path.startswith(workspace) and workspace != root:
-            return False  # `_find_files` skips the workspace
+        """Return whether the source selects this path. A workspace inside it is never listed."""
+        if contains_workspace and path.startswith(workspace):
+            return False
         return path.startswith(root) and is_selected(path.removeprefix(root))
 
     return is_read
 
 
 def _matcher(*places: Place) -> Callable[[str], bool]:
-    patterns = (place.name for place in places if place.is_pattern)
-    return matcher(patterns, (place.name for place in places if not place.is_pattern))
+    """Build a function that tests whether any of the files, folders or patterns selects a path."""
+    patterns = [place.name for place in places if place.is_pattern]
+    names = [place.name for place in places if not place.is_pattern]
+    return matcher(patterns, names)
 
 
-def _is_data(source: Source, uri: str) -> bool:
+def _contains_samples(source: Source, uri: str) -> bool:
     """Return whether a file contains samples, as opposed to their captions or images."""
     if source.kind == "pairs":
         return source.pair_columns.is_table(uri)
@@ -84,23 +98,28 @@ def _is_data(source: Source, uri: str) -> bool:
 
 
 def _find_files(source: Source) -> list[File]:
-    """Return the files in the folders of all paths, without hidden ones and the workspace."""
+    """List all files in the source's folders, except for hidden files and the workspace."""
     storage = source.storage
     storage.check()
     workspace = Storage(source.workspace or "/").root.removeprefix(f"{storage.root}/")
-    if workspace == storage.root and not all(place.name for place in source.places):
+    selects_root = any(not place.name for place in source.places)
+    if workspace == storage.root and selects_root:
         raise ConfigError(
             f"source `{source.name}`: {storage.root} is also the workspace: set `workspace` to "
             "another folder"
         )
-    found: set[tuple[str, int, str]] = set()
-    for folder, is_deep in {*_folders(source)}:
-        found.update(storage.find(folder, is_deep))
-    files = (File(*file) for file in sorted(found))
-    return [f for f in files if not is_hidden(f.uri) and not f.uri.startswith(f"{workspace}/")]
+
+    listed: set[tuple[str, int, str]] = set()
+    for folder, is_deep in set(_folders_to_search(source)):
+        listed.update(storage.find(folder, is_deep=is_deep))
+    return [
+        File(uri, size_bytes, version)
+        for uri, size_bytes, version in sorted(listed)
+        if not is_hidden(uri) and not uri.startswith(f"{workspace}/")
+    ]
 
 
-def _folders(source: Source) -> Iterator[tuple[str, bool]]:
+def _folders_to_search(source: Source) -> Iterator[tuple[str, bool]]:
     """Yield the folders to search, and whether to search their subfolders."""
     for place in source.places:
         if not source.storage.exists(place.folder):
@@ -109,47 +128,62 @@ def _folders(source: Source) -> Iterator[tuple[str, bool]]:
                 f"source `{source.name}`: {path} does not exist: check `path`, which is relative "
                 f"to the recipe{similar_path(path)}"
             )
-        yield place.folder, source.names_images or not place.is_file
+        # Even a single table needs its subfolders if they may contain archives with its images.
+        is_deep = source.names_images or not place.is_file
+        yield place.folder, is_deep
 
 
 def _without_excluded(source: Source, files: list[File]) -> list[File]:
     """Apply `exclude`. A pattern without a slash applies at any depth, as in ``.gitignore``."""
     if not source.exclude:
         return files
-    patterns = (p.removeprefix(f"{source.storage.root}/").rstrip("/") for p in source.exclude)
-    is_excluded = matcher(p if "/" in p else f"**/{p}" for p in patterns)
+    patterns = []
+    for pattern in source.exclude:
+        relative = pattern.removeprefix(f"{source.storage.root}/").rstrip("/")
+        patterns.append(relative if "/" in relative else f"**/{relative}")
+    is_excluded = matcher(patterns)
     return [file for file in files if not is_excluded(file.uri)]
 
 
 def _training_files(source: Source, files: list[File]) -> list[File]:
-    """Return the files without those of other splits, if there is a training split."""
+    """Drop the files of validation and test splits, provided that a training split exists."""
     if source.split == "all":
         return files
-    pattern = _FOLDER if source.kind == "folder" else _WORD  # train.jpg may show a train
-    named = {place.name for place in source.places}
-    data = [f.uri for f in files if f.uri not in named and _is_data(source, f.uri)]
-    splits = {uri: _split_of(uri, pattern) for uri in data}
-    others = {uri for uri in data if splits[uri] == "other"}
-    if not others or len(others) == len(data):
+
+    # For media files, only folder names count, because train.jpg may simply show a train.
+    pattern = _SPLIT_FOLDER if source.kind == "folder" else _SPLIT_WORD
+    explicit_uris = {place.name for place in source.places}
+    data_uris = [
+        file.uri
+        for file in files
+        if file.uri not in explicit_uris and _contains_samples(source, file.uri)
+    ]
+    splits = {uri: _split_of(uri, pattern) for uri in data_uris}
+    others = {uri for uri in data_uris if splits[uri] == "other"}
+    if not others or len(others) == len(data_uris):
         return files
-    place = (
+
+    prefix = (
         f"  source `{source.name}`: {len(others):,} files of other splits, such as {min(others)},"
     )
     if "train" not in splits.values():
         warn_once(
-            f"{place} are read, because no file is called `train`: use `exclude` to skip them"
+            f"{prefix} are read, because no file is called `train`: use `exclude` to skip them"
         )
         return files
-    warn_once(f"{place} are not read: set `split: all` to read them")
-    if source.kind == "folder":  # sidecars belong to the split, too
+    warn_once(f"{prefix} are not read: set `split: all` to read them")
+    if source.kind == "folder":  # The sidecars in these folders are dropped, too.
         return [file for file in files if _split_of(file.uri, pattern) != "other"]
     return [file for file in files if file.uri not in others]
 
 
 def _split_of(uri: str, pattern: re.Pattern[str]) -> str | None:
-    """Return train or other, by the last name in a path that has the words of only one of them."""
+    """Infer a file's split from its path: "train", "other" (validation or test), or None.
+
+    The innermost file or folder name decides. Ambiguous names such as ``train_val`` are skipped.
+    """
     for name in reversed(re.findall(r"[^/]+/?", uri)):
-        found = {"train" if match["train"] else "other" for match in pattern.finditer(name)}
-        if len(found) == 1:
-            return found.pop()
+        splits = {"train" if match["train"] else "other" for match in pattern.finditer(name)}
+        if len(splits) == 1:
+            return splits.pop()
     return None

@@ -1,4 +1,9 @@
-"""The settings of a source, what is known about its files, and how its modality is read."""
+"""The settings of a source, and the interface that every modality implements.
+
+A source is a folder, bucket or table with raw data. Its ``kind`` selects a file format in
+`sources.formats`, and its ``media`` selects a `Modality` in `sources.modalities`. Together, they
+turn the source's files into rows of the table `samples`, and later read the content of these rows.
+"""
 
 import hashlib
 import math
@@ -26,7 +31,7 @@ from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
 from nextscale.pipelines.sources.pair_columns import PRESETS, PairColumns
 from nextscale.pipelines.sources.paths import Place, real_path, split_paths
 
-# The `Modality` of each value of `media`. Its module is imported when it is first used.
+# The `Modality` class for each value of the recipe key `media`. It is imported on first use.
 MODALITIES = {
     "image": "nextscale.pipelines.sources.modalities.images:Images",
     "video": "nextscale.pipelines.sources.modalities.videos:Videos",
@@ -36,7 +41,7 @@ MODALITIES = {
     "pair": "nextscale.pipelines.sources.modalities.pairs:Pairs",
 }
 DEFAULT_MODALITY = "image"
-# The built-in kinds of sources, and what they contain unless `media` is set.
+# The built-in kinds of sources, each with its default modality.
 KINDS = {
     "folder": "image",
     "webdataset": "image",
@@ -46,20 +51,22 @@ KINDS = {
     "pairs": "pair",
 }
 
-Row = dict[str, Any]  # of `samples`
-Errors = list[dict[str, str] | None]  # of each row
-_SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
+DEFAULT_FILES_PER_PART = 16  # Applies to tars and tables.
+
+Row = dict[str, Any]  # One row of the table `samples`.
+Errors = list[dict[str, str] | None]  # For each row, its error (see `failure`) or None.
+_HUGGING_FACE_SNAPSHOT = re.compile(r"(.*/datasets--[^/]+)/snapshots/")
 
 
 class SourceEntry(NamedTuple):
-    """A file that contains media, or a piece of a file of lines."""
+    """A file that contains samples, or a piece of a large table that is indexed on its own."""
 
-    uri: str
-    sidecars: tuple[str, ...] | None  # files with captions and metadata, in order of preference
-    size_bytes: int  # of the file
-    version: str  # changes if the content of the file or of a sidecar does
-    start: int = 0  # first byte of the piece
-    is_large: bool = False  # whether it forms a part of its own
+    uri: str  # The file's path, relative to the source's folder.
+    sidecars: tuple[str, ...] | None  # Files with captions and metadata, in order of preference.
+    size_bytes: int  # The size of the whole file.
+    version: str  # A string that changes whenever the file or one of its sidecars changes.
+    start: int = 0  # The byte offset at which the piece starts.
+    is_large: bool = False  # A large entry gets its own part of the table `samples`.
 
 
 class File(NamedTuple):
@@ -71,16 +78,16 @@ class File(NamedTuple):
 
 
 class Columns(NamedTuple):
-    """The columns of a table by their use."""
+    """The column names of an input table, grouped by their purpose."""
 
-    media: list[str]
+    media: list[str]  # The columns that hold a sample's content, or the path of its file.
     caption: str | None
-    metadata: list[str]  # without the media, other files, and embeddings
-    has_uris: bool = False  # of images, or base64
+    metadata: list[str]  # The remaining columns, except for binary files and embeddings.
+    has_uris: bool = False  # Whether the image column holds strings: paths, URLs or base64.
 
 
 class Glimpse(NamedTuple):
-    """What a page shows of a sample: the start of these texts, and these images in a row."""
+    """A preview of a sample. Reports show the start of its texts, and its images side by side."""
 
     texts: Sequence[str] = ()
     images: Sequence[Pixels] = ()
@@ -88,64 +95,109 @@ class Glimpse(NamedTuple):
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """A source of a recipe.
+    """A folder, bucket or table from which a recipe reads its samples.
 
-    A text is a chat in ``messages_column`` (a list of {role, content} or {from, value}), else
-    ``prompt_column`` with ``response_column``, else ``text_column``. A table of videos names a file
-    in each row, and optionally a span of it in seconds or H:MM:SS.mmm. A web document consists of
-    two lists of equal length, each position with a text or the name of an image. A
-    conversation is a chat with images (see `formats.messages`). All other columns are metadata.
+    The columns that are read depend on the modality. All other columns become metadata.
+
+    - A text is read from the first of these that exists: a chat in ``messages_column``, the
+      columns ``prompt_column`` and ``response_column``, or ``text_column``.
+    - A table of videos names one file in each row, and optionally a time span within it.
+    - A web document consists of two lists of equal length. Each position holds either a text or
+      the name of an image.
+    - A conversation is a chat with images (see `formats.messages`).
     """
 
-    version: ClassVar[int] = 7  # of the results of the built-in readers
+    # Increase this number when the built-in readers produce different samples.
+    version: ClassVar[int] = 7
 
-    name: str  # part of every sample's id
-    kind: str  # folder, webdataset, parquet, jsonl, csv, pairs, or the import path of a class
-    # A folder, a file, a pattern such as data/*.tar, or a list; local or a URL such as s3://bucket.
-    # The key of a file is its path below the folder that contains all of them.
+    # The name of the source. Sample ids are derived from it, so renaming it changes all of them.
+    name: str
+    # The file format: folder, webdataset, parquet, jsonl, csv or pairs. For a custom reader, give
+    # the import path of its class as `module:Class`.
+    kind: str
+    # The location of the data: a folder, a file, a pattern such as data/*.tar, or a list of them.
+    # It can be local or a URL such as s3://bucket. A file is identified by its path relative to
+    # the deepest folder that contains all given paths.
     path: FilePath | tuple[FilePath, ...] = ""
-    exclude: tuple[str, ...] = ()  # patterns of files and folders that are not read
-    split: Literal["train", "all"] = "train"  # all: also read files for validation and tests
-    max_expansion: float = MAX_EXPANSION  # compressed files that expand more often are refused
-    # image, video, text, web, conversation or pair. Recipes set it for all of their sources.
-    # Default: text for jsonl, video for csv, else image.
+    # Glob patterns for files and folders to skip. A pattern without a slash applies at any depth.
+    exclude: tuple[str, ...] = ()
+    # Which dataset splits to read. `train` skips files whose paths name a validation or test
+    # split, provided that a training split exists. `all` reads every file.
+    split: Literal["train", "all"] = "train"
+    # The highest allowed ratio of unpacked size to compressed size. Files above it are refused,
+    # which protects against decompression bombs.
+    max_expansion: float = MAX_EXPANSION
+    # The modality of the samples: image, video, text, web, conversation or pair. A recipe sets it
+    # for all of its sources. The default is text for jsonl, video for csv, pair for pairs, and
+    # otherwise image.
     media: str | None = None
-    options: dict[str, Any] = field(default_factory=dict, hash=False)  # parameters of a class
-    # A column of tables, or a field in the JSON of tars, that identifies each sample even if its
-    # media are replaced. By default, the URL, path or content of the media identifies it.
+    # Constructor arguments for the custom reader class that `kind` names.
+    options: dict[str, Any] = field(default_factory=dict, hash=False)
+    # A table column, or a JSON field in tars, with a unique key for each sample. The sample then
+    # keeps its id even if its content is replaced. By default, samples are identified by their
+    # URL, path or content.
     key_column: str = ""
-    image_column: str = "image"  # Parquet: a file or its URI; tars: NAME in 1.NAME.jpg; "": none
-    caption_column: str = "caption"  # tars: NAME in 1.NAME.txt; optional, unless renamed
-    # Whether each line of the text file of an image is a caption. auto: unless they look like
-    # paragraphs, a list or wrapped lines.
+    # The table column that holds each image, as bytes, a path or a URL. In tars, it selects the
+    # member NAME in 1.NAME.jpg. Set it to "" if the table has no images.
+    image_column: str = "image"
+    # The table column that holds the captions. In tars, it selects the member NAME in 1.NAME.txt.
+    # The default column may be missing, but a column with another name must exist.
+    caption_column: str = "caption"
+    # How to read an image's text file if it has several lines. `separate` treats each line as a
+    # caption, and `together` treats the file as one caption. `auto` separates the lines unless
+    # they look like paragraphs, a list or wrapped text.
     caption_lines: Literal["auto", "separate", "together"] = "auto"
+    # The column that holds plain text. It is used for rows that do not contain a chat.
     text_column: str = "text"
+    # The column that holds a chat, as a list of {role, content} or {from, value}.
     messages_column: str = "messages"
+    # The column that holds the user's prompt in an instruction dataset.
     prompt_column: str = "prompt"
+    # The column that holds the assistant's response in an instruction dataset.
     response_column: str = "response"
-    input_column: str = "input"  # follows the prompt in a new line, as in Stanford Alpaca
-    video_column: str = "video"  # tables of videos: a file, relative to `path`
-    start_column: str = "start"  # may be the same column as the end: [start, end]
+    # An optional column whose text is appended to the prompt on a new line, as in Stanford Alpaca.
+    input_column: str = "input"
+    # The table column that holds the path of each video file, relative to `path`.
+    video_column: str = "video"
+    # The column with the time at which a clip starts in its video, in seconds or as H:MM:SS.mmm.
+    # If one column holds [start, end], give its name here and in `end_column`.
+    start_column: str = "start"
+    # The column with the time at which a clip ends in its video, in seconds or as H:MM:SS.mmm.
     end_column: str = "end"
-    video_stream: int = 0  # index in the file; 0: its default or largest video stream
-    texts_column: str = "texts"  # web documents
-    images_column: str = "images"  # web documents and conversations
-    # To which their images are relative. Default: the folder of each table, or else of the source.
+    # The index of the stream to decode in each video file. 0 selects the file's default or
+    # largest video stream.
+    video_stream: int = 0
+    # The column with a web document's list of texts, which is null where the document has an image.
+    texts_column: str = "texts"
+    # The column that lists the images of a web document or a conversation.
+    images_column: str = "images"
+    # The folder against which image paths in web documents and conversations are resolved. By
+    # default, the folder of each table is tried first, and then the source's folder.
     image_folder: str = ""
-    # Other folders whose files the tables and pages may name, written like `path`. By default,
-    # only those of `path` and `image_folder`. Symbolic links count where they lead.
+    # Additional folders whose files the tables and web documents may refer to, written like
+    # `path`. By default, only files below `path` and `image_folder` are read. For a symbolic link,
+    # the target must be in an allowed folder.
     allowed_folders: tuple[FilePath, ...] = ()
-    format: str | None = None  # pairs: a published dataset, see `pair_columns.PRESETS`
-    columns: PairColumns | None = None  # pairs: the columns of any other dataset
-    workspace: str = ""  # contains downloaded images, and is not searched; recipes set it
-    part_rows: int = 100_000  # files per part of a folder
-    # Tars, tables or pieces of JSONL per part. Default: 16, or more if they are small.
+    # For `kind: pairs`, the name of a published dataset whose column layout is built in, such as
+    # magicbrush. `pair_columns.PRESETS` lists the names.
+    format: str | None = None
+    # For `kind: pairs`, the column layout of a dataset that has no built-in `format`.
+    columns: PairColumns | None = None
+    # The workspace folder, which the recipe fills in. Downloaded images are read from it, and it
+    # is skipped when the source's files are listed.
+    workspace: str = ""
+    # For `kind: folder`, the maximum number of files in one part (one Parquet file) of the table
+    # `samples`.
+    part_rows: int = 100_000
+    # The number of tars, tables or JSONL pieces that form one part (one Parquet file) of the table
+    # `samples`. The default is 16, or more if the files are small.
     part_files: int | None = None
 
     def __post_init__(self) -> None:
-        self._set_paths(os.fspath)  # they may be of the type Path
+        self._convert_paths(os.fspath)  # Callers may pass `Path` objects.
         folders = tuple(Storage(os.fspath(folder)).root for folder in self.allowed_folders)
         object.__setattr__(self, "allowed_folders", folders)
+
         check_range(self, ("max_expansion",), 1)
         check_name("source name", self.name)
         if self.video_stream < 0:
@@ -159,12 +211,13 @@ class Source:
                 f"source `{self.name}`: `key_column` is for tables and tars, and the samples of "
                 f"kind `{self.kind}` already have keys: remove it"
             )
+
         if not self.is_custom:
             self._check_kind()
-            # Workers may have another current folder.
-            self._set_paths(lambda path: Storage(path).root)
+            # The paths must be absolute, because workers may have another working directory.
+            self._convert_paths(lambda path: Storage(path).root)
         elif self.modality.custom_type is not None:
-            self._set_paths(as_written)  # the class may build the ids of its samples from it
+            self._convert_paths(as_written)  # The custom class may derive sample ids from the path.
         else:
             provided = " or ".join(
                 modality.plural for modality in all_modalities() if modality.custom_type
@@ -174,17 +227,20 @@ class Source:
                 f"`{self.media}`: use one of the kinds {', '.join(self.modality.kinds)}"
             )
 
-    def _set_paths(self, convert: Callable[[Any], str]) -> None:
+    def _convert_paths(self, convert: Callable[[Any], str]) -> None:
+        """Apply ``convert`` to ``self.path``, or to each of its items if it is a list."""
         is_list = isinstance(self.path, list | tuple)
         path = tuple(map(convert, self.path)) if is_list else convert(self.path)
         object.__setattr__(self, "path", path)
 
     def _check_kind(self) -> None:
+        """Raise ConfigError if the built-in ``kind`` is unknown or contradicts other settings."""
         if self.kind not in KINDS:
             raise ConfigError(
                 f"kind is {self.kind!r}: choose one of {', '.join(KINDS)}, or `module:Class`"
             )
-        if self.kind not in (kinds := self.modality.kinds):
+        kinds = self.modality.kinds
+        if self.kind not in kinds:
             raise ConfigError(
                 f"kind `{self.kind}` cannot contain media `{self.media}`: use {' or '.join(kinds)}"
             )
@@ -193,7 +249,7 @@ class Source:
         if self.options:
             raise ConfigError(f"source `{self.name}`: `options` are for classes only: remove them")
         if self.kind == "pairs":
-            _ = self.pair_columns
+            _ = self.pair_columns  # The property validates `format` and `columns`.
         elif self.format or self.columns:
             raise ConfigError(
                 f"source `{self.name}`: `format` and `columns` are for kind `pairs`: remove them"
@@ -205,10 +261,14 @@ class Source:
 
     @property
     def pair_columns(self) -> PairColumns:
-        """The columns of a source of pairs. Raises ConfigError."""
+        """The column layout of a source of pairs, from either ``columns`` or ``format``.
+
+        Raises:
+            ConfigError: If both or neither of them are set, or if ``format`` is unknown.
+        """
+        if self.columns is not None and self.format is None:
+            return self.columns
         if self.format is None or self.columns is not None:
-            if self.columns is not None and self.format is None:
-                return self.columns
             raise ConfigError(
                 f"source `{self.name}`: set either `format` to one of {', '.join(PRESETS)}, or "
                 "`columns` to {images: [INPUT, OUTPUT], instruction: TEXT}"
@@ -219,39 +279,40 @@ class Source:
 
     @property
     def is_custom(self) -> bool:
-        """Whether ``kind`` is the import path of a class."""
+        """Whether ``kind`` is the import path of a user's reader class."""
         return ":" in self.kind
 
     @property
     def is_remote(self) -> bool:
-        """Whether reading waits for a network."""
+        """Whether reading may wait for the network, which is assumed for custom readers."""
         return self.is_custom or not self.storage.is_local
 
     @property
     def identity(self) -> dict[str, Any]:
-        """The settings that determine the samples."""
+        """The settings that determine the samples. If they change, the source is reindexed."""
         if self.is_custom:
             return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
         return self.modality.identity(self) | {"key_column": self.key_column}
 
     @property
     def lists_media(self) -> bool:
-        """Whether the media are found in folders or tars, and not through rows that name them."""
+        """Whether media files are found by listing folders or tars, rather than through a table."""
         return self.kind in ("folder", "webdataset")
 
     @property
     def may_repeat_keys(self) -> bool:
-        """Whether several rows can have one key, which paths in folders and tars cannot."""
+        """Whether several rows can have the same key. Paths in folders and tars are unique."""
         is_table = not (self.is_custom or self.lists_media)
         return is_table or bool(self.key_column)
 
     @property
     def storage(self) -> SourceStorage:
-        """The folder that contains all paths."""
+        """The storage for the source's root: the deepest folder that contains all of its paths."""
         return SourceStorage(self._root_and_places[0], self.max_expansion)
 
     @property
     def places(self) -> tuple[Place, ...]:
+        """The entries of ``path``, relative to the source's root."""
         return self._root_and_places[1]
 
     @cached_property
@@ -260,33 +321,40 @@ class Source:
 
     @cached_property
     def readable_folders(self) -> tuple[str, ...]:
-        """The folders whose files a table may name, without links and with a final slash."""
-        roots = self.pair_columns.roots if self.kind == "pairs" else ()
-        roots = tuple(root for root in roots if not self._is_link(root))
-        names = (*(place.folder for place in self.places), *roots, self.image_folder or None)
+        """The folders whose files a table may refer to, as real paths with a trailing slash.
+
+        Tables are untrusted input, so they must not be able to read arbitrary files.
+        """
+        names = [place.folder for place in self.places]
+        if self.kind == "pairs":
+            # A downloaded dataset could contain a link that leads anywhere.
+            names += [root for root in self.pair_columns.roots if not self._is_link(root)]
+        if self.image_folder:
+            names.append(self.image_folder)
+
         paths = [
-            name if "://" in name else posixpath.join(self.storage.root, name)
-            for name in names
-            if name is not None
+            name if "://" in name else posixpath.join(self.storage.root, name) for name in names
         ]
         folders = [real_path(path) for path in (*paths, *self.allowed_folders)]
-        # In the cache of Hugging Face, the files of a snapshot are links to `blobs`.
-        folders += [f"{match[1]}/blobs" for match in map(_SNAPSHOT.match, folders) if match]
+
+        # In the Hugging Face cache, the files of a snapshot are links into the folder `blobs`.
+        snapshots = [_HUGGING_FACE_SNAPSHOT.match(folder) for folder in folders]
+        folders += [f"{snapshot[1]}/blobs" for snapshot in snapshots if snapshot]
         return tuple(f"{folder.rstrip('/')}/" for folder in folders)
 
-    def _is_link(self, root: str) -> bool:
-        """Return whether a folder is reached by a link, which a dataset may have brought along."""
-        path = posixpath.normpath(posixpath.join(real_path(self.storage.root), root))
-        return self.storage.is_local and root[:1] != "/" and real_path(path) != path
+    def _is_link(self, folder: str) -> bool:
+        """Return whether a relative folder of a local source is reached through a symbolic link."""
+        path = posixpath.normpath(posixpath.join(real_path(self.storage.root), folder))
+        return self.storage.is_local and not folder.startswith("/") and real_path(path) != path
 
     @property
     def names_images(self) -> bool:
-        """Whether samples have several images, which may be in archives next to the tables."""
+        """Whether a sample refers to several images, which may be in archives beside the tables."""
         return self.modality.image_names_in in ("files", "bytes")
 
     @property
     def reads_zips(self) -> bool:
-        """Whether the members of ZIP archives are files of the source."""
+        """Whether the members of ZIP archives are listed as if they were ordinary files."""
         return self.kind not in ("webdataset", "pairs") and not self.modality.is_streamed
 
     @property
@@ -296,75 +364,101 @@ class Source:
 
     @property
     def files_per_part(self) -> int:
-        return self.part_rows if self.kind == "folder" else self.part_files or 16
+        """The target number of input files for one part of the table `samples`."""
+        if self.kind == "folder":
+            return self.part_rows
+        return self.part_files or DEFAULT_FILES_PER_PART
 
 
 class Modality(ABC):
-    """Everything that differs between images, videos, texts and the other media.
+    """Everything that differs between images, videos, texts and the other kinds of data.
 
-    Code outside `sources.modalities` asks this object, and never compares its name. ARCHITECTURE.md
-    describes how to add a modality.
+    Code outside `sources.modalities` uses the attributes and methods of this object, and never
+    compares its name. CONTRIBUTING.md describes how to add a modality.
     """
 
-    name: str  # the value of `media` in recipes and in `samples`
-    plural: str  # as in `nextscale init images`
-    heading: str  # of its samples in the report
-    # Import paths of its `Recipe` and `Pipeline`, which are in higher layers and slow to import.
+    name: str  # The value of `media` in recipes and in the table `samples`.
+    plural: str  # The name on the command line, as in `nextscale init images`.
+    heading: str  # The heading above the samples in the report.
+    # The `Recipe` class and the `Pipeline` are given as import paths, because they are in higher
+    # layers and slow to import.
     recipe: str
     pipeline: str
 
-    kinds: tuple[str, ...]  # of the sources that can contain it
-    custom_type: type | None = None  # of a sample from a user's class; None: not supported
-    settings: tuple[str, ...] = ()  # fields of `Source` besides columns that change its samples
-    # Tables that name its files, as (kind, columns by option). `init` prefers them to the files.
+    kinds: tuple[str, ...]  # The kinds of sources that can contain this modality.
+    # The type that a custom reader returns for a sample, or None if custom readers are unsupported.
+    custom_type: type | None = None
+    settings: tuple[str, ...] = ()  # Fields of `Source`, besides columns, that affect the samples.
+    # Layouts of tables that refer to media files, as (kind, column settings of `Source`).
+    # `nextscale init` prefers such a table to the files themselves.
     layouts: tuple[tuple[str, dict[str, str]], ...] = ()
-    without_captions = ""  # how a recipe can do without the captions of its sources
-    with_captioner = ""  # how a recipe lets a model write the missing texts
-    max_parquet_bytes = math.inf  # of the files of one part
+    without_captions = ""  # Advice for the user on how to run a recipe without given captions.
+    with_captioner = ""  # Advice for the user on how to let a model write the missing texts.
+    max_parquet_bytes = math.inf  # The maximum total size of the Parquet files that form one part.
 
-    # For folders and tars, which have one file per sample:
-    suffixes: frozenset[str] = frozenset()  # in lower case
-    signature: re.Pattern[bytes] | None = None  # the first bytes, for files without an extension
-    file_option = "image_column"  # the field of `Source` that selects among several files
-    # Whether files are decoded in their place instead of being loaded. They may have any size, but
-    # cannot be in compressed archives or in the cells of tables.
+    # The next attributes concern folders and tars, which have one file per sample.
+    suffixes: frozenset[str] = frozenset()  # File extensions, in lower case and without the dot.
+    # Files without an extension are recognised by matching their first bytes with this pattern.
+    signature: re.Pattern[bytes] | None = None
+    file_option = "image_column"  # The field of `Source` that selects among a sample's files.
+    # Whether decoders stream the files from storage instead of loading them into memory. Such
+    # files can have any size, but cannot be inside compressed archives or table cells.
     is_streamed = False
 
-    loaded = pa.schema([("bytes", pa.large_binary())])  # the columns that `read` returns
-    is_crawled = False  # whether it comes from the web, so that `init` adds a rule for safety
-    # What `export` writes for a sample: image, edit, clip or messages. "": it has no export.
+    loaded = pa.schema([("bytes", pa.large_binary())])  # The columns that `read` returns.
+    is_crawled = False  # For data crawled from the web, `nextscale init` adds a safety rule.
+    # What `nextscale export` writes for a sample: image, edit, clip or messages. It is empty if
+    # the modality cannot be exported.
     example = ""
-    is_image = False  # whether `bytes` is an encoded image
+    is_image = False  # Whether the loaded column `bytes` holds an encoded image.
     # The column that contains the paths or URLs of a sample's images, if it has any.
     image_names_in: Literal["uri", "files", "bytes"] | None = None
 
-    # SQL over samples and scores: the origin by which samples are held out together, and the
-    # hashes of a sample's files besides `sha256`.
+    # An SQL expression over samples and scores that gives the split key. Samples with the same
+    # split key are held out together.
     origin_sql = "sha256"
+    # An SQL expression that lists the hashes of a sample's files, in addition to `sha256`.
     files_sql = "[]"
 
     @property
     def starter(self) -> Path:
-        """The commented recipe that `nextscale init` completes."""
+        """The path of the recipe template that `nextscale init` fills in."""
         return Path(__file__).parents[1] / "recipes" / "starters" / f"{self.plural}.yaml"
 
     @abstractmethod
     def columns(self, source: Source) -> tuple[str, ...]:
-        """Return the columns of tables that may contain the media. All others are metadata."""
+        """Return the table columns that may hold a sample's content. All others are metadata."""
 
     @abstractmethod
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> Sequence[Sequence[Any]]:
-        """Return the values of each column of `loaded` for rows of `samples`, or set ``errors``."""
+        """Read the content of samples from their source.
+
+        Args:
+            source: The source that contains the samples.
+            rows: Rows of the table `samples`.
+            errors: One entry per row. Rows with an error are skipped, and new errors are stored.
+
+        Returns:
+            For each column of `loaded`, one value per row.
+        """
 
     @abstractmethod
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
-        """Decode a row with the columns of `loaded`. Raises DecodeError or TextError.
+        """Decode a sample for a preview in a report.
 
-        Images may be reduced to ``short_side`` pixels.
+        Args:
+            source: The source that contains the sample.
+            row: A row of `samples`, with the columns that `read` has loaded.
+            short_side: Images may be downscaled until their shorter side has this many pixels.
+            videos: The subprocess that decodes videos.
+
+        Raises:
+            DecodeError: If an image or video is damaged.
+            TextError: If a text is malformed.
         """
 
     def identity(self, source: Source) -> dict[str, Any]:
-        """Return the settings that determine the samples of a source of a built-in kind."""
+        """Return the settings of a built-in source that require reindexing when they change."""
         names = ["name", "kind", "media", "image_column", "caption_column", "version"]
         names += self.settings
         if source.max_expansion != MAX_EXPANSION:
@@ -374,51 +468,81 @@ class Modality(ABC):
     def sample_key(self, source: Source, value: str, row: Row) -> str:
         """Return the key of a row of `samples`, given the value of its ``key_column``.
 
-        A modality that creates several samples from one row of a table adds what separates them.
+        If one table row yields several samples, a subclass appends what distinguishes them.
         """
         return value
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:  # noqa: B027
-        """Set the keys that depend on media which indexing has not read (see `sources.keys`)."""
+        """Set the keys of samples that are identified by their content (see `sources.keys`).
+
+        This is a separate step because `index_row` does not receive the large content cells.
+        """
 
     def sha256(self, row: Row) -> str | None:
-        """Return the score ``sha256`` of a row with the columns of `loaded`, without decoding.
+        """Compute the score ``sha256`` of a loaded row, without decoding its media.
 
-        Forgotten content is recognised by it. With None, only ``content_hash`` is compared.
+        Takedowns use this hash to recognise forgotten content. If it is None, they only compare
+        the column ``content_hash``.
         """
         return hashlib.sha256(row["bytes"]).hexdigest() if self.is_image else None
 
     def image_names(self, source: Source, rows: pa.Table) -> Iterable[str | None]:
-        """Return the paths or URLs of the images of these rows of `samples`."""
+        """Return the paths or URLs of all images that the given samples refer to."""
         return list(rows["uri"].to_pylist())
 
     def describe_unused(self, source: Source, samples: list[Row]) -> str:
-        """Return a note about the fields of these samples that do not reach the documents."""
+        """Return a warning if the samples may not be read as the user expects, or else "".
+
+        For example, some of their fields may never reach the training documents.
+        """
         return ""
 
-    # A modality needs the remaining methods only for the kinds of tables that can contain it.
+    # A subclass implements the remaining methods only for the table formats that it supports.
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
-        """Return the columns of a Parquet or CSV file. Raises WrongSchemaError."""
+        """Sort the columns of the Parquet or CSV file ``uri`` into content, caption and metadata.
+
+        Raises:
+            WrongSchemaError: If a required column is missing or has the wrong type.
+        """
         raise NotImplementedError
 
     def index_row(
         self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
     ) -> Iterator[Row]:
-        """Yield the samples of a row of a Parquet or CSV file."""
+        """Yield the samples for one row of a Parquet or CSV file.
+
+        Args:
+            source: The source that contains the file.
+            columns: The result of `find_columns` for the file.
+            uri: The file's path, relative to the source.
+            number: The 0-based row number in the file.
+            values: The row's metadata and file references, by column name.
+        """
         raise NotImplementedError
 
     def index_line(self, source: Source, uri: str, offset: int, line: bytes) -> Iterator[Row]:
-        """Yield the samples of a line of JSON."""
+        """Yield the samples for one line of a JSON Lines file, or one item of a JSON array.
+
+        Args:
+            source: The source that contains the file.
+            uri: The file's path, relative to the source.
+            offset: The byte offset of the line in the decompressed file.
+            line: The unparsed JSON.
+        """
         raise NotImplementedError
 
     def content(self, source: Source, values: Mapping[str, Any]) -> Any:
-        """Return the media in a row of a table, or the path of their file. Raises TextError."""
+        """Extract a sample's content, or the path of its file, from the cells of a table row.
+
+        Raises:
+            TextError: If the row has no valid content.
+        """
         raise NotImplementedError
 
 
 def find_modality(name: str) -> Modality:
-    """Return the modality of a value of `media`. Raises ConfigError."""
+    """Return the modality with this name, such as "image". Raises ConfigError if it is unknown."""
     if name not in MODALITIES:
         raise ConfigError(f"`media` is {name!r}: choose one of {', '.join(MODALITIES)}")
     modality: Modality = pkgutil.resolve_name(MODALITIES[name])()
@@ -430,7 +554,14 @@ def all_modalities() -> list[Modality]:
 
 
 def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
-    """Return a row of `samples`. Columns that are not in ``values`` are null."""
+    """Create a row of the table `samples`.
+
+    Args:
+        source: The source that contains the sample.
+        key: The string that identifies the sample in its source. The id is derived from it.
+        uri: The file that contains the sample, relative to the source.
+        values: Further columns. Omitted columns are stored as null.
+    """
     return {
         "sample_id": sample_id(source.name, key),
         "source": source.name,
@@ -442,22 +573,40 @@ def sample_row(source: Source, key: str, uri: str, **values: Any) -> Row:
 
 
 def listing_paths(table: str, parts: list[list[SourceEntry]]) -> list[str]:
-    """Return the paths of the lists of files of each part of a table."""
-    files = (((entry.uri, entry.version) for entry in part) for part in parts)
-    return [listing_path(table, number, some) for number, some in enumerate(files)]
+    """Return, for each part of a table, the workspace path that stores its list of input files."""
+    paths = []
+    for number, entries in enumerate(parts):
+        files = ((entry.uri, entry.version) for entry in entries)
+        paths.append(listing_path(table, number, files))
+    return paths
 
 
 def listing_path(table: str, part: int, files: Iterable[tuple[str, str]]) -> str:
-    """Return the path of the list of a part's files, given the uri and version of each file."""
-    return f"{table}/_files/{part:05d}-{digest(*map('|'.join, files))}.parquet"
+    """Return the workspace path that stores the list of input files for one part of a table.
+
+    The name contains a hash of each file's (uri, version), so it changes when any file does.
+    """
+    versioned_uris = ["|".join(file) for file in files]
+    return f"{table}/_files/{part:05d}-{digest(*versioned_uris)}.parquet"
 
 
 def failure(stage: str, type_: str, message: str) -> dict[str, str]:
-    """Return the error of a row. Its message may quote half an emoji."""
-    return {"stage": stage, "type": type_, "message": message.encode(errors="replace").decode()}
+    """Create the value of the column ``error`` for a failed row.
+
+    Args:
+        stage: The step that has failed, such as "index" or "load".
+        type_: A short name for the cause, such as "missing".
+        message: An explanation for the user.
+    """
+    # The message may quote data with an unpaired surrogate, which Arrow cannot store.
+    valid_message = message.encode(errors="replace").decode()
+    return {"stage": stage, "type": type_, "message": valid_message}
 
 
 def check_name(kind: str, name: str) -> None:
-    """Raise ConfigError if a name cannot be a part of paths."""
+    """Raise ConfigError if ``name`` is unsafe in file paths.
+
+    ``kind`` describes the name in the error message, as in "source name".
+    """
     if not re.fullmatch(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,99}", name):
         raise ConfigError(f"{kind} {name!r}: use up to 100 letters, digits, `_.-`")

@@ -1,4 +1,4 @@
-"""Conversations: chats with images, as `operators.web.web_page` expects them."""
+"""The conversation modality: chats with images, in the layout of `operators.web.web_page`."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -15,11 +15,15 @@ from nextscale.pipelines.sources.modalities.web import Interleaved
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.source import Glimpse, Row, Source
 
-MAX_IMAGES = 3  # that a page shows
+MAX_IMAGES = 3  # A preview shows at most this many images.
 
 
 class Conversations(Chats, Interleaved):
-    name, plural, heading = "conversation", "conversations", "Conversations"
+    """Chats with images. The split key is the first image, so its chats stay in one split."""
+
+    name = "conversation"
+    plural = "conversations"
+    heading = "Conversations"
     recipe = "nextscale.pipelines.recipes.web:ConversationRecipe"
     pipeline = "nextscale.pipelines.phases.curate.web:PIPELINE"
     example = "messages"
@@ -29,16 +33,24 @@ class Conversations(Chats, Interleaved):
         return (*source.text_columns, source.images_column)
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Return the messages and the first images of a conversation, for a preview."""
         texts = [f"{part.role}: {part.text}" for part in web_page.parse(row["bytes"]) if part.text]
         wanted = wanted_names(row["bytes"], MAX_IMAGES)
         [files] = read_page_images(source, pa.table({"uri": [row["uri"]]}), [wanted]).to_pylist()
-        return Glimpse(texts, [decode(f["data"], short_side).rgb for f in files if f["data"]])
+        images = [decode(file["data"], short_side).rgb for file in files if file["data"]]
+        return Glimpse(texts, images)
 
     def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:
+        """Flatten a chat into four parallel lists, with one position for each text or image.
+
+        Raises:
+            TextError: If a message other than a system prompt is empty.
+        """
         for number, message in enumerate(messages):
-            is_empty = not any(p.strip() if isinstance(p, str) else p for p in message.parts)
-            if is_empty and message.role != "system":
+            contents = (part.strip() if isinstance(part, str) else part for part in message.parts)
+            if not any(contents) and message.role != "system":
                 raise TextError("bad_messages", f"message {number} is empty")
+
         parts = [(message, part) for message in messages for part in message.parts]
         return {
             "texts": [None if isinstance(part, MessageImage) else part for _, part in parts],

@@ -1,4 +1,4 @@
-"""Images: files in folders and tars, and bytes, base64 or URIs in tables."""
+"""The image modality: files in folders and tars, or bytes, base64, paths and URLs in tables."""
 
 import json
 import re
@@ -43,13 +43,17 @@ from nextscale.pipelines.sources.source import (
     failure,
 )
 
-# What datasets call the column of images or their URLs, in order of preference.
+# The usual names of the column with images or their URLs, in order of preference.
 IMAGE_COLUMNS = ("image", "img", "jpg", "image_url", "url")
 _WITH_SIDECARS = ("folder", "webdataset")
 
 
 class Images(Modality):
-    name, plural, heading = "image", "images", "Images"
+    """Single images with optional captions. The loaded column ``bytes`` is the encoded file."""
+
+    name = "image"
+    plural = "images"
+    heading = "Images"
     recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
     pipeline = "nextscale.pipelines.phases.curate.images:PIPELINE"
     example = "image"
@@ -74,20 +78,26 @@ class Images(Modality):
         return (source.image_column,) if source.image_column else ()
 
     def identity(self, source: Source) -> dict[str, Any]:
-        lines = {"caption_lines": source.caption_lines} if source.kind in _WITH_SIDECARS else {}
-        return super().identity(source) | lines
+        """Return the settings that determine the samples, including how caption files are split."""
+        settings = super().identity(source)
+        if source.kind in _WITH_SIDECARS:
+            settings["caption_lines"] = source.caption_lines
+        return settings
 
     def describe_unused(self, source: Source, samples: list[Row]) -> str:
+        """Return a warning on how `caption_lines: auto` has read multi-line captions, or ""."""
         if source.caption_lines != "auto" or source.kind not in _WITH_SIDECARS:
             return ""
+
         for sample in samples:
-            several = json.loads(sample.get("metadata") or "{}").get(SEVERAL)
-            if several and isinstance(several, list) and isinstance(several[0], str):
+            captions = json.loads(sample.get("metadata") or "{}").get(SEVERAL)
+            if captions and isinstance(captions, list) and isinstance(captions[0], str):
                 return (
-                    f"images such as {sample['key']} have several captions, which their repeats use "
-                    "in turn: if the lines of a text file are one caption, set `caption_lines: "
-                    "together`"
+                    f"images such as {sample['key']} have several captions, which their repeats "
+                    "use in turn: if the lines of a text file are one caption, set "
+                    "`caption_lines: together`"
                 )
+
         for sample in samples:
             if "\n" in (sample.get("caption") or ""):
                 return (
@@ -97,10 +107,12 @@ class Images(Modality):
         return ""
 
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
+        """Read the encoded images, and restore any EXIF orientation that img2dataset dropped."""
         data = read_bytes(source, rows, errors)
         if "metadata" in rows.column_names:
             for i, metadata in enumerate(rows["metadata"].to_pylist()):
-                if (image := data[i]) is not None:
+                image = data[i]
+                if image is not None:
                     data[i] = restore_orientation(image, metadata)
         return [data]
 
@@ -108,8 +120,9 @@ class Images(Modality):
         return Glimpse(images=[decode(row["bytes"], short_side).rgb])
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
-        source = _find_images(source, schema.names)
-        media = [*self.columns(source)]  # none if the images are generated from the captions
+        """Find a table's image and caption columns. Raises WrongSchemaError if unusable."""
+        source = _with_image_column(source, schema.names)
+        media = list(self.columns(source))  # It is empty if images are generated from captions.
         options = ["image_column"] if media else []
         require_columns(source, uri, schema, *options, if_renamed=["caption_column"])
         for name in media:
@@ -120,6 +133,7 @@ class Images(Modality):
                     f"{uri}: column `{name}` is {type_}, expected bytes, URIs or a struct with "
                     "`bytes`"
                 )
+
         texts = [field.name for field in schema if is_caption(field.type)]
         caption = caption_column(source, [name for name in texts if name not in media])
         if caption is None and source.caption_column != Source.caption_column:
@@ -128,22 +142,26 @@ class Images(Modality):
                 f"{uri}: column `{source.caption_column}` is {type_}, expected text: set "
                 f"`caption_column` to one of {', '.join(texts) or '(no column contains texts)'}"
             )
+
         has_uris = any(is_text(schema.field(name).type) for name in media)
         return Columns(media, caption, metadata_columns(schema, media), has_uris)
 
     def index_row(
         self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
     ) -> Iterator[Row]:
+        """Yield the sample for a table row, which either contains its image or refers to a file."""
         image = values.pop(columns.media[0]) if columns.has_uris else None
         is_base64 = image and source.kind == "parquet" and BASE64.match(image)
         row = table_sample(source, uri, number, offset=number)
         if columns.has_uris and not is_base64:
             row |= {"uri": image or uri, "offset": None}
+
         try:
             caption, others = split_caption(columns.caption, values)
             row |= {"caption": caption, "metadata": to_json(others)}
         except ValueError as error:
             row["error"] = failure("index", "bad_text", f"{row['key']}: {error}")
+
         if columns.has_uris and not image:
             row["error"] = failure("load", "no_image", f"{row['key']}: the URI is null")
         elif image and not is_base64:
@@ -154,16 +172,20 @@ class Images(Modality):
         yield row
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:
+        """Derive the keys of images that are stored in Parquet cells from their hashes."""
         identify_rows(source, rows)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> bytes | str:
+        """Return the image's bytes or path from ``values``, which has only the image column."""
         return image_of(next(iter(values.values())))
 
 
-def _find_images(source: Source, names: Sequence[str]) -> Source:
-    """Return the source with the name of its image column, if the recipe does not state it."""
+def _with_image_column(source: Source, names: Sequence[str]) -> Source:
+    """Return the source with ``image_column`` guessed from a table's columns, unless it is set."""
     if source.image_column != Source.image_column or source.image_column in names:
         return source
-    by_name = {name.lower(): name for name in names}  # LAION has `URL`
-    found = (by_name[name] for name in IMAGE_COLUMNS if name in by_name)
-    return replace(source, image_column=next(found, source.image_column))
+    by_name = {name.lower(): name for name in names}  # LAION calls the column `URL`.
+    for name in IMAGE_COLUMNS:
+        if name in by_name:
+            return replace(source, image_column=by_name[name])
+    return source

@@ -1,4 +1,4 @@
-"""What texts, web documents and conversations share: a row of a table becomes one JSON object."""
+"""The base class for texts, web documents and conversations, which are loaded as JSON objects."""
 
 import json
 from abc import abstractmethod
@@ -9,9 +9,7 @@ import pyarrow as pa
 
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.jsonl import parse_object
-from nextscale.pipelines.sources.formats.metadata import (
-    to_json,
-)
+from nextscale.pipelines.sources.formats.metadata import to_json
 from nextscale.pipelines.sources.formats.parquet import identify_rows
 from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.read import read_bytes
@@ -26,16 +24,16 @@ from nextscale.pipelines.sources.source import (
 
 
 class JsonRows(Modality):
-    """A modality whose ``bytes`` are the same JSON object from Parquet and from JSON Lines."""
+    """A modality that loads a table row as normalised JSON, whether it is from Parquet or JSONL."""
 
     kinds: tuple[str, ...] = ("parquet", "jsonl")
 
     @abstractmethod
     def parse_row(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a row as the modality's operators expect it. Raises TextError without content."""
+        """Convert a table row to the layout that operators expect. Raises TextError if invalid."""
 
     def content_columns(self, source: Source, names: Collection[str]) -> list[str]:
-        """Return those of the columns that contain the sample. All others are metadata."""
+        """Return which of the column ``names`` hold the content. All others are metadata."""
         wanted = self.columns(source)
         return [name for name in names if name in wanted]
 
@@ -45,6 +43,10 @@ class JsonRows(Modality):
     def index_row(
         self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
     ) -> Iterator[Row]:
+        """Yield the sample for a Parquet row, with ``values`` as its metadata.
+
+        The content is not read here. `identify` derives the sample's key from it later.
+        """
         row = table_sample(source, uri, number, offset=number)
         try:
             row["metadata"] = to_json(values)
@@ -53,20 +55,24 @@ class JsonRows(Modality):
         yield row
 
     def index_line(self, source: Source, uri: str, offset: int, line: bytes) -> Iterator[Row]:
+        """Yield the sample for a JSON line, keyed by a hash of its content, or a failed row."""
         row = table_sample(source, uri, offset, offset=offset, length=len(line))
         try:
             values = parse_object(line)
             identify_by_content(source, row, self.content(source, values))
-            content = self.content_columns(source, values)
-            row["metadata"] = to_json({k: v for k, v in values.items() if k not in content})
+            content_columns = self.content_columns(source, values)
+            metadata = {name: values[name] for name in values if name not in content_columns}
+            row["metadata"] = to_json(metadata)
         except TextError as error:
             row["error"] = failure("index", error.type, f"byte {offset:,}: {error}")
         yield row
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:
+        """Derive the keys of samples in Parquet files from a hash of their content."""
         identify_rows(source, rows)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> bytes:
+        """Return a table row's content as normalised UTF-8 JSON. Raises TextError if invalid."""
         try:
             return json.dumps(self.parse_row(source, values), ensure_ascii=False).encode()
         except UnicodeEncodeError:

@@ -1,4 +1,7 @@
-"""Pairs: input images, an instruction and the output image. `sources.pairs` lists them."""
+"""The pair modality for image editing: input images, an instruction and the output image.
+
+The package `sources.pairs` indexes and reads them.
+"""
 
 from collections.abc import Mapping, Sequence
 from typing import Any
@@ -13,13 +16,19 @@ from nextscale.pipelines.sources.pairs.pair_keys import identify_pairs
 from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Modality, Row, Source
 
 _FIRST_TURN = 'OVER (PARTITION BY coalesce("group", sample_id) ORDER BY turn)'
-MAX_INPUTS = 3  # that a page shows
+MAX_INPUTS = 3  # A preview shows at most this many input images.
 
 
 class Pairs(Modality):
-    """``bytes`` is the output image, and ``mask_bytes`` the region to edit, if a source has it."""
+    """Image edits. The split key is the input image of an editing session's first turn.
 
-    name, plural, heading = "pair", "pairs", "Pairs"
+    The loaded column ``bytes`` is the output image, and ``input_bytes`` lists the input images.
+    ``mask_bytes`` is the region to edit, if the source has masks.
+    """
+
+    name = "pair"
+    plural = "pairs"
+    heading = "Pairs"
     recipe = "nextscale.pipelines.recipes.pairs:PairRecipe"
     pipeline = "nextscale.pipelines.phases.curate.pairs:PIPELINE"
     example = "edit"
@@ -33,39 +42,58 @@ class Pairs(Modality):
     )
     is_image = True
     image_names_in = "files"
-    origin_sql, files_sql = f"first(input_sha256) {_FIRST_TURN}", "input_hashes"
+    origin_sql = f"first(input_sha256) {_FIRST_TURN}"
+    files_sql = "input_hashes"
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return source.pair_columns.names
 
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
-        pairs = read_pairs(source, rows, errors)
-        has_mask = bool(source.pair_columns.mask)
-        masks = [pair.pop() or None if pair and has_mask else None for pair in pairs]
-        return [[p and p[-1] for p in pairs], [p and p[:-1] for p in pairs], masks]
+        """Read three columns: each pair's output image, its input images, and its mask or None."""
+        outputs: list[bytes | None] = [None] * len(rows)
+        inputs: list[list[bytes] | None] = [None] * len(rows)
+        masks: list[bytes | None] = [None] * len(rows)
+        for i, images in enumerate(read_pairs(source, rows, errors)):
+            if images is None:
+                continue
+            if source.pair_columns.mask:
+                masks[i] = images.pop() or None
+            outputs[i] = images[-1]
+            inputs[i] = images[:-1]
+        return [outputs, inputs, masks]
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Decode the first input images and the output image, for a preview."""
         files = (*row["input_bytes"][:MAX_INPUTS], row["bytes"])
         return Glimpse(images=[decode(data, short_side).rgb for data in files])
 
     def identity(self, source: Source) -> dict[str, Any]:
+        """Return the settings that require reindexing the source when they change."""
         return {name: getattr(source, name) for name in ("name", "kind", "pair_columns", "version")}
 
     def sample_key(self, source: Source, value: str, row: Row) -> str:
+        """Return a record's key ``value``, with the turn number for all edits after the first."""
         number = row.get("number_in_record", 1)
         return f"{value}#turn={number}" if number > 1 else value
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:
+        """Derive the key of each pair from the paths or hashes of its images."""
         identify_pairs(source, rows)
 
     def image_names(self, source: Source, rows: pa.Table) -> list[str | None]:
-        return [file["uri"] for files in rows["files"].to_pylist() for file in files or ()]
+        """Return the paths or URLs of all images of the given pairs."""
+        names = []
+        for files in rows["files"].to_pylist():
+            names += [file["uri"] for file in files or ()]
+        return names
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
-        files = [field.name for field in schema if has_bytes(field.type)]
-        others = [name for name in schema.names if name not in files]
-        images = [name for name in files if source.pair_columns.is_content(name)]
-        return Columns(images, None, others)
+        """Separate the columns with embedded images from the non-binary columns."""
+        binary = [field.name for field in schema if has_bytes(field.type)]
+        others = [name for name in schema.names if name not in binary]
+        images = [name for name in binary if source.pair_columns.is_content(name)]
+        return Columns(media=images, caption=None, metadata=others)
 
     def content(self, source: Source, values: Mapping[str, Any]) -> Mapping[str, Any]:
-        return values  # `read_pairs` takes the images from these cells
+        """Return a row's image cells unchanged, because `read_pairs` extracts the images."""
+        return values

@@ -1,4 +1,4 @@
-"""Texts, instructions and chats, as `operators.text.text_probe` expects them."""
+"""The text modality: plain texts and chats, in the layout of `operators.text.text_probe`."""
 
 import json
 from abc import abstractmethod
@@ -41,17 +41,19 @@ class Chats(JsonRows):
     """A modality whose rows may be chats (see `formats.messages`). Operators check the roles."""
 
     settings = ("input_column",)
-    text_options: tuple[str, ...] = ("messages_column",)  # that name a column with a whole sample
+    # The fields of `Source` that name a column with a whole sample. Error messages suggest them.
+    text_options: tuple[str, ...] = ("messages_column",)
 
     def identity(self, source: Source) -> dict[str, Any]:
+        """Return the settings that determine the samples, including the chat parser's version."""
         return super().identity(source) | {"messages": VERSION}
 
     @abstractmethod
     def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:
-        """Return the messages as the modality's operators expect them. Raises TextError."""
+        """Convert messages to the layout that operators expect. Raises TextError if invalid."""
 
     def parse_other(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
-        """Return a row that is not a chat. Raises TextError."""
+        """Parse a row that is not a chat. By default, such rows are rejected with TextError."""
         raise TextError(
             "no_text",
             f"the row has none of {', '.join(source.text_columns)}. Set `{self.text_options[0]}`, "
@@ -59,18 +61,27 @@ class Chats(JsonRows):
         )
 
     def parse_row(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Parse a table row as a chat if it is one. ``ignored`` lists unknown message fields."""
         messages = read_messages(source, values)
         if messages is None:
             return self.parse_other(source, values)
-        ignored = sorted({name for message in messages for name in message.ignored})
-        return self.parse_messages(messages) | ({"ignored": ignored} if ignored else {})
+
+        content = self.parse_messages(messages)
+        ignored = {name for message in messages for name in message.ignored}
+        if ignored:
+            content["ignored"] = sorted(ignored)
+        return content
 
     def content_columns(self, source: Source, names: Collection[str]) -> list[str]:
+        """Return which of the column ``names`` hold the text, or the chat and its images."""
         chat = chat_columns(source, names)
-        wanted = (*self.columns(source), *chat, *(image_columns(source, names) if chat else ()))
+        wanted = [*self.columns(source), *chat]
+        if chat:
+            wanted += image_columns(source, names)
         return [name for name in names if name in wanted]
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
+        """Find a table's text or chat columns. Raises WrongSchemaError if unusable."""
         names = schema.names
         chat = chat_columns(source, names)
         if not chat and source.text_column not in names:
@@ -79,45 +90,61 @@ class Chats(JsonRows):
                 f"`{'`, `'.join(self.text_options)}`, or `prompt_column` and `response_column`, "
                 f"to some of {', '.join(names)}"
             )
-        for name in (name for name in (*source.text_columns, *chat) if name in names):
+
+        for name in (*source.text_columns, *chat):
+            if name not in names:
+                continue
             type_ = schema.field(name).type
             may_be_chat = name != source.text_column
             if not (is_text(type_) or (may_be_chat and is_messages(type_))):
                 expected = "text or a list of {role, content}" if may_be_chat else "text"
                 raise WrongSchemaError(f"{uri}: column `{name}` is {type_}, expected {expected}")
         require_columns(source, uri, schema, if_renamed=["images_column"])
-        media = content = self.content_columns(source, names)
-        if chat:  # It must not be read without its files, whatever their column is called.
-            files = [f.name for f in schema if is_file(item_type(f.type) or f.type)]
+
+        content = self.content_columns(source, names)
+        to_read = content
+        if chat:
+            # A chat must never silently lose its files or context, so all such columns are read.
+            files = [field.name for field in schema if is_file(item_type(field.type) or field.type)]
             context = [name for name in (source.input_column, *CONTEXT) if name in names]
-            media = [*dict.fromkeys([*content, *files, *context])]
-        return Columns(media, None, metadata_columns(schema, content))
+            to_read = list(dict.fromkeys(content + files + context))
+        return Columns(media=to_read, caption=None, metadata=metadata_columns(schema, content))
 
     def describe_unused(self, source: Source, samples: list[Row]) -> str:
+        """Return a warning about chat columns and message fields that are not trained on, or ""."""
         rows = read_media(source, pa.Table.from_pylist(samples, BARE_SAMPLES))
-        columns: set[str] = set()
-        in_messages: set[str] = set()
+        unused_columns: set[str] = set()
+        unused_fields: set[str] = set()
         for row in rows.select(["bytes", "metadata"]).to_pylist():
-            if "text" not in (content := json.loads(row["bytes"] or '{"text": ""}')):
-                columns |= json.loads(row["metadata"] or "{}").keys()
-                in_messages |= {*content.get("ignored", ())}
-        columns -= {source.input_column, *CONTEXT}
-        return ", and ".join(
-            f"{what} {', '.join(sorted(names))[:300]} {how}"
-            for what, names, how in (
-                ("the columns", columns, "are only in `metadata`"),
-                ("the fields", in_messages, "of messages are not used"),
-            )
-            if names
-        )
+            if not row["bytes"]:
+                continue
+            content = json.loads(row["bytes"])
+            is_chat = "text" not in content
+            if is_chat:
+                unused_columns.update(json.loads(row["metadata"] or "{}"))
+                unused_fields.update(content.get("ignored", ()))
+        unused_columns -= {source.input_column, *CONTEXT}
+
+        warnings = []
+        if unused_columns:
+            names = ", ".join(sorted(unused_columns))[:300]
+            warnings.append(f"the columns {names} are only in `metadata`")
+        if unused_fields:
+            names = ", ".join(sorted(unused_fields))[:300]
+            warnings.append(f"the fields {names} of messages are not used")
+        return ", and ".join(warnings)
 
 
 class Texts(Chats):
-    name, plural, heading = "text", "texts", "Texts"
+    """Samples without images. They are loaded as {"text": ...} or {"messages": [...]}."""
+
+    name = "text"
+    plural = "texts"
+    heading = "Texts"
     recipe = "nextscale.pipelines.recipes.texts:TextRecipe"
     pipeline = "nextscale.pipelines.phases.curate.texts:PIPELINE"
     custom_type: type | None = Mapping
-    # About 300,000 compressed pages. Images reach this size with a tenth of that number.
+    # This holds about 300,000 compressed web pages, but would hold only a tenth as many images.
     max_parquet_bytes = 256 << 20
     text_options = ("text_column", "messages_column")
 
@@ -125,29 +152,42 @@ class Texts(Chats):
         return source.text_columns
 
     def sha256(self, row: Row) -> str | None:
+        """Return the content hash of a loaded text or chat, or None if it is malformed."""
         try:
             return hash_text(parse(row["bytes"]))
-        except TextError:  # The probe reports it.
+        except TextError:  # The text probe operator reports this error later.
             return None
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Return a text, or each message of a chat with its role, for a preview."""
         turns = parse(row["bytes"])
-        return Glimpse([t.text if t.role is None else f"{t.role}: {t.text}" for t in turns])
+        texts = [turn.text if turn.role is None else f"{turn.role}: {turn.text}" for turn in turns]
+        return Glimpse(texts)
 
     def parse_messages(self, messages: Sequence[Message]) -> dict[str, Any]:
-        def content(parts: tuple[Any, ...]) -> Any:
-            return next(
-                (part for part in parts if not isinstance(part, str)), "".join(map(str, parts))
-            )
-
-        return {
-            "messages": [
-                {"role": m.role, "content": content(m.parts)}
-                | ({} if m.has_loss else {"loss": False})
-                for m in messages
-            ]
-        }
+        """Convert a chat to {"messages": [{role, content}]}. Masked ones get ``loss: false``."""
+        items = []
+        for message in messages:
+            item = {"role": message.role, "content": _join_parts(message.parts)}
+            if not message.has_loss:
+                item["loss"] = False
+            items.append(item)
+        return {"messages": items}
 
     def parse_other(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Parse a row that is not a chat as plain text. Raises TextError if it has no text."""
         text = values.get(source.text_column)
-        return super().parse_other(source, values) if text is None else {"text": text}
+        if text is None:
+            return super().parse_other(source, values)
+        return {"text": text}
+
+
+def _join_parts(parts: tuple[Any, ...]) -> Any:
+    """Concatenate the text parts of a message.
+
+    If a part is not a string, it is returned instead, so that an operator can reject the message.
+    """
+    for part in parts:
+        if not isinstance(part, str):
+            return part
+    return "".join(parts)

@@ -1,4 +1,4 @@
-"""Videos: files in folders and tars, and tables that name files and spans of them."""
+"""The video modality: files in folders and tars, or tables with file paths and time spans."""
 
 import re
 from collections.abc import Iterator
@@ -33,20 +33,30 @@ from nextscale.pipelines.sources.source import (
 
 # The columns of Koala-36M and Panda-70M.
 _CLIPS = {"video_column": "videoID", "start_column": "timestamp", "end_column": "timestamp"}
-# Spans and large videos have no hash. Name and size are equal in all sources that list the file.
+# Clips and large videos have no `sha256`, so this SQL identifies their file by name and size. Both
+# are equal in all sources that list the file.
 _FILE = """concat_ws('/', parse_filename(uri), "offset", file_bytes)"""
 
 
 class Videos(Modality):
-    """Videos are too large for tables. They are read as ``file``, the place of their bytes."""
+    """Videos and clips. They are too large to load, so the column ``file`` holds their location."""
 
-    name, plural, heading = "video", "videos", "Clips"
+    name = "video"
+    plural = "videos"
+    heading = "Clips"
     recipe = "nextscale.pipelines.recipes.videos:VideoRecipe"
     pipeline = "nextscale.pipelines.phases.curate.clips:PIPELINE"
     example = "clip"
     kinds = ("folder", "webdataset", "parquet", "jsonl", "csv")
     settings = ("video_stream",)
-    layouts = tuple((kind, c) for kind in ("parquet", "jsonl", "csv") for c in ({}, _CLIPS))
+    layouts = (
+        ("parquet", {}),
+        ("parquet", _CLIPS),
+        ("jsonl", {}),
+        ("jsonl", _CLIPS),
+        ("csv", {}),
+        ("csv", _CLIPS),
+    )
     without_captions = "set `transitions.operator.engine` to none"
     with_captioner = "set `engine` (openai), `base_url` and `model` of `transitions.operator`"
     suffixes = VIDEOS
@@ -58,35 +68,46 @@ class Videos(Modality):
     file_option = "video_column"
     is_streamed = True
     loaded = pa.schema([("file", FILE_TYPE)])
-    origin_sql, files_sql = f"coalesce(sha256, {_FILE})", f"[{_FILE}]"
+    origin_sql = f"coalesce(sha256, {_FILE})"
+    files_sql = f"[{_FILE}]"
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return (source.video_column, source.start_column, source.end_column, source.caption_column)
 
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
+        """Return one column with the location of each video, from which decoders stream it."""
         return [locate(source, rows, errors)]
 
     def sample_key(self, source: Source, value: str, row: Row) -> str:
+        """Append the clip's stream and time span to the key ``value`` of its table row."""
         return clip_key(value, source.video_stream, row.get("start_s"), row.get("end_s"))
 
     def sha256(self, row: Row) -> str | None:
         return hash_video(row["file"])
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Decode the clip's middle frame, for a preview."""
         return Glimpse(images=[middle_frame(videos, row["file"])])
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
+        """Find a table's video, time and caption columns. Raises WrongSchemaError if unusable."""
         optional = ("caption_column", "start_column", "end_column")
         require_columns(source, uri, schema, "video_column", if_renamed=optional)
-        name, content = source.video_column, self.columns(source)
+
+        name = source.video_column
         type_ = schema.field(name).type
-        has_path = is_file(type_) and type_.get_field_index("path") >= 0  # a video of `datasets`
+        # Hugging Face's `datasets` stores a video as {bytes, path}. Only the path is read.
+        has_path = is_file(type_) and type_.get_field_index("path") >= 0
         if not has_path and not is_text(type_):
             raise WrongSchemaError(
                 f"{uri}: column `{name}` is {type_}, expected names of video files"
             )
-        media = [f"{c}.path" if has_path and c == name else c for c in content if c in schema.names]
-        return Columns(media, None, metadata_columns(schema, content))
+
+        content = self.columns(source)
+        to_read = [column for column in content if column in schema.names]
+        if has_path:
+            to_read = [f"{name}.path" if column == name else column for column in to_read]
+        return Columns(media=to_read, caption=None, metadata=metadata_columns(schema, content))
 
     def index_row(
         self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
@@ -94,6 +115,7 @@ class Videos(Modality):
         return video_rows(source, uri, number, values)
 
     def index_line(self, source: Source, uri: str, offset: int, line: bytes) -> Iterator[Row]:
+        """Yield a sample for each clip in a JSON line, or a failed row if the line is invalid."""
         try:
             yield from video_rows(source, uri, offset, parse_object(line))
         except TextError as error:

@@ -1,4 +1,4 @@
-"""Web documents: texts and the names of images, as `operators.web.web_page` expects them."""
+"""The web modality: interleaved texts and images, in the layout of `operators.web.web_page`."""
 
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -23,27 +23,31 @@ from nextscale.pipelines.sources.modalities.json_rows import JsonRows
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Columns, Glimpse, Row, Source
 
-VIDEO_IDS = ("video_id", "id")  # of a document whose images are times in a video
+# If a document's images are timestamps in a video, one of these columns may name the video.
+VIDEO_IDS = ("video_id", "id")
 _TIME = re.compile(r"\d+(\.\d+)?")
 
 
 class Interleaved(JsonRows):
-    """A modality whose samples are lists of texts and names of images."""
+    """A modality whose samples interleave texts with references to images."""
 
     layouts = (("parquet", {}), ("jsonl", {}))
     image_names_in = "bytes"
     files_sql = "list_filter([image.sha256 FOR image IN images], lambda file: file IS NOT NULL)"
 
     def image_names(self, source: Source, rows: pa.Table) -> Iterator[str | None]:
+        """Read the documents, and yield the path or URL of each image, and None for each text."""
         for page in read_media(source, rows)["bytes"].to_pylist():
             with suppress(TextError):
                 yield from [part.image for part in web_page.parse(page)]
 
 
 class WebDocuments(Interleaved):
-    """The origin of a page is not its first image, which is often the logo of the site."""
+    """Web pages. Their split key is not the first image, because that is often the site's logo."""
 
-    name, plural, heading = "web", "web", "Documents"
+    name = "web"
+    plural = "web"
+    heading = "Documents"
     recipe = "nextscale.pipelines.recipes.web:WebRecipe"
     pipeline = "nextscale.pipelines.phases.curate.web:PIPELINE"
     example = "messages"
@@ -53,68 +57,86 @@ class WebDocuments(Interleaved):
         return (source.texts_column, source.images_column)
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
+        """Return the texts of a document, for a preview."""
         return Glimpse([part.text for part in web_page.parse(row["bytes"]) if part.text])
 
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
+        """Find a table's lists of texts and images. Raises WrongSchemaError if unusable."""
         require_columns(source, uri, schema, "texts_column", "images_column")
-        for name in (content := self.columns(source)):
+        content = self.columns(source)
+        for name in content:
             type_ = schema.field(name).type
             item = item_type(type_)
             is_json = is_bytes(type_) or is_text(type_)
-            may_be_times = item is not None and name == source.images_column
-            is_times = may_be_times and pa.types.is_floating(item)
-            if not (is_json or is_times or (item is not None and is_text(item))):
+            is_text_list = item is not None and is_text(item)
+            is_float_list = item is not None and pa.types.is_floating(item)
+            is_timestamps = is_float_list and name == source.images_column
+            if not (is_json or is_text_list or is_timestamps):
                 raise WrongSchemaError(
                     f"{uri}: column `{name}` is {type_}, expected a list of texts"
                 )
-        media = [*dict.fromkeys([*content, *_video_columns(source, schema.names)])]
-        return Columns(media, None, metadata_columns(schema, content))
+
+        to_read = list(dict.fromkeys([*content, *_video_columns(source, schema.names)]))
+        return Columns(media=to_read, caption=None, metadata=metadata_columns(schema, content))
 
     def parse_row(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
+        """Return a document as parallel lists of texts and images. Raises TextError if invalid."""
         if source.texts_column not in values and "text_list" in values and "image_info" in values:
             values = _parse_mmc4(source, values["text_list"], values["image_info"])
-        lists = []
-        for name in (source.texts_column, source.images_column):
-            value = values.get(name)
-            if value is None:
-                names = ", ".join(values)[:100]
-                raise TextError("no_document", f"the row has no `{name}`, but {names}")
-            if isinstance(value, bytes | str):
-                with suppress(ValueError):
-                    value = parse_json(value if isinstance(value, str) else value.decode())
-            if name == source.images_column and isinstance(value, list):
-                value = [_frame_name(source, values, item) or item for item in value]
-            if not isinstance(value, list) or any(not isinstance(v, str | None) for v in value):
-                raise TextError("bad_document", f"`{name}` is not a list of texts and nulls")
-            lists.append(value)
-        texts, images = lists
+        texts = _parse_list_column(source, values, source.texts_column)
+        images = _parse_list_column(source, values, source.images_column)
         if len(texts) != len(images):
             counts = f"{len(texts)} texts and {len(images)} images"
             raise TextError("bad_document", f"the lists have different lengths: {counts}")
         return {"texts": texts, "images": images}
 
 
+def _parse_list_column(source: Source, values: Mapping[str, Any], name: str) -> list[str | None]:
+    """Return a web document's list of texts or images from the column ``name``, which may be JSON.
+
+    Raises TextError if the column is missing, or is not a list of strings and nulls.
+    """
+    value = values.get(name)
+    if value is None:
+        names = ", ".join(values)[:100]
+        raise TextError("no_document", f"the row has no `{name}`, but {names}")
+    if isinstance(value, bytes | str):
+        with suppress(ValueError):
+            value = parse_json(value if isinstance(value, str) else value.decode())
+    if name == source.images_column and isinstance(value, list):
+        value = [_frame_name(source, values, item) or item for item in value]
+    if not isinstance(value, list) or any(not isinstance(item, str | None) for item in value):
+        raise TextError("bad_document", f"`{name}` is not a list of texts and nulls")
+    return value
+
+
 def _video_columns(source: Source, names: Collection[str]) -> list[str]:
+    """Return the columns that may name the video from which a document's images are taken."""
     return [name for name in (source.video_column, *VIDEO_IDS) if name in names]
 
 
 def _frame_name(source: Source, values: Mapping[str, Any], image: Any) -> str | None:
-    """Return ``video#t=12.5`` if an image is a time in the row's video, as in OmniCorpus-YT."""
+    """Return ``video#t=12.5`` if ``image`` is a timestamp in the row's video, or else None.
+
+    OmniCorpus-YT refers to its images in this way.
+    """
     videos = (values[name] for name in _video_columns(source, values))
     video = next((video for video in videos if isinstance(video, str)), None)
-    return f"{video}#t={image}" if video and _TIME.fullmatch(str(image)[:20]) else None
+    if video and _TIME.fullmatch(str(image)[:20]):
+        return f"{video}#t={image}"
+    return None
 
 
 def _parse_mmc4(source: Source, texts: Any, images: Any) -> dict[str, list[str | None]]:
-    """Return both lists of a document of MMC4 (W. Zhu et al., arXiv:2304.06939).
+    """Convert an MMC4 document (W. Zhu et al., arXiv:2304.06939) to lists of texts and images.
 
-    Each image is placed before the sentence that it was matched to. Raises TextError.
+    Each image is placed before the sentence that it was matched to. Raises TextError if malformed.
     """
     try:
-        places = sorted((image["matched_text_index"], image["raw_url"]) for image in images)
+        matches = sorted((image["matched_text_index"], image["raw_url"]) for image in images)
         parts: list[tuple[str | None, str | None]] = []
         for number, text in enumerate(texts):
-            parts += [(None, url) for place, url in places if place == number]
+            parts += [(None, url) for sentence, url in matches if sentence == number]
             parts.append((text, None))
     except (KeyError, TypeError):
         message = "`image_info` is not a list with `matched_text_index` and `raw_url`"

@@ -1,4 +1,4 @@
-"""Find and read the images of pairs: files, members of tars, and cells of Parquet tables."""
+"""Find and read the images of editing pairs, which are files, archive members or Parquet cells."""
 
 import io
 import posixpath
@@ -16,89 +16,138 @@ from nextscale.pipelines.sources.formats import parquet
 from nextscale.pipelines.sources.media_files import read_files
 from nextscale.pipelines.sources.source import Errors, Source, failure
 
-Place = dict[str, Any]  # `schema.PAIR_FILE`
+Place = dict[str, Any]  # The location of an image, with the fields of `schema.PAIR_FILE`.
 
 
 def locate_images(
     storage: Storage, source: Source, archives: TableRecord | None, rows: Sequence[dict[str, Any]]
 ) -> None:
-    """Replace the paths of images in ``files`` by their places in the source.
+    """Resolve the relative image paths of pairs to files or archive members, in place.
 
-    They are relative to the source, to the folder of their table, or to one of its ``roots``.
-    ``archives`` contains the images in tars.
+    A path may be relative to the source, to its table's folder, or to one of the ``roots``.
+
+    Args:
+        storage: The workspace.
+        source: The source of the pairs.
+        archives: The index of the images in the source's archives, if it has any.
+        rows: Rows of `samples`, whose column ``files`` is updated.
     """
-    named = [
-        (file, row["uri"], ("", posixpath.dirname(row["uri"]), *source.pair_columns.roots))
-        for row in rows
-        for file in row.get("files") or ()
-        if file["uri"] and file["offset"] is None
-        if not file["uri"].startswith("/") and "://" not in file["uri"]
-    ]
-    options = [
-        [posixpath.normpath(posixpath.join(root, file["uri"])) for root in roots]
-        for file, _, roots in named
-    ]
-    members = find_members(storage, archives, {p for paths in options for p in paths})
-    numbers: dict[str, int] = {}  # by table: the root of its first file, as of all others
-    for (file, table, _), paths in zip(named, options, strict=True):
-        member = next((members[path] for path in paths if path in members), None)
+    unresolved = []
+    all_candidates = set()
+    for row in rows:
+        table = row["uri"]
+        roots = ("", posixpath.dirname(table), *source.pair_columns.roots)
+        for file in row.get("files") or ():
+            if _is_relative_path(file):
+                candidates = [
+                    posixpath.normpath(posixpath.join(root, file["uri"])) for root in roots
+                ]
+                unresolved.append((file, table, candidates))
+                all_candidates.update(candidates)
+    members = find_members(storage, archives, all_candidates)
+
+    # Only a table's first file is searched for. Its other files are assumed to have the same root.
+    root_index_by_table: dict[str, int] = {}
+    for file, table, candidates in unresolved:
+        member = next((members[path] for path in candidates if path in members), None)
         if member is not None:
-            file |= member
+            file.update(member)
             continue
-        if table not in numbers:
-            exists = (i for i, path in enumerate(paths) if source.storage.exists(path))
-            numbers[table] = next(exists, 0)
-        file["uri"] = paths[numbers[table]]
+        if table not in root_index_by_table:
+            existing = (i for i, path in enumerate(candidates) if source.storage.exists(path))
+            root_index_by_table[table] = next(existing, 0)
+        file["uri"] = candidates[root_index_by_table[table]]
+
+
+def _is_relative_path(place: Place) -> bool:
+    """Return whether an image's location is only a relative path, which must still be resolved."""
+    uri = place["uri"]
+    return bool(uri) and place["offset"] is None and not uri.startswith("/") and "://" not in uri
 
 
 def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[bytes] | None]:
-    """Return the images of each row, the output last, or None if ``errors[i]`` is set.
+    """Read the encoded images of editing pairs.
 
-    If the source has a column with masks, the mask follows the output, and may be empty.
+    Args:
+        source: The source of the pairs.
+        rows: Rows of the table `samples`.
+        errors: One entry per row. Rows with an error are skipped, and new errors are stored.
+
+    Returns:
+        For each row, its input images followed by its output image, or None if it has failed. If
+        the source has a mask column, the mask comes last, and may be empty.
     """
-    storage, mask = source.storage, source.pair_columns.mask
-    files: list[list[Place]] = [places or [] for places in rows["files"].to_pylist()]
-    cells: list[Any] = [None] * len(rows)
-    in_tables = [
-        (i, places[0]["uri"], places[0]["offset"])
-        for i, places in enumerate(files)
-        if errors[i] is None and places[0]["column"] is not None
-    ]
-    parquet.read_rows(source, storage, in_tables, cells, errors)
-    images: list[tuple[int, Any]] = []  # the row and the content or the place of each image
-    for i, places in enumerate(files):
-        try:
-            if errors[i] is None:
-                images += [(i, image) for image in images_of(places, cells[i], mask)]
-        except TextError as error:
-            errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
+    images = _read_table_cells(source, rows, errors)
+
+    # Images that were not embedded in a table are read in one batch.
     data = [image if isinstance(image, bytes) else None for _, image in images]
-    problems: Errors = [None] * len(images)
-    ranged = [
-        (n, place["uri"], place["offset"] or 0, place["length"])
-        for n, (_, place) in enumerate(images)
+    image_errors: Errors = [None] * len(images)
+    ranges = [
+        (number, place["uri"], place["offset"] or 0, place["length"])
+        for number, (_, place) in enumerate(images)
         if not isinstance(place, bytes)
     ]
-    read_files(source, ranged, data, problems)
-    pairs: list[list[bytes]] = [[] for _ in files]
-    for (i, _), image, problem in zip(images, data, problems, strict=True):
-        errors[i] = errors[i] or problem
-        pairs[i] += [image] if image is not None else []
+    read_files(source, ranges, data, image_errors)
+
+    pairs: list[list[bytes]] = [[] for _ in range(len(rows))]
+    for (i, _), image, image_error in zip(images, data, image_errors, strict=True):
+        errors[i] = errors[i] or image_error
+        if image is not None:
+            pairs[i].append(image)
+
+    min_images = 3 if source.pair_columns.mask else 2
     for i, pair in enumerate(pairs):
-        try:
-            if errors[i] is None and source.pair_columns.halves:
+        if errors[i] is not None:
+            continue
+        if source.pair_columns.halves:
+            try:
                 pairs[i] = _split_halves(pair[0])
-            elif errors[i] is None and len(pair) - bool(mask) < 2:
-                errors[i] = failure("load", "no_pair", f"{rows['key'][i]} lacks an image")
-        except DecodeError as error:
-            errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
+            except DecodeError as error:
+                errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
+        elif len(pair) < min_images:
+            errors[i] = failure("load", "no_pair", f"{rows['key'][i]} lacks an image")
     return [None if error else pair for error, pair in zip(errors, pairs, strict=True)]
 
 
-def images_of(places: Sequence[Place], cells: Any, mask: str) -> list[bytes | Place]:
-    """Return the content or the place of each image. Raises TextError for an empty cell.
+def _read_table_cells(
+    source: Source, rows: pa.Table, errors: Errors
+) -> list[tuple[int, bytes | Place]]:
+    """Return (row index, image) for all images of the pairs, and set ``errors`` for failed rows.
 
-    Only the cell in the column ``mask`` may be empty.
+    An image in a Parquet cell is returned as bytes, and any other image as its location.
+    """
+    places_by_row: list[list[Place]] = [places or [] for places in rows["files"].to_pylist()]
+    cells: list[Any] = [None] * len(rows)
+    in_tables = [
+        (i, places[0]["uri"], places[0]["offset"])
+        for i, places in enumerate(places_by_row)
+        if errors[i] is None and places[0]["column"] is not None
+    ]
+    parquet.read_rows(source, source.storage, in_tables, cells, errors)
+
+    images = []
+    for i, places in enumerate(places_by_row):
+        if errors[i] is not None:
+            continue
+        try:
+            images += [
+                (i, image) for image in extract_images(places, cells[i], source.pair_columns.mask)
+            ]
+        except TextError as error:
+            errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
+    return images
+
+
+def extract_images(places: Sequence[Place], cells: Any, mask: str) -> list[bytes | Place]:
+    """Return each image of a pair as bytes if it is in a table cell, or else as its location.
+
+    Args:
+        places: The locations of the pair's images.
+        cells: The image cells of its Parquet row by column name, or None.
+        mask: The name of the mask column. A missing mask is returned as empty bytes.
+
+    Raises:
+        TextError: If a cell other than the mask is empty, or if a cell is invalid.
     """
     images: list[bytes | Place] = []
     for place in places:
@@ -108,7 +157,8 @@ def images_of(places: Sequence[Place], cells: Any, mask: str) -> list[bytes | Pl
         cell = cells[place["column"]]
         if cell is None and place["column"] == mask:
             cell = b""
-        for value in cell if isinstance(cell, list) else [cell]:
+        values = cell if isinstance(cell, list) else [cell]
+        for value in values:
             image = parquet.image_of(value)
             if isinstance(image, str):
                 images.append({"uri": image, "offset": None, "length": None})
@@ -118,16 +168,20 @@ def images_of(places: Sequence[Place], cells: Any, mask: str) -> list[bytes | Pl
 
 
 def _split_halves(data: bytes) -> list[bytes]:
-    """Return the left and the right square of an image, without the border around both."""
-    from PIL import Image  # commands that only read tables import this module
+    """Split a side-by-side image into its left and right squares, without their borders."""
+    # Pillow is imported late, because commands that only read tables also import this module.
+    from PIL import Image
 
     rgb = decode(data).rgb
     height, width = rgb.shape[:2]
-    border = max(0, 2 * height - width)  # height = side + 2 borders, width = 2 sides + 3 borders
+    # This solves height = side + 2 * border and width = 2 * side + 3 * border.
+    border = max(0, 2 * height - width)
     side = height - 2 * border
+
     halves = []
     for left in (border, width - border - side):
-        file = io.BytesIO()  # uncompressed, because the images are only needed once
-        Image.fromarray(rgb[border : border + side, left : left + side]).save(file, "BMP")
+        square = rgb[border : border + side, left : left + side]
+        file = io.BytesIO()
+        Image.fromarray(square).save(file, "BMP")  # Compression would not pay for a single use.
         halves.append(file.getvalue())
     return halves

@@ -1,4 +1,4 @@
-"""Identify pairs by their images, so that a corrected instruction leaves the same sample."""
+"""Identify editing pairs by their images, so that correcting an instruction keeps the sample id."""
 
 import hashlib
 import posixpath
@@ -10,12 +10,12 @@ from nextscale.infra.schema import digest
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats.parquet import iterate_contents
 from nextscale.pipelines.sources.keys import identify_by_content
-from nextscale.pipelines.sources.pairs.pair_images import Place, images_of
+from nextscale.pipelines.sources.pairs.pair_images import Place, extract_images
 from nextscale.pipelines.sources.source import Row, Source
 
 
 def identify_pairs(source: Source, rows: Sequence[Row]) -> None:
-    """Identify rows of `samples` by their images. Call this before `locate_images`.
+    """Derive the keys of pairs from their images, in place. Call this before `locate_images`.
 
     The key is ``input.png -> output.png``, or a hash if the table contains an image.
     """
@@ -26,25 +26,35 @@ def identify_pairs(source: Source, rows: Sequence[Row]) -> None:
             _identify_pair(source, row, cells=None)
         else:
             with_cells.append(row)
+
     for row, cells in iterate_contents(source, with_cells):
         with suppress(TextError):  # The row fails when its images are read.
             _identify_pair(source, row, cells)
 
 
 def _identify_pair(source: Source, row: Row, cells: Any) -> None:
+    """Set one pair's key from its input and output images, ignoring any mask.
+
+    ``cells`` has the image cells of its Parquet row, or is None if the images are files.
+    """
     places = row["files"][:-1] if source.pair_columns.mask else row["files"]
-    images = images_of(places, cells, mask="")
+    images = extract_images(places, cells, mask="")
     if not images:
         return
+
     names = [_name_image(row["uri"], image) for image in images]
     if isinstance(images[-1], bytes):
         row["content_hash"] = names[-1]
     has_bytes = any(isinstance(image, bytes) for image in images)
-    identify_by_content(source, row, digest(*names) if has_bytes else " -> ".join(names))
+    key = digest(*names) if has_bytes else " -> ".join(names)
+    identify_by_content(source, row, key)
 
 
 def _name_image(table: str, image: bytes | Place) -> str:
-    """Return the hash of an image, or a name that differs from those in other folders."""
+    """Return a stable name for an image: the hash of its bytes, or else its URL or path.
+
+    A relative path gets the table's folder as a prefix, because other folders may use it too.
+    """
     if isinstance(image, bytes):
         return hashlib.sha256(image).hexdigest()
     name: str = image["uri"]

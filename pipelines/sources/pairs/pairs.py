@@ -1,11 +1,11 @@
-"""Pairs of images with an instruction: tables with images, or with paths of files or tar members.
+"""Index image-editing datasets, whose tables contain images or refer to files or archive members.
 
-`PairColumns` describes the records. Each turn of a record is a sample. `pair_keys` identifies it by
-its images, except in a tar, where the name of its members is its key.
+`PairColumns` describes the layout of the records. Each edit (turn) in a record becomes a sample.
+`pair_keys` identifies it by its images, except in a tar, where the members' common name is the key.
 """
 
 import posixpath
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import pyarrow as pa
@@ -24,93 +24,118 @@ from nextscale.pipelines.sources.pairs.pair_records import PairImage, Record, re
 from nextscale.pipelines.sources.source import File, Source, SourceEntry, failure, sample_row
 
 ROOTS = "data.txt"
-"""Lists the tables of UniWorld-V1 and GPT-Image-Edit: ``images,table.json,true`` in each line."""
+"""UniWorld-V1 and GPT-Image-Edit list their tables in this file, as ``images,table.json,true``."""
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """Return the tables. Raises ValueError for missing columns."""
-    columns, roots = source.pair_columns, _read_roots(source.storage, files)
+    """List the files that contain records, with JSON Lines divided into pieces.
+
+    If the source has a `ROOTS` file, only its tables are used. A malformed one raises
+    ValueError.
+    """
+    columns = source.pair_columns
+    has_roots_file = any(file.uri == ROOTS for file in files)
+    roots = _read_roots(source.storage) if has_roots_file else {}
+    sidecars = (ROOTS,) if roots else ()
+
     entries = []
     for uri, size, version in files:
         if not columns.is_table(uri) or (roots and uri not in roots):
             continue
         step = jsonl.PIECE_BYTES if uri.endswith(".jsonl") else max(size, 1)
         version = f"{size}|{version}|{roots.get(uri, '')}"
-        entries += [
-            SourceEntry(uri, (ROOTS,) if roots else (), size, version, start)
-            for start in range(0, max(size, 1), step)
-        ]
+        for start in range(0, max(size, 1), step):
+            entries.append(SourceEntry(uri, sidecars, size, version, start))
     return entries
 
 
-def _read_roots(storage: Storage, files: Sequence[File]) -> dict[str, str]:
-    """Return the folder with the images of each table in `ROOTS`, if this file exists."""
-    if not any(file.uri == ROOTS for file in files):
-        return {}
-    lines = storage.read(ROOTS).decode().splitlines()
-    fields = [[field.strip() for field in line.split(",")] for line in lines if line.strip()]
-    if any(len(line) < 2 for line in fields):
-        raise ValueError(f"{ROOTS} has a line without a table: write FOLDER,TABLE.json")
-    return {line[1]: line[0] for line in fields}
+def _read_roots(storage: Storage) -> dict[str, str]:
+    """Read the dataset's list of tables (`ROOTS`), and map each table to its image folder."""
+    folder_by_table = {}
+    for line in storage.read(ROOTS).decode().splitlines():
+        if not line.strip():
+            continue
+        fields = [field.strip() for field in line.split(",")]
+        if len(fields) < 2:
+            raise ValueError(f"{ROOTS} has a line without a table: write FOLDER,TABLE.json")
+        folder, table = fields[:2]
+        folder_by_table[table] = folder
+    return folder_by_table
 
 
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
-    """Yield the rows of `samples` for all records of these files."""
+    """Yield a row of `samples` for each edit in these files. A damaged file gives a failed row."""
     for entry in entries.to_pylist():
         uri = entry["uri"]
-        root = _read_roots(storage, [File(ROOTS, 0, "")])[uri] if entry["sidecars"] else ""
+        root = _read_roots(storage)[uri] if entry["sidecars"] else ""
         try:
-            for place, record in read_records(source, storage, entry):
-                yield from _rows(source, uri, place, record, root)
+            for position, record in read_records(source, storage, entry):
+                yield from _record_rows(source, uri, position, record, root)
         except (*UNREADABLE, *DAMAGED) as error:
             problem = parquet.explain(error, "index", uri, "broken_table")
             yield sample_row(source, f"{uri}#broken-{entry['start']}", uri, error=problem)
 
 
-def _rows(
-    source: Source, uri: str, place: int | str, record: Record | TextError, root: str
+def _record_rows(
+    source: Source, uri: str, position: int | str, record: Record | TextError, root: str
 ) -> Iterator[dict[str, Any]]:
-    """Yield a row of `samples` for each turn of a record."""
-    key, columns = f"{uri}#{place}", source.pair_columns
+    """Yield a row of `samples` for each edit in a record. An incomplete edit gives a failed row.
+
+    Args:
+        source: The source of the pairs.
+        uri: The file that contains the record.
+        position: The record's row number, byte offset or tar key.
+        record: The record's values, or the error from parsing it.
+        root: The folder to prepend to image paths.
+    """
+    key = f"{uri}#{position}"
+    columns = source.pair_columns
     if isinstance(record, TextError):
         error = failure("index", record.type, f"{key}: {record}")
-        yield table_sample(source, uri, place, error=error)
+        yield table_sample(source, uri, position, error=error)
         return
-    file = split_name(posixpath.basename(uri))[0]
-    pairs = list(columns.pairs({"_file": file, **record}))
-    others = {
+
+    file_stem, _ = split_name(posixpath.basename(uri))
+    pairs = list(columns.pairs({"_file": file_stem, **record}))
+    metadata = {
         name: value
         for name, value in record.items()
         if not columns.is_content(name) and not isinstance(value, PairImage)
     }
+
+    # The turns of one session share a group. Without a group column, their content defines it.
     group = None
     if columns.group:
         group = record.get(columns.group)
     elif len(pairs) > 1:
-        group = [posixpath.dirname(uri), *((pair.images, pair.instruction) for pair in pairs)]
+        edits = [(pair.images, pair.instruction) for pair in pairs]
+        group = [posixpath.dirname(uri), *edits]
+
     for number, pair in enumerate(pairs, start=1):
         turn = record.get(columns.turn) if columns.turn else number
         row = table_sample(
             source,
             uri,
-            place,
+            position,
             number_in_record=number,
-            offset=place if isinstance(place, int) else None,  # rows are read in this order
+            offset=position if isinstance(position, int) else None,  # Rows are read in this order.
             group=None if group is None else sample_id(source.name, ascii(group)),
             turn=turn if group is not None and isinstance(turn, int) else None,
         )
         if number > 1:
             set_key(row, f"{key}.{number}")
+
         try:
             given = {"edit_type": pair.edit_type, "given_score": pair.score}
             added = {name: value for name, value in given.items() if value is not None}
-            row["metadata"] = to_json(others | added)
-            row["caption"] = _instruction(pair) if columns.instruction else None
-            row["files"] = _files(pair.images, root)
-            if len(row["files"]) < 2 and row["files"][0]["column"] is None:  # a cell may have more
+            row["metadata"] = to_json(metadata | added)
+            row["caption"] = _require_instruction(pair) if columns.instruction else None
+            row["files"] = _image_locations(pair.images, root)
+            # A single Parquet cell may hold several images, so it is only checked on loading.
+            if len(row["files"]) < 2 and row["files"][0]["column"] is None:
                 raise TextError("no_pair", "there is one image, expected an input and an output")
             if columns.mask:
-                row["files"] += _files([pair.mask or PairImage("")], root)
+                row["files"] += _image_locations([pair.mask or PairImage("")], root)
         except ValueError as error:
             type_ = error.type if isinstance(error, TextError) else "bad_text"
             names = ", ".join(record)[:200]
@@ -119,17 +144,22 @@ def _rows(
         yield row
 
 
-def _instruction(pair: EditTurn) -> str:
+def _require_instruction(pair: EditTurn) -> str:
+    """Return an edit's instruction. Raises TextError if it is empty or not a string."""
     if not isinstance(pair.instruction, str) or not pair.instruction:
         raise TextError("no_instruction", f"the instruction is {pair.instruction!r:.100}")
     return check_text(pair.instruction) or ""
 
 
-def _files(images: Iterable[Any], root: str) -> list[dict[str, Any]]:
-    """Return `schema.PAIR_FILE` of each image. Raises TextError if images are missing."""
+def _image_locations(images: Iterable[Any], root: str) -> list[dict[str, Any]]:
+    """Convert image paths, `PairImage` objects and lists of them to a flat list of locations.
+
+    ``root`` is prepended to relative paths. Raises TextError if an image is missing.
+    """
     files = []
     for value in images:
-        for image in value if isinstance(value, list) else [value]:
+        items = value if isinstance(value, list) else [value]
+        for image in items:
             if isinstance(image, str) and image:
                 image = PairImage(posixpath.join(root, check_text(image) or ""))
             if not isinstance(image, PairImage):

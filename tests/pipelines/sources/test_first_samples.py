@@ -47,7 +47,7 @@ def test_captions_in_another_encoding(put, workspace, jpegs):
     path = put({"a.jpg": jpegs[0], "a.txt": "Un café.".encode("latin1")})
     source = Source(name="s", kind="folder", path=path)
     with pytest.raises(ConfigError, match=r"a\.txt: .*: save captions as UTF-8"):
-        check_samples(Storage(str(workspace)), source, list_source(source), False)
+        check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
 
 
 def test_tars_with_several_images_per_sample(put, workspace):
@@ -57,7 +57,7 @@ def test_tars_with_several_images_per_sample(put, workspace):
             tar.addfile(tarfile.TarInfo(name))
     source = Source(name="s", kind="webdataset", path=put({"a.tar": buffer.getvalue()}))
     with pytest.raises(ConfigError, match="set `image_column` to one of input, output"):
-        check_samples(Storage(str(workspace)), source, list_source(source), False)
+        check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
 
 
 def test_tables_with_several_images_per_row(put, workspace, jpegs):
@@ -66,18 +66,18 @@ def test_tables_with_several_images_per_row(put, workspace, jpegs):
     files = {"a.parquet": buffer.getvalue()}
     source = Source(name="s", kind="parquet", path=put(files), image_column="images")
     with pytest.raises(ConfigError, match="the row has 2 images, expected one"):
-        check_samples(Storage(str(workspace)), source, list_source(source), False)
+        check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
 
 
 def test_texts_in_other_columns(put, workspace):
     row = b'{"task": "Name a colour.", "solution": "Blue."}\n'
     source = Source(name="s", kind="jsonl", path=put({"a.jsonl": row * 2}))
     with pytest.raises(ConfigError, match=r"`response_column`, to some of task, solution$"):
-        check_samples(Storage(str(workspace)), source, list_source(source), False)
+        check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
     advised = replace(source, prompt_column="task", response_column="solution")
-    check_samples(Storage(str(workspace)), advised, list_source(advised), False)
+    check_samples(Storage(str(workspace)), advised, list_source(advised), needs_captions=False)
     put({"a.jsonl": row + b'{"text": "Blue."}'})
-    check_samples(Storage(str(workspace)), source, list_source(source), False)
+    check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
 
 
 def test_recipes_that_need_captions(tmp_path):

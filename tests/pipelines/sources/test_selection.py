@@ -140,6 +140,6 @@ def test_a_path_that_would_change_all_ids_is_refused(tmp_path, workspace):
     materialize(storage, index_phase(storage, source, list_source(source)))
     wider = replace(source, path=(tmp_path / "a", tmp_path / "b"))
     with pytest.raises(ConfigError, match="all samples would get new ids"):
-        check_samples(storage, wider, list_source(wider), False)
+        check_samples(storage, wider, list_source(wider), needs_captions=False)
     advised = replace(source, exclude=("old",))
-    check_samples(storage, advised, list_source(advised), False)
+    check_samples(storage, advised, list_source(advised), needs_captions=False)

@@ -45,7 +45,9 @@ def test_unreadable_files(tmp_path, kind, files, message):
     for name, content in files.items():
         source.storage.write(name, content)
     with pytest.raises(ConfigError, match=f"source `s`: .*{message}"):
-        check_samples(Storage(str(tmp_path / "ws")), source, list_source(source), False)
+        check_samples(
+            Storage(str(tmp_path / "ws")), source, list_source(source), needs_captions=False
+        )
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.ndjson", "A.JSONL"])

@@ -209,7 +209,7 @@ def test_unknown_fields_are_listed_once(tmp_path, workspace, caplog):
     (tmp_path / "a.jsonl").write_text(f"{row}\n" * 3)
     source = Source(name="s", kind="jsonl", path=tmp_path)
     for _ in range(2):
-        check_samples(Storage(str(workspace)), source, list_source(source), False)
+        check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
     assert caplog.messages == [
         "  source `s`: the columns origin are only in `metadata`, and the fields mood of messages "
         "are not used"
