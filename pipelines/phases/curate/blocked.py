@@ -1,9 +1,10 @@
-"""The `blocklist` of a recipe: a score group before all others, which fails the listed samples.
+"""Apply a recipe's `blocklist` as a score group that runs first and fails all listed samples.
 
     samples/<source>  ─►  scores/<source>/blocklist  ─►  the other score groups
 
-No later phase reads a failed sample. A changed list only computes this table again. Downloads use
-the same lists, so that a listed image is not written to the workspace.
+No later phase reads a failed sample. A changed list recomputes only this table. Downloads and
+previews use the same operator, so that a listed image is neither stored nor shown. Code that shows
+samples must find them with `sources.look_up`, which gives listed samples their error.
 """
 
 import shlex
@@ -31,7 +32,7 @@ from nextscale.pipelines.sources.image_files import read_image_files
 from nextscale.pipelines.sources.page_images import image_places
 from nextscale.pipelines.sources.source import Source
 
-CONDITION = "blocked IS NOT NULL"  # of the listed samples, for `forget`
+CONDITION = "blocked IS NOT NULL"  # This SQL selects the listed samples, as in `forget --where`.
 
 
 @dataclass(frozen=True)
@@ -43,15 +44,16 @@ class ImageFilesInput(SampleInput):
         return (*super().columns, "image_files", "image_urls")
 
     @cached_property
-    def _places(self) -> str:
-        return super()._places + image_places(self.source)
+    def _locations_version(self) -> str:
+        """A string that changes whenever image paths may resolve to different files."""
+        return super()._locations_version + image_places(self.source)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         return read_image_files(self.source, rows)
 
 
 def blocklist_phase(blocklist: Blocklist, source: Source, samples: TableRecord) -> Phase:
-    """Return the phase that compares all images of a source with the lists."""
+    """Return the phase that checks all images of a source against the blocklist."""
     schema = score_schema([blocklist])
     return Phase(
         table=Tables.SCORES.of(source.name, STAGE),
@@ -60,18 +62,19 @@ def blocklist_phase(blocklist: Blocklist, source: Source, samples: TableRecord) 
         input=ImageFilesInput(source, samples),
         num_parts=len(samples.parts),
         operators=(blocklist,),
-        pool=Pool(batch_rows=16),  # a page may have many images
+        pool=Pool(batch_rows=16),  # Batches are small, because a web page may have many images.
         inputs=(samples,),
         metadata={"columns": describe_columns(schema)},
     )
 
 
 def check_blocklist(recipe: Recipe) -> None:
-    """Raise ConfigError if the recipe cannot apply its lists, or has them in a score group."""
+    """Raise ConfigError if the blocklist is empty, misplaced, or unsupported for the modality."""
     if recipe.blocklist:
         recipe.require_modality("`blocklist`", "image", "pair", "web", "conversation")
         if not recipe.blocklist.paths:
             raise ConfigError(f"`blocklist` has no list: set one of {', '.join(KINDS)} to a file")
+
     for group in recipe.scores:
         if any(isinstance(operator, Blocklist) for operator in group.operators):
             raise ConfigError(
@@ -83,22 +86,32 @@ def check_blocklist(recipe: Recipe) -> None:
 
 
 def require_no_copies(recipe: Recipe, name: str = "") -> None:
-    """Raise ConfigError if the workspace has data of samples from before they were listed.
+    """Raise ConfigError if the workspace still stores data of samples that are now blocklisted.
 
-    Call this when the decisions are up to date. A run cannot delete these data itself, because
-    other runs may be reading their files. ``name`` is the recipe's file, for the message.
+    Call this when the decisions are up to date. A run cannot delete the data itself, because other
+    runs may be reading the files. The error therefore asks the user to run a takedown.
+
+    Args:
+        recipe: The recipe with the blocklist.
+        name: The recipe's file, for the command in the error message.
     """
     if recipe.blocklist is None:
         return
     storage = recipe.storage
-    records = [load_existing(storage, Tables.SCORES.of(s.name, STAGE)) for s in recipe.sources]
+    records = [
+        load_existing(storage, Tables.SCORES.of(source.name, STAGE)) for source in recipe.sources
+    ]
     listed = " UNION ALL ".join(
         f"SELECT sample_id FROM {scan(storage, record)} WHERE {CONDITION}"
         for record in records
         if record.num_failed
     )
-    if not listed or not (stored := _stored_samples(storage)):
+    if not listed:
         return
+    stored = _stored_samples_sql(storage)
+    if not stored:
+        return
+
     with catalog.connect(storage, views=False) as con:
         sql = f"SELECT count(*) FROM ({listed}) SEMI JOIN ({stored}) USING (sample_id)"
         [(count,)] = con.execute(sql).fetchall()
@@ -110,8 +123,11 @@ def require_no_copies(recipe: Recipe, name: str = "") -> None:
         )
 
 
-def _stored_samples(storage: Storage) -> str:
-    """Return a query for the samples with downloads, scores or documents in any version."""
+def _stored_samples_sql(storage: Storage) -> str:
+    """Return SQL for the ids of samples with downloads, scores or documents in any table version.
+
+    The blocklist's own scores do not count. The result is empty if there are no such files.
+    """
     has_file = "len(list_filter(downloads, lambda image: image.uri IS NOT NULL)) > 0"
     selects = []
     for kind, column, select in (
@@ -119,7 +135,8 @@ def _stored_samples(storage: Storage) -> str:
         (Tables.SCORES, "sample_id", "SELECT sample_id FROM {}"),
         (Tables.DOCUMENTS, "sample_ids", "SELECT unnest(sample_ids) AS sample_id FROM {}"),
     ):
-        files = [f for f in parquet_files(storage, kind, column) if parse_table(f).group != STAGE]
+        files = parquet_files(storage, kind, column)
+        files = [file for file in files if parse_table(file).group != STAGE]
         if files:
             selects.append(select.format(scan_files(storage, files, by_name=True)))
     return " UNION ALL ".join(selects)

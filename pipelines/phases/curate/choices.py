@@ -1,7 +1,7 @@
-"""Inputs with the column ``choices``: the texts and weights of images with several captions.
+"""Phase inputs that add the column ``choices``: an image's alternative captions and their weights.
 
-The captions phase reads those of the source. It checks them, and stores them with those of a model
-as ``variants``. The documents read the variants that are usable.
+The caption phase reads the choices that the source provides. It checks them, and stores them as
+``variants`` together with a model's captions. The document phase reads the usable variants.
 """
 
 from collections import defaultdict
@@ -25,69 +25,86 @@ from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.parts import DatasetPart
 
-Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # by sample_id
+Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # Maps sample ids to lists of {text, weight}.
 _SAMPLE_COLUMNS = ["key", "occurrence", "table_row", "caption", "metadata"]
 
 
 @dataclass(frozen=True)
 class _ChoicesInput(KeptInput):
+    """Kept samples with the column ``choices``, which subclasses compute."""
+
     @property
     def columns(self) -> tuple[str, ...]:
         return (*super().columns, CHOICES)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return a part's kept samples, with ``choices`` for images with alternative captions."""
         rows = super().rows(storage, part)
         choices = self._choices(storage, self.parts[part], rows)
-        values = map(choices.get, rows["sample_id"].to_pylist())
+        values = [choices.get(id_) for id_ in rows["sample_id"].to_pylist()]
         return rows.append_column(CHOICES, pa.array(values, TEXT_CHOICES))
 
-    def _choices(self, storage: Storage, place: DatasetPart, rows: pa.Table) -> Choices:
+    def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
+        """Return the alternative captions by sample id, for the ``rows`` that have any."""
         raise NotImplementedError
 
 
 @dataclass(frozen=True)
 class GivenChoicesInput(_ChoicesInput):
-    """Kept samples with the captions of their source.
+    """Kept samples with all captions that their source provides.
 
-    A row of a table also gets the captions of the rows in its file that have the same image, if
-    they were only rejected as duplicates.
+    A table may list one image in several rows with different captions. The kept row inherits the
+    captions of such rows in the same file, if they were rejected only as duplicates.
     """
 
-    duplicates: TableRecord | None = None  # the exact ones
-    duplicate_rules: frozenset[str] = frozenset()  # names of the rules that reject duplicates
+    duplicates: TableRecord | None = None  # The table of exact duplicates.
+    duplicate_rules: frozenset[str] = frozenset()  # The names of the rules that reject duplicates.
 
     def part(self, number: int) -> InputPart:
+        """Return a part's stable name and input versions, which include its exact duplicates."""
         origin, versions = super().part(number)
         if self.duplicates is not None:
-            versions += (self.duplicates.parts[self.parts[number].index].version,)
+            index = self.parts[number].index
+            versions += (self.duplicates.parts[index].version,)
         return InputPart(origin, versions)
 
-    def _choices(self, storage: Storage, place: DatasetPart, rows: pa.Table) -> Choices:
-        repeats = self._repeats(storage, place)
-        has_list = pc.match_substring(rows["metadata"], "[")
-        has_repeats = pc.is_in(rows["sample_id"], pa.array(repeats, pa.string()))
+    def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
+        """Collect each image's captions from lists in its metadata and from its duplicate rows.
+
+        Samples that have nothing but their own caption are left out.
+        """
+        copies = self._captions_of_copies(storage, dataset_part)
+        # These cheap filters avoid parsing the metadata of every row.
+        may_have_list = pc.match_substring(rows["metadata"], "[")
+        has_copies = pc.is_in(rows["sample_id"], pa.array(copies, pa.string()))
         rows = rows.select(["sample_id", "caption", "metadata"])
+        rows = rows.filter(pc.or_kleene(may_have_list, has_copies))
+
         choices = {}
-        for id_, caption, metadata in zip(
-            *rows.filter(pc.or_kleene(has_list, has_repeats)).to_pydict().values(), strict=True
-        ):
-            given = given_choices(place.source, [(caption, metadata), *repeats.get(id_, ())])
-            if given and [choice["text"] for choice in given] != [(caption or "").strip()]:
+        for row in rows.to_pylist():
+            id_ = row["sample_id"]
+            caption_rows = [(row["caption"], row["metadata"]), *copies.get(id_, ())]
+            given = given_choices(dataset_part.source, caption_rows)
+            texts = [choice["text"] for choice in given]
+            if texts and texts != [(row["caption"] or "").strip()]:
                 choices[id_] = given
         return choices
 
-    def _repeats(self, storage: Storage, place: DatasetPart) -> dict[str, list[tuple[str, str]]]:
-        """Return caption and metadata of the rows that repeat an image, by the row that is kept."""
-        if self.duplicates is None or place.source.kind not in ("parquet", "csv"):
+    def _captions_of_copies(
+        self, storage: Storage, dataset_part: DatasetPart
+    ) -> dict[str, list[tuple[str, str]]]:
+        """Map each kept sample's id to the (caption, metadata) of its rejected exact duplicates."""
+        if self.duplicates is None or dataset_part.source.kind not in ("parquet", "csv"):
             return {}
+
         with connect_in_memory() as con:
             for name, path, columns in (
-                ("samples", place.samples.path(place.part), _SAMPLE_COLUMNS),
-                ("duplicates", self.duplicates.path(place.index), ["group"]),
-                ("decisions", self.decisions.path(place.index), ["status", "failed_rules"]),
+                ("samples", dataset_part.samples.path(dataset_part.part), _SAMPLE_COLUMNS),
+                ("duplicates", self.duplicates.path(dataset_part.index), ["group"]),
+                ("decisions", self.decisions.path(dataset_part.index), ["status", "failed_rules"]),
             ):
                 con.register(name, storage.read_table(path, ["sample_id", *columns]))
-            # Other files would change a packed document when the source grows.
+            # Only rows of the same file count, or else new files could change packed documents.
             rows = con.execute(
                 """
                 SELECT kept.sample_id, other.caption, other.metadata
@@ -100,46 +117,57 @@ class GivenChoicesInput(_ChoicesInput):
                 """,
                 [sorted(self.duplicate_rules)],
             ).fetchall()
-        repeats = defaultdict(list)
-        for kept, caption, metadata in rows:
-            repeats[kept].append((caption, metadata))
-        return repeats
+
+        copies = defaultdict(list)
+        for kept_id, caption, metadata in rows:
+            copies[kept_id].append((caption, metadata))
+        return copies
 
 
 @dataclass(frozen=True)
 class UsableChoicesInput(_ChoicesInput):
     """Kept samples with all of their captions that pass the checks and ``conditions``."""
 
-    conditions: tuple[str, ...] = ()  # see `variant_conditions`
+    conditions: tuple[str, ...] = ()  # SQL conditions from `variant_conditions`.
 
     def part(self, number: int) -> InputPart:
+        """Return a part's stable name and input versions, which include the conditions."""
         origin, versions = super().part(number)
         return InputPart(origin, (*versions, *self.conditions))
 
-    def _choices(self, storage: Storage, place: DatasetPart, rows: pa.Table) -> Choices:
+    def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
+        """Return the caption variants that pass all checks, for samples with more than one."""
         assert self.captions is not None
-        captions = storage.read_table(self.captions.path(place.index), ["sample_id", "variants"])
+        captions = storage.read_table(
+            self.captions.path(dataset_part.index), ["sample_id", "variants"]
+        )
         is_needed = pc.is_in(captions["sample_id"], rows["sample_id"].combine_chunks())
-        passes = ["error IS NULL", "len(checks) = 0", *map(value_sql, self.conditions)]
+        conditions = ["error IS NULL", "len(checks) = 0"]
+        conditions += [value_sql(condition) for condition in self.conditions]
+        query = f"""
+            SELECT sample_id, list({{'text': text, 'weight': weight}} ORDER BY list_index)
+            FROM (
+                SELECT sample_id, generate_subscripts(variants, 1) AS list_index,
+                    unnest(variants, max_depth := 2)
+                FROM captions
+            )
+            WHERE {" AND ".join(conditions)} GROUP BY sample_id HAVING count(*) > 1
+        """
         with connect_in_memory() as con:
             con.register("captions", captions.filter(is_needed))
-            return dict(
-                con.sql(f"""
-                    SELECT sample_id, list({{'text': text, 'weight': weight}} ORDER BY place)
-                    FROM (
-                        SELECT sample_id, generate_subscripts(variants, 1) AS place,
-                            unnest(variants, max_depth := 2)
-                        FROM captions
-                    )
-                    WHERE {" AND ".join(passes)} GROUP BY sample_id HAVING count(*) > 1
-                """).fetchall()
-            )
+            return dict(con.sql(query).fetchall())
 
 
 def variant_conditions(rules: Sequence[Rule]) -> tuple[str, ...]:
-    """Return the conditions of those rules for captions that only name fields of a variant."""
+    """Return the SQL conditions of the caption rules that can be applied to each caption variant.
+
+    Rules that refer to other columns, such as image scores, are skipped.
+    """
     conditions = []
-    for condition in filter(None, (rule.keep for rule in rules)):
+    for rule in rules:
+        condition = rule.keep
+        if not condition:
+            continue
         with suppress(ConfigError):
             check_expression(condition, pa.schema(CAPTION_VARIANT), "captions.rules")
             conditions.append(condition)

@@ -1,4 +1,4 @@
-"""Videos cut into clips: one sample per shot.
+"""Cut videos at shot boundaries, so that each shot becomes one sample (a clip).
 
     videos/<source>  ─► shots/<source> ─► samples/<source>
 
@@ -35,11 +35,18 @@ from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.source import Source
 
 FILE = "_file"
-"""Column with the version of a video's file."""
+"""A temporary column for the video file's version, while FILE_VERSION covers the whole row."""
 
 
 def shot_phase(source: Source, videos: TableRecord, shots: Shots, pool: Pool) -> Phase:
-    """Return the phase that writes ``shots/<source>``, the clips of each video."""
+    """Return the phase that detects shots, and writes their time spans to ``shots/<source>``.
+
+    Args:
+        source: The source of the videos.
+        videos: The table ``videos/<source>``, with one row per video.
+        shots: The shot detection operator.
+        pool: The workers that run it.
+    """
     return Phase(
         table=Tables.SHOTS.of(source.name),
         key="sample_id",
@@ -72,61 +79,74 @@ def clip_phase(source: Source, videos: TableRecord, shots: TableRecord) -> Phase
 
 @dataclass(frozen=True)
 class ClipInput:
-    """Videos with their spans, converted to one row of `samples` per span."""
+    """A phase input that expands each video into one row of `samples` per detected shot."""
 
     source: Source
     videos: TableRecord
     shots: TableRecord
     columns = tuple(SAMPLES.names)
-    is_remote = False  # both tables are in the workspace
+    is_remote = False  # Both tables are in the workspace.
 
     def part(self, number: int) -> InputPart:
-        read = (self.videos.parts[number], self.shots.parts[number])
-        return InputPart(read[0].origin, tuple(part.version for part in read))
+        """Return a part's stable name, and the versions of its videos and shots."""
+        videos = self.videos.parts[number]
+        shots = self.shots.parts[number]
+        return InputPart(videos.origin, (videos.version, shots.version))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return the videos of a part, ordered by id, with their ``spans``.
 
-        The column of their ids is ``video_id``, because each clip gets a new ``sample_id``.
+        Their id column is renamed to ``video_id``, because each clip gets a new ``sample_id``.
         """
         videos = storage.read_table(self.videos.path(part))
         shots = storage.read_table(self.shots.path(part), ["sample_id", "spans", "error"])
         # Both parts are sorted by the id.
         assert videos["sample_id"].equals(shots["sample_id"]), "the tables contain different videos"
-        place = videos.column_names.index("error")
-        videos = videos.set_column(place, ERROR.remove_metadata(), shots["error"])
+
+        error_index = videos.column_names.index("error")
+        videos = videos.set_column(error_index, ERROR.remove_metadata(), shots["error"])
         videos = videos.append_column("spans", shots["spans"])
         names = {"sample_id": "video_id"}
         videos = videos.rename_columns([names.get(name, name) for name in videos.column_names])
+
         videos = videos.append_column(FILE, row_versions(storage, self.videos, part))
         return videos.append_column(FILE_VERSION, content_digests(videos, videos.column_names))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Return the clips, with INPUT_DIGEST of their video, and its FILE_VERSION."""
+        """Expand videos into clips, each with the INPUT_DIGEST and FILE_VERSION of its video."""
         if not self.source.lists_media:  # Indexing has not opened the files.
             hashes = pa.array(hash_named_videos(self.source, rows), pa.string())
             rows = rows.drop_columns("content_hash").append_column("content_hash", hashes)
-        clips = [clip for video in rows.to_pylist() for clip in _clips(self.source, video)]
+
+        clips = []
+        for video in rows.to_pylist():
+            clips += _split_into_clips(self.source, video)
+
         schema = pa.schema([field.remove_metadata() for field in SAMPLES])
-        schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64())).append(
-            pa.field(FILE, pa.uint64())
-        )
+        schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64()))
+        schema = schema.append(pa.field(FILE, pa.uint64()))
         table = forgotten.replace_by_tombstones(storage, pa.Table.from_pylist(clips, schema=schema))
         return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
 
 
-def _clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:
+def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:
     """Return the samples of one video: its clips, or the video itself if it failed."""
-    spans, id_ = video.pop("spans"), video.pop("video_id")
+    spans = video.pop("spans")
+    id_ = video.pop("video_id")
     if video["error"] is not None:
         return [video | {"sample_id": id_}]
+
     # A row may be a span of a longer video. The key of a clip contains only its own span.
     span_suffix = fragment(source.video_stream, video["start_s"], video["end_s"])
-    file = video["key"][: -len(span_suffix) - 1] if span_suffix else video["key"]
+    file_key = video["key"]
+    if span_suffix:
+        suffix_length = len(span_suffix) + 1  # The separator is removed, too.
+        file_key = file_key[:-suffix_length]
+
     clips = []
     for span in spans:
         clip = video | span | {"occurrence": None}
-        set_key(clip, clip_key(file, source.video_stream, span["start_s"], span["end_s"]))
+        set_key(clip, clip_key(file_key, source.video_stream, span["start_s"], span["end_s"]))
         if video["content_hash"] is not None:
             span_text = fragment(source.video_stream, span["start_s"], span["end_s"])
             clip["content_hash"] = digest(video["content_hash"], span_text)

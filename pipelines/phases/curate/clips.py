@@ -1,6 +1,6 @@
-"""Videos -> clips -> scores -> decisions -> frames -> transitions -> documents (paper, 5.4).
+"""The pipeline that `nextscale curate` runs for recipes with `media: video` (paper, section 5.4).
 
-nextscale curate RECIPE [key=value ...]     # a recipe with `media: video`
+videos -> clips -> scores -> decisions -> frames -> transitions -> documents
 """
 
 from nextscale.infra.errors import ConfigError
@@ -23,10 +23,17 @@ from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 def curate(
     recipe: VideoRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
-    """Update all tables up to the documents, and return the record of the documents."""
+    """Update all tables from the videos to the documents, and return the documents' record.
+
+    Args:
+        recipe: The dataset's recipe.
+        run: The action to apply to each table. By default, it computes outdated tables.
+        listings: The files of each source, if they have already been listed.
+    """
     storage = recipe.storage
     samples = index_clips(recipe, run, listings)
     curated = flow.score_and_decide(recipe, samples, run)
+
     parts = dataset_parts(recipe.sources, samples, recipe.samples_per_part)
     frames = run(storage, frame_phase(recipe, parts, curated.decisions))
     captions = run(storage, transitions.transition_phase(recipe, parts, frames))
@@ -37,10 +44,12 @@ def curate(
 def index_clips(
     recipe: VideoRecipe, run: TableAction, listings: Listings | None
 ) -> tuple[TableRecord, ...]:
-    """Create one sample per clip. The recipe may cut the videos into shots first."""
-    shots, storage = recipe.clips.shots, recipe.storage
+    """Return each source's table of clips. Videos are cut into shots if the recipe asks for it."""
+    shots = recipe.clips.shots
+    storage = recipe.storage
     if shots is None:
         return flow.index_sources(recipe, run, listings)
+
     listings = listings or list_sources(recipe.sources)
     samples = []
     for source in recipe.sources:
@@ -52,15 +61,21 @@ def index_clips(
 
 
 def check_inputs(recipe: VideoRecipe) -> Listings:
-    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
+    """Check the model weights, workspace and sources, and return the files of each source.
+
+    Raises:
+        ConfigError: If any of them is unusable.
+    """
     shots = () if recipe.clips.shots is None else (recipe.clips.shots,)
     needs_captions = recipe.transitions.operator.engine == "given"
-    return flow.check_workspace(recipe, (*frame_operators(recipe), *shots), needs_captions)
+    operators = (*frame_operators(recipe), *shots)
+    return flow.check_workspace(recipe, operators, needs_captions=needs_captions)
 
 
 def check_rules(recipe: VideoRecipe) -> None:
-    """Check that gates and rules name known columns. Raises ConfigError."""
-    flow.check_caption_rules(recipe, flow.check_scores(recipe), transitions.CLIP_CAPTIONS)
+    """Raise ConfigError if a gate or rule of the recipe refers to an unknown column."""
+    columns = flow.check_scores(recipe)
+    flow.check_caption_rules(recipe, columns, transitions.CLIP_CAPTIONS)
 
 
 def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
@@ -68,11 +83,12 @@ def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
 
     Raises ConfigError for settings that contradict each other.
     """
-    section, documents = recipe.frames, recipe.documents
+    section = recipe.frames
+    documents = recipe.documents
     try:
         probe = ClipProbe(
             crop_bars=recipe.clips.probe.crop_bars,
-            # At 1.5 times the level's size, the reduction to its exact size is a true area mean.
+            # Frames are decoded at 1.5 times the final size, so that resizing averages true areas.
             short_side=documents.level * 3 // 2,
             every_s=section.every_s,
             partner_gap_s=section.partner_gap_s,
@@ -99,8 +115,12 @@ def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
 def frame_phase(
     recipe: VideoRecipe, parts: tuple[DatasetPart, ...], decisions: TableRecord
 ) -> Phase:
-    """Candidates of the kept clips with their motion, and the images of the chosen frames."""
-    section, level = recipe.frames, recipe.documents.level
+    """Return the phase that selects frames from the kept clips.
+
+    Its table stores the motion of all candidate frames, and the images of the selected ones.
+    """
+    section = recipe.frames
+    level = recipe.documents.level
     return Phase(
         table=Tables.FRAMES.of(f"{recipe.dataset}-{level}"),
         key="sample_id",
@@ -109,7 +129,7 @@ def frame_phase(
         num_parts=len(parts),
         operators=frame_operators(recipe),
         pool=section.pool,
-        inputs=(*{part.samples.table: part.samples for part in parts}.values(), decisions),
+        inputs=(*transitions.sample_tables(parts), decisions),
         metadata={"level": level, "dataset": recipe.dataset},
     )
 

@@ -1,4 +1,4 @@
-"""Sources whose images are URLs or do not exist yet: download or generate them first.
+"""Download the images of a source that only has URLs, or generate them from its captions.
 
     links/<source>  ─► samples/<source>
 
@@ -26,25 +26,29 @@ from nextscale.pipelines.sources.index import Listings
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
-CHECKED_ROWS = 20  # of each source
+CHECKED_ROWS = 20  # This many rows of each source are searched for URLs.
 
 
 @dataclass(frozen=True)
 class LinkInput(SampleInput):
-    """Samples whose images are not downloaded yet, with the ``bytes`` of web documents."""
+    """A phase input with the samples whose images have not been downloaded yet."""
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        # The order of random ids distributes the requests over all hosts.
+        """Return a part's samples in the random order of their ids, to spread load over hosts."""
         return read_samples(storage, self.samples, part).sort_by("sample_id")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append ``bytes``: the document if it contains the image URLs, and otherwise null."""
         if self.source.modality.image_names_in == "bytes":
             return read_media(self.source, rows)
         return rows.append_column("bytes", pa.nulls(len(rows), pa.large_binary()))
 
 
 def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
-    """Return the phase that writes the images, and ``samples/<source>`` with their locations."""
+    """Return the phase that downloads or generates the images for the table ``links``.
+
+    It stores the images in the workspace, and their locations in ``samples/<source>``.
+    """
     section = recipe.media_phase
     assert section is not None
     operator = replace(section.operator, workspace=recipe.storage.path())
@@ -56,8 +60,8 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
         schema=pa.schema([*SAMPLES, *operator.writes]),
         input=LinkInput(source, links),
         num_parts=len(links.parts),
-        # Slow servers delay the end of each batch, so that large batches are faster.
         operators=(operator,),
+        # Each batch waits for its slowest server, so large batches are faster.
         pool=replace(section.pool, batch_rows=section.pool.unit_rows),
         inputs=(links,),
         metadata=links.metadata | {"downloads": True},
@@ -66,16 +70,21 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
 
 
 def check_downloads(recipe: Recipe, listings: Listings) -> None:
-    """Raise ConfigError if images are URLs that would not be downloaded."""
+    """Raise ConfigError if a source has image URLs, but the recipe does not enable downloads.
+
+    If downloads are enabled, check that their optional packages are installed.
+    """
     if recipe.downloads is not None:
         require_packages("aiohttp", "protego", "cachetools")
     if recipe.media_phase is not None:
         return
+
     for source in recipe.sources:
         is_table = source.kind in ("parquet", "jsonl", "csv", "pairs")
         if not is_table or source.modality.image_names_in is None:
             continue
-        if url := find_url(source, listings[source.name]):
+        url = find_url(source, listings[source.name])
+        if url:
             raise ConfigError(
                 f"source `{source.name}`: the images are URLs, such as {url[:200]}: add "
                 "`downloads: {}` to the recipe, which downloads them first"

@@ -1,4 +1,7 @@
-"""Check the models that a run will ask before it starts. Tables that are up to date need none."""
+"""Check, before a run starts, that the models and API endpoints that it needs are available.
+
+Only the operators of outdated tables are checked, because the others will not run.
+"""
 
 import logging
 from collections.abc import Iterator, Sequence
@@ -20,51 +23,59 @@ logger = logging.getLogger(__name__)
 
 
 def check_endpoints(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
-    """Raise ConfigError if an endpoint does not answer, or if vLLM cannot run."""
-    for operator in _operators(outdated):
+    """Raise ConfigError if an API or a vLLM engine that the outdated tables need is unavailable."""
+    for operator in _operators_to_run(outdated):
         if isinstance(operator, GenerateImages):
             check_address(operator)
         elif isinstance(operator, RequestParameters) and operator.sends_requests:
             check_endpoint(operator.base_url, as_written(operator.model), operator.api_key_env)
-    for caption, vllm in vllm_engines(recipe, _operators(outdated)):
-        from nextscale.pipelines.phases.curate.vllm_engine import check_vllm  # imports Ray
+    for caption, vllm in vllm_engines(recipe, _operators_to_run(outdated)):
+        # The import is late because it loads Ray.
+        from nextscale.pipelines.phases.curate.vllm_engine import check_vllm
 
         check_vllm(caption, vllm)
 
 
 def prepare_models(outdated: Sequence[Comparison]) -> None:
-    """Download and check local models, here and then on all other nodes. Raises ConfigError."""
-    operators = _operators(outdated)
+    """Download and check the models for the outdated tables, first here and then on other nodes.
+
+    Raises:
+        ConfigError: If a model is unusable.
+    """
+    operators = _operators_to_run(outdated)
     if any("transformers" in getattr(operator, "packages", ()) for operator in operators):
         logger.info("checking the models, which are downloaded if necessary")
     prepare = partial(prepare_operators, operators)
     prepare()
-    if uses_ray():  # a session that starts later has only this node
+    if uses_ray():  # A Ray session that starts later has only this node.
         from nextscale.infra.cluster import run_on_other_nodes
 
         run_on_other_nodes(prepare)
 
 
 def wait_for_engines(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
-    """Wait until the engines of vLLM fit into the Ray session. Raises ConfigError."""
-    for caption, vllm in vllm_engines(recipe, _operators(outdated)):
-        from nextscale.pipelines.phases.curate.vllm_engine import require_vllm  # imports Ray
+    """Wait until Ray has resources for the needed vLLM engines, or else raise ConfigError."""
+    for caption, vllm in vllm_engines(recipe, _operators_to_run(outdated)):
+        # The import is late because it loads Ray.
+        from nextscale.pipelines.phases.curate.vllm_engine import require_vllm
 
         require_vllm(caption, vllm)
 
 
-def _operators(outdated: Sequence[Comparison]) -> list[Operator]:
-    """Return the operators of these tables. Those of several sources appear once."""
+def _operators_to_run(outdated: Sequence[Comparison]) -> list[Operator]:
+    """Return the operators of the outdated tables. An operator that tables share appears once."""
     operators: list[Operator] = []
     for comparison in outdated:
         if isinstance(comparison.table, PhaseSpec):
-            operators += [new for new in comparison.table.operators if new not in operators]
+            operators += [
+                operator for operator in comparison.table.operators if operator not in operators
+            ]
     return operators
 
 
 def vllm_engines(recipe: Recipe, operators: Sequence[Operator]) -> Iterator[tuple[Caption, Vllm]]:
-    """Yield those of the operators that run vLLM in the cluster, with its resources."""
+    """Yield each caption operator that runs vLLM in the cluster, with its resource settings."""
     for operator in operators:
         if isinstance(operator, Caption) and operator.engine == "vllm":
-            assert isinstance(recipe, ImageRecipe)  # only these recipes have the operator
+            assert isinstance(recipe, ImageRecipe)  # Only image recipes have this operator.
             yield operator, recipe.captions.vllm

@@ -1,4 +1,4 @@
-"""Stop before a run computes results again that have cost GPU time, money or many downloads.
+"""Ask for confirmation before recomputing results that cost GPU time, money or many downloads.
 
 The reason may be a changed recipe, or an upgrade that has changed an operator.
 """
@@ -15,61 +15,79 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.progress import clock
 from nextscale.pipelines.engine.status import Comparison
 
-# Less is computed again without a question.
+# Work up to these limits is recomputed without asking.
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
-# If their parameters change, all rows of the tables that are computed from them may change.
+# New parameters for these tables may change every row of the tables downstream.
 CONTENT = (Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
-    """Raise ConfirmationError if updating these tables repeats expensive work."""
+    """Raise ConfirmationError if the run would repeat many requests or much GPU time.
+
+    Args:
+        storage: The workspace, which records what earlier runs have cost.
+        outdated: The outdated tables in pipeline order, each with its stored record.
+    """
     changed = [comparison.table.table for comparison in outdated if comparison.has_new_parameters]
-    new_content = {table for table in changed if parse_table(table).kind in CONTENT}
-    new_content |= {comparison.table.table for comparison in outdated if _has_new_keys(comparison)}
-    gpu_s, losses = 0.0, list[str]()
+    # The rows of these tables may all change, which invalidates everything computed from them.
+    invalidated = {table for table in changed if parse_table(table).kind in CONTENT}
+    invalidated |= {comparison.table.table for comparison in outdated if _has_new_keys(comparison)}
+
+    gpu_s = 0.0
+    repeated_work: list[str] = []
     for comparison in outdated:
-        table, record = comparison.table, comparison.record
-        has_new_inputs = not new_content.isdisjoint(comparison.waits_for)
+        table = comparison.table
+        record = comparison.record
+        has_new_inputs = not invalidated.isdisjoint(comparison.waits_for)
         if has_new_inputs:
-            new_content.add(table.table)
+            invalidated.add(table.table)
         if record is None or not isinstance(table, PhaseSpec):
             continue
         if comparison.has_new_parameters or has_new_inputs:
-            losses += _requests(storage, table, record, has_new_inputs)
+            repeated_work += _describe_repeated_requests(
+                storage, table, record, has_new_inputs=has_new_inputs
+            )
             runs = (run for _, run in runs_of(storage, table.table))
             gpu_s += sum(run["gpu_s"] for run in runs if run["row_spec"] == record.row_spec)
+
     if gpu_s > MAX_GPU_S:
-        losses.append(f"up to {clock(gpu_s)} hours of GPU time")
-    if losses:
+        repeated_work.append(f"up to {clock(gpu_s)} hours of GPU time")
+    if repeated_work:
         raise ConfirmationError(
             f"the parameters or operators of {', '.join(changed)} have changed, so the run would "
-            f"repeat {' and '.join(losses)}"
+            f"repeat {' and '.join(repeated_work)}"
         )
 
 
 def _has_new_keys(comparison: Comparison) -> bool:
-    """Return whether a source has another ``key_column``, which gives all samples new ids."""
+    """Return whether a source's ``key_column`` has changed, which gives all samples new ids."""
     if comparison.record is None or not isinstance(comparison.table, PhaseSpec):
         return False
     stored = comparison.record.metadata.get("key_column")
     return stored != comparison.table.metadata.get("key_column", stored)
 
 
-def _requests(
-    storage: Storage, phase: PhaseSpec, record: TableRecord, has_new_inputs: bool
+def _describe_repeated_requests(
+    storage: Storage, phase: PhaseSpec, record: TableRecord, *, has_new_inputs: bool
 ) -> Iterator[str]:
-    """Yield the requests that a changed phase sends again, if they are many."""
+    """Describe the downloads and model requests that recomputing a table would repeat.
+
+    Nothing is yielded if the stored table ``record`` has at most `MAX_REQUESTS` rows.
+    """
     run = run_of(storage, record)
     if run is None or record.num_rows <= MAX_REQUESTS:
         return
-    earlier = {operator["class"]: operator for operator in run["config"]["operators"]}
+
+    old_configs = {operator["class"]: operator for operator in run["config"]["operators"]}
     for operator in phase.operators:
-        old = earlier.get(type(operator).__name__)
-        if old is None or old.get("engine") in ("given", "none"):
+        old_config = old_configs.get(type(operator).__name__)
+        if old_config is None or old_config.get("engine") in ("given", "none"):
             continue
         if isinstance(operator, DownloadImages):
             yield f"the downloads of {record.num_rows:,} samples"
-        # Otherwise, the answers are stored.
-        elif isinstance(operator, Endpoint) and (has_new_inputs or old != describe(operator)):
+        # If neither the inputs nor this operator have changed, its stored answers are reused.
+        elif isinstance(operator, Endpoint) and (
+            has_new_inputs or old_config != describe(operator)
+        ):
             yield f"{record.num_rows:,} answers of a model"

@@ -1,4 +1,15 @@
-"""The steps that all media share: sources -> samples -> scores -> duplicates -> decisions."""
+"""The curation steps that all modalities share.
+
+    sources -> samples -> scores -> duplicates -> decisions
+
+Each step describes a table and passes it to the function ``run``, which returns the table's record.
+Normally, ``run`` is `materialize`, which computes whatever is outdated. `nextscale status` passes a
+function that only compares fingerprints, and `workspace retry` one that selects failed rows. The
+sequence of phases is therefore defined only once.
+
+A *score group* is a list of operators whose columns form one table per source. Its optional *gate*
+is an SQL condition that selects the samples to score.
+"""
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -45,50 +56,59 @@ from nextscale.pipelines.sources.source import Source
 
 R = TypeVar("R", bound=Recipe)
 
-# Of groups that read stored columns, whose rows take microseconds.
+# The default for score groups that only read stored columns, where a row takes microseconds.
 STORED_POOL = Pool(num_gpus=0, batch_rows=8192, unit_rows=32_768)
-# Of groups that decode all images of a sample, which may be a hundred.
+# The default for score groups that decode all images of a sample, which may have a hundred.
 ALL_IMAGES_POOL = Pool(batch_rows=8, unit_rows=64)
 
 
 @dataclass(frozen=True)
 class Pipeline(Generic[R]):
-    """How the samples of a modality become documents. `Modality.pipeline` names it."""
+    """The functions that turn a modality's sources into documents (see `Modality.pipeline`)."""
 
     # Raises ConfigError if a gate, rule or template names an unknown column. Reads no files.
     check_rules: Callable[[R], object]
     # Raises ConfigError for unusable weights, workspaces and sources. Returns the sources' files.
     check_inputs: Callable[[R], Listings]
-    # Passes each table up to the documents to its `TableAction`, and returns the record of the documents.
+    # Applies a `TableAction` to each table up to the documents, and returns the documents' record.
     curate: Callable[[R, TableAction, Listings | None], TableRecord]
 
 
 class Curated(NamedTuple):
     """The tables of a dataset up to its decisions."""
 
-    samples: tuple[TableRecord, ...]  # one per source
-    groups: Mapping[str, tuple[TableRecord, ...]]  # score groups in order, by source name
+    samples: tuple[TableRecord, ...]  # One table per source.
+    groups: Mapping[str, tuple[TableRecord, ...]]  # Each source's score tables, by source name.
     parts: tuple[ScoredPart, ...]
     decisions: TableRecord
 
     @property
     def scores(self) -> tuple[TableRecord, ...]:
-        """The score groups of all sources."""
+        """The score tables of all sources, as one flat tuple."""
         return tuple(group for groups in self.groups.values() for group in groups)
 
 
 def index_sources(
     recipe: Recipe, run: TableAction, listings: Listings | None
 ) -> tuple[TableRecord, ...]:
-    """Create the samples of each source: one per file, or per row of a table."""
+    """Index each source, download or generate its images if needed, and return its samples.
+
+    Args:
+        recipe: The dataset's recipe.
+        run: The action to apply to each table, normally `materialize`.
+        listings: The files of each source, or None to list them now.
+    """
     listings = listings or list_sources(recipe.sources)
     samples = []
     for source in recipe.sources:
-        entries, tars = split_archives(source, listings[source.name])
+        entries, archive_files = split_archives(source, listings[source.name])
         archives = None
-        if tars:
-            phase = index_phase(recipe.storage, source, tars, Tables.ARCHIVES.of(source.name))
+        if archive_files:
+            phase = index_phase(
+                recipe.storage, source, archive_files, Tables.ARCHIVES.of(source.name)
+            )
             archives = run(recipe.storage, phase)
+
         table = (Tables.LINKS if recipe.media_phase else Tables.SAMPLES).of(source.name)
         phase = index_phase(recipe.storage, source, entries, table, archives)
         record = run(recipe.storage, phase)
@@ -104,44 +124,54 @@ def score_and_decide(
     run: TableAction,
     score_input: Callable[..., SampleInput] = SampleInput,
 ) -> Curated:
-    """Score all samples, find duplicates, and apply the rules.
+    """Score all samples, find duplicates, and apply the rules that keep or reject each sample.
 
-    ``score_input`` is `SampleInput`, or a subclass that adds what operators need besides the file.
+    Args:
+        recipe: The dataset's recipe.
+        samples: The table of samples for each source.
+        run: The action to apply to each table, normally `materialize`.
+        score_input: `SampleInput`, or a subclass that loads additional data for the operators.
     """
-    blocked = {
-        source.name: run(recipe.storage, blocklist_phase(recipe.blocklist, source, record))
-        for source, record in zip(recipe.sources, samples, strict=True)
-        if recipe.blocklist
-    }
+    blocked = {}
+    if recipe.blocklist:
+        for source, record in zip(recipe.sources, samples, strict=True):
+            phase = blocklist_phase(recipe.blocklist, source, record)
+            blocked[source.name] = run(recipe.storage, phase)
     groups = score_sources(recipe, recipe.sources, samples, run, score_input, blocked)
-    for_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
-    parts = tuple(
-        ScoredPart(
-            part, (*_of(blocked, part.source), *_choose(groups[part.source.name], for_rules))
-        )
-        for part in dataset_parts(recipe.sources, samples)
-    )
+
+    is_read_by_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
+    scored_parts = []
+    for part in dataset_parts(recipe.sources, samples):
+        scores = _select_tables(groups[part.source.name], is_read_by_rules)
+        scored_parts.append(ScoredPart(part, _blocklist_tables(blocked, part.source) + scores))
+    parts = tuple(scored_parts)
+
     if recipe.duplicates is not None:
-        with_embeddings = ["embedding" in group.columns.names for group in recipe.scores]
-        embeddings = tuple(
-            group for records in groups.values() for group in _choose(records, with_embeddings)
-        )
+        has_embeddings = ["embedding" in group.columns.names for group in recipe.scores]
+        embeddings: tuple[TableRecord, ...] = ()
+        for records in groups.values():
+            embeddings += _select_tables(records, has_embeddings)
         for kind in recipe.duplicates.kinds:
             table = DuplicatesPhase(
                 recipe.dataset, kind, parts, recipe.duplicates, embeddings, recipe.decide.rules
             )
             record = run(recipe.storage, table)
             parts = tuple(replace(part, duplicates=(*part.duplicates, record)) for part in parts)
+
     decisions = run(recipe.storage, Decision(recipe.dataset, parts, recipe.decide))
     return Curated(samples, groups, parts, decisions)
 
 
-def _choose(groups: Iterable[TableRecord], mask: Iterable[bool]) -> Iterable[TableRecord]:
-    return (group for group, chosen in zip(groups, mask, strict=True) if chosen)
+def _select_tables(tables: Iterable[TableRecord], mask: Iterable[bool]) -> tuple[TableRecord, ...]:
+    """Return the tables whose entry in ``mask`` is true."""
+    return tuple(table for table, is_selected in zip(tables, mask, strict=True) if is_selected)
 
 
-def _of(tables: Mapping[str, TableRecord] | None, source: Source) -> tuple[TableRecord, ...]:
-    return (tables[source.name],) if tables else ()
+def _blocklist_tables(
+    blocked: Mapping[str, TableRecord] | None, source: Source
+) -> tuple[TableRecord, ...]:
+    """Return a tuple with the source's blocklist table, or () if the recipe has no blocklist."""
+    return (blocked[source.name],) if blocked else ()
 
 
 def score_sources(
@@ -152,9 +182,15 @@ def score_sources(
     score_input: Callable[..., SampleInput] = SampleInput,
     blocked: Mapping[str, TableRecord] | None = None,
 ) -> dict[str, tuple[TableRecord, ...]]:
-    """Compute the score groups in the recipe's order, and return their tables by source.
+    """Compute the score groups in the recipe's order, and return their tables by source name.
 
-    ``blocked`` contains the table of the blocklist for each source. Its failed rows are skipped.
+    Args:
+        recipe: The recipe that defines the score groups.
+        sources: The sources to score.
+        samples: The table of samples for each source.
+        run: The action to apply to each table.
+        score_input: `SampleInput`, or a subclass that loads additional data for the operators.
+        blocked: The blocklist table for each source name. Its failed rows are not scored.
     """
     tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
     rejects_forgotten = forgotten.exist(recipe.storage)
@@ -163,21 +199,27 @@ def score_sources(
             fit_operator(recipe, operator, samples, tables, run)
             for operator in recipe.score_operators(group)
         )
-        pool, create_input = group.pool, score_input
+
+        pool = group.pool
+        has_default_pool = pool == Pool()
+        create_input = score_input
+        reads = frozenset(name for operator in operators for name in operator.reads)
         if recipe.reads_stored(group):
-            reads = frozenset(name for operator in operators for name in operator.reads)
             create_input = partial(StoredInput, reads=reads)
-            if pool == Pool() and "caption" not in reads:  # encoding texts is slow
+            if has_default_pool and "caption" not in reads:  # Encoding captions is slow.
                 pool = STORED_POOL
-        elif pool == Pool() and any(ALL_IMAGES.name in op.reads for op in operators):
+        elif has_default_pool and ALL_IMAGES.name in reads:
             pool = ALL_IMAGES_POOL
+
         for source, record in zip(sources, samples, strict=True):
-            earlier = (*_of(blocked, source), *tables[source.name])
+            earlier = _blocklist_tables(blocked, source) + tables[source.name]
             phase = Phase(
                 table=Tables.SCORES.of(source.name, group.name),
                 key="sample_id",
                 schema=schema,
-                input=create_input(source, record, earlier, group.gate, rejects_forgotten),
+                input=create_input(
+                    source, record, earlier, group.gate, rejects_forgotten=rejects_forgotten
+                ),
                 num_parts=len(record.parts),
                 operators=operators,
                 pool=pool,
@@ -187,22 +229,31 @@ def score_sources(
                 metadata={"columns": describe_columns(schema)},
             )
             tables[source.name] += (run(recipe.storage, phase),)
+
         if group.gate is None and not recipe.reads_stored(group) and is_for_rules(schema.names):
-            rejects_forgotten = False  # This group has seen all samples.
+            # This group has checked every sample against takedowns, so later groups need not.
+            rejects_forgotten = False
     return tables
 
 
 def score(
     recipe: Recipe, source: Source, samples: TableRecord, run: TableAction = materialize
 ) -> tuple[TableRecord, ...]:
-    """Return `score_sources` of one source."""
+    """Compute the recipe's score groups for one source's ``samples``, and return their tables."""
     return score_sources(recipe, [source], [samples], run)[source.name]
 
 
 def decide_captions(
     recipe: Recipe, curated: Curated, captions: TableRecord, run: TableAction
 ) -> TableRecord | None:
-    """Apply the recipe's rules for captions, if it has any, to the captioned samples."""
+    """Apply the recipe's caption rules, and return their decisions, or None if it has none.
+
+    Args:
+        recipe: The dataset's recipe.
+        curated: The dataset's scores and duplicates, which the rules may also use.
+        captions: The dataset's table of captions.
+        run: The action to apply to the new table, normally `materialize`.
+    """
     if not recipe.caption_rules:
         return None
     parts = tuple(replace(part, captions=captions) for part in curated.parts)
@@ -211,28 +262,37 @@ def decide_captions(
 
 
 def score_columns(recipe: Recipe, curated: Curated, names: Sequence[str]) -> ScoreColumns:
-    """Return where a later phase finds the score columns ``names``."""
-    writers = [set(names) & set(schema.names) for schema in score_schemas(recipe)]
-    numbers = [number for number, written in enumerate(writers) if written]
-    if not numbers:
+    """Find the score tables that contain the columns ``names``, for a later phase to read."""
+    has_column = [not set(names).isdisjoint(schema.names) for schema in score_schemas(recipe)]
+    if not any(has_column):
         return ScoreColumns()
-    groups = tuple(groups[number] for groups in curated.groups.values() for number in numbers)
-    return ScoreColumns(tuple(names), groups)
+
+    tables: tuple[TableRecord, ...] = ()
+    for source_tables in curated.groups.values():
+        tables += _select_tables(source_tables, has_column)
+    return ScoreColumns(tuple(names), tables)
 
 
 def check_scores(recipe: Recipe) -> pa.Schema:
-    """Return the columns that rules may name. Raises ConfigError for invalid gates and rules."""
+    """Validate a recipe's operators, gates and rules, and return the columns that rules may use.
+
+    Raises:
+        ConfigError: If any of them is invalid, for example because it names an unknown column.
+    """
     check_blocklist(recipe)
     _check_operators(recipe)
+
+    # A gate may only use the columns of earlier groups.
     schemas: list[pa.Schema] = []
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         if group.gate:
             place = f"scores.{group.name}.gate"
-            kind = check_expression(group.gate, rule_columns(*schemas), place)
-            if kind != "BOOLEAN":
-                raise ConfigError(f"{place}: `{group.gate}` is {kind}, expected a condition")
+            sql_type = check_expression(group.gate, rule_columns(*schemas), place)
+            if sql_type != "BOOLEAN":
+                raise ConfigError(f"{place}: `{group.gate}` is {sql_type}, expected a condition")
         check_fitted(recipe, group, rule_columns(*schemas))
         schemas.append(schema)
+
     columns = rule_columns(*schemas)
     if recipe.duplicates is not None:
         recipe.duplicates.check(columns)
@@ -242,37 +302,51 @@ def check_scores(recipe: Recipe) -> pa.Schema:
 
 
 def _check_operators(recipe: Recipe) -> None:
-    """Check that operators read existing columns and write new ones. Raises ConfigError."""
-    writers = dict.fromkeys(SAMPLES.names, "the index of the source")
+    """Raise ConfigError if a score operator reads a missing column or writes an existing one."""
+    writer_by_column = dict.fromkeys(SAMPLES.names, "the index of the source")
     for group in recipe.scores:
         place = f"scores.{group.name}"
         operators = recipe.score_operators(group)
-        is_stored, decoder = recipe.reads_stored(group), operators[0]
-        check_reads(
-            place, writers if is_stored else (*SAMPLES.names, *recipe.media_columns), operators
-        )
-        # The decoder writes the same in all groups.
-        if not is_stored and type(decoder) not in map(type, group.operators):
-            writers |= dict.fromkeys(decoder.writes.names, name_of(decoder))
-        wrappers = {id(op.operator): op for op in operators if isinstance(op, FrameScores)}
+        reads_stored = recipe.reads_stored(group)
+        available = writer_by_column if reads_stored else (*SAMPLES.names, *recipe.media_columns)
+        check_reads(place, available, operators)
+
+        # An implicitly added decoder writes the same columns in every group, which is allowed.
+        decoder = operators[0]
+        is_explicit = any(type(operator) is type(decoder) for operator in group.operators)
+        if not reads_stored and not is_explicit:
+            writer_by_column |= dict.fromkeys(decoder.writes.names, name_of(decoder))
+
+        # If `FrameScores` wraps an image operator, the wrapper determines the written columns.
+        wrappers = {
+            id(wrapper.operator): wrapper
+            for wrapper in operators
+            if isinstance(wrapper, FrameScores)
+        }
         for operator in group.operators:
-            for name in wrappers.get(id(operator), operator).writes.names:
-                if name in writers:
+            effective_operator = wrappers.get(id(operator), operator)
+            for name in effective_operator.writes.names:
+                if name in writer_by_column:
                     raise ConfigError(
-                        f"{place}: {name_of(operator)} and {writers[name]} both write `{name}`: "
-                        "remove one, or rename its column"
+                        f"{place}: {name_of(operator)} and {writer_by_column[name]} both write "
+                        f"`{name}`: remove one, or rename its column"
                     )
-                writers[name] = name_of(operator)
+                writer_by_column[name] = name_of(operator)
             if isinstance(operator, Topics):
                 check_topics(recipe.decide.balance, (*operator.names, OTHER))
-    if recipe.duplicates is not None and recipe.duplicates.semantic and "embedding" not in writers:
+
+    if (
+        recipe.duplicates is not None
+        and recipe.duplicates.semantic
+        and "embedding" not in writer_by_column
+    ):
         raise ConfigError(
             "duplicates.semantic compares embeddings: add `image_embedding` to a score group"
         )
 
 
 def check_caption_rules(recipe: Recipe, columns: pa.Schema, captions: pa.Schema) -> None:
-    """Check the rules over scores and the columns of ``captions``. Raises ConfigError."""
+    """Raise ConfigError if a caption rule is invalid for the score ``columns`` and ``captions``."""
     added = [field for field in rule_columns(captions) if field.name not in columns.names]
     Decide(rules=recipe.caption_rules).check(pa.schema([*columns, *added]))
 
@@ -280,22 +354,39 @@ def check_caption_rules(recipe: Recipe, columns: pa.Schema, captions: pa.Schema)
 def check_workspace(
     recipe: Recipe,
     operators: Sequence[Operator] = (),
+    *,
     needs_captions: bool = False,
     shows_faces: bool = False,
 ) -> Listings:
-    """Check weights, workspace and sources, and return the files of the sources.
+    """Check the model weights, workspace and sources, and return the files of each source.
 
-    ``operators`` are those that run besides the recipe's scores. ``needs_captions`` states whether
-    documents or scores need the captions of the sources, and ``shows_faces`` whether the recipe
-    could blur given faces but does not. Raises ConfigError.
+    Args:
+        recipe: The dataset's recipe.
+        operators: The operators that run in addition to the recipe's score operators.
+        needs_captions: Whether documents or scores rely on captions from the sources.
+        shows_faces: Whether the recipe could blur face boxes from the metadata, but does not.
+
+    Raises:
+        ConfigError: If the run could not succeed with these inputs.
     """
-    scores = [operator for group in recipe.scores for operator in group.operators]
-    check_weights((*scores, *operators, *filter(None, [recipe.blocklist])))
-    check_references(scores)
+    score_operators = [operator for group in recipe.scores for operator in group.operators]
+    all_operators = [*score_operators, *operators]
+    if recipe.blocklist:
+        all_operators.append(recipe.blocklist)
+    check_weights(tuple(all_operators))
+    check_references(score_operators)
+
     recipe.storage.check(writable=True)
     check_workspace_format(recipe.storage)
+
     listings = list_sources(recipe.sources)
     for source in recipe.sources:
-        check_samples(recipe.storage, source, listings[source.name], needs_captions, shows_faces)
+        check_samples(
+            recipe.storage,
+            source,
+            listings[source.name],
+            needs_captions=needs_captions,
+            shows_faces=shows_faces,
+        )
     check_downloads(recipe, listings)
     return listings

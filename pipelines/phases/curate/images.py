@@ -1,6 +1,6 @@
-"""Images and texts -> samples -> scores -> decisions -> captions -> documents.
+"""The pipeline that `nextscale curate` runs for recipes with `media: image`.
 
-nextscale curate RECIPE [key=value ...]     # a recipe with `media: image`
+images with texts -> samples -> scores -> decisions -> captions -> documents
 """
 
 import json
@@ -34,11 +34,20 @@ from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.selection import warn_once
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
+# A caption operator gets these columns without reading a score table.
+NOT_SCORES = (*SAMPLE_COLUMNS, "image", "bytes")
+
 
 def curate(
     recipe: ImageRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
-    """Update all tables up to the documents, and return the record of the documents."""
+    """Update all tables from the samples to the documents, and return the documents' record.
+
+    Args:
+        recipe: The dataset's recipe.
+        run: The action to apply to each table. By default, it computes outdated tables.
+        listings: The files of each source, if they have already been listed.
+    """
     samples = flow.index_sources(recipe, run, listings)
     curated = flow.score_and_decide(recipe, samples, run)
     captions = run(recipe.storage, caption_phase(recipe, curated))
@@ -47,51 +56,82 @@ def curate(
 
 
 def check_inputs(recipe: ImageRecipe) -> Listings:
-    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
-    boxes = recipe.documents.blur_boxes
+    """Check the model weights, workspace and sources, and return the files of each source.
+
+    Raises:
+        ConfigError: If any of them is unusable.
+    """
     listings = flow.check_workspace(
-        recipe, caption_scorers(recipe), reads_given_captions(recipe), shows_faces=not boxes
+        recipe,
+        caption_scorers(recipe),
+        needs_captions=reads_given_captions(recipe),
+        shows_faces=not recipe.documents.blur_boxes,
     )
-    fields = (name.split(".") for name in recipe.documents.operator.text_fields)
-    if names := {path[1] for path in fields if len(path) > 1} | {*filter(None, [boxes])}:
-        by_source = {s.name: _field_names(s, listings[s.name]) for s in recipe.sources}
-        known = set[str]().union(*by_source.values())
-        for name in sorted(names - known):
-            place = "documents.blur_boxes" if name == boxes else "documents"
-            raise ConfigError(
-                f"{place}: the first samples have no `metadata.{name}`: choose one of "
-                f"{', '.join(sorted(known)) or '(they have no metadata)'}"
-            )
-        for source, present in by_source.items():
-            if boxes and boxes not in present:
-                warn_once(f"  source `{source}`: the first samples have no `{boxes}` to blur")
+    _check_metadata_fields(recipe, listings)
     return listings
 
 
+def _check_metadata_fields(recipe: ImageRecipe, listings: Listings) -> None:
+    """Raise ConfigError if documents use a metadata field that no source's first samples have.
+
+    If only some sources lack the field with the boxes to blur, log a warning.
+    """
+    boxes = recipe.documents.blur_boxes
+    # Text templates refer to metadata as `metadata.NAME`.
+    required = {name.split(".")[1] for name in recipe.documents.operator.text_fields if "." in name}
+    if boxes:
+        required.add(boxes)
+    if not required:
+        return
+
+    fields_by_source = {
+        source.name: _field_names(source, listings[source.name]) for source in recipe.sources
+    }
+    known = {name for fields in fields_by_source.values() for name in fields}
+    missing = required - known
+    if missing:
+        name = min(missing)
+        place = "documents.blur_boxes" if name == boxes else "documents"
+        raise ConfigError(
+            f"{place}: the first samples have no `metadata.{name}`: choose one of "
+            f"{', '.join(sorted(known)) or '(they have no metadata)'}"
+        )
+
+    for source_name, fields in fields_by_source.items():
+        if boxes and boxes not in fields:
+            warn_once(f"  source `{source_name}`: the first samples have no `{boxes}` to blur")
+
+
 def _field_names(source: Source, entries: list[SourceEntry]) -> set[str]:
-    """Return the fields in the metadata of the first samples."""
-    samples = samples_to_check(source, entries)
-    return {name for sample in samples for name in json.loads(sample.get("metadata") or "{}")}
+    """Return the names of all metadata fields in a source's first samples."""
+    names: set[str] = set()
+    for sample in samples_to_check(source, entries):
+        names.update(json.loads(sample.get("metadata") or "{}"))
+    return names
 
 
 def reads_given_captions(recipe: ImageRecipe) -> bool:
-    """Return whether documents or scores need the captions of the sources."""
+    """Return whether the recipe's documents or scores require captions from the sources."""
     if recipe.documents.allow_no_text:
         return False
+
+    # Without a captioning model, the final `text` is the source's caption.
+    has_model = recipe.captions.operator.engine != "given"
+    given_column = "caption" if has_model else "text"
+    if given_column in recipe.documents.operator.text_columns:
+        return True
+
     operators = [operator for group in recipe.scores for operator in group.operators]
-    is_given = recipe.captions.operator.engine == "given"
-    in_text = {"text"} if is_given else {"caption"}
-    is_scored = any("caption" in operator.reads for operator in operators)
-    writes_missing = recipe.captions.operator.keep_given and not is_given
-    return bool(in_text & {*recipe.documents.operator.text_columns}) or (
-        is_scored and not writes_missing
-    )
+    scores_captions = any("caption" in operator.reads for operator in operators)
+    fills_missing_captions = has_model and recipe.captions.operator.keep_given
+    return scores_captions and not fills_missing_captions
 
 
 def check_rules(recipe: ImageRecipe) -> None:
-    """Check that gates, rules, prompts and templates name known columns. Raises ConfigError."""
+    """Raise ConfigError if a gate, rule, prompt or text template refers to an unknown column."""
     columns = flow.check_scores(recipe)
     flow.check_caption_rules(recipe, columns, caption_schema(caption_scorers(recipe)))
+
     for place, names in (
         ("captions: a prompt", prompt_scores(recipe)),
         ("documents.text", text_scores(recipe)),
@@ -106,7 +146,7 @@ def check_rules(recipe: ImageRecipe) -> None:
 
 
 def text_scores(recipe: ImageRecipe) -> tuple[str, ...]:
-    """Return the score columns that the documents' texts contain."""
+    """Return the score columns that the documents' text templates refer to."""
     names = recipe.documents.operator.text_columns
     return tuple(name for name in names if name not in (*SAMPLE_COLUMNS, "text"))
 
@@ -114,11 +154,27 @@ def text_scores(recipe: ImageRecipe) -> tuple[str, ...]:
 def document_phase(
     recipe: ImageRecipe, curated: flow.Curated, captions: TableRecord, decisions: TableRecord
 ) -> Phase:
-    """Documents of the kept samples and their captions, with images cropped to their schedules."""
+    """Return the phase that combines each kept image with its captions into a training document.
+
+    The images are cropped to the sizes of the tokenizer's schedules.
+
+    Args:
+        recipe: The dataset's recipe.
+        curated: The dataset's samples and scores.
+        captions: The dataset's table of captions.
+        decisions: The decisions of the caption rules if there are any, or else of the main rules.
+    """
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
-    scores = flow.score_columns(recipe, curated, text_scores(recipe) + ("crop",) * crop_bars)
+    score_names = text_scores(recipe)
+    if crop_bars:
+        score_names += ("crop",)
+    scores = flow.score_columns(recipe, curated, score_names)
+    operator = replace(
+        section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
+    )
+
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
@@ -135,11 +191,7 @@ def document_phase(
             has_other_text=section.has_other_text,
         ),
         num_parts=len(parts),
-        operators=(
-            replace(
-                section.operator, crop_bars=crop_bars, level=section.level, sizes=recipe.image_sizes
-            ),
-        ),
+        operators=(operator,),
         pool=section.pool,
         inputs=(*curated.samples, captions, *scores.groups, decisions),
         spec={"dataset": recipe.dataset},
@@ -148,28 +200,30 @@ def document_phase(
     )
 
 
-NOT_SCORES = (*SAMPLE_COLUMNS, "image", "bytes")
-
-
 def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
-    """Captions of the kept samples, and scores of the new texts.
+    """Return the phase that captions the kept samples and scores the resulting texts.
 
     Images are decoded only if an operator needs them.
     """
     section = recipe.captions
-    caption, scorers = section.operator, caption_scorers(recipe)
+    caption = section.operator
+    scorers = caption_scorers(recipe)
     documents = recipe.documents
-    # Rules for captions would otherwise exclude the images without one, as they have failed.
+    # Otherwise, images without a caption would fail, and caption rules would exclude them.
     if documents.allow_no_text or (documents.has_other_text and caption.engine == "given"):
         caption = replace(caption, optional=True)
+
     needs_images = caption.engine != "given" or bool(scorers)
     scores = flow.score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
     kept = GivenChoicesInput(parts, curated.decisions, media=needs_images, scores=scores)
     if recipe.duplicates is not None and recipe.duplicates.exact and curated.parts:
+        # A kept image inherits the captions of its exact duplicates.
         rules = filter(recipe.duplicates.is_used_by, recipe.decide.rules)
         exact = curated.parts[0].duplicates[recipe.duplicates.kinds.index("exact")]
-        kept = replace(kept, duplicates=exact, duplicate_rules=frozenset(r.name for r in rules))
+        rule_names = frozenset(rule.name for rule in rules)
+        kept = replace(kept, duplicates=exact, duplicate_rules=rule_names)
+
     probe = (recipe.probe,) if needs_images else ()
     return Phase(
         table=Tables.CAPTIONS.of(recipe.dataset),
@@ -185,27 +239,32 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
 
 
 def _fetch_answers(vllm: Vllm, storage: Storage, phase: PhaseSpec, retry: Retry | None) -> None:
-    from nextscale.pipelines.phases.curate.vllm import answer_with_vllm  # imports Ray
+    """Generate and store the vLLM answers that the caption phase will then read."""
+    # The import is late because it loads Ray.
+    from nextscale.pipelines.phases.curate.vllm import answer_with_vllm
 
     answer_with_vllm(vllm, storage, phase, retry)
 
 
 def prompt_scores(recipe: ImageRecipe) -> tuple[str, ...]:
-    """Return the score columns that the recipe's prompts name."""
+    """Return the score columns that the captioning prompts refer to."""
     return tuple(name for name in recipe.captions.operator.reads if name not in NOT_SCORES)
 
 
 def caption_scorers(recipe: ImageRecipe) -> tuple[Operator, ...]:
-    """Return the operators that score new captions, with their encoders."""
+    """Return the operators that score image-text similarity for new captions, if it is enabled."""
     similarity = recipe.captions.similarity
     return () if similarity is None else with_encoders([replace(similarity, of="text")])
 
 
 def caption_schema(scorers: Sequence[Operator] = ()) -> pa.Schema:
-    """Return the columns of ``captions/<dataset>``, including those that ``scorers`` write."""
-    scores = [f for scorer in scorers for f in scorer.writes if not is_transient(f.name)]
-    error = CAPTIONS.get_field_index("error")
-    return pa.schema([*list(CAPTIONS)[:error], *scores, CAPTIONS.field(error)])
+    """Return the schema of ``captions/<dataset>``, with the scorers' columns before ``error``."""
+    error_index = CAPTIONS.get_field_index("error")
+    fields = list(CAPTIONS)[:error_index]
+    for scorer in scorers:
+        fields += [field for field in scorer.writes if not is_transient(field.name)]
+    fields.append(CAPTIONS.field(error_index))
+    return pa.schema(fields)
 
 
 PIPELINE = flow.Pipeline[ImageRecipe](check_rules, check_inputs, curate)

@@ -1,4 +1,8 @@
-"""What phases read: samples, kept samples, or documents, part by part.
+"""The inputs of phases: all samples, kept samples, or documents.
+
+Each input implements `engine.phase_spec.Input`. Its method ``part`` returns the versions on which a
+part depends, ``rows`` cheaply lists the part's rows, and ``load`` adds the large data for a batch.
+The column FILE_VERSION changes with these data, so unchanged rows are reused without loading them.
 
 The parts of a dataset are the parts of its sources, in the recipe's order. Tables with images split
 each part by a hash of the id (`DatasetPart.slice`). Files stay small, and a row stays in its file
@@ -29,12 +33,14 @@ from nextscale.pipelines.sources.read import load_order, read_media, reject_forg
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import KNOWN_IMAGES
 
-_LARGE = (EMBEDDING, "embeddings", "tiny_thumbnail")  # scores that gates do not need
+# Gates do not need these large score columns, so they are not read.
+_LARGE = (EMBEDDING, "embeddings", "tiny_thumbnail")
+_HASH_MULTIPLIER = np.uint64(31)  # Combines several row versions into one polynomial hash.
 
 
 @dataclass(frozen=True)
 class SampleInput:
-    """Samples of a source with their media, or only those that pass the gate.
+    """The samples of a source with their content, optionally filtered by an SQL condition (gate).
 
     Scores are NULL for samples that a group did not process, and such samples do not pass a gate
     that uses these scores.
@@ -42,9 +48,9 @@ class SampleInput:
 
     source: Source
     samples: TableRecord
-    earlier: tuple[TableRecord, ...] = ()  # score groups that the gate may use
+    earlier: tuple[TableRecord, ...] = ()  # The earlier score tables, which the gate may use.
     gate: str | None = None
-    rejects_forgotten: bool = False  # Whether the media are compared with forgotten content.
+    rejects_forgotten: bool = False  # Whether loaded content is checked against takedowns.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -55,101 +61,119 @@ class SampleInput:
         return self.source.is_remote
 
     @property
-    def _places(self) -> str:
-        """Changes if other files may be found. The rows are then read again."""
+    def _locations_version(self) -> str:
+        """A string that changes if paths may resolve to other files, so that rows are reread."""
         return "|".join(self.source.allowed_folders)
 
     def part(self, number: int) -> InputPart:
+        """Return a part's stable name, and the versions of its samples and earlier scores."""
         part = self.samples.parts[number]
-        versions = (part.version, *(r.parts[number].version for r in self.earlier))
-        return InputPart(part.origin, (*versions, self._places) if self._places else versions)
+        versions = [part.version]
+        versions += [record.parts[number].version for record in self.earlier]
+        if self._locations_version:
+            versions.append(self._locations_version)
+        return InputPart(part.origin, tuple(versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        rows = _add_to_versions(read_samples(storage, self.samples, part), self._places)
+        """Return a part's samples that pass the gate, without content, in reading order."""
+        rows = _add_to_versions(read_samples(storage, self.samples, part), self._locations_version)
         if self.earlier or self.gate:
-            passed = self._passed(storage, part, rows)["sample_id"].combine_chunks()
+            passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
             rows = rows.filter(pc.is_in(rows["sample_id"], passed))
         return load_order(rows)
 
-    def _passed(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
+    def _apply_gate(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
         """Return the ids of samples that did not fail in an earlier group and pass the gate."""
         con = connect_in_memory()
         con.register("s", samples)
         groups = []
         for i, record in enumerate(self.earlier):
-            groups.append(f"g{i}")
+            view = f"g{i}"
             with storage.open(record.path(part)) as file:
                 names = [name for name in pq.read_schema(file).names if name not in _LARGE]
-            con.register(groups[-1], storage.read_table(record.path(part), names))
+            con.register(view, storage.read_table(record.path(part), names))
+            groups.append(view)
+
         joins = " ".join(f"LEFT JOIN {name} USING (sample_id)" for name in groups)
         no_errors = " AND ".join(f"{name}.error IS NULL" for name in ("s", *groups))
-        # The gate was checked before the start (rules.check_expression).
+        # `rules.check_expression` has validated the gate's SQL before the run.
         return con.sql(
             f"SELECT sample_id FROM (SELECT * EXCLUDE (error) FROM s {joins} WHERE {no_errors}) "
             f"WHERE {value_sql(self.gate or 'true')}"
         ).to_arrow_table()
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append the content of the samples. Taken-down content fails if `rejects_forgotten`."""
         rows = read_media(self.source, rows)
         return reject_forgotten(storage, self.source, rows) if self.rejects_forgotten else rows
 
 
 @dataclass(frozen=True)
 class StoredInput(SampleInput):
-    """Samples with the columns of earlier score groups instead of their media."""
+    """Samples with stored score columns, such as embeddings, instead of their content."""
 
-    reads: frozenset[str] = frozenset()  # the columns that the operators need
+    reads: frozenset[str] = frozenset()  # The columns that the operators need.
 
     @cached_property
-    def _stored(self) -> list[tuple[TableRecord, list[str]]]:
-        """The groups that are read, each with these columns."""
-        columns = (
-            [name for name, *_ in record.metadata.get("columns", ()) if name in self.reads]
-            for record in self.earlier
-        )
-        return [pair for pair in zip(self.earlier, columns, strict=True) if pair[1]]
+    def _needed_tables(self) -> list[tuple[TableRecord, list[str]]]:
+        """The earlier score tables that have needed columns, each with the column names."""
+        tables = []
+        for record in self.earlier:
+            names = [name for name, *_ in record.metadata.get("columns", ()) if name in self.reads]
+            if names:
+                tables.append((record, names))
+        return tables
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (
-            *SAMPLES.names,
-            FILE_VERSION,
-            *(name for _, names in self._stored for name in names),
-        )
+        stored_names = [name for _, names in self._needed_tables for name in names]
+        return (*SAMPLES.names, FILE_VERSION, *stored_names)
 
     @property
     def is_remote(self) -> bool:
         return False
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Return a part's samples that pass the gate, with their positions in the score tables.
+
+        The column ``_row_N`` is the position in the N-th needed table, from which `load` reads.
+        FILE_VERSION combines the versions of these score rows.
+        """
         rows = storage.read_table(self.samples.path(part))
-        passed = self._passed(storage, part, rows)["sample_id"].combine_chunks()
-        needed = [n for n in SAMPLES.names if n in {"sample_id", "key", "error", *self.reads}]
-        # They stay in the order of their ids, which is that of the stored scores.
-        rows = rows.select(needed).filter(pc.is_in(rows["sample_id"], passed))
+        passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
+        needed = {"sample_id", "key", "error", *self.reads}
+        rows = rows.select([name for name in SAMPLES.names if name in needed])
+        # The rows stay sorted by id, like the score tables.
+        rows = rows.filter(pc.is_in(rows["sample_id"], passed))
+
         versions = np.zeros(len(rows), np.uint64)
-        for number, (record, _) in enumerate(self._stored):
+        for number, (record, _) in enumerate(self._needed_tables):
             ids = storage.read_table(record.path(part), ["sample_id"])["sample_id"].combine_chunks()
-            row = pc.index_in(rows["sample_id"], ids)  # null outside of the group's gate
-            of_group = row_versions(storage, record, part).take(row).fill_null(0).to_numpy()
-            versions = versions * np.uint64(31) + of_group
-            rows = rows.append_column(f"_row_{number}", row)
+            # The position is null if that group's gate has skipped the sample.
+            positions = pc.index_in(rows["sample_id"], ids)
+            score_versions = row_versions(storage, record, part).take(positions).fill_null(0)
+            versions = versions * _HASH_MULTIPLIER + score_versions.to_numpy()
+            rows = rows.append_column(f"_row_{number}", positions)
+
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
         return rows.append_column(FILE_VERSION, pa.array(versions))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        for number, (record, names) in enumerate(self._stored):
-            row, path = rows[f"_row_{number}"], record.path(rows["_part"][0].as_py())
-            stored = storage.read_rows(path, row.drop_null().to_numpy(), names)
-            if row.null_count:
-                stored = stored.take(pc.index_in(row, row.drop_null(), skip_nulls=True))
+        """Append the needed score columns, which are null for samples that were not scored."""
+        for number, (record, names) in enumerate(self._needed_tables):
+            path = record.path(rows["_part"][0].as_py())
+            positions = rows[f"_row_{number}"]
+            valid_positions = positions.drop_null()
+            stored = storage.read_rows(path, valid_positions.to_numpy(), names)
+            if positions.null_count:  # Null rows are inserted to align the scores with `rows`.
+                stored = stored.take(pc.index_in(positions, valid_positions, skip_nulls=True))
             for name in names:
                 rows = rows.append_column(name, stored[name])
         return rows
 
 
 def _add_to_versions(rows: pa.Table, text: str) -> pa.Table:
-    """Return rows whose versions also depend on a text, unless it is empty."""
+    """Hash a non-empty ``text`` into each row's version, so that a new text invalidates it."""
     if not text:
         return rows
     versions = text_digests(f"{version}|{text}" for version in rows[FILE_VERSION].to_pylist())
@@ -162,16 +186,24 @@ def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
     return rows.append_column(FILE_VERSION, row_versions(storage, samples, part))
 
 
+def read_kept_ids(storage: Storage, decisions: TableRecord, part: int) -> pa.Array:
+    """Return the ids of the samples that one part of a table of decisions keeps."""
+    rows = storage.read_table(decisions.path(part), ["sample_id", "status"])
+    return rows.filter(pc.equal(rows["status"], "kept"))["sample_id"].combine_chunks()
+
+
 @dataclass(frozen=True)
 class ScoreColumns:
     """Score columns that a later phase reads as text, null for samples without a score."""
 
     names: tuple[str, ...] = ()
-    groups: tuple[TableRecord, ...] = ()  # the tables of all sources that contain them
+    groups: tuple[TableRecord, ...] = ()  # The score tables with these columns, for all sources.
 
     def of(self, source: Source) -> tuple[TableRecord, ...]:
-        """Return the tables of one source."""
-        return tuple(r for r in self.groups if parse_table(r.table).name == source.name)
+        """Return the score tables that belong to the given source."""
+        return tuple(
+            record for record in self.groups if parse_table(record.table).name == source.name
+        )
 
 
 @dataclass(frozen=True)
@@ -180,100 +212,126 @@ class KeptInput:
 
     parts: tuple[DatasetPart, ...]
     decisions: TableRecord
-    captions: TableRecord | None = None
-    media: bool = True
-    document: tuple[str, str] | None = None  # dataset and task, if each row becomes a document
-    # A t2i document becomes i2t if u(sample_id, inversion_seed) < inversion. Its id contains the
-    # task, so that another share only changes the documents that it converts.
+    captions: TableRecord | None = None  # If given, its column `text` and its errors are added.
+    media: bool = True  # Whether `load` reads the content of the samples.
+    document: tuple[str, str] | None = None  # The dataset and task, if each row becomes a document.
+    # The fraction of text-to-image (t2i) documents that become image-to-text (i2t). A document's id
+    # includes its task, so changing the fraction only affects the documents that switch.
     inversion: float = 0.0
     inversion_seed: int = 0
     scores: ScoreColumns = field(default_factory=ScoreColumns)
-    has_other_text: bool = False  # so that a missing caption is not an error
+    # Whether documents have text besides the caption, so that a missing caption is not an error.
+    has_other_text: bool = False
 
     @property
     def columns(self) -> tuple[str, ...]:
-        added = [
-            ("text", self.captions is not None),
-            ("task", self.document is not None),
-            ("doc_id", self.document is not None),
-        ]
-        names = (name for name, is_added in added if is_added)
-        media = self.parts[0].source.modality.loaded.names if self.parts else ["bytes"]
-        return (*SAMPLES.names, FILE_VERSION, *names, *(media * self.media), *self.scores.names)
+        """The names of the columns that `load` returns."""
+        names = [*SAMPLES.names, FILE_VERSION]
+        if self.captions is not None:
+            names.append("text")
+        if self.document is not None:
+            names += ["task", "doc_id"]
+        if self.media:
+            names += self.parts[0].source.modality.loaded.names if self.parts else ["bytes"]
+        return (*names, *self.scores.names)
 
     @cached_property
     def is_remote(self) -> bool:
         return any(part.source.is_remote for part in self.parts)
 
     def part(self, number: int) -> InputPart:
-        place = self.parts[number]
-        read = [place.samples.parts[place.part], self.decisions.parts[place.index]]
+        """Return a part's stable name, and the versions of everything that it is computed from."""
+        dataset_part = self.parts[number]
+        inputs = [
+            dataset_part.samples.parts[dataset_part.part],
+            self.decisions.parts[dataset_part.index],
+        ]
         if self.captions is not None:
-            read.append(self.captions.parts[place.index])
-        read += [scores.parts[place.part] for scores in self.scores.of(place.source)]
-        versions = (*(part.version for part in read), *place.source.allowed_folders)
-        return InputPart(place.origin, versions)
+            inputs.append(self.captions.parts[dataset_part.index])
+        inputs += [
+            scores.parts[dataset_part.part] for scores in self.scores.of(dataset_part.source)
+        ]
+        versions = [part.version for part in inputs]
+        return InputPart(dataset_part.origin, (*versions, *dataset_part.source.allowed_folders))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        place = self.parts[part]
-        rows = read_samples(storage, place.samples, place.part)
-        rows = _add_to_versions(rows, "|".join(place.source.allowed_folders))
-        kept = storage.read_table(self.decisions.path(place.index), ["sample_id", "status"])
-        kept = kept.filter(pc.equal(kept["status"], "kept"))["sample_id"].combine_chunks()
-        rows = rows.filter(pc.is_in(rows["sample_id"], kept))
-        if place.slices > 1:
+        """Return a part's kept samples with all columns except their content, in reading order."""
+        dataset_part = self.parts[part]
+        rows = read_samples(storage, dataset_part.samples, dataset_part.part)
+        rows = _add_to_versions(rows, "|".join(dataset_part.source.allowed_folders))
+
+        rows = rows.filter(
+            pc.is_in(rows["sample_id"], read_kept_ids(storage, self.decisions, dataset_part.index))
+        )
+        if dataset_part.slices > 1:
             # All turns of a conversation are in one slice.
             ids = pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
-            in_slice = [slice_of(id_, place.slices) == place.slice for id_ in ids]
+            in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
+
         if self.captions is not None:
-            rows = self._with_captions(storage, place.index, rows)
+            rows = self._with_captions(storage, dataset_part.index, rows)
         for name in self.scores.names:
-            rows = rows.append_column(name, self._score(storage, place, name, rows["sample_id"]))
+            values = self._read_score(storage, dataset_part, name, rows["sample_id"])
+            rows = rows.append_column(name, values)
         if self.document is not None:
-            rows = self._as_documents(*self.document, rows)
+            dataset, task = self.document
+            rows = self._as_documents(dataset, task, rows)
+
         # `load` needs the part, because each part has its own source.
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
         return load_order(rows)
 
     def _with_captions(self, storage: Storage, index: int, rows: pa.Table) -> pa.Table:
+        """Join samples with the ``text`` and ``error`` from part ``index`` of the captions."""
         assert self.captions is not None
         captions = storage.read_table(self.captions.path(index), ["sample_id", "text", "error"])
         indices = pc.index_in(rows["sample_id"], captions["sample_id"].combine_chunks())
         captions = captions.take(indices)
         rows = rows.append_column(CAPTIONS.field("text").remove_metadata(), captions["text"])
+
         errors = captions["error"]
         if self.has_other_text:
-            without = pc.equal(pc.struct_field(errors, "type"), "no_caption")
-            errors = pc.if_else(pc.fill_null(without, False), pa.scalar(None, errors.type), errors)
+            lacks_caption = pc.equal(pc.struct_field(errors, "type"), "no_caption").fill_null(False)
+            errors = pc.if_else(lacks_caption, pa.scalar(None, errors.type), errors)
         return rows.set_column(rows.column_names.index("error"), "error", errors)
 
     def _as_documents(self, dataset: str, task: str, rows: pa.Table) -> pa.Table:
+        """Append each sample's ``task`` and ``doc_id``.
+
+        The fraction `inversion` of text-to-image (t2i) samples becomes image-to-text (i2t). The
+        choice depends only on the sample id and the seed.
+        """
         samples = rows["sample_id"].to_pylist()
         tasks = [task] * len(samples)
         if task == "t2i":
-            u = (uniform(sample, self.inversion_seed) for sample in samples)
-            tasks = ["i2t" if number < self.inversion else task for number in u]
+            draws = (uniform(sample, self.inversion_seed) for sample in samples)
+            tasks = ["i2t" if draw < self.inversion else task for draw in draws]
             if "text" in rows.column_names and not self.has_other_text:
                 # An image that is kept without a caption has nothing to predict as i2t.
-                is_bare = pc.and_(rows["text"].is_null(), rows["error"].is_null())
-                tasks = pc.if_else(is_bare, task, pa.array(tasks, pa.string())).to_pylist()
-        ids = [doc_id(dataset, task, [s]) for task, s in zip(tasks, samples, strict=True)]
+                has_no_caption = pc.and_(rows["text"].is_null(), rows["error"].is_null())
+                tasks = pc.if_else(has_no_caption, task, pa.array(tasks, pa.string())).to_pylist()
+
+        ids = [
+            doc_id(dataset, sample_task, [sample])
+            for sample_task, sample in zip(tasks, samples, strict=True)
+        ]
         rows = rows.append_column("task", pa.array(tasks, pa.string()))
         return rows.append_column("doc_id", pa.array(ids, pa.string()))
 
-    def _score(
-        self, storage: Storage, place: DatasetPart, name: str, samples: pa.ChunkedArray
+    def _read_score(
+        self, storage: Storage, dataset_part: DatasetPart, name: str, samples: pa.ChunkedArray
     ) -> pa.ChunkedArray:
-        """Return a score of these samples as text."""
-        for record in self.scores.of(place.source):
-            table = storage.read_table(record.path(place.part), ["sample_id", name])
+        """Read the score ``name`` for the given sample ids as strings, with null if unscored."""
+        for record in self.scores.of(dataset_part.source):
+            table = storage.read_table(record.path(dataset_part.part), ["sample_id", name])
             if name in table.column_names:
-                row = pc.index_in(samples, table["sample_id"].combine_chunks())
-                return table[name].take(row).cast(pa.string())
-        raise KeyError(f"no score group of {place.source.name} has a column {name}")
+                positions = pc.index_in(samples, table["sample_id"].combine_chunks())
+                return table[name].take(positions).cast(pa.string())
+        raise KeyError(f"no score group of {dataset_part.source.name} has a column {name}")
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append the content of the samples, which are from one source, unless `media` is false."""
         if not len(rows) or not self.media:
             return rows.drop_columns(["_part"])
         source = self.parts[rows["_part"][0].as_py()].source
@@ -282,26 +340,30 @@ class KeptInput:
 
 @dataclass(frozen=True)
 class DocumentInput:
-    """Documents in stored order."""
+    """The rows of a table of documents, in their stored order."""
 
     documents: TableRecord
     columns = tuple(DOCUMENTS.names)
-    is_remote = False  # documents are in the workspace
+    is_remote = False  # Documents are in the workspace.
 
     def part(self, number: int) -> InputPart:
+        """Return the stable name and the version of a part of the documents."""
         part = self.documents.parts[number]
         return InputPart(part.origin, (part.version,))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
+        """List a part's documents without their content. ``_part`` and ``_row`` locate each one."""
         rows = storage.read_table(without_media(self.documents.path(part)), ["doc_id", "error"])
         rows = rows.append_column("_row", pa.array(range(len(rows)), pa.int32()))
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
         return rows.append_column(FILE_VERSION, row_versions(storage, self.documents, part))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Read the complete documents at the positions in the columns ``_part`` and ``_row``."""
         if not len(rows):
-            bare = pa.schema([field.remove_metadata() for field in DOCUMENTS])
-            return bare.empty_table()
+            schema = pa.schema([field.remove_metadata() for field in DOCUMENTS])
+            return schema.empty_table()
+
         tables = []
         for part in pc.unique(rows["_part"]).to_pylist():
             numbers = rows.filter(pc.equal(rows["_part"], part))["_row"].to_pylist()
@@ -311,32 +373,46 @@ class DocumentInput:
 
 @dataclass(frozen=True)
 class KnownCodesInput(DocumentInput):
-    """Documents with the codes of their images, if other documents have the same images."""
+    """Documents with image codes from existing tokens, so that no image is tokenized twice."""
 
-    known: tuple[tuple[TableRecord, TableRecord], ...]  # documents of the same sources, and tokens
+    # Pairs of a table of documents from the same sources, and the table with its tokens.
+    known: tuple[tuple[TableRecord, TableRecord], ...]
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Read documents, and append KNOWN_IMAGES with the codes of already tokenized images.
+
+        The column is null unless a known document has exactly the same image segments.
+        """
         loaded = super().load(storage, rows)
-        if not (self.known and len(rows)):
+        if not self.known or not len(rows):
             return loaded
-        part, samples = rows["_part"][0].as_py(), {*map(tuple, loaded["sample_ids"].to_pylist())}
+        part = rows["_part"][0].as_py()
+        wanted_ids = {tuple(ids) for ids in loaded["sample_ids"].to_pylist()}
+
         codes: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
         for documents, tokens in self.known:
-            ids = storage.read_table(without_media(documents.path(part)), ["sample_ids"])
-            numbers = [n for n, row in enumerate(ids[0].to_pylist()) if tuple(row) in samples]
-            # Both tables are sorted by the id of the document.
-            stored, coded = (
-                storage.read_rows(record.path(part), numbers)["segments"].to_pylist()
-                for record in (documents, tokens)
-            )
-            codes |= {_key(s): _images(c) for s, c in zip(stored, coded, strict=True) if c}
-        known = [codes.get(_key(segments)) for segments in loaded["segments"].to_pylist()]
+            id_table = storage.read_table(without_media(documents.path(part)), ["sample_ids"])
+            positions = [
+                i
+                for i, ids in enumerate(id_table["sample_ids"].to_pylist())
+                if tuple(ids) in wanted_ids
+            ]
+            # Both tables are sorted by document id, so their rows have the same positions.
+            originals = storage.read_rows(documents.path(part), positions)["segments"].to_pylist()
+            tokenized = storage.read_rows(tokens.path(part), positions)["segments"].to_pylist()
+            for segments, token_segments in zip(originals, tokenized, strict=True):
+                if token_segments:
+                    codes[_images_key(segments)] = _image_segments(token_segments)
+
+        known = [codes.get(_images_key(segments)) for segments in loaded["segments"].to_pylist()]
         return loaded.append_column(KNOWN_IMAGES, pa.array(known, TOKENS.field("segments").type))
 
 
-def _images(segments: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+def _image_segments(segments: list[dict[str, Any]] | None) -> list[dict[str, Any]]:
+    """Return the image segments of a document. A failed document (None) has none."""
     return [segment for segment in segments or () if segment["kind"] == "image"]
 
 
-def _key(segments: list[dict[str, Any]] | None) -> tuple[Any, ...]:
-    return tuple(tuple(image.values()) for image in _images(segments))
+def _images_key(segments: list[dict[str, Any]] | None) -> tuple[Any, ...]:
+    """Return a hashable key that is equal for documents with identical image segments."""
+    return tuple(tuple(image.values()) for image in _image_segments(segments))

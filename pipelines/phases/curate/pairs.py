@@ -1,6 +1,6 @@
-"""Pairs -> samples -> scores -> decisions -> documents with condition images (paper, 5.3).
+"""The pipeline that `nextscale curate` runs for recipes with `media: pair` (paper, section 5.3).
 
-nextscale curate RECIPE [key=value ...]     # a recipe with `media: pair`
+pairs -> samples -> scores -> decisions -> documents with condition images
 """
 
 import itertools
@@ -33,14 +33,22 @@ from nextscale.pipelines.sources.source import failure
 def curate(
     recipe: PairRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
-    """Update all tables up to the documents, and return the record of the documents."""
+    """Update all tables from the samples to the documents, and return the documents' record.
+
+    Args:
+        recipe: The dataset's recipe.
+        run: The action to apply to each table. By default, it computes outdated tables.
+        listings: The files of each source, if they have already been listed.
+    """
     samples = flow.index_sources(recipe, run, listings)
-    return run(recipe.storage, document_phase(recipe, flow.score_and_decide(recipe, samples, run)))
+    curated = flow.score_and_decide(recipe, samples, run)
+    return run(recipe.storage, document_phase(recipe, curated))
 
 
 def check_rules(recipe: PairRecipe) -> None:
-    """Check that gates, rules and the instruction name known columns. Raises ConfigError."""
-    columns, instruction = flow.check_scores(recipe), recipe.documents.instruction
+    """Raise ConfigError if a gate, a rule or `documents.instruction` names an unknown column."""
+    columns = flow.check_scores(recipe)
+    instruction = recipe.documents.instruction
     if instruction and instruction not in columns.names:
         raise ConfigError(
             f"documents.instruction names `{instruction}`, which no operator of `scores` writes: "
@@ -49,7 +57,7 @@ def check_rules(recipe: PairRecipe) -> None:
 
 
 def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
-    """One document per kept pair, or per series of kept turns of a conversation."""
+    """Return the phase that writes one document per kept edit or series of consecutive edits."""
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     names = (section.instruction,) if section.instruction else ()
@@ -81,7 +89,7 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
 
 @dataclass(frozen=True)
 class ConversationInput:
-    """One row per document, with its ``turns`` (a list of `PAIR_TURN`).
+    """Kept edits, grouped into one row per document with the list ``turns`` (see `PAIR_TURN`).
 
     A rejected turn ends a document, because the next turn continues from its output.
     """
@@ -89,7 +97,7 @@ class ConversationInput:
     kept: KeptInput
     dataset: str
     task: str
-    instruction: str = "caption"  # the column with the instructions
+    instruction: str = "caption"  # The name of the column with the edit instructions.
     columns = ("doc_id", "task", "source", "turns", FILE_VERSION, "error")
 
     @property
@@ -104,65 +112,91 @@ class ConversationInput:
         return self.kept.part(number)
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
+        """Group a part's kept edits into documents. The list ``_samples`` has each one's turns."""
         samples = self.kept.rows(storage, part)
         # Without a column for groups, a conversation is one record, even if another one is equal.
-        has_groups = self.parts[part].source.pair_columns.group
+        has_groups = bool(self.parts[part].source.pair_columns.group)
         order = ["group", "turn", "offset"] if has_groups else ["offset", "group", "turn"]
         samples = samples.sort_by([(name, "ascending") for name in ("uri", *order)])
-        groups = samples["group"].to_pylist()
-        turns = samples["turn"].to_pylist()
-        conversations = samples["group" if has_groups else "table_row"].to_pylist()
-        starts = [
-            row
-            for row, (group, turn) in enumerate(zip(groups, turns, strict=True))
-            if row == 0
-            or group is None
-            or conversations[row] != conversations[row - 1]
-            or (group, turn) != (groups[row - 1], _next(turns[row - 1]))
+        starts = _find_document_starts(samples, "group" if has_groups else "table_row")
+        offsets = [*starts, len(samples)]
+
+        sample_ids = samples["sample_id"].to_pylist()
+        doc_ids = [
+            doc_id(self.dataset, self.task, sample_ids[start:stop])
+            for start, stop in itertools.pairwise(offsets)
         ]
-        ids = samples["sample_id"].to_pylist()
-        members = [ids[a:b] for a, b in itertools.pairwise([*starts, len(ids)])]
+
         versions = samples[FILE_VERSION].to_numpy()
-        if self.instruction != "caption":  # it may change, although the pair does not
+        if self.instruction != "caption":  # A generated instruction can change on its own.
             texts = samples[self.instruction].to_pylist()
             versions = versions + text_digests(text or "" for text in texts).to_numpy()
+        if starts:  # A document's version is the sum of its turns' versions.
+            versions = np.add.reduceat(versions, starts)
+
+        turns = pa.ListArray.from_arrays(offsets, samples.to_struct_array().combine_chunks())
         return pa.table(
             {
-                "doc_id": pa.array([doc_id(self.dataset, self.task, m) for m in members], "string"),
+                "doc_id": pa.array(doc_ids, "string"),
                 "task": pa.array([self.task] * len(starts), "string"),
                 "source": samples["source"].take(pa.array(starts, pa.int64())),
-                FILE_VERSION: np.add.reduceat(versions, starts) if starts else versions,
-                # A list of structs: the rows from each start to the next one
-                "_samples": pa.ListArray.from_arrays(
-                    [*starts, len(samples)], samples.to_struct_array().combine_chunks()
-                ),
+                FILE_VERSION: versions,
+                "_samples": turns,
             }
         )
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        lists = rows["_samples"].combine_chunks()
+        """Read each document's images into ``turns``. A document fails if any of its turns does."""
+        sample_lists = rows["_samples"].combine_chunks()
         turns: list[list[dict[str, Any]]] = [[] for _ in range(len(rows))]
         errors: list[dict[str, str] | None] = [None] * len(rows)
         if len(rows):
-            samples = pa.Table.from_struct_array(lists.flatten())
+            samples = pa.Table.from_struct_array(sample_lists.flatten())
             source = self.kept.parts[samples["_part"][0].as_py()].source
             samples = read_media(source, samples.drop_columns(["_part"]))
+
             names = ["sample_id", self.instruction, "bytes", "input_bytes", "error"]
-            parents = pc.list_parent_indices(lists).to_pylist()
-            for row, sample in zip(parents, samples.select(names).to_pylist(), strict=True):
+            document_rows = pc.list_parent_indices(sample_lists).to_pylist()
+            for row, sample in zip(document_rows, samples.select(names).to_pylist(), strict=True):
                 errors[row] = errors[row] or sample["error"]
                 if sample[self.instruction] is None and errors[row] is None:
                     message = f"the column `{self.instruction}` has no text"
                     errors[row] = failure("documents", "no_instruction", message)
-                images = [*(sample["input_bytes"] or ()), sample["bytes"]]
+                input_images = sample["input_bytes"] or []
+                images = [*input_images, sample["bytes"]]
                 turn = (sample["sample_id"], sample[self.instruction], images)
                 turns[row].append(dict(zip(PAIR_TURN.names, turn, strict=True)))
+
         rows = rows.drop_columns(["_samples"])
         rows = rows.append_column("turns", pa.array(turns, pa.list_(PAIR_TURN)))
         return rows.append_column("error", pa.array(errors, ERROR_TYPE))
 
 
-def _next(turn: int | None) -> int | None:
+def _find_document_starts(samples: pa.Table, conversation_column: str) -> list[int]:
+    """Return the rows of sorted edits at which a new document starts.
+
+    A row continues the previous document only if it is the next turn of the same conversation.
+    """
+    groups = samples["group"].to_pylist()
+    turns = samples["turn"].to_pylist()
+    conversations = samples[conversation_column].to_pylist()
+
+    starts = []
+    for row in range(len(samples)):
+        continues_previous = (
+            row > 0
+            and groups[row] is not None
+            and groups[row] == groups[row - 1]
+            and conversations[row] == conversations[row - 1]
+            and turns[row] == _next_turn(turns[row - 1])
+        )
+        if not continues_previous:
+            starts.append(row)
+    return starts
+
+
+def _next_turn(turn: int | None) -> int | None:
+    """Return the number of the following turn, or None if the turns are not numbered."""
     return None if turn is None else turn + 1
 
 

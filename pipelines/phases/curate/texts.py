@@ -1,6 +1,6 @@
-"""Texts, instructions and chats -> samples -> scores -> decisions -> documents (paper, 5.5).
+"""The pipeline that `nextscale curate` runs for recipes with `media: text` (paper, section 5.5).
 
-nextscale curate RECIPE [key=value ...]     # a recipe with `media: text`
+texts, instructions and chats -> samples -> scores -> decisions -> documents
 """
 
 from nextscale.infra.errors import ConfigError
@@ -22,19 +22,35 @@ from nextscale.tokenize_offline import text
 def curate(
     recipe: TextRecipe, run: TableAction = materialize, listings: Listings | None = None
 ) -> TableRecord:
-    """Update all tables up to the documents, and return the record of the documents."""
+    """Update all tables from the samples to the documents, and return the documents' record.
+
+    Args:
+        recipe: The dataset's recipe.
+        run: The action to apply to each table. By default, it computes outdated tables.
+        listings: The files of each source, if they have already been listed.
+    """
     samples = flow.index_sources(recipe, run, listings)
-    return run(recipe.storage, document_phase(recipe, flow.score_and_decide(recipe, samples, run)))
+    curated = flow.score_and_decide(recipe, samples, run)
+    return run(recipe.storage, document_phase(recipe, curated))
 
 
 def check_inputs(recipe: TextRecipe) -> Listings:
-    """Check weights, workspace and sources, and return their files. Raises ConfigError."""
+    """Check the model weights, workspace and sources, and return the files of each source.
+
+    Raises:
+        ConfigError: If any of them is unusable, or if a source starts with a chat but the
+            vocabulary lacks the special tokens for chats.
+    """
     listings = flow.check_workspace(recipe)
-    if recipe.tokenize is None or text.load(recipe.tokenize.operator.vocabulary).marks is not None:
+    if recipe.tokenize is None:
         return listings
+    supports_chats = text.load(recipe.tokenize.operator.vocabulary).marks is not None
+    if supports_chats:
+        return listings
+
     for source in recipe.sources:
-        first = first_media(source, listings[source.name])
-        if first is not None and first.startswith(b'{"messages"'):
+        first_sample = first_media(source, listings[source.name])
+        if first_sample is not None and first_sample.startswith(b'{"messages"'):
             raise ConfigError(
                 f"source `{source.name}` contains chats, but the vocabulary of tokenize.operator "
                 f"has no {text.TURN_START}: use another vocabulary, or the default, Qwen2.5's"
@@ -43,7 +59,7 @@ def check_inputs(recipe: TextRecipe) -> Listings:
 
 
 def document_phase(recipe: TextRecipe, curated: flow.Curated) -> Phase:
-    """One document per kept sample."""
+    """Return the phase that writes one training document for each kept text or chat."""
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
     return Phase(

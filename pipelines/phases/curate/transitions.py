@@ -1,9 +1,9 @@
-"""Transition texts and documents of clips whose frames have been selected.
+"""Write texts for the transitions between a clip's selected frames, and build its document.
 
     frames/<dataset>-<level> -> captions/<dataset> (text, transitions) -> documents/<dataset>
 
-A clip is one row in every table. Captions have the parts of the dataset, so that they are aligned
-with its decisions. Documents have the parts of the frames, which are smaller.
+A clip is one row in every table. The captions use the dataset's whole parts, so that they align
+with its decisions. Frames and documents contain images, and therefore use smaller slices.
 """
 
 from dataclasses import dataclass, replace
@@ -22,6 +22,7 @@ from nextscale.operators.vlm.transitions import TRANSITIONS
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
+from nextscale.pipelines.phases.curate.inputs import read_kept_ids
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart
 
@@ -31,72 +32,80 @@ CLIP_CAPTIONS = CAPTIONS.insert(CAPTIONS.get_field_index("error"), TRANSITIONS)
 
 @dataclass(frozen=True)
 class FramesInput:
-    """Clips with the errors of their frames, optionally with images, captions and document ids.
+    """A phase input with clips, and optionally their frames, captions and document ids.
 
-    Rows have the order of the table of frames.
+    Rows follow the order of the frames table. A clip has an error if its frames have failed.
     """
 
-    parts: tuple[DatasetPart, ...]  # of the frames
+    parts: tuple[DatasetPart, ...]  # The sliced parts of the frames table.
     frames: TableRecord
-    captions: TableRecord | None = None  # adds ``text``, ``transitions`` and their errors
-    decisions: TableRecord | None = None  # of the rules for captions
-    documents_of: str | None = None  # the dataset, if each row becomes a document
-    images: bool = True  # adds ``candidates``, which are read row by row
-    whole: bool = False  # output parts are those of the dataset instead of those of the frames
-    is_remote = False  # frames are in the workspace
+    captions: TableRecord | None = None  # If given, adds `text`, `transitions` and their errors.
+    decisions: TableRecord | None = None  # If given, only clips that pass the caption rules remain.
+    documents_of: str | None = None  # The dataset's name, if each row becomes a document.
+    images: bool = True  # Whether `load` adds the column `candidates` with the frames.
+    whole: bool = False  # Whether all slices of a dataset part form one output part.
+    is_remote = False  # Frames are in the workspace.
 
     @property
     def columns(self) -> tuple[str, ...]:
-        added = [
-            ("text", self.captions is not None),
-            ("transitions", self.captions is not None),
-            ("candidates", self.images),
-            ("task", self.documents_of is not None),
-            ("doc_id", self.documents_of is not None),
-        ]
-        return (*SAMPLES.names, FILE_VERSION, *(name for name, is_added in added if is_added))
+        """The names of the columns that `load` returns."""
+        names = [*SAMPLES.names, FILE_VERSION]
+        if self.captions is not None:
+            names += ["text", "transitions"]
+        if self.images:
+            names.append("candidates")
+        if self.documents_of is not None:
+            names += ["task", "doc_id"]
+        return tuple(names)
 
     @property
     def num_parts(self) -> int:
-        return self.parts[-1].index + 1 if self.whole and self.parts else len(self.parts)
+        """The number of output parts: one per unsliced part if `whole`, or else one per slice."""
+        if self.whole and self.parts:
+            return self.parts[-1].index + 1
+        return len(self.parts)
 
-    def _numbers(self, part: int) -> list[int]:
-        """Return the parts of the frames that an output part contains."""
+    def _frame_parts(self, part: int) -> list[int]:
+        """Return the numbers of the frames table's parts that make up an output part."""
         if not self.whole:
             return [part]
-        return [number for number, place in enumerate(self.parts) if place.index == part]
+        return [
+            number for number, dataset_part in enumerate(self.parts) if dataset_part.index == part
+        ]
 
     def part(self, number: int) -> InputPart:
-        numbers = self._numbers(number)
-        place = self.parts[numbers[0]]
-        read = [place.samples.parts[place.part], *(self.frames.parts[n] for n in numbers)]
+        """Return a part's stable name, and the versions of everything that it is computed from."""
+        frame_parts = self._frame_parts(number)
+        dataset_part = self.parts[frame_parts[0]]
+        inputs = [dataset_part.samples.parts[dataset_part.part]]
+        inputs += [self.frames.parts[frame_part] for frame_part in frame_parts]
         if self.captions is not None:
-            read.append(self.captions.parts[place.index])
+            inputs.append(self.captions.parts[dataset_part.index])
         if self.decisions is not None:
-            read.append(self.decisions.parts[place.index])
-        origin = replace(place, slices=1).origin if self.whole else place.origin
-        return InputPart(origin, tuple(part.version for part in read))
+            inputs.append(self.decisions.parts[dataset_part.index])
+        origin = replace(dataset_part, slices=1).origin if self.whole else dataset_part.origin
+        return InputPart(origin, tuple(part.version for part in inputs))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        numbers = self._numbers(part)
-        place = self.parts[numbers[0]]
-        samples = storage.read_table(place.samples.path(place.part))
+        """Return the clips of an output part, with all columns except the frames themselves."""
+        numbers = self._frame_parts(part)
+        dataset_part = self.parts[numbers[0]]
+        samples = storage.read_table(dataset_part.samples.path(dataset_part.part))
         rows = pa.concat_tables([self._clips(storage, number, samples) for number in numbers])
+
         if self.captions is not None:
-            rows = _with_captions(rows, storage.read_table(self.captions.path(place.index)))
+            rows = _with_captions(rows, storage.read_table(self.captions.path(dataset_part.index)))
         if self.decisions is not None:
-            path = self.decisions.path(place.index)
-            judged = storage.read_table(path, ["sample_id", "status"])
-            kept = judged.filter(pc.equal(judged["status"], "kept"))["sample_id"]
-            rows = rows.filter(pc.is_in(rows["sample_id"], kept.combine_chunks()))
+            kept_ids = read_kept_ids(storage, self.decisions, dataset_part.index)
+            rows = rows.filter(pc.is_in(rows["sample_id"], kept_ids))
         if self.documents_of is not None:
-            ids = [doc_id(self.documents_of, TASK, [s]) for s in rows["sample_id"].to_pylist()]
+            ids = [doc_id(self.documents_of, TASK, [id_]) for id_ in rows["sample_id"].to_pylist()]
             rows = rows.append_column("task", pa.repeat(pa.scalar(TASK), len(rows)))
             rows = rows.append_column("doc_id", pa.array(ids, pa.string()))
         return rows
 
     def _clips(self, storage: Storage, number: int, samples: pa.Table) -> pa.Table:
-        """Return the clips of a part of the frames, with the part and row of their frames."""
+        """Return the samples in one part of the frames table, with ``_part`` and ``_row``."""
         frames = storage.read_table(without_media(self.frames.path(number)), ["sample_id", "error"])
         rows = _rows_of_clips(samples, frames)
         rows = rows.set_column(rows.column_names.index("error"), "error", frames["error"])
@@ -105,17 +114,18 @@ class FramesInput:
         return rows.append_column("_part", pa.repeat(pa.scalar(number), len(rows)))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+        """Append each clip's frames as the column ``candidates``, unless `images` is false."""
         clips = rows.drop_columns(["_row", "_part"])
         if not self.images:
             return clips
+
         type_ = FRAMES.field("candidates").type
-        columns = [pa.chunked_array([], type_)]
+        chunks = []
         parts = rows["_part"].to_numpy()
-        for part in np.unique(parts):  # rows are in the order of the parts
-            numbers = rows["_row"].to_numpy()[parts == part].tolist()
-            table = storage.read_rows(self.frames.path(int(part)), numbers)
-            columns.append(table["candidates"].cast(type_))
-        chunks = [chunk for column in columns for chunk in column.chunks]
+        for part in np.unique(parts):  # The rows are sorted by part, so their order is preserved.
+            positions = rows["_row"].to_numpy()[parts == part].tolist()
+            table = storage.read_rows(self.frames.path(int(part)), positions)
+            chunks += table["candidates"].cast(type_).chunks
         return clips.append_column("candidates", pa.chunked_array(chunks, type_))
 
 
@@ -127,6 +137,7 @@ def _rows_of_clips(table: pa.Table, clips: pa.Table) -> pa.Table:
 
 
 def _with_captions(rows: pa.Table, captions: pa.Table) -> pa.Table:
+    """Join clips with the ``text``, ``transitions`` and ``error`` of their captions."""
     captions = _rows_of_clips(captions, rows)
     for name in ("text", "transitions"):
         rows = rows.append_column(name, captions[name])
@@ -136,7 +147,10 @@ def _with_captions(rows: pa.Table, captions: pa.Table) -> pa.Table:
 def transition_phase(
     recipe: VideoRecipe, parts: tuple[DatasetPart, ...], frames: TableRecord
 ) -> Phase:
-    """Captions of the clips and texts between their kept frames, whose ``parts`` are given."""
+    """Return the phase that captions each clip and the transitions between its selected frames.
+
+    ``parts`` describes how the table ``frames`` is divided.
+    """
     section = recipe.transitions
     clips = FramesInput(parts, frames, images="candidates" in section.operator.reads, whole=True)
     return Phase(
@@ -147,7 +161,7 @@ def transition_phase(
         num_parts=clips.num_parts,
         operators=(section.operator,),
         pool=section.pool,
-        inputs=(*_samples(parts), frames),
+        inputs=(*sample_tables(parts), frames),
     )
 
 
@@ -158,7 +172,19 @@ def clip_document_phase(
     captions: TableRecord,
     decisions: TableRecord | None,
 ) -> Phase:
-    """Documents of the clips. ``decisions`` are those of the rules for captions, if any."""
+    """Return the phase that interleaves each clip's frames and texts into a training document.
+
+    Args:
+        recipe: The dataset's recipe.
+        parts: The sliced parts into which the frames and the documents are divided.
+        frames: The table of selected frames.
+        captions: The table of captions and transition texts.
+        decisions: The decisions of the caption rules, or None if the recipe has no such rules.
+    """
+    inputs = [*sample_tables(parts), frames, captions]
+    if decisions is not None:
+        inputs.append(decisions)
+
     pool = recipe.documents.pool
     clips = FramesInput(parts, frames, captions, decisions, documents_of=recipe.dataset)
     return Phase(
@@ -169,11 +195,13 @@ def clip_document_phase(
         num_parts=clips.num_parts,
         operators=(ClipDocument(),),
         pool=pool,
-        inputs=(*_samples(parts), frames, captions, *([decisions] if decisions else [])),
+        inputs=tuple(inputs),
         spec={"dataset": recipe.dataset},
         metadata={"level": recipe.documents.level, "dataset": recipe.dataset},
     )
 
 
-def _samples(parts: tuple[DatasetPart, ...]) -> tuple[TableRecord, ...]:
-    return tuple({part.samples.table: part.samples for part in parts}.values())
+def sample_tables(parts: tuple[DatasetPart, ...]) -> tuple[TableRecord, ...]:
+    """Return the distinct tables of samples from which a dataset's parts come, in order."""
+    record_by_name = {part.samples.table: part.samples for part in parts}
+    return tuple(record_by_name.values())

@@ -1,11 +1,11 @@
-"""Captions by vLLM on the cluster's own GPUs, through `ray.data.llm`.
+"""Generate captions with vLLM on the cluster's own GPUs, through `ray.data.llm`.
 
     kept samples -> questions without an answer -> vLLM -> responses/captions/… -> caption phase
 
-All answers are stored in the workspace before the caption phase runs, where `Caption` finds them
-like those of an endpoint. An interrupted run only repeats the batches in progress. Answers are
-identified by the sample and a hash of the request, so that changed rules, styles or checks only ask
-new questions.
+A *question* is one request to the model. All answers are stored in the workspace before the caption
+phase runs, and `Caption` finds them there like cached API responses. An interrupted run only
+repeats the batches in progress. Answers are keyed by the sample and a hash of the request, so that
+changing rules, styles or checks only sends the new questions.
 
 vLLM is optional: pip install 'ray[llm]'.
 """
@@ -23,6 +23,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import ray
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import make_schema
 from nextscale.infra.store.fence import call_fenced
 from nextscale.infra.store.storage import Storage
@@ -39,23 +40,31 @@ from nextscale.pipelines.recipes.images import Vllm
 
 logger = logging.getLogger(__name__)
 
-WAVE_PARTS = 16
+WAVE_PARTS = 16  # One Ray dataset processes this many parts of the table.
 REPORT_EVERY_S = 10.0
 
 
 def answer_with_vllm(
     vllm: Vllm, storage: Storage, phase: PhaseSpec, retry: Retry | None = None
 ) -> None:
-    """Answer the open questions of a caption phase with vLLM, unless the table is up to date.
+    """Generate and store the missing answers of a caption phase, unless its table is up to date.
 
-    Raises ConfigError if the session has too few GPUs.
+    Args:
+        vllm: The resources for the vLLM engines.
+        storage: The workspace.
+        phase: The caption phase, which runs afterwards and reads the answers.
+        retry: Selects failed rows to try again, if any.
+
+    Raises:
+        ConfigError: If the Ray session has too few CPUs or GPUs.
     """
     if _is_done(storage, phase, retry):
         return
-    caption = _caption_of(phase)
+    caption = _find_caption_operator(phase)
     require_vllm(caption, vllm)
-    processor, gpus = vllm_processor(caption, vllm), vllm.engines * engine_gpus(caption)
-    fetch_answers(storage, phase, processor, vllm.cpu_workers, retry, gpus)
+    processor = vllm_processor(caption, vllm)
+    num_gpus = vllm.engines * engine_gpus(caption)
+    fetch_answers(storage, phase, processor, vllm.cpu_workers, retry, num_gpus)
 
 
 def fetch_answers(
@@ -66,79 +75,115 @@ def fetch_answers(
     retry: Retry | None = None,
     num_gpus: float = 0.0,
 ) -> None:
-    """Store an answer to every open question about the rows that a caption phase will compute.
+    """Run a caption phase's unanswered requests through a model on Ray, and store the answers.
 
-    ``processor`` maps rows of `Questions` to the fields of `Answer` with ``folder``, ``sample_id``
-    and ``key``, or with ``__inference_error__``, which fails the sample. ``workers`` processes
-    prepare questions. Needs a Ray session. Raises ConfigError when the budget is used.
+    Args:
+        storage: The workspace.
+        phase: The caption phase. Only the rows that it will compute are processed.
+        processor: Maps a Ray dataset of `QUESTIONS` to the rows that `keep_answers` expects.
+        workers: The number of CPU actors that load images and build the requests.
+        retry: Selects failed rows to try again, if any.
+        num_gpus: The number of GPUs that the processor uses, for cost accounting.
+
+    Raises:
+        ConfigError: If the budget is used up.
     """
     job = make_job(storage, phase, retry)
     outdated = [
         part for part in range(phase.num_parts) if retry is not None or job.current(part) is None
     ]
-    budget_left(storage)
+    budget_left(storage)  # This raises if the budget is used up.
+
     reported_s = time.monotonic()
-    kept = failed = 0
-    message = ""
+    num_kept = 0
+    num_failed = 0
+    first_error = ""
     for first in range(0, len(outdated), WAVE_PARTS):
-        parts = outdated[first : first + WAVE_PARTS]
-        # Parts are split into shares, so that a few parts also keep all workers busy.
-        shares = -(-workers // len(parts))
-        tasks = [{"part": p, "share": i, "shares": shares} for p in parts for i in range(shares)]
-        questions = ray.data.from_items(tasks, override_num_blocks=len(tasks)).map_batches(
-            Questions,
-            fn_constructor_args=(job,),
-            batch_size=None,
-            batch_format="pyarrow",
-            concurrency=min(workers, len(tasks)),
-        )
-        answers = processor(questions).map_batches(
+        questions = _question_dataset(job, outdated[first : first + WAVE_PARTS], workers)
+        summaries = processor(questions).map_batches(
             partial(call_fenced, job.fences, keep_answers),
             fn_args=(storage,),
             batch_size=None,
             batch_format="pyarrow",
         )
-        for row in answers.iter_rows():
-            kept, failed = kept + row["kept"], failed + row["failed"]
-            USED["vlm_tokens"] += row["vlm_tokens"]
-            message = message or row["message"]
-            if (now_s := time.monotonic()) - reported_s > REPORT_EVERY_S:
+        for summary in summaries.iter_rows():
+            num_kept += summary["kept"]
+            num_failed += summary["failed"]
+            USED["vlm_tokens"] += summary["vlm_tokens"]
+            first_error = first_error or summary["message"]
+
+            now_s = time.monotonic()
+            if now_s - reported_s > REPORT_EVERY_S:
                 USED["gpu_s"] += (now_s - reported_s) * num_gpus
                 reported_s = now_s
                 budget_left(storage)
-                logger.info(f"  {phase.table:<28} {kept:,} answers so far, {failed:,} without")
+                logger.info(
+                    f"  {phase.table:<28} {num_kept:,} answers so far, {num_failed:,} without"
+                )
+
     USED["gpu_s"] += (time.monotonic() - reported_s) * num_gpus
-    logger.info(f"  {phase.table:<28} {kept:,} new answers, {failed:,} without {message}".rstrip())
+    result = f"{num_kept:,} new answers, {num_failed:,} without {first_error}".rstrip()
+    logger.info(f"  {phase.table:<28} {result}")
+
+
+def _question_dataset(job: Job, parts: list[int], workers: int) -> Any:
+    """Return a lazy Ray dataset with the unanswered model requests for some parts of a table."""
+    # Each part is divided among several tasks, so that even a few parts keep all workers busy.
+    tasks_per_part = ceil_div(workers, len(parts))
+    tasks = []
+    for part in parts:
+        for index in range(tasks_per_part):
+            tasks.append({"part": part, "index": index, "num_tasks": tasks_per_part})
+
+    return ray.data.from_items(tasks, override_num_blocks=len(tasks)).map_batches(
+        Questions,
+        fn_constructor_args=(job,),
+        batch_size=None,
+        batch_format="pyarrow",
+        concurrency=min(workers, len(tasks)),
+    )
 
 
 class Questions:
-    """Yields the unanswered questions about a share of a part's new rows, as rows of QUESTIONS.
+    """A Ray Data actor that loads images and builds the model requests that have no stored answer.
 
-    Duplicate images get their own questions, so that an answer does not depend on other samples.
+    Duplicate images get their own requests, so that an answer does not depend on other samples.
     """
 
     def __init__(self, job: Job) -> None:
         phase = job.phase
-        self.job, self.batch_rows = job, phase.pool.batch_rows
-        self.caption = _caption_of(phase)
-        self.before = phase.operators[: phase.operators.index(self.caption)]
+        self.job = job
+        self.batch_rows = phase.pool.batch_rows
+        self.caption = _find_caption_operator(phase)
+        self.preceding_operators = phase.operators[: phase.operators.index(self.caption)]
 
     def __call__(self, task: pa.Table) -> Iterator[pa.Table]:
-        part, share, shares = (task[name][0].as_py() for name in ("part", "share", "shares"))
+        """Yield a table of unanswered requests (`QUESTIONS`) for each batch of a task.
+
+        ``task`` has one row. The batches of its ``part`` are assigned round-robin to ``num_tasks``
+        tasks, and ``index`` is this task's number.
+        """
+        part = task["part"][0].as_py()
+        index = task["index"][0].as_py()
+        num_tasks = task["num_tasks"][0].as_py()
+
         rows = self.job.split(part).rows
         answers = self.job.answers(part)
         for number, start in enumerate(range(0, len(rows), self.batch_rows)):
-            if number % shares == share:
-                rows_of_batch = rows.slice(start, self.batch_rows)
-                batch = self.job.phase.input.load(self.job.storage, rows_of_batch)
+            if number % num_tasks == index:
+                batch = self.job.phase.input.load(
+                    self.job.storage, rows.slice(start, self.batch_rows)
+                )
                 yield self._questions(answers, batch)
 
     def _questions(self, answers: StoredAnswers, batch: pa.Table) -> pa.Table:
-        for operator in self.before:
+        """Decode a batch of images, and return its caption requests that ``answers`` lacks."""
+        for operator in self.preceding_operators:
             batch = operator(batch)
+
         ids = batch["sample_id"].to_pylist()
         known = answers.find(ids)
-        new = [
+        unanswered = [
             {
                 "folder": answers.folder,
                 "sample_id": ids[row],
@@ -149,7 +194,7 @@ class Questions:
             for row, key, question in self.caption.questions(batch)
             if (ids[row], key) not in known
         ]
-        return pa.Table.from_pylist(new, schema=QUESTIONS)
+        return pa.Table.from_pylist(unanswered, schema=QUESTIONS)
 
 
 QUESTIONS = make_schema(
@@ -157,29 +202,43 @@ QUESTIONS = make_schema(
     ("sample_id", pa.string()),
     ("key", pa.string()),
     ("max_tokens", pa.int32()),
-    ("request", pa.large_string()),  # the body of a chat completion as JSON, with the image
+    ("request", pa.large_string()),  # The JSON body of a chat completion, including the image.
 )
 
 
 def keep_answers(rows: pa.Table, storage: Storage) -> pa.Table:
-    """Write a block of answers, one file per ``folder``, and return the counts of this block.
+    """Store a block of model answers in the workspace, with one file for each ``folder``.
 
-    ``rows`` are those that `fetch_answers` describes.
+    Args:
+        rows: Each row has ``folder``, ``sample_id``, ``key`` and the fields of `Answer`. A row
+            with ``__inference_error__`` is not stored, so its sample fails in the caption phase.
+        storage: The workspace.
+
+    Returns:
+        One row with the numbers of ``kept`` and ``failed`` answers, the used ``vlm_tokens``, and
+        the first error ``message``.
     """
-    num_tokens, messages = 0, []
+    num_tokens = 0
+    error_messages = []
     by_folder: defaultdict[str, dict[tuple[str, str], Answer]] = defaultdict(dict)
     for row in rows.to_pylist():
         if row.get("__inference_error__"):
-            messages.append(str(row["__inference_error__"]))
+            error_messages.append(str(row["__inference_error__"]))
         elif row.get("key") is not None:
             answer = Answer(**{field.name: row.get(field.name) for field in fields(Answer)})
             by_folder[row["folder"]][row["sample_id"], row["key"]] = answer
             num_tokens += (answer.num_tokens or 0) + (answer.num_prompt_tokens or 0)
+
     for folder, answers in by_folder.items():
         StoredAnswers(storage, folder).add(answers)
-    counts = {"kept": [sum(map(len, by_folder.values()))], "failed": [len(messages)]}
-    message = messages[0][:300] if messages else ""
-    return pa.table({**counts, "vlm_tokens": [num_tokens], "message": [message]})
+
+    summary = {
+        "kept": sum(len(answers) for answers in by_folder.values()),
+        "failed": len(error_messages),
+        "vlm_tokens": num_tokens,
+        "message": error_messages[0][:300] if error_messages else "",
+    }
+    return pa.Table.from_pylist([summary])
 
 
 def _is_done(storage: Storage, phase: PhaseSpec, retry: Retry | None) -> bool:
@@ -195,5 +254,6 @@ def _is_done(storage: Storage, phase: PhaseSpec, retry: Retry | None) -> bool:
     return True
 
 
-def _caption_of(phase: PhaseSpec) -> Caption:
+def _find_caption_operator(phase: PhaseSpec) -> Caption:
+    """Return the `Caption` operator of a caption phase."""
     return next(operator for operator in phase.operators if isinstance(operator, Caption))

@@ -1,6 +1,6 @@
-"""The vLLM engine of `pipelines.phases.curate.vllm`: its checks, its configuration and its rows.
+"""Check and configure the vLLM engine for `phases.curate.vllm`, and convert rows to and from it.
 
-Engine arguments are those of ``vllm.AsyncEngineArgs``. Rows have the columns of Ray 2.60's stages.
+Engine arguments follow ``vllm.AsyncEngineArgs``. Column names follow the LLM stages of Ray 2.60.
 """
 
 import contextlib
@@ -19,6 +19,9 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.engine.session import start_ray
 from nextscale.pipelines.recipes.images import Vllm
 
+# Ray prepares the images, applies the chat template and tokenizes before the engine runs.
+_NUM_CPU_STAGES = 3
+
 
 def check_vllm(caption: Caption, vllm: Vllm) -> None:
     """Raise ConfigError if vLLM is not installed or its settings are invalid."""
@@ -27,13 +30,19 @@ def check_vllm(caption: Caption, vllm: Vllm) -> None:
             "captions.operator.engine is `vllm`, which is not installed: run "
             "pip install 'ray[llm]' on every node with a GPU"
         )
-    engine_gpus(caption)
+    engine_gpus(caption)  # This validates the parallelism settings.
+
     known = inspect.signature(importlib.import_module("vllm").AsyncEngineArgs).parameters
     for name in caption.engine_kwargs:
         if name not in known:
-            near = difflib.get_close_matches(str(name), known, n=1)
-            hint = f"did you mean `{near[0]}`?" if near else "see vLLM's engine arguments"
+            suggestions = difflib.get_close_matches(str(name), known, n=1)
+            hint = (
+                f"did you mean `{suggestions[0]}`?"
+                if suggestions
+                else "see vLLM's engine arguments"
+            )
             raise ConfigError(f"captions.operator: unknown setting `engine_kwargs.{name}`: {hint}")
+
     try:
         engine_config(caption, vllm)
     except ValueError as error:
@@ -42,7 +51,7 @@ def check_vllm(caption: Caption, vllm: Vllm) -> None:
 
 
 def engine_gpus(caption: Caption) -> int:
-    """Return the number of GPUs of one engine. Raises ConfigError for invalid settings."""
+    """Return how many GPUs one vLLM engine needs. Raises ConfigError for invalid parallel sizes."""
     gpus = 1
     for name in ("tensor_parallel_size", "pipeline_parallel_size"):
         size = caption.engine_kwargs.get(name, 1)
@@ -55,39 +64,40 @@ def engine_gpus(caption: Caption) -> int:
 
 
 def require_vllm(caption: Caption, vllm: Vllm) -> None:
-    """Raise ConfigError if the Ray session has too few CPUs or GPUs for all engines."""
+    """Start Ray and wait for the CPUs and GPUs of all engines. Raises ConfigError if too few."""
     gpus = engine_gpus(caption)
     start_ray()
-    # Ray would wait forever for actors that do not fit. One CPU prepares questions, and three
-    # stages run before the engine.
-    num_cpus = 3 * vllm.cpu_workers + 1
-    wait_for_workers("captions by vLLM", num_cpus, 1, 0, min_workers=num_cpus)
-    wait_for_workers("captions by vLLM", vllm.engines, 0, gpus, min_workers=vllm.engines)
+    # Ray would wait forever for actors that do not fit. One more CPU builds the requests.
+    num_cpus = _NUM_CPU_STAGES * vllm.cpu_workers + 1
+    wait_for_workers("captions by vLLM", num_cpus, num_cpus=1, num_gpus=0, min_workers=num_cpus)
+    wait_for_workers(
+        "captions by vLLM", vllm.engines, num_cpus=0, num_gpus=gpus, min_workers=vllm.engines
+    )
 
 
 def engine_config(caption: Caption, vllm: Vllm) -> Any:
-    """Return the `ray.data.llm.vLLMEngineProcessorConfig` of these settings."""
+    """Build the `ray.data.llm` configuration from a caption operator and its resource settings."""
     stage = {"enabled": True, "concurrency": vllm.cpu_workers, "num_cpus": 1.0}
-    light = {**stage, "num_cpus": 0.5}
+    light_stage = {**stage, "num_cpus": 0.5}
     with ray_llm() as llm:
         return llm.vLLMEngineProcessorConfig(
             model_source=caption.model,
-            # Each question has one image, so that vLLM does not reserve memory for more.
+            # Each request has one image, so vLLM need not reserve memory for more.
             engine_kwargs={"limit_mm_per_prompt": {"image": 1}, **caption.engine_kwargs},
             concurrency=vllm.engines,
             batch_size=vllm.batch_rows,
             max_concurrent_batches=vllm.batches,
             accelerator_type=vllm.accelerator_type,
-            should_continue_on_error=True,  # a failed question only fails its row
+            should_continue_on_error=True,  # A failed request only fails its own row.
             prepare_multimodal_stage=stage,
-            chat_template_stage=light,
-            tokenize_stage=light,
-            detokenize_stage=False,  # the engine returns text
+            chat_template_stage=light_stage,
+            tokenize_stage=light_stage,
+            detokenize_stage=False,  # The engine already returns text.
         )
 
 
 def vllm_processor(caption: Caption, vllm: Vllm) -> Any:
-    """Return a `ray.data.llm` processor from QUESTIONS to rows for `keep_answers`."""
+    """Build the `ray.data.llm` processor that maps a dataset of caption requests to answers."""
     config = engine_config(caption, vllm)
     with ray_llm() as llm:
         return llm.build_processor(config, preprocess=to_vllm, postprocess=from_vllm)
@@ -103,23 +113,26 @@ def ray_llm() -> Iterator[Any]:
 
 
 def to_vllm(row: dict[str, Any]) -> dict[str, Any]:
-    """Return the columns that the engine's stages read, without the large request."""
+    """Convert a row with a chat completion request to the input columns of `ray.data.llm`.
+
+    The column ``request`` is cleared, so that its large image is not passed along twice.
+    """
     request = json.loads(row["request"])
     sampling = {name: value for name, value in request.items() if name not in ("model", "messages")}
     return {"messages": request["messages"], "sampling_params": sampling, "request": ""}
 
 
 def from_vllm(row: dict[str, Any]) -> dict[str, Any]:
-    """Return a row for `keep_answers` from the engine's columns."""
-    generated = int(row["num_generated_tokens"])
+    """Convert an output row of `ray.data.llm` to an answer that `keep_answers` can store."""
+    num_generated = int(row["num_generated_tokens"])
     return {
         "folder": row["folder"],
         "sample_id": row["sample_id"],
         "key": row["key"],
         "text": row["generated_text"],
-        "num_tokens": generated,
-        # Ray does not pass on the engine's reason.
-        "finish_reason": "length" if generated >= row["max_tokens"] else "stop",
+        "num_tokens": num_generated,
+        # Ray does not pass on the engine's finish reason, so it is inferred from the length.
+        "finish_reason": "length" if num_generated >= row["max_tokens"] else "stop",
         "num_prompt_tokens": int(row["num_input_tokens"]),
         "latency_s": float(row["time_taken_llm"]),
     }

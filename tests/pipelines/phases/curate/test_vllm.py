@@ -151,7 +151,7 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
     def questions() -> list[dict[str, Any]]:
         worker = Questions(make_job(recipe.storage, phase))
         parts = range(phase.num_parts)
-        tasks = [pa.table({"part": [p], "share": [0], "shares": [1]}) for p in parts]
+        tasks = [pa.table({"part": [p], "index": [0], "num_tasks": [1]}) for p in parts]
         return pa.concat_tables([table for task in tasks for table in worker(task)]).to_pylist()
 
     # The part contains copies of `coffee.png` and `astronaut.png` with other names.
