@@ -29,7 +29,7 @@ from nextscale.infra.recipe_paths import (
     YamlString,
     as_written,
     attach_folder,
-    similar_path,
+    suggest_similar_path,
 )
 
 T = TypeVar("T")
@@ -71,7 +71,7 @@ def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     try:
         tree = yaml.load(path.read_text(encoding="utf-8"), _Loader)
     except FileNotFoundError:
-        message = f"recipe {path} does not exist: check the path{similar_path(path)}"
+        message = f"recipe {path} does not exist: check the path{suggest_similar_path(path)}"
         raise ConfigError(message) from None
     except (yaml.YAMLError, UnicodeDecodeError, OSError) as error:
         raise ConfigError(f"recipe {path} is not readable YAML: {_describe_error(error)}") from None

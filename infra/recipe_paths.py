@@ -95,7 +95,7 @@ def as_written(value: Any) -> Any:
     return value.written if isinstance(value, ResolvedPath) else value
 
 
-def similar_path(path: str | Path) -> str:
+def suggest_similar_path(path: str | Path) -> str:
     """Return a "Did you mean" hint to append to the error for a missing local file, or ""."""
     folder, name = os.path.split(path)
     names = os.listdir(folder or ".") if os.access(f"{folder or '.'}/", os.R_OK) else []

@@ -414,7 +414,7 @@ CLUSTERS = make_schema(
 
 LABELS = make_schema(
     column(
-        "mark_id", pa.string(), "", "Unique id of the label: a hash of its name and the sample."
+        "label_id", pa.string(), "", "Unique id of the label: a hash of its name and the sample."
     ),
     column("sample_id", pa.string(), "", "The id of the sample."),
     column("name", pa.string(), "", "The property that was labelled, such as watermark."),

@@ -33,7 +33,7 @@ from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_sessi
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer, check_calibration
-from nextscale.pipelines.phases.curate.blocked import require_no_copies
+from nextscale.pipelines.phases.curate.blocked import require_no_blocked_data
 from nextscale.pipelines.phases.curate.endpoints import (
     check_endpoints,
     prepare_models,
@@ -168,7 +168,7 @@ def _update_tables(
         current_listings = list_sources(recipe.sources)
         if current_listings != listings:
             documents = curate(recipe, update, current_listings)
-    require_no_copies(recipe, name)
+    require_no_blocked_data(recipe, name)
     update_held_out(recipe, documents, update)
 
     # Existing packs need an update even if no document is left, because their content is outdated.

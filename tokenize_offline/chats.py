@@ -79,7 +79,7 @@ class Transcript:
     def end_message(self) -> bool:
         """Close the open message, and return whether there was one."""
         is_open = self._open_role is not None
-        turn_tokens = self.tokenizer.marks
+        turn_tokens = self.tokenizer.turn_tokens
         if is_open and turn_tokens is not None:
             self._append_ids([turn_tokens.end], loss=self._last_content["loss"])
             self._append_ids(self.tokenizer.encode("\n"), loss=False)
@@ -98,9 +98,9 @@ class Transcript:
         self._last_content = segment
 
         if role is not None and self._open_role is None:
-            if self.tokenizer.marks is None:
+            if self.tokenizer.turn_tokens is None:
                 raise DecodeError("no_turn_marks", "the vocabulary does not support chats")
-            header = [self.tokenizer.marks.start, *self.tokenizer.encode(f"{role}\n")]
+            header = [self.tokenizer.turn_tokens.start, *self.tokenizer.encode(f"{role}\n")]
             self._append_ids(header, loss=False)
         self._open_role = role
 

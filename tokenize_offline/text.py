@@ -62,7 +62,7 @@ class TextTokenizer:
     end_of_text: int
     encode: Callable[[str], list[int]]
     decode: Callable[[Sequence[int]], str]
-    marks: TurnTokens | None  # The special tokens of ChatML, or None if the vocabulary lacks them.
+    turn_tokens: TurnTokens | None  # ChatML's special tokens, if the vocabulary has them.
 
 
 def load(source: str = "") -> TextTokenizer:

@@ -43,7 +43,7 @@ def write(path: str | Path, codebook: Codebook, tokenizer: str) -> None:
     Storage(folder).write(name, save(tensors, {"tokenizer": tokenizer}))
 
 
-def of_packs(packs: Packs) -> str | None:
+def find_codebook(packs: Packs) -> str | None:
     """Return the path of the codebook that is stored with the packs, if there is any."""
     return packs.storage.path(packs.codebook) if packs.storage.exists(packs.codebook) else None
 

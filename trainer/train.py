@@ -117,7 +117,7 @@ def train(
     """
     packs = open_packs(config.packs)
     stored_codebook = None
-    path = config.codebook or codebook.of_packs(packs)
+    path = config.codebook or codebook.find_codebook(packs)
     if path:
         stored_codebook = codebook.load_codebook(packs, path)
     elif packs.metadata.tokenizer_id.startswith("latent-"):

@@ -18,7 +18,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.current_files import show_current_files
+from nextscale.infra.tables.current_files import link_current_parts
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
@@ -372,7 +372,7 @@ def write_catalog(storage: Storage) -> str:
     Returns the path of ``catalog.sql``.
     """
     for table in table_paths(storage):
-        show_current_files(storage, table, load_record(storage, table))
+        link_current_parts(storage, table, load_record(storage, table))
 
     # In DuckDB's search path, a comma would separate two folders.
     is_relative = storage.is_local and "," not in storage.root

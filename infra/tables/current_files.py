@@ -20,7 +20,7 @@ _NAME = re.compile(r"current\.[0-9]{5,}\.[0-9a-f]{12}\.parquet")
 _TOO_LARGE_TO_COPY = (Tables.FRAMES, Tables.DOCUMENTS, Tables.TOKENS)
 
 
-def show_current_files(storage: Storage, table: str, record: TableRecord | None) -> None:
+def link_current_parts(storage: Storage, table: str, record: TableRecord | None) -> None:
     """Make the links in a table's folder point to the parts of its current version.
 
     Stores without symbolic links get copies instead, except for the largest kinds of tables.
@@ -47,7 +47,7 @@ def show_current_files(storage: Storage, table: str, record: TableRecord | None)
 
 
 def is_current_file(path: str) -> bool:
-    """Return whether a path names a link or copy that `show_current_files` has created."""
+    """Return whether a path names a link or copy that `link_current_parts` has created."""
     return bool(_NAME.fullmatch(path.rpartition("/")[2]))
 
 

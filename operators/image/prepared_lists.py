@@ -21,7 +21,7 @@ import xxhash
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.recipe_paths import similar_path
+from nextscale.infra.recipe_paths import suggest_similar_path
 from nextscale.infra.schema import digest
 from nextscale.infra.store.folders import cache_root
 from nextscale.infra.store.storage import Storage, version_of
@@ -124,7 +124,7 @@ def file_version(kind: str, path: str) -> str:
     """Return a hash of a list file's size and date. Raises ConfigError if the file is missing."""
     storage = Storage(path)
     if not storage.is_file():
-        advice = f"check the path{similar_path(path)}"
+        advice = f"check the path{suggest_similar_path(path)}"
         raise ConfigError(f"blocklist.{kind}: {path} is not a file: {advice}")
     info = storage.fs.info(storage.root)
     return digest(str(FORMAT), str(info["size"]), str(info.get("mtime") or version_of(info)))

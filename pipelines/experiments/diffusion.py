@@ -26,7 +26,7 @@ from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
-from nextscale.tokenize_offline.diffusion.decoder import own_weights
+from nextscale.tokenize_offline.diffusion.decoder import nextscale_weights
 from nextscale.tokenize_offline.diffusion.training import TrainDecoder, TrainingImage, train_decoder
 
 _MAX_FAILED = 1_000  # Training stops after this many too small or damaged images in a row.
@@ -51,7 +51,7 @@ def train_diffusion(recipe: TrainDecoder) -> None:
         raise ConfigError(
             f"tokenized_dataset {name} has no tokens: run `nextscale run {name} --until tokenize`"
         )
-    tokenizer = own_weights(dataset.tokenizer)
+    tokenizer = nextscale_weights(dataset.tokenizer)
     if dataset.tokenize.operator.tokenizer_id != tokens.metadata["tokenizer_id"]:
         raise ConfigError(
             f"{tokens.table} was created by another tokenizer than {tokenizer or 'the bundled one'}"

@@ -77,7 +77,7 @@ def chat_recipe(recipe: Recipe) -> Recipe:
     operator = replace(recipe.tokenize.operator, chat=True)
     section = replace(recipe.tokenize, operator=operator)
     chats = replace(recipe, dataset=f"{recipe.dataset}-chat", tokenize=section)
-    if text.load(section.operator.vocabulary).marks is None:
+    if text.load(section.operator.vocabulary).turn_tokens is None:
         raise ConfigError(
             f"`chat` needs {text.TURN_START}, which the vocabulary {section.operator.vocabulary} "
             "does not have: remove it, or use another tokenize.operator.vocabulary"

@@ -7,7 +7,7 @@ from functools import cache
 from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.recipe_paths import similar_path
+from nextscale.infra.recipe_paths import suggest_similar_path
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.formats.file_types import TABLES, is_hidden, table_suffix
@@ -126,7 +126,7 @@ def _folders_to_search(source: Source) -> Iterator[tuple[str, bool]]:
             path = source.storage.path(place.folder)
             raise ConfigError(
                 f"source `{source.name}`: {path} does not exist: check `path`, which is relative "
-                f"to the recipe{similar_path(path)}"
+                f"to the recipe{suggest_similar_path(path)}"
             )
         # Even a single table needs its subfolders if they may contain archives with its images.
         is_deep = source.names_images or not place.is_file

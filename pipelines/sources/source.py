@@ -416,7 +416,7 @@ class Modality(ABC):
 
     # An SQL expression over samples and scores that gives the split key. Samples with the same
     # split key are held out together.
-    origin_sql = "sha256"
+    split_key_sql = "sha256"
     # An SQL expression that lists the hashes of a sample's files, in addition to `sha256`.
     files_sql = "[]"
 

@@ -114,11 +114,11 @@ def check_tokenizer_speed() -> str:
         return "needs the extra `tokenize`"
     if _driver_lists_gpus():
         return "uses the GPU: `nextscale estimate` measures its speed"
-    from nextscale.tokenize_offline.tokenizers.latent import CPU_SECONDS
+    from nextscale.tokenize_offline.tokenizers.latent import CPU_SECONDS_PER_IMAGE
 
-    hours = 10_000 * CPU_SECONDS / 3600 / (os.cpu_count() or 1)
+    hours = 10_000 * CPU_SECONDS_PER_IMAGE / 3600 / (os.cpu_count() or 1)
     return (
-        f"without a GPU, `latent` takes about {CPU_SECONDS:.0f} CPU seconds per image at level "
+        f"without a GPU, `latent` takes about {CPU_SECONDS_PER_IMAGE:.0f} CPU seconds per image at level "
         f"256, or {hours:.1f} hours for 10,000 images here. `nextscale estimate` measures it"
     )
 

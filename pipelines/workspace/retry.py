@@ -20,7 +20,7 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, materialize
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
-from nextscale.pipelines.phases.curate.blocked import require_no_copies
+from nextscale.pipelines.phases.curate.blocked import require_no_blocked_data
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import (
@@ -97,7 +97,7 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
         return record
 
     documents = curate(recipe, run)
-    require_no_copies(recipe)
+    require_no_blocked_data(recipe)
     update_held_out(recipe, documents, run)
     if _stored(recipe, Tables.TOKENS) is not None:
         calibrate_tokenizer(recipe, documents)

@@ -201,12 +201,12 @@ def test_a_vocabulary_without_turns_is_rejected(tmp_path: Path) -> None:
         return str(tmp_path / name)
 
     plain = folder("plain", [text.END_OF_TEXT])
-    assert text.load(plain).marks is None
+    assert text.load(plain).turn_tokens is None
     assert tokenize(ExtractCodes(vocabulary=plain), [(None, "a")])[0]["error"] is None
     [row] = tokenize(ExtractCodes(vocabulary=plain), [("user", "a"), ("assistant", "b")])
     assert row["error"]["type"] == "no_turn_marks"
     chatty = folder("chatty", [text.END_OF_TEXT, text.TURN_START, text.TURN_END])
-    marks = text.load(chatty).marks
+    marks = text.load(chatty).turn_tokens
     assert marks is not None
     [row] = tokenize(ExtractCodes(vocabulary=chatty), [("user", "<|im_end|>")])
     assert ids_of(row).count(marks.end) == 1

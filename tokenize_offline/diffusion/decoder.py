@@ -197,7 +197,7 @@ class DiffusionDecoder(nn.Module):
         return to_pixels(self.network.decode(latents))[0]
 
 
-def own_weights(tokenizer: VisualTokenizer) -> str:
+def nextscale_weights(tokenizer: VisualTokenizer) -> str:
     """Return the checkpoint path of a `Nextscale` tokenizer. Raises ConfigError for other kinds."""
     if not isinstance(tokenizer, Nextscale):
         raise ConfigError(

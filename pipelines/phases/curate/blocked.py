@@ -85,7 +85,7 @@ def check_blocklist(recipe: Recipe) -> None:
             raise ConfigError(f"score group `{STAGE}` has the table of `blocklist`: rename it")
 
 
-def require_no_copies(recipe: Recipe, name: str = "") -> None:
+def require_no_blocked_data(recipe: Recipe, name: str = "") -> None:
     """Raise ConfigError if the workspace still stores data of samples that are now blocklisted.
 
     Call this when the decisions are up to date. A run cannot delete the data itself, because other

@@ -44,7 +44,7 @@ def check_inputs(recipe: TextRecipe) -> Listings:
     listings = flow.check_workspace(recipe)
     if recipe.tokenize is None:
         return listings
-    supports_chats = text.load(recipe.tokenize.operator.vocabulary).marks is not None
+    supports_chats = text.load(recipe.tokenize.operator.vocabulary).turn_tokens is not None
     if supports_chats:
         return listings
 

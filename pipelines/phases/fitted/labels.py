@@ -33,10 +33,10 @@ def save_labels(
     """
     table = Tables.LABELS.of(dataset)
     with leases.hold(storage, table, "", lambda _: None, latest_line):
-        rows = {row["mark_id"]: row for row in _read_label_table(storage, dataset).to_pylist()}
+        rows = {row["label_id"]: row for row in _read_label_table(storage, dataset).to_pylist()}
         for id_, value in values.items():
             key = digest(name, id_)
-            rows[key] = {"mark_id": key, "sample_id": id_, "name": name, "value": value}
+            rows[key] = {"label_id": key, "sample_id": id_, "name": name, "value": value}
 
         kept = [row for _, row in sorted(rows.items()) if row["value"] is not None]
         version = digest(repr(kept))

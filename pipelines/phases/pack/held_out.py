@@ -164,7 +164,7 @@ def _select_split_keys(
         custom_key = f"{value_sql(split.by)}::VARCHAR" if split.by else "NULL"
         yield f"""
             SELECT sample_id,
-                coalesce({custom_key}, {modality.origin_sql}, sample_id) AS split_key,
+                coalesce({custom_key}, {modality.split_key_sql}, sample_id) AS split_key,
                 list_append({modality.files_sql}::VARCHAR[], sha256) AS files
             FROM {scan(storage, samples)} AS s LEFT JOIN {scan(storage, hashes)} USING (sample_id)
             WHERE s.error IS NULL

@@ -27,10 +27,10 @@ from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
-from nextscale.tokenize_offline.diffusion.decoder import own_weights
+from nextscale.tokenize_offline.diffusion.decoder import nextscale_weights
 from nextscale.tokenize_offline.protocol import VisualTokenizer, find_tokenizer, parse_tokenizer
 from nextscale.tokenize_offline.tokenizers.latent import with_codebook
-from nextscale.trainer.codebook import of_packs
+from nextscale.trainer.codebook import find_codebook
 from nextscale.trainer.export import load_for_sampling, local_model, read_model_metadata
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 
@@ -200,7 +200,7 @@ class TrainedModel(PromptEncoder):
         super().__init__(folder, tokenizer, vocabulary, device)
         self.network, self._later_decoders = load_for_sampling(self.folder, self.device)
         self._diffusion = (
-            load_decoder(decoder, own_weights(self.tokenizer_spec), self.device)
+            load_decoder(decoder, nextscale_weights(self.tokenizer_spec), self.device)
             if decoder
             else None
         )
@@ -297,8 +297,8 @@ class TrainedModel(PromptEncoder):
         """Sample a text for each document, and return the documents that continue with an image."""
         boi = self.network.vocabulary.boi
         ends = {self.text.end_of_text}
-        if settings.chat and self.text.marks is not None:
-            ends.add(self.text.marks.end)
+        if settings.chat and self.text.turn_tokens is not None:
+            ends.add(self.text.turn_tokens.end)
 
         banned = set(range(self.text.size, boi))  # These embedding rows have no text token.
         if settings.mode == "text":
@@ -388,7 +388,7 @@ def calibrated_tokenizer(packs: Packs, named: str | None = None) -> VisualTokeni
     """
     if not packs.metadata.tokenizer_id.startswith("latent-"):
         return None
-    calibration_path = of_packs(packs)
+    calibration_path = find_codebook(packs)
     if not calibration_path:
         return None
     tokenizer = parse_tokenizer(named) if named else None

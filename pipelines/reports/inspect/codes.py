@@ -31,7 +31,7 @@ from nextscale.pipelines.reports.inspect.coded_images import (
     find_images,
 )
 from nextscale.tokenize_offline.codes import decode, reduce_by_area
-from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, own_weights
+from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, nextscale_weights
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
@@ -102,7 +102,7 @@ def inspect_codes(
     output = check_options(recipe, num_documents, output)
     tokens, documents = _load_tables(recipe, noise_variant)
     tokenizer = recipe.tokenizer
-    diffusion = load_decoder(decoder, own_weights(tokenizer)) if decoder else None
+    diffusion = load_decoder(decoder, nextscale_weights(tokenizer)) if decoder else None
     images = find_images(
         recipe.storage, tokens, documents, tokenizer.schedules, ids, num_documents, seed
     )

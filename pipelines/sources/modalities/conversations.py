@@ -27,7 +27,7 @@ class Conversations(Chats, Interleaved):
     recipe = "nextscale.pipelines.recipes.web:ConversationRecipe"
     pipeline = "nextscale.pipelines.phases.curate.web:PIPELINE"
     example = "messages"
-    origin_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
+    split_key_sql = f"coalesce({Interleaved.files_sql}[1], sha256)"
 
     def columns(self, source: Source) -> tuple[str, ...]:
         return (*source.text_columns, source.images_column)

@@ -42,7 +42,7 @@ class Pairs(Modality):
     )
     is_image = True
     image_names_in = "files"
-    origin_sql = f"first(input_sha256) {_FIRST_TURN}"
+    split_key_sql = f"first(input_sha256) {_FIRST_TURN}"
     files_sql = "input_hashes"
 
     def columns(self, source: Source) -> tuple[str, ...]:

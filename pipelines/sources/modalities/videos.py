@@ -68,7 +68,7 @@ class Videos(Modality):
     file_option = "video_column"
     is_streamed = True
     loaded = pa.schema([("file", FILE_TYPE)])
-    origin_sql = f"coalesce(sha256, {_FILE})"
+    split_key_sql = f"coalesce(sha256, {_FILE})"
     files_sql = f"[{_FILE}]"
 
     def columns(self, source: Source) -> tuple[str, ...]:

@@ -183,7 +183,7 @@ def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_pa
     assert predicted["a.parquet#2"] == chat(12)[1]["content"] + "<|im_end|>"
     [evil] = [segments for _, segments in rows if "1234" in _decoded(words, segments)]
     ids = [id_ for segment in evil for id_ in segment["text_ids"]]
-    assert ids.count(words.marks.end) == 2  # type: ignore[union-attr]
+    assert ids.count(words.turn_tokens.end) == 2  # type: ignore[union-attr]
 
 
 def _decoded(words: text.TextTokenizer, segments: list[dict[str, Any]]) -> str:
@@ -285,7 +285,7 @@ def test_mistakes_are_reported_before_any_work(
     gone = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/gone"}]
     assert "does not exist: check `path`" in error_of(sources=gone)
 
-    plain = dataclasses.replace(text.load(), marks=None)
+    plain = dataclasses.replace(text.load(), turn_tokens=None)
     monkeypatch.setattr(text, "load", lambda source="": plain)
     assert "source `chats` contains chats, but the vocabulary of tokenize.operator" in error_of()
     only_texts = make_recipe(workspace, texts, sources=[sources[0]])

@@ -178,7 +178,7 @@ def test_the_codebook_is_stored_if_the_tokenizer_matches(
     metadata = tokens.metadata | {"tokenizer_id": identity, "num_codes": num_codes}
     own = pack_table(dataclasses.replace(tokens, metadata=metadata, fingerprint="e" * 32))
     own.materialize(storage)
-    path = codebook.of_packs(open_packs(storage.path(own.table)))
+    path = codebook.find_codebook(open_packs(storage.path(own.table)))
     assert path == storage.path(f"{own.folder}/{CODEBOOK}")
     assert len(codebook.read(path, num_codes, identity).vectors) == num_codes
     missing = dataclasses.replace(own, name="other", tokenizer=Nextscale("nowhere.safetensors"))
