@@ -119,7 +119,7 @@ NAMES_A_MODALITY = re.compile(r"media\b|modality\.(name|plural)|starter")
 
 
 def conditions_on_media(module: ast.AST) -> list[int]:
-    """Return the lines that compare with a modality's name, test its class, or look values up by it.
+    """Return lines that compare with a modality's name, test its class, or look values up by it.
 
     An assertion is not a condition: it tells the type checker what was checked before.
     """

@@ -1,4 +1,4 @@
-"""Exports of each modality: their files, their splits, and the documents when they are read again."""
+"""Exports of each modality: their files, their splits, and the documents read back from them."""
 
 import io
 import json

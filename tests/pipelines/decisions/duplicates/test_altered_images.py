@@ -100,7 +100,7 @@ RECALL = {
     "cropped 5%": (0.2, 0.5),
     "white border of 2%": (0.1, 0.5),
 }
-# At 64 pixels, a cell of the tiny thumbnail has only 2 x 2 of them, and JPEG artefacts remain in it.
+# At 64 pixels, a cell of the thumbnail has only 2 x 2 of them, and JPEG artefacts remain in it.
 CONFIRMED = {"size x 0.25, JPEG q50": 0.85}
 # Alterations that a DCT hash never finds, and those that it finds rarely.
 NEVER_FOUND = {"mirrored", "rotated by 90 degrees", "cropped 20%", "white border of 5%"}

@@ -47,6 +47,7 @@ CHATS = [
     (chat(weight=0), [Q, ("assistant", "A.", False)]),
     (chat(masked=True), [Q, ("assistant", "A.", False)]),
     (chat(thinking=[{"text": "Hm."}]) | {"reasoning": "high"}, [Q, ("assistant", THOUGHT, True)]),
+    (chat(thinking=[{"text": "Hm."}]) | {"reasoning": "medium"}, [Q, ("assistant", THOUGHT, True)]),
     ({"question": "Q?", "context": "C.", "answer": "A."}, [("user", "Q?\nC.", True), A]),
     ({"text": "A title", "conversations": chat()["messages"]}, [Q, A]),
     (chat(loss=False), [Q, ("assistant", "A.", False)]),
