@@ -221,6 +221,7 @@ def _write_packs(
         for component in mixture.components
     ]
 
+    # A sample that any dataset holds out must stay out of the training packs of all components.
     datasets = list(_dataset_names(mixture, recipes).values())
     datasets += [recipe.dataset for recipe in later_recipes]
     held_out = held_out_of(mixture, datasets)
@@ -230,6 +231,7 @@ def _write_packs(
     else:
         hide_table(storage, mixture.held_out_table)
 
+    # Only recipes with images have a level, and they all use the same tokenizer.
     tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.level), None)
     table = mixture_table(mixture, components, tokenizer)
     packs = materialize(storage, table)
@@ -268,6 +270,8 @@ def _prepare_component(
         tokens, *noise_variants = [materialize(storage, phase) for phase in phases]
         loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
     if component.where is not None:
+        # Apply `where` as a rule to the samples and scores behind the dataset's decisions. Element
+        # 0 is the main decision table, which caption decisions may follow.
         decisions = loaded.decisions[0]
         samples = (
             load_input(storage, decisions, Tables.SAMPLES.of(source.name))
@@ -295,6 +299,7 @@ def _restore_default_documents(
         original_recipe = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
         if original_recipe.level == recipes[component.name].level:
             continue
+        # Without tokens, the documents are the last table of the pipeline.
         documents = compare_recipe(original_recipe, with_tokens=False)[-1]
         if documents.record is not None and not documents.is_outdated:
             save_record(mixture.storage, documents.record)

@@ -134,6 +134,7 @@ def _select_steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
     steps = STEPS if until is None else STEPS[: STEPS.index(until) + 1]
 
     for index, step in enumerate(steps):
+        # Each step after curation needs a recipe section of the same name.
         if step == "curate" or getattr(recipe, step) is not None:
             continue
         if until is not None:
@@ -368,6 +369,7 @@ def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord
         pack.cost_model, vocabulary.code_rows, pack.checkpointing, shape
     )
 
+    # The decisions and the held-out samples determine which documents are packed, and how often.
     kinds = ["decisions"]
     if recipe.caption_rules:
         kinds.append("caption_decisions")

@@ -50,6 +50,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and return its exit status. A user's mistake prints one line and gives 2."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     root = create_commands()
+    # Error messages start with the command's name, which has up to two words.
     words = takewhile(lambda word: not word.startswith("-"), arguments[:2])
     name = " ".join(["nextscale", *_command_words(root, list(words))])
     show_messages()
@@ -141,6 +142,7 @@ class Group(TyperGroup):
         for group_name, group in self.commands.items():
             for subcommand in getattr(group, "commands", ()):
                 candidates.setdefault(subcommand, f"{group_name} {subcommand}")
+        # The other names only stand for top-level commands.
         if ctx.parent is None:
             candidates |= OTHER_NAMES
 
@@ -186,6 +188,7 @@ class Command(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the arguments, after inserting the default recipe if the user has left it out."""
+        # A trial parse, whose first result maps parameter names to their raw values.
         given = self.make_parser(ctx).parse_args(list(args))[0]
         if not given.get("help"):
             args = [*default_recipe(self, ctx.command_path, given, args), *args]

@@ -48,6 +48,8 @@ def default_recipe(
         ordered = shlex.join([str(last), *(word for word in words if word != last)])
         raise ConfigError(f"the recipe must be the first argument: run `{name} {ordered}`")
 
+    # The user has named a recipe if the first argument is a YAML file, or if all required arguments
+    # are present and the first is not KEY=VALUE.
     is_override = re.match(r"[\w.-]*=", first) is not None
     if first.endswith(RECIPE_SUFFIXES) or (is_complete and not is_override):
         return []
@@ -117,6 +119,7 @@ def reject_folder(name: str, values: Mapping[str, Any]) -> None:
 
     path = Path(folder).resolve()
     recipe = f"{path.name}.yaml"
+    # The folder may be a checkpoint, data that already has a recipe, a workspace, or new data.
     if name == "export" and path.name.startswith("step-"):
         fix = ["model", "export", folder, *(others or ["model"])]
     elif os.path.exists(recipe):

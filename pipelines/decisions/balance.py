@@ -121,6 +121,7 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
     if balance.target:
         return _exact_quotas(target_repeats(balance, counts), counts)
 
+    # Otherwise, each row is kept once with its topic's rate as the probability, up to the cap.
     rates = {topic: balance.keep_rates.get(topic, 1.0) for topic in counts}
     if balance.temperature is not None:
         factors = {}
@@ -138,7 +139,11 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
 
 
 def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[str, Quota]:
-    """Spread each topic's total number of uses as evenly as possible over its rows."""
+    """Spread each topic's total number of uses as evenly as possible over its rows.
+
+    ``totals`` has the wanted uses, and ``counts`` the available rows. For 7 uses of 3 rows, each
+    row is used twice, and one random row a third time.
+    """
     quota_by_topic = {}
     for topic, count in counts.items():
         repeats, remainder = divmod(totals[topic], count)
@@ -249,6 +254,8 @@ def repeats_sql(balance: Balance) -> str:
     All rows get the topic's base repeats, and a random selection gets one more. A row without a
     topic is used once.
     """
+    # `u` is the row's random number, and (last_u, last_id) is the last row within the topic's
+    # limit.
     within_limit = f"{balance.u} < last_u OR ({balance.u} = last_u AND sample_id <= last_id)"
     extra_repeat = f"({balance.u} < rate AND (last_u IS NULL OR {within_limit}))::INTEGER"
     return f"coalesce(repeats + {extra_repeat}, 1)"

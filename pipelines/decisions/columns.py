@@ -43,6 +43,8 @@ class ScoredPart:
     @property
     def versions(self) -> list[str]:
         """The content digests of this part in all its tables, except for the duplicate tables."""
+        # Samples and scores number their parts within the source (`place.part`). The other tables
+        # number them within the whole dataset (`place.index`).
         indices = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
         indices += [(record, self.place.index) for record in (self.captions, self.kept) if record]
         return [record.parts[index].version or record.fingerprint for record, index in indices]

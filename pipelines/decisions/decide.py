@@ -149,6 +149,8 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     table = decision.table
     config = decision.config
     old = load_record(storage, table)
+    # "Cuts" are the cut-offs that depend on all rows: the quantiles of `top` rules, and the topic
+    # quotas. With unchanged rules, `hold_cuts` keeps the cut-offs of the previous run.
     held = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
     started_s = time.time()
     parts = tuple(_without_unused_duplicates(part, config) for part in decision.parts)
@@ -220,7 +222,8 @@ def _update_parts(
 ) -> tuple[Part, ...]:
     """Compute the parts whose inputs or cut-offs have changed, and return all parts in order.
 
-    ``failures`` and the tables in ``con`` come from `prepare_cuts`, and ``cuts`` from `read_cuts`.
+    ``failures`` has each rule's SQL for the rejection reason, and ``cuts`` has the quantiles and
+    topic quotas. ``con`` must contain the temporary tables of `prepare_cuts`.
     ``old`` is the previous version of the table.
     """
     config = decision.config
@@ -329,6 +332,9 @@ def prepare_cuts(
     if cuts or config.balance:
         _collect_cut_inputs(con, storage, parts, config)
 
+    # Each quantile is taken among the rows that pass all earlier rules. In the table `judged`,
+    # `first_failed` is the index of the first `keep` rule that a row fails. `passed` accumulates
+    # the conditions of the earlier `top` rules.
     passed = "true"
     for number, cut in cuts.items():
         rule = config.rules[number]
@@ -359,7 +365,11 @@ def prepare_cuts(
 
 
 def read_cuts(con: duckdb.DuckDBPyConnection, config: Decide) -> dict[str, Any]:
-    """Return the cut-offs that `prepare_cuts` has computed, as JSON values."""
+    """Return the cut-offs that `prepare_cuts` has computed, as JSON values.
+
+    ``quantiles`` has the last kept row [score, sample_id] of each ``top`` rule, and ``quota`` has
+    one row per balanced topic. ``held`` is false, because they are not from an earlier run.
+    """
     quantiles = {}
     for number, rule in enumerate(config.rules):
         if rule.top is not None:
@@ -398,18 +408,20 @@ def hold(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str, Any]) -
             con.execute(f"DELETE FROM cut_{number}")
             con.executemany(f"INSERT INTO cut_{number} VALUES (?, ?)", held["quantiles"][rule.name])
     for row in held["quota"]:
-        con.execute("DELETE FROM quota WHERE topic = ?", [row[0]])
+        topic = row[0]
+        con.execute("DELETE FROM quota WHERE topic = ?", [topic])
         con.execute("INSERT INTO quota VALUES (?, ?, ?, ?, ?)", row)
 
 
 def _collect_cut_inputs(
     con: duckdb.DuckDBPyConnection, storage: Storage, parts: tuple[ScoredPart, ...], config: Decide
 ) -> None:
-    """Create the table ``judged`` with the values that quantiles and the quota need.
+    """Create the temporary table ``judged``, from which quantiles and topic quotas are computed.
 
-    Columns are sample_id, topic, ``score_<n>`` of each quantile, and ``first_failed``, the index of
-    the first condition that the row fails (or the number of rules). It omits rows that fail before
-    the first quantile. Tasks join the tables part by part, and the result may spill to disk.
+    Each row has its sample_id, its topic if topics are balanced, and ``score_<n>`` for each ``top``
+    rule n. ``first_failed`` is the index of the first ``keep`` rule that the row fails, or the
+    number of rules if it fails none. Rows that fail before the first ``top`` rule affect no
+    cut-off, and are left out. The table is filled part by part, and may spill to disk.
     """
     rules = config.rules
     quantile_rules = [number for number, rule in enumerate(rules) if rule.top is not None]

@@ -151,8 +151,10 @@ def _guard(
         node = _map_operands(
             node, lambda part: _guard(part, templates, to_placeholder, raises=hides_null)
         )
+    # TRY turns an error into NULL. AND and OR need none, because their operands are guarded.
     if not raises and kind != "CONJUNCTION":
         node = wrap("try", node)
+    # Casts and arithmetic can produce NaN or infinity from valid operands.
     if kind == "CAST" or function in _ARITHMETIC:
         node = wrap("result_or_error" if raises else "result", node)
     return node

@@ -29,6 +29,7 @@ def busy_fractions(seconds: Mapping[str, float], pool: Mapping[str, float]) -> s
             return ""
         return ", ".join(f"{name} {stage_s / total_s:.0%}" for name, stage_s in stages.items())
 
+    # GPU workers either compute or wait, so their time per worker is the elapsed time.
     available_gpu_s = seconds["device_s"] + seconds["waited_s"]
     available_cpu_s = available_gpu_s / pool["workers"] * pool["cpu_workers"]
     # The ratio can exceed 1, because the first units are prepared before the GPUs' clocks start.
@@ -56,6 +57,7 @@ def advise(seconds: Mapping[str, float], pool: Mapping[str, float]) -> str:
             return f"{padding:.0%} of the GPUs' work was padding: {advice}"
         return f"GPUs were busy {busy:.0%} of the time: only more GPUs would be faster"
 
+    # The GPUs wait for input. Estimate how many CPU workers would keep up with them.
     host_s = seconds["load_s"] + seconds["operators_s"] + seconds["write_s"]
     needed_cpu_workers = math.ceil(pool["workers"] * host_s / seconds["device_s"])
     missing_cpu_workers = needed_cpu_workers - pool["cpu_workers"]

@@ -1,7 +1,7 @@
 """Stop a run when it has spent the money that its recipe allows (``prices.budget``).
 
 Each phase writes the resources that it uses to ``spent/DATASET``. The folder is removed when all
-tables are up to date. Interrupted attempts therefore max_units, and new data gets the full budget.
+tables are up to date. Interrupted attempts therefore count, and new data gets the full budget.
 """
 
 import math

@@ -50,7 +50,7 @@ class Board(ProgressBoard):
 
 def check_crashed_rows(job: Job, num_crashed: int, num_rows: int) -> None:
     """Raise WorkerError if most rows have crashed, because the cause is then not in the rows."""
-    # A retry selects the rows that have crashed before.
+    # A retry is exempt, because it selects failed rows, most of which may crash again.
     if job.retry is None and num_crashed >= MIN_CRASHED_ROWS and 2 * num_crashed > num_rows:
         raise WorkerError(
             f"phase {job.phase.table}: workers die on most rows: native code crashes, or memory "
@@ -94,6 +94,9 @@ class Rounds:
     def add(self, summary: dict[str, Any], units_per_task: int) -> bool:
         """Register the summary of a returned unit, and return whether to end the round early.
 
+        A unit is *postponed* if its task keeps crashing. It then runs in a *watched* round, which
+        splits crashing batches to find the cause.
+
         A round ends if most tasks crash, or if most watched units need smaller batches.
         ``units_per_task`` is the number of units that one crash affects. Raises WorkerError if most
         rows crash.
@@ -123,7 +126,11 @@ class Rounds:
         return must_end
 
     def _track_problem(self, problem: str, is_present: bool, units_per_task: int) -> bool:
-        """Count whether a unit had a problem, and return whether most recent tasks had it."""
+        """Count whether a unit had a problem, and return whether most recent tasks had it.
+
+        A counter rises for each unit with the problem, and falls for each unit without it. Once it
+        exceeds the problem's limit, which is given in tasks, it is reset.
+        """
         change = 1 if is_present else -1
         self.excess[problem] = max(0, self.excess[problem] + change)
         is_frequent = self.excess[problem] > self.limits[problem] * units_per_task

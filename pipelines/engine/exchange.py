@@ -103,7 +103,11 @@ def gather_groups(
 
 
 def count_requests(num_runs: int, num_groups: int) -> int:
-    """Return an upper bound on the storage requests that shuffle the runs into their groups."""
+    """Return an upper bound on the storage requests that shuffle the runs into their groups.
+
+    A run is one task's file. Each pass of the shuffle writes runs, and reads every section of every
+    run. A section contains ``span`` consecutive groups.
+    """
     sections_per_run, spans = _plan_passes(num_groups)
     num_requests = 0
     num_ranges = 1  # Each range of groups has its own runs.
@@ -171,6 +175,7 @@ def _write_sections(
     storage: Storage, path: str, rows: pa.Table, span: int, sections_per_run: int
 ) -> None:
     """Write rows as a run file in which each section contains ``span`` consecutive groups."""
+    # As in a radix sort, a row's section is one digit of its group number.
     section = rows[_GROUP].to_numpy() // span % sections_per_run
     order = np.argsort(section, kind="stable")
     rows = rows.take(pa.array(order))

@@ -155,6 +155,7 @@ def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     written = [number for number in outdated if number not in row_counts]
     finished |= side_tasks.map(workers.describe_part, written)
 
+    # Each finished part replaces its stored version, unless their content is equal.
     for number, (part, num_retried, num_recovered) in finished.items():
         costs.amounts["rows_retried"] += num_retried
         costs.amounts["rows_recovered"] += num_recovered
@@ -265,6 +266,7 @@ def _run_with_progress(
                 logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
                 has_warned = True
 
+            # The total was based on planned row counts, so correct it by the unit's actual count.
             expected_rows = units[summary["number"]]["num_rows"]
             progress.total += summary["num_rows"] - expected_rows
             if sized.cpu_workers:
@@ -336,6 +338,7 @@ class SideTasks:
         futures: list[Future[Any]] = []
         for part in parts:
             if len(futures) >= self.limit:
+                # Wait for the task that started `limit` tasks ago.
                 futures[-self.limit].result()
             futures.append(self.submit(work, part))
         return {part: future.result() for part, future in zip(parts, futures, strict=True)}

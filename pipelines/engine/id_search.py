@@ -109,7 +109,7 @@ def read_matches(
 
 
 def drop_rows(storage: Storage, paths: Iterable[str], wanted: Wanted) -> None:
-    """Rewrite Parquet files in index, without the rows that contain one of the ids."""
+    """Rewrite Parquet files in place, without the rows that contain one of the ids."""
     list(parallel_map(_drop_from_file, ((storage, path, wanted) for path in paths)))
 
 

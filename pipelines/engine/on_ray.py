@@ -119,6 +119,8 @@ def _summaries(
     while rounds.waiting or rounds.postponed:
         max_units = allowance.start_round(num_workers)
         round_units = rounds.start(max_units)
+        # With GPUs, units normally pass through separate CPU and GPU stages ("staged"). A unit
+        # whose task keeps crashing is postponed, and runs again in a "watched" round.
         # After crashes, one process does all the work for a unit. This identifies the row that
         # crashes, and needs less memory than separate stages.
         is_staged = sized.cpu_workers and rounds.batch_rows == pool.batch_rows
@@ -162,7 +164,7 @@ def _summaries(
 def _count_tasks(sized: SizedPool, units: Units) -> int:
     """Return the number of Ray tasks among which `_dataset` divides the units."""
     if units[0]["is_watched"]:
-        # These units are likely to crash, and a crash repeats all units of a task.
+        # These units have crashed before. Each gets its own task, because a crash repeats the task.
         return len(units)
     num_workers = sized.pool.workers or sized.workers
     return min(len(units), TASKS_PER_WORKER * num_workers)
@@ -177,6 +179,7 @@ def _dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) -> ray.da
     dataset = ray.data.from_items(units, override_num_blocks=num_tasks)
     if not pool.num_gpus:
         return _map_tasks(dataset, _run_units, job, sized, pool.workers, retries)
+    # GPU workers are actors, which keep their models loaded between calls.
     options = {"num_cpus": pool.num_cpus, "num_gpus": pool.num_gpus}
     options["batch_size"] = len(units) // num_tasks  # With GPUs, Ray requires a batch size.
     counts = _count_actors(sized, pool.workers, num_tasks)
@@ -208,6 +211,7 @@ def _units_per_batch(sized: SizedPool, units: Units) -> int:
     num_rows: int = sum(unit["num_rows"] for unit in units)
     num_units = sized.pool.device_rows * len(units) / max(1, num_rows)
     if sized.pool.gpu_batch_rows:
+        # Normally, rounding up fills the batch. Here, the pool sets a separate GPU batch size.
         # Round down: a few rows beyond a large batch would form a batch that is mostly padding.
         return max(1, int(num_units))
     return math.ceil(num_units)
@@ -301,6 +305,7 @@ def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> It
     """
     key = stage, unit["number"], unit["batch_rows"]
     with fenced(worker.job.fences), worker.watch(key) as num_crashes:
+        # A watched unit has already been postponed, and now isolates its crashing rows itself.
         yield num_crashes >= MAX_CRASHES and not unit["is_watched"]
 
 

@@ -126,10 +126,12 @@ AMOUNTS = (
 
 def unit_amounts(pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
     """Return the rows, seconds and other resources that a unit has used, given its summary."""
+    # Each batch is [computed rows, seconds to load, seconds in operators].
     load_s = sum(seconds for _, seconds, _ in unit["batches"])
     operators_s = sum(seconds for _, _, seconds in unit["batches"])
     busy_s = load_s + operators_s + unit["write_s"]
-    # A GPU is also reserved while it waits.
+    # A separate GPU stage reserves its GPU while it computes or waits. Without such a stage, the
+    # worker holds its GPU for the whole unit.
     gpu_s = unit["device_s"] + unit["waited_s"] if unit["device_s"] else busy_s
     return unit["used"] | {
         "units": 1,

@@ -62,7 +62,7 @@ class Job:
     phase: PhaseSpec
     previous: TableRecord | None
     retry: Retry | None = None
-    # They stop writes once the driver has lost its lease.
+    # The fences stop writes once the driver has lost its lease.
     fences: tuple[Fence, ...] = field(default_factory=current_fences)
 
     @cached_property
@@ -81,7 +81,12 @@ class Job:
         return [entry for entry in moves_of(*self.phase.inputs) if entry["id"] not in applied]
 
     def old_parts(self, number: int) -> list[int]:
-        """Return the numbers of the previous parts that may contain rows of part ``number``."""
+        """Return the numbers of the previous parts that may contain rows of part ``number``.
+
+        Parts are matched by their origin, a stable name such as ``photos/c1-00003/1of4``: slice 1
+        of the source part ``photos/c1-00003``, in the layout ``photos/c1-``. Normally, the only
+        match is the previous part with the same origin.
+        """
         by_prefix = self._old_parts_by_prefix
         origin = self.phase.input.part(number).origin
         source_part, layout, source = _origin_prefixes(origin)
@@ -125,9 +130,9 @@ class Job:
         self.storage.remove(path)
 
     def units(self, number: int) -> str:
-        """Return the folder of a part's units.
+        """Return the temporary folder for the units (separately saved row chunks) of a part.
 
-        It depends on the previous version, because that determines which rows are missing.
+        Its name covers the previous version, because that determines which rows are missing.
         """
         previous_parts = self.previous.parts if self.previous else ()
         old_versions = [previous_parts[old].version for old in self.old_parts(number)]
@@ -143,7 +148,8 @@ class Job:
         """Return the cached answers of vision-language models about a part's samples."""
         origin = self.phase.input.part(number).origin
         source_part, _, _ = _origin_prefixes(origin)
-        # All moves count, because a sample may have been rejected when it moved.
+        # Answers are also looked up in the parts that samples have moved from, and in the cache of
+        # `nextscale estimate`. Old moves count too: a sample may have been rejected when it moved.
         earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
         other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
         return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
@@ -153,7 +159,11 @@ class Job:
         return f"{ANSWERS}/{self.phase.table}/{origin}"
 
     def split(self, number: int) -> Split:
-        """Divide a part's rows into rows to compute and rows to reuse, without reading media."""
+        """Divide a part's rows into rows to compute and rows to reuse, without reading media.
+
+        A stored row is reused if it has the same key and input digest, unless it has failed and
+        this run retries it.
+        """
         key = self.phase.key
         rows = self.phase.input.rows(self.storage, number)
         old = self.old_rows(self.old_parts(number))
@@ -232,7 +242,10 @@ class Job:
         return pa.concat_tables(tables).combine_chunks()
 
     def listed_columns(self, rows: pa.Table) -> set[str]:
-        """Return the columns to hash for `INPUT_DIGEST`, given input rows without their media."""
+        """Return the columns to hash for `INPUT_DIGEST`, given input rows without their media.
+
+        This digest detects changed rows cheaply. It covers the columns that the operators read.
+        """
         available = set(rows.column_names)
         columns = set(self.phase.read_columns)
         if not columns <= available:
@@ -279,7 +292,10 @@ class Job:
         return replace(part, origin=origin, fingerprint=self.phase.part_fingerprint(number))
 
     def keeps_file(self, number: int, split: Split) -> bool:
-        """Return whether the previous file of a part can be used unchanged."""
+        """Return whether the previous file of a part can be used unchanged.
+
+        This requires a single previous part, no rows to compute, and no previous rows to drop.
+        """
         return (
             len(self.old_parts(number)) == 1
             and not len(split.rows)

@@ -68,10 +68,13 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
         workers = count_workers(what, pool.workers, pool.num_cpus, num_gpus=0)
         return SizedPool(pool, workers, is_on_ray=False)
 
+    # With GPUs, CPU workers prepare the inputs for separate GPU workers. Otherwise, each worker
+    # runs all operators. Memory only limits the workers without a GPU, unless their number is set.
     stages = split_stages(operators)
     if num_gpus and stages.device:
         if sends_requests:
-            # Here, `workers` means the senders of requests, which take longer than the GPU.
+            # The CPU workers send the requests, so the limit `workers` applies to them. One GPU
+            # worker suffices, because requests take longer than the model.
             pool = replace(pool, workers=1, cpu_workers=pool.cpu_workers or pool.workers)
         if any("file" in operator.reads for operator in operators):
             # A unit travels between the stages as a whole, and decoded videos are large.

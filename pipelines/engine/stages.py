@@ -46,6 +46,8 @@ class Stages:
         ``stored`` names the columns of the output table, which are always kept.
         """
         needed = {"sample_id", "error", *stored}
+        # An operator that is preprocessed here no longer needs the media (the `TRANSIENT` columns).
+        # Other operators need all columns that they read.
         for number, operator in enumerate((*self.device, *self.after)):
             if number not in self.preprocessed:
                 needed.update(operator.reads)
@@ -100,6 +102,7 @@ def split_stages(operators: Sequence[Operator]) -> Stages:
         if not may_use_gpu and has_inputs_early and not keeps_position:
             before.append(operator)
             continue
+        # If the operator has a separate `preprocess` step, that step can still run before the GPU.
         if may_use_gpu and has_inputs_early and has_two_steps(operator):
             preprocessed.append(len(later))
         later.append(operator)

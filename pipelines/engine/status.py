@@ -98,7 +98,7 @@ def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> st
         return "its rows have changed"
     job = make_job(storage, table)
     outdated = [part for part in range(table.num_parts) if job.current(part) is None]
-    if "num_files" in table.metadata:
+    if "num_files" in table.metadata:  # A source's rows are unknown until its files are read.
         added = table.metadata["num_files"] - record.metadata["num_files"]
         return f"{added:+,} files, {len(outdated)} of {table.num_parts} parts have changed"
     num_rows = sum(len(job.split(part).rows) for part in outdated)

@@ -191,6 +191,7 @@ class UnitWorker:
         ended_s = time.perf_counter()
         for work in works:
             work.device_s = (ended_s - started_s) / len(works)
+        # The idle time since the previous call is counted once, for the first unit.
         works[0].waited_s = started_s - (self._idle_since_s or started_s)
         self._idle_since_s = ended_s
 
@@ -350,12 +351,13 @@ class UnitWorker:
     def _run_within_memory(self, run: Callable[[pa.Table], pa.Table], batch: pa.Table) -> pa.Table:
         """Return ``run(batch)``. Whenever memory runs out, halve the batch size and continue."""
         assert self.answers is not None
+        _, cached_answers = self.answers  # The part's answers from vision-language models.
         tables: list[pa.Table] = []
         num_done = 0
         while num_done < len(batch):
             rows = batch.slice(num_done, max_batch_rows())
             try:
-                with use_answers(self.answers[1]):
+                with use_answers(cached_answers):
                     tables.append(run(rows))
                 num_done += len(rows)
                 continue
@@ -385,7 +387,7 @@ class UnitWorker:
         if not len(unit_rows):
             return
         batches = split_batches(unit_rows, unit["batch_rows"])
-        if unit.get("is_watched"):
+        if unit.get("is_watched"):  # The unit has crashed a worker before.
             yield from self._load_watched(unit["number"], batches)
             return
         if storage.is_local and not phase.input.is_remote:
@@ -417,6 +419,8 @@ class UnitWorker:
         num_divided = 0
         while pending:
             rows = pending.pop()
+            # The key identifies the batch across attempts. The caller computes the batch during the
+            # `yield`, so `watch` also counts crashes in operators.
             with self.watch((number, num_done, len(rows))) as num_crashes:
                 if num_crashes and len(rows) > 1:
                     pieces = split_batches(rows, max(1, len(rows) // PIECES))
@@ -571,6 +575,7 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
     storage = job.storage
 
     tables = [rows.select([*phase.schema.names, *ROW_INPUTS.names]) for rows in computed]
+    # Add the reused rows. For a part without any rows, this gives an empty table with the schema.
     if len(split.old) or not tables:
         tables.append(job.read_old(split.old.filter(split.reused)))
     table = pa.concat_tables(tables).sort_by(phase.key)

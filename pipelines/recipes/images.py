@@ -93,7 +93,7 @@ class ImageDocuments(LevelDocuments):
 
     @property
     def operator(self) -> ImageText:
-        """The operator that builds documents. It lacks the level and the image sizes so far."""
+        """The operator that builds documents. Callers still have to set its level and sizes."""
         return ImageText(
             jpeg_quality=self.jpeg_quality,
             prompts=self.prompts,
@@ -135,6 +135,8 @@ class ImageRecipe(Recipe):
         """Also apply the recipe's encoder and its threshold to the `captions` section."""
         super()._use_encoder()
         similarity = use_encoder(self.captions.similarity, self.encoder)
+        # The threshold depends on the model that scores the new captions, or else on the model that
+        # scores the source's captions.
         model = self.model_of("caption_similarity")
         encoder = encoder_of(similarity) if similarity is not None else None
         if encoder:

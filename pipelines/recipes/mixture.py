@@ -37,9 +37,8 @@ class MixtureComponent:
     tokens: str | None = None
     # Weight of this component. Its fraction of the tokens is the weight over the sum of weights.
     share: float
-    level: int | None = (
-        None  # Image resolution, such as 512. With null, the recipe's level is used.
-    )
+    # Image resolution, such as 512. With null, the recipe's level is used.
+    level: int | None = None
     # SQL condition that selects samples, over the columns that the recipe's rules can use. With
     # null, all kept samples are included.
     where: str | None = None

@@ -339,6 +339,7 @@ class Recipe:
         if self.generate is not None:
             if self.downloads is not None:
                 raise ConfigError("a recipe cannot have both `downloads` and `generate`: use two")
+            # Only a sample that is a single image names that image in the column `uri`.
             is_one_image = self.modality.image_names_in == "uri"
             if not is_one_image or any(source.kind != "parquet" for source in self.sources):
                 raise ConfigError(
@@ -523,6 +524,7 @@ class Recipe:
         """Return all operators that run for a group, with the steps that provide their inputs."""
         if not self.reads_stored(group):
             return self.media_operators(group)
+        # The group opens no media, so it reads stored embeddings instead of running its encoders.
         encoders = encoders_of(group.operators)
         feature_readers = [StoredFeatures(encoder.column) for encoder in encoders]
         return (*feature_readers, *group.operators)

@@ -111,7 +111,11 @@ class EmbeddingSearch(Search):
         return self.semantic.threshold - ROUNDING
 
     def create_entries(self, members: pa.Table) -> pa.Table:
-        """Return a stored entry for each row's nearest cluster, and probes for the next nearest."""
+        """Return a stored entry for each row's nearest cluster, and probes for the next nearest.
+
+        A probe is an index entry that is compared with a cluster's rows, but is not stored there.
+        Without centroids, all rows are in cluster 0.
+        """
         nearest = np.zeros((len(members), 1), np.int64)
         if self.centroids:
             centroids = self.storage.read_table(self.centroids)
@@ -119,6 +123,7 @@ class EmbeddingSearch(Search):
                 vectors = _normalize(members["key"])
                 nearest = self._find_clusters(vectors, _normalize(centroids["centroid"]))
 
+        # `nearest` [rows, probes] lists clusters from near to far, with -1 for distant ones.
         rows, ranks = np.nonzero(nearest >= 0)
         clusters = nearest[rows, ranks]
         columns = {"slot": to_slots(clusters), "cluster": clusters, "is_probe": ranks > 0}
@@ -132,6 +137,7 @@ class EmbeddingSearch(Search):
         for rows in _group_indices(entries["cluster"].to_numpy()):
             if is_new[rows].any():
                 pairs = self._compare(_normalize(keys.take(rows)), is_new[rows], is_stored[rows])
+                # One link per row, to the lowest row of its set, connects as much as all pairs do.
                 links.append(rows[find_linked_sets(pairs)])
         return np.concatenate(links, axis=1)
 
@@ -200,8 +206,8 @@ def add_embeddings(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
 
 def _to_keys(embeddings: pa.ChunkedArray) -> pa.Array:
     """Encode each embedding as the bytes of a float16 vector."""
-    halves = to_matrix(embeddings)[0].astype(np.float16)
-    return pa.array([vector.tobytes() for vector in halves], pa.large_binary())
+    vectors = to_matrix(embeddings)[0].astype(np.float16)
+    return pa.array([vector.tobytes() for vector in vectors], pa.large_binary())
 
 
 def write_centroids(storage: Storage, parts: Sequence[str], num_clusters: int, path: str) -> None:
@@ -230,6 +236,7 @@ def write_centroids(storage: Storage, parts: Sequence[str], num_clusters: int, p
     if len(sample):
         centroids = _train_kmeans(_normalize(_to_keys(sample["embedding"])), num_clusters)
         keys = [centroid.tobytes() for centroid in centroids.astype(np.float16)]
+    # The first centroid's row carries the ids of the whole sample.
     ids = [sample["sample_id"].to_pylist() if row == 0 else [] for row in range(len(keys))]
     schema = pa.schema([("centroid", pa.binary()), ("sample_ids", pa.list_(pa.string()))])
     storage.write_rows(path, pa.table([keys, ids], schema))

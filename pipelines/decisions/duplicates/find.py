@@ -164,7 +164,7 @@ class DuplicatesPhase(Table):
 
     dataset: str
     kind: Kind
-    # They include all score groups that can fail a row or that SQL names.
+    # The dataset's parts, with every score group that can fail a row or that an expression reads.
     parts: tuple[ScoredPart, ...]
     config: Duplicates
     embeddings: tuple[TableRecord, ...] = ()  # Semantic deduplication has one table per source.
@@ -298,6 +298,7 @@ class DuplicatesPhase(Table):
         # that uses both kinds would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
+        # Tasks fetch these columns for candidate duplicates, to rank them and count their captions.
         details = ["hash(caption) AS caption"]
         for number, preference in enumerate(preferences):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
@@ -338,6 +339,8 @@ class DuplicatesPhase(Table):
             ]
             embeddings_path = tables[-1].path(place.part)
 
+        # Samples (the first table), scores and embeddings number their parts within the source. The
+        # tables of earlier kinds of duplicates number them within the dataset.
         input_parts = [table.parts[place.part] for table in tables]
         input_parts += [earlier_kind.parts[place.index] for earlier_kind in part.duplicates]
         versions = [input_part.version or input_part.file for input_part in input_parts]
@@ -353,7 +356,7 @@ class DuplicatesPhase(Table):
 
 def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:
     """Remove the intermediate files of a deduplication, but keep the index for the next update."""
-    name = record.metadata.get("search")
+    name = record.metadata.get("search")  # This names the folders of the last update.
     temporary_folder = f"{record.table}/_units/{name}"
     if not storage.exists(temporary_folder):
         return

@@ -75,6 +75,7 @@ def form_groups(
         "group_size": np.bincount(groups)[groups],
         "group_captions": np.bincount(groups[distinct])[groups],
     }
+    # `find_pairs` flags a crowded key by pairing it with itself.
     crowded_keys = pairs[0, pairs[0] == pairs[1]]
     return pa.table(columns), Counter(linked_sets[crowded_keys].tolist())
 
@@ -99,6 +100,8 @@ def choose_representatives(pairs: Integers, count: int) -> Integers:
 
 def follow_chains(pairs: Integers, count: int) -> Integers:
     """Return for each of ``count`` keys the lowest key that is at most `MAX_CHAIN` pairs away.
+
+    Keys are numbered from best to worst, and ``pairs`` [2, pairs] lists the similar ones.
 
     This forms generous candidate groups, which `split_by_thumbnails` then splits. With
     `choose_representatives`, a copy could join another image of the same template, and miss its

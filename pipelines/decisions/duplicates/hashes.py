@@ -73,7 +73,11 @@ class HashSearch(Search):
         return pa.concat_tables(tables)
 
     def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        """Return index pairs [2, links] that connect new entries to hashes within the radius."""
+        """Return index pairs [2, links] that connect new entries to hashes within the radius.
+
+        Each entry's hash is rotated so that one band of its bits is highest. Entries are only
+        compared if they agree on this band, and on one of several masks over the other bits.
+        """
         hashes = entries["hash"].to_numpy()
         bands = entries["band"].to_numpy()
 
@@ -109,7 +113,11 @@ class HashSearch(Search):
         return find_linked_sets(np.hstack([crowded_links, pairs]))
 
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
-        """Return the index pairs [2, pairs] of hashes within the radius, in each linked set."""
+        """Return the index pairs [2, pairs] of hashes within the radius, in each linked set.
+
+        A linked set is a connected set of candidate duplicates, and ``linked_sets`` has each key's
+        set. Hashes are compared within buckets, which share the set and the bits of a mask.
+        """
         hashes = keys.to_numpy().astype(np.uint64)
         _, set_indices, set_sizes = np.unique(linked_sets, return_inverse=True, return_counts=True)
         is_large = set_sizes[set_indices] > REACH

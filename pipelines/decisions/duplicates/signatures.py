@@ -86,6 +86,8 @@ class SignatureSearch(Search):
             order = np.argsort(buckets, kind="stable")  # Preferred texts lead their bucket.
             sizes = count_equal(buckets[order])
             bucket_starts = np.repeat(np.cumsum(sizes) - sizes, sizes)
+            # To keep the cost linear, only the first `LEADERS` texts of a bucket are paired with
+            # the texts that follow them. Leaders and followers are positions in `order`.
             followers = np.arange(len(keys))
             encoded = [candidates]
             for rank in range(LEADERS):

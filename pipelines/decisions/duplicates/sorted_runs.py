@@ -61,7 +61,10 @@ class SlotRange(NamedTuple):
 
 
 def select_slots(runs: Sequence[SortedRun], start: int, stop: int) -> SlotRange:
-    """Return the slot range [start, stop), with the files of each run that overlap it."""
+    """Return the slot range [start, stop), with the files of each run that overlap it.
+
+    A slot is a 16-bit shuffle key, and a run is a list of files whose rows are sorted by it.
+    """
     files = []
     for run in runs:
         # The files of a run divide the slots equally.
@@ -72,7 +75,10 @@ def select_slots(runs: Sequence[SortedRun], start: int, stop: int) -> SlotRange:
 
 
 def divide_slots(runs: Sequence[SortedRun], max_bytes: int) -> list[SlotRange]:
-    """Divide all slots into equal ranges, one per task, with at most ``max_bytes`` on average."""
+    """Divide all slots into equal ranges, one per task, with at most ``max_bytes`` on average.
+
+    A slot is the 16-bit shuffle key by which the rows of each run are sorted.
+    """
     total_bytes = sum(run.size_bytes for run in runs)
     num_ranges = min(SLOTS, ceil_div(total_bytes, max_bytes))
     starts = [ceil_div(number * SLOTS, num_ranges) for number in range(num_ranges)]

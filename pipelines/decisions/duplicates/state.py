@@ -96,6 +96,7 @@ def load_state(storage: Storage, record: TableRecord | None) -> State | None:
 
 def select_parts(rows: pa.Table, is_selected: Mask) -> pa.Table:
     """Keep the rows that belong to selected parts. ``is_selected`` is indexed by part number."""
+    # The high bits of a row number are the number of its part.
     mask = is_selected[rows["row"].to_numpy() >> PART_SHIFT]
     return rows if mask.all() else rows.filter(mask)
 
@@ -118,6 +119,7 @@ def purge_state(storage: Storage, table: str, affected: Container[str]) -> None:
         _remove_other_files(storage, table, set())
         return
 
+    # The takedown has changed the version of each part from which it removed rows.
     versions = {part.origin: part.version for part in record.parts}
     parts = {name: part for name, part in state.parts.items() if part.version == versions.get(name)}
     state = replace(state, parts=parts).without_unused_runs()

@@ -73,6 +73,7 @@ class Job:
             return None
         rows = pa.concat_tables(tables)
         self.write(path, encode_run(rows))
+        # List the parts that the rows come from. A row number has its part in the high bits.
         parts = np.flatnonzero(np.bincount(rows["row"].to_numpy() >> PART_SHIFT))
         return SortedRun([path], rows.nbytes, parts.tolist())
 
@@ -123,6 +124,7 @@ def index_parts(
             key_digest = _digest_keys(members, has_embeddings=bool(part.embeddings))
             digests.append(key_digest)
             if len(members) and key_digest != known_digest:
+                # A row number has the part in its high bits, and the position in its low bits.
                 rows = (part.number << PART_SHIFT) + np.arange(len(members))
                 table = job.search.create_entries(members.append_column("row", pa.array(rows)))
                 if "is_probe" in table.column_names:
@@ -186,6 +188,7 @@ def link_slots(job: Job, name: str, slots: SlotRange, is_current: Mask, first_ne
     """
     entries = select_parts(slots.read(job.storage), is_current)
     rows = entries["row"].to_numpy()
+    # A row number has its part in the high bits, and new parts have the highest numbers.
     is_new = rows >= (first_new << PART_SHIFT)
     links = job.search.link(entries, is_new) if is_new.any() else NO_PAIRS
 
@@ -204,6 +207,9 @@ def connect_rows(
     crowded: Sequence[list[int]],
 ) -> dict[str, Any]:
     """Merge new links into the stored linked sets, and list the rows of the sets that changed.
+
+    A linked set is a connected set of candidate duplicates. A row number has its part's number in
+    the high bits, and a part's slot is the shuffle key that sends rows to the part's task.
 
     This is the only step that runs as a single task. It only reads rows that have been linked.
 
@@ -271,6 +277,9 @@ def fetch_details(
 ) -> SortedRun | None:
     """Look up the keys and preferences of the rows whose duplicate groups must be formed again.
 
+    A linked set is a connected set of candidate duplicates, and a slot is the shuffle key that
+    decides which task receives a row.
+
     Args:
         job: The shared settings of the deduplication.
         name: The task's name, which also names its file.
@@ -313,6 +322,7 @@ def fetch_details(
 
 def _rows_in_part(part: PartInput, rows: pa.Table) -> tuple[pa.Table, Integers]:
     """Return the rows that belong to a part, sorted, and their positions within the part."""
+    # A row number has the part in its high bits, and the position in its low bits.
     is_in_part = (rows["row"].to_numpy() >> PART_SHIFT) == part.number
     rows = rows.filter(is_in_part).sort_by("row")
     positions = rows["row"].to_numpy() - (part.number << PART_SHIFT)
@@ -320,15 +330,17 @@ def _rows_in_part(part: PartInput, rows: pa.Table) -> tuple[pa.Table, Integers]:
 
 
 def group_slots(job: Job, name: str, slots: SlotRange) -> dict[str, Any]:
-    """Form the duplicate groups of the linked sets in a slot range.
+    """Divide one task's linked sets (connected candidate duplicates) into duplicate groups.
 
-    Returns ``groups``, a sorted run in which each row has the slot of its part again, and
-    ``crowded``, the number of keys in each set that could not be compared fully.
+    ``slots`` is the task's range of shuffle keys. The result has ``groups``, a sorted run whose
+    slots send each row back to its part, and ``crowded``, the number of keys in each set that could
+    not be compared fully.
     """
     rows = slots.read(job.storage)
     if not len(rows):
         return {"groups": None, "crowded": []}
     groups, crowded = form_groups(rows, job.search, job.max_difference)
+    # `form_groups` reorders the rows, so both tables are aligned by row number.
     part_slots = rows["part_slot"].take(pc.sort_indices(rows["row"]))
     groups = groups.sort_by("row").append_column("slot", part_slots)
     run = job.write_run(f"{job.units}/{name}.parquet", [groups])

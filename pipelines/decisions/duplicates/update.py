@@ -59,6 +59,7 @@ def update_groups(
     """
     records = {part.origin: part for part in old.parts} if old else {}
     parts = list(_locate_parts(job, parts, state, records, writer.table))
+    # Only a changed part has its file of ids (`rows`) in the temporary folder (`units`).
     changed = [part for part in parts if part.rows.startswith(job.units)]
     origins = {part.origin for part in parts}
     remaining = {origin: part for origin, part in state.parts.items() if origin in origins}
@@ -71,7 +72,7 @@ def update_groups(
 
     # Merge the new links into the stored linked sets.
     parts = [part._replace(number=state.parts[part.origin].number) for part in parts]
-    slots = [-1] * state.num_numbers
+    slots = [-1] * state.num_numbers  # The shuffle key of each part number, or -1 if it is unused.
     for part in parts:
         slots[part.number] = part.slot
     is_current = state.to_mask(state.parts.values())
@@ -115,6 +116,9 @@ def _locate_parts(
 ) -> Iterator[PartInput]:
     """Yield the parts with their slot, their file of ids, and the files with previous results.
 
+    A part's slot is the shuffle key under which other tasks send rows to it. Previous results show
+    which rows were kept before, including rows that have moved here from other parts.
+
     An unchanged part takes its ids from the previous duplicate ``table``, whose parts are the
     ``records``. A changed part gets a temporary file, which the index step writes.
     """
@@ -155,6 +159,7 @@ def _index_and_link(
 
     Returns the new state, the files with the links, and the number of rows added to the index.
     """
+    # Changed parts get fresh part numbers, which tell their index entries from the stored ones.
     first_new = state.num_numbers
     changed = [part._replace(number=first_new + index) for index, part in enumerate(changed)]
     old_digests = {origin: part.keys for origin, part in state.parts.items()}
@@ -176,6 +181,7 @@ def _index_and_link(
         return state, [], 0
 
     is_current = state.to_mask(parts.values())
+    # Entries stay in the index. Probes only query it, so they go to the temporary folder.
     entries = _to_runs([result["entries"] for result in indexed])
     entries = _merge_runs(job, "entries", state.runs + entries, is_current, job.folder)
     probes = _to_runs([result["probes"] for result in indexed])
@@ -229,7 +235,10 @@ def _batch_parts(job: Job, parts: Sequence[PartInput]) -> list[list[PartInput]]:
 
 
 def _slot_range(runs: Sequence[SortedRun], parts: Sequence[PartInput]) -> SlotRange:
-    """Return the range of the runs that contains the rows addressed to a batch of parts."""
+    """Return the range of the runs that contains the rows addressed to a batch of parts.
+
+    Rows are addressed by their part's ``slot``, a shuffle key that ascends with the parts.
+    """
     return select_slots(runs, parts[0].slot, parts[-1].slot + 1)
 
 
