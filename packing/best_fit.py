@@ -133,7 +133,11 @@ def _level(room: int, capacity: int) -> int:
 
 
 def _next_list(heads: Int64, num_lists: Int64, level: int) -> int:
-    """Return the first level at or above ``level`` whose list has a bin, or -1."""
+    """Return the first level of free room, from ``level`` on, that has an open bin, or -1.
+
+    ``heads`` has the first bin at each level, or -1. ``num_lists`` counts the non-empty levels in
+    each group of consecutive levels, so that the search can skip empty groups.
+    """
     while level < LEVELS:
         if num_lists[level // _LEVELS_PER_GROUP] == 0:
             level = (level // _LEVELS_PER_GROUP + 1) * _LEVELS_PER_GROUP

@@ -41,6 +41,7 @@ def blend(streams: Sequence[Iterator[pa.Table]], weights: Sequence[float]) -> It
     After any document, a component's token count differs from its target by at most half of one of
     its own documents, plus its fraction of half a document from every component.
     """
+    # Rows are merged by virtual time: their token position in their stream, divided by its weight.
     sources = [_Source(stream, weight) for stream, weight in zip(streams, weights, strict=True)]
     while True:
         for source in sources:
@@ -73,7 +74,12 @@ class _Source:
         self.times: NDArray[np.float64] = np.zeros(0)
 
     def fill(self) -> None:
-        """Load the stream's next table if no rows remain, and compute their virtual times."""
+        """Load the stream's next table if no rows remain, and compute their virtual times.
+
+        A row's virtual time is the stream's token count up to the row's middle, divided by the
+        stream's weight. Merging streams by this time mixes their tokens in proportion to the
+        weights.
+        """
         while not self.times.size:
             self._rows = next(self._stream, None)
             if self._rows is None:

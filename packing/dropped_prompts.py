@@ -30,6 +30,7 @@ def exchange_prompts(pack: Pack, epoch: int, seed: int, max_tokens: int) -> Pack
     rng = np.random.RandomState([*seed_words, epoch, pack.index])
     documents = list(pack.documents)
     room = max_tokens - sum(count(document.segments).num_tokens for document in documents)
+    # Restore each dropped prompt, and drop one from a random document with the same task instead.
     unprompted = [index for index, document in enumerate(documents) if document.dropped]
     for index in unprompted:
         stored = documents[index]
@@ -74,7 +75,11 @@ def _with_prompt(document: Document) -> Document:
 
 
 def _without_prompt(document: Document) -> Document:
-    """Drop a document's prompt, if it has one, by the same rules as `packing.slices`."""
+    """Move a document's prompt, if it has one, to ``dropped``, as `packing.slices` would.
+
+    A text-to-image document ("t2i") loses the segments before its image. In any other document, the
+    texts that are not predicted, such as editing instructions, become empty.
+    """
     segments = document.segments
     if document.task != "t2i":
         return document.slice(0, len(segments), without_text=True)

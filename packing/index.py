@@ -66,10 +66,11 @@ class IndexFile:
 
     def entry(self, pack: int) -> PackLocation:
         """Return the shard, the byte range and the checksum of a pack."""
-        shard_ends, shards, offsets, lengths, checksum_ends, checksums = self._buffers
+        shard_bounds, shards, offsets, lengths, checksum_bounds, checksums = self._buffers
         row = pack - self.first
-        shard = str(shards[shard_ends[row] : shard_ends[row + 1]], "utf-8")
-        checksum = str(checksums[checksum_ends[row] : checksum_ends[row + 1]], "utf-8")
+        # As in Arrow, string i is the bytes between the offsets i and i + 1.
+        shard = str(shards[shard_bounds[row] : shard_bounds[row + 1]], "utf-8")
+        checksum = str(checksums[checksum_bounds[row] : checksum_bounds[row + 1]], "utf-8")
         return PackLocation(shard, offsets[row], lengths[row], checksum)
 
     @cached_property
@@ -169,6 +170,7 @@ def write_second_level(storage: Storage, folder: str, num_packs: int, index: pa.
     Returns:
         The rows that `write_first_level` needs for these shards.
     """
+    # A small folder has a single index file, which takes the packs' rows as they are.
     if top_file(num_packs) == INDEX:
         return index
     for packs in split_by_shard(index):
@@ -178,9 +180,10 @@ def write_second_level(storage: Storage, folder: str, num_packs: int, index: pa.
 
 
 def write_first_level(storage: Storage, folder: str, rows: pa.Table) -> None:
-    """Write the file that readers open first, which marks the folder's shards as complete.
+    """Write the index file that readers open first, which marks the folder's shards as complete.
 
-    ``rows`` are the concatenated results of `write_second_level` for all shards.
+    ``rows`` are the concatenated results of `write_second_level`: one row per pack for a small
+    folder, or one row per shard for a large folder, in which each shard has its own index file.
     """
     is_shard_list = "num_packs" in rows.column_names
     if is_shard_list:
@@ -229,6 +232,7 @@ def replace_shards(
         )
         return list_shards(replaced)
 
+    # A small folder has one index file. A large one has a file per shard, and a list of shards.
     if storage.exists(f"{folder}/{INDEX}"):
         return list(replace_in(INDEX, parallel_map)["shard"].to_pylist())
 

@@ -34,7 +34,11 @@ class LowerBound:
         self._large_weights: Float64 = np.zeros(RATIOS + 1)
 
     def add(self, tokens: Int64, costs: Float64) -> None:
-        """Add documents to the bound, given the token count and the cost of each."""
+        """Add documents to the bound, given the token count and the cost of each.
+
+        This updates the totals and the histograms of document sizes, which have up to `LEVELS`
+        steps between an empty and a full pack.
+        """
         cap = self._packing.token_cap
         self._num_documents += len(tokens)
         self._num_tokens += int(tokens.sum())
@@ -63,6 +67,7 @@ class LowerBound:
         at most (1 - c) / r tokens. Its weight is therefore the maximum of its tokens and
         1 - (1 - c) / r. The weight of these other documents is their tokens, and 0 for the rest.
         """
+        # Element i of both accumulators belongs to the ratio r = i / RATIOS.
         is_large = cost > 0.5
         ratio = np.minimum(cost[~is_large] / length[~is_large] * RATIOS, RATIOS).astype(np.int64)
         self._small_tokens += np.bincount(ratio, weights=length[~is_large], minlength=RATIOS + 1)
@@ -74,7 +79,11 @@ class LowerBound:
 
     @property
     def num_packs(self) -> int:
-        """The number of packs that the documents need at least, or 0 without documents."""
+        """The number of packs that the documents need at least, or 0 without documents.
+
+        This is the largest of the bounds that apply to the strategy: by tokens, by batch size, by
+        cost, and by cost and tokens together (`_add_jointly`).
+        """
         cap = self._packing.token_cap
         bound = max(
             ceil_div(self._num_tokens, cap), _martello_toth(self._by_tokens, min(cap, LEVELS))
@@ -89,7 +98,8 @@ class LowerBound:
         )
         by_cost = max(ceil_div(self._scaled_cost, capacity), _martello_toth(self._by_cost, LEVELS))
 
-        # For each ratio, add up the small documents with this ratio or a higher one.
+        # Each positive cost-to-token ratio gives a bound, in packs. It adds the weights of the
+        # documents above half the budget to the tokens of the others with at least this ratio.
         small_tokens = np.cumsum(self._small_tokens[::-1])[::-1]
         weight = float((small_tokens + self._large_weights)[1:].max())
         joint_bound = math.ceil(weight * (1 - 1e-9) - 1e-6)  # The margins cover rounding errors.

@@ -87,9 +87,12 @@ class Measures:
         squares = squares_before[stop] - squares_before[start]
         tokens = self.tokens_before[stop] - self.tokens_before[start]
 
-        # Every position attends to all earlier segments, in addition to its own.
+        # Every position also attends to all earlier segments. This adds the product of the lengths
+        # for each two segments, and the products sum to (total^2 - sum of squares) / 2.
         pairs = pairs + (tokens**2 - squares) // 2
 
+        # Nothing predicts a document's first token, so its first non-empty segment may lose a
+        # target.
         first, num_unpredicted = self._unpredicted
         loss = loss - np.where(first[start] < stop, num_unpredicted[start], 0)
         return np.stack([tokens, loss, pairs], axis=-1)
@@ -111,7 +114,7 @@ def measure_rows(segments: pa.ListArray) -> tuple[Measures, Int64]:
     is_image = _to_mask(pc.equal(columns["kind"], "image"))
 
     # Count every segment as causal text first, and then overwrite the rows of images.
-    counts = np.zeros((len(flat), 3), np.int64)
+    counts = np.zeros((len(flat), 3), np.int64)  # The columns are tokens, targets and pairs.
     num_ids = pc.fill_null(pc.list_value_length(columns["text_ids"]), 0).to_numpy()
     num_ids = num_ids.astype(np.int64)
     loss = _to_mask(columns["loss"])

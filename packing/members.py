@@ -83,9 +83,9 @@ class _TextRecord(msgspec.Struct, gc=False):
 class DocumentRecord(msgspec.Struct, gc=False):
     """A document in ``layout.json``."""
 
-    repeat: _Count
     doc_id: str
     first_segment: _Count
+    repeat: _Count
     segments: list[_SegmentRecord]
     source: str
     task: str

@@ -166,7 +166,9 @@ class Packs:
     def _find(self, i: int, missing_shard: str = "") -> tuple[str, IndexFile]:
         """Return the folder of pack ``i``, and the index file that lists the pack.
 
-        Pass the name of a shard that has disappeared as ``missing_shard`` to reread the index.
+        A small folder's only index file is already in memory. A large folder has a `ShardList`,
+        which names the file to read. If a shard has disappeared because it was rewritten, pass its
+        name as ``missing_shard`` to read the file again.
         """
         number = bisect_right(self._starts, i) - 1
         folder, first_level = self._numbered_folders[number]
@@ -264,6 +266,7 @@ def open_packs(path: str | Path) -> Packs:
 
     storage = Storage(os.fspath(path))
     record = COMPLETION
+    # A pin is a saved copy of the table's record, and is read instead of the current record.
     table, has_pin, pin = storage.root.rpartition(f"/{PINS}/")
     if has_pin and pin.endswith(".json"):
         storage = Storage(table)
@@ -277,6 +280,7 @@ def open_packs(path: str | Path) -> Packs:
             # This may be a workspace table, whose record lists the folders with its packs.
             parts = json.loads(_read(storage, record))["parts"]
             folders = [f"{part['file'].rpartition('/')[0]}/" for part in parts]
+            # Folders are prefixes within the storage. A single folder becomes its root.
             if len(folders) == 1:
                 storage = Storage(storage.path(folders[0].rstrip("/")))
                 folders = [""]
@@ -347,6 +351,7 @@ def _read_folders(storage: Storage, folders: Sequence[str]) -> dict[str, IndexFi
     first_levels: dict[str, IndexFile | ShardList] = {}
     first = 0
     for folder in folders:
+        # A small folder has one index file, and a large one has a list of shards instead.
         try:
             first_levels[folder] = parse_index_file(_read(storage, f"{folder}{INDEX}"), first)
         except FileNotFoundError:

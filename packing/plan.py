@@ -104,7 +104,11 @@ class _WindowPacker:
         self._num_packs = 0
 
     def pack(self, window: pa.Table, *, is_last: bool) -> Iterator[pa.Table]:
-        """Pack a window and the rows carried over to it, and yield the packed rows, if any."""
+        """Pack a window and the rows carried over to it, and yield the packed rows, if any.
+
+        Rows that would leave a pack badly filled get the pack -1, and are carried to the next
+        window.
+        """
         rows = window if self._carried is None else pa.concat_tables([self._carried, window])
         num_carries = np.append(self._num_carries, np.zeros(len(window), np.int8))
         tokens = rows["num_tokens"].to_numpy()

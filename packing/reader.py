@@ -230,10 +230,13 @@ class PackStream(IterableDataset[Pack]):
         return max(0, self.packs.num_packs - packs_consumed) // self.packs_per_step
 
     def _find_start(self, pass_key: int = 0) -> _Position:
-        """Return the position at which a pass over the stream starts.
+        """Return the position at which a pass (one iteration over the stream) starts.
 
-        ``pass_key`` identifies a running pass in all loader workers. 0 stands for the next pass.
+        The first epoch starts at the position that the stream was given, and later epochs start at
+        their beginning. ``pass_key`` identifies a running pass in all loader workers. 0 stands for
+        the next pass.
         """
+        # The workers share one integer, which combines the last finished pass and the next epoch.
         finished_pass, epoch = divmod(int(self._progress[_PASS_AND_EPOCH]), _MAX_EPOCHS)
         if pass_key != 0 and finished_pass == pass_key:
             epoch -= 1  # Another worker finished this pass before this worker started.
@@ -267,6 +270,7 @@ class PackStream(IterableDataset[Pack]):
         micro_steps = range(start.micro_step + worker_id, end, num_workers)
         numbers = self._numbers_at(start, micro_steps)
         loaded = read_ahead(packs, numbers, self.prefetch, self.on_error)
+        # Epochs after the first drop the prompts of other documents, which changes the lengths.
         # No pack grows beyond the longest one, for which a trainer has checked its memory.
         max_tokens = packs.longest()[1] if start.epoch else 0
 
@@ -281,6 +285,7 @@ class PackStream(IterableDataset[Pack]):
         finally:  # The epoch also ends if the caller stops right after the last pack.
             if last_read == end - 1:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)
+                # Publish this pass's key and the next epoch as one integer in shared memory.
                 self._progress[_PASS_AND_EPOCH] = pass_key * _MAX_EPOCHS + start.epoch + 1
 
 

@@ -267,7 +267,7 @@ def simulate(
     Raises:
         ValueError: The packs do not fill a step.
     """
-    by_step = split_into_steps(packed.cost, num_ranks, micro_steps)
+    by_step = split_into_steps(packed.cost, num_ranks, micro_steps)  # [steps, micro_steps, ranks]
     num_used = by_step.size
     rank_cost = by_step.sum(axis=1)
     step_cost = rank_cost.max(axis=1) if barrier == "step" else by_step.max(axis=2).sum(axis=1)

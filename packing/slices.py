@@ -76,7 +76,9 @@ def slice_documents(
 ) -> pa.Table:
     """Decide for each repeat of each document which of its segments are packed.
 
-    Segments are only inspected for rows that lose a prompt or do not fit into a pack.
+    A repeat is one use of a document, and normally has all its segments. It may instead lose its
+    prompt at random, or be cut into several pieces if it does not fit into a pack. Segments are
+    only inspected in these two cases.
 
     Args:
         tokens: Rows of a tokens table, with at least `COLUMNS`.
@@ -146,6 +148,8 @@ def slice_documents(
     first[shortened] = image - offset[shortened]
     counts[shortened] = measures.count(image, (offset + stop)[shortened])
 
+    # Cut oversized documents after images. This is only possible for interleaved documents in which
+    # every segment is predicted, because targets must not be separated from their inputs.
     cuts: dict[int, Int64] = {}
     if slicing.split_at_images:
         bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # Repeats reuse the same cuts.
@@ -274,6 +278,7 @@ def _cut(
         ends = np.arange(i + 1, end)
         counts = measures.count(np.full(len(ends), bounds[i]), bounds[ends])
         fits = _rejections(counts, token_cap, budget, coefficients) == 0
+        # The columns of `counts` are tokens, targets and attended pairs.
         has_targets = counts[:, 1] > 0
         ends = ends[fits & has_targets][::-1]  # In this order, the longest slice wins a tie.
         if len(ends):

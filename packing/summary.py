@@ -44,6 +44,7 @@ class PlanSummary:
 
         Raises ValueError if packs are missing or repeated.
         """
+        # A table has either only rejected rows, whose pack is null, or only rows sorted by pack.
         if rows["pack"].null_count:
             for count in rows["reason"].value_counts().to_pylist():
                 reason = count["values"]
@@ -112,6 +113,7 @@ class PlanSummary:
         if not self.num_packs:
             return np.zeros(num_components)
 
+        # Tokens are only recorded per run of consecutive packs, so the window moves by whole runs.
         num_runs = ceil_div(self.num_packs, self._packs_per_run)
         window_packs = max(math.ceil(DEVIATION_FRACTION * self.num_packs), MIN_DEVIATION_PACKS)
         window_runs = ceil_div(min(window_packs, self.num_packs), self._packs_per_run)

@@ -89,6 +89,7 @@ def attend(query: Tensor, key: Tensor, value: Tensor, mask: Mask) -> Tensor:
         value: [kv heads, T, head_dim].
         mask: The result of `build_mask`.
     """
+    # A GPU has a FlexAttention block mask. A CPU has a list of query blocks for each document.
     if not isinstance(mask, list):
         flex_attention = _flex_attention()
         return flex_attention(

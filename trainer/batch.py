@@ -141,6 +141,7 @@ def loss_weights(
     for image in sequence.images:
         if image.role == "condition":
             document_end = np.searchsorted(sequence.document, image.document, side="right")
+            # The answer starts at <eoi>, the image's last position, which predicts its first token.
             weights[image.stop - 1 : document_end] = answer_weight
         elif image.loss:  # The weights start at <boi>, which predicts the 1 x 1 code.
             code_weights = _code_weights(image.schedule, scale_alpha)

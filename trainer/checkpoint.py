@@ -167,6 +167,7 @@ def keep_schedule(config: LoopConfig, steps: int, state: dict[str, Any]) -> None
         name = next(name for name in schedule if schedule[name] != stored.get(name))
         change = f"{name} is {schedule[name]} instead of {stored[name]}"
         remedy = f"set {name} to {stored[name]}"
+        # The run's length is not just a setting, because too few epochs also shorten it.
         if name == "steps":
             change = f"the decay ends at step {steps} instead of {stored[name]}"
             if steps <= stored[name]:
@@ -200,6 +201,7 @@ def start_engine(
     if checkpoint is None:
         return _build_together(model, config, ranks)
 
+    # ZeRO's partitions only load on another number of ranks in DeepSpeed's "universal" format.
     # Without ZeRO, every rank has the same state, and any number of them can load it.
     universal = state["ranks"] != ranks.size and state["settings"]["zero_stage"] > 0
     with _open_files(checkpoint, ranks, universal=universal) as folder:

@@ -110,6 +110,7 @@ def export(checkpoint: Location, folder: Location, dtype: torch.dtype = torch.bf
     if CONFIG in names:
         raise ConfigError(f"{folder} already contains a model: use another folder, or remove it")
     weights = [name for name in names if ".safetensors" in name]
+    # Existing weights may only be replaced if a killed export has left its marker beside them.
     if weights and _UNFINISHED not in names:
         raise ConfigError(f"{folder} already contains {weights[0]}: use another folder")
     if not target.is_local:
@@ -158,6 +159,7 @@ def _write_model(
         checksums = {name: checksum(values.contiguous()) for name, values in weights.items()}
         num_rows = weights["vision.codebook"].shape[0]
         bitwise = state["bitwise"]
+        # A bitwise codebook has a row per bit, and any other has a row per code.
         num_codes = 2**num_rows if bitwise else num_rows
         vocabulary = Vocabulary(num_codes, settings["text_vocab_size"], bitwise)
     except (OSError, RuntimeError, ValueError, KeyError, TypeError) as error:
@@ -185,6 +187,7 @@ def _write_model(
     folder.mkdir(parents=True, exist_ok=True)
     temporary = folder / _UNFINISHED
     temporary.touch()
+    # Reinforcement learning only trains the coarse scales, so copy the model for the finer ones.
     if metadata.trained_scales:
         source = later_scales(local_model(settings["reference"]))
         later = folder / _LATER

@@ -41,9 +41,11 @@ def check_shards(packs: Packs, ranks: Ranks) -> None:
 def identify_shards(packs: Packs) -> dict[str, str]:
     """Return hashes by shard number, with which a checkpoint recognises its training packs.
 
-    Appending packs or removing documents must not prevent a resume. A shard that was rewritten
-    without some documents therefore has the hash "", which matches any. A folder with a two-level
-    index has a single hash, because its shard list remembers the shards' original content.
+    Normally, each shard has a hash of its packs' checksums. Removing documents must not prevent a
+    resume, so a rewritten shard (whose version is above 0) has the hash "", which matches any.
+
+    A very large folder has a `ShardList`, which keeps the hashes from before any removal. They are
+    combined into a single hash, under the number of the folder's first shard.
     """
     hashes = {}
     for index in packs.folders.values():

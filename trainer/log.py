@@ -105,12 +105,15 @@ class StepTotals:
         """Add the losses of a pack to the sums for their scales, and for their task and source."""
         loss = result.cross_entropy.double()
         weight = pack.weights.double()
+        # Each target adds five values to the column of its scale (0 for text).
         rows = torch.stack(
             [torch.ones_like(loss), weight, weight * loss, loss, result.correct.double()]
         )
         self.num_tokens += pack.num_tokens
         self.sums.index_add_(1, pack.target_scale, rows)
 
+        # It also adds them to the column of its label (task and source). New labels get new
+        # columns.
         if pack.labels:
             for label in pack.labels:
                 self.columns.setdefault(label, _BINS + len(self.columns))
@@ -134,6 +137,8 @@ class StepTotals:
         Returns:
             The sum over all ranks for each of the ``numbers``.
         """
+        # The sums have columns for text and the scales, then for the labels (task and source) that
+        # all ranks share from earlier steps, and then for the labels that are new on this rank.
         num_shared_labels = len(self.shared_labels)
         num_shared_columns = _BINS + num_shared_labels
         new_labels = list(self.columns)[num_shared_labels:]
@@ -174,6 +179,7 @@ class StepTotals:
 
     def losses(self) -> dict[str, Any]:
         """Return the mean losses and accuracies, named as in `StepLog`. Call `reduce` first."""
+        # In each row of sums, element 0 is text, and element s is image scale s.
         count, weight, weighted, loss, correct = self.sums[:, :_BINS]
         means = _ratios(loss, count)
         accuracies = _ratios(correct, count)

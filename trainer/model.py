@@ -158,6 +158,7 @@ class VisionInputs(nn.Module):
         the codes describe. Otherwise, they are embeddings.
         """
         if self.latents is None:
+            # Each cell is a weighted sum over its taps, the source cells of the interpolation.
             vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
             return F.embedding_bag(
                 pack.tap_index, vectors, mode="sum", per_sample_weights=pack.tap_weights
@@ -169,6 +170,7 @@ class VisionInputs(nn.Module):
         for image in pack.images:
             code_end = image.first_code + image.schedule.num_codes
             codes = pack.input_codes[image.first_code : code_end]
+            # An image with only its first scales, as in sampling, needs the complete image's grids.
             grids = (image.whole_schedule or image.schedule).grids
             is_target = image.role == "target"
             inputs.append(self.latents.model_inputs(codes, grids, is_target))
@@ -230,6 +232,7 @@ class Decoder(nn.Module):
         self.num_recomputed = 0  # Number of leading layers that use activation checkpointing.
         self.is_compiled = False
 
+        # Either `lm_head` predicts both text and codes, or the codes have their own `code_head`.
         is_shared = config.head == "shared" and not vocabulary.bitwise
         num_rows = self.rows.size if is_shared else self.rows.first_code
         code_head_width = vocabulary.code_rows if vocabulary.bitwise else code_dim
@@ -363,10 +366,12 @@ class Decoder(nn.Module):
 
         For the tokenizer `latent`, the result is instead the input of `latent_head.bit_parameters`.
         """
+        # Without a separate code head, the codes are the last rows of the shared head.
         if self.code_head is None:
             return F.linear(hidden, self.lm_head.weight[self.rows.first_code :])
         if self.vocabulary.bitwise:
             return self.code_head(hidden)
+        # The head predicts a vector, whose dot products with the codebook are the logits.
         return F.linear(self.code_head(hidden), self.vision.codebook.to(hidden.dtype))
 
     def logits(self, pack: PackTensors) -> Tensor:

@@ -34,7 +34,11 @@ class MuonAndAdamW(torch.optim.AdamW):
 
     @torch.no_grad()
     def step(self, closure: None = None) -> None:  # type: ignore[override]
-        """Update the AdamW groups, and store the direction that `update_matrices` gives to Muon."""
+        """Take an AdamW step, but only update the momentum of the groups that use Muon.
+
+        Their Nesterov momentum is stored in the optimizer state. `update_matrices` later
+        orthogonalises it, and changes the weights.
+        """
         groups = self.param_groups
         self.param_groups = [group for group in groups if not group["is_muon"]]
         super().step()

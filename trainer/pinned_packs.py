@@ -33,24 +33,28 @@ def pin_or_warn(packs: Packs, output: str) -> None:
 
 
 def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: Location) -> None:
-    """Refuse to resume on packs that were rebuilt, if the checkpoint's own packs are still pinned.
+    """Refuse to resume on rebuilt packs, if the packs that the checkpoint used still exist.
+
+    They exist if a pin lists them: a file that protects one version of a pack table from garbage
+    collection. Without such a pin, this returns, and the caller compares the shards itself.
 
     Args:
         packs: The packs that the run is about to read.
-        shards: The result of `intact.identify_shards` for ``packs``.
+        shards: The hash of each shard in ``packs``, from `intact.identify_shards`.
         checkpoint: The checkpoint from which the run resumes.
 
     Raises:
         ConfigError: The packs were replaced. The message names the pin that opens the old ones.
     """
     location = pins.find_table(_list_folders(packs)[0])
-    if location is None:
+    if location is None:  # Packs outside a workspace have no pins.
         return
 
     storage, table = location
     state = read_state(checkpoint)
     trained_versions = state["pack_versions"]
-    # Shards lose their hashes in a takedown. Then only the versions show whether the packs differ.
+    # The packs are unchanged, or were only appended to, if all old shards have the same hashes.
+    # A takedown erases hashes, so it also suffices that the old version folders still come first.
     has_equal_hashes = all(
         old_hash and shards.get(name) == old_hash for name, old_hash in state["shards"].items()
     )
@@ -59,6 +63,7 @@ def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: L
 
     for path in pins.list_pins(storage, table):
         parts = storage.read_json(path)["parts"]
+        # A part's file is `<version folder>/<index file>`.
         pinned_versions = [part["file"].partition("/")[0] for part in parts]
         if pinned_versions == trained_versions:
             raise ConfigError(
@@ -69,7 +74,10 @@ def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: L
 
 
 def list_versions(packs: Packs) -> list[str]:
-    """Return the names ``v-…`` of the packs' folders, or an empty list outside a workspace."""
+    """Return the names of the packs' version folders (``v-…``), or [] outside a workspace.
+
+    The folders are in pack order. Each run that appends packs adds one.
+    """
     return [folder.rpartition("/")[2] for folder in _list_folders(packs) if pins.find_table(folder)]
 
 

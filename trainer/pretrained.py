@@ -74,6 +74,7 @@ def with_initial_shape(config: TrainConfig, checkpoint: Location | None = None) 
         else:
             initial = model_config(folder, config.model)
 
+    # A field that differs from its default was set by the user, and must match the initial model.
     defaults = ModelConfig()
     for name, value in vars(config.model).items():
         if value not in (getattr(initial, name), getattr(defaults, name)):

@@ -229,7 +229,11 @@ def _log_samples(run: _ReinforceRun, log: TrainingLog, to_samples: ToSamples) ->
 
 
 def _check_progress(run: _ReinforceRun, entry: ReinforceLog) -> None:
-    """Raise ConfigError if the rewards keep failing, or if the model would stay unchanged."""
+    """Raise ConfigError if the rewards keep failing, or if the model would stay unchanged.
+
+    A group (the images for one prompt) is lost if any reward is missing. This counts the
+    consecutive steps that lose all their groups, and remembers whether any step has had a gradient.
+    """
     state = run.state
     num_groups = run.ranks.size * run.config.micro_batches
     if entry.lost_groups == num_groups:

@@ -30,6 +30,7 @@ NUM_CELL_FEATURES = 32
 def positions_3d(sequence: Sequence, config: ModelConfig) -> NDArray[np.float32]:
     """Return a pack's rotary coordinates [T, 3]: (t, t, t) for text and (scale, y, x) for cells."""
     text_position = sequence.text_position.astype(np.float64)
+    # Optionally, the text after an image continues beyond the image's largest coordinate.
     if config.text_after_image == "after":
         for image in sequence.images:
             height, width = image.schedule.grids[-1]
@@ -39,6 +40,7 @@ def positions_3d(sequence: Sequence, config: ModelConfig) -> NDArray[np.float32]
                 max_coordinate
             )
 
+    # Fill in each image with the text before it, and finally the text after the last image.
     positions = np.empty((len(text_position), 3), np.float32)
     end = 0
     for image in sequence.images:

@@ -109,6 +109,7 @@ def sample_images(
         start = code_bounds[scale]
         end = code_bounds[scale + 1]
         guidance = sampling.guidance_at(scale)
+        # A decoder that takes over starts two KV caches: a conditional and an unconditional one.
         if scale in decoders:
             decoder = decoders[scale]
             contexts = [(prompts, _Cache(decoder)), (without_text, _Cache(decoder))]
@@ -145,6 +146,7 @@ def _draw_scale(
     latents = model.vision.latents
     values_per_image = num_cells * model.vocabulary.code_rows
     draw_codes = draw_bits if model.vocabulary.bitwise else draw
+    # The tokenizer `latent` draws bit by bit, given the vectors [1, bits, D] that the bits add.
     if latents is not None:
         vectors = latents.table[schedule.num_scales, scale, None]
         draw_codes = partial(draw_successive_bits, vectors)
@@ -318,6 +320,7 @@ class _Cache:
             without_last: Whether to leave out each document's last position.
         """
         config = self.model.config
+        # The documents arrive concatenated, and become the left-padded rows of a batch.
         lengths = np.bincount(documents.document)[:, None]
         width = int(lengths.max())
         starts = lengths.cumsum(0) - lengths

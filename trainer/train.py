@@ -306,6 +306,7 @@ def _count_flops(run: TrainingRun, batch: Sequence[PackTensors]) -> float:
 
     # Unlike the cost model, MFU excludes the scores that attention recomputes in the backward pass.
     shape = run.config.model.shape(run.engine.module.rows)
+    # The factor 3 is the forward pass plus a backward pass of twice its cost.
     per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
     coefficients = replace(flop_coefficients(shape), per_pair=per_pair)
     return float(cost(num_tokens, num_targets, num_pairs, coefficients).sum())
@@ -424,6 +425,7 @@ def _load_state(
             "choose another output"
         )
 
+    # A model with a restricted vocabulary has no rows for new text ids in appended packs.
     known_ids = state["text_ids"]
     has_grown = len(shards) > len(state["shards"])
     if known_ids and has_grown:
@@ -514,6 +516,7 @@ def _notes(
             f"restrict_text_vocabulary: the model has only the {len(state['text_ids']):,} of "
             f"{packs.metadata.text_vocab_size:,} text ids that occur in the packs"
         )
+    # A resumed run only reports a changed step size. The later notes are for new runs.
     if state["step"]:
         if state["packs_per_step"] != per_step:
             yield (

@@ -25,46 +25,56 @@ _A = -0.75  # The cubic convolution coefficient that PyTorch and OpenCV use.
 def sequence_taps(
     sequence: Sequence, accumulated: bool = False
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
-    """Return the bicubic interpolation indices and weights [cells, taps] for a pack's images.
+    """Return which codes each image cell of a pack interpolates its input from, and their weights.
 
-    The input of position n is the sum of ``weights[n, k] * embedding[input_codes[index[n, k]]]``.
-    Positions of condition images read their own grid, so they have their own code with weight 1.
-    There are 16 taps, or 16 per scale if inputs are ``accumulated``.
+    A tap is one of the 4 x 4 source cells of a bicubic interpolation. Both arrays have the shape
+    [cells, taps], and the input of cell n is the sum over k of
+    ``weights[n, k] * embedding[input_codes[index[n, k]]]``.
+
+    A cell in a target (predicted) image has 16 taps on the previous scale. A cell in a condition
+    (given) image has them on its own scale, which yields its own code. With ``accumulated``, every
+    coarser scale adds 16 more taps.
     """
     if not accumulated:
-        return _sequence_taps(sequence, lag=0)
+        return _sequence_taps(sequence, scales_back=0)
 
+    # Go back one scale at a time. Taps beyond an image's coarsest scale have the weight 0.
     num_scales = max((image.schedule.num_scales for image in sequence.images), default=1)
     index = []
     weights = []
-    for lag in range(num_scales):
-        lag_index, lag_weights = _sequence_taps(sequence, lag)
-        index.append(lag_index)
-        weights.append(lag_weights)
+    for scales_back in range(num_scales):
+        scale_index, scale_weights = _sequence_taps(sequence, scales_back)
+        index.append(scale_index)
+        weights.append(scale_weights)
     return np.concatenate(index, axis=1), np.concatenate(weights, axis=1)
 
 
-def _sequence_taps(sequence: Sequence, lag: int) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
+def _sequence_taps(
+    sequence: Sequence, scales_back: int
+) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
     """Return the indices and weights [cells, 16] with which a pack's cells interpolate one scale.
 
-    With ``lag`` 0, each cell reads the finest scale that it may see. A larger ``lag`` goes back by
-    that many scales. The indices point into the input codes of the whole pack.
+    Each cell reads the scale that is ``scales_back`` steps coarser than the finest one it may see.
+    The indices point into the input codes of the whole pack.
     """
     index = [np.zeros((0, NUM_TAPS), np.int64)]
     weights = [np.zeros((0, NUM_TAPS), np.float32)]
     for image in sequence.images:
-        cells, weight = _image_taps(image.schedule, image.role, lag)
+        cells, weight = _image_taps(image.schedule, image.role, scales_back)
         index.append(cells + image.first_code)
         weights.append(weight)
     return np.concatenate(index), np.concatenate(weights)
 
 
 @lru_cache(maxsize=1024)
-def _image_taps(schedule: Schedule, role: Role, lag: int) -> tuple[NDArray[Any], NDArray[Any]]:
+def _image_taps(
+    schedule: Schedule, role: Role, scales_back: int
+) -> tuple[NDArray[Any], NDArray[Any]]:
     """Return the indices and weights [cells, 16] with which an image's cells interpolate one scale.
 
-    A cell in a target image reads the previous scale, and a cell in a condition image reads its own
-    scale. ``lag`` goes back by that many more scales. If no such scale exists, the weights are 0.
+    A cell in a target (predicted) image reads the previous scale, and a cell in a condition (given)
+    image reads its own scale. ``scales_back`` selects a scale that many steps coarser. If no such
+    scale exists, the weights are 0.
     """
     grids = schedule.grids
     index = [np.zeros((0, NUM_TAPS), np.int64)]
@@ -73,7 +83,7 @@ def _image_taps(schedule: Schedule, role: Role, lag: int) -> tuple[NDArray[Any],
     # The first scale of a target image has no cells, because <boi> predicts its code.
     cell_grids = grids[1:] if role == "target" else grids
     for finest_visible, (height, width) in enumerate(cell_grids):
-        source_scale = max(finest_visible - lag, 0)
+        source_scale = max(finest_visible - scales_back, 0)
         source_height, source_width = grids[source_scale]
         row_index, row_weight = _taps_1d(source_height, height)
         col_index, col_weight = _taps_1d(source_width, width)
@@ -81,7 +91,7 @@ def _image_taps(schedule: Schedule, role: Role, lag: int) -> tuple[NDArray[Any],
         # Combine the two axes to [height, width, 4, 4].
         cells = row_index[:, None, :, None] * source_width + col_index[None, :, None, :]
         weight = row_weight[:, None, :, None] * col_weight[None, :, None, :]
-        if lag > finest_visible:
+        if scales_back > finest_visible:
             weight *= 0
         index.append(code_starts[source_scale] + cells.reshape(-1, NUM_TAPS))
         weights.append(weight.reshape(-1, NUM_TAPS).astype(np.float32))

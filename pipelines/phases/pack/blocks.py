@@ -47,7 +47,11 @@ class Block:
 
 
 def split_blocks(component: PackComponent) -> list[Block]:
-    """Split a component into one block per source part, in the order of its tokens."""
+    """Split a component into one block per source part, in the order of its tokens.
+
+    A block has the tokens and decisions that derive from one part of the source, so that a task can
+    process it alone. Such parts have the same ``origin``, which is the source part's name.
+    """
     tokens = component.tokens
     # If a source part was divided, the origins of its pieces have a suffix such as "/2of5".
     origins = (
@@ -59,7 +63,7 @@ def split_blocks(component: PackComponent) -> list[Block]:
         decision_parts[record.table] = {part.origin: part for part in record.parts}
 
     def decisions_of(record: TableRecord, origin: str) -> TableRecord:
-        """Restrict a decisions table to the part with this origin, if it has one."""
+        """Restrict a decisions table to the part with this origin, or else keep all parts."""
         part = decision_parts[record.table].get(origin)
         return _with_parts(record, record.parts if part is None else (part,))
 

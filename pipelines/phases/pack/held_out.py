@@ -140,6 +140,9 @@ def _select_split_keys(
 ) -> Iterator[str]:
     """Yield an SQL query for each source, with the columns sample_id, split_key and files.
 
+    Samples with the same split key are held out together. The key is the user's expression, or else
+    the modality's default (such as the video of a clip), or else the sample's id.
+
     ``files`` identifies the files that the sample uses. A source without content hashes is skipped.
     """
     for samples in split.of_kind(Tables.SAMPLES):
@@ -179,6 +182,7 @@ def _has_hashes(scores: TableRecord) -> bool:
 def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
     """Return the ``sample_id`` and ``role`` of all held-out samples, from the table ``links``.
 
+    A link is the hash of a file, a group of duplicates or a split key (which decides the split).
     Chosen samples have the role "validation". Samples that have a link in common with them are
     "related". A very common link, such as a logo, only counts if it is itself a chosen split key.
     """

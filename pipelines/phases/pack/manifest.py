@@ -77,17 +77,18 @@ class Manifest:
         storage = self.storage
         folder = f"{self.folder}/epoch-{epoch:02d}"
         if not storage.exists(f"{folder}/epoch.json"):
+            # Shuffle by sorting on a random key: partition by key range, and then sort each range.
             key_ranges = self._partition_by_key(f"{folder}/runs", epoch, blocks)
             tasks = (
                 (storage, section, f"{folder}/{number:06d}")
                 for number, section in enumerate(key_ranges)
             )
-            pieces = list(parallel_map(_sort_range, tasks))
+            sorted_ranges = list(parallel_map(_sort_range, tasks))
             whole = Epoch(
-                num_rows=sum(piece.num_rows for piece in pieces),
-                num_tokens=sum(piece.num_tokens for piece in pieces),
-                files=[path for piece in pieces for path in piece.files],
-                rejected=[path for piece in pieces for path in piece.rejected],
+                num_rows=sum(result.num_rows for result in sorted_ranges),
+                num_tokens=sum(result.num_tokens for result in sorted_ranges),
+                files=[path for result in sorted_ranges for path in result.files],
+                rejected=[path for result in sorted_ranges for path in result.rejected],
             )
             storage.write_json(f"{folder}/epoch.json", vars(whole))
             storage.remove(f"{folder}/runs")
@@ -96,7 +97,12 @@ class Manifest:
     def _partition_by_key(
         self, folder: str, epoch: int, blocks: Sequence[tuple[Block, int]]
     ) -> list[Section]:
-        """Write the blocks' slices into ``folder``, and return where each key range is stored."""
+        """Write the blocks' slices into ``folder``, and return where each key range is stored.
+
+        This is the first half of a distributed sort by a random key. Each block comes with its
+        number of document repeats, so that tasks and ranges get about `FILE_ROWS` rows each. Files
+        from an interrupted run are kept.
+        """
         num_repeats = [count for _, count in blocks]
         num_ranges = ceil_div(sum(num_repeats), FILE_ROWS)
         existing = set(self.storage.names(folder))
@@ -128,7 +134,8 @@ def take_tokens(stream: Iterator[pa.Table], num_tokens: int) -> Iterator[pa.Tabl
         if remaining > 0:
             stop = min(int(np.searchsorted(cumulative, remaining)) + 1, len(table))
 
-        # Continue to the end of the repeat: its pieces are adjacent, and the first one is piece 0.
+        # A document that was cut has adjacent rows, numbered from 0 in the column `piece`. Continue
+        # up to the next piece 0, so that no document is taken in part.
         next_repeats = np.flatnonzero(table["piece"].to_numpy()[stop:] == 0)
         stop = stop + int(next_repeats[0]) if len(next_repeats) else len(table)
         if stop:
@@ -175,6 +182,7 @@ def _write_slices(
 
     rows = pa.concat_tables(tables).combine_chunks()
     # Keys are hashes, so ranges of equal width have about equally many rows.
+    # This is key / 2^64 x num_ranges, computed from the top 32 bits to avoid an overflow.
     high_bits = rows["key"].to_numpy() >> 32
     key_range = (high_bits * np.uint64(num_ranges)) >> 32
     write_run(storage, path, rows, key_range.astype(np.int64), num_ranges)

@@ -123,6 +123,7 @@ def held_out_of(mixture: Mixture, datasets: Sequence[str]) -> HeldOutTable | Non
 
     splits = []
     for name, record in held_out_by_dataset.items():
+        # A dataset's own table has exactly one split. Without a table, its fraction is 0.
         settings = record.metadata["splits"][0] if record else {}
         splits.append(load_split(storage, name, **settings))
     return HeldOutTable.from_splits(mixture.held_out_table, tuple(splits))
@@ -144,6 +145,7 @@ def mixture_table(
     """
     storage = mixture.storage
     tables = [component.tokens for component in components]
+    # The leading component determines the visual tokenizer and the level of the packs.
     leading = _first_with_images(storage, components) or 0
     for table in tables:
         check_metadata(storage, table, tables[leading])

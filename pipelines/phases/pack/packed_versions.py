@@ -169,6 +169,7 @@ def _list_files(storage: Storage, packs: TableRecord) -> dict[str, dict[str, int
     """Return the files with the packs' document versions, as {block name: {path: size}}."""
     sizes: dict[str, dict[str, int]] = defaultdict(dict)
     for number in range(len(packs.parts)):
+        # Each part of a pack table is the index file of one folder with packs.
         folder = packs.path(number).rpartition("/")[0]
         for path, size, _ in storage.find(f"{folder}/{VERSIONS}"):
             if path.endswith(".parquet"):
@@ -201,7 +202,11 @@ def _compare_block(
 
 
 def _write_block(storage: Storage, block: Block, selected: str, path: str) -> None:
-    """Expand a block's ``selected`` documents to one row per repeat, and write their versions."""
+    """Expand a block's ``selected`` documents to one row per repeat, and write their versions.
+
+    A repeat is one use of a document, and a version is a hash that changes with the document. Later
+    runs compare the versions to find outdated documents in the packs.
+    """
     rows = storage.read_table(selected)
     index, repeat = _number_repeats(rows["repeats"].to_numpy())
     rows = rows.take(index)

@@ -100,6 +100,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
 
     # The size of a component's first epoch shows how many epochs it needs.
     first_epochs = [write_epoch(number, 0) for number in range(len(components))]
+    # When appending, it is not an error if none of the new documents fits into a pack.
     if earlier is not None and not first_epochs[0].num_rows:
         reasons = Counter[str]()
         for path in first_epochs[0].rejected:
@@ -130,6 +131,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     )
     progress = Progress(f"plan of {phase.table}", expected_rows, "documents")
 
+    # Blend the components, assign their rows to packs, and write the plan as it streams.
     packed = plan_windows(blend(streams, fractions), packing, budget)
     rejected = _read_rejected(storage, chain.from_iterable(epochs))
     parts = writer.split_parts(chain(packed, rejected))
@@ -163,7 +165,11 @@ def _write_part(storage: Storage, path: str, rows: pa.Table) -> int:
 
 
 def _check_repeats(phase: PackPhase, totals: Sequence[selection.Totals]) -> None:
-    """Raise ConfigError if no document is repeated often enough to use every noise variant."""
+    """Raise ConfigError if no document is repeated often enough to use every noise variant.
+
+    A noise variant is the same tokens table with different noise. The repeats of a document use the
+    variants (``component.tables``) in turn.
+    """
     for component, total in zip(phase.components, totals, strict=True):
         max_repeats = total.max_repeats * component.max_epochs
         if max_repeats < len(component.tables):
@@ -210,6 +216,7 @@ def _count_tokens(phase: PackPhase, available: Sequence[int]) -> list[int]:
     # Validation uses every held-out document, regardless of the weights.
     if phase.components[0].is_validation:
         return list(available)
+    # Take as much as the scarcest component allows at these weights, up to the requested total.
     weights = [component.share for component in phase.components]
     num_tokens = quotas(weights, available, num_tokens=None)
     if phase.num_tokens is not None and sum(num_tokens) > phase.num_tokens:
@@ -260,6 +267,8 @@ class _PlanWriter:
         self.num_rows += len(table)
         self.summary.add(table)
 
+        # A document that was cut has the pieces 0, 1, ..., so piece 1 counts it once. Piece 0 only
+        # skips segments or text if the document has lost its prompt.
         piece = table["piece"].to_numpy()
         first_segment = table["first_segment"].to_numpy()
         loses_text = (first_segment > 0) | table["without_text"].to_numpy()

@@ -54,6 +54,7 @@ def unfinished_files(storage: Storage, table: str) -> Iterator[str]:
     """
     complete = pack_folders(storage, table)
     for name in storage.names(table):
+        # Packs are in version folders, which are named `v-<hash>`.
         if not name.startswith("v-"):
             continue
         folder = f"{table}/{name}"
@@ -74,6 +75,7 @@ def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
     records = {}
     for record in load_versions(storage, table).values():
         for part in record.parts:
+            # A part's file is `<version folder>/<index file>`.
             folder_name = part.file.partition("/")[0]
             records[f"{table}/{folder_name}"] = record
     return records
@@ -94,7 +96,11 @@ def purge_packs(
 
 
 def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeats) -> None:
-    """Remove the repeats that `packed_versions.find_outdated` has found."""
+    """Remove outdated documents from all folders of a pack table.
+
+    ``documents`` maps each doc_id to the first repeat to remove (`packed_versions.find_outdated`).
+    Each part of the table is the index file of one folder, and later folders have later repeats.
+    """
     # The last repeats go first, so that an interruption leaves no gaps in their numbers.
     folders = [f"{packs.table}/{part.file.partition('/')[0]}" for part in reversed(packs.parts)]
     # After an interruption, the repeats must stay outdated even if the user undoes the change.
@@ -114,6 +120,8 @@ def _remove_repeats(
     for folder in folders:
         packs = _find_packs(storage, folder, documents)
         if packs:
+            # The new index needs the cost model from the run that wrote this folder, or the last
+            # run.
             # The table may have only earlier versions, such as validation packs that were disabled.
             run = run_of(storage, _records_by_folder(storage, table)[folder])
             run = run or load_run(storage, table)[1]

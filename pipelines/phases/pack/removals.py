@@ -46,6 +46,7 @@ def count_removals(
         steps.append((has_sample(record, "role = 'related'"), "'related to held out'"))
     steps += [(has_sample(record, "true"), "'held out'") for record in component.held_out]
     steps += [
+        # `is_packed` is false if the plan rejects a document, and null if it does not list it.
         ("NOT is_packed", "reason"),
         ("is_packed IS NULL", "'beyond its share'"),
         ("true", f"'{PACKED}'"),

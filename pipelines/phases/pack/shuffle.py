@@ -54,6 +54,10 @@ def shuffle_documents(
 ) -> list[Section]:
     """Copy all planned documents to temporary files, partitioned by their group of shards.
 
+    One task reads a *batch* of token parts. It gets its rows of the plan from files called
+    *routes*, and writes its documents to files called *runs*. Finished files survive an
+    interruption.
+
     Args:
         storage: The workspace.
         folder: The folder for the temporary files.
@@ -297,7 +301,10 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
 
 
 def _write_run(storage: Storage, path: str, documents: list[pa.Table], group_packs: range) -> None:
-    """Write documents partitioned by their group of shards, and empty the list to free memory."""
+    """Write documents partitioned by their group of shards, and empty the list to free memory.
+
+    ``group_packs`` has the first pack of each group, so its step is the number of packs per group.
+    """
     rows = pa.concat_tables(documents).combine_chunks()
     documents.clear()
     group = (rows["pack"].to_numpy() - group_packs.start) // group_packs.step

@@ -47,6 +47,8 @@ class PackTable(PackPhase, Table):
 
     def reuse(self, storage: Storage, old: TableRecord) -> TableRecord:
         """Keep up-to-date packs, but clean up after them and restore a missing card or codebook."""
+        # Each part is the index file of one folder. The last folder is the newest, and readers take
+        # the codebook from the first.
         folder = old.path(-1).rpartition("/")[0]
         storage.remove(f"{folder}/_plan")  # The last run may have been killed before its cleanup.
         _write_card(storage, old)
@@ -59,6 +61,9 @@ class PackTable(PackPhase, Table):
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
         """Write the packs, and return their record.
+
+        When appending, ``earlier`` is the record of the existing packs. The new packs get their own
+        folder, whose index file becomes another part of the record.
 
         Raises:
             ConfigError: There is nothing to pack, the tables are incompatible, the mixture's
@@ -231,5 +236,5 @@ def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
 
     from nextscale.trainer import codebook
 
-    loaded = tokenizer.load(torch.device("cpu"))
-    codebook.write(path, loaded.codebook, tokenizer_id(tokenizer))
+    loaded = tokenizer.load(torch.device("cpu")).codebook
+    codebook.write(path, loaded, tokenizer_id(tokenizer))

@@ -48,6 +48,9 @@ class ShardJob:
 def write_shards(storage: Storage, job: ShardJob) -> None:
     """Write the shards that are missing, then the index, then remove all temporary files.
 
+    Each task writes a group of consecutive shards, and then stores their index rows in ``_units``.
+    A resumed run skips the groups that have such a file.
+
     Uses the Ray session, if there is one. Raises ValueError if the plan does not match the tokens.
     """
     units = f"{job.folder}/_units"
@@ -91,6 +94,9 @@ def estimate_requests(
     num_documents: int, num_parts: int, num_packs: int, token_cap: int, num_codes: int
 ) -> int:
     """Estimate the number of requests that `write_shards` sends to an object store.
+
+    The plan is first partitioned by batch of token parts, into files called routes. The documents
+    are then partitioned by group of shards, into files called runs.
 
     Args:
         num_documents: The number of packed documents, counting every repeat.
