@@ -77,7 +77,10 @@ class Transcript:
         self.segments.append(segment)
 
     def end_message(self) -> bool:
-        """Close the open message, and return whether there was one."""
+        """Close the open message, and return whether there was one.
+
+        The end token counts towards the loss if the message's last text or image does.
+        """
         is_open = self._open_role is not None
         turn_tokens = self.tokenizer.turn_tokens
         if is_open and turn_tokens is not None:
@@ -91,7 +94,11 @@ class Transcript:
         self._switch_message("assistant", text_segment([], loss=False, sample_id=None))
 
     def _switch_message(self, role: str | None, segment: dict[str, Any]) -> None:
-        """Close and open messages as needed, to put ``segment`` into a message of ``role``."""
+        """Close and open messages as needed, to put ``segment`` into a message of ``role``.
+
+        The open message continues unless the role changes, or a text follows a text. The role None
+        means content outside any message. The caller appends the segment itself.
+        """
         is_text_after_text = segment["kind"] == "text" and self._last_content.get("kind") == "text"
         if role != self._open_role or is_text_after_text:
             self.end_message()
@@ -117,8 +124,9 @@ class Transcript:
 def add_end(segments: list[dict[str, Any]], tokenizer: TextTokenizer, is_chat: bool) -> None:
     """Append the end-of-text token to the segments of a document, in place.
 
-    The token joins a final text that counts towards the loss or ends a chat. Otherwise it becomes
-    a new segment with loss, so that the ``<eoi>`` of a final image has a token to predict.
+    If the last segment is a text with loss, or the end of a chat, the token is appended to it.
+    Otherwise, such as after an image, it gets its own segment with loss, so that the model still
+    learns to end the document.
     """
     last = segments[-1]
     if last["kind"] == "text" and (last["loss"] or is_chat):

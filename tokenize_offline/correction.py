@@ -86,19 +86,21 @@ def encode(
 
     rates = [correction.rate] * len(sample_ids) if rates is None else rates
     codebook = network.codebook
-    ends = np.cumsum([height * width for height, width in grids])
+    scale_ends = np.cumsum([height * width for height, width in grids])
 
     # Row 0 of the noise decides whether a token is sampled, and row 1 picks one of its candidates.
     # For bitwise codes, row 1 sets the fraction of flipped bits, and one row per bit follows.
-    num_rows = 2 + len(codebook.vectors) if codebook.bitwise else 2
-    noise = np.stack([uniforms(id_, correction, int(ends[-1]), num_rows) for id_ in sample_ids])
+    num_noise_rows = 2 + len(codebook.vectors) if codebook.bitwise else 2
+    noise = np.stack(
+        [uniforms(id_, correction, int(scale_ends[-1]), num_noise_rows) for id_ in sample_ids]
+    )
     sampled = noise[:, 0] < np.array(rates)[:, None]
     inputs: list[Tensor] = []
     targets: list[Tensor] = []
 
     def choose(scale: int, rows: "Tensor") -> "Tensor":
-        """Record the input and target codes of a scale, and return the inputs to subtract."""
-        tokens = slice(ends[scale] - rows.shape[1], ends[scale])
+        """Pick and record the codes for residuals [B, n, D], and return the noisy ones."""
+        tokens = slice(scale_ends[scale] - rows.shape[1], scale_ends[scale])
         is_sampled = sampled[:, tokens]
         scale_noise = noise[:, 1:, tokens]
         if codebook.bitwise:
@@ -106,6 +108,7 @@ def encode(
             factors = codebook.flip_factors(scale, grids)
             chosen, target = _flip_bits(bits, factors, is_sampled, scale_noise, correction)
         else:
+            # Without any noise, only the nearest code is needed.
             k = min(correction.top_k, len(codebook.vectors)) if max(rates) > 0 else 1
             index, distance = cast("SearchingNetwork", network).nearest(rows, scale, k)
             chosen, target = _sample_codes(index, distance, is_sampled, scale_noise, correction)

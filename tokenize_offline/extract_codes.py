@@ -180,6 +180,7 @@ class ExtractCodes:
     @cached_property
     def _network(self) -> "Network":
         """The loaded visual tokenizer. Raises ConfigError if the driver has different weights."""
+        # `__getstate__` adds `_id_on_driver` when the operator is sent to a worker.
         expected = vars(self).get("_id_on_driver", self.tokenizer_id)
         if expected != self.tokenizer_id:
             raise ConfigError(
@@ -190,7 +191,7 @@ class ExtractCodes:
 
     @property
     def gpu_images(self) -> int:
-        """How many images a GPU should receive at once. By default, they have at most 200 MB."""
+        """How many images a GPU should receive at once: by default, up to 200 MB of pixels."""
         return _count_together(self._gpu_batch_rows)
 
     @property
@@ -246,6 +247,7 @@ class ExtractCodes:
                 yield {"stage": STAGE, "type": error.type, "message": str(error)}
                 continue
 
+            # If the input already has codes for the images, they are copied instead of recomputed.
             known_images = None
             if KNOWN_IMAGES in batch.column_names:
                 known_images = batch[KNOWN_IMAGES][row].as_py()
@@ -267,6 +269,7 @@ class ExtractCodes:
         documents: list[list[dict[str, Any]] | None] = [None] * len(batch)
         images: dict[Schedule, list[_PendingImage]] = defaultdict(list)
         for row, converted in enumerate(inputs):
+            # A failed row has a new error dict, or None if it keeps its earlier error.
             if not isinstance(converted, _Converted):
                 errors[row] = errors[row] or converted
                 continue
@@ -348,14 +351,14 @@ class ExtractCodes:
             ]
             versions.append(self._transcribe(with_choice, task))
 
-        # The pack budget is raised to the highest cost of any row. Counting the longest version
-        # therefore makes every repeat of the document fit.
+        # Packs are made large enough for the most expensive document. Counting the tokens of the
+        # longest version therefore ensures that the document fits with any of its alternatives.
         longest = max(versions, key=_count_text_ids)
-        for segment, *others in zip(longest, *versions, strict=True):
-            if any(other != segment for other in others):
+        for segment, *alternatives in zip(longest, *versions, strict=True):
+            if any(alternative != segment for alternative in alternatives):
                 segment[CHOICES] = [
-                    {"text_ids": other["text_ids"], "weight": choice["weight"]}
-                    for other, choice in zip(others, choices, strict=True)
+                    {"text_ids": alternative["text_ids"], "weight": choice["weight"]}
+                    for alternative, choice in zip(alternatives, choices, strict=True)
                 ]
         return longest
 
@@ -408,6 +411,8 @@ class ExtractCodes:
             self.precision,
         )
 
+        # Per scale, "sampled" counts the codes that received noise, and "flipped" counts the codes
+        # that the noise actually changed.
         flips = encoded.input_codes != encoded.target_codes
         columns: dict[str, Any] = {
             "input_codes": encoded.input_codes.astype(np.uint64),

@@ -158,7 +158,7 @@ def find_tokenizer(value: Any, expected_id: str, owner: str) -> VisualTokenizer:
     Raises:
         ConfigError: If the tokenizer cannot be created, or has a different id.
     """
-    name = expected_id.rpartition("-")[0]
+    name = expected_id.rpartition("-")[0]  # An id has the form NAME-HASH.
     is_built_in = name in BUILT_IN.names()
     key = "model" if name == "latent" else "weights"
     example = f"'{{use: {name}, {key}: PATH}}'" if is_built_in else "MODULE:CLASS"

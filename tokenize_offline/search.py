@@ -75,7 +75,8 @@ def stable_topk(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
     if values.device.type == "cpu":
         return _topk_on_cpu(blocks, maxima, k)
 
-    # Sorted blocks keep the candidates in the order of their indices.
+    # On a GPU, gather each row's best blocks into `candidates`, and search them. The blocks are
+    # sorted by position, so that ties still go to the lower index.
     best_blocks = _topk_indices(maxima, min(k, num_blocks)).sort(dim=-1).values
     batch_shape = best_blocks.shape[:-1]
     rows = torch.arange(batch_shape.numel(), device=best_blocks.device).view(*batch_shape, 1)
@@ -83,6 +84,7 @@ def stable_topk(values: Tensor, k: int) -> tuple[Tensor, Tensor]:
     candidates = blocks.flatten(0, -2).index_select(0, flat_blocks).view(*batch_shape, -1)
 
     best = _topk_indices(candidates, k)
+    # Convert positions among the candidates back to indices into `values`.
     index = best_blocks.gather(-1, best // _BLOCK_SIZE) * _BLOCK_SIZE + best % _BLOCK_SIZE
     return candidates.gather(-1, best), index
 

@@ -37,6 +37,7 @@ class Calibration:
 
     @property
     def num_bits(self) -> int:
+        """The bits per code. The vectors of every level have the shape [scales, bits, D]."""
         any_level = next(iter(self.vectors.values()))
         return int(any_level.shape[1])
 
@@ -44,6 +45,7 @@ class Calibration:
     def patch_size(self) -> int:
         """How many latents along each axis form one grid cell."""
         any_level = next(iter(self.vectors.values()))
+        # The last axis has all channels of all latents in a cell. `mean` has one value per channel.
         latents_per_cell = any_level.shape[2] / len(self.mean)
         return round(latents_per_cell**0.5)
 

@@ -132,8 +132,8 @@ def _convolution_index(scale: int, num_scales: int, count: int) -> int:
 def map_images(function: Callable[[Tensor], Tensor], batch: Tensor) -> Tensor:
     """Apply ``function`` to each image on a CPU, or to the whole batch on a GPU.
 
-    The batch size affects the last bits of a result, which single images avoid. On a GPU, they
-    would launch too many kernels, so extraction pads its batches to a fixed size instead.
+    Rounding depends on the batch size, so processing images one by one makes results reproducible.
+    On a GPU, this would launch too many kernels, so batches are padded to a fixed size instead.
     ``function`` must accept tensors with and without the batch dimension.
     """
     if batch.is_cpu:

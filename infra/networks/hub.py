@@ -128,7 +128,7 @@ def _download(hub_id: str, commit: str, any_of: tuple[str, ...], also: tuple[str
     """
     from huggingface_hub import model_info, snapshot_download
 
-    # In the patterns of the hub, `*` also matches the files of subfolders.
+    # The hub's `*` also matches files in subfolders. They are ignored unless `any_of` names one.
     ignored = None if "/" in any_of[0] else "*/*"
     with explain_download(f"{hub_id}@{commit}"):
         for is_offline in (True, False):

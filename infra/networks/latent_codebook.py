@@ -35,7 +35,11 @@ class LatentCodebook(Codebook):
 
     @classmethod
     def from_calibration(cls, calibration: Calibration) -> "LatentCodebook":
-        """Create the codebook on the CPU. One scale's vectors fill the inherited ``vectors``."""
+        """Create the codebook on the CPU.
+
+        The base class requires ``vectors`` [bits, D], but only their shape and device are used. The
+        first scale of the lowest level therefore serves as a placeholder.
+        """
         lowest_level = calibration.vectors[min(calibration.vectors)]
         return cls(torch.tensor(lowest_level[0]), bitwise=True, calibration=calibration)
 
@@ -69,7 +73,7 @@ class LatentCodebook(Codebook):
         """
         lengths: NDArray[np.float32]
         lengths = np.linalg.norm(self.calibration.vectors[len(grids)][scale], axis=1)
-        shortest = lengths[-1]
+        shortest = lengths[-1]  # The vectors are sorted by decreasing length.
         return _MAX_FLIP_FACTOR * shortest / lengths
 
     def model_inputs(self, codes: Tensor, grids: Sequence[Grid], is_target: bool) -> Tensor:

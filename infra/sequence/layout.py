@@ -144,6 +144,8 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
 
     input_codes = pack.input_codes.astype(np.int64)
     target_codes = pack.target_codes.astype(np.int64)
+    # A code's target id is its row in the vocabulary. Bitwise codes have no rows of their own, so
+    # they all get the same placeholder id.
     if vocabulary.bitwise:
         code_ids = np.full_like(target_codes, vocabulary.first_code)
     else:
@@ -165,6 +167,7 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
             targets[predictors] = code_ids[span.first_code : span.first_code + num_codes]
             target_scale[predictors] = scale[predictors]
             target_scale[span.start] = 1
+            # The previous position predicts <boi>, unless the image starts its document.
             if span.start > bounds[span.document]:
                 targets[span.start - 1] = vocabulary.boi
                 target_scale[span.start - 1] = 0
@@ -215,7 +218,8 @@ def _locate_images(pack: PackSegments) -> tuple[list[ImageSpan], list[int]]:
             start = stop
             stop += segment.length
             if segment.kind == "image":
-                # <boi> and <eoi> add two positions, but in a target, <boi> replaces the first code.
+                # The tokens <boi> and <eoi> enclose an image, and add two positions. In a target
+                # (predicted) image, <boi> replaces the first code, so only one is added.
                 is_target = segment.role == "target"
                 stop += 1 if is_target else 2
                 has_loss = segment.loss and is_target

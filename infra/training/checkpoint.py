@@ -46,6 +46,7 @@ def lock_folder(folder: Path, ranks: Ranks) -> Iterator[None]:
             file = _open_locked(folder)
 
     with ranks.raise_on_all_ranks():
+        # A rank that cannot see the first rank's lock file is on a different file system.
         if not (folder / _LOCK).exists():
             raise ConfigError(
                 f"output {folder} of the first machine does not exist on {socket.gethostname()}: "
@@ -91,7 +92,8 @@ def watch_sigterm() -> Iterator[Callable[[], bool]]:
     """Yield a function that returns whether this process has received SIGTERM.
 
     Slurm sends this signal 30 s before it kills a job. Inside the block, it does not end the
-    process, so that a loop can save a checkpoint. KeyboardInterrupt is raised after the block.
+    process, so that a loop can save a checkpoint. If the signal has arrived, KeyboardInterrupt is
+    raised after the block.
     """
     signals: list[int] = []
     previous = signal.getsignal(signal.SIGTERM)

@@ -43,6 +43,9 @@ _LEASE = "output"
 def open_output(output: str, settings: LogSettings, ranks: Ranks) -> Iterator[TrainingLog]:
     """Lock a local or remote ``output``, and yield its log. All ranks must call this.
 
+    For an object store, the log is written to a temporary folder and uploaded from there. The lock
+    is then a lease: a file that the first rank keeps renewing.
+
     Raises ConfigError if another run writes to it, or if it cannot be written.
     """
     if not is_url(output):
@@ -77,6 +80,7 @@ def _refuse_live_owner(storage: Storage, lease: leases.Lease) -> None:
         current = leases.list_leases(storage)
         if not current:
             return
+        # A renewal changes the stored lease, so it no longer equals the one seen at first.
         if any(other.table == _LEASE and other != lease for other in current):
             raise ConfigError(
                 f"another training run writes to {storage.root}: wait for it, or choose another "

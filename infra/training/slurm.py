@@ -35,9 +35,8 @@ def rank_variables(environment: Mapping[str, str]) -> dict[str, str]:
     """Derive torchrun's variables from Slurm's. Returns {} unless ``srun`` has several tasks."""
     # SLURM_NTASKS would be wrong, because `sbatch` scripts and `salloc` shells also have it.
     num_tasks = int(environment.get("SLURM_STEP_NUM_TASKS", 1))
-    if (
-        num_tasks == 1 or "RANK" in environment
-    ):  # With `srun torchrun`, the variables are already set.
+    # With `srun torchrun`, the variables are already set.
+    if num_tasks == 1 or "RANK" in environment:
         return {}
 
     # Containers lack `scontrol`, so a node list such as gpu[007-009,012],gpu-b1 is parsed here.

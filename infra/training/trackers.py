@@ -47,7 +47,7 @@ class TensorBoard:
     """
 
     def __init__(self, output: Path, step: int) -> None:
-        """Remove the events after the resumed ``step`` from older files, or all for step 0."""
+        """Delete the events after ``step``, from which the run resumes. Step 0 deletes all."""
         self._path = output / EVENTS / f"events.out.tfevents.{time.time_ns()}"
         for path in self._path.parent.glob("events.out.tfevents.*"):
             remaining_bytes = _truncate_events(path, step) if step else 0
@@ -98,25 +98,28 @@ def _summary_fields(value: float | Sample) -> dict[str, Any]:
 
 
 def _truncate_events(path: Path, step: int) -> int:
-    """Cut a TensorBoard file after ``step``, or at a damaged event. Returns its new byte size."""
+    """Cut a TensorBoard file after ``step``, or at a damaged event. Returns its new byte size.
+
+    Each event is stored as a header that starts with its length, a protobuf message and a checksum.
+    """
     from google.protobuf.message import DecodeError
     from tensorboard.compat.proto.event_pb2 import Event
 
     size = path.stat().st_size
-    end = 0
+    kept_bytes = 0
     # A power failure may leave zeros, in an event or in place of its length.
     with path.open("rb") as file, suppress(DecodeError):
         while True:
             header = file.read(_HEADER_BYTES)
             length = int.from_bytes(header[:_LENGTH_BYTES], "little")
-            if length == 0:
+            if length == 0:  # This is normally the end of the file.
                 break
             is_complete = file.tell() + length + _CHECKSUM_BYTES <= size
             if not is_complete or Event.FromString(file.read(length)).step > step:
                 break
-            end = file.seek(_CHECKSUM_BYTES, io.SEEK_CUR)
-    os.truncate(path, end)
-    return end
+            kept_bytes = file.seek(_CHECKSUM_BYTES, io.SEEK_CUR)
+    os.truncate(path, kept_bytes)
+    return kept_bytes
 
 
 def check_wandb(project: str) -> None:

@@ -44,6 +44,7 @@ class Watchdog:
         if work is None:
             return
 
+        # Work that runs for the first time gets a generous limit, because it may include compiling.
         limit_s = _FIRST_TIME_FACTOR * self._timeout_s
         if work in self._longest_s:
             limit_s = self._timeout_s + 2 * self._longest_s[work]

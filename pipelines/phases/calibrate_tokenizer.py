@@ -80,12 +80,13 @@ def check_calibration(recipe: Recipe, documents: TableRecord) -> None:
 
     phase = token_phases(recipe, documents)[0]
     tokens = stored(recipe.storage, phase)
+    # Existing tokens only count if they were computed with the same settings (`row_spec`).
     num_tokenized = tokens.num_rows if tokens and tokens.row_spec == phase.row_spec else 0
     if documents.num_rows.bit_length() <= num_tokenized.bit_length():
         return
 
     calibration = read_calibration(tokenizer.calibration_path)
-    if recipe.level not in calibration.residuals:
+    if recipe.level not in calibration.residuals:  # Bundled calibrations store no baseline error.
         return
     files = _sample_images(recipe.storage, documents)
     if not files:

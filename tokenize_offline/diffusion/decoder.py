@@ -78,6 +78,7 @@ class DiffusionDecoder(nn.Module):
     """Decodes codes to images with ``factor`` times the tokenizer's resolution."""
 
     def __init__(self, settings: DecoderSettings, tokenizer: Tokenizer, factor: int = 1) -> None:
+        """Freeze the tokenizer, and create the denoising network with its input projection."""
         super().__init__()
         self.settings = settings
         self.factor = factor
@@ -92,6 +93,7 @@ class DiffusionDecoder(nn.Module):
             inputs = channels + sizes.decoder_channels[-1]
             self.network = SmallUnet(settings.channels, settings.num_layers, inputs)
 
+        # The projection maps a grid cell's features to `channels` values for each of its latents.
         num_features = sizes.semantic_dim + sizes.pixel_dim + sizes.teacher_dim
         self._latents_per_cell = PIXELS_PER_CELL // self.network.pixels_per_latent
         self.projection = nn.Conv2d(num_features, channels * self._latents_per_cell**2, 1)
@@ -151,6 +153,7 @@ class DiffusionDecoder(nn.Module):
         features = F.interpolate(condition.features, scale_factor=self.factor)
         projected = F.pixel_shuffle(self.projection(features), self._latents_per_cell)
         if not self.settings.pretrained:
+            # The small UNet also reads the tokenizer's last hidden features and its reconstruction.
             fine = F.interpolate(condition.fine, scale_factor=self.factor)
             projected = torch.cat([projected, fine, self._encode_reconstruction(condition)], dim=1)
         return self.network(latents, projected, sigma, captions)

@@ -198,15 +198,16 @@ class DecoderTask:
         learning = Learning(seed=self.recipe.seed)
         factor = 2 if stage == "double" else 1
         draws = StepDraws(learning, stage, step)
-        groups = StepDraws(learning, stage, step // _STEPS_PER_GROUP)
+        # Consecutive steps sample from the same Parquet row group, which saves reads.
+        row_group_draws = StepDraws(learning, stage, step // _STEPS_PER_GROUP)
         first = part * self.recipe.batch_size
-        numbers = range(first, first + self.recipe.batch_size)
-        rngs = [draws.rng("part", number) for number in numbers]
+        crop_numbers = range(first, first + self.recipe.batch_size)
+        rngs = [draws.rng("part", number) for number in crop_numbers]
 
         # Crops are numbered within the whole step, so their images do not depend on the batch size.
-        image_numbers = [number // self.recipe.parts_per_image for number in numbers]
+        image_numbers = [number // self.recipe.parts_per_image for number in crop_numbers]
         image_by_number = {
-            number: self.draw(draws.rng("image", number), groups.rng("row group"), factor)
+            number: self.draw(draws.rng("image", number), row_group_draws.rng("row group"), factor)
             for number in dict.fromkeys(image_numbers)
         }
         images = [image_by_number[number] for number in image_numbers]
@@ -224,11 +225,13 @@ class DecoderTask:
             columns = slice(cell_pixels * left, cell_pixels * (left + side))
             crops.append(image.rgb[rows, columns])
 
+        # The perceptual loss compares the crops at this random offset, in pixels.
         shift_y, shift_x = draws.rng("shift").integers(PIXELS_PER_CELL, size=2).tolist()
         return DecoderBatch(images, corners, to_unit(crops), rngs, (shift_y, shift_x))
 
     def _crop_side(self, num_scales: int) -> int:
         """Return the side of the crops in grid cells, limited to fit every aspect ratio."""
+        # `ROWS` has one schedule per aspect ratio. Its grid at `num_scales` is the finest in use.
         max_side = min(min(row.grids[num_scales - 1]) for row in ROWS)
         requested = self.recipe.part_size // PIXELS_PER_CELL
         return min(requested, max_side) if requested else max_side
@@ -243,7 +246,8 @@ class DecoderTask:
         shape = target.shape[1:]
         noise = np.stack([rng.standard_normal(shape, np.float32) for rng in batch.rngs])
         sigma_logits = np.array([rng.standard_normal() for rng in batch.rngs], np.float32)
-        # Most steps train the middle of the flow, which is hardest (Esser et al. 2024).
+        # `sigma` is the noise level, from 0 (clean) to 1. The sigmoid favours the middle of this
+        # range, which is hardest (Esser et al. 2024).
         sigma = torch.from_numpy(sigma_logits).to(device).sigmoid()
         if decoder.settings.one_step:
             sigma = torch.ones_like(sigma)

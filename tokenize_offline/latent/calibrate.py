@@ -57,6 +57,7 @@ def principal_vectors(rows: Tensor, num_bits: int) -> Tensor:
 
     vectors = []
     for axis, count in enumerate(bits_per_axis):
+        # This is the best step size of a uniform quantizer with `count` bits for a Gaussian.
         step = variances[axis].sqrt() * _FIRST_STEP * _STEP_RATIO ** (count - 1)
         vectors += [axes[:, axis] * step * 2.0 ** (digit - 1) for digit in range(count)]
     vectors.sort(key=lambda vector: -float(vector.norm()))
@@ -119,8 +120,8 @@ def residual_ratio(
 def measure_residual(calibration: Calibration, latents: Tensor, grids: Sequence[Grid]) -> float:
     """Standardize and quantize latents [B, C, h, h], and return the remaining mean squared error.
 
-    Only the `NUM_CHECKED_IMAGES` worst images count. Otherwise, the easy datasets of a mixture
-    would make a calibration look unsuitable for its own hard ones.
+    Only the `NUM_CHECKED_IMAGES` worst images count. New data is compared with this error, and a
+    mean that included a mixture's easy images would cause false alarms for its hard ones.
     """
     patch_size = calibration.patch_size
     centred = latents - torch.tensor(calibration.mean)[:, None, None]
@@ -190,6 +191,7 @@ def fit_calibration(
         num_bits: Bits per code.
         fit_vectors: The function that fits the bit vectors of one scale.
     """
+    # The statistics ignore levels above `MAX_SIDE`, whose latents are only extrapolated.
     reference_level = max(level for level in latents if level <= MAX_SIDE)
     largest = latents[reference_level]
     mean = largest.mean(dim=(0, 2, 3), keepdim=True)
@@ -219,6 +221,7 @@ def _fit_scales(
     by_scale = []
     for scale, grid in enumerate(grids):
         rows = reduce_cells(residual, grid, patch_size)
+        # The margin lengthens the vectors to reach outliers, such as pure colours at coarse scales.
         is_coarse = scale < min(_NUM_COARSE_SCALES, len(grids) - 2)
         margin = _COARSE_MARGIN if is_coarse else _MARGIN
         vectors = fit(rows.flatten(0, 1), num_bits) * margin

@@ -144,12 +144,12 @@ class Quantizer(nn.Module):
         """Quantize for training: straight-through features and the two losses of VAR.
 
         Both losses compare the features with the sum of the codes after each scale, averaged over
-        the scales. Scales for which ``keep`` is false are dropped.
+        the scales. Scales for which ``keep`` is false are skipped, and get the code -1.
         """
         with exact_float32(features.device):
             features = features.float()
             target = features.detach()
-            total = torch.zeros_like(features)
+            quantized = torch.zeros_like(features)
             keys = self.search_keys()
             codebook = self.codebook
 
@@ -161,15 +161,15 @@ class Quantizer(nn.Module):
                 if keep is not None and not keep[scale]:
                     codes.append(features.new_full((len(features), grid[0] * grid[1]), -1).long())
                     continue
-                rows = average_cells(target - total.detach(), grid)
-                index, _ = self.nearest(rows, scale, keys=keys)
+                residuals = average_cells(target - quantized.detach(), grid)
+                index, _ = self.nearest(residuals, scale, keys=keys)
                 codes.append(index[..., 0])
-                total = total + codebook.upsample(codes[-1], scale, grids)
-                commit_loss = commit_loss + F.mse_loss(features, total.detach())
-                codebook_loss = codebook_loss + F.mse_loss(total, target)
+                quantized = quantized + codebook.upsample(codes[-1], scale, grids)
+                commit_loss = commit_loss + F.mse_loss(features, quantized.detach())
+                codebook_loss = codebook_loss + F.mse_loss(quantized, target)
                 num_kept += 1
 
-            straight_through = features + (total - features).detach()
+            straight_through = features + (quantized - features).detach()
         return Quantized(
             straight_through,
             commit_loss / num_kept,

@@ -129,6 +129,7 @@ class TokenFlowNetwork:
             _ARCHITECTURE.load_encoder(tensors),
             load_convolution(tensors, "quant_conv", _LATENT_CHANNELS, _PIXEL_DIM, 1),
         )
+        # The "enhanced" checkpoints have more residual blocks in their decoder.
         is_enhanced = "decoder.conv_blocks.0.res.3.conv1.weight" in tensors.by_name
         self._decoder = nn.Sequential(
             load_convolution(tensors, "post_quant_conv", _PIXEL_DIM, _LATENT_CHANNELS, 1),

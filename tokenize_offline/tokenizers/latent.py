@@ -83,7 +83,7 @@ class Latent:
     def calibration_path(self) -> str:
         """The calibration file: the given one, else a bundled one, else one in the workspace.
 
-        The workspace's file may not exist yet. Without a workspace, its path is empty.
+        The workspace's file may not exist yet. If there is no workspace either, this is "".
         """
         if self.calibration:
             return self.calibration

@@ -122,7 +122,10 @@ class StepDraws:
         return Batch(to_unit(crops), grids, keep, self, numbers)
 
     def _sample_kept_scales(self, num_scales: int) -> list[bool] | None:
-        """Return which scales survive dropout, or None in a step without it. The first one does."""
+        """Return whether each scale survives scale dropout, or None if this step has no dropout.
+
+        The first scale is always kept.
+        """
         rng = self.rng("scales")
         if rng.random() >= self.learning.scale_dropout_share:
             return None

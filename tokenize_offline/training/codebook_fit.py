@@ -52,6 +52,7 @@ def fit_codebooks(
         errors.append(error / size)
         if errors[-1] <= min(errors):
             best = [parameter.clone() for parameter in parameters]
+        # The extra round only measures the error of the last update.
         if round_index == rounds:
             break
 
@@ -162,6 +163,7 @@ def _initialize_codebooks(
 
     samples = [rows / quantizer.magnitude(scale).cpu() for scale, rows in statistics.unscaled]
     all_codes = torch.ones(quantizer.num_codes, dtype=torch.bool)
+    # All codes are replaced, so `sums` only provides the shape of the table.
     _set_codes(quantizer, statistics.sums, all_codes, torch.cat(samples), generator)
 
 
@@ -170,7 +172,8 @@ def _set_codes(
 ) -> None:
     """Set the codes to ``table`` [V, D], and unused codes to random rows of ``samples``.
 
-    A row is used twice only after all rows were used, because one of two equal codes stays unused.
+    ``unused`` is a mask [V]. Samples only repeat if there are too few, because the search would
+    never choose the second of two equal codes.
     """
     order = torch.randperm(len(samples), generator=generator)
     num_unused = int(unused.sum())

@@ -128,6 +128,7 @@ class AdversarialTraining:
             reconstruction: The reconstruction loss, against which the adversarial loss is balanced.
             last_layer: The weights of the decoder's last layer (see `adaptive_weight`).
         """
+        # The decoder's loss must not add gradients to the discriminator's weights.
         self.discriminator.requires_grad_(False)
         adversarial = generator_loss(self._logits(decoded))
         balance = adaptive_weight(

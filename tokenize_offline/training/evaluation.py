@@ -93,7 +93,7 @@ def evaluate(
         schedule, rgb = resize_to_schedule(image, level)
         grids = schedule.grids
         pixels = to_unit([rgb]).to(device)
-        with exact_float32(device):  # This gives the same codes as extraction.
+        with exact_float32(device):  # This gives the same codes as extraction in fp32.
             codes = tokenizer.quantizer.encode(tokenizer.encode(pixels), grids)
         count_codes(counts, codes.cpu(), grids)
 

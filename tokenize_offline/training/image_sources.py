@@ -203,6 +203,7 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
     rows = images["row"].to_numpy() + first_rows[file_index]
     groups = images["group"].to_numpy() + first_groups[file_index]
 
+    # Find the first document that contains each sample.
     samples = images["sample_id"].combine_chunks()
     sample_index = samples.dictionary_encode().indices.to_numpy()
     first_row_of_sample = np.full(sample_index.max(initial=-1) + 1, np.iinfo(np.int64).max)
@@ -253,6 +254,7 @@ def _scan_images(file: tuple[Storage, str]) -> tuple[pa.Table, tuple[int, int, i
         lists = parquet.read(columns=leaves)["segments"].combine_chunks()
 
     group_sizes = [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
+    # `rows`, `groups` and `positions` have one value per segment, including text segments.
     segments = lists.flatten()
     rows = pc.list_parent_indices(lists).to_numpy()
     groups = np.searchsorted(np.cumsum(group_sizes), rows, side="right")

@@ -127,25 +127,26 @@ class ImageDataset(Sequence[NamedImage]):
 
         Args:
             rng: Picks the image.
-            size: The minimum height and width. After 16 smaller images, the first is used anyway.
+            size: The minimum height and width. If 16 draws are smaller, the first one is used.
             group_rng: If given, it picks a Parquet row group, and ``rng`` an image inside it.
                 Reading an image reads its whole row group, which calls with equal states can share.
 
         Raises:
             ConfigError: After 1,000 images that cannot be decoded.
         """
-        small: list[int] = []
+        too_small: list[int] = []
         for _ in range(_MAX_FAILED + _MAX_SMALL):
             index = self._sampler.sample(rng, group_rng)
             try:
                 if size is not None and self._decoded.is_smaller(int(self._numbers[index]), size):
-                    small.append(index)
-                    if len(small) < _MAX_SMALL:
+                    too_small.append(index)
+                    if len(too_small) < _MAX_SMALL:
                         continue
-                    index = small[0]
+                    index = too_small[0]
                 return self[index]
             except DecodeError:
-                small = [other for other in small if other != index]
+                # An image that cannot be decoded must not remain the fallback.
+                too_small = [other for other in too_small if other != index]
         raise ConfigError(
             f"{_MAX_FAILED:,} sampled images in a row cannot be decoded: see the log, and check "
             "`images` and `documents`"
@@ -240,6 +241,7 @@ def random_crop(image: NamedImage, size: tuple[int, int], rng: np.random.Generat
     The crop is only upsampled if the image is smaller than ``size``.
     """
     height, width = image.rgb.shape[:2]
+    # The zoom is the crop's side in the source image, divided by its side in the result.
     max_zoom = min(height / size[0], width / size[1])
     zoom = max_zoom
     if max_zoom > 1:

@@ -195,6 +195,7 @@ class Loop:
         return sum(steps[name] for name in earlier_stages) + step
 
     def _step_of(self, entry: LogEntry) -> int:
+        """Return the step of a log entry, counted from the start of the first stage."""
         return self._global_step(entry["stage"], int(entry["step"]))
 
     def _begin_stage(self, stage: str, networks: Mapping[str, Any] | None) -> torch.optim.Optimizer:
@@ -216,7 +217,7 @@ class Loop:
         If any rank receives SIGTERM, all ranks save a checkpoint and raise KeyboardInterrupt.
         """
         num_steps = self.task.steps[stage]
-        if start:  # The run may have been killed between its checkpoint and this hook.
+        if start:  # A resumed run repeats this hook, in case it was killed before the hook ended.
             self.task.on_step(stage, start)
         self.ranks.barrier()  # Some ranks may need longer to prepare the stage.
 

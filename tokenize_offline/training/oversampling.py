@@ -130,7 +130,7 @@ class WeightedSampler:
         is_weighted = self._count > 0 and bool(weights.max() - weights.min())
         self._cumulative = np.cumsum(weights) if is_weighted else None
 
-        # Group i covers the indices from `_starts[i]` to `_starts[i + 1]`. One group needs none.
+        # Group i covers [_starts[i], _starts[i + 1]). With a single group, `_starts` is None.
         starts = np.flatnonzero(np.diff(groups, prepend=-1))
         self._starts = np.append(starts, self._count) if len(starts) > 1 else None
 
@@ -142,13 +142,14 @@ class WeightedSampler:
         """
         if self._starts is None or group_rng is None:
             return self._sample_range(rng, 0, self._count)
+        # Taking the group of a random index picks each group in proportion to its total weight.
         index = self._sample_range(group_rng, 0, self._count)
         group = int(np.searchsorted(self._starts, index, side="right")) - 1
         return self._sample_range(rng, int(self._starts[group]), int(self._starts[group + 1]))
 
     def _sample_range(self, rng: np.random.Generator, start: int, stop: int) -> int:
         """Sample an index in [start, stop) by weight, with a search in the cumulative weights."""
-        if self._cumulative is None:
+        if self._cumulative is None:  # All weights are equal.
             return start + int(rng.integers(stop - start))
 
         low = float(self._cumulative[start - 1]) if start else 0.0

@@ -203,7 +203,7 @@ class TrainTokenizer:
         return (256, 512, 1024) if self.learning.level_1024_share else (256, 512)
 
     def is_save_step(self, stage: str, step: int) -> bool:
-        """Return whether to save a checkpoint after this step. One precedes every evaluation."""
+        """Return whether to save a checkpoint: periodically, and before every evaluation."""
         return step % self.save_every == 0 or self.is_evaluation_step(stage, step)
 
     def is_evaluation_step(self, stage: str, step: int) -> bool:
@@ -215,11 +215,14 @@ class TrainTokenizer:
         return self._is_due(self.sample_every, stage, step)
 
     def _is_due(self, interval: int, stage: str, step: int) -> bool:
-        """Return whether a periodic task is due. None is in the first stage, or with interval 0."""
+        """Return whether a task that runs every ``interval`` steps is due. 0 disables the task.
+
+        The first stage, "branches", is skipped because it has no codes yet.
+        """
         return stage != "branches" and bool(interval) and step % interval == 0
 
     def check(self) -> None:
-        """Raise ConfigError if the device does not exist or the output cannot be written."""
+        """Raise ConfigError if the device is missing, or the output is unwritable or unsafe."""
         choose_device(self.device)
         if Path(self.output).is_dir():
             raise ConfigError(f"output {self.output} is a folder: use a file name")

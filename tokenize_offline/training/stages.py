@@ -71,6 +71,9 @@ class StageLosses:
     def parameter_groups(self, stage: str) -> list[dict[str, Any]]:
         """Freeze all weights that the stage does not train; return the others for the optimizer.
 
+        The stage "branches" trains everything but a pretrained encoder, "joint" trains everything,
+        and "decoders" trains only the two decoders.
+
         Each group has a ``scale``, which multiplies its learning rate.
         """
         tokenizer = self.tokenizer
@@ -156,6 +159,7 @@ class StageLosses:
         with self._autocast():
             features = self.tokenizer.encode(batch.pixels).float()
             semantic, pixel = features.tensor_split([settings.semantic_dim], dim=1)
+            # Without this loss, the encoders could evade the noise by scaling their features up.
             energy = self._energy_loss(semantic) + self._energy_loss(pixel)
 
             noisy = features + self.learning.feature_noise * batch.noise(features.shape[1])
@@ -186,7 +190,7 @@ class StageLosses:
         """Return the losses of stage 3, which trains only the decoders, on frozen codes."""
         tokenizer = self.tokenizer
         with torch.no_grad(), exact_float32(self.ranks.device):
-            # Autocast would give other codes than the float32 encoding of extraction.
+            # Autocast is off, so that the codes match an extraction in fp32.
             codes = tokenizer.quantizer.encode(tokenizer.encode(batch.pixels), batch.grids)
             features = tokenizer.quantizer.decode(codes, batch.grids)
         self._record_code_usage(codes, batch)
@@ -287,12 +291,13 @@ def measure_teacher(stages: StageLosses, images: ImageDataset, num_threads: int)
     """Store the mean and deviation of the teacher's channels, for `Tokenizer.standardize`."""
     tokenizer = stages.tokenizer
     ranks = stages.ranks
+    # Row 0 sums the values of each channel, and row 1 sums their squares.
     sums = torch.zeros(2, tokenizer.settings.teacher_dim, dtype=torch.float64, device=ranks.device)
     count = 0
-    for passes in _preparation_batches(
+    for micro_batches in _preparation_batches(
         stages, "branches", images, 256, _TEACHER_STEPS, num_threads
     ):
-        for batch in passes:
+        for batch in micro_batches:
             features = stages.teacher(batch.pixels).double()
             sums += torch.stack([features.sum((0, 2, 3)), features.square().sum((0, 2, 3))])
             count += features[:, 0].numel() * ranks.size
@@ -305,13 +310,18 @@ def measure_teacher(stages: StageLosses, images: ImageDataset, num_threads: int)
 
 @torch.no_grad()
 def _fit_codebooks(stages: StageLosses, images: ImageDataset, log: Log, num_threads: int) -> None:
-    """Initialize the codebooks by k-means. Crops of all levels give every scale a magnitude."""
+    """Initialize the codebooks by k-means on the features of random crops.
+
+    Crops of all levels are used, because the finest scales only occur at high resolutions.
+    """
     learning = stages.learning
     latents: list[codebook_fit.Latents] = []
     for level, count in zip(PAPER_LEVELS, learning.fit_batches, strict=True):
-        for passes in _preparation_batches(stages, "joint", images, level, count, num_threads):
-            features = [stages.latents(batch)[0] for batch in passes]
-            latents.append((torch.cat(features), passes[0].grids))
+        for micro_batches in _preparation_batches(
+            stages, "joint", images, level, count, num_threads
+        ):
+            features = [stages.latents(batch)[0] for batch in micro_batches]
+            latents.append((torch.cat(features), micro_batches[0].grids))
 
     generator = StepDraws(learning, "joint", step=-1).torch_generator("codebooks")
     errors = codebook_fit.fit_codebooks(

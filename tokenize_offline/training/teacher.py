@@ -38,7 +38,7 @@ class EfficientNetTeacher(nn.Module):
         return deque(self.outputs(pixels), maxlen=1).pop()
 
     def outputs(self, pixels: Tensor) -> Iterator[Tensor]:
-        """Yield the output of each block, with gradients for the pixels."""
+        """Yield the output of each block. Unlike `forward`, this lets gradients pass through."""
         # The network was trained on (byte - 127) / 128, which is nearly our range of [-1, 1].
         features = F.relu6(self.stem(pixels))
         for block in self.blocks:

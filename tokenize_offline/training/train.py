@@ -126,6 +126,7 @@ def _open_datasets(
     if not len(training):
         raise ConfigError("held_out_share leaves no training images: lower it")
 
+    # Each image of a step may come from another Parquet row group, and all should stay cached.
     needed_mib = images.group_bytes * recipe.learning.images_at(256) // 2**20
     needed_mib *= recipe.learning.gradient_accumulation
     if needed_mib > recipe.cache_mib and ranks.is_first:
@@ -134,17 +135,17 @@ def _open_datasets(
             "MiB: every image reads its row group again. Set it to that or more"
         )
 
-    measured = held_out.random_subset(recipe.max_evaluation_images, recipe.learning.seed)
+    evaluation_images = held_out.random_subset(recipe.max_evaluation_images, recipe.learning.seed)
     if not recipe.held_out_share:
         if ranks.is_first:
             log("held_out_share is 0: the run measures no quality and writes no sample images")
-    elif next(measured.decodable(), None) is None:
+    elif next(evaluation_images.decodable(), None) is None:
         raise ConfigError(
             f"held_out {recipe.held_out!r} and held_out_share {recipe.held_out_share} hold out "
             f"{len(held_out)} of {len(images)} images, and none of them can be decoded: "
             "raise held_out_share, or set it to 0 to train without evaluation"
         )
-    return training, measured
+    return training, evaluation_images
 
 
 def _new_tokenizer(recipe: TrainTokenizer, teacher: Teacher) -> Tokenizer:

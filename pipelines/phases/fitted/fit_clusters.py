@@ -74,6 +74,7 @@ def _fit_clusters(
     levels = operator.levels or default_levels(len(ids))
     centres, paths = fit_hierarchy(vectors, levels, operator.seed)
     nearest_centres, _ = best_matches(vectors, centres)
+    # A path such as "3.1" names child 1 of top-level cluster 3.
     sample_paths = [paths[centre] for centre in nearest_centres]
     captions = _read_captions(storage, samples, ids)
     centre_by_path = dict(zip(paths, centres, strict=True))  # Only finest clusters have a centre.
@@ -118,6 +119,7 @@ def fit_hierarchy(vectors: Matrix, levels: Sequence[int], seed: int) -> tuple[Ma
         The centres [k, d] of the finest clusters, and their paths in the tree, such as "3.1".
     """
     centres = _k_means(vectors, levels[-1], seed)
+    # For each level from coarse to fine, an array gives the tree node that contains each centre.
     nodes_by_level = [*_merge_clusters(vectors, centres, levels[:-1]), np.arange(len(centres))]
 
     # Children are numbered from 0 within their parent.
@@ -138,7 +140,7 @@ def _k_means(points: Matrix, count: int, seed: int) -> Matrix:
     """Run spherical k-means for ``count`` clusters, and return the centres of non-empty ones."""
     import faiss
 
-    centres = points
+    centres = points  # With too few points, each one is its own centre.
     if len(points) > count:
         k_means = faiss.Kmeans(
             points.shape[1],
@@ -231,6 +233,7 @@ def distinctive_words(clusters: Sequence[str], captions: Sequence[str]) -> dict[
 
     names = {}
     for cluster, row in zip(encoder.categories_[0], word_counts, strict=True):
+        # In a sparse row, `indices` are the cluster's words, and `data` are their counts.
         scores = row.data * idf[row.indices]
         scores[row.data < _MIN_CAPTIONS] = 0
         ranking = np.lexsort((row.indices, -scores))  # Ties are broken alphabetically.

@@ -81,6 +81,7 @@ def _fit_filter(
     label_by_id = {**_read_sql_labels(storage, operator, parts), **manual_labels}
     ids, vectors = vectors_of(storage, embeddings, list(label_by_id))
     labels = np.array([label_by_id[id_] for id_ in ids], bool)
+    # Near-duplicates must share a cross-validation fold, or they would inflate the metrics.
     groups = group_copies(vectors, copy_cosine)
 
     num_yes = labels.sum()

@@ -74,6 +74,7 @@ def fit_operator(
         record = run(storage, clusters_table(dataset, operator, embeddings, samples))
         return replace(operator, centres=file_of(storage, record))
 
+    # A `Learned` score is fitted to a person's labels, and to SQL conditions on earlier scores.
     source_parts = dataset_parts(recipe.sources, tuple(samples))
     parts = tuple(ScoredPart(part, earlier[part.source.name]) for part in source_parts)
     labels = load_labels(storage, dataset, operator.name)
@@ -101,6 +102,7 @@ def _reference_scorers(recipe: Recipe, operator: ReferenceImages) -> tuple[Opera
         for candidate in group.operators:
             if compared_columns.intersection(candidate.writes.names):
                 writers.append(candidate)
+    # The probe decodes the images. It is enough if no other operator writes a compared column.
     return image_operators(recipe.probe, writers) if writers else (recipe.probe,)
 
 
@@ -124,6 +126,9 @@ def check_references(operators: Sequence[Operator]) -> None:
 
 def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
     """Raise ConfigError if a score group has a fitted operator that cannot run there.
+
+    Fitted operators (clusters, learned scores and reference images) work on embeddings or hashes
+    that an earlier group must have stored.
 
     ``columns`` are the columns that exist before the group runs.
     """

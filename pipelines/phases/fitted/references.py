@@ -45,7 +45,7 @@ def files_version(operator: ReferenceImages | ReferenceTexts) -> str:
     suffixes = IMAGE_FILES if isinstance(operator, ReferenceImages) else TEXT_FILES
     files = []
     for path in operator.paths:
-        listing = list_references(path, suffixes)[1]
+        _, listing = list_references(path, suffixes)
         files.append((as_written(path), listing))
     return digest(repr(files))
 

@@ -163,6 +163,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         prepare_model(model, {}, config, device)
         engine = build_engine(model, replace(config, micro_batches=1), device)
 
+        # Use activation checkpointing in as many layers as the longest sequence needs.
         if config.recompute == "auto":
             longest = max(tensors, key=lambda pack: pack.num_tokens)
             with _explain_out_of_memory(longest):
@@ -173,11 +174,11 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         passes_s, update_s = _time_steps(engine, tensors, repeats, device)
         engine.destroy()
 
-    tokens, loss, pairs = np.array([sequence.counts for sequence in sequences]).T
+    tokens, targets, pairs = np.array([sequence.counts for sequence in sequences]).T
     # In training, all micro-batches of a step share one optimizer update.
     seconds = passes_s + update_s / config.micro_batches
     try:
-        fitted = fit_coefficients(tokens, loss, pairs, seconds)
+        fitted = fit_coefficients(tokens, targets, pairs, seconds)
     except ValueError as error:
         raise ConfigError(f"{packs.storage.root}: {error}") from None
 
@@ -231,7 +232,10 @@ def _predict_first_document(documents: Piece) -> Piece:
 
 
 def _join_documents(documents: Piece, max_pairs: int) -> Piece:
-    """Join documents into one. Their number is halved while it has too many attention pairs."""
+    """Join the leading documents into one document with at most ``max_pairs`` attention pairs.
+
+    The second half of the documents is dropped until the rest fits, or only one is left.
+    """
     while len(documents) > 1:
         joined = tuple(chain.from_iterable(documents))
         if count(joined).num_pairs <= max_pairs:
@@ -243,7 +247,7 @@ def _join_documents(documents: Piece, max_pairs: int) -> Piece:
 def _time_steps(
     engine: Any, tensors: Sequence["PackTensors"], repeats: int, device: "torch.device"
 ) -> tuple[Floats, float]:
-    """Time ``repeats`` training steps on each piece, after a warm-up.
+    """Time ``repeats`` training steps on each piece (sequence) in ``tensors``, after a warm-up.
 
     Returns:
         The median seconds of each piece's forward and backward pass together, and the median
@@ -259,8 +263,8 @@ def _time_steps(
         return time.perf_counter()
 
     num_rounds = WARM_UP_ROUNDS + repeats
-    passes = np.zeros((num_rounds, len(tensors)))
-    updates = np.zeros((num_rounds, len(tensors)))
+    passes_s = np.zeros((num_rounds, len(tensors)))
+    updates_s = np.zeros((num_rounds, len(tensors)))
 
     # The first round starts with the largest piece. Later rounds are shuffled alike on all ranks.
     rng = np.random.default_rng(0)
@@ -272,12 +276,14 @@ def _time_steps(
             pack = tensors[number].to(device)
             with _explain_out_of_memory(pack):
                 engine.backward(engine(pack).loss / pack.num_tokens)
-                middle = now()
+                backward_end = now()
                 finish_pass(engine)
-            updates[round_index, number] = now() - middle
-            passes[round_index, number] = middle - start
+            updates_s[round_index, number] = now() - backward_end
+            passes_s[round_index, number] = backward_end - start
         order = rng.permutation(len(tensors))
-    return np.median(passes[WARM_UP_ROUNDS:], axis=0), float(np.median(updates[WARM_UP_ROUNDS:]))
+    return np.median(passes_s[WARM_UP_ROUNDS:], axis=0), float(
+        np.median(updates_s[WARM_UP_ROUNDS:])
+    )
 
 
 @contextmanager

@@ -75,6 +75,7 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
         )
 
     packs = _load_pinned(recipe) or packs
+    # The folder of the first pack file names the version.
     version = _first_folder(packs) if packs else "v"
     output = settings.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
     settings["output"] = f"{output}/{version}"
@@ -89,7 +90,10 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
 
 
 def _first_folder(packs: TableRecord) -> str:
-    """Return the folder of the first packs. It names their version, and survives appending."""
+    """Return the version name of packs, which is the folder of their first file.
+
+    Appended packs go into other folders, so appending does not change this name.
+    """
     return packs.parts[0].file.partition("/")[0]
 
 
@@ -115,15 +119,20 @@ def _load_pinned(recipe: "Recipe") -> TableRecord | None:
 
 
 def _note_earlier_runs(storage: Storage, packs: TableRecord) -> None:
-    """Log how to resume the runs of a recipe whose packs were since replaced."""
-    runs = list_pins(storage, packs.table)
+    """Log how to resume the runs of a recipe whose packs were since replaced.
+
+    Each run leaves a pin: a file that preserves its version of the packs. Setting ``train.packs``
+    to the pin's path selects this version again.
+    """
+    run_by_pin = list_pins(storage, packs.table)
     records = load_versions(storage, packs.table)
 
     # A run that has resumed on appended packs has several pins. The one with most packs is newest.
-    paths_by_size = sorted(runs, key=lambda path: records[path].num_rows)
-    latest_pin_of_run = {runs[path]: path for path in paths_by_size}
+    paths_by_size = sorted(run_by_pin, key=lambda path: records[path].num_rows)
+    latest_pin_of_run = {run_by_pin[path]: path for path in paths_by_size}
     for run, path in latest_pin_of_run.items():
         version = _first_folder(records[path])
+        # A recipe's run folder is named after its version. Runs on the current one need no note.
         if run.endswith(version) and not packs.parts[0].file.startswith(version):
             logger.warning(
                 f"  note: these packs have their own run. To resume {run} instead, add "
@@ -211,6 +220,7 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
         return State(name, "missing", "never run")
 
     steps = read_log(output.path(LOG))
+    # `packs_consumed` is a running total, so its first value is the number of packs per step.
     packs_per_step = steps[0]["packs_consumed"] if steps else config.micro_batches
     steps_per_epoch = packs.num_rows // packs_per_step
     total = min(config.steps, config.epochs * steps_per_epoch)

@@ -140,7 +140,11 @@ class PromptEncoder:
         ]
 
     def _to_text(self, ids: list[int]) -> Text:
-        """Wrap ids in a segment. Warns once per id that a restricted vocabulary lacks."""
+        """Wrap token ids in a text segment without loss.
+
+        A model may have been trained with only the ids in ``metadata.text_ids``. Any other id
+        causes a warning the first time it occurs.
+        """
         unknown: set[int] = set()
         if self.metadata.text_ids:
             unknown = set(ids) - set(self.metadata.text_ids) - self._reported_unknown_ids
@@ -163,6 +167,7 @@ class PromptEncoder:
             file = image.read_bytes() if isinstance(image, Path) else image
             data = file if isinstance(file, bytes) else encode_jpeg(file, quality=100)
             size = decode_file(data).rgb.shape[:2]
+            # An image that already has one of the tokenizer's sizes needs no cropping.
             if size not in self.schedules.level_of_size:
                 data = cropper.of_file(data)["image"]
             schedule, rgb = read_stored(data, self.schedules, level)
@@ -295,20 +300,20 @@ class TrainedModel(PromptEncoder):
 
     def _generate_texts(self, documents: list[_Document], settings: Generation) -> list[_Document]:
         """Sample a text for each document, and return the documents that continue with an image."""
-        boi = self.network.vocabulary.boi
-        ends = {self.text.end_of_text}
+        begin_image = self.network.vocabulary.boi
+        end_ids = {self.text.end_of_text}
         if settings.chat and self.text.turn_tokens is not None:
-            ends.add(self.text.turn_tokens.end)
+            end_ids.add(self.text.turn_tokens.end)
 
-        banned = set(range(self.text.size, boi))  # These embedding rows have no text token.
+        banned = set(range(self.text.size, begin_image))  # These embedding rows have no text token.
         if settings.mode == "text":
-            banned.add(boi)  # The model must not begin an image.
+            banned.add(begin_image)  # The model must not begin an image.
         elif settings.mode == "reason":
-            banned |= ends  # The model must not end before the image.
+            banned |= end_ids  # The model must not end before the image.
 
         prompts = [document.segments for document in documents]
         generators = [document.generator for document in documents]
-        stop_ids = {boi, *ends}
+        stop_ids = {begin_image, *end_ids}
         texts = sample_texts(self.network, prompts, stop_ids, settings, banned, generators)
 
         with_image = []
@@ -317,7 +322,7 @@ class TrainedModel(PromptEncoder):
             if text_ids:
                 document.segments.append(Text(np.array(text_ids, np.int32)))
                 document.parts.append(self.text.decode(text_ids))
-            if ids[-1] == boi or settings.mode == "reason":
+            if ids[-1] == begin_image or settings.mode == "reason":
                 with_image.append(document)
         return with_image
 
