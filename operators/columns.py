@@ -171,8 +171,9 @@ _KEPT_FIELDS = tuple(KeptFrame.__dataclass_fields__)
 def kept_frames(batch: pa.Table) -> list[list[KeptFrame] | None]:
     """Return each clip's kept frames in time order, or None for a failed row.
 
-    Only the fields of `KeptFrame` are read from the column ``candidates``, because its optical flow
-    and statistics are large for long clips.
+    The column ``candidates`` lists all decoded frames of a clip, and flags the selected ones as
+    ``kept``. Only the fields of `KeptFrame` are read, because the flow and statistics of long clips
+    are large.
     """
     failed = batch["error"].is_valid().to_pylist()
     clips: list[list[KeptFrame] | None] = [None if has_failed else [] for has_failed in failed]

@@ -147,7 +147,10 @@ def is_custom(operator: Operator) -> bool:
 
 
 def code_of(operators: Iterable[Operator]) -> Iterator[Any]:
-    """Yield the class or function that implements each operator, and its tokenizer's class."""
+    """Yield the class or function that implements each operator.
+
+    For a built-in operator with a tokenizer, the tokenizer's class follows, as it may be custom.
+    """
     for operator in operators:
         yield load(operator.function) if isinstance(operator, FunctionOperator) else type(operator)
         if not is_custom(operator) and hasattr(operator, "tokenizer"):

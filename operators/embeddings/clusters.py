@@ -41,7 +41,7 @@ class Clusters:
     centres: FittedFile | None = None  # File with the fitted cluster centres. Set by the pipeline.
 
     def __post_init__(self) -> None:
-        if any(upper >= lower for upper, lower in pairwise((1, *self.levels))):
+        if any(coarser >= finer for coarser, finer in pairwise((1, *self.levels))):
             raise ConfigError(f"levels are {list(self.levels)}: use growing numbers from 2")
         if max(self.levels, default=0) > MAX_CLUSTERS:
             raise ConfigError(f"levels are {list(self.levels)}: use at most {MAX_CLUSTERS}")
@@ -49,10 +49,12 @@ class Clusters:
         check_range(self, ("seed",), 0, 2**31 - 1)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append each row's nearest cluster, its top-level ancestor, and the cosine to it."""
         if self.centres is None:
             raise ConfigError("`clusters` are fitted by `nextscale curate`: use them in a recipe")
 
         vectors, has_vector = to_matrix(batch["embedding"])
+        # The file has a row for every cluster, but only the finest level has centres.
         clusters = self.centres.read()
         centres, is_finest = to_matrix(clusters["centre"])
         if not len(centres):  # A takedown with `forget` has removed all centres.

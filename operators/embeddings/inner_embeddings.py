@@ -48,6 +48,10 @@ class InnerEmbeddings:
         require_encoder(self.model)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append two parallel lists per sample: its images' embeddings, and their places.
+
+        A place is a frame's timestamp in seconds, or an image's index in its page.
+        """
         model = require_encoder(self.model)
         vectors: list[Any] = []
         places: list[list[float]] = []
@@ -63,6 +67,7 @@ class InnerEmbeddings:
                 features, _ = to_matrix(encoded[model.column])
                 vectors.extend(features)
 
+        # Group the flat list of vectors by sample.
         counts = [len(sample_places) for sample_places in places]
         offsets = pa.array(np.cumsum([0, *counts]), pa.int32())
         embeddings = pa.ListArray.from_arrays(offsets, to_lists(vectors, pa.float16()))

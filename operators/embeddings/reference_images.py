@@ -67,6 +67,7 @@ class ReferenceImages:
         return (*columns, "error")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append the benchmark image that each row duplicates, and the method that found it."""
         if self.references is None:
             raise ConfigError("`reference_images` are read by `nextscale curate`: use a recipe")
 

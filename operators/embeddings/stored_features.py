@@ -26,6 +26,7 @@ class StoredFeatures:
         return pa.schema([(self.column, pa.list_(pa.float32()))])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append ``embedding`` as float32 lists under the name ``column``. Nulls stay null."""
         vectors, has_vector = to_matrix(batch["embedding"])
         vectors_before_row = np.append(0, np.cumsum(has_vector))
         offsets = pa.array(vectors_before_row * vectors.shape[1], pa.int32())

@@ -101,6 +101,7 @@ class Blocklist:
         return Matcher(lists, self.max_distance, self.min_quality)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Fail the samples with a listed image, and append the kind of list that matched."""
         matcher = self.open()
         errors = batch["error"].to_pylist()
         kinds = []
@@ -127,6 +128,7 @@ class Matcher:
 
     def match_url(self, url: str) -> str | None:
         """Return "domains" or "urls" if that kind of list blocks the URL, or else None."""
+        # A listed domain blocks its subdomains, so try "a.b.com", "b.com" and "com".
         host, _ = prepared_lists.split_url(url)
         host_parts = host.split(".")[-_MAX_DNS_LABELS:]
         for start in range(len(host_parts)):

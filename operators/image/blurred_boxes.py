@@ -34,6 +34,7 @@ class Boxes(NamedTuple):
         """
         rgb = decoded.rgb.copy()
         width, height = decoded.width, decoded.height
+        # Each view shares its memory with `rgb`, so blurring a view changes the result.
         views = [(rgb, (width, height))]
         if decoded.orientation > 1:
             size = (height, width) if decoded.orientation >= _FIRST_TRANSPOSED else (width, height)
@@ -82,6 +83,8 @@ def read_boxes(metadata: str | None, field: str) -> Boxes | None:
     values = parse_metadata(metadata or "{}")
     if not isinstance(values, dict):
         raise DecodeError("bad_boxes", "the metadata is not a JSON object")
+    # The source may have failed to read the metadata file, or omitted the field as too large.
+    # Treating this as "no boxes" would leave faces unblurred.
     if field not in values and ("sidecar_error" in values or field in values.get("omitted", ())):
         problem = values.get("sidecar_error", "it is too large")
         raise DecodeError("bad_boxes", f"`{field}` was not read: {problem}")

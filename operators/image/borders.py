@@ -108,6 +108,7 @@ def border_scores(rgb: Pixels, small: Pixels | None = None) -> BorderScores:
     if any(_count_flat_rows(side[:1]) for side in _sides(small)):
         reduced = thumbnail(rgb, _MAX_SIDE)
         height, width = reduced.shape[:2]
+        # The size of a JPEG block after downscaling tells how far ringing can reach.
         block = ceil_div(_JPEG_BLOCK * height, rgb.shape[0])
         content = _find_content(reduced, block)
         content_area = (content.bottom - content.top) * (content.right - content.left)
@@ -170,11 +171,12 @@ def find_bars(rgb: Pixels) -> Bars | None:
     """
     reduced = thumbnail(rgb, _MAX_SIDE)
     height, width = reduced.shape[:2]
-    block = ceil_div(_JPEG_BLOCK * height, rgb.shape[0])
-    top, bottom, left, right = _measure_bars(reduced, block)
+    jpeg_block = ceil_div(_JPEG_BLOCK * height, rgb.shape[0])
+    top, bottom, left, right = _measure_bars(reduced, jpeg_block)
     if top == height:
         return None
 
+    # Require two opposite bars of nearly equal width, and none on the other two sides.
     is_letterbox = top > 0
     first_bar, second_bar = (top, bottom) if is_letterbox else (left, right)
     length = height if is_letterbox else width
@@ -193,6 +195,7 @@ def find_bars(rgb: Pixels) -> Bars | None:
     fraction = (max(first_bar, second_bar) + 1) / length
     bars = Bars(rows=fraction) if is_letterbox else Bars(columns=fraction)
 
+    # Coloured bars, or a mostly plain area between them, suggest stripes instead of padding.
     content = bars.crop(reduced)
     middle_colour = _median(content[len(content) // 2])
     is_plain = _colour_mask(content, middle_colour).mean() > 255 / 2
@@ -223,6 +226,8 @@ def _measure_bars(region: Pixels, block: int) -> tuple[int, int, int, int]:
     ``block`` pixels.
     """
     height, width = region.shape[:2]
+    # Turn each side to the top, and count its leading rows of one colour. All lists below have the
+    # order top, bottom, left, right.
     sides = _sides(region)
     flat_rows = [_count_flat_rows(side) for side in sides]
     if not any(flat_rows):
@@ -293,6 +298,7 @@ def _straight_bar_width(side: NDArray[np.uint8], flat_rows: int, span: slice, bl
     if flat_rows == 0 or last < flat_rows or span.stop - span.start < _MIN_SIDE:
         return 0
 
+    # Search for the step from the last row of one colour to just beyond the ringing.
     rows = np.ascontiguousarray(side[flat_rows - 1 : last + 2, span])
     # jumps[i] is the mean difference between row flat_rows + i and the row above it.
     jumps = np.minimum(_differences(rows[1:-1], rows[:-2]), _MAX_STEP).mean(axis=-1)

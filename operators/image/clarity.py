@@ -20,9 +20,8 @@ from nextscale.infra.schema import column, make_schema
 
 _WINDOW = 9  # Length of the box filter in pixels, as in the paper.
 _STEP = 3  # Only every third row and column is measured, because neighbours are similar.
-_NOISE_ENERGY = (
-    1.0  # Less variation than this, in squared grey levels per pixel, is rounding noise.
-)
+# Less variation than this, in squared grey levels per pixel, is rounding noise.
+_NOISE_ENERGY = 1.0
 _MIN_DIRECTION_ENERGY = 0.01  # A direction with a smaller fraction of the energy has no detail.
 
 

@@ -112,6 +112,7 @@ def move_coordinates(
             away. It is ``coordinates_unclear`` if the unit or the image that coordinates refer to
             is ambiguous, or if they are outside the image.
     """
+    # A placement states how an image was cropped and resized.
     placements = dict.fromkeys(image["placement"] for image in images)
     # Most captions have no digits, and need no further search.
     has_digits = any(_DIGIT.search(text) for text in texts)
@@ -138,6 +139,8 @@ def move_coordinates(
 
 def _find_shapes(texts: Sequence[str]) -> list[list[_Shape]]:
     """Return the boxes and points in each text. If notations overlap, the first one wins."""
+    # A bare list of four numbers is only a box if a text mentions boxes, and if its corners are in
+    # order.
     mentions_boxes = any(_MENTION.search(text) for text in texts)
     notations = (*_NOTATIONS, _PLAIN_BOX) if mentions_boxes else _NOTATIONS
 
@@ -156,6 +159,7 @@ def _find_shapes(texts: Sequence[str]) -> list[list[_Shape]]:
 
 def _shapes_of(notation: _Notation, text: str) -> Iterator[_Shape]:
     """Yield the boxes or points that a text contains in one notation."""
+    # Group 1 has the numbers of one or more shapes, `notation.length` for each.
     for match in re.finditer(notation.pattern, text):
         numbers = list(_NUMBER.finditer(text, match.start(1), match.end(1)))
         if not numbers or len(numbers) % notation.length:
@@ -164,6 +168,7 @@ def _shapes_of(notation: _Notation, text: str) -> Iterator[_Shape]:
             numbers[0::2], numbers[1::2] = numbers[1::2], numbers[0::2]
 
         # Decimals up to 1 are fractions of the image, unless the notation uses percentages.
+        # The scale is the coordinate of the image's far edge, such as 1000.
         scale = notation.scale
         is_fraction = "." in match[1] and all(float(number[0]) <= 1 for number in numbers)
         if is_fraction and scale != _PERCENT:
@@ -195,20 +200,22 @@ def _is_inside(shape: _Shape, edges: Sequence[float]) -> bool:
 
 
 def _rewrite(text: str, shapes: Sequence[_Shape], scale: int, placement: Placement) -> str:
-    """Replace the coordinates of ``shapes`` in a text by their values in the cropped image.
+    """Replace the boxes and points in a text by their coordinates in the cropped image.
 
-    ``scale`` applies to shapes whose notation does not define one.
+    ``placement`` describes the crop. ``scale`` is the coordinate of the image's far edge (such as
+    1000) or `_PIXELS`, for shapes whose notation does not define it.
     """
     changes: list[tuple[re.Match[str], str]] = []
     for shape in shapes:
         new_numbers = _move(shape, shape.scale or scale, placement)
         changes.extend(zip(shape.numbers, new_numbers, strict=True))
 
+    # Splice the new numbers into the text from left to right.
     pieces = []
     end = 0
-    for number, value in sorted(changes, key=lambda change: change[0].start()):
-        pieces += [text[end : number.start()], value]
-        end = number.end()
+    for old_match, new_number in sorted(changes, key=lambda change: change[0].start()):
+        pieces += [text[end : old_match.start()], new_number]
+        end = old_match.end()
     return "".join(pieces) + text[end:]
 
 
@@ -240,18 +247,20 @@ def _move(shape: _Shape, scale: int, placement: Placement) -> list[str]:
     if _visible_fraction(fractions, clipped) < MIN_VISIBLE:
         raise DecodeError("coordinates_cropped", f"{shape} is cropped from {width}x{height}")
 
-    decimals = max(len(number[0].partition(".")[2]) for number in shape.numbers)
+    # Convert the fractions back to the text's unit and precision. Unchanged numbers keep their
+    # original spelling.
+    decimals = max(len(match[0].partition(".")[2]) for match in shape.numbers)
     if scale == _FRACTIONS:
         decimals = max(decimals, 2)
     digits = 4 if scale == _PALIGEMMA_SCALE else 0  # PaliGemma's tokens look like <loc0042>.
 
     numbers = []
-    for index, (number, fraction) in enumerate(zip(shape.numbers, clipped, strict=True)):
-        old_value = float(number[0])
+    for index, (match, fraction) in enumerate(zip(shape.numbers, clipped, strict=True)):
+        old_value = float(match[0])
         value = round(fraction * new_edges[index % 2], decimals)
         if scale >= _THOUSANDTHS and old_value < scale:  # Most such notations end at scale - 1.
             value = min(value, scale - 1)
-        numbers.append(number[0] if value == old_value else f"{value:0{digits}.{decimals}f}")
+        numbers.append(match[0] if value == old_value else f"{value:0{digits}.{decimals}f}")
     return numbers
 
 
@@ -267,7 +276,7 @@ def _visible_fraction(coordinates: Sequence[float], clipped: Sequence[float]) ->
         length = before[-1] - before[0]
         if length:
             visible *= (after[-1] - after[0]) / length
-        elif before != after:
+        elif before != after:  # Clipping has moved a point, so it lies outside the crop.
             return 0.0
     return visible
 

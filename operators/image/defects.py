@@ -98,10 +98,12 @@ def jpeg_quality(luma: Floats) -> int | None:
         return None
 
     # Cropping shifts the block grid, and rotating transposes the quantisation table, so try both.
-    corners = {(0, 0), (_grid_start(luma), _grid_start(luma.T))}
+    grid_offsets = {(0, 0), (_grid_start(luma), _grid_start(luma.T))}
+    # A quality's agreement is 1 if all non-zero coefficients are multiples of its steps, and about
+    # 0 if they are unrelated to them.
     cosines, is_nonzero = _quantisation_patterns()
     agreement = np.zeros(len(_QUALITIES))
-    for top, left in corners:
+    for top, left in grid_offsets:
         counts = _count_coefficients(luma[top:, left:])
         for histograms in (counts.ravel(), counts.transpose(1, 0, 2).ravel()):
             num_coefficients = np.maximum(is_nonzero @ histograms, _MIN_COEFFICIENTS)

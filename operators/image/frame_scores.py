@@ -174,10 +174,15 @@ class FrameScores:
         return pa.schema(fields)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        """Score all images of the batch at once, and aggregate the scores per sample."""
+        """Score all images of the batch at once, and aggregate the scores per sample.
+
+        A sample whose metadata has a precomputed (``given``) score keeps that score instead.
+        """
         given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
         has_given_score = [score is not None for score in given_scores]
         images, sample_rows = _flatten_images(batch, self._images, skipped=has_given_score)
+        # `FrameEncoder` has stored a list of features per sample. The operator needs one row per
+        # image, under the column name of its own encoder.
         if self.encoder is not None:
             features = pa.chunked_array(
                 [chunk.flatten() for chunk in batch[self.encoder.column].chunks],
@@ -230,6 +235,7 @@ class FrameScores:
             if self._takes_highest and not frames:
                 # Nothing can be detected in a sample without images.
                 scores = [pa.scalar(0).cast(field.type).as_py()]
+            # One missing score makes the result null, so that no image passes a rule unchecked.
             is_known = bool(scores) and None not in scores
             low = min(scores) if is_known else None
             high = max(scores) if is_known else None

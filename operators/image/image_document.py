@@ -112,7 +112,11 @@ class ImageText:
         return append_documents(batch, documents, errors)
 
     def _document(self, row: Mapping[str, Any], data: pa.Scalar) -> list[dict[str, Any]]:
-        """Return the segments for one row and its image file. A DecodeError fails the row."""
+        """Return the segments for one row and its image file. A DecodeError fails the row.
+
+        Segments are the texts and images of a document, in order. The row's ``task`` is "t2i" (text
+        to image) or "i2t" (image to text), and `CHOICES` holds its alternative captions.
+        """
         if row["task"] not in TASKS:
             raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
 
@@ -139,10 +143,12 @@ class ImageText:
         texts = [text]
         reasoning_text = _fill(self.reasoning, row)
         if reasoning_text:
+            # The model then learns to write the reasoning instead of the prompt.
             reasoning = text | {"text": reasoning_text, CHOICES: _fill_choices(self.reasoning, row)}
             texts = [text | {"loss": False}, self._follow_crop(reasoning, image)]
 
         target = image | {"role": "target", "loss": True}
+        # Without a prompt, the document trains unconditional generation.
         return [*texts, target] if text["text"] else [target]
 
     def _image_to_text(
@@ -175,6 +181,7 @@ def _fill(templates: tuple[str, ...], row: Mapping[str, str | None]) -> str:
     """Fill templates with a row's values and join them. Templates that lack a value are skipped."""
 
     def value_of(name: str) -> str | None:
+        # A name is a column, or a path into a JSON column such as "metadata.title".
         column, *path = name.split(".")
         return text_at(parse_metadata(row[column]), path) if path else row[column]
 

@@ -70,6 +70,7 @@ class Overlays:
         _ = self._directions
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Project each image's features onto each score's text direction, and apply a sigmoid."""
         rows = features_of(batch, require_encoder(self.encoder))
         features, has_features = to_matrix(to_lists(rows, pa.float32()))
         logits = LOGIT_SCALE * products(features, self._directions)
@@ -81,6 +82,7 @@ class Overlays:
     @cached_property
     def _directions(self) -> Matrix:
         """The mean difference between positive and negative prompt features, [scores, d]."""
+        # Each pair has a prompt with the property, followed by a prompt without it.
         prompts = np.array([_PROMPTS[name] for name in self.writes.names])  # [scores, pairs, 2]
         features = require_encoder(self.encoder).encode_prompts(prompts.ravel().tolist())
         means = features.reshape(*prompts.shape, -1).mean(axis=1)

@@ -79,6 +79,7 @@ def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32
         For each of ``others``, the largest difference of any pixel, on a scale of 255. Re-encoded
         and resized copies stay below 10. Another line of text or another colour gives more than 20.
     """
+    # Row 0 is `one`. Each row has 32 x 32 luma values, followed by the chroma values.
     cells = np.frombuffer(b"".join((one, *others)), np.uint8).reshape(len(others) + 1, -1)
     luma, chroma = np.split(cells.astype(np.float32), [_SIDE**2], axis=1)
     # Resizing shifts edges by a fraction of a pixel, so edges may differ more.
@@ -95,7 +96,11 @@ def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32
 
 
 def perceptual_hash(rgb: Pixels) -> int:
-    """Return the hash of an image [h, w, 3] uint8: bit 63 is the lowest frequency, row-major."""
+    """Return the 64-bit DCT hash of an image [h, w, 3] uint8.
+
+    Each of 8 x 8 low frequencies gives one bit: whether its coefficient is above their median. The
+    bits are in row-major order, and the highest bit is the lowest frequency.
+    """
     # `thumbnail` drops an odd row when it halves an image, which is invisible at 32 x 32 pixels.
     grey = np.asarray(cv2.cvtColor(thumbnail(rgb), cv2.COLOR_RGB2GRAY), np.uint8)
     grey = thumbnail(grey, 4 * _SIDE - 1)

@@ -98,10 +98,13 @@ def contains_near(arrays: Arrays, hashes: NDArray[np.uint8], max_distance: int) 
         hashes: The queries, uint8 [count, 32].
         max_distance: The maximum Hamming distance. No match is missed up to `MAX_DISTANCE`.
     """
+    # Bucket b contains the entries at the indices `rows[starts[b] : starts[b + 1]]`.
     entries = arrays["hashes"]
     rows = arrays["rows"]
     starts = arrays["starts"]
     for query in hashes:
+        # A hash has 16 chunks of 16 bits. A bucket's number has the chunk's index in its high bits
+        # and the chunk's value in its low bits. `_FLIPS` adds the values one bit away.
         exact_buckets = query.view("<u2") + (np.arange(CHUNKS) << _CHUNK_BITS)
         buckets = (exact_buckets[:, None] ^ _FLIPS).ravel()
 

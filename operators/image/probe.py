@@ -70,6 +70,7 @@ class Probe:
         with decoding:  # Changing Pillow's settings for each image would cost 2% of the time.
             rows = compute_rows(errors, "probe", _contents(batch.column("bytes")), self._open)
 
+        # Each row is (metadata, image, thumbnail), or None if it failed.
         metadata = [row[0] if row else None for row in rows]
         images = [row[1] if row else None for row in rows]
         thumbnails = [row[2] if row else None for row in rows]

@@ -46,9 +46,11 @@ class CaptionSimilarity:
         require_encoder(self.encoder).encode_prompts(["a photo"])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append the cosine between each image's features and its caption's features."""
         encoder = require_encoder(self.encoder)
         images = features_of(batch, encoder)
 
+        # Split long captions into pieces that fit into the text encoder's context.
         pieces = []
         piece_rows = []
         for row, text in enumerate(batch.column(self.of).to_pylist()):

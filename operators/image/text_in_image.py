@@ -82,6 +82,7 @@ class TextInImage:
             return no_text
 
         boxes = np.asarray(output.boxes, np.float64)
+        # Drop large, nearly square boxes, which are objects that were mistaken for a letter.
         kept = [index for index, box in enumerate(boxes) if not is_object(box, height, width)]
         order: list[int] = []
         for line in reading_order(boxes[kept]):

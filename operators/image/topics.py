@@ -193,6 +193,8 @@ class Topics:
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         """Score the preprocessed inputs against all topics, and append the topic columns."""
+        # The bundled model turns pixels directly into scores. With an encoder, the inputs are
+        # features, which `_zero_shot` compares with the topics' prompts.
         if self.encoder is None:
             inputs = run_fixed(inputs, self._load_conse, self.batch_rows, self.device)
         rows = list(inputs)
@@ -305,6 +307,7 @@ class Topics:
 
         A score is the sigmoid of how much better the topic's best prompt fits than neutral prompts.
         """
+        # The first group has the neutral prompts, and each further group belongs to a topic.
         groups = self._prompt_features
         cosines = products(features, np.concatenate(groups))
         boundaries = np.cumsum([len(group) for group in groups[:-1]])

@@ -47,6 +47,7 @@ def load_open_clip(
     precision = "bf16" if dtype == torch.bfloat16 else "fp32"
     network, _, transform = _create_model(model, pretrained, precision=precision, device=device)
     network.eval().requires_grad_(False)
+    # The last transform applies the model's mean and standard deviation.
     standardise = transform.transforms[-1]
 
     def encode_images(pixels: torch.Tensor) -> torch.Tensor:

@@ -54,7 +54,11 @@ def _read_processor(folder: Path) -> Any:
 
 
 def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
-    """Return a function that converts an image to an input for `load_image_encoder`'s network."""
+    """Return a function that converts an image to an input for `load_image_encoder`'s network.
+
+    Most models get resized pixels [3, h, w], which are normalised later on the device. SigLIP 2's
+    variable-resolution (NaFlex) models get a sequence of patches instead.
+    """
     process = load_processor(folder)
     if model_type(folder) != "siglip2":
         return lambda rgb: process(rgb, do_rescale=False, do_normalize=False)["pixel_values"][0]
@@ -131,6 +135,7 @@ def _load_tower(folder: Path, tower: int, device: str, dtype: torch.dtype) -> An
 def _tower_config(folder: Path, tower: int) -> Any:
     """Return the config of a model's image or text tower. Raises ConfigError if it has none."""
     kind = model_type(folder)
+    # `tower` indexes a pair (image class, text class), in which "" means no such tower.
     if kind not in CLASSES or not CLASSES[kind][tower]:
         known = [name for name, classes in CLASSES.items() if classes[tower]]
         needed = "an image" if tower == _IMAGE_TOWER else "a text"

@@ -91,6 +91,7 @@ class PairChanges:
         matrix, matched_fraction = _estimate_transform(
             _to_grey(before, tracked_size), _to_grey(after, tracked_size)
         )
+        # `matrix` [2, 3] is a scaled rotation, with the translation in its last column.
         zoom = float(np.hypot(matrix[0, 0], matrix[1, 0]))
         centre = np.array(tracked_size) / 2
         shift_x, shift_y = matrix[:, :2] @ centre + matrix[:, 2] - centre

@@ -43,11 +43,13 @@ class PairProbe:
     def __call__(self, batch: pa.Table) -> pa.Table:
         from nextscale.infra.image.pillow_settings import decoding  # This imports Pillow.
 
+        # The ordinary probe decodes the output image, which is in the column `bytes`.
         batch = self.probe(batch)
         errors = batch["error"].to_pylist()
         with decoding:
             rows = compute_rows(errors, "probe", batch["input_bytes"], self._open_first)
 
+        # Each row is (metadata, pixels of the first input), or None if it failed.
         metadata = [row[0] if row else None for row in rows]
         images = to_struct([row[1] if row else None for row in rows])
         batch = append_rows(batch, INPUT, metadata, errors)

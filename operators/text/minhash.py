@@ -56,6 +56,7 @@ def _sign_turns(turns: list[Turn]) -> bytes | None:
     """Return one MinHash signature for a text or chat, or None if it has no words.
 
     A chat's prompts, answers, and both ends of its questions are signed separately and combined.
+    Two chats then only match if all of these do, and not through a long common instruction alone.
     """
     # The import is late, because Numba takes seconds to compile this function.
     from nextscale.operators.text.minhash_signature import sign

@@ -64,6 +64,7 @@ def ngram_fractions(words: Sequence[str]) -> dict[str, float]:
     lengths = np.fromiter(map(len, words), np.int64, len(words))
 
     # An n-gram is identified by the two shorter n-grams in it. Unlike hashes, ids never collide.
+    # It consists of `left` words followed by `right` words, whose ids are already known.
     for n, left, right in ((2, 1, 1), (3, 2, 1), (4, 2, 2), (5, 4, 1), (10, 5, 5)):
         if n > len(words):
             break
@@ -80,7 +81,11 @@ def ngram_fractions(words: Sequence[str]) -> dict[str, float]:
 
 
 def _pair_ids(left: Int64, right: Int64, step: int, count: int) -> Int64:
-    """Number the pairs (left[i], right[i + step]) for i < count, so equal pairs get equal ids."""
+    """Combine the ids of two adjacent n-grams into ids for the longer n-gram that they form.
+
+    Result i identifies the pair (left[i], right[i + step]) for i < ``count``, where ``step`` is the
+    number of words in a left n-gram. Equal pairs get equal ids.
+    """
     pairs = left[:count] * (right.max() + 1) + right[step : step + count]
     _, ids = np.unique(pairs, return_inverse=True)
     return ids.astype(np.int64, copy=False)

@@ -116,6 +116,7 @@ class ClipProbe:
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch.column("error").to_pylist()
         clips = compute_rows(errors, "probe", batch.column("file").to_pylist(), self._open)
+        # Each clip is (metadata, frames), or None if it failed.
         metadata = [clip[0] if clip else None for clip in clips]
         batch = append_rows(batch, _METADATA, metadata, errors)
         frames = to_frames([clip[1] if clip else None for clip in clips])
@@ -128,7 +129,11 @@ class ClipProbe:
         return worker_process().call(open_clip, self, location, limit_s=self.limit_s)
 
     def times(self, start_s: float, end_s: float) -> list[float]:
-        """Return the times of the frames to decode, in seconds of the file."""
+        """Return the times of the frames to decode, in seconds of the file.
+
+        They are ``every_s`` seconds apart, or else the centres of ``num_frames`` equal intervals.
+        More than ``max_candidates`` times are thinned out evenly.
+        """
         duration_s = end_s - start_s
         if self.every_s is None:
             num_frames = min(self.num_frames, self.max_candidates)
@@ -147,6 +152,7 @@ def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, 
     """
     file = VideoFile.from_location(location)
     video = probe(file)
+    # A clip is a time span of the file. None stands for the file's start or end.
     span_start_s, span_end_s = span_in_file(
         video.duration_s, location["start_s"], location["end_s"]
     )
@@ -160,6 +166,7 @@ def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, 
             f"{video.duration_s:.3f} s",
         )
 
+    # Each frame is read with a partner, a slightly later frame for measuring motion.
     times_s = settings.times(start_s, end_s)
     read = partial(read_frames, file, times_s, end_s=end_s, start_s=span_start_s)
     frames = read(settings.short_side, settings.partner_gap_s, settings.partner_short_side)
@@ -191,16 +198,18 @@ def _common_bars(frames: list[Frame]) -> Bars:
 
 
 def _crop(frame: Frame, bars: Bars) -> Frame:
-    """Remove the bars from a frame and its partner."""
+    """Remove letterbox bars from a frame, and from the later partner frame that it carries."""
     rgb = None if frame.rgb is None else bars.crop(frame.rgb)
     partner = None if frame.partner is None else bars.crop(frame.partner)
     return replace(frame, rgb=rgb, partner=partner)
 
 
 def hash_video(location: dict[str, Any], size_bytes: int | None = None) -> str | None:
-    """Return the SHA-256 of a video file, or None if the clip is a part of it or it is too large.
+    """Return the SHA-256 of a clip's video file, for exact deduplication.
 
-    ``location`` is a value of `schema.FILE_TYPE`. Passing ``size_bytes`` saves a request.
+    The result is None if the clip is only a span or a later stream of the file, or if the file is
+    too large. ``location`` is a value of `schema.FILE_TYPE`. Passing ``size_bytes`` saves a
+    request.
     """
     file = VideoFile.from_location(location)
     is_whole_file = location["start_s"] is None and location["end_s"] is None and not file.stream

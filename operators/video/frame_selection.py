@@ -97,6 +97,7 @@ class FrameSelection:
         return 5 if self.level <= 512 else 3
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Classify the motion at each decoded frame, and append which frames each clip keeps."""
         errors = batch["error"].to_pylist()
         clips = compute_rows(errors, "frames", frames_of(batch), self._prepare)
 
@@ -142,6 +143,8 @@ class FrameSelection:
             if frame.rgb is None:
                 continue
             resized = self.flow.resize(frame.rgb, size)
+            # `short` pairs the frame with its partner shortly after it. `across` pairs the previous
+            # decoded frame with it.
             short = None
             if frame.partner is not None:
                 short = _frame_pair(resized, self.flow.resize(frame.partner, size), gap_s(frame))
@@ -153,7 +156,12 @@ class FrameSelection:
         return _Clip(frames, target, candidates)
 
     def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
-        """Compute the optical flow around each candidate, and classify its motion."""
+        """Compute the optical flow around each candidate, and classify its motion.
+
+        A candidate frame has two flows: ``short`` to a frame shortly after it, and ``across`` from
+        the previous candidate. The network RAFT is slow on a CPU, so with ``dis_first`` the cheap
+        method DIS runs first there.
+        """
         starts_with_dis = (
             self.dis_first and self.flow.is_raft and choose_device(self.flow.device).type == "cpu"
         )
@@ -161,6 +169,7 @@ class FrameSelection:
         rule = self.rule
         if starts_with_dis:
             first_flow = replace(self.flow, method="dis", weights="")
+            # DIS matches more detail across a cut, so it needs a lower threshold for cuts.
             rule = replace(self.rule, other_scene=_DIS_OTHER_SCENE * self.rule.other_scene)
 
         pairs: list[_FramePair | None] = []
@@ -194,12 +203,14 @@ class FrameSelection:
         Returns the clip's output columns, and an error if too few frames qualify or one cannot be
         cropped.
         """
+        # The first frame qualifies, and so does each frame with object motion or a cut.
         qualified = [
             i for i, motion in enumerate(motions) if i == 0 or motion.verdict.class_ in QUALIFIED
         ]
         # Place the candidates on a line by their accumulated motion.
         distances = list(accumulate(motion.step for motion in motions))
         positions = [distances[i] for i in qualified]
+        # Keep the frames that are farthest apart. `chosen` has indices into `qualified`.
         chosen = spread(positions, self.frame_limit)
         ranks = dict(zip(qualified, importance(positions, chosen), strict=True))
         kept = {qualified[i] for i in chosen}
@@ -212,6 +223,7 @@ class FrameSelection:
             error = {"stage": "frames", "type": failure.type, "message": str(failure)}
             kept = set()
 
+        # Every frame gets an entry. Start with "not decoded", and overwrite the decoded ones.
         rows = [_undecoded_row(frame) for frame in clip.frames]
         for i, (candidate, motion) in enumerate(zip(clip.candidates, motions, strict=True)):
             rows[candidate.index] = {
@@ -319,10 +331,12 @@ def _classify(
     verdict = rule.classify(
         _with_flow(candidate.short, short), _with_flow(candidate.across, across)
     )
+    # The step is the distance from the previous candidate. A cut counts as a whole frame.
     step = 0.0 if across is None else mean_length(across)
     if verdict.class_ == "cut":
         step = SHORT_SIDE
 
+    # Keep a coarse copy of the flow, in pixels per second.
     grid = None
     if candidate.short is not None and short is not None:
         cells = cv2.resize(short, (GRID, GRID), interpolation=cv2.INTER_AREA)

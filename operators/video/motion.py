@@ -58,6 +58,10 @@ class Motion:
         return ("frames", "error", "metadata") if self.given else ("frames", "error")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        """Append each clip's mean speed of optical flow, or the score given in its metadata.
+
+        The flow leads from each decoded frame to its partner, a frame shortly after it.
+        """
         given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
         clips = [
             clip if clip is not None and given_score is None else []
@@ -82,10 +86,9 @@ class Motion:
 
 
 def short_pair(frame: Frame) -> tuple[Pixels, Pixels] | None:
-    """Return a frame and its partner; None if motion cannot be measured on them.
+    """Return the pixels of a frame and of its partner, a slightly later frame, to measure motion.
 
-    This is the case if one of them is missing, the partner is not later, or the frame has one
-    colour.
+    Returns None if one of them is missing, the partner is not later, or the frame has one colour.
     """
     if frame.rgb is None or frame.partner is None or gap_s(frame) <= 0:
         return None

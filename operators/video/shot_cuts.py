@@ -45,8 +45,8 @@ def scene_cuts(
     """Detect hard cuts with PySceneDetect.
 
     Args:
-        portions: Consecutive pieces of a video, as times [n] in seconds and RGB frames [n, h, w,
-            3].
+        portions: Consecutive pieces of a video, as times [n] in seconds and RGB frames
+            [n, h, w, 3].
         detector: "content" compares the change between two frames with the threshold. "adaptive"
             first divides it by the change of the surrounding frames.
         threshold: The change from which a cut is detected.
@@ -75,6 +75,8 @@ def scene_cuts(
         end = FrameTimecode(Timecode(round(times[-1] * _TICKS_PER_S), tick), fps=_FPS)
         cut_ticks += [_ticks(cut) for cut in scene_detector.post_process(end)]
 
+    # Map the detector's integer ticks back to the exact frame times. At a hard cut, one shot ends
+    # when the next one starts.
     time_by_tick = {round(time * _TICKS_PER_S): time for time in times}
     cut_times = [time_by_tick[ticks] for ticks in sorted(set(cut_ticks))]
     cuts = [Cut(time, time) for time in cut_times if time > times[0]]
@@ -100,8 +102,8 @@ def transnet_cuts(
     Consecutive frames above the threshold are one transition, whose first frame ends a shot.
 
     Args:
-        portions: Consecutive pieces of a video, as times [n] in seconds and RGB frames [n, 27, 48,
-            3].
+        portions: Consecutive pieces of a video, as times [n] in seconds and RGB frames
+            [n, 27, 48, 3].
         weights: The path of the network's weights.
         threshold: The probability above which a frame belongs to a transition.
         min_shot_s: Cuts that are closer together are merged.
@@ -129,7 +131,10 @@ def transnet_cuts(
 
 
 def merge_close_cuts(cuts: list[Cut], min_shot_s: float) -> list[Cut]:
-    """Merge cuts so that all shots between them last at least ``min_shot_s``."""
+    """Merge cuts so that all shots between them last at least ``min_shot_s``.
+
+    A cut's ``end_s`` ends the shot before it, and its ``start_s`` starts the shot after it.
+    """
     merged = cuts[:1]
     for cut in cuts[1:]:
         if cut.end_s - merged[-1].start_s < min_shot_s:

@@ -144,7 +144,8 @@ class Shots:
     def _locate(self, location: dict[str, Any] | None) -> "_Video":
         """Wrap a value of the column ``file`` as a video that has no decoded frames yet.
 
-        If the file was already cut to the row's span, the span is dropped (see `span_in_file`).
+        ``start_s`` and ``end_s`` normally select a span of the file. If the file's duration shows
+        that it was already cut to this span, the whole file is used (see `span_in_file`).
         """
         if location and location["start_s"] and location["end_s"]:
             with suppress(DecodeError):  # Decoding will hit the same error, and report it.
@@ -177,6 +178,7 @@ class Shots:
             last_times, _ = video.portions[-1]
             last_s = float(last_times[-1])
 
+        # Resume at `last_s`, the time of the last yielded frame, until no new frame arrives.
         while True:
             start_s = video.location["start_s"] if last_s == -math.inf else last_s
             times, frames = process.call(
@@ -206,6 +208,8 @@ class Shots:
         if end_s is not None:
             last_s = min(last_s, end_s)
 
+        # A shot is (start, end) between two cuts. A clip is (shot index, start, end), after
+        # trimming shots, dropping short ones and dividing long ones.
         shots = shots_of(detected.cuts, first_s, last_s)
         clips = clips_of(shots, self.trim_s, self.min_clip_s, self.max_clip_s)
         if not clips:
@@ -229,7 +233,11 @@ class Shots:
 
 
 def shots_of(cuts: Sequence[Cut], first_s: float, last_s: float) -> list[tuple[float, float]]:
-    """Return the (start, end) of the shots between these cuts, in seconds."""
+    """Return the (start, end) of the shots between these cuts, in seconds.
+
+    The video lasts from ``first_s`` to ``last_s``. A cut's ``end_s`` ends the shot before it, and
+    its ``start_s`` starts the shot after it.
+    """
     starts = [first_s, *(cut.start_s for cut in cuts)]
     ends = [*(cut.end_s for cut in cuts), last_s]
     return list(zip(starts, ends, strict=True))

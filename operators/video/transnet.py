@@ -60,6 +60,7 @@ class TransitionDetector:
         """Pad the video with its last frame, and return the remaining probabilities."""
         if self._last_frame is None:
             return np.zeros(0, np.float32)
+        # Each window scores its `USED` middle frames, with `_MARGIN` frames of context per side.
         num_pending = self._num_pending
         num_windows = ceil_div(num_pending, USED)
         num_padding = num_windows * USED + 2 * _MARGIN - len(self._frames)
@@ -69,7 +70,10 @@ class TransitionDetector:
         return self._compute()[:num_pending]
 
     def _compute(self) -> NDArray[np.float32]:
-        """Run the network on each full window in the buffer, and drop the finished frames."""
+        """Run the network on each full window in the buffer, and drop the finished frames.
+
+        Windows overlap. Only their `USED` middle frames get a probability, and the rest is context.
+        """
         results = [np.zeros(0, np.float32)]
         while len(self._frames) >= WINDOW:
             # One window at a time, so that the result does not depend on the size of the portions.
@@ -116,7 +120,11 @@ def _block(weights: Weights, name: str, x: Tensor) -> Tensor:
 
 
 def _cell(weights: Weights, name: str, x: Tensor) -> Tensor:
-    """Convolve over space, then over time with four dilations, and normalise."""
+    """Apply the TransNetV2 cell ``name`` to the features [frames, channels, h, w] of a window.
+
+    Four branches each convolve over space and then over time, with different dilations in time.
+    Their channels are concatenated and batch-normalised.
+    """
     num_frames, _, height, width = x.shape
     outputs = []
     for dilation in _DILATIONS:

@@ -139,7 +139,11 @@ class Caption(RequestParameters):
         prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        """Request the planned captions for all rows, and append each row's best caption."""
+        """Request the planned captions for all rows, and append each row's best caption.
+
+        A row's plan lists its caption styles, each with a question for the model, or with None for
+        a given caption (one that came with the sample). Each resulting caption is a variant.
+        """
         errors: list[Failure | None] = batch["error"].to_pylist()
         plans = self._plan(batch, errors)
         answers = answer_questions(self, batch, _list_questions(plans))
@@ -158,6 +162,7 @@ class Caption(RequestParameters):
 
             selected = _select_variant(variants)
             errors[row] = selected["error"]
+            # `checks` lists the failed checks. Drop a bad optional caption, but keep its image.
             if self.optional and self.engine == "given" and selected["checks"]:
                 rows[row] = _NO_CAPTION | {"checks": selected["checks"]}
             elif errors[row] is None:
@@ -187,6 +192,7 @@ class Caption(RequestParameters):
         for row, values in enumerate(rows):
             if errors[row] is not None:
                 continue
+            # A good caption that came with the sample ("given") saves asking the model.
             if self.keep_given:
                 given_plan = self._usable_given(values)
                 if given_plan:
@@ -230,6 +236,7 @@ class Caption(RequestParameters):
         plan: Plan = []
         for filled in given:
             variant = to_variant(filled, answer=None, language=self.language)
+            # `checks` lists the failed checks. None means that the model is not asked.
             if not variant["checks"]:
                 plan.append((filled, None))
         return plan
@@ -260,6 +267,7 @@ def _select_variant(variants: list[dict[str, Any]]) -> dict[str, Any]:
     row, so that a retry can fetch it.
     """
     answered = [variant for variant in variants if variant["error"] is None]
+    # `checks` lists the checks that a caption has failed.
     passed = [variant for variant in answered if not variant["checks"]]
     candidates = passed or answered or variants
     best = candidates[0]

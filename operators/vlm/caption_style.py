@@ -130,6 +130,7 @@ def fill_styles(
     filled_styles: list[FilledStyle] = []
     missing: set[str] = set()
     for style in styles:
+        # The style `given` has no prompt, and only requires the sample's own caption.
         filled = fill(style.prompt or "{caption}", values, max_characters)
         if filled.missing:
             missing.add(filled.missing[0])

@@ -56,6 +56,8 @@ class AdaptiveLimit:
             latency_s: The duration of the finished request, including its retries.
             is_overloaded: Whether the request timed out, or the server refused it as busy.
         """
+        # A request is fast if it is far below the timeout, or hardly slower than the fastest one.
+        # After a slow request, the fastest latency is set to 0 to disable the second test.
         fastest_s = min(_fastest_s.get(self.address, latency_s), latency_s)
         _fastest_s[self.address] = fastest_s
 

@@ -279,6 +279,7 @@ class Judge(RequestParameters):
 
         lines = []
         for line in self.prompt.splitlines():
+            # A line that defines a column starts with its name, which is group 1.
             definition = _SCORE.match(line) or _TEXT.match(line)
             if definition is None:
                 lines.append(line)
@@ -288,6 +289,8 @@ class Judge(RequestParameters):
 
     def _question(self, name: str, prompt: FilledStyle, images: tuple[Pixels, ...]) -> Question:
         """Build the request for the rubric column ``name``, adding how the model should answer."""
+        # Options are the allowed one-token answers: letters from "A", or digits. Free text and the
+        # JSON answer to the whole rubric have none.
         options = self._options(name)
         if not options:
             instruction = self._format if name == _WHOLE_RUBRIC else "Answer with the text alone."

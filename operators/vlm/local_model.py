@@ -192,7 +192,10 @@ def answer_all(
 
 
 def is_loop(ids: Sequence[int]) -> bool:
-    """Return whether generated tokens end in a pattern that repeats at least three times."""
+    """Return whether generated tokens end in a pattern that repeats at least three times.
+
+    A short pattern must repeat more often, until it covers `MIN_LOOP_TOKENS` tokens.
+    """
     for period in range(1, len(ids) // LOOP_REPEATS + 1):
         length = max(LOOP_REPEATS * period, MIN_LOOP_TOKENS)
         # The last `length` tokens are periodic if shifting them by one period changes nothing.

@@ -83,6 +83,7 @@ def fill(prompt: str, values: Mapping[str, Any], max_characters: int) -> FilledP
 
     def value_of(variable: re.Match[str]) -> str:
         nonlocal is_cut
+        # "{metadata.title|none}" has the groups "metadata", ".title" and "none".
         column, path, default = variable.groups()
         text = text_at(values.get(column), path.split(".")[1:])
         if not text and default is None:

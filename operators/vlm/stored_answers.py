@@ -126,6 +126,7 @@ def copy_answers(source: Storage, target: Storage, *, only_estimates: bool = Fal
     """
     num_copied = 0
     for path, _, _ in source.find(ANSWERS):
+        # A path is responses/<table's folders>/<part or "estimate">/<file>.
         _, *folders, part, file = path.split("/")
         if part == ESTIMATE or not only_estimates:
             # Score tables are named scores/<source>/<group>, and other tables <kind>/<name>.

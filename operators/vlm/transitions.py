@@ -172,7 +172,12 @@ class Transitions(RequestParameters):
     def _summary(
         self, caption: Mapping[str, Any] | None, transitions: Sequence[Mapping[str, Any]]
     ) -> dict[str, Any]:
-        """Combine a clip's given caption and its transitions into one row of the captions table."""
+        """Combine a clip's given caption and its transitions into one row of the captions table.
+
+        Transitions are the model's texts between consecutive frames. The row's ``text`` is the
+        caption, and ``checks`` has the failed checks of all texts. If there are transitions, the
+        other columns describe their model and their total cost.
+        """
         checks = list(caption["checks"]) if caption else []
         for transition in transitions:
             checks += transition["checks"]

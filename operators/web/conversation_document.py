@@ -39,6 +39,8 @@ class ConversationDocument(WebDocument):
             images: The verdict of `WebImages` on each image.
             page_images: The image files.
         """
+        # A place is an image's index in the conversation. The texts may refer to any image, so none
+        # may be left out.
         verdicts = {image["place"]: image for image in images.as_py()}
         for verdict in verdicts.values():
             if not verdict["kept"]:

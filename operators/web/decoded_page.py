@@ -27,6 +27,8 @@ class DecodedPage:
     def __call__(self, batch: pa.Table) -> pa.Table:
         def files(row: int) -> list[bytes]:
             """Return the encoded files of a page's kept images."""
+            # `images` has the verdicts, and `page_images` the files. They are joined by `place`, an
+            # image's index in its page.
             images = batch["images"][row].as_py() or ()
             kept = {image["place"]: image for image in images if image["kept"]}
             kept_files = []

@@ -100,6 +100,8 @@ class DownloadImages(HttpOptions):
                 names.append(_image_names(uri.as_py(), files, page.as_py(), self.max_images))
         results = self._download_missing(names, previous_rows(batch), matcher)
 
+        # A pair gets new `files`, and a single image a new location. A page stays as it is, because
+        # its images are later found through the column `downloads`.
         locations = {}
         for row, (downloads, page) in enumerate(zip(results, pages, strict=True)):
             errors[row] = _download_error(downloads, is_page=page.is_valid) or errors[row]
@@ -188,6 +190,7 @@ def _download_error(downloads: list[dict[str, Any]], *, is_page: bool) -> dict[s
     failed = [download for download in downloads if download["status"] != "ok"]
     for download in failed:
         if download["status"] == BLOCKED:
+            # The message of a blocked download is the kind of list, such as "domains".
             return listed_error(download["message"])
 
     if not failed or (is_page and len(failed) < len(downloads)):

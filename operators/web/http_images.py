@@ -164,6 +164,8 @@ class Downloader:
         if self.options.robots and not is_robots:
             delay_s = await self._check_robots(host, site, str(url))
 
+        # Two semaphores limit the simultaneous requests: to this host, and in total. `next_s` is
+        # the earliest time for the host's next request.
         async with host.slots:
             await self._wait_for_turn(host, host_name)
             host.next_s = time.monotonic() + delay_s
@@ -230,6 +232,7 @@ class Downloader:
         if status in (301, 302, 303, 307, 308) and "Location" in headers:
             return urljoin(str(response.url), headers["Location"])
         if status != 200:
+            # `wait_s` is the pause before a retry. None means that a retry would not help.
             wait_s = None
             if status == 429:
                 wait_s = max(_retry_after_s(headers), BACKOFF_S)

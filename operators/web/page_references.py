@@ -30,7 +30,10 @@ class PageReferences:
 
     @property
     def needs_device(self) -> bool | None:
-        """None (the pool decides about a GPU) if an encoder runs, because decoding dominates."""
+        """False if no encoder runs, or else None, which leaves a GPU to the pool's settings.
+
+        It is never True, because decoding takes most of the time.
+        """
         return None if "embedding" in self.operator.by else False
 
     def __call__(self, batch: pa.Table) -> pa.Table:

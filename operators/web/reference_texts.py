@@ -86,6 +86,7 @@ class ReferenceTexts:
         """Return the name of the first benchmark row that a sample quotes, or None."""
         words = split_words(_captions(row) if self.of == "caption" else _content(row))
         ngrams, lengths_by_prefix = _load_ngrams(self)
+        # Indexed n-grams differ in length. Their first words tell which lengths to try.
         for start in range(len(words)):
             prefix = words[start : start + self.min_words]
             for length in lengths_by_prefix.get(prefix, ()):
@@ -106,6 +107,7 @@ def _load_ngrams(operator: ReferenceTexts) -> tuple[dict[Words, str], dict[Words
     if operator.references is None:
         raise ConfigError("`reference_texts` are read by `nextscale curate`: use a recipe")
 
+    # For each benchmark, map the words of a row's texts to the row's name.
     benchmarks: dict[int, dict[tuple[Words, ...], str]] = defaultdict(dict)
     for row in operator.references.read().to_pylist():
         texts = tuple(split_words(text) for text in row["texts"])
@@ -114,6 +116,7 @@ def _load_ngrams(operator: ReferenceTexts) -> tuple[dict[Words, str], dict[Words
     ngrams: dict[Words, str] = {}
     lengths_by_prefix: dict[Words, set[int]] = defaultdict(set)
     for rows in benchmarks.values():
+        # Count in how many rows each phrase occurs, to recognise common instructions.
         rows_per_phrase: Counter[Words] = Counter()
         for texts in rows:
             phrases: set[Words] = set()
@@ -159,6 +162,7 @@ def _specific_ngrams(
     if not any(is_specific):
         return []
 
+    # Keep the n-grams in which most words are outside the instructions.
     length = operator.words
     ngrams = []
     for start, ngram in enumerate(_windows(words, length)):

@@ -80,6 +80,7 @@ class WebDocument:
             images: The verdict of `WebImages` on each image.
             page_images: The image files.
         """
+        # A place is the index of a text or image in its page.
         kept = {image["place"]: image for image in images.as_py() if image["kept"]}
         files = {file["place"].as_py(): file for file in page_images.values or ()}
 

@@ -158,6 +158,7 @@ class WebImages:
         name is linked to its first occurrence.
         """
         parts = parse(page.as_py())
+        # A place is an index in the page. Each name's file is stored under its first place.
         files_by_place = {file["place"].as_py(): file for file in (files.values or ())}
         places = {name: place for place, name in wanted_images(parts, self.max_images)}
 
@@ -167,6 +168,7 @@ class WebImages:
             if part.image is None:
                 continue
             verdict = dict.fromkeys(IMAGE_VERDICT.names) | {"kept": True, "place": part.place}
+            # A data URL contains the whole image, so only its scheme is recorded.
             name = "data:" if part.image.startswith("data:") else part.image[:_NAME_CHARS]
             image = _Image(row, verdict | {"name": name})
             if len(images) >= self.max_images:
@@ -185,7 +187,10 @@ class WebImages:
 
     @property
     def needs_device(self) -> bool | None:
-        """None (the pool decides about a GPU) if a model runs, because decoding dominates."""
+        """False if no model runs, or else None, which leaves a GPU to the pool's settings.
+
+        It is never True, because decoding takes most of the time.
+        """
         return False if self.aesthetics is None and self.nsfw is None else None
 
     def _judge(self, images: Sequence[_Image]) -> None:
@@ -280,6 +285,7 @@ class WebImages:
         cropper = self._cropper
         if cropper is None:
             return None
+        # Measure how much is lost by cropping to the resolution level's nearest aspect ratio.
         try:
             target_height, target_width = cropper.target(height, width)
         except DecodeError as error:

@@ -34,7 +34,11 @@ class PagePart(NamedTuple):
 
 
 def parse(data: bytes | None) -> list[PagePart]:
-    """Parse a web document's JSON into its non-blank parts. Raises TextError if it is invalid."""
+    """Parse a web document's JSON into its non-blank parts. Raises TextError if it is invalid.
+
+    ``texts`` and ``images`` are parallel lists, and each index (``place``) gives one part. A
+    conversation also has the lists ``roles`` and ``losses``.
+    """
     if data is None:
         raise TextError("missing_bytes", "the row has no bytes")
     try:
@@ -89,7 +93,10 @@ def _parse_list(tree: object, name: str) -> list[str]:
 
 
 def wanted_images(parts: Sequence[PagePart], max_images: int) -> list[tuple[int, str]]:
-    """Return (position, name) for the distinct names among a page's first ``max_images`` images."""
+    """Return (index in the page, name) for the image files to read, in page order.
+
+    Only the first ``max_images`` images count, and a repeated name only at its first occurrence.
+    """
     images = [(part.place, part.image) for part in parts if part.image]
     first_places: dict[str, int] = {}
     for place, name in images[:max_images]:

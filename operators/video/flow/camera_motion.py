@@ -85,6 +85,8 @@ def fit_camera(flow: FlowField, mask: NDArray[np.bool_] | None = None) -> Camera
     median_length = float(np.median(np.hypot(sampled[:, 0], sampled[:, 1])))
     tolerance = _MIN_FLOW_ERROR + _RELATIVE_FLOW_ERROR * median_length
 
+    # Fit shift, zoom and rotation first. Planar motion adds shear and perspective, and is only used
+    # if it fits clearly better.
     initial = _sample_similarity(points, sampled, tolerance)
     similarity, cost = _refine(_similarity_basis(points), sampled, initial, tolerance)
     # The first four parameters of planar motion are a similarity transform.
@@ -129,6 +131,8 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     improvement = camera_error - flow_error
     noise = max(float(np.median(camera_error)), 2.0)
 
+    # The errors have one value per cell of 2 x 2 pixels, so subsample the rest to match. The
+    # residual is the measured flow minus the camera's flow.
     flow = flow[::_CELL, ::_CELL]
     camera_flow = camera.flow[::_CELL, ::_CELL]
     is_valid = is_valid[::_CELL, ::_CELL]
@@ -142,6 +146,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     objects = _regions(is_moving, width=3, min_area=_MIN_AREA)
     objects = _drop_false_objects(objects, flow, camera_flow, evidence)
 
+    # Also measure all changes that the camera does not explain, even if no flow follows them.
     has_changed = (camera_error > max(8 * noise, _MIN_CHANGE)) & is_valid
     changed_regions = _regions(has_changed, width=4, min_area=2 * _MIN_AREA)
     return MovingRegions(
@@ -215,10 +220,12 @@ def _drop_false_objects(
         camera_length = np.hypot(*camera_shift)
         length_product = float(np.hypot(*region_shift) * camera_length)
         cosine = float(region_shift @ camera_shift) / max(length_product, 1e-6)
+        # Scenery at another depth reaches the frame's edge, and moves in the camera's direction.
         is_parallax = (
             at_edge and cosine > _SAME_DIRECTION_COSINE and camera_length > _MIN_FLOW_ERROR
         )
 
+        # In a moving view, compression displaces faint details by a similar distance.
         moves_like_view = np.hypot(*(region_shift - camera_shift)) < 4 * max_camera_shift.max()
         is_artefact = moves_like_view and evidence[rows, columns].mean() < _MIN_EVIDENCE
         if is_parallax or is_artefact:
@@ -281,7 +288,10 @@ def _camera_flow(parameters: NDArray[np.float64], height: int, width: int) -> Fl
 
 
 def _normalised(x: NDArray[Any], y: NDArray[Any], shape: tuple[int, ...]) -> NDArray[np.float64]:
-    """Convert pixel coordinates to points [n, 2] around the centre, in half long sides."""
+    """Convert pixel coordinates to points [n, 2] relative to the centre of a frame.
+
+    ``shape`` starts with the frame's height and width. Its long side spans about -1 to 1.
+    """
     centre = np.array([shape[1] - 1, shape[0] - 1]) / 2
     return np.asarray((np.stack([x, y], 1) - centre) / (max(shape[:2]) / 2))
 

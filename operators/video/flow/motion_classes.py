@@ -108,7 +108,11 @@ class MotionRule:
         return self.decide(measure(short, across))
 
     def decide(self, statistics: Statistics) -> MotionVerdict:
-        """Classify the statistics that `measure` returned."""
+        """Classify the statistics that `measure` returned.
+
+        ``short_s`` and ``across_s`` are the seconds to the later and from the earlier frame with
+        which this frame was compared. They are None if there is no such frame.
+        """
         if statistics["short_s"] is None and statistics["across_s"] is None:
             return MotionVerdict("static", "no other frame to compare with", statistics)
         if self.rule == "paper":
@@ -118,7 +122,12 @@ class MotionRule:
         return MotionVerdict(class_, evidence, statistics)
 
     def _classify_as_in_paper(self, values: Statistics) -> tuple[str, str]:
-        """Return the motion class and its reason, from the flow's length and direction (5.4)."""
+        """Return the motion class and its reason, from the flow's length and direction (5.4).
+
+        The ``short_`` values compare the frame with one shortly after it, and the ``across_``
+        values with the previous candidate frame. Flow that has one direction everywhere is camera
+        motion.
+        """
         speed = values["short_speed"] or 0.0
         shift = values["across_shift"] or 0.0
         colours = values["across_colours"] or 0.0
@@ -145,7 +154,10 @@ class MotionRule:
     def _classify_by_residual(self, values: Statistics) -> tuple[str, str]:
         """Return the motion class and its reason, with camera and object motion separated.
 
-        The first class that applies wins, in the order cut, object, camera and static.
+        The first class that applies wins, in the order cut, object, camera and static. The
+        ``short_`` values compare the frame with one shortly after it, and the ``across_`` values
+        with the previous candidate frame. ``unlike`` is the fraction of detail that has
+        disappeared.
         """
         cut = self._cut_evidence(values)
         if cut:
@@ -172,6 +184,7 @@ class MotionRule:
         camera_fraction = values["across_camera_fraction"] or 0.0
         is_static = speed < self.least_speed and shift < self.least_shift
         has_moved = (values["across_object_shift"] or 0.0) >= self.least_shift
+        # Changes over seconds only indicate an object if the camera has hardly moved.
         is_steady = shift < _STEADY_SHIFT and camera_fraction > _STEADY_FRACTION
         changed = values["across_changed_fraction"]
         # A motion below `least_shift` explains the change, as for a person who stands still.
@@ -195,7 +208,12 @@ class MotionRule:
         return "static", f"the view moves by {' and '.join(motion)}"
 
     def _cut_evidence(self, values: Statistics) -> str:
-        """Return the evidence for a cut or fade since the previous candidate, or ""."""
+        """Return the evidence for a cut or fade since the previous candidate, or "".
+
+        In a fade, the detail remains but its contrast changes. In a cut, the detail disappears. The
+        ``across_`` values compare the frame with the previous candidate frame, and the ``short_``
+        values with a frame shortly after it. Contrasts are ratios, so 1 means no change.
+        """
         lost_detail = values["across_unlike"]
         contrast = values["across_contrast"]
         if lost_detail is None:
@@ -219,6 +237,7 @@ class MotionRule:
             if change > min_change and not is_flash and (is_fading or not is_resting):
                 return f"contrast changed to {contrast:.2f} times its value {across_period}"
 
+        # The scene is the same if enough detail remains, or if enough keypoints match.
         if lost_detail <= self.other_scene or (values["across_points"] or 0) >= self.same_points:
             return ""
         colours = values["across_colours"] or 0.0

@@ -112,6 +112,7 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
         no_motion = np.zeros_like(pair.flow)
         comparison = compare_frames(pair.first, pair.second, no_motion, pair.flow, camera.flow)
 
+        # Scale lengths to a common frame size. The short pair reports them per second.
         scale = SIDE / min(pair.flow.shape[:2])
         if name == "short":
             scale /= pair.baseline_s
@@ -119,6 +120,7 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
         # Count only textured pixels, because plain areas always seem to move with the camera.
         follows_camera = lengths(camera.residual)[find_texture(pair.first)] <= camera.tolerance
         camera_fraction = float(follows_camera.mean()) if follows_camera.size else camera.inliers
+        # The summed vector is as long as all vectors together only if they are parallel.
         total_length = float(distances.sum(dtype=np.float64))
         resultant_length = math.hypot(*cv2.sumElems(pair.flow))
         direction_variance = 1 - resultant_length / total_length if total_length else 0.0
@@ -141,6 +143,8 @@ def measure(short: Pair | None, across: Pair | None) -> Statistics:
                 "short_detail_fraction": comparison.detail,
             }
         else:
+            # `unlike` is the fraction of detail without a match. If it is high, the motion may be
+            # too large for optical flow, so also try to align the frames by keypoints.
             if comparison.unlike > MAX_UNLIKE_IF_TRACKED:
                 num_points, keypoint_flow = match_points(pair.first, pair.second)
                 statistics["across_points"] = float(num_points)

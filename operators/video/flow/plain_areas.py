@@ -66,6 +66,8 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
             background = camera
             error = camera_error
 
+    # A cell (4 x 4 pixels) moves on its own if the measured flow aligns it much better than the
+    # background's motion does.
     flow_error = error_of(flow)
     noise = _NOISE_FACTOR * float(np.median(np.minimum(error, flow_error)))
     is_moving = error > _MIN_ERROR_RATIO * flow_error + max(noise, _MIN_ERROR)
@@ -111,6 +113,7 @@ def _outline_flow(is_plain: Mask, is_moving: Mask, flow: FlowField) -> FlowField
     """
     # The edge of the frame is a part of the outline that does not move.
     num_areas, areas = cv2.connectedComponents(np.pad(is_plain, 1).astype(np.uint8), connectivity=4)
+    # Give each cell next to an area that area's number, and all other cells 0.
     outlines = cv2.dilate(areas.astype(np.float32), np.ones((3, 3), np.uint8)).astype(np.int32)
     outlines[areas > 0] = 0
 

@@ -70,6 +70,8 @@ def compare_frames(first: Pixels, second: Pixels, *flows: FlowField) -> Change:
         np.copyto(second_variance, warped_variance, where=is_better)
         visible |= inside
 
+    # For each frame, measure how much of its detail (local standard deviation) has no match. The
+    # smaller fraction is reported, because only a cut replaces the detail of both frames.
     matched = visible & (best_correlation >= _MIN_CORRELATION)
     lost_fractions = []
     for variance in (first_variance, second_variance):
@@ -79,6 +81,7 @@ def compare_frames(first: Pixels, second: Pixels, *flows: FlowField) -> Change:
         if (detail > 0).mean() >= _MIN_DETAIL_FRACTION:
             lost_fractions.append(1 - float(detail[matched].sum() / detail.sum()))
 
+    # A fade changes the contrast of windows that still match.
     is_compared = matched & (np.maximum(first_variance, second_variance) > _DETAIL_VARIANCE)
     contrast_ratios = np.sqrt(
         np.maximum(second_variance[is_compared], 0.5) / np.maximum(first_variance[is_compared], 0.5)
