@@ -170,8 +170,8 @@ def _exit_if_head_is_lost() -> Iterator[None]:
     interval_s = limit_s / 12
 
     def watch() -> None:
-        # Add up the failed checks. The time since the last answer would include pauses of this
-        # process.
+        # Measure the outage by adding up the durations of the failed checks. The plain time since
+        # the last answer would also count periods in which this process was suspended.
         unreachable_s = 0.0
         while not block_ended.wait(interval_s):
             started_s = time.monotonic()
@@ -295,7 +295,8 @@ def _with_local_imports(modules: tuple[ModuleType, ...]) -> list[Path]:
         for name in sorted(names - {"nextscale", *sys.stdlib_module_names}):
             package = source.parent / name
             file = source.parent / f"{name}.py"
-            # A folder of data may have the name of an installed package, such as `datasets`.
+            # A folder without __init__.py only counts if it has Python files, because a folder of
+            # data may have the name of an installed package, such as `datasets`.
             is_package = (package / "__init__.py").exists()
             is_package |= not file.exists() and any(package.glob("*.py"))
             sibling = package if is_package else file

@@ -121,6 +121,7 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
         where = _dotted_key(place, name)
         if name in tree:
             values[name] = convert(tree[name], hints[name], where)
+            # In built-in classes, sizes and limits such as `max_x` or `x_s` must not be negative.
             is_size = NON_NEGATIVE_FIELD.fullmatch(name) and isinstance(values[name], int | float)
             if is_size and not values[name] >= 0 and cls.__module__.startswith("nextscale."):
                 raise ConfigError(f"`{where}` is {values[name]}: use at least 0")
@@ -216,6 +217,7 @@ def convert(value: Any, hint: Any, where: str) -> Any:
     if hint is Any:
         return value
 
+    # In Annotated[T, annotation], args[1] is the annotation. It declares a path or a plugin.
     if generic_type is typing.Annotated:
         if isinstance(args[1], PathField):
             text = convert(value, str, where)
@@ -272,6 +274,7 @@ def _convert_union(value: Any, member_types: tuple[Any, ...], where: str) -> Any
         except ConfigError as error:
             errors.append(error)
 
+    # No member fits. For `bool | Literal[...]`, list all choices instead of just "expected bool".
     if options[0] is bool and typing.get_origin(options[-1]) is typing.Literal:
         words = ", ".join(typing.get_args(options[-1]))
         raise WrongValueError(where, value, f"choose one of true, false, {words}")
@@ -333,6 +336,7 @@ def _build_plugin(value: Any, plugin: Plugin, where: str) -> Any:
         raise ConfigError(f"`{where}`: {error}") from None
 
     arguments = {key: item for key, item in parameters.items() if key != "use"}
+    # A plain function is wrapped in a class, which receives the function's import path.
     if class_ is plugin.function_class:
         arguments["function"] = name
     return build(class_, arguments, where)

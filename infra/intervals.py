@@ -71,10 +71,13 @@ def estimate_mmd(first: NDArray[np.floating], second: NDArray[np.floating]) -> E
     """
 
     def kernel(a: NDArray[np.floating], b: NDArray[np.floating]) -> NDArray[np.float64]:
-        cosines = a.astype(np.float64) @ b.T
-        values: NDArray[np.float64] = 1000 * np.exp((cosines - 1) / _BANDWIDTH**2)
+        # This is the Gaussian kernel, because -|a - b|^2 / 2 equals a.b - 1 for unit vectors.
+        exponents: NDArray[np.float64] = a.astype(np.float64) @ b.T - 1
+        exponents /= _BANDWIDTH**2
+        values: NDArray[np.float64] = 1000 * np.exp(exponents)
         return values
 
+    # MMD^2 is the mean kernel within each of the two sets, minus twice the mean across them.
     across = kernel(first, second)
     value = -2 * across.mean()
     variance = 0.0

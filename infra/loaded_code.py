@@ -54,6 +54,8 @@ def require_current(value: Any) -> None:
     if module is None or source is None:
         return
 
+    # On first use, remember the file's text if it fits the loaded code. Later calls compare the
+    # file with this text. If it did not fit, nothing is stored, and the comparison fails too.
     if value not in _loaded_sources and _matches_source(module, value, source):
         _loaded_sources[value] = source
     if _loaded_sources.get(value) != source:

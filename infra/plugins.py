@@ -202,6 +202,7 @@ def require_versions(versions: Mapping[str, str]) -> None:
             value = load(name)
         except ValueError:  # Ray has sent the code itself, or its first use reports the error.
             continue
+        # A ConfigError means that the file is unreadable or was edited, which counts as a mismatch.
         with suppress(ConfigError):
             if code_version(value) == version:
                 continue

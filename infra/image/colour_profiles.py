@@ -45,6 +45,7 @@ def rgb_conversion(profile: bytes, is_grey: bool) -> Conversion | None:
     ProfileError.
     """
     ramp = np.arange(256, dtype=np.uint8)
+    # Bytes 16 to 19 name the profile's colour space. For grey, a lookup table is enough.
     if is_grey and profile[16:20] == b"GRAY":
         grey = Image.fromarray(ramp[None])
         table = np.asarray(_littlecms_transform(profile, "L").apply(grey)).reshape(1, 256, 3)
@@ -52,6 +53,8 @@ def rgb_conversion(profile: bytes, is_grey: bool) -> Conversion | None:
             return None
         return lambda rgb: np.asarray(cv2.LUT(rgb, table), np.uint8)
 
+    # Convert a grid of colours with LittleCMS, and use the cheapest method that gives the same
+    # result: no conversion, curves and a matrix, or LittleCMS itself.
     transform = _littlecms_transform(profile, "RGB")
     levels = np.arange(0, 256, 51, dtype=np.uint8)
     test_colours = np.stack(np.meshgrid(levels, levels, levels), -1).reshape(1, -1, 3)
@@ -88,6 +91,7 @@ def _littlecms_transform(profile: bytes | None, mode: str) -> ImageCms.ImageCmsT
 
 def _curves_and_matrix(profile: bytes) -> Conversion | None:
     """Return a fast conversion from a profile's tone curves and matrix, or None without them."""
+    # After the header, a table lists the name, position and length of each tag (data block).
     (num_tags,) = struct.unpack_from(">I", profile, _HEADER_BYTES)
     tags = {}
     for i in range(min(num_tags, _MAX_TAGS)):
@@ -101,6 +105,7 @@ def _curves_and_matrix(profile: bytes) -> Conversion | None:
     except (KeyError, ValueError, struct.error):
         return None
 
+    # Combine two matrices: from the profile's linear RGB to XYZ, and from XYZ to linear sRGB.
     srgb = ImageCms.createProfile("sRGB")
     channels = (srgb.red_colorant, srgb.green_colorant, srgb.blue_colorant)
     srgb_to_xyz = np.array([channel[0] for channel in channels if channel]).T

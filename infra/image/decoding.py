@@ -131,6 +131,7 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
     pixels = _apply_orientation(pixels, pending_orientation)
     if pending_orientation in _TRANSPOSED_ORIENTATIONS:
         width, height = height, width
+    # The codes are (primaries, transfer function), and PQ and HLG are the HDR transfer functions.
     hdr = colour_codes is not None and colour_codes[1] in (PQ, HLG)
     return Decoded(pixels, width, height, format_, mode, stored_orientation, hdr, errors)
 
@@ -144,6 +145,8 @@ def _decode_plain_jpeg(data: bytes, short_side: int | None, max_pixels: int) -> 
     if not data.startswith(_JFIF_START) or not has_square_pixels:
         return None
 
+    # Walk the segments before the pixel data. Each starts with a two-byte marker and its length.
+    # Anything except the frame header and the coding tables may be metadata.
     position = _JFIF_HEADER_BYTES
     frame_header = b""
     while True:
@@ -215,6 +218,7 @@ def _to_rgb(
     errors = ("colour_profile",) if "icc_profile" in image.info and profile is None else ()
 
     try:
+        # These modes are converted at once, because a plain conversion to RGB would be wrong.
         if image.mode == "LAB" or (image.mode == "CMYK" and profile):
             return _as_array(convert_image(_shrink(image, target), profile)), None, ()
         if image.mode != "CMYK":

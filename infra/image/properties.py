@@ -52,10 +52,12 @@ def code_points(image: Image.Image, data: bytes) -> tuple[int, int] | None:
 def colour_conversion(image: Image.Image, points: tuple[int, int] | None) -> Conversion | None:
     """Return the conversion of an image's RGB pixels to sRGB, or None if they are sRGB.
 
-    ``points`` are its `code_points`. Raises `colour_profiles.ProfileError`.
+    ``points`` are the codes (colour primaries, transfer function) from `code_points`, if the file
+    has any. Raises `colour_profiles.ProfileError`.
     """
     profile = image.info.get("icc_profile")
-    # PNG prefers code points to a profile (W3C PNG 3, section 4.3), and HEIF the profile.
+    # HDR always needs the codes. Otherwise, PNG prefers them to a profile (W3C PNG 3, section 4.3),
+    # and HEIF prefers the profile.
     if points and (points[1] in (PQ, HLG) or image.format == "PNG" or not profile):
         primaries, transfer = points
         if is_srgb(primaries, transfer):
@@ -156,12 +158,14 @@ def _avif_colours(data: bytes) -> tuple[int, int] | None:
     links = item_properties.get(b"ipma", b"")
 
     try:
+        # A box's version (byte 0) sets the size of ids, and its flags (byte 3) the size of indices.
         [primary_id] = struct.unpack(">I" if primary[0] else ">H", primary[4:])
         id_format = ">I" if links[0] else ">H"
         index_bytes = 2 if links[3] & 1 else 1
         index_mask = (1 << (8 * index_bytes - 1)) - 1  # The top bit flags essential properties.
         num_items = int.from_bytes(links[4:8], "big")
         position = 8
+        # Each entry has an image's id, a count, and that many 1-based indices into `properties`.
         for _ in range(num_items):
             [item_id] = struct.unpack_from(id_format, links, position)
             position += struct.calcsize(id_format)

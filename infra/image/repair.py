@@ -31,6 +31,7 @@ def repair(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
         return _repair_png(data)
     if data[4:8] == b"ftyp" and b"ipma\0\0\0\0" in data[:65536]:
         return _repair_avif(data)
+    # In a WebP, bytes 4 to 7 state how many bytes follow them.
     num_missing = 8 + int.from_bytes(data[4:8], "little") - len(data)
     if data[8:12] == b"WEBP" and 0 < num_missing <= _MAX_LOST_FRACTION * len(data):
         return data + bytes(num_missing), ("truncated",)
@@ -40,7 +41,11 @@ def repair(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
 
 
 def _repair_avif(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
-    """Flag all properties as essential. libheif before 1.20 omitted this for the orientation."""
+    """Flag all properties of an AVIF as essential. The result is as in `repair`.
+
+    Decoders require this flag for the orientation, but libheif before 1.20 did not write it. The
+    flags are in the box ``ipma``, which links each image to its properties.
+    """
     repaired = bytearray(data)
     position = data.index(b"ipma\0\0\0\0") + 12
     num_items = int.from_bytes(data[position - 4 : position], "big")
@@ -59,6 +64,7 @@ def _repair_png(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
     position = 8
     errors = set()
     while position + 8 <= len(data):
+        # A chunk has a length, a name, the content and a CRC. All but the content take 4 bytes.
         length, name = struct.unpack_from(">I4s", data, position)
         chunk = data[position : position + 12 + length]
         position += len(chunk)
@@ -69,7 +75,7 @@ def _repair_png(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
             errors.add("checksum")
         elif name == b"iCCP" and not _is_readable_profile(chunk[8:-4]):
             errors.add("colour_profile")
-        elif name == b"acTL":
+        elif name == b"acTL":  # This chunk declares an animation.
             errors.add("animation")
         elif not is_ancillary or name in _PNG_CHUNKS:
             parts.append(chunk)
@@ -80,6 +86,7 @@ def _repair_png(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
 
 def _is_readable_profile(chunk: bytes) -> bool:
     """Return whether the colour profile in an iCCP chunk decompresses within the size limit."""
+    # The chunk has a name, a zero byte, one byte for the compression method, and the profile.
     _, _, compressed = chunk.partition(b"\0")
     decompressor = zlib.decompressobj()
     try:

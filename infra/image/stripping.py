@@ -54,11 +54,16 @@ def strip_metadata(data: bytes) -> Stripped | None:
 
 
 def _strip_jpeg(data: bytes) -> Stripped | None:
-    """Keep only the segments needed to display a JPEG. Unusual kinds of JPEG give None."""
+    """Keep only the segments needed to display a JPEG. Unusual kinds of JPEG give None.
+
+    The result's ``is_plain`` is False if the file has EXIF, XMP, a colour profile or non-square
+    pixels, any of which may change how it is displayed.
+    """
     parts: list[bytes | memoryview] = [data[:2]]
     width = height = 0
     is_plain = True
     for marker, segment in _jpeg_segments(data):
+        # After its marker and length, an application segment starts with a name such as "JFIF".
         name = bytes(segment[4:16])
         if marker in _FRAMES:
             bits, height, width, channels = struct.unpack_from(">BHHB", segment, 4)
@@ -109,7 +114,11 @@ def _jpeg_segments(data: bytes) -> Iterator[tuple[int, memoryview]]:
 
 
 def _marker_positions(data: bytes) -> Iterator[int]:
-    """Yield the position of each JPEG marker that can end a scan, which restart markers cannot."""
+    """Yield the byte position of each JPEG marker that can end the compressed data of a scan.
+
+    A marker is 0xFF followed by a non-zero byte. The restart markers 0xD0 to 0xD7 are skipped,
+    because they occur within a scan.
+    """
     # NumPy is several times as fast as a regular expression, if a block fits into the cache.
     for start in range(0, len(data), _BLOCK_BYTES):
         block = np.frombuffer(data, np.uint8, offset=start)[: _BLOCK_BYTES + 1]
@@ -154,6 +163,7 @@ def _strip_webp(data: bytes) -> Stripped | None:
         end = start + 8 + length + length % 2  # Chunks are padded to an even length.
         chunk = data[start:end]
 
+    # Each side has 14 bits. A lossless image (VP8L) packs both sides, minus 1, into one integer.
     if name == b"VP8L":
         [sizes] = struct.unpack_from("<I", chunk, 9)
         width = (sizes & _WEBP_SIDE_MASK) + 1

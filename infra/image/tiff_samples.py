@@ -69,6 +69,7 @@ def open_tiff(data: bytes, max_pixels: int) -> Image.Image:
             if _Tag.ImageWidth not in tags:
                 raise
 
+    # Pillow cannot read this page correctly, so build the image from its raw channel values.
     photometric = tags.get(_Tag.PhotometricInterpretation, _WHITE_IS_ZERO)
     mode = _MODES.get(photometric)
     if not mode or sample_format > _FLOAT or (sample_format > _UNSIGNED and mode == "LAB"):
@@ -196,7 +197,7 @@ def _to_8_bits(stored: NDArray[Any]) -> NDArray[np.uint8]:
         return np.round(values.clip(0, 1) * 255).astype(np.uint8)
 
     bits = 8 * stored.dtype.itemsize
-    # These are small numbers that were stored without scaling.
+    # If even the maximum would become black, the file stores unscaled numbers.
     if bits > 16 and stored.max() >> (bits - 8) == 0:
         raise DecodeError("unsupported_mode", f"{bits}-bit integers have no defined brightness")
     if stored.dtype.kind == "i":
@@ -205,5 +206,6 @@ def _to_8_bits(stored: NDArray[Any]) -> NDArray[np.uint8]:
             stored = stored.view(f"u{stored.dtype.itemsize}") ^ (1 << (bits - 1))
         else:
             bits -= 1
+    # Keep the top 8 bits. Non-negative int8 values have only 7 bits, and are doubled.
     scaled = stored >> (bits - 8) if bits >= 8 else stored << 1
     return scaled.astype(np.uint8)

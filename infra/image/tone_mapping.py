@@ -96,6 +96,7 @@ def _highlight_curve(
     if transfer not in (PQ, HLG) or peak <= 1.0:
         return None
 
+    # The curve works on perceptual (PQ) values, which are scaled so that the image's peak is 1.
     peak_pq = _to_pq(np.array(peak * _WHITE_NITS))
     white = _to_pq(np.array(_WHITE_NITS)) / peak_pq
     # Values below the knee stay unchanged. Above it, a Hermite spline maps the peak to white.

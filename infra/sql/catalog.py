@@ -97,7 +97,8 @@ def connect(
     if storage.root.startswith("s3://"):
         from nextscale.infra.sql.s3_client import ListedS3
 
-        # DuckDB 2.0 prefetches 1 MB for each list in a row group, which are small next to media.
+        # DuckDB 2.0 prefetches 1 MB for each list column in a row group. In tables with images, the
+        # other columns are far smaller than that, so use a short read-ahead instead.
         has_media = views and re.search("documents|frames|candidates", query.lower()) is not None
         client = ListedS3(ahead_bytes=8 << 10 if has_media else 0)
         connection.register_filesystem(client)
@@ -151,6 +152,7 @@ def records(
 
     def load(table: str) -> TableRecord | None:
         latest = _load_version(storage, at_s, table)
+        # A dataset's decisions record the settings hash of each table that they have read.
         settings = decisions.inputs.get(table) if decisions else None
         if latest is None or settings in (None, latest.settings):
             return latest
@@ -304,7 +306,8 @@ def _noise_variants_sql(storage: Storage, tokens: list[TableRecord], *, absolute
 
 def _runs_sql(storage: Storage, at_s: float | None, *, absolute: bool) -> str:
     """Return a query over the JSON logs of the runs that ended by the Unix time ``at_s``."""
-    # DuckDB would not search a relative pattern in the current folder (see `write_catalog`).
+    # An absolute path can be a glob. Relative paths are listed one by one, because DuckDB would not
+    # search a relative glob in the current folder (see `write_catalog`).
     files = [] if absolute else [f"runs/{name}" for name in storage.names("runs")]
     if not files:
         files = [storage.path("runs/*.json")]

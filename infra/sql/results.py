@@ -92,7 +92,11 @@ def results_sql(
 def _source_sql(
     storage: Storage, samples: TableRecord, tables: Sequence[TableRecord], absolute: bool
 ) -> str:
-    """Return a query for one source's samples, with their scores in ``tables`` and first error."""
+    """Return a query that joins one source's samples with their scores.
+
+    ``tables`` may have the score tables of any sources, and only this source's are joined. The
+    column ``error`` is the sample's own error, or else the first error in its scores.
+    """
     folder = Tables.SCORES.of(parse_table(samples.table).name) + "/"
     score_groups = [record for record in tables if record.table.startswith(folder)]
 
@@ -103,6 +107,7 @@ def _source_sql(
         joins += f"\nLEFT JOIN {scan(storage, group, absolute)} AS g{number} USING (sample_id)"
         errors.append(f"g{number}.error")
         for name in score_names(group):
+            # Prefix a score whose name is taken by a fixed column. SQL names ignore case.
             alias = f"score_{name}" if name.lower() in COLUMNS else name
             if name not in NOT_SCORES:
                 scores.setdefault(alias.lower(), f", g{number}.{quote(name)} AS {quote(alias)}")
@@ -136,6 +141,7 @@ def _location_sql(storage: Storage, samples: TableRecord) -> str:
         f"WHEN contains(lower(s.uri), '.zip/') THEN 'zip://' || {member} || '::' || {folder} "
         f"|| {archive} ELSE {folder} || s.uri END"
     )
+    # These sources need no position. Others add a byte range if there is a length, or else a row.
     if kind in ("folder", "pairs") or is_custom_source:
         return file
 
@@ -235,7 +241,7 @@ def _dataset_sql(
 def _tables_of_all_levels(
     tables: Mapping[str, TableRecord], kind: Tables, dataset: str
 ) -> list[TableRecord]:
-    """Return the records of the tables ``<kind>/<dataset>-<level>``."""
+    """Return a dataset's tables ``<kind>/<dataset>-<level>`` for all levels (image resolutions)."""
     pattern = rf"{kind}/{re.escape(dataset)}-\d+"
     return [record for path, record in tables.items() if re.fullmatch(pattern, path)]
 
@@ -247,7 +253,10 @@ def _tokens_sql(
     *,
     absolute: bool,
 ) -> str:
-    """Return a subquery with each sample's highest token count and first error over all levels."""
+    """Return a subquery with each sample's highest token count and its first tokenization error.
+
+    ``tokens`` has one table for each level (image resolution) of the dataset.
+    """
     selects = []
     for record in tokens:
         # Ignore errors if the tokens come from other documents, such as another level's.

@@ -47,7 +47,7 @@ def current_fences() -> tuple[Fence, ...]:
 
 @contextmanager
 def fenced(fences: Sequence[Fence]) -> Iterator[None]:
-    """Check these fences before all writes of this process, while the block runs."""
+    """During the block, make each write of this process check that its lock is still held."""
     _fences.extend(fences)
     try:
         yield
@@ -57,7 +57,7 @@ def fenced(fences: Sequence[Fence]) -> Iterator[None]:
 
 
 def fenced_too(root: str) -> AbstractContextManager[None]:
-    """Let the current fences also protect another folder, while the block runs."""
+    """During the block, also refuse writes below ``root`` if this run loses its workspace lock."""
     return fenced([replace(fence, root=root) for fence in current_fences()])
 
 
@@ -70,7 +70,9 @@ def call_fenced(fences: Sequence[Fence], work: Callable[..., T], *arguments: Any
 def check_fences(path: str) -> None:
     """Check that this process may still change the file at a full path.
 
-    Raises LeaseLostError if fences cover the path, and all of them have lost their lease.
+    A fence allows writes below a folder for as long as its lease (lock file) is held. The check
+    passes if no fence covers the path, or if one that does still has its lease. Otherwise, it
+    raises LeaseLostError. A successful check is cached for `VALID_S` seconds.
     """
     lost_error = None
     for fence in current_fences():

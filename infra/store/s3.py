@@ -141,7 +141,8 @@ class S3Client(S3FileSystem):
     ) -> bytes:
         """Download a large file as concurrent range requests.
 
-        s3fs 2026.9 closes and retries a broken response for a range, but not for its own chunks.
+        This replaces the method of s3fs 2026.9, which does not close and retry a broken response.
+        `_cat_ranges` does both.
         """
         starts = list(range(0, size, chunk_bytes))
         ends = [*starts[1:], size]
@@ -196,6 +197,8 @@ def _retry_delay_s(
     else:
         return None
 
+    # Give up early on a host that has never answered, as its address is probably wrong, and on a
+    # host that an earlier request has already given up on.
     default_s = S3_WAIT_S if endpoint.host in _reached_hosts else SHORT_WAIT_S
     wait_s = float(os.environ.get(S3_WAIT, default_s))
     since_s = request_dict["context"].setdefault("failing_since_s", time.monotonic())

@@ -95,13 +95,15 @@ def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
     masks = (
         pc.is_in(samples["sample_id"], pa.array(listed_ids, pa.string())),
         pc.is_in(samples["content_hash"], pa.array(listed_hashes, pa.string())),
-        pc.starts_with(samples["key"], TOMBSTONE),  # The listing of a folder already hides names.
+        # In a folder source, the file listing has already replaced the keys of such samples.
+        pc.starts_with(samples["key"], TOMBSTONE),
     )
     positions = np.flatnonzero(reduce(pc.or_, masks))
 
     erased_columns = dict.fromkeys(set(SAMPLES.names) - {"source", "media"})
     tombstones = []
     for row in samples.take(positions).to_pylist():
+        # There is normally one salt. With several, `min` makes the choice reproducible.
         key = TOMBSTONE + _hash(min(hashes_by_salt), row["sample_id"])
         tombstone = row | erased_columns
         tombstone.update(sample_id=sample_id(row["source"], key), key=key, uri=key, error=ERROR)

@@ -30,6 +30,7 @@ def save_former_samples(
         deleted: The paths of the table's files that the caller is going to delete.
         forgotten: The ids of samples that must not be remembered.
     """
+    # Files in _units hold a run's intermediate results, and are not parts of the table.
     parts = [path for path in deleted if "/_units/" not in path and path.endswith(".parquet")]
     if not (parts and Tables.SCORES.includes(table)):
         return
@@ -44,6 +45,7 @@ def save_former_samples(
             continue
         rows = storage.read_table(path, _COLUMNS).drop_null()
         rows = rows.filter(pc.invert(pc.is_in(rows["sample_id"], excluded)))
+        # Rows that the current version of the same part still contains need no copy.
         successor = current_by_origin.get(_without_digest(path))
         if successor and _has_hashes(storage, successor):
             current_rows = storage.read_table(successor, _COLUMNS)

@@ -215,7 +215,8 @@ def use_workspace(storage: Storage) -> Iterator[Callable[[], None]]:
     If a deletion is in progress, wait until it ends. Like `hold`, this yields a function that
     raises LeaseLostError if the lease was lost.
     """
-    # Both sides write their lease before they look for the other's, so at least one sees it.
+    # A run and a deletion each write their own lease before they look for the other's. If they
+    # start at the same time, at least one of them therefore sees the other.
     with _hold_fenced(storage, RUN, uuid.uuid4().hex) as confirm:
         removal_path = _path(REMOVAL, "")
         abandoned = _wait_for_owner(storage, removal_path, _report_removal)
@@ -253,6 +254,7 @@ def lock_workspace(storage: Storage) -> Iterator[None]:
         # A run may only be suspended. Without its lease, it cannot write when it wakes up.
         for path in expired_leases:
             storage.remove(path)
+        # Writers cache a successful check of their lease, so wait until that cache has expired.
         if not all(lease.has_ended for lease in expired_leases.values()):
             time.sleep(fence.VALID_S)
         yield
@@ -319,11 +321,13 @@ def _take_over(storage: Storage, path: str, abandoned: bytes) -> None:
 
     ``abandoned`` is the content that the lease file had. Nothing happens if it has changed since.
     """
-    # Without this lease, a slower process could remove the file of the next owner.
+    # Lock the takeover itself. Otherwise, a second waiter could remove the next owner's lease.
     with hold(storage, TAKEOVER, digest(path, abandoned.decode()), lambda _: None):
         if _read(storage, path) != abandoned:
             return
         lease = _parse(abandoned)
+        # The owner may only be suspended. It needs its run's lease to write, so remove that lease
+        # too, and wait until the owner's cached check of it has expired.
         if lease is not None and lease.run.startswith(f"{_folder(RUN)}/"):
             storage.remove(lease.run)
             time.sleep(0 if lease.has_ended else fence.VALID_S)
@@ -344,7 +348,7 @@ def _wait_for_owner(storage: Storage, path: str, wait: Callable[[Lease], None]) 
         if content is None:
             return None
 
-        # A slow request counts only in part: during an outage, the owner cannot write either.
+        # Cap the time per poll, because the owner cannot send heartbeats during a store outage.
         elapsed_s = min(time.monotonic() - last_read_s, 4 * POLL_S)
         last_read_s = time.monotonic()
         # The clocks of two hosts may differ, so only a changed file shows that the owner is alive.

@@ -61,7 +61,11 @@ def add_moves(
 
 
 def earlier_origins(log: Sequence[Moves], origin: str) -> list[str]:
-    """Follow the log backwards to the other parts that may have held the rows of ``origin``."""
+    """Return the names of the other parts from which rows may have moved into the part ``origin``.
+
+    Each entry of the ``log`` maps a part to the parts from which it received rows in one update.
+    The log is followed backwards, so that rows that moved several times are found too.
+    """
     origins = {origin}
     for entry in reversed(log):
         for new_origin in list(origins):

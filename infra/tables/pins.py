@@ -34,7 +34,8 @@ def run_name(storage: Storage, output: str) -> str:
 def pin_packs(folders: Sequence[str], output: str) -> None:
     """Protect the packs that a training run reads from garbage collection.
 
-    Packs outside of a workspace are ignored. Errors of the store are not caught.
+    This writes a pin: a copy of the table's record, whose files are kept until the user releases
+    it. Packs outside of a workspace are ignored. Errors of the store are not caught.
 
     Args:
         folders: The full paths of the packs' version folders (``packs/<name>/v-…``), in order.
@@ -51,6 +52,7 @@ def pin_packs(folders: Sequence[str], output: str) -> None:
     # Find a version that starts with these folders. More packs may have been appended to it.
     for record in load_versions(storage, table).values():
         parts = record.parts[: len(folder_names)]
+        # The path of each part starts with its version folder.
         if [part.file.partition("/")[0] for part in parts] == folder_names:
             pin = replace(record, parts=parts, metadata=record.metadata | {"run": run})
             storage.write_json(
@@ -60,7 +62,10 @@ def pin_packs(folders: Sequence[str], output: str) -> None:
 
 
 def list_pins(storage: Storage, table: str) -> dict[str, str]:
-    """Map the path of each pin on a table of packs to the training run that it belongs to."""
+    """Map the path of each pin of a table to the name of its training run.
+
+    A pin is a JSON file that protects the packs that a run has read from garbage collection.
+    """
     if not Tables.PACKS.includes(table):
         return {}
     paths = (f"{table}/{PINS}/{name}" for name in storage.names(f"{table}/{PINS}"))

@@ -97,7 +97,11 @@ class TableRecord:
         return digest(self.row_spec, *input_settings)
 
     def has_other_settings(self, earlier: "TableRecord") -> bool:
-        """Return whether this table was computed from ``earlier``'s table under other settings."""
+        """Return whether this table was computed from a differently configured version of an input.
+
+        ``earlier`` is a record of the input table. The result is False if it is not an input at
+        all.
+        """
         return self.inputs.get(earlier.table, earlier.settings) != earlier.settings
 
     def path(self, part: int) -> str:
@@ -154,6 +158,8 @@ def record_at(
         unix_s: The time, in seconds since the Unix epoch.
         settings: Selects among the recipes that share the table, as in `load_record`.
     """
+    # Old records are named after the time at which they were replaced. `paths` is therefore in
+    # chronological order, and paths[num_replaced] was current at the requested time.
     names = storage.names(f"{table}/_versions")
     num_replaced = sum(replaced_unix_s(name) <= unix_s for name in names)
     paths = [f"{table}/_versions/{name}" for name in names]
@@ -171,12 +177,13 @@ def record_at(
     if record is None or num_replaced:
         return record
 
-    # Earlier versions may have been removed, so the oldest remaining version may be too new.
+    # No stored version was replaced before that time, so this record may not have existed yet. It
+    # did exist if it is the only version and its file is old enough.
     written = storage.fs.modified(storage.path(f"{table}/_table.json"))
     if not names and written.timestamp() <= unix_s:
         return record
 
-    # The log of runs still shows which version was current.
+    # Otherwise, check that the last run before that time produced it. "" matches every run.
     row_spec = record.row_spec if settings else ""
     runs = [(end_s, run) for end_s, run in runs_of(storage, table) if row_spec in run["row_spec"]]
     if not runs:

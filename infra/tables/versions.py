@@ -74,7 +74,8 @@ def unused_files(
         table: The table's name.
         keep_days: How long replaced versions and unfinished work are kept.
         now_s: The current Unix time, in seconds.
-        released: The paths of pins to ignore, which the caller removes first.
+        released: The paths of pins (files that protect the packs of a training run) to ignore.
+            The caller removes them first.
     """
     if leases.is_held(storage, leases.trainers_of(table)):
         return
@@ -85,7 +86,8 @@ def unused_files(
     files.reverse()  # This puts `.rows` before `.parquet`.
     files.sort(key=lambda file: not _is_archived_record(file[0]))
 
-    # A resumed run trusts its finished tasks, so all their files must expire together.
+    # _units and _state hold intermediate results. A resumed run trusts its finished tasks, so these
+    # files must expire together, counted from the last write to _units.
     last_work_s = max((time_s for path, _, time_s in files if "/_units/" in path), default=0.0)
     for path, size_bytes, modified_s in files:
         name = path.removeprefix(f"{table}/")
@@ -109,7 +111,8 @@ def _used_names(
     """Return the files and folders that garbage collection must keep, relative to the table.
 
     They belong to the current version, to a version that was replaced since the Unix time
-    ``oldest_s``, to settings that are still in use, or to a pin that is not in ``released``.
+    ``oldest_s``, or to a version with other settings that is recent or still in use. A pin also
+    keeps the packs that a training run has read, unless its path is in ``released``.
     """
     used: set[str] = set()
     if storage.exists(f"{table}/_table.json"):
@@ -140,10 +143,10 @@ def _own_files(storage: Storage, folder: str) -> list[tuple[str, int, float]]:
 
 
 def _is_in_use(storage: Storage, table: str, name: str) -> bool:
-    """Return whether decisions, tokens or packs depend on a record in ``_settings``.
+    """Return whether any decisions, tokens or packs were computed from this variant of a table.
 
-    For example, training stages may use one dataset's documents at several levels. ``name`` is the
-    record's path, relative to ``table``.
+    A table has one variant for each configuration, such as a dataset's documents at several image
+    resolutions. ``name`` is the variant's record, ``_settings/<hash>.json``.
     """
     for kind in (Tables.DECISIONS, Tables.TOKENS, Tables.PACKS):
         for consumer_name in storage.names(kind):
@@ -161,6 +164,7 @@ def _files_of(record: dict[str, Any]) -> set[str]:
     names = set()
     for part in record["parts"]:
         file = part["file"]
+        # A part may have two companions: a .rows file, and a copy without the media columns.
         names.add(file)
         names.add(f"{file.removesuffix('.parquet')}.rows")
         names.add(without_media(f"/{file}").removeprefix("/"))

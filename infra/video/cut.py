@@ -118,9 +118,10 @@ def _find_timing(stream: VideoStream, span: tuple[float, float]) -> _Timing:
     intervals = [after - before for before, after in pairwise(decoded_pts)]
     typical_duration = median(intervals or [stream.frame_ticks])
     frame_ends = [*decoded_pts[1:], decoded_pts[-1] + max(last_duration, typical_duration)]
+    # Frame i of the span is shown from borders[i] to borders[i + 1].
     borders = np.array([shown[0], *frame_ends[in_span]], np.float64)
 
-    # The span may start or end within a frame that is shown for a long time, such as a slide.
+    # Trim the first and the last frame to the span if they are shown for long, like a slide.
     if start - borders[0] > stream.frame_ticks:
         borders[0] = min(start, borders[1] - stream.frame_ticks)
     if borders[-1] - end > stream.frame_ticks:
@@ -156,7 +157,8 @@ def _can_copy(stream: VideoStream, shown: Sequence[int]) -> bool:
     if sorted(packet.pts for packet in packets) != shown or not stream.has_display_times:
         return False
 
-    # Readers must be able to start at each key frame: it is an I-frame, and its group is closed.
+    # Readers must be able to start at each key frame. It must therefore have the same index in
+    # decoding order and in display order, and be an I-frame (which is checked below).
     keys = {packet.pts: index for index, packet in enumerate(packets) if packet.is_key}
     if not packets[0].is_key or any(shown[index] != pts for pts, index in keys.items()):
         return False
@@ -181,7 +183,8 @@ def _copy(stream: VideoStream, timing: _Timing, output: Any) -> tuple[Any, Itera
     from av.bitstream import BitStreamFilterContext
 
     video = output.add_stream_from_template(stream.stream)
-    # Cameras store dates and locations in SEI messages (type 6), and in unspecified types.
+    # Keep only the H.264 units with pictures (types 1-5) and parameter sets (7 and 8). Cameras
+    # store dates and locations in SEI messages (type 6), and in unspecified types.
     only_frames = BitStreamFilterContext("filter_units=pass_types=1-5|7|8", stream.stream, video)
 
     def packets() -> Iterator["av.Packet"]:

@@ -62,6 +62,7 @@ def span_in_file(
     excess_s = end_s - duration_s
     if excess_s <= _TOLERANCE_S:
         return start_s, end_s
+    # The file's duration must be close to the span's length, and closer to it than to `end_s`.
     is_cut = abs(end_s - start_s - duration_s) < min(excess_s, _MAX_CUT_ERROR_S)
     return (None, None) if is_cut else (start_s, end_s)
 
@@ -104,7 +105,8 @@ def read_frames(
         return []
 
     with decode_errors(file), open_stream(file) as stream:
-        # `choose_frames` adds half a tick, which is half a frame in AVI.
+        # Convert to ticks, the stream's time unit. Subtract the tolerance of half a tick that
+        # `choose_frames` adds, because it would be half a frame in AVI.
         times = [stream.ticks(time_s + _ROUNDING_S) - 0.5 for time_s in times_s]
         gap = None if partner_gap_s is None else partner_gap_s / stream.tick_s
         span = span_ticks(stream, start_s, end_s)
@@ -130,6 +132,7 @@ def read_frames(
         decoded = stream.frames_around([times[i] for i in missing], gap or 0.0, packets)
         for i, frames in zip(missing, decoded, strict=True):
             [choice] = choose([frame.pts or 0 for frame in frames], times[i : i + 1])
+            # Accept a slightly earlier frame. A larger gap means that the video is damaged here.
             if _num_between(shown, choice, choices[i]) <= _MAX_WITHOUT_FRAME:
                 choices[i] = choice
                 _store_images(stream, frames, _sizes_by_pts([choice], sides), images)
@@ -137,6 +140,7 @@ def read_frames(
         stop_s = _end_s(stream, packets, shown)
         results = []
         for time_s, choice in zip(times_s, choices, strict=True):
+            # A time after the end also selects the last frame, but must be reported as an error.
             if choice.pts is None or choice.pts < shown[-1] or time_s <= stop_s + _TOLERANCE_S:
                 results.append(_build_frame(stream, choice, sides, images))
             else:
@@ -207,10 +211,11 @@ def span_ticks(
 
 
 def frames_in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float, float]) -> slice:
-    """Return the slice of the sorted pts ``shown`` that is in a span, rounded to nearest frames.
+    """Return the slice of ``shown``, the sorted frame timestamps, that a span (start, end) covers.
 
-    Tables contain times that were rounded down to milliseconds. Without rounding, their spans would
-    start with the last frame of the previous shot.
+    All times are in the stream's ticks. Both ends are rounded to the nearest frame start. Datasets
+    round their times down to milliseconds, so their spans would otherwise start with the last frame
+    of the previous shot.
     """
     half_frame = stream.frame_ticks / 2
     tolerance = _ROUNDING_S / 4 / stream.tick_s
@@ -234,9 +239,10 @@ def frames_in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float,
 def _sizes_by_pts(
     choices: Iterable[FrameChoice], sides: tuple[int | None, int | None]
 ) -> Mapping[int, Set[int | None]]:
-    """Return the short sides at which each frame is needed, by its pts.
+    """Map the timestamp (pts) of each needed frame to the sizes at which it must be decoded.
 
-    ``sides`` contains the short side for the chosen frames and for their partners.
+    Each choice names a frame and optionally its partner, a later frame for measuring motion.
+    ``sides`` has the short side in pixels for each of the two, where None is the full size.
     """
     wanted = defaultdict(set)
     for choice in choices:
@@ -247,7 +253,10 @@ def _sizes_by_pts(
 
 
 def _is_missing(choice: FrameChoice, sides: tuple[int | None, int | None], images: _Images) -> bool:
-    """Return whether ``images`` still lacks a chosen frame or its partner at the needed size."""
+    """Return whether a chosen frame, or its partner for measuring motion, is not decoded yet.
+
+    ``sides`` has the needed short side of each. ``images`` is keyed by (timestamp, short side).
+    """
     for pts, side in zip((choice.pts, choice.partner), sides, strict=True):
         if pts is not None and (pts, side) not in images:
             return True
@@ -272,7 +281,8 @@ def _store_images(
 def _num_between(shown: Sequence[int], decoded: FrameChoice, expected: FrameChoice) -> int:
     """Return by how many frames the decoded frame precedes the expected one.
 
-    ``shown`` contains the pts of all packets. If either frame is missing, all of them count.
+    ``shown`` has the timestamps (pts) of all known frames. If either frame is missing, the result
+    is the largest possible distance.
     """
     if decoded.pts is None or expected.pts is None:
         return len(shown)

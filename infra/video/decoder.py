@@ -93,9 +93,10 @@ class VideoStream:
             yield from self._read_from_start()
             return
 
+        # Some formats seek too far, or between two key frames. Retry from increasingly earlier
+        # times, and read from the start of the file if no attempt succeeds.
         steps_back_s = _STEPS_BACK_S if self._is_seekable else ()
         for back_s in steps_back_s:
-            # Some formats seek to a later packet, or between two key frames.
             if not self._seek(from_pts - back_s / self.tick_s):
                 break
             # Without an index, the first packets after a seek have wrong times.
@@ -110,6 +111,7 @@ class VideoStream:
 
     def _from_key(self, packets: Iterator["av.Packet"], from_pts: float) -> Iterator["av.Packet"]:
         """Leave out the packets before the last key frame at or before ``from_pts``."""
+        # Buffer the packets since the latest key frame, until one is later than `from_pts`.
         group: list[av.Packet] = []
         for packet in packets:
             if packet.is_keyframe and self._pts(packet) <= from_pts:
@@ -158,7 +160,8 @@ class VideoStream:
         Packets of raw streams have no timestamps, and are spaced one frame apart. Where timestamps
         restart or jump, they are shifted to continue after the previous packet.
         """
-        # The first frame is shown at `zero`.
+        # Decoding starts early by the codec's delay, so that the first frame is shown at `zero`,
+        # the start time of the file.
         delay = self.stream.codec_context.reorder_depth * self.frame_ticks
         next_dts = round(self.zero - delay)
         offset = 0
@@ -186,11 +189,11 @@ class VideoStream:
         is_hidden = packet.is_discard
         return PacketTime(self._pts(packet), packet.duration or 0, packet.is_keyframe, is_hidden)
 
-    def times_around(self, times: Sequence[float], reach: float) -> list[PacketTime]:
-        """Return the timing of the packets from each time to ``reach`` ticks later, undecoded.
+    def times_around(self, times: Sequence[float], lookahead: float) -> list[PacketTime]:
+        """Read the timestamps of the packets from each time to ``lookahead`` ticks later.
 
-        ``times`` are ascending. Packets in long gaps between them are skipped. The packets after a
-        gap start with a key frame.
+        Nothing is decoded. ``times`` are ascending. Nearby times are read in one pass, and long
+        gaps between them are skipped by seeking. The packets after a gap start with a key frame.
         """
         groups: list[list[float]] = []
         for time in times:
@@ -201,21 +204,29 @@ class VideoStream:
 
         packets: dict[int, PacketTime] = {}
         for group in groups:
-            for packet in self._times_between(group[0], group[-1], reach):
+            for packet in self._times_between(group[0], group[-1], lookahead):
                 packets.setdefault(packet.pts, packet)
         return list(packets.values())
 
-    def _times_between(self, start: float, stop: float, reach: float) -> list[PacketTime]:
-        """Return the packets' timing from the key frame before ``start`` past ``stop + reach``."""
+    def _times_between(self, start: float, stop: float, lookahead: float) -> list[PacketTime]:
+        """Read the timestamps of the packets that cover a time range, without decoding them.
+
+        The range is from ``start`` to ``stop + lookahead``, in the stream's ticks. The result is in
+        decoding order. It begins at the last key frame at or before ``start``, and includes the
+        first frame after the range.
+        """
         times: list[PacketTime] = []
-        first_after = math.inf  # The pts of the first frame that is shown after the range.
+        first_pts_after = math.inf  # The pts of the first frame that is shown after the range.
         for packet in self.packets(start):
             time = self.packet_time(packet)
             times.append(time)
-            if time.pts > max(stop, times[0].pts) + reach:
-                first_after = min(first_after, time.pts)
-            if packet.dts is not None and packet.dts >= first_after:
-                break  # All further frames are shown later.
+            # If the video begins after `stop`, the lookahead counts from its first packet.
+            if time.pts > max(stop, times[0].pts) + lookahead:
+                first_pts_after = min(first_pts_after, time.pts)
+            # Packets arrive in order of decoding time (dts), and not of display time (pts). No
+            # frame is shown before it is decoded, so all further frames are beyond the range.
+            if packet.dts is not None and packet.dts >= first_pts_after:
+                break
         return times
 
     def decode(
@@ -227,6 +238,7 @@ class VideoStream:
         """
         first_pts = packets[range_.start].pts
         last_pts = packets[range_.stop - 1].pts
+        # If the range starts shortly after the current position, reading on is cheaper than a seek.
         is_near = 0 < first_pts - self._highest_pts_read < _SEEK_GAP_S / self.tick_s
         reading = self._read() if is_near else self.packets(first_pts)
         started = dropwhile(lambda packet: self._pts(packet) != first_pts, reading)
@@ -255,6 +267,8 @@ class VideoStream:
 
         Their ``pts`` is set to the time at which they are shown. Damaged frames are missing.
         """
+        # Seek to increasingly earlier times until the first decoded frame is early enough, or else
+        # decode from the beginning. Without display times, allow for reordered frames.
         first = start if self.has_display_times else start - MAX_DELAY * self.frame_ticks
         for back_s in _STEPS_BACK_S:
             from_pts = first - back_s / self.tick_s
@@ -269,28 +283,32 @@ class VideoStream:
         yield from self._in_order(self.packets())
 
     def frames_around(
-        self, times: Sequence[float], reach: float, packets: Sequence[PacketTime]
+        self, times: Sequence[float], lookahead: float, packets: Sequence[PacketTime]
     ) -> Iterator[Sequence["av.VideoFrame"]]:
         """For each time, yield a window of consecutive decoded frames.
 
         A window starts with the frame that is shown at the time. It ends with the first frame that
-        is more than ``reach`` ticks later, and is only valid until the next window is requested.
+        is more than ``lookahead`` ticks later, and is only valid until the next one is requested.
 
         Args:
             times: Ascending times in ticks.
-            reach: The length of a window in ticks.
+            lookahead: The length of a window in ticks.
             packets: Known packets. Decoding jumps ahead if they have a key frame between two
                 windows.
         """
-        keys = [packet.pts for packet in packets if packet.is_key]
-        delay = MAX_DELAY * self.frame_ticks
+        key_times = [packet.pts for packet in packets if packet.is_key]
+        reorder_margin = MAX_DELAY * self.frame_ticks
         frames: Iterator[av.VideoFrame] = iter(())
         window: deque[av.VideoFrame] = deque()
         for time in times:
-            if not window or any(_pts(window[-1]) + delay < key < time - delay for key in keys):
+            # Seek if a key frame lies well between the last decoded frame and this time.
+            if not window or any(
+                _pts(window[-1]) + reorder_margin < key < time - reorder_margin for key in key_times
+            ):
                 frames = self.frames_from(time)
                 window = deque()
-            while not window or _pts(window[-1]) <= max(time, _pts(window[0])) + reach:
+            # Decode until the window is long enough, and drop frames that have ended by `time`.
+            while not window or _pts(window[-1]) <= max(time, _pts(window[0])) + lookahead:
                 frame = next(frames, None)
                 if frame is None:
                     break
@@ -315,10 +333,12 @@ class VideoStream:
         previous_pts = -math.inf
         for packet in chain(packets, (None,)):  # None flushes the decoder.
             for frame in self._frames(packet):
-                # The last frames of a file are decoded after all packets, without a time.
+                # Use the display time (pts) if the file has one, and otherwise the decoding time
+                # (dts). Frames from the final flush have no dts, and fall back to their pts.
                 is_flushed = frame.dts is None and not self.has_display_times
                 pts = frame.pts if self.has_display_times or is_flushed else frame.dts
                 lower_bound = previous_pts + self.frame_ticks / 2 if is_flushed else previous_pts
+                # If the time is missing or does not advance, continue one frame after the last.
                 if pts is None or pts <= lower_bound:
                     pts = round(max(previous_pts + self.frame_ticks, self.zero))
                 frame.pts = previous_pts = pts
@@ -328,10 +348,10 @@ class VideoStream:
     def _from_first_intra_frame(
         self, frames: Iterator["av.VideoFrame"]
     ) -> Iterator["av.VideoFrame"]:
-        """Leave out the frames before the first key frame.
+        """Skip the frames before the first intra frame, which depends on no other frame.
 
-        Some decoders replace missing references with grey, if a key frame in the index is wrong.
-        The decoder of H.264 leaves these frames out, and can start without a key frame.
+        If a file flags a wrong key frame, some decoders fill in the missing references with grey.
+        H.264 needs no filter, because its decoder drops such frames itself.
         """
         if self.stream.codec_context.name == "h264":
             return frames

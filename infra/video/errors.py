@@ -77,6 +77,7 @@ def _is_truncated(opened: BinaryIO, size: int) -> bool:
     if not _has_signature(head, "mp4"):
         return False
 
+    # An MP4 is a sequence of boxes, each of which starts with its own length in bytes.
     position = 0
     while position < size:
         opened.seek(position)

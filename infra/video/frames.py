@@ -48,6 +48,7 @@ def frames_of(batch: pa.Table) -> list[list[Frame] | None]:
     failed = iter(batch.column("error").is_valid().to_pylist())
     clips: list[list[Frame] | None] = []
     for chunk in batch.column("frames").chunks:
+        # Convert the frames of all clips at once. The struct has the same field order as `Frame`.
         columns = (
             from_struct(column) if column.type == IMAGE_TYPE else column.to_pylist()
             for column in chunk.values.flatten()

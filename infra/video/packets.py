@@ -77,7 +77,9 @@ def plan_decoding(packets: Sequence[PacketTime], wanted: set[int]) -> list[Packe
     group_starts = [i for i, packet in enumerate(packets) if packet.is_key or i == 0]
     groups = list(pairwise([*group_starts, len(packets)]))
 
-    # Plan backwards, because frames that are shown before their key frame need the previous group.
+    # A group runs from one key frame to the next, and can normally be decoded alone. A frame that
+    # is shown before its key frame also needs the previous group. Planning backwards lets that
+    # group extend the range that was just planned.
     plan: list[PacketRange] = []
     needs_previous = False
     for start, stop in reversed(groups):

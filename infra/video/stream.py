@@ -64,6 +64,7 @@ def open_stream(file: VideoFile) -> Iterator[VideoStream]:
                 f"among {len(container.streams)}",
             )
 
+        # The number 0 means the stream that a player would choose, and not the first stream.
         stream = streams[number] if number else max(streams, key=_preference)
         context = stream.codec_context
         if context is None or not context.width or not context.height:
@@ -74,6 +75,7 @@ def open_stream(file: VideoFile) -> Iterator[VideoStream]:
         # Open the decoder now, because some decoders keep the `skip_frame` that they are opened
         # with.
         context.open()
+        # Only formats without a seek index (MPEG streams) are scanned for jumps in their times.
         has_one_clock = not has_no_index(container) or _has_one_clock(file, stream.index)
         yield VideoStream(container, stream, has_one_clock)
 
@@ -168,6 +170,7 @@ def _turns(frame: "av.VideoFrame") -> tuple[int, bool]:
             matrix = np.frombuffer(bytes(data), np.int32).tolist()  # It is 3 x 3, row by row.
             a, b = matrix[0:2]
             c, d = matrix[3:5]
+            # The upper left 2 x 2 block rotates. A negative determinant means that it also mirrors.
             flipped = a * d - b * c < 0
             if flipped:  # Undo the mirroring, so that only the rotation remains.
                 a = -a

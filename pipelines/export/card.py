@@ -123,7 +123,11 @@ def _header(settings: Settings, schema: pa.Schema, counts: Counts) -> dict[str, 
 
 
 def _paths(format_: str, split: str, counts: Mapping[str, int]) -> str | list[str]:
-    """Return a glob for a split's files, or list them if `datasets` has to skip an empty tar."""
+    """Return the data files of a split for the dataset card, normally as a glob.
+
+    ``counts`` has the number of rows in each file, by its path without extension. If a tar is
+    empty, the others are listed by name, so that Hugging Face `datasets` skips it.
+    """
     if all(counts.values()):
         return f"{SPLIT_FOLDERS[split]}/{_FILES[format_]}"
     return [f"{stem}.tar" for stem, count in counts.items() if count]
@@ -220,7 +224,8 @@ def _count_text_authors(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
         author = f"written by the operator of the score `{column}`" if column else _GIVEN
         return con.execute("SELECT ?, count(*) FROM exported", [author]).fetchall()
 
-    # A model only writes the transitions of a clip, and never its caption.
+    # A sample with several captions (`variants`) may count as both given and generated. A clip's
+    # caption is always given, because a model only describes the changes between its frames.
     has_given = "text IS NOT NULL" if recipe.modality.example == "clip" else "engine = 'given'"
     [(model, *counts)] = con.execute(f"""
         SELECT max(model),

@@ -234,6 +234,7 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
 
 def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
     """Raise StorageError if a loaded image no longer has the SHA-256 with which it was scored."""
+    # An edit has turns, each with its input images and then its output. Other rows have one image.
     if "turns" in batch.column_names:
         turns = itertools.chain.from_iterable(batch["turns"].to_pylist())
         files = [(turn["sample_id"], turn["images"]) for turn in turns]
@@ -267,6 +268,7 @@ def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> 
     rows = rows.filter(pc.is_in(rows["sample_id"], pa.array(samples, pa.string())))
 
     for sample_id, data, width, height in read_clips(job.source, rows, inputs.probe):
+        # A document has an optional caption, and then frames with texts (transitions) between them.
         first, *others = documents[sample_id]["segments"]
         video = {
             "kind": "image",
@@ -291,6 +293,7 @@ def _content(example: str, task: str, segments: list[Row]) -> Row:
     values = {"width": output_image["width"], "height": output_image["height"]}
 
     if example == "clip":
+        # A text before the video is its caption. The others describe changes between its frames.
         transitions = [segment["text"] for segment in texts]
         has_caption = segments[0]["kind"] == "text"
         caption = transitions.pop(0) if has_caption else " ".join(transitions)
@@ -298,7 +301,7 @@ def _content(example: str, task: str, segments: list[Row]) -> Row:
     if not texts:
         return values | {"caption": "", SEVERAL: [], WEIGHTS: []}
 
-    # In i2t, a question may precede the caption. In other tasks, reasoning may follow it.
+    # In image-to-text, a question may precede the caption. Otherwise, reasoning may follow it.
     text = texts[-1] if task == "i2t" else texts[0]
     choices = text.get(CHOICES) or [{"text": text["text"], "weight": 1.0}]
     total_weight = sum(choice["weight"] for choice in choices)

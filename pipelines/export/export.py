@@ -146,6 +146,7 @@ def export_dataset(
     with leases.use_workspace(storage), fenced_too(export.root):
         forgotten.require_finished(storage)
         inputs, jobs = _plan(recipe, settings, listings, export)
+        # A finished shard has a file that lists its rows, named after a hash of the shard's inputs.
         list_names = [job.list_name for job in jobs]
         incomplete = incomplete_shards(export, settings, list_names)
         if incomplete:
@@ -156,7 +157,8 @@ def export_dataset(
         outdated = files_except(export, set(list_names) - incomplete.keys())
         edited = set(edited_files(export))
 
-        # The round trip turns tuples into lists, so that the values compare with a stored marker.
+        # The marker file stores the export's options. The JSON round trip turns tuples into lists,
+        # so that the values can be compared with a stored marker.
         marker = json.loads(json.dumps(asdict(settings)))
         marker["workspace"] = digest(storage.root) if output else ""
         if not yes:
@@ -334,7 +336,7 @@ def _plan(
 
     held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
     with catalog.connect(storage, views=False) as con:
-        # The place is a token table if tokenization has failed, and 'later' for all other losses.
+        # Find the samples whose tokenization failed. All other losses have the place 'later'.
         lost = lost_later(storage, recipe.dataset)
         query = f"SELECT sample_id FROM ({lost}) WHERE place <> 'later'"
         not_kept = frozenset(sample_id for (sample_id,) in con.execute(query).fetchall())
@@ -361,6 +363,8 @@ def _plan(
     not_kept_rows = find_rows(storage, sample_files, {"sample_id": Ids(not_kept)})
     decisions = tables[Tables.DECISIONS.of(recipe.dataset)]
     jobs = []
+    # `number` indexes the files of the documents, `part.part` indexes a source's samples and
+    # scores, and `part.index` indexes the dataset's decisions.
     for number, part in enumerate(phase.input.parts):
         score_tables = [
             tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores

@@ -111,6 +111,7 @@ def _parquet(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]
         if shard.settings.example == "messages":
             messages = escape_placeholders(example.row["messages"])
             return example.row | {"messages": messages, "images": cells}
+        # The last file is the main image. Any files before it are the inputs of an edit.
         return example.row | {"image": cells[-1], "inputs": cells[:-1]}
 
     for stem, repeats in _shuffle(shard, examples):
@@ -294,10 +295,14 @@ def _write_images(shard: Shard, examples: Iterable[Example]) -> Iterator[Example
 def _shuffle(
     shard: Shard, examples: Iterable[Example], required_stems: Iterable[str] = ()
 ) -> Iterator[tuple[str, Iterator[Repeat]]]:
-    """Group examples by output file, and yield each file's stem with its shuffled repeats.
+    """Group examples by output file, and yield each file's examples in random order.
+
+    Each result has the file's stem (its path without extension) and an iterator of (example, repeat
+    number), with one item for each use of an example. The ``required_stems`` are yielded even
+    without examples.
 
     Sources are only fast to read in their own order, so the examples are spilled to a temporary
-    file and read back in random order. The ``required_stems`` are yielded even without examples.
+    file and read back from there.
     """
     entries_by_stem: dict[str, list[tuple[str, int, int]]] = defaultdict(list)
     for stem in required_stems:

@@ -74,6 +74,7 @@ def is_export_file(path: str) -> bool:
 def shard_of_file(path: str) -> str | None:
     """Return the padded number of the shard that a file belongs to, or None for other files."""
     match = _SHARD.fullmatch(path)
+    # The number is in group 2 for the format `folder`, and in group 1 for all other formats.
     return (match[1] or match[2]) if match else None
 
 
@@ -86,7 +87,11 @@ def shard_of_list(path: str) -> str:
 def incomplete_shards(
     export: Storage, settings: Settings, list_names: Collection[str]
 ) -> dict[str, str]:
-    """Find written shards that have lost files. Map each shard's list name to one missing file."""
+    """Find the finished shards of an export that have lost files since they were written.
+
+    Each finished shard has a list, a Parquet file that names its rows and their files. The result
+    maps the name of each affected list in ``list_names`` to one missing file.
+    """
     existing = {path for path, _, _ in export.find()}
     incomplete = {}
     for name in list_names:
@@ -103,10 +108,11 @@ def incomplete_shards(
 
 
 def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
-    """Return the export's files to delete if only the shards with the given lists should stay.
+    """Return the files to delete from an export, so that only the given shards remain.
 
-    The user's files are not included. Delete in the returned order, which starts with the lists,
-    because a shard counts as complete while its list exists.
+    ``list_names`` identifies them by their lists, the Parquet files that name each shard's rows.
+    Summaries and temporary files are always returned, and the user's files never. Delete in the
+    returned order, which starts with the lists, because a shard with a list counts as complete.
     """
     names = export.names(LISTS)
     files = [f"{LISTS}/{name}" for name in names if name not in list_names]
@@ -122,9 +128,9 @@ def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
 def edited_files(export: Storage) -> list[str]:
     """Return the exported files that someone has modified since nextscale wrote them.
 
-    A file counts as edited if it is newer than its shard's list, or, for files about all shards,
-    newer than the export's marker. A takedown rewrites the lists, so it first records the edited
-    files in the marker.
+    A shard's last written file is the list of its rows, so any newer file of the shard was edited.
+    Likewise, summaries such as README.md are compared with `MARKER`, the export's last file. A
+    takedown rewrites the lists, so it first records the edited files in `MARKER`.
     """
     if not export.exists(MARKER):
         return []

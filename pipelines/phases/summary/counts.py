@@ -75,7 +75,7 @@ def is_large(record: TableRecord) -> bool:
 
 
 def lost_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
-    """Return the query for samples that the decisions select, but that are not kept.
+    """Return SQL for the samples that were selected, but failed or were rejected in a later phase.
 
     Unlike the view `results`, the query does not join complete tables.
 
@@ -108,6 +108,7 @@ def lost_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
             f"SELECT {values}, {place}, {index} FROM {scan(storage, record)} WHERE {is_lost}"
         )
 
+    # Return the first loss of each selected sample, or the empty query if no table has losses.
     if len(selects) == 1:
         return selects[0]
     return (
@@ -146,7 +147,10 @@ def _tables_with_losses(outcomes: Sequence[TableRecord]) -> list[TableRecord]:
 def count_rows(
     con: duckdb.DuckDBPyConnection, storage: Storage, outcomes: Sequence[TableRecord]
 ) -> Counts:
-    """Count the decisions, later losses, frames and tokens in a dataset's `outcome_tables`."""
+    """Count a dataset's decisions, its later losses, and its frames and tokens.
+
+    ``outcomes`` has the table of decisions first, and then the later tables (see `outcome_tables`).
+    """
     decisions = con.execute(
         f"SELECT status, {REASON}, count(*) FROM {scan(storage, outcomes[0])} "
         "GROUP BY ALL ORDER BY ALL"
@@ -174,7 +178,7 @@ def split_by_origin(tables: Sequence[TableRecord]) -> dict[str, list[TableRecord
     parts_by_origin: dict[str, list[list[Part]]] = {}
     for number, record in enumerate(tables):
         for part in record.parts:
-            origin = "/".join(part.origin.split("/")[:2])  # This drops the name of a slice.
+            origin = "/".join(part.origin.split("/")[:2])  # Keep only <source>/<part number>.
             parts_per_table = parts_by_origin.setdefault(origin, [[] for _ in tables])
             parts_per_table[number].append(part)
 
@@ -207,7 +211,8 @@ def count_parts(
     """
     tables_by_origin = split_by_origin(outcomes)
     if not all(tables[0].parts for tables in tables_by_origin.values()):
-        # After `workspace compact`, older tables have the same samples in other parts.
+        # Some part has no decisions (the first table), because `workspace compact` has moved the
+        # samples to other parts than in older tables. Count the whole dataset at once.
         tables_by_origin = {"": list(outcomes)}
 
     dataset = parse_table(outcomes[0].table).name

@@ -96,6 +96,7 @@ def funnel(
 
     steps = steps_of(rules, decisions)
     _, num_selected = steps[-1]
+    # Order the later losses by the first table in which they occur, and then by size.
     for step in sorted(lost, key=lambda name: (first_table[name], -lost[name], name)):
         steps.append((step, lost[step]))
     steps.append(("kept", num_selected - lost.total()))

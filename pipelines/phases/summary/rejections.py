@@ -258,6 +258,7 @@ def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
     """Return advice on how to avoid a rejection or failure. ``key`` names an affected sample."""
     rules = {rule.name: rule for rule in snapshot.rules(recipe.storage, recipe.dataset)}
     rules |= {rule.name: rule for rule in recipe.caption_rules}
+    # A reason is `<rule>`, `<rule>:missing`, `<stage>:<error type>` or a word such as `balance`.
     name, _, type_ = reason.partition(":")
     hint = f"`nextscale explain '{key}' -w {recipe.workspace}` shows all of its values"
 

@@ -102,6 +102,7 @@ class Subset:
         storage = self.examples if with_examples else self.storage
         sources = {part.place.source.name: part.place.source for part in decided.parts}
         restricted = snapshot.decided(storage, decided.dataset, tuple(sources.values()))
+        # Rules that keep the best fraction must use the cut-off values of the whole dataset.
         cuts = load_existing(storage, Tables.DECISIONS.of(decided.dataset)).metadata["cuts"]
         return replace(restricted, stale=decided.stale, held=cuts)
 
@@ -197,23 +198,25 @@ def _write_subset(
     of the largest groups of duplicates.
     """
     [decisions] = [record for record in tables if Tables.DECISIONS.includes(record.table)]
+    # Ids are hashes, so the samples with an id below a limit are a uniform random sample.
     below = _limit(decisions)
     sampled_tables = [record for record in tables if record.key in ("sample_id", "doc_id")]
     example_ids = _choose_examples(storage, tables, counted)
     tables_by_origin = split_by_origin(sampled_tables)
 
-    # Examples with the origin "" may be in any part.
+    # Each task reads the rows from one origin (source part). Examples under "" may be in any part.
     tasks = (
         (storage, origin_tables, below, example_ids[origin] | example_ids[""])
         for origin, origin_tables in tables_by_origin.items()
     )
+    # Collect the chosen rows by table name, and then by source.
     rows: dict[str, dict[str, list[pa.Table]]] = defaultdict(lambda: defaultdict(list))
     for origin, results in zip(tables_by_origin, parallel_map(_read_origin, tasks), strict=True):
         source = origin.partition("/")[0]
-        for table, piece in results:
-            pieces = rows[table][source]
-            if len(piece) or not pieces:  # Even an empty first piece provides the schema.
-                pieces.append(piece)
+        for table, chosen_rows in results:
+            batches = rows[table][source]
+            if len(chosen_rows) or not batches:  # An empty first batch provides the schema.
+                batches.append(chosen_rows)
 
     for name, id_limit in (("random", below), ("examples", _ABOVE_ALL_IDS)):
         target = Storage(f"{folder}/{name}")
@@ -232,7 +235,11 @@ def _write_subset(
 def _write_table(
     target: Storage, record: TableRecord, rows: dict[str, list[pa.Table]], below: str
 ) -> None:
-    """Write a subset's table, with one part per source, from the rows whose id is ``below``."""
+    """Write a reduced copy of a table to the workspace ``target``, with one part per source.
+
+    ``rows`` has the candidate rows of each source. A row is written if it has a sample whose id
+    sorts before ``below``.
+    """
     kind = parse_table(record.table).kind
     sources = dict.fromkeys(part.origin.partition("/")[0] for part in record.parts)
     parts = []
@@ -261,6 +268,7 @@ def _choose_examples(
     """
     parts_by_step = defaultdict(list)
     for part in counted:
+        # In each tuple, the last value is a count, and the others identify the funnel step.
         for *step, _ in (*part.counts.decisions, *part.counts.lost):
             parts_by_step[tuple(step)].append(part)
 
@@ -288,7 +296,11 @@ def _choose_examples(
 
 
 def _largest_groups_sql(storage: Storage, record: TableRecord) -> Iterator[tuple[str, str]]:
-    """Yield each origin of a table with a query for the members of its largest duplicate groups."""
+    """Yield (source part, SQL) to find the members of a table's largest groups of duplicates.
+
+    The query returns ``sample_id`` and ``category``. Each group has two categories, so that both
+    its representative and its copies get examples. Other kinds of tables yield nothing.
+    """
     groups = ", ".join(literal(group) for group, _ in record.metadata.get("largest", ()))
     if not groups:
         return
@@ -335,6 +347,7 @@ def _read_origin(
         for path in paths:
             rows = _read(storage, without_media(path) if kind in _WITH_MEDIA else path, below, ids)
             results.append((record.table, rows))
+            # A sample's slice is determined by its group's id, or else by its own id.
             if kind == Tables.SAMPLES:
                 slice_ids += pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
     return results
