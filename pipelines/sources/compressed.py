@@ -139,12 +139,14 @@ class Unpacked(io.RawIOBase):
         except _DAMAGED as error:
             self.damage = _to_archive_error(error)
             return False
+        # Keep the tail of the previous block, so that a short backward seek needs no restart.
         self.block = self.block[-_LOOKBACK_BYTES:] + new_data
         self.start = end - len(self.block)
         return bool(new_data)
 
     def read(self, size: int = -1) -> bytes:
         """Read up to ``size`` decompressed bytes. Raises ArchiveError if no intact data remain."""
+        # `block` buffers the content from offset `start` on. Earlier data require a restart.
         if self.position < self.start:
             self._restart()
 
@@ -271,6 +273,7 @@ class SourceStorage(Storage):
 
         Ranges in compressed files are read in ascending order, which needs only one pass per file.
         """
+        # Packed files are compressed or in a ZIP archive. The base class reads all others.
         prefix = f"{self.root.rstrip('/')}/"
         uris = {path: path.removeprefix(prefix) for path in set(paths) if path.startswith(prefix)}
         packed_uris = {path: uri for path, uri in uris.items() if is_packed(uri)}

@@ -83,6 +83,8 @@ def _add_exif_to_webp(data: bytes, exif: bytes) -> bytes:
 
     Only the extended format can hold EXIF, so a simple file also gets a VP8X header chunk.
     """
+    # The first chunk follows 12 bytes of RIFF header, and its payload starts at byte 20. Each
+    # branch finds the VP8X flags, the encoded image size, and the chunks to keep.
     first_chunk_type = data[12:16]
     if first_chunk_type == b"VP8X":
         flags = data[20]

@@ -82,6 +82,7 @@ def check_samples(
     record = stored_index(storage, source, Tables.SAMPLES.of(source.name))
     if record is not None and not source.is_custom:
         _check_root(storage, source, entries, record)
+    # A source that is already indexed with the same settings needs no further checks.
     if record is not None and record.row_spec == index_spec(source):
         return
 
@@ -104,6 +105,7 @@ def _require_readable_sample(source: Source, samples: list[dict[str, Any]]) -> N
     """Raise ConfigError if all of a source's first samples fail, which suggests wrong settings."""
     errors = _find_errors(source, samples)
     first_error = next(errors, None)
+    # The errors are computed lazily, so reading stops at the first batch with a valid sample.
     if not first_error or not all(errors):
         return
     # The user may have downloaded only some of the files that a large table refers to.

@@ -18,6 +18,7 @@ def read_image_files(source: Source, rows: pa.Table) -> pa.Table:
     A failed row still gets its downloaded images, because the workspace stores them.
     """
     rows = read_media(source, rows)
+    # A web page or conversation only names its images. Other modalities have just loaded them.
     if source.modality.image_names_in == "bytes":
         wanted = [wanted_names(page.as_py(), sys.maxsize) for page in rows["bytes"]]
         pages = read_page_images(source, rows, wanted).to_pylist()

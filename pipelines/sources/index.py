@@ -125,6 +125,7 @@ class IndexInput:
 
     def part(self, number: int) -> InputPart:
         """Return a part's stable name, and the versions of its file list and the archive index."""
+        # `layout` counts the compactions. Each regroups the files, so the parts get new names.
         layout = f"c{self.layout}-" if self.layout else ""
         origin = f"{self.source.name}/{layout}{number:05d}"
         versions = (self.archives.version,) if self.archives else ()
@@ -182,7 +183,7 @@ def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
     Other content is hashed when it is loaded, but videos are never loaded as a whole.
     """
     versions = samples[FILE_VERSION].combine_chunks()
-    # A video has no length if a table only refers to it.
+    # Only videos in folders and tars are hashed here. One that a table refers to has no length.
     is_listed = pc.greater(samples["length"], 0).fill_null(False).combine_chunks()
     content_versions = video_versions(source.storage, samples.filter(is_listed))
 
@@ -276,6 +277,7 @@ def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
 
     for number, uri in enumerate(entries["uri"].to_pylist()):
         if contains_images(source, uri):
+            # It is an image archive. A tar that is split into files lists the others as sidecars.
             later_pieces = entries["sidecars"][number].as_py()
             yield from index_images(source, (uri, *later_pieces))
         elif table_suffix(uri) == "zip":  # A readable archive was replaced by its members.
@@ -299,6 +301,8 @@ def _samples_table(samples: list[tuple[Row, int]], files: pa.Table) -> pa.Table:
     input_files = files.take(pa.array([number for _, number in samples], pa.int64()))
     table = table.append_column(INPUT_DIGEST, input_files[FILE_VERSION])
 
+    # Media inside the input file have its version. Files that it only refers to are not listed, so
+    # their version is unknown.
     is_in_input_file = pc.equal(table["uri"], input_files["uri"])
     unknown = pa.scalar(_UNKNOWN_VERSION, pa.uint64())
     media_versions = pc.if_else(is_in_input_file, input_files[_MEDIA_VERSION], unknown)
@@ -330,6 +334,8 @@ def index_phase(
     record = stored_index(storage, source, table)
     if record is not None and record.metadata["kind"] != source.kind:
         record = None
+    # Normally, files stay in their earlier parts. A requested compaction uses the fresh grouping
+    # instead, and `layout` counts how often this has happened.
     layout = 0 if record is None else record.metadata["layout"]
     parts = parts_of(source, entries)
     listings = listing_paths(table, parts)
@@ -339,6 +345,7 @@ def index_phase(
         parts = _assign_parts(storage, source, entries, record)
         listings = listing_paths(table, parts)
 
+    # A unit is one worker task, and its rows are input files.
     unit_rows = FOLDER_UNIT_FILES if source.kind == "folder" else files_per_unit(entries)
     if source.is_remote and source.kind != "folder":
         # Each remote file waits for several requests, so smaller units allow more parallelism.
@@ -387,6 +394,7 @@ def _assign_parts(
         else:
             parts[part].append(entry)
 
+    # New files join a small last part, so that frequent updates do not create many tiny parts.
     is_last_part_small = bool(parts) and record.parts[-1].num_rows < MIN_PART_ROWS
     if unassigned and is_last_part_small and not source.modality.is_streamed:
         unassigned = parts.pop() + unassigned
@@ -450,6 +458,7 @@ def list_source(source: Source) -> list[SourceEntry]:
         return sorted(entries)
 
     message_prefix = f"source `{source.name}`: {source.storage.root}"
+    # Auxiliary files, such as captions and image archives, only support the selected files.
     files, auxiliary = select_files(source)
     try:
         entries = FORMATS[source.kind].list_entries(source, sorted(files + auxiliary))
@@ -503,7 +512,11 @@ def _warn_about_ignored_files(
 
 
 def parts_of(source: Source, entries: list[SourceEntry]) -> list[list[SourceEntry]]:
-    """Group consecutive files into parts, each with a limited number of files and total size."""
+    """Group consecutive input files into the parts of the table `samples`.
+
+    A part is full once it has both the source's ``files_per_part`` and a minimum size. It ends
+    earlier if it would exceed the maximum size. A file flagged as large gets its own part.
+    """
     min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
     max_bytes = source.modality.max_parquet_bytes if source.kind == "parquet" else math.inf
 

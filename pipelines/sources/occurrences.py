@@ -137,6 +137,7 @@ def assign_ids(
 
         if renumbered:
             _create_views(con, storage, record, previous)
+        # A sample may have moved if it is in both a newly written part and a replaced one.
         query = "SELECT DISTINCT w.part, r.part FROM written w JOIN replaced r USING (sample_id)"
         part_pairs = con.execute(query).fetchall()
 
@@ -176,6 +177,7 @@ def _create_views(
     for name, parts in views.items():
         # A view without files still needs the types of the columns.
         files = scan_files(storage, parts or [record.path(0)])
+        # DuckDB's 0-based `file_index` looks up the part's number in a 1-based SQL list.
         part_number_sql = f"({list(parts.values())}::INTEGER[])[file_index::BIGINT + 1]"
         rows = _ROWS.format(part=part_number_sql, files=files)
         con.execute(f"CREATE OR REPLACE VIEW {name} AS {rows} WHERE {bool(parts)}")
@@ -202,6 +204,8 @@ def _changed_numbers(
     if not num_repeated:
         return
 
+    # New rows inherit the numbers of old rows, matched by fewer columns in each pass. Rows without
+    # a match then get unused numbers.
     con.execute(_COLLECT_EQUAL_KEYS)
     for columns, allows_deletions in _MATCHES:
         if not con.execute("FROM old_rows LIMIT 1").fetchall():
@@ -227,6 +231,7 @@ def _renumber_part(
     """
     old_path = f"{table}/{part.file}"
     rows = storage.read_table(old_path)
+    # The rows' input digests are in a separate file, and must follow the rows' new order.
     inputs = read_row_inputs(storage, old_path)
     for name in ROW_INPUTS.names:
         rows = rows.append_column(name, inputs[name])

@@ -113,7 +113,11 @@ def read_page_images(
 def _read_images(
     source: Source, names: Sequence[Name], downloads: Mapping[str, Any]
 ) -> dict[Name, Content]:
-    """Return the bytes or the error for each image name. ``downloads`` is keyed by URL."""
+    """Return the bytes or the error for each image name. ``downloads`` is keyed by URL.
+
+    A name is a downloaded URL, an inline image, a video frame, or a path. Paths are tried as
+    ordinary files first, and then in the source's archives.
+    """
     contents: dict[Name, Content] = {}
     downloaded = {}
     candidates = {}

@@ -110,6 +110,8 @@ class PairColumns:
         """
         previous_output_path = None
         for turn in itertools.count(1):
+            # The last image column is the output. Its path within the record stays the same if it
+            # does not depend on the turn, which ends the loop.
             output_path, output = _find_value(record, self.images[-1], turn)
             if turn > 1 and (output_path == previous_output_path or output is None):
                 return

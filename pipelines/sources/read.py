@@ -76,13 +76,13 @@ def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | N
     for i, (uri, offset, length) in enumerate(zip(uris, offsets, lengths, strict=True)):
         if errors[i] is not None:
             continue
-        if uri.startswith(WORKSPACE) and length is not None:
+        if uri.startswith(WORKSPACE) and length is not None:  # The image was downloaded.
             in_files.append((i, uri, offset, length))
-        elif source.kind == "parquet" and offset is not None:
+        elif source.kind == "parquet" and offset is not None:  # The offset is a row number.
             in_parquet.append((i, uri, offset))
         elif source.kind == "jsonl":
             in_lines.append((i, uri, offset, length))
-        elif source.kind == "webdataset" and length is None:
+        elif source.kind == "webdataset" and length is None:  # The tar member is sparse.
             data[i], errors[i] = read_sparse(storage, uri, offset)
         elif length == 0:
             data[i] = b""

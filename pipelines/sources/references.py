@@ -130,9 +130,8 @@ def read_images(path: str) -> Iterator[tuple[str, bytes]]:
             if table_suffix(file.uri) in IMAGES:
                 yield file.uri, file.source.storage.read(file.uri)
                 continue
-            if (
-                has_image_files and table_suffix(file.uri) == "json"
-            ):  # It is the sidecar of an image.
+            # Next to image files, a JSON file only holds an image's metadata.
+            if has_image_files and table_suffix(file.uri) == "json":
                 continue
             for row_name, row in _read_rows(file):
                 images = _row_images(file, row_name, row, follow_paths=not has_image_files)

@@ -33,7 +33,11 @@ class SourceFiles(NamedTuple):
 
 
 def select_files(source: Source) -> SourceFiles:
-    """Return the files of a source, sorted by uri. Raises ConfigError if a path has none."""
+    """Return the files that a source selects, and the captions and archives ``beside`` them.
+
+    The selected files are sorted by uri, and ZIP archives among them are replaced by their members.
+    Raises ConfigError if a path does not exist, or if a pattern matches nothing.
+    """
     is_selected = _matcher(*source.places)
     selected: list[File] = []
     beside: list[File] = []
@@ -101,6 +105,7 @@ def _find_files(source: Source) -> list[File]:
     """List all files in the source's folders, except for hidden files and the workspace."""
     storage = source.storage
     storage.check()
+    # This path is relative if the workspace lies below the source, and absolute otherwise.
     workspace = Storage(source.workspace or "/").root.removeprefix(f"{storage.root}/")
     selects_root = any(not place.name for place in source.places)
     if workspace == storage.root and selects_root:

@@ -327,7 +327,7 @@ class Source:
         """
         names = [place.folder for place in self.places]
         if self.kind == "pairs":
-            # A downloaded dataset could contain a link that leads anywhere.
+            # Their image folders are allowed too, except for links, which could lead anywhere.
             names += [root for root in self.pair_columns.roots if not self._is_link(root)]
         if self.image_folder:
             names.append(self.image_folder)

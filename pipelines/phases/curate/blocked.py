@@ -130,6 +130,7 @@ def _stored_samples_sql(storage: Storage) -> str:
     """
     has_file = "len(list_filter(downloads, lambda image: image.uri IS NOT NULL)) > 0"
     selects = []
+    # Each entry has a kind of table, a column that its files must have, and a query for them.
     for kind, column, select in (
         (Tables.SAMPLES, "downloads", f"SELECT sample_id FROM {{}} WHERE {has_file}"),
         (Tables.SCORES, "sample_id", "SELECT sample_id FROM {}"),

@@ -105,6 +105,8 @@ class GivenChoicesInput(_ChoicesInput):
             ):
                 con.register(name, storage.read_table(path, ["sample_id", *columns]))
             # Only rows of the same file count, or else new files could change packed documents.
+            # `table_row` is `<file>#<row>`, so trimming its digits leaves the file. A duplicate's
+            # "group" is the id of the sample that represents it.
             rows = con.execute(
                 """
                 SELECT kept.sample_id, other.caption, other.metadata

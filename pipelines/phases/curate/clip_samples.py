@@ -109,6 +109,8 @@ class ClipInput:
         names = {"sample_id": "video_id"}
         videos = videos.rename_columns([names.get(name, name) for name in videos.column_names])
 
+        # FILE keeps the video file's version for `load`. FILE_VERSION hashes the whole row, so that
+        # new shots or a new caption also recompute the clips.
         videos = videos.append_column(FILE, row_versions(storage, self.videos, part))
         return videos.append_column(FILE_VERSION, content_digests(videos, videos.column_names))
 
@@ -126,6 +128,7 @@ class ClipInput:
         schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64()))
         schema = schema.append(pa.field(FILE, pa.uint64()))
         table = forgotten.replace_by_tombstones(storage, pa.Table.from_pylist(clips, schema=schema))
+        # The last column, FILE (the video file's version), becomes the clips' FILE_VERSION.
         return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
 
 

@@ -39,6 +39,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
     for comparison in outdated:
         table = comparison.table
         record = comparison.record
+        # `waits_for` names the table's outdated inputs.
         has_new_inputs = not invalidated.isdisjoint(comparison.waits_for)
         if has_new_inputs:
             invalidated.add(table.table)
@@ -48,6 +49,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
             repeated_work += _describe_repeated_requests(
                 storage, table, record, has_new_inputs=has_new_inputs
             )
+            # The cost is estimated from all earlier runs with the stored table's settings.
             runs = (run for _, run in runs_of(storage, table.table))
             gpu_s += sum(run["gpu_s"] for run in runs if run["row_spec"] == record.row_spec)
 
@@ -82,6 +84,7 @@ def _describe_repeated_requests(
     old_configs = {operator["class"]: operator for operator in run["config"]["operators"]}
     for operator in phase.operators:
         old_config = old_configs.get(type(operator).__name__)
+        # Nothing is repeated if the operator is new, or did not call a model before.
         if old_config is None or old_config.get("engine") in ("given", "none"):
             continue
         if isinstance(operator, DownloadImages):

@@ -109,6 +109,7 @@ def index_sources(
             )
             archives = run(recipe.storage, phase)
 
+        # With a media phase, the index only has links, whose images are then fetched or generated.
         table = (Tables.LINKS if recipe.media_phase else Tables.SAMPLES).of(source.name)
         phase = index_phase(recipe.storage, source, entries, table, archives)
         record = run(recipe.storage, phase)
@@ -139,6 +140,7 @@ def score_and_decide(
             blocked[source.name] = run(recipe.storage, phase)
     groups = score_sources(recipe, recipe.sources, samples, run, score_input, blocked)
 
+    # Pair each part of the samples with the score tables that rules may read.
     is_read_by_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
     scored_parts = []
     for part in dataset_parts(recipe.sources, samples):
@@ -151,6 +153,7 @@ def score_and_decide(
         embeddings: tuple[TableRecord, ...] = ()
         for records in groups.values():
             embeddings += _select_tables(records, has_embeddings)
+        # Each kind of deduplication adds its table to the parts, for later kinds and the rules.
         for kind in recipe.duplicates.kinds:
             table = DuplicatesPhase(
                 recipe.dataset, kind, parts, recipe.duplicates, embeddings, recipe.decide.rules
@@ -193,6 +196,7 @@ def score_sources(
         blocked: The blocklist table for each source name. Its failed rows are not scored.
     """
     tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
+    # After a takedown, loaded content is compared with the hashes of the removed samples.
     rejects_forgotten = forgotten.exist(recipe.storage)
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         operators = tuple(
@@ -200,6 +204,8 @@ def score_sources(
             for operator in recipe.score_operators(group)
         )
 
+        # A group that only needs stored columns opens no media. Unless the recipe configures the
+        # worker pool, its batch sizes are adapted to what the group reads.
         pool = group.pool
         has_default_pool = pool == Pool()
         create_input = score_input

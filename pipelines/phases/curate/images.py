@@ -166,6 +166,7 @@ def document_phase(
     """
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
+    # Cropping an image's bars needs the score `crop`, which only exists if images are scored.
     crop_bars = recipe.probe.crop_bars and bool(recipe.scores)
     score_names = text_scores(recipe)
     if crop_bars:
@@ -209,7 +210,7 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     caption = section.operator
     scorers = caption_scorers(recipe)
     documents = recipe.documents
-    # Otherwise, images without a caption would fail, and caption rules would exclude them.
+    # If documents need no caption, an image without one must not fail and be excluded.
     if documents.allow_no_text or (documents.has_other_text and caption.engine == "given"):
         caption = replace(caption, optional=True)
 

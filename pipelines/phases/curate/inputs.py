@@ -83,7 +83,10 @@ class SampleInput:
         return load_order(rows)
 
     def _apply_gate(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
-        """Return the ids of samples that did not fail in an earlier group and pass the gate."""
+        """Return the ids of the samples to score.
+
+        These have no error in any earlier score table, and satisfy the SQL condition ``gate``.
+        """
         con = connect_in_memory()
         con.register("s", samples)
         groups = []
@@ -119,6 +122,7 @@ class StoredInput(SampleInput):
         """The earlier score tables that have needed columns, each with the column names."""
         tables = []
         for record in self.earlier:
+            # The record describes each column as [name, type, unit, meaning].
             names = [name for name, *_ in record.metadata.get("columns", ()) if name in self.reads]
             if names:
                 tables.append((record, names))
@@ -159,7 +163,11 @@ class StoredInput(SampleInput):
         return rows.append_column(FILE_VERSION, pa.array(versions))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Append the needed score columns, which are null for samples that were not scored."""
+        """Append the needed score columns, which are null for samples that were not scored.
+
+        The method `rows` has added ``_part``, which is equal within a batch, and ``_row_N``, each
+        sample's position in the N-th needed score table.
+        """
         for number, (record, names) in enumerate(self._needed_tables):
             path = record.path(rows["_part"][0].as_py())
             positions = rows[f"_row_{number}"]
@@ -242,6 +250,8 @@ class KeptInput:
     def part(self, number: int) -> InputPart:
         """Return a part's stable name, and the versions of everything that it is computed from."""
         dataset_part = self.parts[number]
+        # Samples and scores number their parts per source (`part`), while decisions and captions
+        # number them across the dataset (`index`).
         inputs = [
             dataset_part.samples.parts[dataset_part.part],
             self.decisions.parts[dataset_part.index],
@@ -264,7 +274,8 @@ class KeptInput:
             pc.is_in(rows["sample_id"], read_kept_ids(storage, self.decisions, dataset_part.index))
         )
         if dataset_part.slices > 1:
-            # All turns of a conversation are in one slice.
+            # A large part is divided into slices by id, and only this slice's rows are returned.
+            # The turns of an editing session use their group's id, so that they stay together.
             ids = pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
             in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
@@ -291,6 +302,7 @@ class KeptInput:
         rows = rows.append_column(CAPTIONS.field("text").remove_metadata(), captions["text"])
 
         errors = captions["error"]
+        # A missing caption is not an error if the document gets its text from elsewhere.
         if self.has_other_text:
             lacks_caption = pc.equal(pc.struct_field(errors, "type"), "no_caption").fill_null(False)
             errors = pc.if_else(lacks_caption, pa.scalar(None, errors.type), errors)
@@ -389,6 +401,7 @@ class KnownCodesInput(DocumentInput):
         part = rows["_part"][0].as_py()
         wanted_ids = {tuple(ids) for ids in loaded["sample_ids"].to_pylist()}
 
+        # Find the known documents with the same samples, and map their images to their codes.
         codes: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
         for documents, tokens in self.known:
             id_table = storage.read_table(without_media(documents.path(part)), ["sample_ids"])

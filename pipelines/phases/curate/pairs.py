@@ -114,7 +114,8 @@ class ConversationInput:
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Group a part's kept edits into documents. The list ``_samples`` has each one's turns."""
         samples = self.kept.rows(storage, part)
-        # Without a column for groups, a conversation is one record, even if another one is equal.
+        # Sorting makes the turns of each editing session adjacent. A session is defined by the
+        # source's group column, or else it is one table row, even if another row is identical.
         has_groups = bool(self.parts[part].source.pair_columns.group)
         order = ["group", "turn", "offset"] if has_groups else ["offset", "group", "turn"]
         samples = samples.sort_by([(name, "ascending") for name in ("uri", *order)])

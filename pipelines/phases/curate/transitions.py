@@ -60,7 +60,11 @@ class FramesInput:
 
     @property
     def num_parts(self) -> int:
-        """The number of output parts: one per unsliced part if `whole`, or else one per slice."""
+        """The number of output parts.
+
+        ``parts`` lists slices, and the slices of one dataset part have the same ``index``. With
+        `whole`, they form one output part. Otherwise, each slice is an output part.
+        """
         if self.whole and self.parts:
             return self.parts[-1].index + 1
         return len(self.parts)
@@ -83,6 +87,7 @@ class FramesInput:
             inputs.append(self.captions.parts[dataset_part.index])
         if self.decisions is not None:
             inputs.append(self.decisions.parts[dataset_part.index])
+        # An output part that joins all slices is named after the unsliced part.
         origin = replace(dataset_part, slices=1).origin if self.whole else dataset_part.origin
         return InputPart(origin, tuple(part.version for part in inputs))
 
@@ -105,7 +110,10 @@ class FramesInput:
         return rows
 
     def _clips(self, storage: Storage, number: int, samples: pa.Table) -> pa.Table:
-        """Return the samples in one part of the frames table, with ``_part`` and ``_row``."""
+        """Return the rows of ``samples`` for the clips in part ``number`` of the frames table.
+
+        Each gets the error and version of its frames, and ``_part`` and ``_row`` to locate them.
+        """
         frames = storage.read_table(without_media(self.frames.path(number)), ["sample_id", "error"])
         rows = _rows_of_clips(samples, frames)
         rows = rows.set_column(rows.column_names.index("error"), "error", frames["error"])

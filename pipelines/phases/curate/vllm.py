@@ -113,6 +113,7 @@ def fetch_answers(
             first_error = first_error or summary["message"]
 
             now_s = time.monotonic()
+            # Periodically book the GPU time, stop if the budget is used up, and log progress.
             if now_s - reported_s > REPORT_EVERY_S:
                 USED["gpu_s"] += (now_s - reported_s) * num_gpus
                 reported_s = now_s

@@ -51,6 +51,7 @@ def document_phase(recipe: WebRecipe, curated: flow.Curated) -> Phase:
     """
     section = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
+    # The verdicts are each source's score table that says which images of a document are kept.
     group_index = recipe.scores.index(recipe.images_group)
     verdicts = tuple(groups[group_index] for groups in curated.groups.values())
     return Phase(
@@ -137,6 +138,7 @@ class KeptWebInput(KeptInput):
         rows = super().load(storage, rows)
         wanted = []
         for data, images in zip(rows["bytes"], rows["images"].to_pylist(), strict=True):
+            # An image's `place` is its position in the document.
             kept = {image["place"] for image in images or () if image["kept"]}
             names = wanted_names(data.as_py(), len(images or ()))
             wanted.append([(place, name) for place, name in names if place in kept])

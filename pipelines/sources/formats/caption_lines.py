@@ -43,9 +43,11 @@ def split_lines(text: str, mode: str) -> tuple[str, ...]:
 
 def _continues(line: str, following: str) -> bool:
     """Guess whether ``following`` continues the sentence or description in ``line``."""
+    # After a complete sentence, only an opening such as "It" or "Behind" continues the caption.
     if _SENTENCE_END.search(line):
         return _REFERS_BACK.match(following) is not None
     starts_sentence = line[0].isupper()
     if following[0].isupper():  # A wrapped sentence may continue with a proper name.
         return starts_sentence and len(line) >= _MIN_WRAPPED_CHARS
+    # Any other line continues prose, which shows in a capital at its start or a final stop.
     return starts_sentence or _SENTENCE_END.search(following) is not None

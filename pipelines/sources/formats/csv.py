@@ -34,7 +34,10 @@ _NUMBER = re.compile(r"-?(?:0|[1-9]\d{0,15})(\.\d+)?(?:[eE][-+]?\d{1,2})?")
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """List the CSV and TSV files in pieces. Raises ValueError if the first has a wrong header."""
+    """List the CSV and TSV files, divided into byte ranges (pieces) that are indexed separately.
+
+    Raises ValueError if the header of the first non-empty file lacks the expected columns.
+    """
     tables = find_tables(source, files, "csv", "tsv")
     if tables:
         non_empty = [table for table in tables if table.size_bytes]
@@ -87,6 +90,7 @@ def _index_piece(
     try:
         header = next(rows, [])
         columns = _find_columns(source, uri, header)
+        # These columns remain text. In all others, cells that look like numbers are parsed.
         text_columns = {
             *source.modality.columns(source),
             *columns.media,

@@ -49,6 +49,7 @@ def reader(source: Source) -> CustomSource:
     """
     place = f"source `{source.name}`"
     try:
+        # Each lookup finds the same class, and checks that it has one of the required methods.
         for method in ("list_files", "list_samples", "read"):
             class_ = Plugin("source", "nextscale.pipelines.sources", method).find(source.kind)
     except ValueError as error:

@@ -96,9 +96,10 @@ def _check_compression_suffix(source: Source, uri: str) -> None:
 
 
 def piece_bytes(size_bytes: int, min_bytes: int) -> int:
-    """Return a piece size of at least ``min_bytes`` that gives a file at most `MAX_PIECES` pieces.
+    """Return the size of the byte ranges (pieces) into which a file is divided for indexing.
 
-    It is meant for files that can only be parsed from their start, where more pieces waste work.
+    It is at least ``min_bytes``. The file gets at most `MAX_PIECES` pieces, because the task for
+    each piece must parse the file from its start.
     """
     return max(min_bytes, ceil_div(size_bytes, MAX_PIECES))
 
@@ -127,7 +128,7 @@ def describe_files(files: Iterable[File]) -> str:
 
 
 def find_fix(modality: Modality, files: Iterable[File]) -> str:
-    """Return advice on how to read files that a source ignores, based on the largest known one."""
+    """Advise how to read files that a source ignores. The largest file of a known type decides."""
     for file in sorted(files, key=lambda file: -file.size_bytes):
         suffix = table_suffix(file.uri)
         for kind, suffixes in TABLES.items():

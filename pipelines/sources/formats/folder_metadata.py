@@ -68,6 +68,7 @@ def look_up_note(source: Source, storage: Storage, table: str, uri: str) -> Note
         problems = rows.get(_PROBLEM_KEY)
         return Note(problem=problems[0].decode() if problems else None)
 
+    # Each row is parsed like a JSON file beside the image. The suffix `.json` selects the parser.
     notes = [read_sidecar(source, f"{table} ({uri}).json", row) for row in file_rows]
     if len(notes) == 1 or not source.modality.is_image:
         return notes[-1]

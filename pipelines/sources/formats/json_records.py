@@ -58,6 +58,7 @@ def iterate_records(
                 yield from records
     except (ArchiveError, BrokenArrayError):
         position = stored_position(file)
+        # Every worker that scans this far sees the damage, but only its piece reports it.
         has_reached_piece = start == 0 or position > start
         if has_reached_piece and position <= stop:
             raise
@@ -128,6 +129,7 @@ def _find_item_ends(data: bytes) -> tuple[list[int], bool]:
     is_outside_string = np.cumsum(masked[positions] == ord('"')) % 2 == 0
     positions = positions[is_outside_string]
 
+    # Commas between the items have depth 0, and the array's closing bracket has depth -1.
     depths = np.cumsum(_DEPTH_CHANGE[masked[positions]])
     is_end = (depths == 0) & (masked[positions] == ord(","))
 

@@ -126,7 +126,11 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
 def _read_piece(
     storage: Storage, uri: str, start: int, size_bytes: int
 ) -> Iterator[tuple[int, bytes | None]]:
-    """Yield (offset, bytes) for each line or array item in the piece that begins at ``start``."""
+    """Yield (offset, bytes) for each line or array item in the byte range that ``start`` begins.
+
+    Plain lines are read directly at ``start``. Arrays and compressed files must be scanned from
+    their beginning. An overlong line is yielded as None.
+    """
     is_json = table_suffix(uri) == "json" and size_bytes > 0
     if not is_json and not is_packed(uri):
         yield from lines_of(storage, uri, start, size_bytes)
@@ -166,6 +170,7 @@ def lines_of(
 
     line_start = 0
     if start > 0:
+        # Skip the rest of the line that began in an earlier piece.
         first_newline = data.find(b"\n")
         if first_newline < 0:
             return

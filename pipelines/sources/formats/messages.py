@@ -174,6 +174,7 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
     text = row.get(source.text_column)
     image_column = next((name for name in image_columns(source, row) if row[name]), None)
 
+    # A chat is one column of messages, a prompt with a response, or a text in a chat template.
     if len(columns) == 1:
         messages = _parse_list(row[columns[0]])
     elif columns:
@@ -447,6 +448,7 @@ def _parse_chatml(text: str) -> list[Message]:
 def _chat_template_error(text: str) -> TextError:
     """Return the error for a text to which a chat template has already been applied."""
     match = _TEMPLATE.match(text)
+    # The pattern has one group per family of templates, which captures its opening token.
     token = next(group for group in match.groups() if group) if match else None
     message = f"the text is rendered with a chat template (`{token}`): use its messages instead"
     return TextError("chat_template", message)
@@ -464,10 +466,12 @@ def _add_context(row: Mapping[str, Any], messages: list[Message]) -> list[Messag
     if row.get("kto_tag") in (0, "false", "False") or row.get("label") is False:
         raise _unsupported_error("the row", f"{'kto_tag' if 'kto_tag' in row else 'label'}: false")
     ends_with_answer = bool(messages) and messages[-1].role == "assistant"
+    # If the answer is only in `chosen`, the row is a preference pair and not a complete chat.
     if _is_set(row.get("chosen")) and not ends_with_answer:
         raise _unsupported_error("the row", "chosen")
 
     reasoning = _reasoning_blocks(row, "the row")
+    # The reasoning precedes the last answer, unless that already starts with its own.
     if reasoning and ends_with_answer and "<think>" not in str(messages[-1].parts[:1]):
         answer = replace(messages[-1], parts=(*reasoning, *messages[-1].parts))
         messages = [*messages[:-1], answer]
@@ -533,6 +537,7 @@ def _place_images(messages: list[Message], images: list[MessageImage]) -> list[M
         if images and not image_parts and not has_plain:
             return _place_by_number(messages, dict(enumerate(images, start=first_number)))
 
+    # There is nothing to place or check without images, empty image slots or any `<...>`.
     if not images and _NEXT_IMAGE not in image_parts and not any("<" in text for text in texts):
         return messages
     for name in ("<video>", "<audio>"):

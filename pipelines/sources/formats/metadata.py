@@ -256,6 +256,7 @@ def combine(notes: Iterable[Note]) -> dict[str, Any]:
     Otherwise, the problem is stored in the metadata field ``sidecar_error``.
     """
     notes = list(notes)
+    # The first sidecar with any caption provides it. `several` is its list of captions, if any.
     best = next((note for note in notes if note.several or (note.caption or "").strip()), Note())
     caption = _caption_text(best.several[0]) if best.several else best.caption
     problem = next((note.problem for note in notes if note.problem), None)

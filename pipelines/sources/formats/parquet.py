@@ -175,7 +175,8 @@ def _index_parquet(
     first_row = 0
     stop_row = num_rows
     if columns.has_uris:
-        # A piece covers the same fraction of the rows as of the file's bytes.
+        # Tables of URLs or paths are divided among tasks by byte range (piece). A piece covers
+        # the same fraction of the rows as of the file's bytes.
         size = max(entry["size_bytes"], 1)
         first_row = num_rows * min(entry["start"], size) // size
         stop_row = num_rows * min(entry["start"] + PIECE_BYTES, size) // size
@@ -207,6 +208,7 @@ def identify_rows(source: Source, rows: Sequence[Row]) -> None:
     """Read the content of samples stored in Parquet cells, and derive their keys from it."""
     if source.kind != "parquet" or not source.modality.columns(source):
         return
+    # `offset` is the Parquet row number. A sample that only refers to a file has none.
     with_cells = [row for row in rows if row.get("table_row") and row.get("offset") is not None]
     for row, content in iterate_contents(source, with_cells):
         identify_by_content(source, row, content)

@@ -109,6 +109,7 @@ def iterate_members(file: BinaryIO) -> Iterator[tuple[int, tarfile.TarFile, tarf
     next_archive_start = 0
     files: dict[str, tarfile.TarInfo] = {}
     damages = [] if size else ["the file is empty"]
+    # Each iteration reads up to the end of an archive, or up to the next damaged header.
     while position < size and len(damages) < MAX_DAMAGES:
         archive_start = next_archive_start
         links = []

@@ -48,6 +48,7 @@ def _split_spans(source: Source, row: Mapping[str, Any]) -> list[Mapping[str, An
     Columns with one item per span are distributed over the new rows. Other rows stay unchanged.
     """
     spans = _parse_list(row.get(source.start_column))
+    # A row has several spans only if one column holds both times, as [[start, end], ...].
     if source.start_column != source.end_column or not spans or _parse_list(spans[0]) is None:
         return [row]
 

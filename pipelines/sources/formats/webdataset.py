@@ -63,6 +63,7 @@ def _index_tar(
     source: Source, storage: Storage, uri: str, size_bytes: int
 ) -> Iterator[dict[str, Any]]:
     """Group a tar's members into samples and yield their rows, plus a failed row for any damage."""
+    # The member `key.name.jpg` is collected in `samples[key][name]`. For `key.jpg`, name is "".
     samples: dict[str, dict[str, _Field]] = {}
     broken = None
     try:
@@ -125,6 +126,7 @@ def _sample_rows(
         values = _combine_sidecars(source, fields, selected)
         yield from _media_rows(source, uri, key, fields[selected].media, values, size_bytes)
     elif len(names) < 2 or not _uses_default_field(source):
+        # The sample has no media file, or none with the name that the recipe selects.
         name = "" if _uses_default_field(source) else f" `{_configured_field(source)}`"
         message = f"{key} has no {source.media}{name}"
         yield _failed_row(source, uri, key, f"no_{source.media}", message)
@@ -203,10 +205,10 @@ def _media_rows(
     values: dict[str, Any],
     size_bytes: int,
 ) -> Iterator[dict[str, Any]]:
-    """Yield one sample from media files that have the same key, and a failed row for each other.
+    """Yield one sample for tar members with the same key, and a failed row per unused member.
 
-    The first file name is used. If it appears several times, its last member wins, because
-    `tar --update` appends newer files.
+    The first file name is used. If it appears several times, its last member wins, because `tar
+    --update` appends newer files.
     """
     used = next(member for member in reversed(members) if member.name == members[0].name)
     yield _media_row(source, uri, key, used, values, size_bytes)
@@ -240,10 +242,8 @@ def _media_row(
     elif not source.modality.is_streamed and member.size > MAX_FILE_BYTES:
         problem = "too_large", f"has {member.size:,} bytes"
     elif member.issparse() and not source.modality.is_streamed:
-        byte_range = {
-            "offset": member.offset,
-            "length": None,
-        }  # `read_sparse` starts at the header.
+        # A sparse file is not contiguous. Without a length, it is read through its tar header.
+        byte_range = {"offset": member.offset, "length": None}
     elif member.issparse():
         problem = "sparse", "is sparse: create the tar without `--sparse`"
 
@@ -270,6 +270,7 @@ def split_member(name: str) -> tuple[str, str, str]:
     folder, slash, base = name.rpartition("/")
     stem, *parts = base.split(".")
     suffix = parts.pop() if parts else ""
+    # A field name consists of identifiers, so everything up to a part such as `05` is the key.
     while not all(part.isidentifier() for part in parts):
         stem += f".{parts.pop(0)}"
     return f"{folder}{slash}{stem}", ".".join(parts).lower(), suffix.lower()

@@ -152,6 +152,7 @@ class Images(Modality):
         """Yield the sample for a table row, which either contains its image or refers to a file."""
         image = values.pop(columns.media[0]) if columns.has_uris else None
         is_base64 = image and source.kind == "parquet" and BASE64.match(image)
+        # An embedded image is located by its table and row number, and a file by its own URI.
         row = table_sample(source, uri, number, offset=number)
         if columns.has_uris and not is_base64:
             row |= {"uri": image or uri, "offset": None}

@@ -56,6 +56,7 @@ class Pairs(Modality):
         for i, images in enumerate(read_pairs(source, rows, errors)):
             if images is None:
                 continue
+            # The order is: inputs, output, and then the mask if the source has a mask column.
             if source.pair_columns.mask:
                 masks[i] = images.pop() or None
             outputs[i] = images[-1]

@@ -95,6 +95,7 @@ def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[byte
         if image is not None:
             pairs[i].append(image)
 
+    # A pair needs an input, an output and any mask. With `halves`, one image holds both sides.
     min_images = 3 if source.pair_columns.mask else 2
     for i, pair in enumerate(pairs):
         if errors[i] is not None:
@@ -118,6 +119,7 @@ def _read_table_cells(
     """
     places_by_row: list[list[Place]] = [places or [] for places in rows["files"].to_pylist()]
     cells: list[Any] = [None] * len(rows)
+    # A location with a `column` is a Parquet cell, and its `offset` is the row number.
     in_tables = [
         (i, places[0]["uri"], places[0]["offset"])
         for i, places in enumerate(places_by_row)

@@ -19,9 +19,11 @@ def identify_pairs(source: Source, rows: Sequence[Row]) -> None:
 
     The key is ``input.png -> output.png``, or a hash if the table contains an image.
     """
+    # Pairs in tars have no offset, and keep their members' name as the key.
     in_tables = [row for row in rows if row.get("files") and row.get("offset") is not None]
     with_cells = []
     for row in in_tables:
+        # Paths are known already, but images in a Parquet column must be read to be hashed.
         if row["files"][0]["column"] is None:
             _identify_pair(source, row, cells=None)
         else:
@@ -37,6 +39,7 @@ def _identify_pair(source: Source, row: Row, cells: Any) -> None:
 
     ``cells`` has the image cells of its Parquet row, or is None if the images are files.
     """
+    # The order is: inputs, output, and then the mask if the source has a mask column.
     places = row["files"][:-1] if source.pair_columns.mask else row["files"]
     images = extract_images(places, cells, mask="")
     if not images:

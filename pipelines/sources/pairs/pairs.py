@@ -28,10 +28,10 @@ ROOTS = "data.txt"
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """List the files that contain records, with JSON Lines divided into pieces.
+    """List the files with editing pairs. JSON Lines files are divided into byte ranges.
 
-    If the source has a `ROOTS` file, only its tables are used. A malformed one raises
-    ValueError.
+    Some datasets list their tables and image folders in a `ROOTS` file. Then only these tables are
+    used. A malformed list raises ValueError.
     """
     columns = source.pair_columns
     has_roots_file = any(file.uri == ROOTS for file in files)
@@ -67,6 +67,7 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
     """Yield a row of `samples` for each edit in these files. A damaged file gives a failed row."""
     for entry in entries.to_pylist():
         uri = entry["uri"]
+        # The only possible sidecar is the `ROOTS` file, which gives each table's image folder.
         root = _read_roots(storage)[uri] if entry["sidecars"] else ""
         try:
             for position, record in read_records(source, storage, entry):

@@ -76,7 +76,8 @@ def add_identical_samples(
             SELECT sample_id, content_hash AS hash FROM current_samples
             UNION ALL FROM {_scores_with(con, views, "sha256")}
         """
-        # A sample has no hash at present if it has failed, or if a gate excludes it.
+        # Add the matches that still have this content. A sample without a current hash, because
+        # it has failed or was not scored, is assumed to be unchanged.
         unchanged_sql = f"""
             SELECT sample_id FROM ({current_hashes}) WHERE sample_id {IN_LIST}
             GROUP BY sample_id HAVING count(hash) = 0 OR bool_or(hash {IN_LIST})
@@ -124,6 +125,7 @@ def _outputs_of_other_edits(
     Such edits are different samples, so a takedown of edits leaves them and only logs a warning.
     If the takedown includes any sample that is not an edit, the result is empty.
     """
+    # Only edits have `files`. Their `sha256` is the hash of the output image.
     not_edits = "FROM samples SEMI JOIN removed USING (sample_id) WHERE files IS NULL LIMIT 1"
     if con.execute(not_edits).fetchall():
         return frozenset()

@@ -164,6 +164,7 @@ def _remove(recipe: Recipe, request: Request) -> bool:
     )
     if not request.dry_run:
         _require_decisions(removal, request)
+    # --verify also searches for the given names that an earlier takedown has already removed.
     must_verify = request.verify and not request.dry_run
     removed_before = earlier_removal(storage, names if must_verify else [])
 
@@ -334,6 +335,7 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
     for purge in places.exports:
         name = purge.export.root.removeprefix(f"{storage.root}/")
         yield f"  {name:<30} {purge.describe()}"
+    # A search index that is deleted entirely is listed with the other files below.
     for folder in index.outdated_indexes(storage, places.files):
         if f"{folder}/_index.json" not in places.others:
             yield f"  {folder:<30} their vectors"

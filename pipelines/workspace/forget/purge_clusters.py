@@ -37,13 +37,14 @@ def purge_clusters(storage: Storage, affected_rows: Mapping[str, Rows]) -> None:
 
 def _find_clusters(clusters: pa.Table, embeddings: list[Matrix]) -> set[str]:
     """Return the nearest cluster of each embedding, and all its ancestors in the hierarchy."""
+    # Only the finest level has centres. A cluster's id is its path from the top, as in "3.12.5".
     centres, is_finest = to_matrix(clusters["centre"])
     finest = clusters["cluster"].filter(is_finest).to_pylist()
     affected: set[str] = set()
     for vectors in embeddings:
         if vectors.shape[1] != centres.shape[1]:  # They come from another encoder.
             continue
-        nearest = best_matches(vectors, centres)[0]
+        nearest, _ = best_matches(vectors, centres)
         for number in nearest:
             cluster = finest[number]
             max_depth = cluster.count(".") + 1

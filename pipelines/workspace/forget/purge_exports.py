@@ -67,6 +67,7 @@ def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[E
 
 def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
     """Decide which files of an export a takedown deletes, and which it rewrites without samples."""
+    # Each shard of the export has a list of its sample ids. `lists` have removed samples.
     all_lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
     lists = list(find_rows(export, all_lists, {"sample_id": Ids(sample_ids)}))
     # A killed export leaves shards without a list, which may contain any sample.
@@ -80,6 +81,8 @@ def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
         if not is_export_file(path):
             continue
         shard = shard_of_file(path)
+        # A file with an id in its name holds only that sample. A shard's other files hold many
+        # samples, and JSONL files outside of shards (summaries) may describe any sample.
         if TEMPORARY.search(path) or _contains_id(path, sample_ids):
             deleted.append(path)
         elif shard is None:
@@ -117,7 +120,8 @@ def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
     """Apply a planned takedown to one export, and keep track of the files that a user edited."""
     export = purge.export
     marker = export.read_json(MARKER)
-    # Edits are recognised by being newer than the lists, which are about to be written again.
+    # A user's edits are recognised by being newer than the shards' sample lists. These lists are
+    # about to be rewritten, so the edited paths are first saved in the export's marker file.
     edited = [path for path in edited_files(export) if not _contains_id(path, sample_ids)]
     export.write_json(MARKER, marker | {"edited": edited})
 

@@ -86,6 +86,7 @@ def purge_table(
     """
     versions = records.load_versions(storage, table)
     current = {path: record for path, record in versions.items() if "/_versions/" not in path}
+    # Rewrite each affected part once, even if several records use it.
     tasks = {}
     for record in current.values():
         for part in record.parts:
@@ -101,6 +102,7 @@ def purge_table(
                 )
     part_changes = dict(zip(tasks, parallel_map(_write_without, tasks.values()), strict=True))
 
+    # Point the current records to the new parts. An empty fingerprint makes a table outdated.
     for path, record in current.items():
         parts = [
             replace(part, **part_changes.get(f"{table}/{part.file}", {})) for part in record.parts
@@ -113,6 +115,7 @@ def purge_table(
         if purged != record:
             storage.write_json(path, asdict(purged))
 
+    # Delete the records of earlier versions that refer to an affected file.
     for path, record in versions.items():
         files = {*record.paths(), *record.metadata.get("files", [])}
         if path not in current and not files.isdisjoint(affected):
@@ -134,6 +137,7 @@ def purge_table(
 def _purge_metadata(metadata: dict[str, Any], removal: Removal) -> dict[str, Any]:
     """Remove sample ids from a record's largest duplicate groups and from its rules' cut-offs."""
     if "largest" in metadata:
+        # Each group is [its representative's sample id, its size].
         largest = [group for group in metadata["largest"] if group[0] not in removal.samples]
         metadata = metadata | {"largest": largest}
 
@@ -192,6 +196,7 @@ def _write_without(
     version = storage.write_part(path, rows, rows.schema, key)
     num_failed = len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
 
+    # `path_of` gives the file with the input digests. Decisions have none, but a `status`.
     if storage.exists(path_of(old_path)):
         inputs = read_row_inputs(storage, old_path)
         metadata = {name.decode(): value.decode() for name, value in inputs.schema.metadata.items()}
@@ -218,6 +223,7 @@ def _write_listings(
         return record.metadata
 
     listings = record.metadata["files"]
+    # A listing's path is `<table>/_files/<name>`, and that table owns it.
     owner = listings[0].partition("/_files/")[0] if listings else record.table
     if owner != record.table:  # Clips use the listings of their videos, which were purged earlier.
         videos = records.load_record(storage, owner, record.inputs[owner])

@@ -68,6 +68,7 @@ def _is_written_by_us(storage: Storage, version: Version) -> bool:
     in_export = _IN_EXPORT.fullmatch(path)
     if in_export:
         return is_export_file(in_export[1])
+    # Our HTML reports in the workspace's root are recognised by their generator tag.
     if not subpath and path.endswith(".html"):
         return GENERATOR in read_start(storage, version, START_BYTES)
     return path == PENDING or bool(_LEASE.fullmatch(path))

@@ -267,6 +267,7 @@ def _describe(
 
     Files and keys that a remaining sample also has are left out.
     """
+    # No later run may add the blocked ids. They include the videos that lose their last clip.
     blocked_ids = select_values(con, "FROM removed")
     blocked_ids |= _first_occurrences(con, f"({KEY_OWNERS})")
     hashes = content.hashes
@@ -276,6 +277,7 @@ def _describe(
         blocked_ids |= _first_occurrences(con, "emptied_videos WHERE error IS NULL")
         hashes |= select_values(con, "SELECT content_hash FROM emptied_videos")
 
+    # Samples that only had the content in the past are removed, but their ids are not blocked.
     add_samples(con, content.former_samples)
     chosen = "SELECT source, uri, key FROM samples SEMI JOIN removed USING (sample_id)"
     con.execute(f"CREATE TABLE chosen AS {chosen}")
@@ -307,9 +309,10 @@ def _describe(
 
 
 def _first_occurrences(con: duckdb.DuckDBPyConnection, rows: str) -> frozenset[str]:
-    """Return the plain id for each key in the SQL relation ``rows``.
+    """Return the id that follows from each (source, key) in the SQL relation ``rows``.
 
-    Indexing first gives a row this id, and only later renumbers the rows with equal keys.
+    A takedown must block this id, because indexing first gives it to all rows with the key, and
+    only later makes their ids distinct.
     """
     keys = con.execute(f"SELECT source, key FROM {rows}").fetchall()
     return frozenset(sample_id(source, key) for source, key in keys)
