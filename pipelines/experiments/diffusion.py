@@ -131,7 +131,11 @@ class TokenizedImages:
         )
 
     def _read_group(self, number: int) -> pa.Table:
-        """Return a row group's training images: their `look_up` rows, and coded ``segments``."""
+        """Read one Parquet row group of the tokens, and join it with the metadata of its samples.
+
+        Each returned row has an image's location in its source, its caption in ``shown``, and its
+        codes in ``segments``. Failed, text-only and held-out documents are left out.
+        """
         storage = self._dataset.storage
         path, group = self._groups[number]
         with storage.open(path) as file:

@@ -154,6 +154,7 @@ def histogram(
     if not num_finite:
         return None
 
+    # A small range of integers gets one bin per value.
     if is_integer and high - low < NUM_BINS:
         axis = Axis(low - 0.5, high + 0.5, 1.0)
         num_bins = int(high - low) + 1
@@ -321,6 +322,7 @@ def _linear_ticks(low: float, high: float, count: int) -> list[float]:
     """Return about ``count`` tick values in a range, spaced by 1, 2 or 5 times a power of ten."""
     ideal_step = (high - low) / count
     power = 10.0 ** math.floor(math.log10(ideal_step))
+    # Take the smallest round step that is not much smaller than the ideal one.
     step = next(factor * power for factor in (1, 2, 5, 10) if factor * power >= 0.7 * ideal_step)
 
     # The tolerance and the rounding hide float errors, as in 3 * 0.1 = 0.30000000000000004.

@@ -56,6 +56,7 @@ def choose_clips(storage: Storage, record: TableRecord, limit: int) -> list[Clip
     chosen = sorted(picks)[:limit]
 
     def page_order(pick: _Pick) -> tuple[bool, int, str, int]:
+        # Failures are named "stage:type".
         is_failure = ":" in pick.mix
         return is_failure, pick.negated_mix_size, pick.mix, pick.turn
 

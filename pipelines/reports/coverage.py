@@ -54,6 +54,7 @@ def word_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Cove
     The counts come from a random sample of the captions. The most frequent word comes first.
     """
     rows = f"FROM ({_outcomes_sql(decided, 'caption')}) ORDER BY {PICK_ORDER} LIMIT {_MAX_CAPTIONS}"
+    # A word has at least three letters, and counts once per caption.
     words = r"list_distinct(regexp_extract_all(lower(left(caption, 1000)), '\pL{3,}'))"
     counted = _count_sql(f"SELECT unnest({words}) AS label, passed, kept FROM ({rows})")
     result = con.execute(

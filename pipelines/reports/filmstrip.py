@@ -66,6 +66,7 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
             f"{storage.path('frames')} does not contain frames of {dataset}: run `nextscale curate`"
         )
 
+    # Prefer the frames at the recipe's resolution level, and otherwise the highest level.
     at_level = [record for record in tables if record.table.endswith(f"-{recipe.level}")]
     record = (at_level or tables)[-1]
     path = path or storage.path("filmstrip.html")
@@ -99,6 +100,7 @@ def _make_strips(
     clips: dict[str, Clip | None] = {
         clip.sample_id: clip for clip in choose_clips(recipe.storage, record, MAX_CLIPS)
     }
+    # The dropped clips map to None, because they have no row in the frames table.
     clips |= dict.fromkeys(_choose_dropped_clips(con, dataset, record))
 
     samples = _read_samples(con, recipe, list(clips))

@@ -201,7 +201,12 @@ def _sections(
 def _with_exact_rule_counts(
     rules: list[RuleSection], steps: Sequence[tuple[str, int]]
 ) -> list[RuleSection]:
-    """Replace the rule counts from a random subset by the exact counts in the funnel ``steps``."""
+    """Replace the rule counts from a random subset by the exact counts in the funnel ``steps``.
+
+    ``steps`` has (name, sample count) pairs in processing order, such as ("seen", 100) and
+    ("rejected blurred", 7). Each rule receives the samples that the previous one let pass.
+    """
+    # Steps after "selected" belong to later phases. Failures and takedowns reach no rule.
     counts = dict(takewhile(lambda step: step[0] != "selected", steps))
     num_failed = sum(count for step, count in counts.items() if step.startswith("failed "))
     remaining = counts["seen"] - num_failed - counts.get(f"rejected {FORGOTTEN}", 0)
@@ -323,7 +328,12 @@ def _contact_sheets(
 
 
 def _sheet_total(steps: Sequence[tuple[str, int]], title: str, reason: str | None) -> int:
-    """Look up the exact sample count for a contact sheet in the funnel. No reason means "kept"."""
+    """Return the exact number of samples that were rejected for ``reason``, or kept if it is None.
+
+    ``steps`` has the funnel's (name, sample count) pairs. The sheet ``title`` "rejected" selects
+    the step "rejected REASON". The title "rejected later" sums the steps of later phases, which are
+    named "rejected later REASON" or "rejected tokens/NAME REASON".
+    """
     place = r"(later|tokens/\S+) " if title == "rejected later" else ""
     pattern = "kept" if reason is None else f"rejected {place}{re.escape(reason)}"
     return sum(count for step, count in steps if re.fullmatch(pattern, step))
@@ -366,6 +376,8 @@ def _failure_examples(
     tables = [f"SELECT key, source, error, sample_id FROM ({decided.scores})"]
     captions = load_record(storage, Tables.CAPTIONS.of(decided.dataset))
     documents = load_record(storage, Tables.DOCUMENTS.of(decided.dataset))
+    # Frames (at the highest level) and captions have a row per sample. Documents and tokens may
+    # combine several samples, and are listed under the first one.
     by_sample = [*frames_of(storage, decided.dataset)[-1:], captions]
     by_document = [documents, *tokens_of(storage, decided.dataset)]
     for records, sample_id in ((by_sample, "t.sample_id"), (by_document, "t.sample_ids[1]")):

@@ -116,6 +116,7 @@ def rule_section(
 
     scores = []
     for threshold in thresholds(rule)[:MAX_CHARTS]:
+        # A condition states its limits. A `top` rule's cut-off was computed from the data.
         sides = threshold.sides if arrivals.cut is None else _read_cutoff(con, arrivals.cut)
         cuts = list(dict.fromkeys(side.at for side in sides))
         value = value_sql(threshold.expression)
@@ -145,7 +146,12 @@ def _samples_near_threshold(
     show: Show,
     limit: int,
 ) -> Edge:
-    """Return the ``limit`` passing and the ``limit`` failing samples nearest to a threshold."""
+    """Return the ``limit`` passing and the ``limit`` failing samples nearest to a threshold.
+
+    ``arrivals`` has the SQL for the rows that reach a rule, and for why they fail it. The rule
+    compares ``threshold.expression`` with the value ``side.at``, and ``side.above`` says whether
+    higher scores pass. ``show`` turns the chosen samples into previews.
+    """
     value = value_sql(threshold.expression)
 
     def nearest(condition: str) -> list[Preview]:

@@ -79,6 +79,7 @@ def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
     is_cast = text.startswith(":")  # The colons in `width::INTEGER > 5` do not end a name.
     has_name = colon and not is_cast and (name in names or _NAME.fullmatch(name))
     if not has_name:
+        # A bare condition, such as "aesthetic > 5", replaces the rule named like its first word.
         first_word = change.partition(" ")[0]
         name = first_word if first_word in names else new_name
         text = change
@@ -117,6 +118,7 @@ def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Deci
         ).fetchall()
         for status, reason, topic_name, count, repeats in rows:
             outcome.ends[status, reason] += count
+            # A sample that only topic balancing removed has still passed all rules.
             if status == "kept" or reason == "balance:":
                 outcome.passed[topic_name] += count
             if status == "kept":

@@ -47,9 +47,10 @@ def debug_unit(recipe: Recipe, table: str, unit: str, use_pdb: bool = False) -> 
 
 
 def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
-    """Compute the unit that begins at row ``start`` of a part, and count its failed rows.
+    """Compute one unit of work in this process, discard its results, and count its failed rows.
 
-    The results are discarded. Raises ConfigError if the phase has no such unit to compute.
+    A unit is a range of rows that one worker processes. This one begins at row ``start`` of the
+    table's file number ``part``. Raises ConfigError if the phase has no such unit to compute.
     """
     job = make_job(storage, phase)
     if part >= phase.num_parts or start >= len(job.split(part).rows):

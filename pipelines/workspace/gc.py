@@ -68,7 +68,11 @@ def keep_days(storage: Storage, place: str) -> float:
 def _collect(
     storage: Storage, days: float, release: Sequence[str], *, is_dry_run: bool
 ) -> Iterator[str]:
-    """Delete unused files, unless this is a dry run, and yield report lines with their sizes."""
+    """Delete unused files, unless this is a dry run, and yield report lines with their sizes.
+
+    Table versions that were replaced within the last ``days`` are kept. So are packs with a *pin*,
+    a file which records that a training run uses them, unless ``release`` names that run.
+    """
     tables = catalog.table_paths(storage)
     now_s = time.time()
     pins: dict[str, str] = {}
@@ -121,7 +125,10 @@ def _select_pins(storage: Storage, pins: Mapping[str, str], release: Sequence[st
 
 
 def _is_replaced(storage: Storage, pin: str) -> bool:
-    """Return whether a pin keeps packs that the current version of its table does not contain."""
+    """Return whether a training run's packs are no longer all in their table's current version.
+
+    ``pin`` is the path of the JSON file that lists the run's packs, to protect them from deletion.
+    """
     pinned = storage.read_json(pin)
     current = load_record(storage, pinned["table"])
     files = {part.file for part in current.parts} if current else set()

@@ -349,6 +349,7 @@ def detect_format(path: str) -> str:
     It names a published dataset, or columns that the user has to change. Raises ConfigError if
     the path does not contain any tables.
     """
+    # Try the layout of each published dataset, until one can read the first sample.
     for name in PRESETS:
         source = Source(name="mine", kind="pairs", format=name, path=path)
         try:
@@ -360,6 +361,7 @@ def detect_format(path: str) -> str:
         if first_sample is not None and not first_sample.get("error"):
             return f"format: {name}"
 
+    # Otherwise, suggest example columns for the kind of files that exist: tables or tars.
     for pattern, line in OTHER_PAIRS.items():
         columns = PairColumns(images=("?",), tables=pattern)  # Any name will do for a listing.
         try:

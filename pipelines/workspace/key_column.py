@@ -43,13 +43,14 @@ def suggest_key_column(source: Source) -> str | None:
 def _read_first_metadata(source: Source) -> list[dict[str, Any]]:
     """Return the parsed metadata of the first readable rows in the first files of a source."""
     entries, _ = split_archives(source, list_source(source))
+    # A large file is listed as several pieces. Take only the one at its start.
     first_pieces = [entry for entry in entries if entry.start == 0]
     metadata = {}
     for entry in first_pieces[:CHECKED_FILES]:
         samples = index_files(source, files_table([entry]))
         for sample in itertools.islice(samples, CHECKED_ROWS_PER_FILE):
             if not sample.get("error"):
-                # The turns or spans of one row count once.
+                # One table row may give several samples, such as clips, but must count only once.
                 place = sample.get("table_row") or sample["key"]
                 metadata[place] = json.loads(sample.get("metadata") or "{}")
     return list(metadata.values())

@@ -77,8 +77,10 @@ def detect_layout(path: str, media: str) -> Layout:
 def _describing_tables(modality: Modality) -> Iterator[Layout]:
     """Yield the table layouts that may describe media files, which `detect_layout` tries first.
 
-    They include interleaved modalities, whose tables would otherwise be ignored or misread.
+    The layouts of ``modality`` come first. They are followed by the layouts of modalities that
+    interleave text and images, whose tables would otherwise be ignored or misread.
     """
+    # An interleaved sample names its images inside its own content, the column `bytes`.
     interleaved = sorted(
         other.name for other in all_modalities() if other.image_names_in == "bytes"
     )
@@ -123,7 +125,11 @@ def _describes_files(source: Source) -> bool:
 
 
 def _has_files(source: Source, row: dict[str, Any]) -> bool:
-    """Return whether a row refers to images (interleaved data), or has a caption or a time span."""
+    """Return whether a table row says something about media files.
+
+    A row of interleaved data, which is JSON, must list at least one image. A row for a single image
+    or clip must have a caption or an end time.
+    """
     if not source.names_images:
         return bool(row["caption"] or row["end_s"])
     return any(json.loads(row["bytes"])["images"])

@@ -132,6 +132,7 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
     for stage, error_type in failed:
         if choice.stage in (None, stage) and choice.type in (None, error_type):
             return
+    # Nothing matches. This is fine for a retry without filters, or one that has run before.
     if choice == Retry() or _was_tried(recipe.storage, choice):
         return  # An earlier retry may have been interrupted before it updated the later tables.
 

@@ -26,7 +26,11 @@ MAX_SILENT_POLLS = 3  # A lease that stays unchanged for more polls is reported 
 
 
 def activity_lines(storage: Storage, watch: bool = False) -> Iterator[str]:
-    """Yield a progress line per running table. With ``watch``, repeat until all runs have ended."""
+    """Yield a progress line per running table. With ``watch``, repeat until all runs have ended.
+
+    The progress comes from *leases*: lock files that a run holds and regularly rewrites. A last
+    line warns if a takedown is unfinished.
+    """
     times_seen: Counter[Lease] = Counter()  # A live owner changes its lease at every heartbeat.
     while True:
         leases = list_leases(storage)
@@ -77,7 +81,11 @@ def _format_costs(run: Mapping[str, Any]) -> tuple[str, ...]:
 
 
 def _has_other_decisions(storage: Storage, comparison: Comparison) -> bool:
-    """Return whether a run would restore earlier decisions, as after a change that was undone."""
+    """Return whether a run would restore earlier decisions, as after a change that was undone.
+
+    ``comparison.record`` is the stored version of a table that matches the recipe. For a table of
+    decisions, this checks whether another version is the current one.
+    """
     table = comparison.table.table
     if not (Tables.DECISIONS.includes(table) or Tables.CAPTION_DECISIONS.includes(table)):
         return False

@@ -103,7 +103,8 @@ def select_table(
 def _random_subset(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> Subset:
     """Return a random subset of ``size`` documents from the baseline's table ``selected_0``.
 
-    A subset is a threshold on a seeded hash of the sample id.
+    The subset is described by a seed and a limit: it has the documents whose seeded hash of the
+    sample id is below the limit. The limit is the hash that follows the ``size`` smallest ones.
     """
     seed += _FIRST_SUBSET_SEED
     [(limit,)] = con.execute(
@@ -113,7 +114,10 @@ def _random_subset(con: duckdb.DuckDBPyConnection, size: int, seed: int) -> Subs
 
 
 def write_packs(experiment: Experiment, arm: Arm, seed: int) -> TableRecord:
-    """Write an arm's training packs for one seed, repeating its data up to the token budget."""
+    """Write the training packs of an arm (a variant or a random control) for one seed.
+
+    Its documents are repeated until they reach the experiment's token budget.
+    """
     storage = arm.selection.variant.recipe.storage
     packs = replace(_pack_table(arm, seed), num_tokens=experiment.tokens)
     # The name is a hash of the settings, so variants that only change the model share their packs.
@@ -129,7 +133,11 @@ def write_validation_packs(baseline: Arm, dataset: str) -> TableRecord:
 
 
 def _pack_table(arm: Arm, seed: int) -> PackTable:
-    """Define an arm's packs for one seed: its own documents, mixed with the datasets in ``mix``."""
+    """Define an arm's packs for one seed: its own documents, mixed with the datasets in ``mix``.
+
+    An arm is a recipe variant, or a random control that uses a different subset of the baseline for
+    each seed. The caller sets the table's name and token budget.
+    """
     variant = arm.selection.variant
     recipe = variant.recipe
     main = arm.selection.component

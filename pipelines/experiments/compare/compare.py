@@ -143,7 +143,11 @@ def _prepare_run(
     *,
     yes: bool,
 ) -> Iterator[None]:
-    """Validate all recipes, tokenize the mixed-in datasets, and hold a run open for the block."""
+    """Validate all recipes, tokenize the mixed-in datasets, and hold a run open for the block.
+
+    ``unions`` are the datasets that are actually curated, each for a group of variants. Unless
+    ``yes`` is set, this refuses to start if expensive stored results would be recomputed.
+    """
     first = unions[0].recipe
     mixed: dict[str, Recipe] = {}
     for variant in variants:
@@ -197,6 +201,7 @@ def _train_all(
     count = count_workers("a training", len(new), experiment.num_cpus, num_gpus)
     workers = _Workers(experiment.num_cpus, num_gpus, count)
 
+    # One task embeds the held-out images, while others time a few training steps.
     reference_task = workers.submit(read_reference, held_out)
     untrained = [training for training in new if not _has_model(held_out, training)]
     seconds = _estimate_seconds(untrained, workers)

@@ -129,7 +129,11 @@ def _differences(comparison: ExperimentResults) -> dict[str, dict[str, list[Docu
 def _previews(
     con: duckdb.DuckDBPyConnection, arm: Arm, join: str, limit: int
 ) -> dict[str, DocumentPreview]:
-    """Return previews by sample id for the first ``limit`` of an arm's documents in an SQL join."""
+    """Return previews of an arm's documents by sample id, for the ``limit`` lowest ids.
+
+    ``join`` selects the documents, as in "selected_1 ANTI JOIN selected_0". Its left table must
+    belong to ``arm``, the variant whose texts and images are read.
+    """
     query = f"SELECT doc_id, sample_id FROM {join} USING (sample_id) ORDER BY 2, 1 LIMIT {limit}"
     samples = dict(con.execute(query).fetchall())
 

@@ -51,6 +51,7 @@ class ExperimentResults:
 
     def epochs(self, arm: str) -> float:
         """Return how often a training reads each document of an arm."""
+        # Use the first seed. The arm's own data comes before any mixed-in datasets.
         training, _ = self.runs[arm][0]
         main_component = training.packs.metadata["components"][0]
         return float(main_component["epochs"])

@@ -319,6 +319,7 @@ def _measure_model(
     if reference.features is not None:
         measures = ImageMeasures(recipe)
         outputs = model.stream(reference.prompts, training.sampling)
+        # Each output is a list of generated texts and images, which ends with the image.
         images = [np.asarray(parts[-1]) for parts in outputs]
         values["mmd"] = [estimate_mmd(measures.features(images), reference.features).value]
         values |= measures.rate(images, reference.prompts)

@@ -75,7 +75,11 @@ class UnionDecision(DriverTable):
         return TableRecord(self.table, self.fingerprint, self.row_spec, "sample_id", parts)
 
     def _decide(self, storage: Storage, part: int) -> pa.Table:
-        """Merge one part of all variants' decisions, keeping what any keeps or is held out."""
+        """Merge one part of all variants' decision tables into one row per sample.
+
+        A sample is kept if any variant keeps it. A validation sample is kept even if all variants
+        reject it, so that the validation set does not depend on their rules.
+        """
         decisions = scan_files(storage, [record.path(part) for record in self.inputs])
         is_held_out = "false"
         for record in self.held_out:
@@ -104,6 +108,7 @@ def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
     unions: list[Union] = []
     for variant in variants:
         group = tuple(other for other in variants if other.unfiltered == variant.unfiltered)
+        # Create each group only once, at its first member.
         if group[0] is variant:
             dataset = f"{name}-union-{variant.name}" if unions else f"{name}-union"
             recipe = build_recipe(variant.unfiltered | {"dataset": dataset})
@@ -112,7 +117,11 @@ def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
 
 
 def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDocuments]:
-    """Curate and tokenize the data of the experiment ``name``. Return each variant's documents."""
+    """Curate and tokenize the data of the experiment ``name``. Return each variant's documents.
+
+    Each of the ``unions`` is a dataset with all samples that any of its variants keeps. It is
+    curated once, and each variant then selects from it with its own decisions.
+    """
     first = unions[0].recipe
     storage = first.storage
     mixed_datasets: set[str] = set()
@@ -178,6 +187,7 @@ def _curate_union(
             table = replace(table, dataset=first.dataset, config=replace(table.config, gate=None))
 
         if isinstance(table, Decision):
+            # Apply each variant's rules to the common scores.
             for variant in union.variants:
                 decision = replace(
                     table, dataset=f"{name}-{variant.name}", config=variant.recipe.decide
@@ -185,6 +195,7 @@ def _curate_union(
                 decision = _with_own_duplicates(storage, decision, searches)
                 decisions[variant.name] = decision, materialize(storage, decision)
 
+            # Only the baseline's union chooses the validation samples, which all variants use.
             held_out: tuple[TableRecord, ...] = ()
             if union.recipe is first:
                 split = Split(first.dataset, table.inputs, first.hold_out, first.hold_out_by)

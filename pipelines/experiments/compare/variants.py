@@ -96,8 +96,9 @@ def load_experiment(
 def _expand_sweep(experiment: Experiment, folder: Path, name: str) -> Iterator[Variant]:
     """Yield the variant ``name``, or one variant per value if it is a sweep.
 
-    A sweep gives a list to a setting that takes a single value, so it is recognised by the error
-    from building its recipe. Paths are relative to ``folder``.
+    A sweep lists several values for a scalar setting, as in ``train.learning_rate: [0.1, 0.2]``.
+    Some settings really are lists, so the variant is first built as written. If this fails because
+    of a list, each item becomes a variant. Paths are relative to ``folder``.
     """
     changes = experiment.variants[name]
     try:

@@ -162,7 +162,10 @@ def list_document_images(
 
 
 def _embed_images(storage: Storage, path: str, part: int) -> pa.Table:
-    """Return (sample_id, place, embedding) for each image in one Parquet file of documents."""
+    """Return (sample_id, place, embedding) for each image in one Parquet file of documents.
+
+    An image's id is "PART/ROW/SEGMENT". Its place, which groups related images, is its document id.
+    """
     documents = storage.read_table(path, ["doc_id", "segments"])
     tables = []
     # An empty file still runs one batch, which gives the result its schema.
@@ -223,10 +226,11 @@ def _find_candidates(
     num_inputs: int,
     num_outputs: int,
 ) -> None:
-    """Match the ``images`` of each place into the table ``candidates``, which refers to their ids.
+    """Create the SQL table ``candidates``: sets of ``images`` that may show the same subject.
 
+    Only images with the same ``place`` (a clip, a web page or a user-defined group) are compared.
     Up to ``num_outputs`` images per place become outputs. Each gets 1 to ``num_inputs`` inputs: the
-    most similar other images of its place whose cosine is within the ``similarity`` range.
+    most similar other images whose cosine is within the ``similarity`` range.
     """
     con.execute(f"""
         CREATE TEMP TABLE together AS FROM images

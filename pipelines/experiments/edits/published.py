@@ -127,6 +127,7 @@ def _read_gedit(files: list[Path], parameters: Mapping[str, Any]) -> Benchmark:
         for number, row in enumerate(table.select(GEDIT_COLUMNS).to_pylist()):
             task = row["task_type"]
             language = row["instruction_language"]
+            # Scores are reported per language, and again for the benchmark's "intersection" subset.
             subsets: tuple[str, ...] = (language,)
             if row["Intersection_exist"]:
                 subsets = (language, f"{language}, intersection")

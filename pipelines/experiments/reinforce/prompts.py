@@ -118,6 +118,7 @@ class Prompts:
 
 def _open_table(path: str) -> _Documents:
     """Return the prompts of ``WORKSPACE/documents/DATASET`` in a fixed random order."""
+    # A bare "documents/DATASET" refers to the workspace in the current folder.
     full_path = f"./{path}" if Tables.DOCUMENTS.includes(path) else path
     workspace, _, dataset = full_path.rstrip("/").rpartition(f"/{Tables.DOCUMENTS}/")
     storage = Storage(workspace or ".")
@@ -129,6 +130,7 @@ def _open_table(path: str) -> _Documents:
 
     forgotten.require_finished(storage)  # An interrupted takedown may have left samples behind.
     first_prompts = islice(_find_prompts(storage, record), MAX_PROMPTS)
+    # Only (part, row, has input images) is kept of each prompt. Its content is read on use.
     places = np.fromiter(first_prompts, np.dtype((np.int32, 3)))
     if not len(places):
         raise ConfigError(

@@ -190,6 +190,7 @@ class Explorer:
             chosen = self._page_by_order(rows, selection)
         tiles = self._make_tiles(chosen, labels)
 
+        # Ids are hashes, so the ids below a limit form the random subset of a large dataset.
         # The added examples of rare reasons are not random, and would distort the statistics.
         is_random = f"sample_id < '{subset.below}'"
         [(total, num_random)] = con.execute(
@@ -236,6 +237,7 @@ class Explorer:
         else:
             query = self._searcher.vector_of(selection.like)
 
+        # The search covers the whole dataset, so restrict it if the page shows only a part.
         allowed_ids = None
         if selection.where or selection.unlabelled or not self._current.subset.is_exact:
             matching = self._con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
@@ -245,6 +247,7 @@ class Explorer:
         matches = self._searcher.nearest(query, offset + PAGE_SAMPLES, allowed_ids)
         choices = []
         for match in matches.slice(offset).to_pylist():
+            # For a clip or a web page, add the best frame's time or the best image's position.
             place = "" if match["place"] is None else f" at {match['place']:g}"
             choices.append(Choice(match["sample_id"], f"{match['similarity']:.3f}{place}"))
         return choices

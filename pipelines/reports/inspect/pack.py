@@ -198,7 +198,11 @@ def _load_tokenizers(
 
 
 def _tokenize_settings(storage: Storage, table: str, record: TableRecord) -> dict[str, Any]:
-    """Return the recorded parameters of the operator that tokenized the packs' data, or {}."""
+    """Return the recorded parameters of the operator that tokenized the packs' data, or {}.
+
+    This follows the packs' ``record`` to their first token table, and then to the run that wrote
+    it. A mixture's components share a tokenizer, so the first one is enough.
+    """
     components = record.metadata.get("components")
     names = components[0]["tables"] if components else [Tables.TOKENS.of(parse_table(table).name)]
     tokens = records.load_record(storage, names[0])

@@ -106,6 +106,7 @@ def reduce_mask(sequence: Sequence, max_cells: int = MAX_CELLS) -> Mask:
 def position_bars(sequence: Sequence) -> list[DividedBar]:
     """Return two stacked bars that count a pack's positions: by content, and by prediction."""
     is_condition = _in_condition_image(sequence)
+    # Only image codes have a scale above 0. An image's other positions are <boi> and <eoi>.
     is_code = sequence.scale > 0
     is_special = (sequence.image >= 0) & ~is_code
     has_target = sequence.targets != NO_TARGET
@@ -149,6 +150,7 @@ def _bar(title: str, amounts: Collection[tuple[str, float, str]], unit: str = ""
 
 def mask_figure(sequence: Sequence) -> Figure:
     """Return the coloured bands along the attention mask: token kinds, losses and documents."""
+    # Only image codes have a scale above 0. An image's other positions are <boi> and <eoi>.
     is_code = sequence.scale > 0
     is_special = (sequence.image >= 0) & (sequence.scale == 0)
     is_condition = _in_condition_image(sequence)

@@ -78,6 +78,7 @@ class Index:
         neighbours = []
         for cosine, vector_id in zip(cosines, ids, strict=True):
             if vector_id >= 0:  # Faiss pads missing results with -1.
+                # The id's high bits are the file's number (its slot), and the low bits are the row.
                 slot, row = divmod(int(vector_id), 1 << ROW_BITS)
                 neighbours.append((float(cosine), paths[slot], row))
         return neighbours
@@ -94,6 +95,7 @@ def open_index(storage: Storage, dataset: str, tables: Sequence[TableRecord], co
     """
     folder = f"{FOLDER}/{dataset}"
     state = _read_state(storage, folder)
+    # The keys of "slots" are the Parquet files that the stored index covers.
     if state.get("slots", {}).keys() != set(part_paths(tables)):
         with (
             leases.use_workspace(storage),
@@ -148,6 +150,9 @@ def _sync_and_save(
     """Add and remove vectors until the index covers exactly the files ``paths``, and save it.
 
     Updates ``state`` in place and returns it. Earlier faiss files are deleted.
+
+    ``state["slots"]`` gives each indexed file a number, its slot. A vector's id has the slot in its
+    high bits and the row in its low bits, so each file owns one contiguous range of ids.
     """
     import faiss
 
@@ -178,7 +183,11 @@ def _sync_and_save(
 
 
 def _create_index(storage: Storage, tables: Sequence[TableRecord], column: str) -> Any:
-    """Return an empty IVF index whose centroids are fitted to a random sample of the embeddings."""
+    """Return an empty IVF index whose centroids are fitted to a random sample of the embeddings.
+
+    An inverted file (IVF) keeps a list of vectors for each k-means centroid. This one has up to
+    sqrt(rows) lists, and stores one byte per dimension.
+    """
     import faiss
 
     num_lists = math.isqrt(sum(table.num_rows for table in tables))
@@ -228,8 +237,8 @@ def outdated_indexes(storage: Storage, files: Collection[str]) -> Iterator[str]:
     stored = set(own_files(storage, Tables.SCORES)) if storage.names(FOLDER) else set()
     for name in storage.names(FOLDER):
         folder = f"{FOLDER}/{name}"
-        slots = _read_state(storage, folder).get("slots", {})
-        if any(path in files or path not in stored for path in slots):
+        indexed_paths = _read_state(storage, folder).get("slots", {})
+        if any(path in files or path not in stored for path in indexed_paths):
             yield folder
 
 
@@ -244,6 +253,7 @@ def purge_indexes(storage: Storage, replacements: Mapping[str, str | None]) -> N
     """
     for folder in outdated_indexes(storage, replacements):
         state = _read_state(storage, folder)
+        # The keys of "slots" are the Parquet files that the index covers.
         paths = (replacements.get(path, path) for path in state["slots"])
         stored = [path for path in paths if path and storage.exists(path)]
         index = _load_index(storage, f"{folder}/{state['file']}", writable=True)

@@ -91,6 +91,7 @@ class Searcher:
         Embeddings from another model could not be compared with the query.
         """
         for path, record in records.load_versions(self._storage, table).items():
+            # The folder `_versions` holds records that have been replaced.
             if record.row_spec == row_spec and "/_versions/" not in path:
                 return record
         raise ConfigError(f"{table} is missing or has other parameters: run `nextscale curate`")
@@ -193,14 +194,20 @@ class Searcher:
     def _search_index(
         self, query: Matrix, count: int, allowed: dict[str, np.ndarray] | None
     ) -> list[tuple[float, str, int]]:
-        """Return (cosine, file path, row) for approximate hits among the ``allowed`` rows."""
+        """Search the approximate index. Return (cosine, file path, row) per hit, the best first.
+
+        ``allowed`` has the row numbers to consider in each embedding file. None allows all rows.
+        """
         index = self._index
         vector_ids = None
         if allowed is not None:
+            # A vector's id has its file's number (slot) in the high bits, and its row in the rest.
             vector_ids = np.concatenate(
                 [(index.slots[path] << ROW_BITS) + rows for path, rows in allowed.items()]
             )
-        num_hits = count * _VECTORS_PER_RESULT if self._column == EMBEDDINGS else count
+        # A clip or a web page has several vectors, so finding `count` samples takes more hits.
+        has_several_vectors = self._column == EMBEDDINGS
+        num_hits = count * _VECTORS_PER_RESULT if has_several_vectors else count
         return index.search(query, num_hits, vector_ids)
 
     @cached_property
@@ -232,6 +239,7 @@ class Searcher:
     def _read_row(self, path: str, row: int) -> Matrix:
         """Return all embeddings [n, d] of the sample in one row of a file."""
         embeddings = self._storage.read_rows(path, [row], [self._column])[0].combine_chunks()
+        # Clips and web pages store a list of vectors per row, and images a single vector.
         if self._column == EMBEDDINGS:
             embeddings = embeddings.flatten()
         matrix, _ = to_matrix(embeddings)
@@ -291,6 +299,7 @@ def search(
 def match_lines(matches: pa.Table) -> Iterator[str]:
     """Format the result of `search` for the terminal, with one line per match."""
     for row in matches.to_pylist():
+        # For a clip or a web page, add the best frame's time or the best image's position.
         place = "" if row["place"] is None else f" at {row['place']:g}"
         outcome = row["reason"] or row["status"]
         name = clean(row["key"], 100) + place

@@ -86,6 +86,7 @@ def _draw_timeline(
     in every micro-step, the bars show micro-steps instead.
     """
     scenario = result.scenario
+    # Both arrays are [steps, micro-steps, ranks]. Only `cost` includes the padding.
     cost = split_into_steps(outcome.packs.cost, ranks, scenario.micro_steps)
     document_cost = split_into_steps(outcome.packs.document_cost, ranks, scenario.micro_steps)
     if scenario.barrier == "step":

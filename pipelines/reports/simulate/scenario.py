@@ -115,6 +115,7 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationR
     packs: dict[str, PackStatistics] = {}
     excluded = np.zeros(len(documents.lengths), np.bool_)
     if existing:
+        # Also simulate the workspace's real packs, in which a rejected document has pack -1.
         excluded |= existing.pack < 0
         packed = np.flatnonzero(~excluded)
         packs[f"{existing.table} as packed"] = sum_packs(

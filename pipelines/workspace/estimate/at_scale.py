@@ -76,6 +76,7 @@ def table_requests(recipe: Recipe, table: str, source_rows: Floats) -> Floats:
 def unit_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
     """Estimate the object store requests with which workers read media and write their results."""
     requests = np.zeros_like(rows)
+    # Results are stored per unit of work, which has `unit_rows` of the phase's rows.
     if not recipe.storage.is_local:
         per_unit = UNIT_REQUESTS
         if Tables.TOKENS.includes(phase.table):
@@ -83,7 +84,8 @@ def unit_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
         requests = per_unit * rows / phase.pool.unit_rows
 
     if phase.input.is_remote and {"bytes", "file"} & phase.read_columns:
-        # Neighbours in a tar are read together. For tables, this is an upper limit.
+        # Remote media take one request per row (at most, for tables), or one per batch if they are
+        # in tars. Downloaded and generated images (`media_phase`) are always in tars.
         are_all_tars = all(source.kind == "webdataset" for source in recipe.sources)
         rows_per_request = phase.pool.batch_rows if recipe.media_phase or are_all_tars else 1
         requests = requests + rows / rows_per_request
@@ -102,6 +104,9 @@ def pack_requests(
     recipe: Recipe, packs: TableRecord, factor: Floats, source_rows: Floats
 ) -> Floats:
     """Estimate the object store requests for packing the dataset. A local workspace has none.
+
+    The count is extrapolated from a trial run on a sample. In ``factor``, ``source_rows`` and the
+    result, element 0 is the point estimate, and the others are its bootstrap replicates.
 
     Args:
         recipe: The dataset's recipe.

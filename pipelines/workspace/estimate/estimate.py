@@ -189,6 +189,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         copy_answers(sample_recipe.storage, recipe.storage)
         recipe.storage.remove(workspace)
 
+    # In the arrays of a phase, element 0 is the point estimate.
     notes = [
         f"based on {len(sample.ids):,} of {sample.num_source_rows:,.0f} rows (seed {seed}); ranges "
         "cover the sampling error 9 times out of 10, not how much machines vary",
@@ -226,6 +227,8 @@ def _scale_limit(limit: int | None, fraction: float) -> int | None:
 def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     """Run the sample through all phases, and extrapolate the costs and the output of each."""
     phases: list[PhaseEstimate] = []
+    # Each weight says how many source rows a sampled row represents. Like all estimates here, their
+    # sum is an array: the point estimate, followed by its bootstrap replicates.
     source_rows = sample.weights.sum(axis=1)
 
     def add(estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats = source_rows) -> None:
@@ -250,6 +253,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
             add(scaled, at_scale.index_requests(source, sample.tables[name], scaled.rows))
         elif isinstance(phase, PackPhase):
             record = phase.materialize(storage)
+            # A pack mixes many samples, so packs are scaled by the number of tokenized documents.
             tokens = phase.components[0].tokens
             documents = next(estimate for estimate in phases if estimate.table == tokens.table)
             factor = documents.kept / max(tokens.num_rows - tokens.num_failed, 1)
@@ -326,7 +330,12 @@ def _write_samples(storage: Storage, table: str, rows: pa.Table) -> TableRecord:
 
 
 def scale_table(storage: Storage, record: TableRecord, sample: Sample) -> PhaseEstimate:
-    """Extrapolate a table's row counts, size and VLM usage from the sample to the whole sources."""
+    """Extrapolate a table's row counts, size and VLM usage from the sample to the whole sources.
+
+    Each total is a weighted sum over the table's rows. ``sample.weights`` [1 + REPLICATES, samples]
+    says how many source rows each sample represents, in the point estimate (row 0) and in each
+    bootstrap replicate.
+    """
     positions = {sample_id: position for position, sample_id in enumerate(sample.ids)}
     totals: dict[str, Floats] = defaultdict(lambda: ZERO)
     for path in record.paths():
@@ -403,12 +412,14 @@ def _add_times(
     is_first = np.array([unit["is_first"] for unit in units])
     is_measured = is_first if is_first.all() else ~is_first
     counts = bootstrap_counts(int(is_measured.sum()))
+    # Seconds per row: element 0 is the point estimate, followed by its bootstrap replicates.
     row_s = (counts @ seconds[is_measured]) / (counts @ rows[is_measured])
     startup_s = max(0.0, float(np.mean(seconds[is_first] - row_s[0] * rows[is_first])))
     busy_s = estimate.rows * row_s + startup_s * (pool.workers or 1)
     cpu_s = busy_s * pool.num_cpus
     gpu_s = busy_s * (pool.num_gpus or 0)
 
+    # If the time on the device was measured, it replaces the workers' time as the GPU time.
     device_s = np.array([unit["device_s"] for unit in units])
     if device_s.any():
         # The median ignores the first units, which include loading the model.
@@ -418,6 +429,7 @@ def _add_times(
         gpu_s = estimate.rows * device_row_s * (pool.num_gpus or 0)
 
     for caption, vllm in vllm_engines(recipe, phase.operators):
+        # Requests overlap, so the engines are busy for the summed latency over the concurrency.
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))
         engine_s = estimate.answer_s / concurrency
         cpu_s = cpu_s + engine_s / vllm.engines * (VLLM_CPU_STAGES * vllm.cpu_workers + 1)
@@ -482,7 +494,11 @@ def value_range(total: Floats) -> tuple[float, float, float]:
 
 
 def format_range(total: Floats, units: Units) -> str:
-    """Return text such as ``40 h (30 to 55)``, or only the estimate if it is exact."""
+    """Return text such as ``40 h (30 to 55)``, or only the estimate if it is exact.
+
+    ``total`` has the point estimate, followed by its bootstrap replicates. ``units`` has (size,
+    suffix) pairs, the largest first. The first unit that the range's upper end reaches is used.
+    """
     value, low, high = value_range(total)
     fitting_units = [(size, suffix) for size, suffix in units if high >= size]
     size, suffix = fitting_units[0] if fitting_units else units[-1]

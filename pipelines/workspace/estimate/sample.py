@@ -128,6 +128,7 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
 
     tables: list[pa.Table] = []
     if source.kind == "folder":
+        # Each file is one sample, so the listing gives the exact number of rows.
         tables.append(_load(source, entries[:num_rows], workspace))
         total_rows = float(len(entries))
     else:
@@ -137,6 +138,7 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
             tables.append(_load(source, [entry], workspace))
         # Assume that the other files have as many rows per byte.
         total_rows = sum(map(len, tables)) * sizes.sum() / sizes[: len(tables)].sum()
+        # If all files were read, a single table tells `_sample_rows` that the count is exact.
         if len(tables) == len(entries):
             tables = [pa.concat_tables(tables)]
     return _Indexed(tables, sizes[: len(tables)], sizes.sum(), total_rows)
@@ -151,6 +153,7 @@ def _load(source: Source, entries: Sequence[SourceEntry], workspace: Storage) ->
 def _identify(source: Source, sampled: pa.Table, workspace: Storage) -> pa.Table:
     """Give the sampled rows their final ids, which may need their media, and apply takedowns."""
     rows = sampled.to_pylist()
+    # Both lists share their dictionaries, so the in-place updates below also change `rows`.
     in_file_order = sorted(rows, key=lambda row: (row["uri"], row["offset"] or 0))
     IndexInput(source).identify(workspace, in_file_order)
     number_in_order(in_file_order, source.key_column)
@@ -171,6 +174,7 @@ def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, F
 
     fraction = len(order) / max(files.num_rows, 1.0)
     if len(files.tables) == 1:
+        # A single table means that rows were drawn uniformly from the whole source.
         weights = bootstrap_counts(len(order), fraction) / max(fraction, 1e-12)
     else:
         # Rows of a file are alike, so the bootstrap draws files.

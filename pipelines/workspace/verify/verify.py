@@ -182,6 +182,7 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         build_described(Slicing, config["slicing"]),
         config["num_tokens"],
     )
+    # Packs from which documents were purged, as by a takedown, need not match their inputs.
     if phase.fingerprint != record.fingerprint and not record.metadata.get("purged"):
         inputs = ", ".join(sorted({record.table for record in phase.inputs}))
         raise ConfigError(
@@ -339,6 +340,8 @@ def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPh
     ]
     con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
 
+    # The inputs have several versions if packs were appended (more than one part), the tokens have
+    # changed since planning, or outdated documents were purged from the packs or kept there.
     planned = [component["versions"] for component in record.metadata["components"]]
     current = []
     for component in phase.components:
@@ -383,6 +386,7 @@ def _documents(
     con: duckdb.DuckDBPyConnection, storage: Storage, number: int, component: PackComponent
 ) -> str:
     """Return SQL for the documents of a mixture's component, with their repeats over all epochs."""
+    # This creates the table `repeats_<number>`. A document that it does not list is used once.
     count_repeats(con, storage, component, number)
     return f"""
         SELECT
