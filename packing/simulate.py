@@ -103,7 +103,7 @@ class Simulation:
         return bound / float(self.step_cost.sum())
 
     @property
-    def shares(self) -> tuple[float, float, float]:
+    def time_fractions(self) -> tuple[float, float, float]:
         """The fractions of the ranks' time that go to documents, padding and waiting."""
         total = self.num_ranks * float(self.step_cost.sum())
         documents = self.document_cost / total

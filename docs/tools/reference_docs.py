@@ -129,7 +129,7 @@ def _type(hint: typing.Any, queue: list[type], titles: dict[type, str]) -> str:
     if origin in (tuple, list):
         return f"list of {inner[0]}"
     if origin is dict:
-        return f"{inner[1]} by name"
+        return f"mapping of names to {inner[1]}"
     if isinstance(hint, type) and dataclasses.is_dataclass(hint):
         if hint not in titles:
             is_taken = hint.__name__.lower() in map(str.lower, titles.values())

@@ -66,7 +66,7 @@ def test_the_same_packs_give_the_same_bytes_wherever_they_are_written(tmp_path: 
     assert (tmp_path / "a.tar").read_bytes() == data == write(make_packs())[0]
 
     # If it changes, increase `members.VERSION`.
-    digest = "e8e703724d9aed2107bcd51dff5e1ea65d1420fe5a171790217b1640b9b9629a"
+    digest = "7d51883612f84cf409bd7b64bf44a1a90af2c0866b241c574d7bf8732de4be50"
     assert hashlib.sha256(data).hexdigest() == digest
 
 

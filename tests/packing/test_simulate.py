@@ -61,9 +61,9 @@ def test_a_step_takes_as_long_as_its_slowest_rank(
     assert bound >= max(costs[: steps * per_step]) - 1e-6
     assert loose.step_cost.sum() >= bound - 1e-6
     assert 0 < tight.efficiency <= loose.efficiency + 1e-9 <= 1 + 2e-9
-    assert sum(loose.shares) == pytest.approx(1)
-    assert loose.shares[1] == pytest.approx(0, abs=1e-9)
-    assert loose.shares[2] == pytest.approx(1 - 1 / loose.imbalance, abs=1e-9)
+    assert sum(loose.time_fractions) == pytest.approx(1)
+    assert loose.time_fractions[1] == pytest.approx(0, abs=1e-9)
+    assert loose.time_fractions[2] == pytest.approx(1 - 1 / loose.imbalance, abs=1e-9)
     assert loose.num_tokens == sum(range(1, steps * per_step + 1))
 
 

@@ -119,8 +119,8 @@ def serve_dataset(
     recipe: Recipe,
     where: str = "",
     order: str = "",
-    mark: str = "bad",
-    unmarked: bool = False,
+    label: str = "bad",
+    unlabelled: bool = False,
     port: int = 0,
     exact: bool = False,
 ) -> None:
@@ -130,8 +130,8 @@ def serve_dataset(
         recipe: The recipe of a curated dataset.
         where: An SQL condition for the samples that the page shows at first.
         order: An SQL expression to sort by. The default order is random.
-        mark: The name of the label that the keyboard sets.
-        unmarked: Whether to hide samples that already have this label.
+        label: The name of the label that the keyboard sets.
+        unlabelled: Whether to hide samples that already have this label.
         port: The port to listen on, or 0 for any free port.
         exact: Whether to read all samples of a large dataset instead of a random subset.
 
@@ -141,8 +141,8 @@ def serve_dataset(
     query = GridQuery(
         where,
         order=order,
-        label=mark,
-        unlabelled="1" if unmarked else "",
+        label=label,
+        unlabelled="1" if unlabelled else "",
         exact="1" if exact else "",
     )
     with closing(Explorer(recipe)) as explorer:

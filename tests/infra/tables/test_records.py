@@ -108,8 +108,10 @@ def test_records_of_other_versions_never_count_as_missing(tmp_path: Path) -> Non
     values["parts"][0]["new_field"] = values["new_field"] = 1
     storage.write_json("t/_table.json", values)
     assert records.load_record(storage, "t") == record("t")
-    storage.write_json("t/_table.json", values | {"format": 3})
-    with pytest.raises(ConfigError, match="has the format 3, but this version of nextscale reads"):
+    storage.write_json("t/_table.json", values | {"format": 999})
+    with pytest.raises(
+        ConfigError, match="has the format 999, but this version of nextscale reads"
+    ):
         records.load_record(storage, "t")
 
 
