@@ -52,6 +52,9 @@ def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: L
 
     storage, table = location
     state = read_state(checkpoint)
+    if "pack_versions" not in state:
+        return  # Another kind of training wrote this checkpoint, which the caller reports.
+
     trained_versions = state["pack_versions"]
     # The packs are unchanged, or were only appended to, if all old shards have the same hashes.
     # A takedown erases hashes, so it also suffices that the old version folders still come first.

@@ -22,7 +22,7 @@ from nextscale.pipelines.phases.train.train import train_config, train_packs
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.workspace.forget.documents import find_documents
 from nextscale.trainer.config import TrainConfig
-from nextscale.trainer.pinned_packs import pin_or_warn
+from nextscale.trainer.pinned_packs import pin_or_warn, refuse_replaced_packs
 from nextscale.trainer.train import train
 from tests.trainer.conftest import TINY
 
@@ -128,3 +128,9 @@ def test_a_recipe_names_the_packs_of_its_earlier_run(storage, pack, monkeypatch,
     resumed = train_config(replace(recipe, train={"steps": 1, "packs": pin}), current)
     assert resumed.output == earlier.output
     assert letters_in(resumed.packs) == "abc"
+
+
+def test_a_checkpoint_of_reinforcement_learning_is_left_to_the_check_of_settings(storage, pack):
+    pack("abc")
+    storage.write_json("checkpoint/state.json", {"settings": {}, "step": 1})
+    refuse_replaced_packs(open_packs(storage.path(TABLE)), {}, storage.path("checkpoint"))
