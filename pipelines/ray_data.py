@@ -125,7 +125,7 @@ class _Scoring:
             if self.is_text:
                 files.append(json.dumps({"text": value}).encode())
             else:
-                files.append(value or b"")
+                files.append(value if isinstance(value, bytes) else b"")
         return pa.array(files, pa.large_binary())
 
 
