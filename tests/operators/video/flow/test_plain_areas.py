@@ -41,7 +41,12 @@ def film(scene, step, noise=2.5):
 
 @pytest.mark.parametrize("scene", SCENES)
 @pytest.mark.parametrize(
-    "method", ["dis", "farneback", pytest.param("raft_small", marks=pytest.mark.integration)]
+    "method",
+    [
+        "dis",
+        pytest.param("farneback", marks=pytest.mark.nightly),
+        pytest.param("raft_small", marks=pytest.mark.integration),
+    ],
 )
 def test_only_real_motion_counts(scene, method):
     before, now, after = (film(scene, step) for step in (-16, 0, 1))

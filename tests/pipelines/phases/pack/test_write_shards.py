@@ -214,7 +214,9 @@ def test_shards_are_those_of_documents_read_one_by_one(
     assert written_files(storage, job) == shards
 
 
-@pytest.mark.parametrize("sizes", [(1, 1), (1 << 30, 1 << 30), (9_000, 1, 3)])
+@pytest.mark.parametrize(
+    "sizes", [pytest.param((1, 1), marks=pytest.mark.nightly), (1 << 30, 1 << 30), (9_000, 1, 3)]
+)
 def test_sizes_of_runs_and_groups_do_not_change_the_shards(
     local: Storage, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, ...]
 ) -> None:
