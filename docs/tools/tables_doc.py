@@ -68,7 +68,7 @@ CANDIDATE_COLUMNS = {
     "flow": ("pixels/s", "8 x 8 vectors (x, y), row by row, at the size of the flow"),
     "width": ("pixels", "of the stored image"),
     "height": ("pixels", "of the stored image"),
-    "cropped": ("", "share of the frame's pixels that is cut off, for kept frames"),
+    "cropped": ("", "fraction of the frame's pixels that is cut off, for kept frames"),
     **{name: (unit, meaning) for name, unit, meaning in STATISTICS},
 }
 CANDIDATES = [

@@ -57,7 +57,7 @@ def draw(scene: Scene, rng: random.Random) -> Pixels:
 
 
 def _coverage(shape: str, x: float, y: float, radius: float) -> NDArray[np.float64]:
-    """Return the share of each pixel that a shape covers, [SIZE, SIZE]."""
+    """Return the fraction of each pixel that a shape covers, [SIZE, SIZE]."""
     factor = 4  # for smooth edges
     mask = Image.new("L", (factor * SIZE, factor * SIZE))
     x = factor * x
