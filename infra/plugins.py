@@ -50,6 +50,7 @@ class Plugin:
         if (inspect.isfunction(definition) or inspect.isclass(definition)) and not is_built_in(
             definition
         ):
+            # Fail if the user's file was edited after its import: workers would run other code.
             require_current(definition)
         if inspect.isfunction(definition) and self.function_class is not None:
             return self.function_class
@@ -175,11 +176,13 @@ def wrap_error(name: str, error: Exception) -> PluginError:
 def code_version(value: type | Callable[..., Any]) -> str:
     """Return the ``version`` of a custom class, or else a hash of its module's loaded source.
 
-    Raises ConfigError if the source is needed, but is unavailable or was edited after the import.
+    The result is "" if the version belongs to the instances, as a property or a field without a
+    default. Raises ConfigError if the source is needed, but is unavailable or was edited after the
+    import.
     """
     if not hasattr(value, "version") and "version" not in getattr(value, "__annotations__", ()):
         return hashlib.sha256(source_of(value).encode()).hexdigest()[:32]
-    version = getattr(value, "version", None)  # It may be a property or a field of the objects.
+    version = getattr(value, "version", None)
     return str(version) if isinstance(version, int | float | str) else ""
 
 
@@ -200,7 +203,9 @@ def require_versions(versions: Mapping[str, str]) -> None:
     for name, version in versions.items():
         try:
             value = load(name)
-        except ValueError:  # Ray has sent the code itself, or its first use reports the error.
+        except ValueError:
+            # The code is not importable here, so there is nothing to compare. Either Ray has sent
+            # the driver's copy, or the first use will report the import error.
             continue
         # A ConfigError means that the file is unreadable or was edited, which counts as a mismatch.
         with suppress(ConfigError):

@@ -134,6 +134,7 @@ def explain_errors() -> Iterator[None]:
         raise
     except client_errors("s3://") as error:
         cause = getattr(error, "cause", error)
+        # An OSError is only a storage failure if it concerns access or the disk itself.
         is_file_error = isinstance(cause, OSError) and not isinstance(cause, ACCESS_ERRORS)
         if is_file_error and cause.errno not in DISK_ERRORS:
             raise

@@ -155,6 +155,7 @@ def _write_model(
         shape = dict(settings["model"])
         code_dim = shape.pop("code_dim")
         weights = stored_weights(files / "engine", settings["zero_stage"])
+        # Each tensor has two checksums: (fp32 master weights, the model's copy).
         expected_checksums = {name: master for name, (master, _) in state["checksums"].items()}
         checksums = {name: checksum(values.contiguous()) for name, values in weights.items()}
         num_rows = weights["vision.codebook"].shape[0]
@@ -182,11 +183,12 @@ def _write_model(
         chat=state["chat"],
         has_calibration=state["has_calibration"],
     )
-    latents = _read_latents(files, metadata)
+    latent_codebook = _read_latents(files, metadata)
 
     folder.mkdir(parents=True, exist_ok=True)
-    temporary = folder / _UNFINISHED
-    temporary.touch()
+    # The marker allows a retry to overwrite a killed export. At the end, it becomes the config.
+    unfinished_marker = folder / _UNFINISHED
+    unfinished_marker.touch()
     # Reinforcement learning only trains the coarse scales, so copy the model for the finer ones.
     if metadata.trained_scales:
         source = later_scales(local_model(settings["reference"]))
@@ -194,11 +196,11 @@ def _write_model(
         later.mkdir(exist_ok=True)
         for path in (*source.glob("*.safetensors*"), source / CONFIG):
             shutil.copyfile(path, later / path.name)
-    if latents is not None:
-        codebook.write(folder / CODEBOOK, latents, metadata.tokenizer_id)
+    if latent_codebook is not None:
+        codebook.write(folder / CODEBOOK, latent_codebook, metadata.tokenizer_id)
     _save(weights, folder, dtype)
-    temporary.write_text(json.dumps(asdict(metadata), indent=2) + "\n", encoding="utf-8")
-    os.replace(temporary, folder / CONFIG)
+    unfinished_marker.write_text(json.dumps(asdict(metadata), indent=2) + "\n", encoding="utf-8")
+    os.replace(unfinished_marker, folder / CONFIG)
 
 
 def _read_latents(folder: Path, metadata: ModelMetadata) -> LatentCodebook | None:
@@ -334,8 +336,8 @@ def load_for_sampling(
     """Load an exported model for `sample_images`. A CPU gets float32, which is faster there.
 
     Returns:
-        The model, and the decoders that take over from it, by their first scale (from 0). Only a
-        model from reinforcement learning has such a decoder.
+        ``(model, {scale: decoder})``, where the decoder replaces the model from that 0-based scale
+        onwards. The dictionary is empty unless the model comes from reinforcement learning.
 
     Raises:
         ConfigError: The folder does not contain a valid model.

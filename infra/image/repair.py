@@ -29,7 +29,8 @@ def repair(data: bytes) -> tuple[bytes, tuple[str, ...]] | None:
     """
     if data.startswith(b"\x89PNG\r\n\x1a\n"):
         return _repair_png(data)
-    if data[4:8] == b"ftyp" and b"ipma\0\0\0\0" in data[:65536]:
+    may_be_avif = data[4:8] == b"ftyp" and b"ipma\0\0\0\0" in data[:65536]
+    if may_be_avif:
         return _repair_avif(data)
     # In a WebP, bytes 4 to 7 state how many bytes follow them.
     num_missing = 8 + int.from_bytes(data[4:8], "little") - len(data)
@@ -106,6 +107,7 @@ def _is_nearly_complete(data: bytes) -> bool:
         return False
 
     images = []
+    # The filler replaces the missing data. It avoids the byte 0xFF, which would start a marker.
     filler = bytes(range(1, 251)) * (len(data) // 250 + 400)
     for end in (b"", filler):
         with Image.open(io.BytesIO(data + end + _END_OF_JPEG), formats=["JPEG"]) as image:

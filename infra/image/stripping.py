@@ -71,15 +71,18 @@ def _strip_jpeg(data: bytes) -> Stripped | None:
                 return None
         elif marker == _JFIF and name.startswith(b"JFIF\0") and len(segment) >= 18:
             is_plain &= segment[12:14] == segment[14:16]  # Equal densities mean square pixels.
-            parts += [b"\xff\xe0\0\x10", segment[4:16], b"\0\0"]  # Drop the thumbnail.
+            # Rewrite the segment with the length 16 and a thumbnail of 0 x 0 pixels.
+            parts += [b"\xff\xe0\0\x10", segment[4:16], b"\0\0"]
             continue
         elif marker == _ADOBE and name.startswith(b"Adobe") and len(segment) >= 16:
-            parts += [b"\xff\xee\0\x0e", segment[4:16]]  # It states whether the channels are RGB.
+            # Keep the 12 standard bytes (length 14), which state whether the channels are RGB.
+            parts += [b"\xff\xee\0\x0e", segment[4:16]]
             continue
         elif marker == _PROFILE and name == b"ICC_PROFILE\0":
             is_plain = False
         elif _JFIF <= marker <= _LAST_APPLICATION or marker == _COMMENT:
-            is_plain &= marker != _EXIF  # XMP has the same marker.
+            # Drop all other metadata. The marker of EXIF is also used for XMP.
+            is_plain &= marker != _EXIF
             continue
         elif marker not in (*_TABLES, _SCAN, _END):
             return None
@@ -135,11 +138,13 @@ def _strip_png(data: bytes) -> Stripped | None:
     position = 8
     name = b""
     while name != b"IEND":
+        # A chunk has a length, a name, the content and a CRC. All but the content take 4 bytes.
         length, name = struct.unpack_from(">I4s", data, position)
         chunk = data[position : position + 12 + length]
         position += 12 + length
         is_damaged = zlib.crc32(chunk[4:-4]) != int.from_bytes(chunk[-4:], "big")
-        if is_damaged or bits > 8 or name == b"acTL":
+        is_animated = name == b"acTL"
+        if is_damaged or bits > 8 or is_animated:
             return None
         if name in _PNG_CHUNKS:
             parts.append(chunk)

@@ -52,7 +52,7 @@ def scan(storage: Storage, record: TableRecord, absolute: bool = True) -> str:
         folder, _, name = path.rpartition("/")
         if name == SHARD_LIST_FILE:  # A large pack index has one file of rows per shard.
             folder = f"{folder}/{SHARD_INDEXES}"
-            # DuckDB would not search a relative pattern in the current folder.
+            # List relative paths one by one: DuckDB would not expand "*" in the current folder.
             names = ["*.parquet"] if absolute else storage.names(folder)
             paths += [f"{folder}/{name}" for name in names]
         else:

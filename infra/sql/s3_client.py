@@ -44,7 +44,7 @@ class ListedS3(S3Client):
         bucket, folder, _ = self.split_path(root)
         prefix = f"{folder}/" if folder else ""
         if not self.call_s3("list_objects_v2", Bucket=bucket, Prefix=prefix)["IsTruncated"]:
-            self.find(root)
+            self.find(root)  # This fills the listings cache as a side effect.
 
     async def _info(self, path: str, *args: Any, **kwargs: Any) -> dict[str, Any]:
         """Return a file's metadata from the listing of its folder, which is fetched once."""
@@ -71,7 +71,10 @@ class ListedS3(S3Client):
         return block.content.result()[start - block.start : end - block.start]
 
     def _find_or_request(self, path: str, size: int, start: int, end: int) -> RequestedRange:
-        """Return a cached request that covers the range, or start a new one without waiting."""
+        """Return a cached request that covers the range, or start a new one without waiting.
+
+        ``size`` is the file's size in bytes. A small file is requested as a whole.
+        """
         for block in self.blocks:
             if block.path == path and block.start <= start and end <= block.end:
                 return block

@@ -62,6 +62,7 @@ def remove_versions(storage: Storage, versions: Sequence[Version]) -> None:
     bucket, prefix = _bucket_and_prefix(storage)
     for start in range(0, len(versions), MAX_DELETES_PER_REQUEST):
         batch = versions[start : start + MAX_DELETES_PER_REQUEST]
+        # This raises if the process has lost its lock on the workspace.
         check_fences(storage.path(batch[0].path))
         objects = [{"Key": prefix + path, "VersionId": id_} for path, id_, _ in batch]
         storage.fs.call_s3("delete_objects", Bucket=bucket, Delete={"Objects": objects})

@@ -90,7 +90,7 @@ def current_account() -> Account:
 @contextmanager
 def charge_to(account: Account) -> Iterator[None]:
     """Charge all tables that are computed inside the ``with`` block to an account."""
-    # The program may have called operators directly, and the recipe must not pay for that.
+    # Reset the process's usage counters, so that earlier direct calls of operators are not charged.
     USED.clear()
     _accounts.append(account)
     try:

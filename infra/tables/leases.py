@@ -153,11 +153,12 @@ def hold(
             heartbeat_thread.join()
         # A failure here must not hide another error, and the lease expires anyway.
         with suppress(*client_errors(storage.root)):
-            confirm()
+            confirm()  # This raises if the lease is lost, so the new owner's file is not removed.
             storage.remove(path)
         _held.pop(lease.token, None)
 
     heartbeat_thread = threading.Thread(target=send_heartbeats, daemon=True)
+    # Register `release` in case the process exits without leaving the `with` block.
     _held[lease.token] = release
     try:
         _acquire(storage, path, lease, wait)
@@ -190,6 +191,7 @@ def require_exclusive_create(storage: Storage, path: str, content: bytes) -> Non
 
     The file at ``path`` must exist with ``content``, so that overwriting it does no harm.
     """
+    # A correct store raises FileExistsError in `create`, which skips the ConfigError.
     with suppress(FileExistsError):
         storage.create(path, content)
         raise ConfigError(
@@ -200,7 +202,11 @@ def require_exclusive_create(storage: Storage, path: str, content: bytes) -> Non
 
 @contextmanager
 def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callable[[], None]]:
-    """Hold a lease without which this process and its workers cannot change the workspace."""
+    """Hold a lease without which this process and its workers cannot change the workspace.
+
+    The arguments and the yielded function are as in `hold`. The fence makes writes raise
+    LeaseLostError once the lease is lost.
+    """
     check_workspace_format(storage)
     with hold(storage, table, row_spec, _report_removal) as confirm:
         write_fence = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)
@@ -242,7 +248,8 @@ def lock_workspace(storage: Storage) -> Iterator[None]:
 
         expired_leases = {}
         for path, modified_s in modified_by_path.items():
-            lease = _parse(_read(storage, path))  # A starting run has not written it yet.
+            # The lease is None if a starting run has created the file, but not filled it yet.
+            lease = _parse(_read(storage, path))
             if lease is None or lease.table == TAKEOVER or lease.table.startswith(TRAINING):
                 continue
             if modified_s > oldest_s and not lease.has_ended:
@@ -322,12 +329,12 @@ def _take_over(storage: Storage, path: str, abandoned: bytes) -> None:
     ``abandoned`` is the content that the lease file had. Nothing happens if it has changed since.
     """
     # Lock the takeover itself. Otherwise, a second waiter could remove the next owner's lease.
-    with hold(storage, TAKEOVER, digest(path, abandoned.decode()), lambda _: None):
+    with hold(storage, TAKEOVER, digest(path, abandoned.decode()), wait=lambda _: None):
         if _read(storage, path) != abandoned:
             return
         lease = _parse(abandoned)
-        # The owner may only be suspended. It needs its run's lease to write, so remove that lease
-        # too, and wait until the owner's cached check of it has expired.
+        # A silent owner may wake up again. Its writes require a second lease file, `lease.run`, so
+        # remove that too. Then wait, because the owner caches its check of that file for `VALID_S`.
         if lease is not None and lease.run.startswith(f"{_folder(RUN)}/"):
             storage.remove(lease.run)
             time.sleep(0 if lease.has_ended else fence.VALID_S)

@@ -102,7 +102,8 @@ class TableRecord:
         ``earlier`` is a record of the input table. The result is False if it is not an input at
         all.
         """
-        return self.inputs.get(earlier.table, earlier.settings) != earlier.settings
+        used_settings = self.inputs.get(earlier.table, earlier.settings)
+        return used_settings != earlier.settings
 
     def path(self, part: int) -> str:
         """Return the path of the part with this number, relative to the workspace."""
@@ -183,7 +184,8 @@ def record_at(
     if not names and written.timestamp() <= unix_s:
         return record
 
-    # Otherwise, check that the last run before that time produced it. "" matches every run.
+    # Otherwise, the last run before that time must have produced the record. With `settings`, only
+    # runs with the same parameters (`row_spec`) count. Without, "" is a substring of any hash.
     row_spec = record.row_spec if settings else ""
     runs = [(end_s, run) for end_s, run in runs_of(storage, table) if row_spec in run["row_spec"]]
     if not runs:
@@ -212,7 +214,8 @@ def _read_record(storage: Storage, path: str) -> TableRecord | None:
         raw = storage.read_json(path)
     except FileNotFoundError:
         return None
-    check_record_format(storage, raw)  # Treating it as missing would replace the table.
+    # An unknown format must raise. After a None, the caller would overwrite the table.
+    check_record_format(storage, raw)
     parts = tuple(_from_json(Part, part) for part in raw["parts"])
     return _from_json(TableRecord, raw | {"parts": parts})
 
@@ -224,13 +227,17 @@ def _from_json(class_: type[Any], values: Mapping[str, Any]) -> Any:
 
 
 def save_record(storage: Storage, record: TableRecord) -> None:
-    """Make a version of a table visible. Files of earlier versions stay (see `versions`)."""
+    """Make ``record`` the table's current version, and archive the record that it replaces.
+
+    The files of earlier versions stay (see `versions`).
+    """
     current = load_record(storage, record.table)
     if current == record:
         return
     if current is not None:
         _keep_version(storage, current)
         if current.settings != record.settings:
+            # A recipe with the old settings can still find its version here (see `load_record`).
             storage.write_json(_settings_path(record.table, current.settings), asdict(current))
     storage.write_json(f"{record.table}/_table.json", asdict(record))
 
@@ -339,7 +346,8 @@ def _describe_dataclass(value: Any, *, with_defaults: bool) -> dict[str, Any]:
 
 def _is_default(described: Any, field: Field[Any]) -> bool:
     """Return whether a field's value, as `describe` returns it, equals the field's default."""
-    # `is MISSING` would fail, because Ray copies that constant when it pickles a script's classes.
+    # Test `callable` instead of `is not MISSING`: when Ray pickles a script's classes, it copies
+    # `dataclasses.MISSING`, so the identity test fails.
     default = field.default_factory() if callable(field.default_factory) else field.default
     if is_dataclass(default):
         # A default operator with a version or weights must stay in the fingerprint.

@@ -76,12 +76,13 @@ class VideoProcess:
             try:
                 connection.send((function, args))
                 result: R
-                result, error, max_resident = _receive(connection, limit_s)
-                can_reuse_child = max_resident <= MAX_RESIDENT
+                result, error, peak_memory = _receive(connection, limit_s)
+                can_reuse_child = peak_memory <= MAX_RESIDENT
             except (EOFError, ConnectionError):
                 raise DecodeError("decoder_crashed", _exit_reason(child.wait())) from None
             finally:
-                # An interrupted call would leave its result in the connection.
+                # Stop a child that has used too much memory, or whose call was interrupted. The
+                # next call would otherwise receive the interrupted call's result.
                 if not can_reuse_child:
                     self.close()
 
@@ -120,7 +121,7 @@ class VideoProcess:
 
         try:
             if connection.poll(START_S):
-                connection.recv()
+                connection.recv()  # The child's first message only reports that it is ready.
                 return child, connection
         except (EOFError, ConnectionError):
             pass
@@ -163,6 +164,7 @@ def serve(parent: int, descriptor: int) -> None:
 
     ``parent`` is the parent's process id, and ``descriptor`` is the connection's file descriptor.
     """
+    # Ask Linux to kill this process when its parent dies.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:
         return  # The parent died before prctl took effect.
@@ -171,6 +173,7 @@ def serve(parent: int, descriptor: int) -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
     connection = Connection(descriptor)
+    # During a storage outage, notify the parent so that it restarts the call's time limit.
     outage_listeners.append(lambda: connection.send(_WAITING))
     connection.send(None)  # Report that the child is ready.
     while True:

@@ -107,12 +107,13 @@ class LevelImage:
         # be decoded at a reduced scale.
         decoded = decode(data, self.level * 3 // 2)
         bars = Bars.parse(crop)
+        # `decoded.height` and `decoded.width` are the original size. `decoded.rgb` may be smaller.
         top, left, height, width = bars.box(decoded.height, decoded.width)
         target = self.target(height, width)
         target_height, target_width = target
 
-        _, _, decoded_height, decoded_width = bars.box(*decoded.rgb.shape[:2])
-        if decoded_height < target_height or decoded_width < target_width:
+        _, _, reduced_height, reduced_width = bars.box(*decoded.rgb.shape[:2])
+        if reduced_height < target_height or reduced_width < target_width:
             decoded = decode(data)  # With an extreme aspect ratio, the reduced image is too small.
         rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
 

@@ -84,7 +84,8 @@ class ImageFeatures:
         """The name of the feature column. It includes every setting that affects the features."""
         settings = as_written([self.model, self.pretrained, self.revision])
         encoder = "/".join(setting for setting in settings if setting)
-        # Fingerprints of stored tables contain this name, with the default device and batch size.
+        # "auto" and 8 are the default device and batch size. They must stay in the name, because
+        # the fingerprints of stored tables contain it.
         return f"features:{encoder}:auto:{self.precision}:8"
 
     @property
@@ -203,7 +204,8 @@ class ImageFeatures:
         """
         with explain_loading(self.model, "an encoder"):
             network = self._load(is_text, "cpu", "fp32")
-            _load_input.__wrapped__(self, is_text, "")  # Bypass the cache for this check.
+            # Test that the tokenizer or image processor loads. `__wrapped__` bypasses the cache.
+            _load_input.__wrapped__(self, is_text, "")
         return network
 
     def _load(self, is_text: bool, device: str, precision: str) -> Network:
@@ -228,6 +230,7 @@ class ImageFeatures:
         if self.checkpoint is None:
             return self.model
         folder = self.checkpoint.download()
+        # A folder without a transformers model type is for open_clip, which needs this prefix.
         return folder if model_type(folder) else f"local-dir:{folder}"
 
 

@@ -52,12 +52,12 @@ class GenerateImages(Endpoint):
         errors = batch["error"].to_pylist()
         previous = previous_rows(batch)
         requests = {}
-        downloads = {}
+        stored_images = {}
         for row, caption in enumerate(batch["caption"].to_pylist()):
             if errors[row] is not None:
                 continue
             if previous[row].get("downloads") and previous[row]["caption"] == caption:
-                [downloads[row]] = previous[row]["downloads"]
+                [stored_images[row]] = previous[row]["downloads"]
             elif (caption or "").strip():
                 requests[str(row)] = {"prompt": caption, "model": self.model, "size": self.size}
             else:
@@ -73,13 +73,15 @@ class GenerateImages(Endpoint):
                 images[int(key)] = result
         USED["generated_images"] += len(images)
 
-        # Generated images are recorded like downloads.
+        # The column `downloads` records each image's location, as it does for downloaded images.
         locations = write_images(self.workspace, images.values()) if images else []
         provenance = {"status": "ok", "unix_s": started_s, "url": f"{self.base_url} {self.model}"}
         for row, location in zip(images, locations, strict=True):
-            downloads[row] = location | provenance
-        results = [[downloads[row]] if row in downloads else [] for row in range(len(batch))]
-        batch = move_samples(batch, downloads)
+            stored_images[row] = location | provenance
+        results = [
+            [stored_images[row]] if row in stored_images else [] for row in range(len(batch))
+        ]
+        batch = move_samples(batch, stored_images)
         return append_results(batch, self.writes, {"downloads": results}, errors)
 
     async def _generate(self, client: "AsyncOpenAI", request: Mapping[str, Any]) -> bytes:

@@ -82,15 +82,15 @@ class DownloadImages(HttpOptions):
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Download the batch's images, and point each image or pair to its stored files."""
         errors = batch["error"].to_pylist()
-        pair_files = batch["files"].to_pylist()  # Only pairs have a list of files.
+        pair_files = batch["files"].to_pylist()  # Only image pairs have a list of files.
         pages = batch["bytes"]  # Only web documents have bytes.
 
         matcher = self.blocklist.open() if self.blocklist else None
         if matcher:
             for row, metadata in enumerate(batch["metadata"].to_pylist()):
-                kind = matcher.match_metadata(metadata)
-                if kind:
-                    errors[row] = listed_error(kind)
+                blocklist_kind = matcher.match_metadata(metadata)
+                if blocklist_kind:
+                    errors[row] = listed_error(blocklist_kind)
 
         names: list[list[str]] = []
         for error, uri, files, page in zip(errors, batch["uri"], pair_files, pages, strict=True):
@@ -98,12 +98,12 @@ class DownloadImages(HttpOptions):
                 names.append([])
             else:
                 names.append(_image_names(uri.as_py(), files, page.as_py(), self.max_images))
-        results = self._download_missing(names, previous_rows(batch), matcher)
+        downloads_by_row = self._download_missing(names, previous_rows(batch), matcher)
 
         # A pair gets new `files`, and a single image a new location. A page stays as it is, because
         # its images are later found through the column `downloads`.
         locations = {}
-        for row, (downloads, page) in enumerate(zip(results, pages, strict=True)):
+        for row, (downloads, page) in enumerate(zip(downloads_by_row, pages, strict=True)):
             errors[row] = _download_error(downloads, is_page=page.is_valid) or errors[row]
             if not downloads or page.is_valid:
                 continue
@@ -115,7 +115,7 @@ class DownloadImages(HttpOptions):
         batch = move_samples(batch, locations)
         index = batch.column_names.index("files")
         batch = batch.set_column(index, "files", pa.array(pair_files, batch["files"].type))
-        return append_results(batch, self.writes, {"downloads": results}, errors)
+        return append_results(batch, self.writes, {"downloads": downloads_by_row}, errors)
 
     def _download_missing(
         self, names: list[list[str]], previous: list[dict[str, Any]], matcher: Matcher | None
@@ -127,18 +127,18 @@ class DownloadImages(HttpOptions):
             previous: Each row's previous version, whose ``downloads`` are reused.
             matcher: The opened blocklists, if there are any.
         """
-        rows = []
+        urls_and_stored = []
         missing_urls: set[str] = set()
         for row_names, previous_row in zip(names, previous, strict=True):
             urls = [name for name in row_names if is_url(name)]
             stored = {download["url"]: download for download in previous_row.get("downloads") or ()}
             missing_urls.update(url for url in urls if url not in stored)
-            rows.append((urls, stored))
+            urls_and_stored.append((urls, stored))
 
         fetched = run_coroutine(self._download(missing_urls, matcher)) if missing_urls else {}
 
         results = []
-        for urls, stored in rows:
+        for urls, stored in urls_and_stored:
             results.append([stored.get(url) or fetched[url] for url in urls])
         return results
 
@@ -203,7 +203,7 @@ def _download_error(downloads: list[dict[str, Any]], *, is_page: bool) -> dict[s
 def _move_files(
     files: list[dict[str, Any]], downloads: list[dict[str, Any]]
 ) -> list[dict[str, Any]]:
-    """Return a pair's files, with each downloaded URL replaced by its location in the workspace."""
+    """Return an image pair's files, with each downloaded URL replaced by its stored location."""
     locations = {}
     for download in downloads:
         if download["status"] == "ok":
@@ -259,7 +259,10 @@ def is_url(name: str) -> bool:
 def _image_names(
     uri: str, files: list[dict[str, Any]] | None, page: bytes | None, max_images: int
 ) -> list[str]:
-    """Return a sample's image paths or URLs from a pair's ``files``, a ``page``, or its ``uri``."""
+    """Return the paths or URLs of a sample's images.
+
+    An image pair has ``files``, a web document has a ``page``, and a single image only its ``uri``.
+    """
     if files:
         return [file["uri"] for file in files]
     if page is None:

@@ -68,17 +68,19 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
         workers = count_workers(what, pool.workers, pool.num_cpus, num_gpus=0)
         return SizedPool(pool, workers, is_on_ray=False)
 
-    # With GPUs, CPU workers prepare the inputs for separate GPU workers. Otherwise, each worker
-    # runs all operators. Memory only limits the workers without a GPU, unless their number is set.
+    # With GPUs, CPU workers prepare the inputs for separate GPU workers.
     stages = split_stages(operators)
     if num_gpus and stages.device:
         if sends_requests:
             # The CPU workers send the requests, so the limit `workers` applies to them. One GPU
             # worker suffices, because requests take longer than the model.
             pool = replace(pool, workers=1, cpu_workers=pool.cpu_workers or pool.workers)
-        if any("file" in operator.reads for operator in operators):
-            # A unit travels between the stages as a whole, and decoded videos are large.
+        decodes_videos = any("file" in operator.reads for operator in operators)
+        if decodes_videos:
+            # A unit (a range of rows) is sent between workers as a whole. Decoded videos are large,
+            # so limit a unit to one batch.
             pool = replace(pool, unit_rows=min(pool.unit_rows, pool.batch_rows))
+        # With 0, memory does not limit a number of workers that the user has set.
         memory = 0 if pool.cpu_workers else _estimate_memory_bytes(pool, stages.before)
         # GPU workers reserve no CPU, because they mostly wait for their device.
         workers = count_workers(what, pool.workers, num_cpus=0, num_gpus=num_gpus)
@@ -87,6 +89,7 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
         )
         return SizedPool(pool, workers, cpu_workers, memory)
 
+    # Each worker runs all operators. Memory limits their number, unless it is set or they use GPUs.
     memory = 0 if pool.workers or num_gpus else _estimate_memory_bytes(pool, operators)
     workers = count_workers(what, pool.workers, pool.num_cpus, num_gpus, memory)
     return SizedPool(pool, workers, memory_bytes=memory)

@@ -87,14 +87,15 @@ def is_up_to_date(table: Table, old: TableRecord | None, retry: Retry | None = N
 
 
 def _reuse_stored(storage: Storage, table: Table, retry: Retry | None) -> TableRecord | None:
-    """Make the stored version visible and return it, or return None if it is outdated."""
+    """Return the stored record if it is up to date, or None if the table must be computed."""
     old = stored(storage, table)
     if old is None or not is_up_to_date(table, old, retry):
         return None
     unit = "packs" if Tables.PACKS.includes(table.table) else "rows"
     logger.info(f"  {table.table:<28} up to date ({old.num_rows:,} {unit})")
     record = table.reuse(storage, old)
-    save_record(storage, record)  # A recipe with other settings may have run since.
+    # Make this version the current one again, in case a recipe with other settings has replaced it.
+    save_record(storage, record)
     return record
 
 

@@ -130,7 +130,8 @@ class UnitWorker:
         self.num_batches = 0
         self._idle_since_s: float | None = None
 
-        # Both caches only hold the most recent part, together with its number.
+        # These cache the latest part's stored rows and vision-language model answers, each as (part
+        # number, value).
         self.previous: tuple[int, PreviousRows] | None = None
         self.answers: tuple[int, StoredAnswers] | None = None
 
@@ -196,7 +197,7 @@ class UnitWorker:
         self._idle_since_s = ended_s
 
     def _infer_together(self, works: list[Work]) -> None:
-        """Run the GPU operators in batches that span the units, and give each unit its rows."""
+        """Run the GPU operators in batches that span the units, and replace each ``computed``."""
         tables = [table for work in works for table in work.computed]
         if not tables:
             return
@@ -206,7 +207,8 @@ class UnitWorker:
             inferred = []
             for batch in split_batches(pa.concat_tables(tables), self.pool.device_rows):
                 inferred.append(self._run_within_memory(self.stages.infer, batch))
-                if self.report and len(works) == 1:  # Several units only fill a single batch.
+                # Units that run together fill only one batch, so they need no progress report.
+                if self.report and len(works) == 1:
                     self.report(works[0].unit["number"], sum(map(len, inferred)))
             rows = pa.concat_tables(inferred)
 
@@ -235,14 +237,15 @@ class UnitWorker:
                     for batch in split_batches(inferred, self.pool.batch_rows):
                         tables.append(self._to_output_rows(self._run_within_memory(run, batch)))
             rows = pa.concat_tables([self.schema.empty_table(), *work.reused, *tables])
-            finished = None if work.is_postponed else self._write(unit, rows)
+            # A postponed unit has crashed and will be sent again, so nothing is written for it.
+            pickled_part = None if work.is_postponed else self._write(unit, rows)
 
         costs = {
             **{name: [getattr(work, name)] for name in _SUMMARY_FIELDS},
             "num_failed": [_num_failed(rows)],
             "batches": pa.array([work.batches], pa.list_(pa.list_(pa.float64()))),
             "write_s": [time.perf_counter() - started_s],
-            "finished": pa.array([finished], pa.binary()),
+            "finished": pa.array([pickled_part], pa.binary()),
             "errors": pa.array([_list_errors(rows)], pa.list_(ERROR_TYPE)),
             "used": [{name: float(work.used[name]) for name in USES}],
         }
@@ -296,7 +299,11 @@ class UnitWorker:
         run: Callable[[pa.Table], pa.Table],
         report: Callable[[int, int], None] | None = None,
     ) -> Work:
-        """Load the batches of a unit, and pass the rows that cannot be reused to ``run``."""
+        """Load the batches of a unit, and pass the rows that cannot be reused to ``run``.
+
+        The result contains the reused rows, the outputs of ``run`` and the timings. After each
+        batch, ``report`` receives the unit's number and its count of finished rows.
+        """
         work = Work(unit, is_first=not self.num_batches)
         batch_started_s = time.perf_counter()
         with self._track_usage(work):
@@ -324,15 +331,18 @@ class UnitWorker:
     def _find_changed(
         self, previous: PreviousRows, rows: pa.Table, loaded: pa.Table
     ) -> tuple[list[pa.Table], pa.Table]:
-        """Compare a batch's content with what the stored rows were computed from.
+        """Divide a batch into rows whose stored results can be reused, and rows to compute.
 
-        ``rows`` is the batch without its media, and ``loaded`` is the batch with them. Returns a
-        list with the stored rows that are still valid, and the loaded rows to compute.
+        ``rows`` is the batch without its media, and ``loaded`` is the batch with them. Returns
+        ``([reused results], loaded rows to compute)``. The list is empty if nothing is reused.
         """
-        if self.job.phase.key not in rows.column_names:
-            # The input lists files, each of which has become any number of rows.
+        is_file_list = self.job.phase.key not in rows.column_names
+        if is_file_list:
+            # Loading expands each file into any number of rows, and all of them are computed.
             return [], loaded.append_column(CONTENT_DIGEST, loaded[FILE_VERSION])
 
+        # The content digest covers the media, while the input digest only covers the row and its
+        # file's size and date. `OLD` is the index of the row's stored result, or null.
         new_digests = content_digests(loaded, self.job.read_columns(loaded))
         loaded = _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST])
         loaded = _set_column(loaded, CONTENT_DIGEST, new_digests)
@@ -414,27 +424,28 @@ class UnitWorker:
         """
         phase = self.job.phase
         pending = list(reversed(batches))  # This is a stack with the next batch on top.
-        num_done = 0
-        num_crashed = 0
-        num_divided = 0
+        num_done_rows = 0
+        num_failed_rows = 0
+        num_split_batches = 0
         while pending:
             rows = pending.pop()
             # The key identifies the batch across attempts. The caller computes the batch during the
             # `yield`, so `watch` also counts crashes in operators.
-            with self.watch((number, num_done, len(rows))) as num_crashes:
+            with self.watch((number, num_done_rows, len(rows))) as num_crashes:
                 if num_crashes and len(rows) > 1:
                     pieces = split_batches(rows, max(1, len(rows) // PIECES))
                     pending.extend(reversed(pieces))
-                    num_divided += 1
+                    num_split_batches += 1
                     continue
                 if num_crashes < MAX_ROW_CRASHES:
                     yield rows, phase.input.load(self.job.storage, rows)
                 else:
-                    num_crashed += 1
-                    check_crashed_rows(self.job, num_crashed, num_done + 1)
+                    num_failed_rows += 1
+                    check_crashed_rows(self.job, num_failed_rows, num_done_rows + 1)
                     yield self._load_failed(rows, num_crashes)
-            num_done += len(rows)
-        if num_divided and not num_crashed:  # No single row crashes, so memory has run out.
+            num_done_rows += len(rows)
+        # If batches crashed but no single row does, the batches needed too much memory.
+        if num_split_batches and not num_failed_rows:
             USED["smaller_batches"] += 1
 
     def _load_failed(self, row: pa.Table, num_crashes: int) -> tuple[pa.Table, pa.Table]:
@@ -454,7 +465,8 @@ class UnitWorker:
         message = f"{name} ends its process: native code crashes, or it needs too much memory"
         error = {"stage": "worker", "type": "crashed", "message": message}
         # Only inputs that have an error column, or that list files, handle errors in `load`.
-        if "error" in columns or phase.key not in columns:
+        is_file_list = phase.key not in columns
+        if "error" in columns or is_file_list:
             row = _set_column(row, "error", pa.array([error], ERROR_TYPE))
         loaded = phase.input.load(self.job.storage, row)
         return row, _set_column(loaded, "error", pa.array([error] * len(loaded), ERROR_TYPE))
@@ -556,8 +568,10 @@ def compact(job: Job, part: int, starts: list[int]) -> FinishedPart:
 
     ``starts`` contains the first row of each unit.
     """
-    if job.storage.exists(path_of(job.part_path(part))):
-        # An earlier attempt wrote the part, and died while it was removing the units.
+    row_digests_path = path_of(job.part_path(part))
+    if job.storage.exists(row_digests_path):
+        # The digests are written last. An earlier attempt therefore completed the part, and died
+        # while it was removing the units.
         finished = describe_part(job, part)
     else:
         paths = [job.unit_path(part, start) for start in starts]
@@ -569,7 +583,11 @@ def compact(job: Job, part: int, starts: list[int]) -> FinishedPart:
 
 
 def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> FinishedPart:
-    """Write a part's file from computed and reused rows, followed by the digests of its rows."""
+    """Write a part's file from computed and reused rows, followed by the digests of its rows.
+
+    A part is one Parquet file of the table. ``split`` lists the rows of the previous run, and marks
+    which are reused and which failed rows were retried.
+    """
     path = job.part_path(part)
     phase = job.phase
     storage = job.storage
@@ -579,6 +597,7 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
     if len(split.old) or not tables:
         tables.append(job.read_old(split.old.filter(split.reused)))
     table = pa.concat_tables(tables).sort_by(phase.key)
+    # A phase with `assign_ids` may write duplicate keys, because that hook resolves them later.
     is_unique = phase.assign_ids is None
     file_digest = storage.write_part(path, table, phase.schema, phase.key, is_unique=is_unique)
     if any(map(asks_model, phase.operators)):
@@ -586,8 +605,8 @@ def _write_part(job: Job, part: int, split: Split, computed: list[pa.Table]) -> 
 
     num_recovered = 0
     if len(split.retried):
-        failed = table.filter(pc.is_valid(table["error"]))[phase.key].combine_chunks()
-        num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed))).as_py()
+        failed_keys = table.filter(pc.is_valid(table["error"]))[phase.key].combine_chunks()
+        num_recovered = pc.sum(pc.invert(pc.is_in(split.retried, failed_keys))).as_py()
     metadata = {
         "version": part_version(file_digest, table),
         "num_failed": str(_num_failed(table)),
@@ -604,19 +623,20 @@ def _merge_answers(job: Job, part: int, split: Split, ids: pa.ChunkedArray) -> N
 
     Answers about rows that have moved here are copied from the caches of their earlier parts.
     """
-    answers = job.answers(part)
+    own_cache = job.answers(part)
     is_in_part = pc.is_in(split.old[job.phase.key], ids.combine_chunks())
     old_parts = pc.unique(split.old["part"].filter(is_in_part)).to_pylist()
-    origins = {job.previous.parts[number].origin for number in old_parts if job.previous}
+    old_part_names = {job.previous.parts[number].origin for number in old_parts if job.previous}
 
-    folders = [job.answers_folder(origin) for origin in sorted(origins)]
-    folders += answers.other_folders
+    folders = [job.answers_folder(origin) for origin in sorted(old_part_names)]
+    # Add the caches of `nextscale estimate`, and of parts that samples left in earlier runs.
+    folders += own_cache.other_folders
     other_caches = [
         StoredAnswers(job.storage, folder)
         for folder in dict.fromkeys(folders)
-        if folder != answers.folder
+        if folder != own_cache.folder
     ]
-    merge_answers(answers, other_caches, ids)
+    merge_answers(own_cache, other_caches, ids)
 
 
 def _describe(job: Job, part: int, num_rows: int, metadata: dict[str, str]) -> FinishedPart:

@@ -151,7 +151,8 @@ class ImageRecipe(Recipe):
 
     @property
     def noise_rates(self) -> tuple[str, ...]:
-        # Images are the targets of t2i documents and the conditions of i2t documents.
+        # "rate" applies to target images (t2i), and "condition_rate" to input images (i2t).
+        # `inversion` is the fraction of t2i documents that become i2t documents.
         documents = self.documents
         names = []
         if documents.task == "t2i" and documents.inversion < 1:
@@ -181,7 +182,7 @@ class ImageRecipe(Recipe):
 
 def image_operators(probe: Probe, operators: Sequence[Operator]) -> tuple[Operator, ...]:
     """Return the operators, preceded by the probe that decodes images and by their encoders."""
-    # Pixels are not stored, so every group decodes them, but not larger than it needs them.
+    # Each score group decodes the images again, at the smallest size that suits its operators.
     needed_side = max(
         getattr(operator, "enough_pixels", probe.short_side) for operator in operators
     )

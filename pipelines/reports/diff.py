@@ -50,7 +50,8 @@ def diff(storage: Storage, since_s: float) -> Iterator[str]:
         for table in catalog.table_paths(storage):
             kind = parse_table(table).kind
             new = load_record(storage, table)
-            if kind not in VALUES or new is None:
+            is_comparable = kind in VALUES
+            if not is_comparable or new is None:
                 continue
 
             old = record_at(storage, table, since_s)

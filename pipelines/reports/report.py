@@ -106,6 +106,7 @@ def write_report(recipe: Recipe, path: str | None = None, exact: bool = False) -
     with ExitStack() as stack:
         subset = stack.enter_context(open_subset(storage, recipe.dataset, exact=exact))
         con = stack.enter_context(catalog.connect(subset.storage))
+        # A random subset may lack rare cases, so thumbnails come from a copy that adds them.
         examples = con if subset.is_exact else stack.enter_context(catalog.connect(subset.examples))
         values = _sections(con, examples, subset, recipe, decided)
 
@@ -136,7 +137,8 @@ def _sections(
     dataset = recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
     captions = load_record(subset.storage, Tables.CAPTIONS.of(dataset))
-    documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.level else None
+    has_images = bool(recipe.level)
+    documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if has_images else None
 
     def show(choices: list[Choice]) -> list[Preview]:
         return previews(examples, recipe.sources, dataset, choices, recipe.blocklist)
@@ -153,8 +155,8 @@ def _sections(
     decided = subset.restrict(decided)
 
     rules = [
-        sections.rule_section(con, arrivals, show, EDGE_PREVIEWS)
-        for arrivals in decided.arrivals(con)
+        sections.rule_section(con, rule_input, show, EDGE_PREVIEWS)
+        for rule_input in decided.arrivals(con)
     ]
     tokens = [
         sections.token_section(con, subset.storage, record)
@@ -166,10 +168,11 @@ def _sections(
 
     crops = None
     if documents:
-        max_parts = 0 if subset.is_exact else MAX_CROP_PARTS
+        max_parts = 0 if subset.is_exact else MAX_CROP_PARTS  # 0 reads all parts.
         crops = sections.crop_section(storage, documents, show_any, max_parts)
 
     clusters = coverage.cluster_coverage(con, decided)
+    # Subclusters have labels such as "3.1".
     top_clusters = [cluster for cluster in clusters if "." not in cluster.label]
     is_by_cluster = decided.config.balance is not None and decided.config.balance.by == "cluster"
     return {
@@ -245,7 +248,8 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
     tokens = load_record(recipe.storage, Tables.TOKENS.of(recipe.tokens_name))
     pairs = []
     problem = None
-    if tokens is not None and recipe.tokenize is not None and recipe.level is not None:
+    has_images = recipe.level is not None
+    if tokens is not None and recipe.tokenize is not None and has_images:
         try:
             with explain_errors():
                 require_extras("tokenize")
@@ -297,9 +301,10 @@ def _contact_sheets(
     Samples that pass the rules, but that a later phase rejects, get their own sheets at the end.
     """
     storage = subset.examples
-    # A large dataset's totals come from the funnel, which merges all rejections by balancing.
+    # With a random subset, the totals come from the funnel's `steps`. These count all "balance:..."
+    # reasons as one, so `REASON` merges them here too.
     column = "reason" if subset.is_exact else f"rtrim({REASON}, ':') AS reason"
-    later = f"FROM ({funnel.lost_later(storage, dataset)}) WHERE status = 'rejected'"
+    rejected_later = f"FROM ({funnel.lost_later(storage, dataset)}) WHERE status = 'rejected'"
     by_decisions = (
         f"SELECT sample_id, {column} FROM decisions WHERE dataset = {literal(dataset)} "
         f"AND reason IS DISTINCT FROM '{FORGOTTEN}' "
@@ -307,7 +312,8 @@ def _contact_sheets(
     )
 
     sheets = []
-    for title, rows in (("rejected", by_decisions), ("rejected later", later)):
+    for title, rows in (("rejected", by_decisions), ("rejected later", rejected_later)):
+        # Kept samples have the reason NULL, and are sorted first.
         reasons = con.execute(
             f"SELECT reason, count(*) AS n FROM ({rows}) GROUP BY reason "
             f"ORDER BY reason IS NOT NULL, n DESC, reason LIMIT {MAX_REASONS + 1}"

@@ -45,6 +45,7 @@ def select_files(source: Source) -> SourceFiles:
     for file in _without_excluded(source, _find_files(source)):
         is_zip = file.uri.lower().endswith(".zip") and source.reads_zips
         if not is_selected(file.uri):
+            # An unselected file may still contain the captions or images of selected samples.
             if not _contains_samples(source, file.uri):
                 beside.append(file)
         elif is_zip:
@@ -97,6 +98,7 @@ def _contains_samples(source: Source, uri: str) -> bool:
     if source.kind == "pairs":
         return source.pair_columns.is_table(uri)
     if source.kind == "folder":
+        # A file without an extension ("") also counts as a sample.
         return table_suffix(uri) in ("", *source.modality.suffixes)
     return table_suffix(uri) in TABLES[source.kind]
 
@@ -157,6 +159,7 @@ def _training_files(source: Source, files: list[File]) -> list[File]:
 
     # For media files, only folder names count, because train.jpg may simply show a train.
     pattern = _SPLIT_FOLDER if source.kind == "folder" else _SPLIT_WORD
+    # A file that the source's `path` names explicitly is not assigned to a split.
     explicit_uris = {place.name for place in source.places}
     data_uris = [
         file.uri
@@ -164,12 +167,13 @@ def _training_files(source: Source, files: list[File]) -> list[File]:
         if file.uri not in explicit_uris and _contains_samples(source, file.uri)
     ]
     splits = {uri: _split_of(uri, pattern) for uri in data_uris}
-    others = {uri for uri in data_uris if splits[uri] == "other"}
-    if not others or len(others) == len(data_uris):
+    non_training_uris = {uri for uri in data_uris if splits[uri] == "other"}
+    if not non_training_uris or len(non_training_uris) == len(data_uris):
         return files
 
     prefix = (
-        f"  source `{source.name}`: {len(others):,} files of other splits, such as {min(others)},"
+        f"  source `{source.name}`: {len(non_training_uris):,} files of other splits, "
+        f"such as {min(non_training_uris)},"
     )
     if "train" not in splits.values():
         warn_once(
@@ -179,7 +183,7 @@ def _training_files(source: Source, files: list[File]) -> list[File]:
     warn_once(f"{prefix} are not read: set `split: all` to read them")
     if source.kind == "folder":  # The sidecars in these folders are dropped, too.
         return [file for file in files if _split_of(file.uri, pattern) != "other"]
-    return [file for file in files if file.uri not in others]
+    return [file for file in files if file.uri not in non_training_uris]
 
 
 def _split_of(uri: str, pattern: re.Pattern[str]) -> str | None:

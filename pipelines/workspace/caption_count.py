@@ -55,7 +55,7 @@ def count_captions(source: Source) -> CaptionCount:
         for name, value in json.loads(sample.get("metadata") or "{}").items():
             if isinstance(value, str | list) and ("caption" in name or not num_usable):
                 fields.add(name)
-    fields.discard(SEVERAL)
+    fields.discard(SEVERAL)  # This field only collects the captions that are already read.
     suggestions = sorted(fields, key=lambda name: ("caption" not in name, name))
 
     return CaptionCount(

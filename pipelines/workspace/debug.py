@@ -68,6 +68,8 @@ def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
 
 def find_phase(recipe: Recipe, table: str) -> PhaseSpec:
     """Return the phase that computes a table. Raises ConfigError if earlier tables are missing."""
+    # Each comparison has a planned `table`, its stored `record`, and its outdated inputs
+    # (`waits_for`). Inputs come before the tables that read them.
     for comparison in compare_recipe(recipe):
         if comparison.table.table == table and isinstance(comparison.table, PhaseSpec):
             if comparison.waits_for:

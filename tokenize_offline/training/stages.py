@@ -101,7 +101,8 @@ class StageLosses:
     def losses(self, stage: str, batch: Batch) -> dict[str, Tensor]:
         """Return the weighted losses of one pass, whose sum is minimized.
 
-        The discriminator's loss is included without a gradient. The codes are added to ``counts``.
+        The discriminator's loss is included without a gradient. Stages that quantize also update
+        the code usage in ``self.counts`` and ``self.used``.
         """
         if stage == "branches":
             return self._branch_stage_losses(batch)
@@ -214,6 +215,7 @@ class StageLosses:
         if self.adversarial is not None and self.adversarial.is_active(batch.draws):
             decoder = self.tokenizer.pixel_decoder
             convolutions = [module for module in decoder.modules() if isinstance(module, nn.Conv2d)]
+            # The adversarial loss is balanced against `reconstruction` by their gradients here.
             last_layer = convolutions[-1].weight
             losses |= self.adversarial.losses(batch.pixels, decoded, reconstruction, last_layer)
         return losses
@@ -316,10 +318,11 @@ def _fit_codebooks(stages: StageLosses, images: ImageDataset, log: Log, num_thre
     """
     learning = stages.learning
     latents: list[codebook_fit.Latents] = []
-    for level, count in zip(PAPER_LEVELS, learning.fit_batches, strict=True):
+    for level, num_steps in zip(PAPER_LEVELS, learning.fit_batches, strict=True):
         for micro_batches in _preparation_batches(
-            stages, "joint", images, level, count, num_threads
+            stages, "joint", images, level, num_steps, num_threads
         ):
+            # Latents are (features, grid sizes). All micro-batches of a step have the same grids.
             features = [stages.latents(batch)[0] for batch in micro_batches]
             latents.append((torch.cat(features), micro_batches[0].grids))
 
@@ -347,9 +350,10 @@ def _preparation_batches(
     passes = learning.gradient_accumulation
 
     def create(number: int) -> Batch:
-        step, index = divmod(number, passes)
+        step, pass_index = divmod(number, passes)
         draws = StepDraws(learning, f"{stage}-{level}", step)
-        return draws.batch(images, ranks.rank + index * ranks.size, level=level)
+        micro_batch_number = ranks.rank + pass_index * ranks.size
+        return draws.batch(images, micro_batch_number, level=level)
 
     with closing(prefetch(create, 0, num_steps * passes, num_threads)) as batches:
         for _ in range(num_steps):

@@ -68,21 +68,21 @@ def train_tokenizer(
         with ranks.raise_on_all_ranks():  # The fast checks come before the listing of images.
             teacher = load_teacher(recipe.teacher, ranks.device)
             tokenizer = _new_tokenizer(recipe, teacher)
-            features = _frechet_network(recipe, teacher, ranks)
+            frechet_network = _frechet_network(recipe, teacher, ranks)
             settings = recipe.learning.perceptual
             perceptual = load_perceptual(settings, ranks.device) if settings.weight else None
             training, held_out = _open_datasets(recipe, ranks, log)
         stack.enter_context(lock_folder(recipe.folder, ranks))
 
         weight_hashes = {"teacher": hash_network(teacher), "perceptual": hash_network(perceptual)}
-        stages = StageLosses(tokenizer, recipe.learning, teacher, ranks, perceptual)
+        stage_losses = StageLosses(tokenizer, recipe.learning, teacher, ranks, perceptual)
         print_line = log if ranks.is_first else lambda line: None
         print_line(f"{len(training)} training images, {len(held_out)} held out for evaluation")
 
-        measure = partial(_measure_quality, held_out, stages, features, print_line)
+        measure = partial(_measure_quality, held_out, stage_losses, frechet_network, print_line)
         on_step = partial(_evaluate_step, recipe, held_out, ranks, training_log, measure)
         draw = partial(_draw_samples, recipe, held_out)
-        task = TokenizerTask(stages, training, on_step, draw, recipe.read_ahead, print_line)
+        task = TokenizerTask(stage_losses, training, on_step, draw, recipe.read_ahead, print_line)
         loop = Loop(recipe, task, training_log, print_line)
         loop.train(recipe.identity(training, weight_hashes))
 

@@ -58,29 +58,30 @@ def correct_plain_areas(first: Pixels, second: Pixels, flow: FlowField) -> FlowF
     # The background rests, unless camera motion aligns the textured cells better.
     has_texture = _variance(first_half) > _TEXTURE_VARIANCE
     background = np.zeros_like(flow)
-    error = _variance(first_half - second_half)
+    background_error = _variance(first_half - second_half)
     camera = _camera_flow(flow, has_texture)
     if camera is not None:
         camera_error = error_of(camera)
-        if np.median(camera_error[has_texture]) < np.median(error[has_texture]):
+        if np.median(camera_error[has_texture]) < np.median(background_error[has_texture]):
             background = camera
-            error = camera_error
+            background_error = camera_error
 
     # A cell (4 x 4 pixels) moves on its own if the measured flow aligns it much better than the
     # background's motion does.
     flow_error = error_of(flow)
-    noise = _NOISE_FACTOR * float(np.median(np.minimum(error, flow_error)))
-    is_moving = error > _MIN_ERROR_RATIO * flow_error + max(noise, _MIN_ERROR)
+    noise = _NOISE_FACTOR * float(np.median(np.minimum(background_error, flow_error)))
+    is_moving = background_error > _MIN_ERROR_RATIO * flow_error + max(noise, _MIN_ERROR)
 
     cell_residual = (flow - background)[_CELL // 2 :: _CELL, _CELL // 2 :: _CELL]
     is_plain = ~has_texture & ~is_moving
     inferred = background + _to_pixels(_outline_flow(is_plain, is_moving, cell_residual))
 
-    # Motion along a straight edge that stays in place cannot be seen either (aperture problem).
-    is_visible = is_moving | (
-        has_texture & (_varies_both_ways(first_half) | (error > _TEXTURE_VARIANCE))
+    # Keep the measured flow where a cell moves, has a corner, or has texture that changes. An
+    # unchanged straight edge shows no motion along itself (the aperture problem).
+    is_flow_reliable = is_moving | (
+        has_texture & (_varies_both_ways(first_half) | (background_error > _TEXTURE_VARIANCE))
     )
-    return np.where(_to_pixels(is_visible)[..., None], flow, inferred)
+    return np.where(_to_pixels(is_flow_reliable)[..., None], flow, inferred)
 
 
 def find_texture(rgb: Pixels) -> Mask:

@@ -56,7 +56,8 @@ class HashSearch(Search):
     def create_entries(self, members: pa.Table) -> pa.Table:
         """Return ``radius + 1`` index entries per hash, one for each band of its bits.
 
-        Two hashes within the radius agree on at least one band, and so meet in the same slot.
+        A band is a range of consecutive bits. Two hashes within the radius agree on at least one
+        band. Their entries for it get the same ``slot``, a 16-bit hash that assigns them to a task.
         """
         hashes = members["key"].to_numpy().astype(np.uint64)
         band_bits = BITS - self.other_bits
@@ -81,7 +82,8 @@ class HashSearch(Search):
         hashes = entries["hash"].to_numpy()
         bands = entries["band"].to_numpy()
 
-        # The more hashes share a slot, the more finely the remaining bits must divide them.
+        # A slot is a hash of the band's value. Estimate how many new entries share an entry's slot:
+        # the more there are, the longer the masks must be to keep the comparisons few.
         slot_sizes = np.bincount(entries["slot"].to_numpy()).astype(np.float64)
         num_neighbours = (slot_sizes**2).sum() / len(hashes) * is_new.mean()
         band_mask = np.uint64((1 << BITS) - (1 << self.other_bits))
@@ -103,13 +105,14 @@ class HashSearch(Search):
         """
         buckets = hashes & mask
         buckets *= GOLDEN  # `find_shared_buckets` needs uniform high bits.
-        rows, sizes = find_shared_buckets(buckets, is_new)
-        is_crowded = np.repeat(sizes > REACH, sizes)
-        crowded_links = link_all(rows[is_crowded], sizes[sizes > REACH])
+        rows, bucket_sizes = find_shared_buckets(buckets, is_new)
+        is_crowded = np.repeat(bucket_sizes > REACH, bucket_sizes)
+        crowded_links = link_all(rows[is_crowded], bucket_sizes[bucket_sizes > REACH])
 
         rows = rows[~is_crowded]
-        pairs = rows[compare(hashes[rows], sizes[sizes <= REACH], self.radius)]
+        pairs = rows[compare(hashes[rows], bucket_sizes[bucket_sizes <= REACH], self.radius)]
         pairs = pairs[:, is_new[pairs].any(axis=0)]  # Earlier updates have linked the old pairs.
+        # Reduce the links to one per hash: (its index, the lowest index that it is connected to).
         return find_linked_sets(np.hstack([crowded_links, pairs]))
 
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
@@ -131,9 +134,10 @@ class HashSearch(Search):
             if not len(rows):
                 continue
             for mask in masks:
+                # Sort by (set, masked bits, hash), so that the rows of each bucket are adjacent.
                 rows = rows[np.lexsort((hashes[rows], hashes[rows] & mask, linked_sets[rows]))]
-                sizes = count_equal(linked_sets[rows], hashes[rows] & mask)
-                pairs = np.hstack([pairs, rows[compare(hashes[rows], sizes, self.radius)]])
+                bucket_sizes = count_equal(linked_sets[rows], hashes[rows] & mask)
+                pairs = np.hstack([pairs, rows[compare(hashes[rows], bucket_sizes, self.radius)]])
                 pairs = _unique_pairs(pairs, len(keys))
         return pairs
 
@@ -158,7 +162,8 @@ def create_masks(num_bits: int, num_bands: int, radius: int) -> list[np.uint64]:
 def choose_masks(num_bits: int, radius: int, num_neighbours: float) -> list[np.uint64]:
     """Return the cheapest masks for hashes that would be compared with ``num_neighbours`` others.
 
-    More bands give longer masks, which means fewer comparisons but more sorting.
+    Two hashes are only compared if they agree on the bits of a mask (see `create_masks`). More
+    bands (bit ranges) give longer masks and thus fewer comparisons, but also more masks to sort by.
     """
 
     def cost(num_bands: int) -> float:
@@ -174,9 +179,9 @@ def choose_masks(num_bits: int, radius: int, num_neighbours: float) -> list[np.u
 def compare(hashes: Hashes, sizes: Integers, radius: int) -> Integers:
     """Return the index pairs [2, pairs] of hashes that share a bucket and are within ``radius``.
 
-    ``hashes`` is sorted by bucket, and ``sizes`` has the size of each bucket. A hash is compared
-    with the next `REACH` hashes. If more follow in its bucket, it is paired with itself to show
-    that pairs may be missing.
+    ``hashes`` is sorted by bucket, and ``sizes`` has the size of each bucket. Hash i is compared
+    with the next `REACH` hashes. If more follow in its bucket, the result includes the marker (i,
+    i), which means that pairs may be missing.
     """
     rows = np.arange(len(hashes))
     bucket_ends = np.repeat(np.cumsum(sizes), sizes)
@@ -188,5 +193,6 @@ def compare(hashes: Hashes, sizes: Integers, radius: int) -> Integers:
         distances = np.bitwise_count(hashes[rows] ^ hashes[rows + offset])
         similar = rows[distances <= radius]
         pairs.append(np.stack([similar, similar + offset]))
-        rows = rows[distances > 0]  # An equal hash takes over the remaining comparisons.
+        # Stop comparing a hash once it meets an equal one, which will find the same later matches.
+        rows = rows[distances > 0]
     return np.concatenate(pairs, axis=1)

@@ -100,10 +100,12 @@ def compare(
         ConfigError: Before any training, if the settings are invalid or exceed the budget.
     """
     settings, variants = load_experiment(experiment, overrides)
+    # A union is a dataset that is curated once for several variants.
     unions = find_unions(settings.name, variants)
     started = time.time()
     with explain_errors(), _prepare_run(settings, variants, unions, ray_address, num_cpus, yes=yes):
         selections = select_documents(settings.name, unions)
+        # An arm is a variant, or a random subset as its control. Each is trained once per seed.
         arms = make_arms(settings, [selections[variant.name] for variant in variants])
         recipe = unions[0].recipe
         baseline = arms[0]
@@ -148,32 +150,32 @@ def _prepare_run(
     ``unions`` are the datasets that are actually curated, each for a group of variants. Unless
     ``yes`` is set, this refuses to start if expensive stored results would be recomputed.
     """
-    first = unions[0].recipe
-    mixed: dict[str, Recipe] = {}
+    first_recipe = unions[0].recipe
+    mixed_in_recipes: dict[str, Recipe] = {}
     for variant in variants:
-        mixed |= {recipe.dataset: recipe for recipe, _ in variant.mixed}
+        mixed_in_recipes |= {recipe.dataset: recipe for recipe, _ in variant.mixed}
         try:
             pipeline_of(variant.recipe).check_rules(variant.recipe)
         except ConfigError as error:
             raise ConfigError(f"variant `{variant.name}`: {error}") from None
 
-    outdated = []
+    outdated_tables = []
     union_recipes = [union.recipe for union in unions]
-    for recipe in (*union_recipes, *mixed.values()):
-        outdated += check(recipe).outdated
+    for recipe in (*union_recipes, *mixed_in_recipes.values()):
+        outdated_tables += check(recipe).outdated
     if not yes:
-        protect_results(first.storage, outdated)
+        protect_results(first_recipe.storage, outdated_tables)
 
     logger.info(
         f"  {len(variants)} variants x {experiment.seeds} seeds x {experiment.tokens:,} tokens, "
         "and a random subset for each variant that removes data"
     )
-    recipes = [variant.recipe for variant in variants] + list(mixed.values())
+    recipes = [variant.recipe for variant in variants] + list(mixed_in_recipes.values())
     with open_session(recipes, ray_address, num_cpus):
-        for recipe in mixed.values():
+        for recipe in mixed_in_recipes.values():
             run(recipe, "tokenize", yes=True)
-        with open_run(first, experiment.name, ray_address, num_cpus):
-            require_pools(variants[0].recipe, outdated)
+        with open_run(first_recipe, experiment.name, ray_address, num_cpus):
+            require_pools(variants[0].recipe, outdated_tables)
             yield
 
 
@@ -191,29 +193,30 @@ def _train_all(
     by_result_file = {
         training.result: training for training in trainings if not storage.exists(training.result)
     }
-    new = list(by_result_file.values())
-    if not new:
+    pending = list(by_result_file.values())
+    if not pending:
         logger.info(f"  all {len(trainings)} trainings are up to date")
         return {}
 
     start_ray()  # Each training needs its own process.
     num_gpus = default_gpus() if experiment.num_gpus is None else experiment.num_gpus
-    count = count_workers("a training", len(new), experiment.num_cpus, num_gpus)
-    workers = _Workers(experiment.num_cpus, num_gpus, count)
+    num_workers = count_workers("a training", len(pending), experiment.num_cpus, num_gpus)
+    workers = _Workers(experiment.num_cpus, num_gpus, num_workers)
 
     # One task embeds the held-out images, while others time a few training steps.
     reference_task = workers.submit(read_reference, held_out)
-    untrained = [training for training in new if not _has_model(held_out, training)]
+    # A pending training whose model already exists only needs its evaluation.
+    untrained = [training for training in pending if not _has_model(held_out, training)]
     seconds = _estimate_seconds(untrained, workers)
     reference = _task_result(reference_task)
     _check_measure(experiment, reference.measures)
 
     used = workers.used(seconds)
-    wall_clock_s = seconds / len(new) * math.ceil(len(new) / count)
+    wall_clock_s = seconds / len(pending) * math.ceil(len(pending) / num_workers)
     cost = f", cost {prices.cost(used):,.2f}" if prices.cost(used) else ""
     logger.info(
-        f"  {len(new)} of {len(trainings)} trainings are new: about "
-        f"{clock(wall_clock_s)} on {count} workers, without "
+        f"  {len(pending)} of {len(trainings)} trainings are new: about "
+        f"{clock(wall_clock_s)} on {num_workers} workers, without "
         f"their evaluation ({used['reserved_cpu_s'] / 3600:.2f} CPU hours, "
         f"{used['gpu_s'] / 3600:.2f} GPU hours{cost})"
     )
@@ -222,8 +225,10 @@ def _train_all(
     if prices.budget is not None and prices.cost(used) > prices.budget:
         raise ConfigError(f"prices.budget is {prices.budget:g}: raise it, or lower `tokens`")
 
-    _wait_for_all([workers.submit(run_training, training, held_out, reference) for training in new])
-    results = [TrainingResult(**storage.read_json(training.result)) for training in new]
+    _wait_for_all(
+        [workers.submit(run_training, training, held_out, reference) for training in pending]
+    )
+    results = [TrainingResult(**storage.read_json(training.result)) for training in pending]
     used = workers.used(sum(result.duration_s for result in results))
     return used | {"cpu_s": sum(result.cpu_s for result in results), "cost": prices.cost(used)}
 
@@ -276,7 +281,7 @@ def _wait_for_all(tasks: list[Any]) -> None:
     progress.close()
 
     for task in tasks:
-        _task_result(task)
+        _task_result(task)  # This raises the error of a failed training.
 
 
 def _task_result(task: Any) -> Any:

@@ -82,7 +82,8 @@ def _sweep_charts(comparison: ExperimentResults) -> Iterator[tuple[str, LineChar
         swept = []
         controls: list[str] = []
         for arm in arms.values():
-            if arm.selection.variant.sweep == sweep and not arm.subsets:
+            is_random_control = bool(arm.subsets)
+            if arm.selection.variant.sweep == sweep and not is_random_control:
                 swept.append(arm.name)
                 controls += arm.references
 
@@ -94,14 +95,18 @@ def _sweep_charts(comparison: ExperimentResults) -> Iterator[tuple[str, LineChar
 
 
 def _differences(comparison: ExperimentResults) -> dict[str, dict[str, list[DocumentPreview]]]:
-    """Return example documents that each variant removes, adds or rewords, versus the baseline."""
+    """Return example documents that each variant removes, adds or rewords, versus the baseline.
+
+    The result has the form ``{variant: {"removed": previews, "added": previews, ...}}``.
+    """
     baseline = comparison.arms[0]
     storage = comparison.held_out.recipe.storage
     differences = {}
     with catalog.connect(storage, views=False) as con:
         base_table = select_table(con, storage, baseline.selection, 0)
         for number, arm in enumerate(comparison.arms):
-            if not arm.references:  # Skip the baseline and the random controls.
+            # Skip the baseline and the random controls, which have nothing to be compared with.
+            if not arm.references:
                 continue
 
             arm_table = select_table(con, storage, arm.selection, number)

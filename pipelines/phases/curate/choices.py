@@ -61,39 +61,43 @@ class GivenChoicesInput(_ChoicesInput):
     duplicate_rules: frozenset[str] = frozenset()  # The names of the rules that reject duplicates.
 
     def part(self, number: int) -> InputPart:
-        """Return a part's stable name and input versions, which include its exact duplicates."""
-        origin, versions = super().part(number)
+        """Return a part's name and the content digests of its inputs, including the duplicates."""
+        name, digests = super().part(number)
         if self.duplicates is not None:
             index = self.parts[number].index
-            versions += (self.duplicates.parts[index].version,)
-        return InputPart(origin, versions)
+            digests += (self.duplicates.parts[index].version,)
+        return InputPart(name, digests)
 
     def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
         """Collect each image's captions from lists in its metadata and from its duplicate rows.
 
         Samples that have nothing but their own caption are left out.
         """
-        copies = self._captions_of_copies(storage, dataset_part)
+        duplicate_captions = self._captions_of_copies(storage, dataset_part)
         # These cheap filters avoid parsing the metadata of every row.
         may_have_list = pc.match_substring(rows["metadata"], "[")
-        has_copies = pc.is_in(rows["sample_id"], pa.array(copies, pa.string()))
+        has_duplicates = pc.is_in(rows["sample_id"], pa.array(duplicate_captions, pa.string()))
         rows = rows.select(["sample_id", "caption", "metadata"])
-        rows = rows.filter(pc.or_kleene(may_have_list, has_copies))
+        rows = rows.filter(pc.or_kleene(may_have_list, has_duplicates))
 
         choices = {}
         for row in rows.to_pylist():
             id_ = row["sample_id"]
-            caption_rows = [(row["caption"], row["metadata"]), *copies.get(id_, ())]
+            caption_rows = [(row["caption"], row["metadata"]), *duplicate_captions.get(id_, ())]
             given = given_choices(dataset_part.source, caption_rows)
             texts = [choice["text"] for choice in given]
-            if texts and texts != [(row["caption"] or "").strip()]:
+            own_caption = (row["caption"] or "").strip()
+            if texts and texts != [own_caption]:
                 choices[id_] = given
         return choices
 
     def _captions_of_copies(
         self, storage: Storage, dataset_part: DatasetPart
     ) -> dict[str, list[tuple[str, str]]]:
-        """Map each kept sample's id to the (caption, metadata) of its rejected exact duplicates."""
+        """Map each kept sample's id to the (caption, metadata) of its rejected exact duplicates.
+
+        A duplicate only counts if it failed no rules other than the ``duplicate_rules``.
+        """
         if self.duplicates is None or dataset_part.source.kind not in ("parquet", "csv"):
             return {}
 
@@ -104,9 +108,8 @@ class GivenChoicesInput(_ChoicesInput):
                 ("decisions", self.decisions.path(dataset_part.index), ["status", "failed_rules"]),
             ):
                 con.register(name, storage.read_table(path, ["sample_id", *columns]))
-            # Only rows of the same file count, or else new files could change packed documents.
-            # `table_row` is `<file>#<row>`, so trimming its digits leaves the file. A duplicate's
-            # "group" is the id of the sample that represents it.
+            # Both rows must be in the same file, so that adding a file never changes packed
+            # documents. `table_row` is `<file>#<row>`, and "group" is the id of the kept sample.
             rows = con.execute(
                 """
                 SELECT kept.sample_id, other.caption, other.metadata
@@ -144,6 +147,7 @@ class UsableChoicesInput(_ChoicesInput):
             self.captions.path(dataset_part.index), ["sample_id", "variants"]
         )
         is_needed = pc.is_in(captions["sample_id"], rows["sample_id"].combine_chunks())
+        # The column `checks` lists the checks that a variant has failed.
         conditions = ["error IS NULL", "len(checks) = 0"]
         conditions += [value_sql(condition) for condition in self.conditions]
         query = f"""
@@ -170,6 +174,7 @@ def variant_conditions(rules: Sequence[Rule]) -> tuple[str, ...]:
         condition = rule.keep
         if not condition:
             continue
+        # `check_expression` raises for a column that variants lack, which skips the rule.
         with suppress(ConfigError):
             check_expression(condition, pa.schema(CAPTION_VARIANT), "captions.rules")
             conditions.append(condition)

@@ -102,16 +102,18 @@ def index_sources(
     samples = []
     for source in recipe.sources:
         entries, archive_files = split_archives(source, listings[source.name])
-        archives = None
+        # Samples may refer to images inside archives, so the archives are indexed first.
+        archive_index = None
         if archive_files:
             phase = index_phase(
                 recipe.storage, source, archive_files, Tables.ARCHIVES.of(source.name)
             )
-            archives = run(recipe.storage, phase)
+            archive_index = run(recipe.storage, phase)
 
-        # With a media phase, the index only has links, whose images are then fetched or generated.
+        # If images are downloaded or generated (`media_phase`), the index is the intermediate table
+        # of links, and `download_phase` writes the samples.
         table = (Tables.LINKS if recipe.media_phase else Tables.SAMPLES).of(source.name)
-        phase = index_phase(recipe.storage, source, entries, table, archives)
+        phase = index_phase(recipe.storage, source, entries, table, archive_index)
         record = run(recipe.storage, phase)
         if recipe.media_phase:
             record = run(recipe.storage, download_phase(recipe, source, record))
@@ -133,25 +135,29 @@ def score_and_decide(
         run: The action to apply to each table, normally `materialize`.
         score_input: `SampleInput`, or a subclass that loads additional data for the operators.
     """
-    blocked = {}
+    blocklist_by_source = {}
     if recipe.blocklist:
         for source, record in zip(recipe.sources, samples, strict=True):
             phase = blocklist_phase(recipe.blocklist, source, record)
-            blocked[source.name] = run(recipe.storage, phase)
-    groups = score_sources(recipe, recipe.sources, samples, run, score_input, blocked)
+            blocklist_by_source[source.name] = run(recipe.storage, phase)
+    scores_by_source = score_sources(
+        recipe, recipe.sources, samples, run, score_input, blocklist_by_source
+    )
 
     # Pair each part of the samples with the score tables that rules may read.
     is_read_by_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
     scored_parts = []
     for part in dataset_parts(recipe.sources, samples):
-        scores = _select_tables(groups[part.source.name], is_read_by_rules)
-        scored_parts.append(ScoredPart(part, _blocklist_tables(blocked, part.source) + scores))
+        scores = _select_tables(scores_by_source[part.source.name], is_read_by_rules)
+        scored_parts.append(
+            ScoredPart(part, _blocklist_tables(blocklist_by_source, part.source) + scores)
+        )
     parts = tuple(scored_parts)
 
     if recipe.duplicates is not None:
         has_embeddings = ["embedding" in group.columns.names for group in recipe.scores]
         embeddings: tuple[TableRecord, ...] = ()
-        for records in groups.values():
+        for records in scores_by_source.values():
             embeddings += _select_tables(records, has_embeddings)
         # Each kind of deduplication adds its table to the parts, for later kinds and the rules.
         for kind in recipe.duplicates.kinds:
@@ -162,7 +168,7 @@ def score_and_decide(
             parts = tuple(replace(part, duplicates=(*part.duplicates, record)) for part in parts)
 
     decisions = run(recipe.storage, Decision(recipe.dataset, parts, recipe.decide))
-    return Curated(samples, groups, parts, decisions)
+    return Curated(samples, scores_by_source, parts, decisions)
 
 
 def _select_tables(tables: Iterable[TableRecord], mask: Iterable[bool]) -> tuple[TableRecord, ...]:
@@ -231,13 +237,15 @@ def score_sources(
                 pool=pool,
                 inputs=(record, *earlier),
                 spec={"group": group.name},
+                # The gate is an SQL filter. A new `VERSION` of its evaluation outdates the table.
                 row_filter=group.gate and f"{group.gate} {VERSION}",
                 metadata={"columns": describe_columns(schema)},
             )
             tables[source.name] += (run(recipe.storage, phase),)
 
         if group.gate is None and not recipe.reads_stored(group) and is_for_rules(schema.names):
-            # This group has checked every sample against takedowns, so later groups need not.
+            # This group has opened every sample's media, and the rules read its table. It thus
+            # rejects all removed samples, and later groups can skip the comparison.
             rejects_forgotten = False
     return tables
 
@@ -313,11 +321,13 @@ def _check_operators(recipe: Recipe) -> None:
     for group in recipe.scores:
         place = f"scores.{group.name}"
         operators = recipe.score_operators(group)
+        # A group either reads the stored columns of earlier groups, or opens the media files.
         reads_stored = recipe.reads_stored(group)
         available = writer_by_column if reads_stored else (*SAMPLES.names, *recipe.media_columns)
         check_reads(place, available, operators)
 
-        # An implicitly added decoder writes the same columns in every group, which is allowed.
+        # A group that opens media starts with a decoder. If the recipe does not list it, its
+        # columns are registered without the check below, because several groups may write them.
         decoder = operators[0]
         is_explicit = any(type(operator) is type(decoder) for operator in group.operators)
         if not reads_stored and not is_explicit:

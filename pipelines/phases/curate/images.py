@@ -115,7 +115,8 @@ def reads_given_captions(recipe: ImageRecipe) -> bool:
     if recipe.documents.allow_no_text:
         return False
 
-    # Without a captioning model, the final `text` is the source's caption.
+    # The engine "given" copies the source's caption to the column `text`. With a captioning model,
+    # only the column `caption` comes from the source.
     has_model = recipe.captions.operator.engine != "given"
     given_column = "caption" if has_model else "text"
     if given_column in recipe.documents.operator.text_columns:
@@ -210,20 +211,22 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     caption = section.operator
     scorers = caption_scorers(recipe)
     documents = recipe.documents
+    has_model = caption.engine != "given"  # "given" copies the source's captions.
     # If documents need no caption, an image without one must not fail and be excluded.
-    if documents.allow_no_text or (documents.has_other_text and caption.engine == "given"):
+    if documents.allow_no_text or (documents.has_other_text and not has_model):
         caption = replace(caption, optional=True)
 
-    needs_images = caption.engine != "given" or bool(scorers)
+    needs_images = has_model or bool(scorers)
     scores = flow.score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
     kept = GivenChoicesInput(parts, curated.decisions, media=needs_images, scores=scores)
     if recipe.duplicates is not None and recipe.duplicates.exact and curated.parts:
         # A kept image inherits the captions of its exact duplicates.
-        rules = filter(recipe.duplicates.is_used_by, recipe.decide.rules)
-        exact = curated.parts[0].duplicates[recipe.duplicates.kinds.index("exact")]
-        rule_names = frozenset(rule.name for rule in rules)
-        kept = replace(kept, duplicates=exact, duplicate_rules=rule_names)
+        duplicate_rules = filter(recipe.duplicates.is_used_by, recipe.decide.rules)
+        # Every part refers to the same tables of duplicates, one for each kind.
+        exact_table = curated.parts[0].duplicates[recipe.duplicates.kinds.index("exact")]
+        rule_names = frozenset(rule.name for rule in duplicate_rules)
+        kept = replace(kept, duplicates=exact_table, duplicate_rules=rule_names)
 
     probe = (recipe.probe,) if needs_images else ()
     return Phase(

@@ -36,7 +36,8 @@ class FittedTable(DriverTable):
         file_hash = digest(self.fingerprint, str(time.time()))
         record = write_rows(storage, self.table, file_hash, rows)
 
-        # An empty fit must not stay forever. Without a fingerprint, the next run tries again.
+        # Without `follows_inputs`, new input rows cause no refit, so an empty result would stay
+        # forever. An empty fingerprint marks it as outdated, so that the next run fits again.
         is_final = len(rows) > 0 or self.follows_inputs
         fingerprint = self.fingerprint if is_final else ""
         return replace(record, fingerprint=fingerprint, metadata=metadata)

@@ -75,11 +75,12 @@ class HeldOutTable(DriverTable):
             ConfigError: A custom split key is null for all samples.
         """
         with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+            # This creates the SQL table `links` in `con`, which `_select_roles` reads.
             _create_links(con, storage, self.splits)
             rows = _select_roles(con).cast(HELD_OUT)
-            versions = _digest_by_origin(con, storage, self.splits, rows)
+            digest_by_part = _digest_by_origin(con, storage, self.splits, rows)
         record = write_rows(storage, self.table, self.fingerprint, rows)
-        return replace(record, metadata={**self.spec, HELD_OUT_VERSIONS: versions})
+        return replace(record, metadata={**self.spec, HELD_OUT_VERSIONS: digest_by_part})
 
 
 def _create_links(
@@ -149,13 +150,13 @@ def _select_split_keys(
         if not samples.num_rows:
             continue
         source = parse_table(samples.table).name
-        groups = [
+        score_tables = [
             scores
             for scores in split.of_kind(Tables.SCORES)
             if parse_table(scores.table).name == source
         ]
-        hashes = next((group for group in groups if _has_hashes(group)), None)
-        if hashes is None:
+        sha256_table = next((table for table in score_tables if _has_hashes(table)), None)
+        if sha256_table is None:
             logger.warning(
                 f"  note: dataset {split.dataset} has no scores, so its copies of held-out files "
                 "are not found: add a score group to its recipe"
@@ -169,7 +170,8 @@ def _select_split_keys(
             SELECT sample_id,
                 coalesce({custom_key}, {modality.split_key_sql}, sample_id) AS split_key,
                 list_append({modality.files_sql}::VARCHAR[], sha256) AS files
-            FROM {scan(storage, samples)} AS s LEFT JOIN {scan(storage, hashes)} USING (sample_id)
+            FROM {scan(storage, samples)} AS s
+            LEFT JOIN {scan(storage, sha256_table)} USING (sample_id)
             WHERE s.error IS NULL
         """
 
@@ -188,29 +190,29 @@ def _select_roles(con: duckdb.DuckDBPyConnection) -> pa.Table:
     """
     return con.sql(f"""
         WITH validation AS (SELECT DISTINCT sample_id FROM links WHERE is_chosen),
-        used AS (SELECT link FROM links SEMI JOIN validation USING (sample_id)),
-        shared AS (FROM links SEMI JOIN used USING (link)),
-        relating AS (
-            SELECT link FROM shared GROUP BY link
+        validation_links AS (SELECT link FROM links SEMI JOIN validation USING (sample_id)),
+        candidates AS (FROM links SEMI JOIN validation_links USING (link)),
+        counted_links AS (
+            SELECT link FROM candidates GROUP BY link
             HAVING count(DISTINCT split_key) <= {MAX_SPLIT_KEYS}
                 OR bool_or(is_chosen AND link = split_key)
         )
         SELECT sample_id, 'validation' AS role FROM validation
         UNION
-        SELECT sample_id, 'related' FROM shared
-        SEMI JOIN relating USING (link) ANTI JOIN validation USING (sample_id)
+        SELECT sample_id, 'related' FROM candidates
+        SEMI JOIN counted_links USING (link) ANTI JOIN validation USING (sample_id)
     """).to_arrow_table()
 
 
 def _digest_by_origin(
     con: duckdb.DuckDBPyConnection, storage: Storage, splits: tuple[Split, ...], held_out: pa.Table
 ) -> dict[str, str]:
-    """Return a digest of the held-out samples in each source part, by the part's origin.
+    """Map each source part's name, such as ``photos/00003``, to a hash of its held-out samples.
 
-    Later phases use the digests to recompute only the parts whose held-out samples have changed.
+    Later phases use the hashes to recompute only the parts whose held-out samples have changed.
     """
     con.register("held_out", held_out)
-    versions: dict[str, str] = {}
+    hashes: dict[str, str] = {}
     sample_tables = [record for split in splits for record in split.of_kind(Tables.SAMPLES)]
     for samples in sample_tables:
         rows = con.sql(f"""
@@ -218,8 +220,8 @@ def _digest_by_origin(
             FROM (SELECT file_index AS part, sample_id FROM {scan(storage, samples)})
             JOIN held_out USING (sample_id) GROUP BY part
         """)
-        versions |= {samples.parts[part].origin: version for part, version in rows.fetchall()}
-    return versions
+        hashes |= {samples.parts[part].origin: md5 for part, md5 in rows.fetchall()}
+    return hashes
 
 
 def load_split(storage: Storage, dataset: str, share: float = 0.0, by: str | None = None) -> Split:
@@ -254,6 +256,7 @@ def validation_packs(name: str, training: PackTable) -> PackTable:
 
     They contain each validation document once, and always with its prompt.
     """
+    # The decisions are dropped, because they determine how often each sample is repeated.
     components = tuple(
         replace(
             component, noise_variants=(), decisions=(), repeats=1, max_epochs=1, is_validation=True

@@ -72,23 +72,24 @@ class PackTable(PackPhase, Table):
         old = records.load_record(storage, self.table)
         started = time.time()
         tokenizer_id(self.tokenizer)  # This fails early if the tokenizer's file does not exist.
-        new, num_outdated = self._prepare(storage, old)
-        plan = plan_packs(storage, new)
+        prepared, num_outdated = self._prepare(storage, old)
+        plan = plan_packs(storage, prepared)
 
-        parts = () if new.earlier is None else new.earlier.parts
-        metadata = plan if new.earlier is None else _add_up(new.earlier.metadata, plan)
-        metadata |= {"num_outdated": num_outdated, "num_purges": new.num_purges}
+        parts = () if prepared.earlier is None else prepared.earlier.parts
+        metadata = plan if prepared.earlier is None else _add_up(prepared.earlier.metadata, plan)
+        metadata |= {"num_outdated": num_outdated, "num_purges": prepared.num_purges}
         if plan["num_packs"]:
-            metadata |= as_dict(new.write(storage, plan))
-            folder_name = new.folder.rpartition("/")[2]
+            metadata |= as_dict(prepared.write(storage, plan))
+            folder_name = prepared.folder.rpartition("/")[2]
             index = f"{folder_name}/{top_file(plan['num_packs'])}"
             parts = (*parts, Part(index, plan["num_packs"]))
 
         record = TableRecord(self.table, self.fingerprint, self.row_spec, "pack", parts, metadata)
         if self.append:
+            # Record which inputs are fully packed, so that the next run can skip them.
             store_complete(storage, record, self.components[0])
         record = records.finish(storage, record, self.spec, self.inputs, started)
-        storage.remove(f"{new.folder}/_plan")
+        storage.remove(f"{prepared.folder}/_plan")
         _write_card(storage, record)
 
         rejected = plan.get("rejected")
@@ -98,9 +99,9 @@ class PackTable(PackPhase, Table):
                 f"  note: {self.table} lacks documents that do not fit into a pack ({counts}): "
                 "raise packing.tokens_per_pack to include them"
             )
-        if new.earlier is not None:
+        if prepared.earlier is not None:
             added = plan["num_packs"]
-            total = new.earlier.num_rows
+            total = prepared.earlier.num_rows
             logger.info(f"  {self.table:<28} {added:,} packs added to {total:,}")
         return record
 
@@ -108,6 +109,7 @@ class PackTable(PackPhase, Table):
         """Return whether the packs need an update, although their inputs have not changed."""
         if not self.append and len(old.parts) != 1:
             return True  # Packs that were appended in several runs must be rebuilt as a whole.
+        # A packed document is outdated if it has since been rejected, deleted or changed.
         keeps_outdated = self.append and self.outdated == "keep"
         return bool(old.metadata.get("num_outdated")) and not keeps_outdated
 
@@ -121,16 +123,18 @@ class PackTable(PackPhase, Table):
             This table, with ``earlier`` set if it appends, and the number of outdated documents
             that remain in the packs.
         """
-        fresh = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
+        # `num_purges` counts the removals of outdated documents. It affects the folder's name, so
+        # that a folder that has lost documents is never reused.
+        from_scratch = replace(self, num_purges=old.metadata.get("num_purges", 0) if old else 0)
         if old is None or not self._continues(old):
-            return fresh, 0
-        documents = find_outdated(storage, old, self.components[0])
-        if not documents:
-            return replace(fresh, earlier=old), 0
+            return from_scratch, 0
+        outdated_documents = find_outdated(storage, old, self.components[0])
+        if not outdated_documents:
+            return replace(from_scratch, earlier=old), 0
 
         problem = (
-            f"{len(documents):,} packed documents were since rejected, deleted or changed, or "
-            "have too many repeats"
+            f"{len(outdated_documents):,} packed documents were since rejected, deleted or "
+            "changed, or have too many repeats"
         )
         if self.outdated == "stop":
             raise ConfigError(
@@ -140,16 +144,17 @@ class PackTable(PackPhase, Table):
             )
         logger.warning(f"  {self.table:<28} {problem} (pack.outdated: {self.outdated})")
         if self.outdated == "rebuild":
-            return fresh, 0
+            return from_scratch, 0
         if self.outdated == "keep":
-            return replace(fresh, earlier=old), len(documents)
+            return replace(from_scratch, earlier=old), len(outdated_documents)
 
-        # The record is saved first, so that an interrupted removal never looks up to date.
-        metadata = old.metadata | {"num_purges": fresh.num_purges + 1, "purged": True}
-        old = replace(old, metadata=metadata | {"num_outdated": len(documents)})
+        # The setting is "remove". Save `num_outdated` before removing anything, so that the next
+        # run resumes an interrupted removal.
+        metadata = old.metadata | {"num_purges": from_scratch.num_purges + 1, "purged": True}
+        old = replace(old, metadata=metadata | {"num_outdated": len(outdated_documents)})
         records.save_record(storage, old)
-        remove_outdated(storage, old, documents)
-        return replace(self, earlier=old, num_purges=fresh.num_purges + 1), 0
+        remove_outdated(storage, old, outdated_documents)
+        return replace(self, earlier=old, num_purges=from_scratch.num_purges + 1), 0
 
     def _continues(self, old: TableRecord) -> bool:
         """Return whether appending is on, and ``old`` has the same settings and tokenizers."""
@@ -164,8 +169,9 @@ class PackTable(PackPhase, Table):
         """Write the planned packs with their metadata and, if it is known, their codebook."""
         from nextscale.pipelines.phases.pack.write_shards import ShardJob, write_shards
 
-        tokens = self.components[self.leading].tokens.metadata
-        parts = () if self.earlier is None else self.earlier.parts
+        # A component is one dataset. The leading one determines the tokenizer and the resolution.
+        token_metadata = self.components[self.leading].tokens.metadata
+        existing_parts = () if self.earlier is None else self.earlier.parts
         job = ShardJob(
             folder=self.folder,
             plan=tuple(plan["plan"]),
@@ -173,16 +179,21 @@ class PackTable(PackPhase, Table):
             num_packs=plan["num_packs"],
             token_cap=self.packing.token_cap,
             coefficients=self.coefficients,
-            num_codes=tokens["num_codes"],
-            first_pack=sum(part.num_rows for part in parts),
-            first_shard=sum(ceil_div(part.num_rows, PACKS_PER_SHARD) for part in parts),
+            num_codes=token_metadata["num_codes"],
+            first_pack=sum(part.num_rows for part in existing_parts),
+            first_shard=sum(ceil_div(part.num_rows, PACKS_PER_SHARD) for part in existing_parts),
         )
         write_shards(storage, job)
+        # Record which version of each document was packed, to detect outdated documents later.
         for number, component in enumerate(self.components):
             write_versions(storage, self.folder, selected_folder(self, number), component, number)
         self._write_codebook(storage.path(f"{self.folder}/{CODEBOOK}"))
 
-        inherited = {name: tokens[name] for name in SHARED + TOKENIZER_METADATA if name in tokens}
+        inherited = {
+            name: token_metadata[name]
+            for name in SHARED + TOKENIZER_METADATA
+            if name in token_metadata
+        }
         metadata = PackMetadata(
             **inherited,
             chat=any(component.tokens.metadata.get("chat") for component in self.components),

@@ -96,10 +96,11 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     lines += _crop_lines(recipe)
 
     losses = _list_losses(steps)
-    reported = [loss for loss in losses if loss.num_lost > loss.num_total / 2]
-    if not reported and not num_documents:
-        reported = losses[:1]
-    for status, reason, num_lost, num_total, population in reported:
+    major_losses = [loss for loss in losses if loss.num_lost > loss.num_total / 2]
+    if not major_losses and not num_documents:
+        major_losses = losses[:1]
+    for status, reason, num_lost, num_total, population in major_losses:
+        # Search the small subset first, and the whole workspace only if it has no example.
         example = _example(subset.examples, dataset, reason) or _example(storage, dataset, reason)
         assert example is not None, f"no sample of {dataset} has the reason {reason}"
         key, message = example
@@ -227,7 +228,12 @@ def _image_losses(recipe: Recipe, subset: Subset) -> list[str]:
 
 
 def _example(storage: Storage, dataset: str, reason: str) -> tuple[str, str | None] | None:
-    """Find a sample that was lost for ``reason``. Return its row or key, and its error message."""
+    """Return (name, error message) of a sample that was rejected or failed for ``reason``.
+
+    The name is ``<file>#<row>`` for a row of a source table, and otherwise the sample's key.
+    Returns None if no sample has this reason.
+    """
+    # Decisions have a column `reason`. In other tables, the reason is "<stage>:<error type>".
     decision_reason = "if(starts_with(reason, 'balance:'), 'balance', reason)"
     error_reason = "error.stage || ':' || error.type"
     decision_kinds = (Tables.DECISIONS, Tables.CAPTION_DECISIONS)
@@ -268,6 +274,7 @@ def _fix(recipe: Recipe, status: str, reason: str, key: str) -> str:
             return f"`{rule.expression}` has no value here, perhaps because of a `gate`; {hint}"
         action = "raise `top` of" if rule.top else "change"
         return f"{action} the rule `{rule.keep or name}`; {hint}"
-    if reason in ("caption:no_caption", "documents:no_text") and recipe.modality.without_captions:
-        return f"{_FIXES['no_caption']}, or {recipe.modality.without_captions}"
+    no_caption_advice = recipe.modality.without_captions
+    if reason in ("caption:no_caption", "documents:no_text") and no_caption_advice:
+        return f"{_FIXES['no_caption']}, or {no_caption_advice}"
     return _FIXES.get(type_ or name, hint)

@@ -39,7 +39,7 @@ def list_packed_sources(storage: Storage) -> set[str]:
 
 
 def note_unknown_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
-    """Warn if packs contain samples that have left `samples`, so that --where cannot match them."""
+    """Warn about packed samples that the view `samples` lacks, because --where cannot see them."""
     files = _list_packed_versions(storage)
     if not files:
         return
