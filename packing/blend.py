@@ -56,6 +56,7 @@ def blend(streams: Sequence[Iterator[pa.Table]], weights: Sequence[float]) -> It
         tables = []
         times = []
         for i in active:
+            # Ties go to the earlier stream, so later streams hold back rows exactly at the horizon.
             rows, row_times = sources[i].take(horizon, inclusive=i <= limiting_stream)
             tables.append(rows)
             times.append(row_times)

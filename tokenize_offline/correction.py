@@ -99,23 +99,24 @@ def encode(
     targets: list[Tensor] = []
 
     def choose(scale: int, rows: "Tensor") -> "Tensor":
-        """Pick and record the codes for residuals [B, n, D], and return the noisy ones."""
+        """Append the codes for residuals [B, n, D] to both lists, and return the noisy codes."""
         tokens = slice(scale_ends[scale] - rows.shape[1], scale_ends[scale])
         is_sampled = sampled[:, tokens]
         scale_noise = noise[:, 1:, tokens]
         if codebook.bitwise:
             bits = codebook.nearest_bits(rows, scale, grids)
             factors = codebook.flip_factors(scale, grids)
-            chosen, target = _flip_bits(bits, factors, is_sampled, scale_noise, correction)
+            noisy, target = _flip_bits(bits, factors, is_sampled, scale_noise, correction)
         else:
             # Without any noise, only the nearest code is needed.
             k = min(correction.top_k, len(codebook.vectors)) if max(rates) > 0 else 1
             index, distance = cast("SearchingNetwork", network).nearest(rows, scale, k)
-            chosen, target = _sample_codes(index, distance, is_sampled, scale_noise, correction)
-        inputs.append(chosen)
+            noisy, target = _sample_codes(index, distance, is_sampled, scale_noise, correction)
+        inputs.append(noisy)
         targets.append(target)
-        return chosen
+        return noisy
 
+    # This calls `choose` once per scale, which fills `inputs` and `targets`.
     codebook.subtract_codes(features, grids, choose)
     stacked = torch.stack([torch.cat(inputs, dim=1), torch.cat(targets, dim=1)])
     input_codes, target_codes = stacked.cpu().numpy()

@@ -39,6 +39,7 @@ class MuonAndAdamW(torch.optim.AdamW):
         Their Nesterov momentum is stored in the optimizer state. `update_matrices` later
         orthogonalises it, and changes the weights.
         """
+        # Hide the Muon groups during AdamW's step.
         groups = self.param_groups
         self.param_groups = [group for group in groups if not group["is_muon"]]
         super().step()
@@ -53,6 +54,7 @@ class MuonAndAdamW(torch.optim.AdamW):
                 state.update({key: torch.zeros_like(weights) for key in (_AVERAGE, _DIRECTION)})
                 state["step"] = weights.new_zeros(())
             state["step"] += 1
+            # `_AVERAGE` is the gradient's moving average, and `_DIRECTION` the Nesterov momentum.
             state[_AVERAGE].lerp_(weights.grad, 1 - _MOMENTUM)
             torch.lerp(weights.grad, state[_AVERAGE], _MOMENTUM, out=state[_DIRECTION])
 

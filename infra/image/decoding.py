@@ -63,7 +63,7 @@ def decode_file(data: bytes, short_side: int | None, max_pixels: int) -> Decoded
     if not data:
         raise DecodeError("empty", "the file has no bytes")
     try:
-        with decoding:
+        with decoding:  # This applies our Pillow settings, and hides warnings.
             return _decode_or_repair(data, short_side, max_pixels)
     except (DecodeError, MemoryError):
         raise
@@ -113,27 +113,27 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
         ratio = pixel_ratio(image)
         width = round(width * min(ratio, 1)) or 1
         height = round(height / max(ratio, 1)) or 1
-        target = _reduced_size(width, height, short_side)
-        image.draft(None, target)  # This lets JPEGs be downscaled while they are decoded.
+        target_size = _reduced_size(width, height, short_side)
+        image.draft(None, target_size)  # This lets JPEGs be downscaled while they are decoded.
         if format_ != "JPEG":
             image.load()
         if format_ == "JPEG2000":
-            restore_highlights(image, data)
+            restore_highlights(image, data)  # Pillow may read white as black. Fix it in place.
             profile = jpeg2000_profile(data)
             if profile:
                 image.info["icc_profile"] = profile
         colour_codes = code_points(image, data)
-        rgb, conversion, errors = _to_rgb(image, data, colour_codes, target)
+        rgb, convert_to_srgb, tolerated_defects = _to_rgb(image, data, colour_codes, target_size)
 
-    pixels = resize(rgb, target[1], target[0])
-    if conversion is not None:
-        pixels = conversion(pixels)
+    pixels = resize(rgb, target_size[1], target_size[0])
+    if convert_to_srgb is not None:
+        pixels = convert_to_srgb(pixels)
     pixels = _apply_orientation(pixels, pending_orientation)
     if pending_orientation in _TRANSPOSED_ORIENTATIONS:
         width, height = height, width
     # The codes are (primaries, transfer function), and PQ and HLG are the HDR transfer functions.
     hdr = colour_codes is not None and colour_codes[1] in (PQ, HLG)
-    return Decoded(pixels, width, height, format_, mode, stored_orientation, hdr, errors)
+    return Decoded(pixels, width, height, format_, mode, stored_orientation, hdr, tolerated_defects)
 
 
 def _decode_plain_jpeg(data: bytes, short_side: int | None, max_pixels: int) -> Decoded | None:

@@ -233,7 +233,7 @@ class Storage:
                 file.flush()
                 os.fsync(file.fileno())
             os.replace(temporary, self._fenced_path(relative))
-        except LeaseLostError:
+        except LeaseLostError:  # `_fenced_path` raises this OSError, which must keep its type.
             raise
         except OSError as error:  # For example, the disk is full.
             # The path goes into the message, because Ray 2.60 overwrites `filename` in workers.
@@ -337,7 +337,10 @@ class Storage:
         return sorted((path, size, _unix_s(time)) for path, size, _, time in self._scan(relative))
 
     def _scan(self, relative: str, is_deep: bool = True) -> Iterator[tuple[str, int, str, Any]]:
-        """Yield path, size, version and modification time of all files below ``relative``."""
+        """Yield path, size, version and modification time of all files below ``relative``.
+
+        The version is the ETag or the modification time. ``is_deep`` includes subfolders.
+        """
         if self.is_local:
             prefix_length = len(self.root.rstrip("/")) + 1
             for path, size, modified in _scan_folder(self.path(relative), is_deep):

@@ -152,7 +152,7 @@ def join_ranks(device: str = "auto") -> Iterator[Ranks]:
     try:
         yield ranks
     finally:
-        ranks.watch(None)
+        ranks.watch(None)  # Stop the watchdog's timer.
         if is_new and distributed.is_initialized():  # DeepSpeed may have closed the group.
             distributed.destroy_process_group()
 

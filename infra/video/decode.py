@@ -113,6 +113,7 @@ def read_frames(
         sides = (short_side, partner_short_side or short_side)
 
         def choose(shown: Sequence[int], times: Sequence[float]) -> list[FrameChoice]:
+            """Choose a frame per time from the timestamps ``shown``, preferably within the span."""
             candidates = shown[frames_in_span(stream, shown, span)] or shown
             return choose_frames(candidates, times, gap)
 
@@ -120,7 +121,7 @@ def read_frames(
         packets = stream.times_around(times, gap or 0.0)
         shown = sorted({packet.pts for packet in packets if not packet.is_hidden})
         choices = choose(shown, times)
-        images: _Images = {}
+        images: _Images = {}  # `_store_images` adds the pixels by (timestamp, short side).
         if stream.has_display_times:
             wanted = _sizes_by_pts(choices, sides)
             for range_ in plan_decoding(packets, set(wanted)):
@@ -137,14 +138,15 @@ def read_frames(
                 choices[i] = choice
                 _store_images(stream, frames, _sizes_by_pts([choice], sides), images)
 
-        stop_s = _end_s(stream, packets, shown)
+        video_end_s = _end_s(stream, packets, shown)
         results = []
         for time_s, choice in zip(times_s, choices, strict=True):
             # A time after the end also selects the last frame, but must be reported as an error.
-            if choice.pts is None or choice.pts < shown[-1] or time_s <= stop_s + _TOLERANCE_S:
+            is_last_frame = choice.pts is not None and choice.pts >= shown[-1]
+            if not is_last_frame or time_s <= video_end_s + _TOLERANCE_S:
                 results.append(_build_frame(stream, choice, sides, images))
             else:
-                message = f"{time_s:.3f} s is after the end at {stop_s:.3f} s"
+                message = f"{time_s:.3f} s is after the end at {video_end_s:.3f} s"
                 results.append(_failed_frame("past_end", message))
 
     if all(frame.rgb is None for frame in results):
@@ -188,8 +190,9 @@ def small_frames(
         # The frames next to the span are needed to round its start and end.
         for frame in stream.decode_all(start - stream.frame_ticks, end + stream.frame_ticks):
             pts = frame.pts or 0
-            has_later = len(times) > 1 and times[-1] > start + stream.frame_ticks
-            if has_later and pts >= max(start, times[0]) + max_s / stream.tick_s:
+            has_later_frame = len(times) > 1 and times[-1] > start + stream.frame_ticks
+            # Stop after `max_s`, but only once a frame after the span's first one is collected.
+            if has_later_frame and pts >= max(start, times[0]) + max_s / stream.tick_s:
                 break
             times.append(pts)
             images.append(to_rgb(frame, geometry(stream, frame), width, height))
@@ -218,6 +221,7 @@ def frames_in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float,
     of the previous shot.
     """
     half_frame = stream.frame_ticks / 2
+    # If both neighbouring frames are about equally near, the previous frame counts as nearer.
     tolerance = _ROUNDING_S / 4 / stream.tick_s
     borders = []
     for pts, is_start in zip(span, (True, False), strict=True):
@@ -292,9 +296,11 @@ def _num_between(shown: Sequence[int], decoded: FrameChoice, expected: FrameChoi
 def _build_frame(
     stream: VideoStream, choice: FrameChoice, sides: tuple[int | None, int | None], images: _Images
 ) -> Frame:
-    """Assemble a chosen frame and its partner from the decoded ``images``.
+    """Build the `Frame` for a choice from ``images``, which is keyed by (timestamp, short side).
 
-    A missing frame gives a `Frame` with an error. A missing partner is just left out.
+    The partner is a slightly later frame for measuring motion. ``sides`` has the short side of the
+    frame and of its partner. A missing frame gives a `Frame` with an error. A missing partner is
+    just left out.
     """
     if choice.pts is None:
         return _failed_frame("no_frames", "the video does not have any frames")

@@ -85,7 +85,7 @@ def _is_truncated(opened: BinaryIO, size: int) -> bool:
         length = int.from_bytes(head[:4], "big")
         if length == 1:  # A 64-bit length follows.
             length = int.from_bytes(head[8:16], "big")
-        if length < 8:
+        if length < 8:  # 0 means "up to the end of the file", and other such lengths are invalid.
             return False
         position += length
     return position > size

@@ -62,6 +62,7 @@ def choose_frames(
         if gap is not None and index + 1 < stop:
             ideal_pts = shown[index] + gap
             after = bisect_left(shown, ideal_pts)
+            # Compare the two frames around `ideal_pts`. If neither is allowed, take the next frame.
             candidates = [i for i in (after - 1, after) if index < i < stop] or [index + 1]
             partner = shown[min(candidates, key=lambda i: (abs(shown[i] - ideal_pts), i))]
         choices.append(FrameChoice(shown[index], partner))
@@ -77,19 +78,24 @@ def plan_decoding(packets: Sequence[PacketTime], wanted: set[int]) -> list[Packe
     group_starts = [i for i, packet in enumerate(packets) if packet.is_key or i == 0]
     groups = list(pairwise([*group_starts, len(packets)]))
 
-    # A group runs from one key frame to the next, and can normally be decoded alone. A frame that
-    # is shown before its key frame also needs the previous group. Planning backwards lets that
-    # group extend the range that was just planned.
+    # A group runs from one key frame to the next, and can normally be decoded alone. The loop goes
+    # backwards, because a group may need the group before it.
     plan: list[PacketRange] = []
     needs_previous = False
     for start, stop in reversed(groups):
         needed = [i for i in range(start, stop) if packets[i].pts in wanted]
         needed_pts = frozenset(packets[i].pts for i in needed)
         if needs_previous:
+            # The following group needs this group, so extend its range back to `start`.
             following = plan.pop()
             plan.append(PacketRange(start, following.stop, needed_pts | following.wanted))
         elif needed:
             plan.append(PacketRange(start, needed[-1] + 1, needed_pts))
-        key = packets[start]
-        needs_previous = start > 0 and key.is_key and any(time < key.pts for time in needed_pts)
+        # A frame that is shown before its key frame also depends on the previous group.
+        first_packet = packets[start]
+        needs_previous = (
+            start > 0
+            and first_packet.is_key
+            and any(time < first_packet.pts for time in needed_pts)
+        )
     return plan[::-1]

@@ -75,8 +75,9 @@ def open_stream(file: VideoFile) -> Iterator[VideoStream]:
         # Open the decoder now, because some decoders keep the `skip_frame` that they are opened
         # with.
         context.open()
-        # Only formats without a seek index (MPEG streams) are scanned for jumps in their times.
-        has_one_clock = not has_no_index(container) or _has_one_clock(file, stream.index)
+        # "One clock" means that the timestamps never jump. Only formats without a seek index (MPEG
+        # streams) are scanned for jumps.
+        has_one_clock = _has_one_clock(file, stream.index) if has_no_index(container) else True
         yield VideoStream(container, stream, has_one_clock)
 
 

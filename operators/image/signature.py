@@ -107,8 +107,9 @@ def read_edges(rgb: Pixels) -> list[Line]:
         right, bottom = box.max(axis=0).astype(int)
         dx, dy = box[1] - box[0]
         is_horizontal = abs(np.degrees(np.arctan2(dy, dx))) <= _MAX_DEGREES
-        # Skip boxes early, because reading one takes half as long as detecting all of them.
-        if not is_horizontal or bottom - top > min(_MAX_HEIGHT, right - left):
+        is_too_tall = bottom - top > min(_MAX_HEIGHT, right - left)
+        # Skip boxes before reading, because one box takes half as long as detecting all of them.
+        if not is_horizontal or is_too_tall:
             continue
 
         result = ocr(strips[top:bottom, left:right], use_det=False, use_rec=True)

@@ -172,7 +172,8 @@ def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, 
     frames = read(settings.short_side, settings.partner_gap_s, settings.partner_short_side)
     bars = _common_bars(frames) if settings.crop_bars else Bars()
     if any(bars):
-        # Decode again, at a size that leaves the requested short side after cropping.
+        # The frames have letterbox or pillarbox bars. Decode them again at a larger size, so that
+        # the requested short side remains after cropping.
         side = bars.side_for(settings.short_side, video.height, video.width)
         partner_side = bars.side_for(settings.partner_short_side, video.height, video.width)
         frames = [_crop(frame, bars) for frame in read(side, settings.partner_gap_s, partner_side)]

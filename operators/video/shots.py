@@ -129,10 +129,10 @@ class Shots:
         """Decode the first minutes of each video. The rest would need too much memory."""
         for file, error in zip(batch["file"].to_pylist(), batch["error"], strict=True):
             video = self._locate(file)
-            has_failed = error.is_valid
+            has_failed = error.is_valid  # In Arrow, "valid" means not null.
             with suppress(DecodeError):  # `infer` will hit the same error, and report it.
-                ahead = islice(self._portions(video), 0 if has_failed else _PORTIONS_AHEAD)
-                video = _Video(video.location, list(ahead))
+                num_portions = 0 if has_failed else _PORTIONS_AHEAD
+                video = _Video(video.location, list(islice(self._portions(video), num_portions)))
             yield video
 
     def infer(self, batch: pa.Table, inputs: Iterable["_Video | None"]) -> pa.Table:
@@ -167,18 +167,18 @@ class Shots:
             raise DecodeError("missing_file", "the row has no video")
         yield from video.portions
         if 0 < len(video.portions) < _PORTIONS_AHEAD:
-            return  # `preprocess` has reached the end of the video.
+            return  # `preprocess` got fewer portions than it asked for, so the video has ended.
 
         file = VideoFile.from_location(video.location)
         process = worker_process()
         width, height = _SIZES[self.detector]
         end_s = video.location["end_s"]
-        last_s = -math.inf
+        last_s = -math.inf  # The time of the last yielded frame, or -inf if there is none yet.
         if video.portions:
             last_times, _ = video.portions[-1]
             last_s = float(last_times[-1])
 
-        # Resume at `last_s`, the time of the last yielded frame, until no new frame arrives.
+        # Decode the next portion from `last_s` on, until no new frame arrives.
         while True:
             start_s = video.location["start_s"] if last_s == -math.inf else last_s
             times, frames = process.call(

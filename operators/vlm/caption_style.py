@@ -41,6 +41,7 @@ class Style:
     max_characters: int = MAX_CHARACTERS  # Captions with more characters fail the check `too_long`.
 
     def __post_init__(self) -> None:
+        # The style `given` uses the source's own caption instead of asking a model.
         if self.is_given and self.prompt:
             raise ConfigError(f"style `{GIVEN}` cannot have a prompt. Rename the style.")
         if not self.is_given:
@@ -96,6 +97,7 @@ class FilledStyle(NamedTuple):
             prompt=without_variables(self.style.prompt),
             language=language,
         )
+        # `is_cut` means that one of the sample's values was truncated in the prompt.
         return [*names, "value_cut"] if self.is_cut else names
 
 

@@ -57,12 +57,11 @@ class AdaptiveLimit:
             is_overloaded: Whether the request timed out, or the server refused it as busy.
         """
         # A request is fast if it is far below the timeout, or hardly slower than the fastest one.
-        # After a slow request, the fastest latency is set to 0 to disable the second test.
         fastest_s = min(_fastest_s.get(self.address, latency_s), latency_s)
         _fastest_s[self.address] = fastest_s
 
         if is_overloaded or latency_s > SLOW * self.timeout_s:
             _limits[self.address] = max(self.limit // 2, 1)
-            _fastest_s[self.address] = 0.0
+            _fastest_s[self.address] = 0.0  # From now on, only the timeout defines what is fast.
         elif latency_s < max(FAST * self.timeout_s, _MAX_SLOWDOWN * fastest_s):
             _limits[self.address] = self.limit + 1

@@ -82,7 +82,7 @@ def run_on_ray(
         allowance: Limits how many units start at once, to stay within the budget.
         progress: Receives the finished rows that workers report after their batches.
     """
-    board = _start_board(*_session_id())
+    board = _start_board(*_session_id())  # This actor collects the workers' progress and crashes.
 
     phase_id = f"{job.phase.table} {time.time_ns()}"
 
@@ -93,6 +93,7 @@ def run_on_ray(
             for number, num_rows in rows_by_unit.items():
                 progress.advance(number, num_rows)
 
+    # Workers use these versions to check that they have loaded the same custom code as the driver.
     versions = code_versions(code_of(job.phase.operators))
     reference = ray.put((job, board, phase_id, versions))
     with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_INTERVAL_S):
@@ -106,9 +107,11 @@ def _summaries(
 ) -> Iterator[Summary]:
     """Run the units in rounds of one Ray dataset each, and yield the summary of each unit.
 
-    Crashes and a limited budget cause further rounds. ``reference`` points to the job in Ray's
-    object store. Raises WorkerError if workers keep dying, and ConfigError if the budget is spent
-    while units remain.
+    A unit whose task keeps crashing is *postponed*. It runs again in a *watched* round, which finds
+    the crashing rows. A limited budget also causes further rounds.
+
+    ``reference`` points to the job in Ray's object store. Raises WorkerError if workers keep dying,
+    and ConfigError if the budget is spent while units remain.
     """
     table = job.phase.table
     pool = job.phase.pool
@@ -119,11 +122,10 @@ def _summaries(
     while rounds.waiting or rounds.postponed:
         max_units = allowance.start_round(num_workers)
         round_units = rounds.start(max_units)
-        # With GPUs, units normally pass through separate CPU and GPU stages ("staged"). A unit
-        # whose task keeps crashing is postponed, and runs again in a "watched" round.
-        # After crashes, one process does all the work for a unit. This identifies the row that
-        # crashes, and needs less memory than separate stages.
-        is_staged = sized.cpu_workers and rounds.batch_rows == pool.batch_rows
+        # With GPUs, units pass through separate CPU and GPU stages. After crashes, one process runs
+        # all stages instead, which reveals the crashing row and needs less memory.
+        has_shrunk_batches = rounds.batch_rows != pool.batch_rows  # Crashes shrink the batches.
+        is_staged = sized.cpu_workers and not has_shrunk_batches
         make_dataset = _staged_dataset if is_staged and not rounds.is_watched else _dataset
         if is_staged or rounds.is_watched:
             round_units = round_units[: MAX_STAGED_UNITS * num_workers]
@@ -142,12 +144,13 @@ def _summaries(
                         logger.warning(f"  {table:<28} failed: {error['message']}")
                 if not summary["is_postponed"]:
                     yield summary
-                if rounds.add(summary, units_per_task):
+                has_many_crashes = rounds.add(summary, units_per_task)
+                if has_many_crashes:
                     break
                 if allowance.left < 0 and len(round_units) > num_workers:
                     break  # The units cost more than the earlier ones suggested.
         except CRASHES as error:
-            num_lost_rounds += 1
+            num_lost_rounds += 1  # This counts the rounds that crashed since the last summary.
             if num_lost_rounds == MAX_LOST_ROUNDS:
                 raise WorkerError(
                     f"phase {table}: workers keep dying, because native code crashes or memory "
@@ -207,12 +210,12 @@ def _staged_dataset(sized: SizedPool, reference: ray.ObjectRef, units: Units) ->
 
 
 def _units_per_batch(sized: SizedPool, units: Units) -> int:
-    """Return how many units fill a batch of the GPU stage. Small parts have small units."""
+    """Return how many units of average size fill a GPU batch, which has ``device_rows`` rows."""
     num_rows: int = sum(unit["num_rows"] for unit in units)
     num_units = sized.pool.device_rows * len(units) / max(1, num_rows)
     if sized.pool.gpu_batch_rows:
-        # Normally, rounding up fills the batch. Here, the pool sets a separate GPU batch size.
-        # Round down: a few rows beyond a large batch would form a batch that is mostly padding.
+        # A separately configured GPU batch is large. Rounding up would leave a few extra rows,
+        # which would form a second batch that is mostly padding.
         return max(1, int(num_units))
     return math.ceil(num_units)
 
@@ -305,7 +308,8 @@ def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> It
     """
     key = stage, unit["number"], unit["batch_rows"]
     with fenced(worker.job.fences), worker.watch(key) as num_crashes:
-        # A watched unit has already been postponed, and now isolates its crashing rows itself.
+        # `is_watched` marks the retry of a postponed unit. The retry splits its batches to find the
+        # crashing rows, so it is never postponed again.
         yield num_crashes >= MAX_CRASHES and not unit["is_watched"]
 
 
@@ -313,8 +317,8 @@ def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     """Run the CPU stage before the GPU: load and preprocess units, and return them pickled."""
     worker = _unit_worker(job[0])
     unit_list = units.to_pylist()
-    with _attempt(worker, "prepare", unit_list[0]) as is_postponed:
-        if is_postponed:
+    with _attempt(worker, "prepare", unit_list[0]) as keeps_crashing:
+        if keeps_crashing:
             return _pickle(_postpone(unit) for unit in unit_list)
         return _pickle(worker.prepare(unit) for unit in unit_list)
 
@@ -323,10 +327,10 @@ def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     """Run the GPU stage on a block of pickled units, and return them with the models' results."""
     worker = _unit_worker(job[0])
     works = _unpickle(block)
-    with _attempt(worker, "infer", works[0].unit) as is_postponed:
-        if is_postponed:
+    with _attempt(worker, "infer", works[0].unit) as keeps_crashing:
+        if keeps_crashing:
             works = [_postpone(work.unit) for work in works]
-        worker.infer(works)
+        worker.infer(works)  # This stores the results in `works`.
         return _pickle(works)
 
 
@@ -334,8 +338,8 @@ def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     """Run the stage after the GPU: complete and write pickled units, and return their summaries."""
     worker = _unit_worker(job[0])
     works = _unpickle(block)
-    with _attempt(worker, "finish", works[0].unit) as is_postponed:
-        if is_postponed:
+    with _attempt(worker, "finish", works[0].unit) as keeps_crashing:
+        if keeps_crashing:
             works = [_postpone(work.unit) for work in works]
         return pa.concat_tables(worker.finish(work) for work in works)
 
@@ -359,8 +363,8 @@ def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
     """Run all stages for a table of units in this worker process, and return their summaries."""
     worker = _unit_worker(job[0])
     unit_list = units.to_pylist()
-    with _attempt(worker, "all", unit_list[0]) as is_postponed:
-        if is_postponed:
+    with _attempt(worker, "all", unit_list[0]) as keeps_crashing:
+        if keeps_crashing:
             return pa.concat_tables(worker.finish(_postpone(unit)) for unit in unit_list)
         return worker.run_units(units)
 
@@ -371,20 +375,20 @@ def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
 
     The cache keeps the models loaded between tasks, and releases the worker of the previous phase.
     """
-    fetched, board, phase_id, versions = ray.get(job)
+    fetched_job, board, phase_id, driver_code_versions = ray.get(job)
     # The workers of a notebook's session may have imported a module before it was edited.
-    require_versions(versions)
-    unreported: dict[int, int] = {}
-    reported_s = -math.inf
+    require_versions(driver_code_versions)
+    unreported_rows: dict[int, int] = {}
+    last_report_s = -math.inf
 
     def report(number: int, num_rows: int) -> None:
         """Collect a unit's finished row count, and send the counts to the board at intervals."""
-        nonlocal reported_s
-        unreported[number] = num_rows
-        if time.monotonic() - reported_s >= REPORT_INTERVAL_S:
-            board.add.remote(phase_id, unreported)
-            unreported.clear()
-            reported_s = time.monotonic()
+        nonlocal last_report_s
+        unreported_rows[number] = num_rows
+        if time.monotonic() - last_report_s >= REPORT_INTERVAL_S:
+            board.add.remote(phase_id, unreported_rows)
+            unreported_rows.clear()
+            last_report_s = time.monotonic()
 
     def call_board(method: Any, key: Hashable) -> Any:
         """Call a method of the board and wait, because a crash would lose an unsent message."""
@@ -397,7 +401,7 @@ def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
         yield call_board(board.begin, key) or 0
         call_board(board.end, key)
 
-    return workers.UnitWorker(fetched, report, watch)
+    return workers.UnitWorker(fetched_job, report, watch)
 
 
 @lru_cache(maxsize=1)

@@ -124,9 +124,9 @@ class PhaseSpec:
 
 def check_columns(phase: PhaseSpec) -> None:
     """Check that the columns of all operators and of the table exist. Raises ConfigError."""
-    columns = check_reads(f"phase {phase.table}", phase.input.columns, phase.operators)
+    available_columns = check_reads(f"phase {phase.table}", phase.input.columns, phase.operators)
     for name in phase.schema.names:
-        if name not in columns:
+        if name not in available_columns:
             raise ConfigError(
                 f"phase {phase.table}: no operator writes the column `{name}`: add its operator"
             )

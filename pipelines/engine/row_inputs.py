@@ -79,6 +79,7 @@ def _serializable_values(column: pa.ChunkedArray) -> list[object]:
     Float vectors are replaced by a hash of their bytes, because formatting them would be slow.
     """
     if column.type == DOCUMENTS.field("segments").type:
+        # A segment gets the same hash whether its alternative captions are empty or absent.
         documents = column.to_pylist()
         for index, segments in enumerate(documents):
             if segments:
@@ -140,9 +141,10 @@ def read_row_inputs(storage: Storage, part: str) -> pa.Table:
 
 
 def row_versions(storage: Storage, record: TableRecord, part: int) -> pa.Array:
-    """Return a number for each stored row, which changes with its values.
+    """Return a version for each row of a part: a hash of the row's inputs and of the operators.
 
-    Rows of a table that no phase has computed have the version 0.
+    The version changes with the row's values. Only phases store the hashes of their inputs, so the
+    rows of other tables have the version 0.
     """
     try:
         digests = read_row_inputs(storage, record.path(part))[CONTENT_DIGEST].to_numpy()

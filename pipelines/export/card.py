@@ -224,9 +224,11 @@ def _count_text_authors(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
         author = f"written by the operator of the score `{column}`" if column else _GIVEN
         return con.execute("SELECT ?, count(*) FROM exported", [author]).fetchall()
 
-    # A sample with several captions (`variants`) may count as both given and generated. A clip's
-    # caption is always given, because a model only describes the changes between its frames.
+    # "Given" captions come from the source. A clip's caption is always given, because a model only
+    # describes the changes between its frames.
     has_given = "text IS NOT NULL" if recipe.modality.example == "clip" else "engine = 'given'"
+    # `variants` lists a sample's captions, and `is_given` has a flag for each one without failed
+    # `checks`. A sample may therefore count as both given and generated.
     [(model, *counts)] = con.execute(f"""
         SELECT max(model),
             count_if(list_has(is_given, true) OR {has_given}),

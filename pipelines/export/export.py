@@ -123,12 +123,12 @@ def export_dataset(
     """
     exportable = [modality.name for modality in all_modalities() if modality.example]
     recipe.require_modality("export", *exportable)
-    example = recipe.modality.example
+    example_kind = recipe.modality.example
     storage = recipe.storage
     settings = Settings(
         dataset=recipe.dataset,
-        example=example,
-        format=format or FORMATS[example][0],
+        example=example_kind,
+        format=format or FORMATS[example_kind][0],
         images=images,
         by_size=by_size,
         one_caption=one_caption,
@@ -143,8 +143,9 @@ def export_dataset(
     _check_output(recipe, export)
     listings = _check_dataset(recipe, name)
 
+    # `fenced_too` also stops writes to the export if this run loses its lease on the workspace.
     with leases.use_workspace(storage), fenced_too(export.root):
-        forgotten.require_finished(storage)
+        forgotten.require_finished(storage)  # An unfinished takedown blocks the export.
         inputs, jobs = _plan(recipe, settings, listings, export)
         # A finished shard has a file that lists its rows, named after a hash of the shard's inputs.
         list_names = [job.list_name for job in jobs]
@@ -154,7 +155,7 @@ def export_dataset(
                 f"  note: {len(incomplete):,} shards of {export.root} must be written again, "
                 f"because files such as {min(incomplete.values())} are missing"
             )
-        outdated = files_except(export, set(list_names) - incomplete.keys())
+        files_to_delete = files_except(export, set(list_names) - incomplete.keys())
         edited = set(edited_files(export))
 
         # The marker file stores the export's options. The JSON round trip turns tuples into lists,
@@ -162,21 +163,21 @@ def export_dataset(
         marker = json.loads(json.dumps(asdict(settings)))
         marker["workspace"] = digest(storage.root) if output else ""
         if not yes:
-            _protect_export(export, marker, sorted(edited.intersection(outdated)))
-        marker["edited"] = sorted(edited.difference(outdated))
+            _protect_export(export, marker, sorted(edited.intersection(files_to_delete)))
+        marker["edited"] = sorted(edited.difference(files_to_delete))
 
         if output:
             export.check(writable=True)
-            remember_export(storage, export)
+            remember_export(storage, export)  # This lets later takedowns find the folder.
         export.write_json(MARKER, marker)
-        for path in outdated:
+        for path in files_to_delete:
             export.remove(path)
 
         written = set(export.names(LISTS))
-        missing = [job for job in jobs if job.list_name not in written]
-        if missing:
+        missing_jobs = [job for job in jobs if job.list_name not in written]
+        if missing_jobs:
             with lazy_session(ray_address, num_cpus, (), recipe.modules, recipe.cluster.wait_s):
-                _write_in_parallel(inputs, export, missing, progress_title=folder)
+                _write_in_parallel(inputs, export, missing_jobs, progress_title=folder)
 
         counts = count_rows(export, settings, list_names)
         write_summaries(export, settings, list_names, counts)
@@ -328,15 +329,16 @@ def _plan(
         phases[table.table] = table
         return tables.setdefault(table.table, load_stored(storage, table))
 
-    # With `load` in place of `materialize`, the pipeline only collects its stored tables.
+    # This computes nothing. `curate` calls `load` for each table, which fills the two dicts.
     documents = curate(recipe, load, listings)
-    phase = phases[documents.table]
+    document_phase = phases[documents.table]
     sample_tables = [tables[Tables.SAMPLES.of(source.name)] for source in recipe.sources]
     _check_fields(storage, sample_tables, settings)
 
     held_out = [materialize(storage, held_out_table(recipe))] if recipe.hold_out else []
     with catalog.connect(storage, views=False) as con:
-        # Find the samples whose tokenization failed. All other losses have the place 'later'.
+        # Find the samples whose tokenization failed. `place` names the tokens table in which a
+        # sample failed, and is 'later' for samples that any other table has dropped.
         lost = lost_later(storage, recipe.dataset)
         query = f"SELECT sample_id FROM ({lost}) WHERE place <> 'later'"
         not_kept = frozenset(sample_id for (sample_id,) in con.execute(query).fetchall())
@@ -350,22 +352,22 @@ def _plan(
         storage=storage,
         settings=settings,
         schema=row_schema(settings, [score_fields[name] for name in settings.scores]),
-        phase=phase,
+        phase=document_phase,
         probe=probe,
         held_out=tuple(record.path(0) for record in held_out),
         not_kept=not_kept,
     )
 
-    # A shard's version covers only its own inputs, so that changes elsewhere do not rewrite it.
-    export_version = digest(str(VERSION), canonical(settings), export.root, phase.row_spec)
+    # A shard is rewritten when its version changes. The version hashes only the shard's own inputs.
+    export_version = digest(str(VERSION), canonical(settings), export.root, document_phase.row_spec)
     held_out_versions = held_out[0].metadata[HELD_OUT_VERSIONS] if held_out else {}
-    sample_files = [part.samples.path(part.part) for part in phase.input.parts]
+    sample_files = [part.samples.path(part.part) for part in document_phase.input.parts]
     not_kept_rows = find_rows(storage, sample_files, {"sample_id": Ids(not_kept)})
     decisions = tables[Tables.DECISIONS.of(recipe.dataset)]
     jobs = []
     # `number` indexes the files of the documents, `part.part` indexes a source's samples and
     # scores, and `part.index` indexes the dataset's decisions.
-    for number, part in enumerate(phase.input.parts):
+    for number, part in enumerate(document_phase.input.parts):
         score_tables = [
             tables[Tables.SCORES.of(part.source.name, group.name)] for group in recipe.scores
         ]

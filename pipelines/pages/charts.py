@@ -145,6 +145,7 @@ def histogram(
     if not (is_integer or pa.types.is_floating(schema.field("v").type)):
         return None
 
+    # `v` is a row's value, and `out` is whether the row fails.
     values = f"SELECT ({expression}\n)::DOUBLE AS v, ({failure}) IS NOT NULL AS out FROM ({rows})"
     [(low, high, central_range, num_finite, total)] = con.execute(
         "SELECT min(v) FILTER (isfinite(v)), max(v) FILTER (isfinite(v)), "

@@ -73,6 +73,7 @@ class RewardOperators:
         Returns:
             One value per image for each reward's name, or None where an operator has failed.
         """
+        # Without input images, the operators that need them are skipped.
         operators = self.operators if inputs else self.without_inputs
         batch = pa.table(
             {

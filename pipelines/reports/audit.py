@@ -143,14 +143,15 @@ def draw_samples(
         if sql_type != "BOOLEAN":
             raise ConfigError(f"--bad: `{bad}` is {sql_type}, expected a condition")
 
-    is_judged = "true" if bad is None else f"({bad}) IS NOT NULL"
+    is_eligible = "true" if bad is None else f"({bad}) IS NOT NULL"
     if only_kept:
         kept = f"FROM results WHERE dataset = {literal(decided.dataset)} AND status = 'kept'"
-        is_judged += f" AND sample_id IN (SELECT sample_id {kept})"
+        is_eligible += f" AND sample_id IN (SELECT sample_id {kept})"
+    # Each row is (subset name, sample_id, is_bad, subset size).
     rows = con.execute(
         f"SELECT {_subset_sql(by)} AS subset, sample_id, ({bad or 'NULL'}), "
         "count(*) OVER (PARTITION BY subset) "
-        f"FROM ({decided.scores}) WHERE error IS NULL AND {is_judged} QUALIFY row_number() OVER "
+        f"FROM ({decided.scores}) WHERE error IS NULL AND {is_eligible} QUALIFY row_number() OVER "
         f"(PARTITION BY subset ORDER BY {PICK_ORDER}) <= ? ORDER BY subset, {PICK_ORDER}",
         [num_samples],
     ).fetchall()

@@ -94,7 +94,10 @@ def write_filmstrip(recipe: Recipe, path: str | None = None) -> str:
 def _make_strips(
     con: duckdb.DuckDBPyConnection, recipe: Recipe, record: TableRecord
 ) -> Iterator[Strip]:
-    """Yield the filmstrips of example clips, then of some clips dropped before frame selection."""
+    """Yield the filmstrips of example clips, then of some clips dropped before frame selection.
+
+    ``record`` is the frames table. It lists each clip's candidate frames, and which were kept.
+    """
     dataset = recipe.dataset
     flow_side = _flow_side(recipe.storage, record)
     clips: dict[str, Clip | None] = {
@@ -105,7 +108,7 @@ def _make_strips(
 
     samples = _read_samples(con, recipe, list(clips))
     outcomes = _read_outcomes(con, dataset, list(clips))
-    texts = _read_transitions(con, dataset, list(clips))
+    transition_captions = _read_transitions(con, dataset, list(clips))
 
     with VideoProcess() as process:
         for sample_id, clip in clips.items():
@@ -123,7 +126,8 @@ def _make_strips(
             kept_times = [
                 clip_time(candidate, sample) for candidate in candidates if candidate["kept"]
             ]
-            spans = zip(pairwise(kept_times), texts.get(sample_id, ()), strict=False)
+            # Each transition caption describes the change between two consecutive kept frames.
+            spans = zip(pairwise(kept_times), transition_captions.get(sample_id, ()), strict=False)
             yield Strip(
                 key=sample["key"],
                 status=status,

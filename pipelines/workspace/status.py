@@ -96,10 +96,10 @@ def status(recipe: Recipe) -> list[State]:
     """Return whether each table of a recipe, and its training run, is up to date, and why not."""
     storage = recipe.storage
     tokens_table = Tables.TOKENS.of(recipe.tokens_name)
-    # The tokens' fingerprint needs the tokenizer's weights, which `status` should not download.
-    skips_tokens = isinstance(recipe.tokenizer, PublishedWeights) and not storage.names(
-        tokens_table
-    )
+    # Checking the tokens would download a published tokenizer's weights, to hash them. The check is
+    # therefore skipped if the table has no files anyway.
+    needs_download = isinstance(recipe.tokenizer, PublishedWeights)
+    skips_tokens = needs_download and not storage.names(tokens_table)
     comparisons = compare_recipe(recipe, with_tokens=not skips_tokens)
     states = [state_of(storage, comparison) for comparison in comparisons]
     if skips_tokens and recipe.tokenize is not None:
@@ -108,31 +108,32 @@ def status(recipe: Recipe) -> list[State]:
         return states
 
     # The packs can only be checked when all their inputs are up to date.
-    packs_table = Tables.PACKS.of(recipe.tokens_name)
-    tokens = comparisons[-recipe.tokenize.noise_variants :]  # The token tables come last.
+    packs_name = Tables.PACKS.of(recipe.tokens_name)
+    # The last comparisons are for the token tables, one for each noise variant.
+    tokens = comparisons[-recipe.tokenize.noise_variants :]
     outdated = [comparison for comparison in tokens if comparison.is_outdated]
     outdated += [
         comparison for comparison in comparisons if _has_other_decisions(storage, comparison)
     ]
     if outdated:
-        return [*states, State(packs_table, "waiting", f"for {outdated[0].table.table}")]
+        return [*states, State(packs_name, "waiting", f"for {outdated[0].table.table}")]
     if recipe.hold_out:
         held_out = held_out_table(recipe)
         states.append(state_of(storage, Comparison(held_out, stored(storage, held_out))))
         if states[-1].state != "done":
-            return [*states, State(packs_table, "waiting", f"for {held_out.table}")]
+            return [*states, State(packs_name, "waiting", f"for {held_out.table}")]
 
     token_records = [comparison.record for comparison in tokens if comparison.record is not None]
-    table = pack_table(recipe, *token_records)
-    packs = stored(storage, table)
-    state = state_of(storage, Comparison(table, packs))
-    if packs is not None and state.state == "done" and packs.metadata.get("num_outdated"):
+    packs_spec = pack_table(recipe, *token_records)
+    packs = stored(storage, packs_spec)
+    packs_state = state_of(storage, Comparison(packs_spec, packs))
+    if packs is not None and packs_state.state == "done" and packs.metadata.get("num_outdated"):
         kept = f"{packs.metadata['num_outdated']:,} outdated documents (pack.outdated: keep)"
-        state = state._replace(reason=f"{state.reason}, with {kept}")
-    states.append(state)
+        packs_state = packs_state._replace(reason=f"{packs_state.reason}, with {kept}")
+    states.append(packs_state)
 
     if recipe.hold_out:
-        validation = validation_packs(recipe.validation_name, table)
+        validation = validation_packs(recipe.validation_name, packs_spec)
         record = stored(storage, validation)
         states.append(state_of(storage, Comparison(validation, record)))
     if recipe.train is not None and packs is not None:

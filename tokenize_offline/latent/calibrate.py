@@ -148,7 +148,8 @@ def encode_levels(
 ) -> dict[int, Tensor]:
     """Return the latents [B, C, h, h] of the images' central squares at each level, on the CPU.
 
-    Levels above `MAX_SIDE` or above the median image size are extrapolated from the level below.
+    A level is a resolution, given as the square's side in pixels. Levels above `MAX_SIDE` or above
+    the median image size are extrapolated from the level below.
     """
     median_side = float(np.median([min(image.shape[:2]) for image in images]))
     max_encoded_level = min(MAX_SIDE, median_side)
@@ -197,11 +198,13 @@ def fit_calibration(
     mean = largest.mean(dim=(0, 2, 3), keepdim=True)
     deviation = (largest - mean).std().clamp_min(1e-6)
 
-    vectors = {}
+    vectors_by_num_scales = {}
     for level, values in latents.items():
         features = F.pixel_unshuffle((values - mean) / deviation, files.patch_size)
         grids = schedules.nearest(1, 1, level).grids
-        vectors[len(grids)] = _fit_scales(features, grids, files.patch_size, num_bits, fit_vectors)
+        vectors_by_num_scales[len(grids)] = _fit_scales(
+            features, grids, files.patch_size, num_bits, fit_vectors
+        )
 
     checkpoint = files.checkpoint
     model = checkpoint.identity if checkpoint.commit else as_written(checkpoint.model)
@@ -210,7 +213,7 @@ def fit_calibration(
         weights_hash=files.weights_hash,
         mean=mean.flatten().numpy(),
         deviation=deviation.reshape(1).numpy(),
-        vectors=vectors,
+        vectors=vectors_by_num_scales,
     )
 
 

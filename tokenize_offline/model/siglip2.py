@@ -54,6 +54,7 @@ def read(source: str | Path) -> tuple[Siglip2Settings, VisionTransformer]:
     settings = _convert_config(network.config, name)
     with torch.device("meta"):
         encoder = settings.build()
+    # The encoder outputs the second-to-last hidden state, so the last layer is left out.
     weights = dict(_convert_weights(network.state_dict(), settings.num_layers - 1))
     encoder.load_state_dict(weights, assign=True)
     return settings, encoder

@@ -115,7 +115,9 @@ class TokenFlowNetwork:
 
     def __init__(self, path: Path, encoder: str, num_codes: int, device: torch.device) -> None:
         """Load both encoders, the pixel decoder and the codebook from a published file."""
-        tensors = Tensors(path, f"TokenFlow with {encoder}", ("ema", "model", "state_dict"))
+        tensors = Tensors(
+            path, f"TokenFlow with {encoder}", sections=("ema", "model", "state_dict")
+        )
         transformer = _Clip(tensors) if encoder == "clip" else _Siglip(tensors)
         width = transformer.width
         self._patch_size = transformer.patch_size
@@ -139,7 +141,7 @@ class TokenFlowNetwork:
         semantic = tensors.take("quantize.embedding_vqkd.weight", num_codes, _SEMANTIC_DIM)
         pixel = tensors.take("quantize.embedding_vqgan.weight", num_codes, _PIXEL_DIM)
         self.codebook = Codebook(_normalize(torch.cat([semantic, pixel], dim=1))).to(device)
-        tensors.check_rest(_UNUSED)
+        tensors.check_rest(_UNUSED)  # Fail if the file has unexpected tensors left.
         for network in self._semantic, self._encoder, self._decoder:
             network.to(device).eval().requires_grad_(False)
 

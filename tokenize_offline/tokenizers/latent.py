@@ -97,7 +97,8 @@ class Latent:
     @property
     def needs_calibration(self) -> bool:
         """Whether a calibration must be computed, because none is given, loaded or stored."""
-        if self.calibration or "_calibration" in vars(self):
+        is_loaded = "_calibration" in vars(self)  # `cached_property` stores its value there.
+        if self.calibration or is_loaded:
             return False
         folder, name = os.path.split(self.calibration_path)
         return not name or not Storage(folder).exists(name)
@@ -128,7 +129,7 @@ class Latent:
 
     def prepare(self) -> None:
         """Download the weights. Raises ConfigError if they do not match the calibration."""
-        weights_hash = self.files.weights_hash
+        weights_hash = self.files.weights_hash  # This property downloads the weights to hash them.
         if not self.needs_calibration and weights_hash != self._calibration.weights_hash:
             raise ConfigError(
                 f"model {self.model!r} has other weights than its calibration "
@@ -141,7 +142,7 @@ class Latent:
         from nextscale.tokenize_offline.latent.network import AutoencoderNetwork, LatentNetwork
 
         codebook = LatentCodebook.from_calibration(self._calibration).to(device)
-        self.prepare()
+        self.prepare()  # Download the weights, and check that they match the calibration.
         return LatentNetwork(AutoencoderNetwork(self.files, device), codebook)
 
 

@@ -102,8 +102,8 @@ class MotionRule:
     def classify(self, short: Pair | None, across: Pair | None) -> MotionVerdict:
         """Classify the motion at a candidate frame.
 
-        ``short`` pairs it with its partner shortly after it, and ``across`` pairs the previous
-        candidate with it. Either may be None.
+        ``short`` is the pair (this frame, a frame about 1/8 s later). ``across`` is the pair
+        (previous candidate frame, this frame). A pair is None if its other frame does not exist.
         """
         return self.decide(measure(short, across))
 
@@ -159,37 +159,40 @@ class MotionRule:
         with the previous candidate frame. ``unlike`` is the fraction of detail that has
         disappeared.
         """
-        cut = self._cut_evidence(values)
-        if cut:
-            return "cut", cut
+        cut_evidence = self._cut_evidence(values)
+        if cut_evidence:
+            return "cut", cut_evidence
 
         short_period = _describe_period(values["short_s"])
         across_period = _describe_period(values["across_s"])
-        # Flow is meaningless across a cut, and noise on a frame of one colour.
-        is_cut = (values["short_unlike"] or 0.0) > self.other_scene
+        # Optical flow is unreliable if a cut directly follows the frame, or if the frame is blank.
+        is_before_cut = (values["short_unlike"] or 0.0) > self.other_scene
         is_blank = (values["short_detail_fraction"] or 0.0) < _DETAIL_FRACTION
         object_fraction = values["short_object_fraction"]
         object_speed = values["short_object_speed"]
-        if object_fraction and not is_cut:
+        if object_fraction and not is_before_cut:
             return "object", (
                 f"{object_fraction:.1%} of the frame moves on its own, "
                 f"{object_speed:.0f} px/s {short_period}"
             )
 
-        # An object may be at rest now, but have moved since the previous candidate.
         speed = values["short_camera_speed"] or 0.0
-        if is_cut or is_blank:
+        if is_before_cut or is_blank:
             speed = 0.0
         shift = values["across_camera_shift"] or 0.0
         camera_fraction = values["across_camera_fraction"] or 0.0
-        is_static = speed < self.least_speed and shift < self.least_shift
-        has_moved = (values["across_object_shift"] or 0.0) >= self.least_shift
+        is_camera_static = speed < self.least_speed and shift < self.least_shift
+
+        # An object may be at rest now, but have moved since the previous candidate.
+        has_object_moved = (values["across_object_shift"] or 0.0) >= self.least_shift
         # Changes over seconds only indicate an object if the camera has hardly moved.
-        is_steady = shift < _STEADY_SHIFT and camera_fraction > _STEADY_FRACTION
+        is_camera_steady = shift < _STEADY_SHIFT and camera_fraction > _STEADY_FRACTION
         changed = values["across_changed_fraction"]
-        # A motion below `least_shift` explains the change, as for a person who stands still.
-        is_swaying = not has_moved and (values["across_object_fraction"] or 0.0) > (changed or 0.0)
-        if changed and not is_swaying and (is_steady or (is_static and has_moved)):
+        moved_fraction = values["across_object_fraction"] or 0.0
+        # Ignore a change that tiny object motion explains, such as a standing person who sways.
+        is_swaying = not has_object_moved and moved_fraction > (changed or 0.0)
+        is_change_reliable = is_camera_steady or (is_camera_static and has_object_moved)
+        if changed and not is_swaying and is_change_reliable:
             return (
                 "object",
                 f"{changed:.1%} of the frame has changed {across_period} without camera motion",
@@ -222,15 +225,17 @@ class MotionRule:
         expected_shift = (values["short_camera_speed"] or 0.0) * (values["across_s"] or 0.0)
         is_resting = expected_shift < _RESTING_SHIFT
 
-        # With a resting camera, frames can be compared in place even if little detail is left.
-        if contrast and lost_detail < (self.other_scene if is_resting else MAX_UNLIKE_IF_TRACKED):
-            # Lighting also changes the contrast, but only a fade is still in progress in the short
-            # pair. A moving camera changes it too, so the threshold is then doubled.
+        # Test for a fade, which requires that enough detail remains. A resting camera allows more
+        # lost detail, because its frames can be compared without tracking.
+        max_lost_detail = self.other_scene if is_resting else MAX_UNLIKE_IF_TRACKED
+        if contrast and lost_detail < max_lost_detail:
+            # Unlike a change of lighting, a fade still changes the contrast after this frame.
             short_contrast = values["short_contrast"]
             is_fading = short_contrast is None or abs(math.log(short_contrast)) > math.log(_FADING)
+            # A moving camera also changes the contrast, so the threshold is then doubled.
             min_change = math.log(self.fade_contrast) * (1 if is_resting else 2)
             change = abs(math.log(contrast))
-            # After a flash, the short pair returns towards the earlier contrast.
+            # After a flash, the contrast quickly returns more than halfway to its earlier value.
             is_flash = (
                 short_contrast is not None and abs(math.log(contrast * short_contrast)) < change / 2
             )

@@ -67,7 +67,12 @@ class State:
         return replace(self, runs=[run for run in self.runs if not numbers.isdisjoint(run.parts)])
 
     def summarize(self) -> dict[str, Any]:
-        """Count groups, copies and crowded keys, and list the largest groups as [id, size]."""
+        """Return statistics of the duplicates, summed over all parts.
+
+        ``groups`` counts the groups of duplicates, and ``copies`` counts their members except for
+        one per group. ``largest`` lists the largest groups as [id, size]. ``crowded`` counts the
+        index keys whose duplicates may have been missed, because too many rows were similar.
+        """
         parts = self.parts.values()
         largest = [group for part in parts for group in part.largest]
         largest.sort(key=lambda group: (-group[1], group[0]))
@@ -81,17 +86,18 @@ class State:
 
 def load_state(storage: Storage, record: TableRecord | None) -> State | None:
     """Load the deduplication index of a table version, or return None if a file is missing."""
+    # The metadata entry "state" is the path of a JSON file with the fields of `State`.
     if record is None or "state" not in record.metadata:
         return None
-    existing = {path for path, *_ in storage.find(f"{record.table}/{FOLDER}")}
-    if record.metadata["state"] not in existing:
+    existing_files = {path for path, *_ in storage.find(f"{record.table}/{FOLDER}")}
+    if record.metadata["state"] not in existing_files:
         return None
     values = storage.read_json(record.metadata["state"])
-    parts = {origin: PartState(**part) for origin, part in values["parts"].items()}
-    runs = [SortedRun(*run) for run in values["runs"]]
-    values |= {"parts": parts, "runs": runs}
+    parts = {part_name: PartState(**part) for part_name, part in values["parts"].items()}
+    sorted_runs = [SortedRun(*run) for run in values["runs"]]
+    values |= {"parts": parts, "runs": sorted_runs}
     state = State(**values)
-    return state if existing.issuperset(state.files) else None
+    return state if existing_files.issuperset(state.files) else None
 
 
 def select_parts(rows: pa.Table, is_selected: Mask) -> pa.Table:
@@ -119,26 +125,31 @@ def purge_state(storage: Storage, table: str, affected: Container[str]) -> None:
         _remove_other_files(storage, table, set())
         return
 
-    # The takedown has changed the version of each part from which it removed rows.
+    # Keep only the parts that the takedown has not changed. `origin` is a part's name, and
+    # `version` is a hash of its content.
     versions = {part.origin: part.version for part in record.parts}
-    parts = {name: part for name, part in state.parts.items() if part.version == versions.get(name)}
-    state = replace(state, parts=parts).without_unused_runs()
+    unchanged_parts = {
+        name: part for name, part in state.parts.items() if part.version == versions.get(name)
+    }
+    state = replace(state, parts=unchanged_parts).without_unused_runs()
     storage.write_json(record.metadata["state"], asdict(state))
     # Other states may share index files, so they are deleted before any file is rewritten.
     _remove_other_files(storage, table, {record.metadata["state"], *state.files})
 
-    is_current = state.to_mask(parts.values())
+    # The index consists of sorted runs, each with entries from several parts. Rewrite the files of
+    # each run that has entries from a changed part, without these entries.
+    is_unchanged = state.to_mask(unchanged_parts.values())
     files = []
     for run in state.runs:
-        if not is_current[run.parts].all():
+        if not is_unchanged[run.parts].all():
             files += run.files
-    list(parallel_map(_purge_file, ((storage, path, is_current) for path in files)))
+    list(parallel_map(_purge_file, ((storage, path, is_unchanged) for path in files)))
 
     # Record that the files are clean, so that the next call does not read them again.
     runs = []
     for run in state.runs:
-        current_parts = [number for number in run.parts if is_current[number]]
-        runs.append(run._replace(parts=current_parts))
+        remaining_parts = [number for number in run.parts if is_unchanged[number]]
+        runs.append(run._replace(parts=remaining_parts))
     storage.write_json(record.metadata["state"], asdict(replace(state, runs=runs)))
 
 

@@ -155,10 +155,13 @@ def plan_training(
         validation_packs=None,
         num_threads=None,
     )
-    data = _hash_packs(storage, packs), _hash_packs(storage, held_out.packs)
-    # GPUs compute with another precision, which must not become a difference between variants.
+    pack_hashes = _hash_packs(storage, packs), _hash_packs(storage, held_out.packs)
+    # GPUs compute with another precision. Hashing `has_gpus` prevents a comparison between a cached
+    # model from a CPU and a new model from a GPU.
     has_gpus = bool(default_gpus() if experiment.num_gpus is None else experiment.num_gpus)
-    key = digest(canonical([config, has_gpus]), *data, *_initial_files(config.initialise_from))
+    model_hash = digest(
+        canonical([config, has_gpus]), *pack_hashes, *_initial_files(config.initialise_from)
+    )
 
     losses = comparable_losses(baseline.selection.variant, variant)
     config = replace(
@@ -168,14 +171,16 @@ def plan_training(
         num_threads=experiment.num_cpus,
     )
 
-    section = held_out.recipe.evaluate
+    evaluation = held_out.recipe.evaluate
     sampling = Generation(**asdict(experiment.sampling))
     sampling = replace(sampling, seed=sampling.seed + seed * _SEED_STRIDE)
-    function = source_of(load(section.function)) if section.function else ""
-    measures = digest(canonical([section, held_out.recipe.encoder, sampling, losses]), function)
-    folder = f"train/{experiment.name}/{key[:12]}"
-    result = f"{folder}/result-{measures[:12]}.json"
-    return Training(arm, seed, packs, config, losses, sampling, folder, result)
+    function_source = source_of(load(evaluation.function)) if evaluation.function else ""
+    evaluation_hash = digest(
+        canonical([evaluation, held_out.recipe.encoder, sampling, losses]), function_source
+    )
+    folder = f"train/{experiment.name}/{model_hash[:12]}"
+    result_path = f"{folder}/result-{evaluation_hash[:12]}.json"
+    return Training(arm, seed, packs, config, losses, sampling, folder, result_path)
 
 
 def _initial_files(model: str | None) -> list[str]:
@@ -204,17 +209,18 @@ def read_reference(held_out: HeldOut) -> Reference:
     recipe = held_out.recipe
     limit = recipe.evaluate.num_images
     examples = list(read_examples(recipe, held_out.packs, limit, needs_prompt=True))
-    names = ["text_loss"] if recipe.level is None else ["text_loss", "image_loss"]
-    if len(examples) < _MIN_IMAGES:
-        return Reference([], None, names)
+    is_text_only = recipe.level is None
+    measure_names = ["text_loss"] if is_text_only else ["text_loss", "image_loss"]
+    if len(examples) < _MIN_IMAGES:  # Only the losses can be measured.
+        return Reference([], None, measure_names)
 
     measures = ImageMeasures(recipe)
     prompts = [example.prompt for example in examples]
     images = [example.image for example in examples]
     # Rating one image reveals the names of the scores.
     score_names = list(measures.rate(images[:1], prompts[:1]))
-    names += ["loss_rise_with_wrong_caption", "mmd", *score_names]
-    return Reference(prompts, measures.features(images), names)
+    measure_names += ["loss_rise_with_wrong_caption", "mmd", *score_names]
+    return Reference(prompts, measures.features(images), measure_names)
 
 
 def time_step(config: TrainConfig) -> float:
@@ -311,12 +317,12 @@ def _measure_model(
     if training.losses:
         packs = recipe.storage.path(held_out.packs.table)
         losses = held_out_losses(
-            model.network, read_packed(packs, recipe.evaluate.num_documents), {}
+            model.network, read_packed(packs, recipe.evaluate.num_documents), topics={}
         )
         values = {name: losses.get(_LOSS_KEYS[name], ()) for name in training.losses}
 
     images = []
-    if reference.features is not None:
+    if reference.features is not None:  # None means that too few images are held out.
         measures = ImageMeasures(recipe)
         outputs = model.stream(reference.prompts, training.sampling)
         # Each output is a list of generated texts and images, which ends with the image.

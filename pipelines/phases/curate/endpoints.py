@@ -29,11 +29,11 @@ def check_endpoints(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
             check_address(operator)
         elif isinstance(operator, RequestParameters) and operator.sends_requests:
             check_endpoint(operator.base_url, as_written(operator.model), operator.api_key_env)
-    for caption, vllm in vllm_engines(recipe, _operators_to_run(outdated)):
+    for caption_operator, vllm_settings in vllm_engines(recipe, _operators_to_run(outdated)):
         # The import is late because it loads Ray.
         from nextscale.pipelines.phases.curate.vllm_engine import check_vllm
 
-        check_vllm(caption, vllm)
+        check_vllm(caption_operator, vllm_settings)
 
 
 def prepare_models(outdated: Sequence[Comparison]) -> None:
@@ -47,7 +47,8 @@ def prepare_models(outdated: Sequence[Comparison]) -> None:
         logger.info("checking the models, which are downloaded if necessary")
     prepare = partial(prepare_operators, operators)
     prepare()
-    if uses_ray():  # A Ray session that starts later has only this node.
+    # If Ray is not running yet, it can only start on this node, so there are no other nodes.
+    if uses_ray():
         from nextscale.infra.cluster import run_on_other_nodes
 
         run_on_other_nodes(prepare)
@@ -55,11 +56,11 @@ def prepare_models(outdated: Sequence[Comparison]) -> None:
 
 def wait_for_engines(recipe: Recipe, outdated: Sequence[Comparison]) -> None:
     """Wait until Ray has resources for the needed vLLM engines, or else raise ConfigError."""
-    for caption, vllm in vllm_engines(recipe, _operators_to_run(outdated)):
+    for caption_operator, vllm_settings in vllm_engines(recipe, _operators_to_run(outdated)):
         # The import is late because it loads Ray.
         from nextscale.pipelines.phases.curate.vllm_engine import require_vllm
 
-        require_vllm(caption, vllm)
+        require_vllm(caption_operator, vllm_settings)
 
 
 def _operators_to_run(outdated: Sequence[Comparison]) -> list[Operator]:

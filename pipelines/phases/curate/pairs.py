@@ -58,32 +58,33 @@ def check_rules(recipe: PairRecipe) -> None:
 
 def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
     """Return the phase that writes one document per kept edit or series of consecutive edits."""
-    section = recipe.documents
+    settings = recipe.documents
     parts = dataset_parts(recipe.sources, curated.samples, recipe.samples_per_part)
-    names = (section.instruction,) if section.instruction else ()
-    scores = flow.score_columns(recipe, curated, names)
+    # `instruction` optionally names a score column whose text replaces the source's caption.
+    instruction_columns = (settings.instruction,) if settings.instruction else ()
+    scores = flow.score_columns(recipe, curated, instruction_columns)
     kept = KeptInput(parts, curated.decisions, media=False, scores=scores)
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
         schema=DOCUMENTS,
         input=ConversationInput(
-            kept, recipe.dataset, section.task, section.instruction or "caption"
+            kept, recipe.dataset, settings.task, settings.instruction or "caption"
         ),
         num_parts=len(parts),
         operators=(
             PairDocument(
-                section.level,
-                section.jpeg_quality,
-                section.max_cropped,
+                settings.level,
+                settings.jpeg_quality,
+                settings.max_cropped,
                 recipe.image_sizes,
-                section.coordinates,
+                settings.coordinates,
             ),
         ),
-        pool=section.pool,
+        pool=settings.pool,
         inputs=(*curated.samples, *scores.groups, curated.decisions),
-        spec={"dataset": recipe.dataset, "task": section.task},
-        metadata={"level": section.level, "dataset": recipe.dataset},
+        spec={"dataset": recipe.dataset, "task": settings.task},
+        metadata={"level": settings.level, "dataset": recipe.dataset},
     )
 
 
@@ -128,6 +129,7 @@ class ConversationInput:
             for start, stop in itertools.pairwise(offsets)
         ]
 
+        # A version is a hash that changes with a row's input, so that the row is computed again.
         versions = samples[FILE_VERSION].to_numpy()
         if self.instruction != "caption":  # A generated instruction can change on its own.
             texts = samples[self.instruction].to_pylist()

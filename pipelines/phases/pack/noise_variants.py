@@ -80,6 +80,8 @@ def find_mismatch(
 ) -> str | None:
     """Check that a noise variant has the same documents, lengths and failures in one part.
 
+    A noise variant is a second tokenization of the same documents, with other random noise.
+
     Args:
         storage: The workspace.
         tokens: The record of the main tokens table, which may be restricted to a block.

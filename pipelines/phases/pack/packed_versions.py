@@ -48,6 +48,8 @@ def write_versions(
 ) -> None:
     """Store the version and the samples of each repeat that a component has selected for packing.
 
+    A repeat is one use of a document, and a version is a hash that changes with the document.
+
     Args:
         storage: The workspace.
         folder: The folder of the new packs.
@@ -76,10 +78,13 @@ def block_name_of(path: str) -> str:
 def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> dict[str, int]:
     """Map the doc_id of each outdated packed document to its first outdated repeat.
 
-    A repeat is outdated if its document was removed or changed, if the decisions ask for fewer
-    repeats, or if a new duplicate of one of its samples is held out.
+    A repeat is one use of a document, numbered from 0. It is outdated if its document was removed
+    or changed, if the decisions ask for fewer repeats, or if a new duplicate of one of its samples
+    is held out.
     """
     with _compare(storage, packs, component) as con:
+        # `only_packed` has the packed repeats that their block of tokens no longer has. The anti
+        # join drops the repeats that have only moved to another block.
         rows = con.sql("""
             SELECT doc_id, min(repeat)
             FROM only_packed ANTI JOIN only_tokens USING (doc_id, repeat, version)
@@ -93,8 +98,9 @@ def find_new(
 ) -> Iterator[tuple[Block, pa.Table]]:
     """Yield each block that has repeats which are not packed yet, with a table of them.
 
-    The table has each such document's ``row`` in the block, and the ``first_repeat`` that is
-    missing. A repeat that is packed in an outdated version does not count as missing.
+    A repeat is one use of a document, numbered from 0. The table has each such document's ``row``
+    in the block, and the ``first_repeat`` that is missing. A repeat that was packed before its
+    document changed does not count as missing.
     """
     blocks = split_blocks(component)
     with _compare(storage, packs, component) as con:
@@ -123,23 +129,27 @@ def _compare(
 ) -> Iterator[duckdb.DuckDBPyConnection]:
     """Compare the repeats that should be packed with the packed ones, and yield a database.
 
-    Its table ``only_tokens`` has the repeats that the packs lack, and ``only_packed`` has the
-    repeats that the tokens lack. A document that has moved to another block is in both. Blocks
-    without differences are cached in the file `COMPLETE`, and are skipped until they change.
+    A repeat is one use of a document. The table ``only_tokens`` has the repeats that the packs
+    lack, and ``only_packed`` has the repeats that the tokens lack. A document that has moved to
+    another block is in both.
+
+    The file `COMPLETE` caches a hash of each block without differences. Later calls skip these
+    blocks until they change.
     """
     files_by_block = _list_files(storage, packs)
-    path = f"{packs.table}/{COMPLETE}"
-    known_complete = set(storage.read_json(path)) if storage.exists(path) else set()
-    complete = set()
+    cache_path = f"{packs.table}/{COMPLETE}"
+    cached_hashes = set(storage.read_json(cache_path)) if storage.exists(cache_path) else set()
+    matching_hashes = set()
     pending = []
     tasks = []
     for number, block in enumerate(split_blocks(component)):
         files = files_by_block.pop(block.name, {})
-        key = digest(block.version, str(files))  # Removing documents changes the file sizes.
-        if key in known_complete:
-            complete.add(key)
+        # `files` is {path: size}, so the hash also changes when packed documents are removed.
+        block_hash = digest(block.version, str(files))
+        if block_hash in cached_hashes:
+            matching_hashes.add(block_hash)
         else:
-            pending.append((number, key))
+            pending.append((number, block_hash))
             tasks.append((storage, block, list(files)))
 
     with catalog.connect(storage, views=False) as con:
@@ -147,12 +157,12 @@ def _compare(
         con.execute(f"CREATE TEMP TABLE only_packed ({columns})")
         con.execute(f"CREATE TEMP TABLE only_tokens ({columns}, row BIGINT, block BIGINT)")
         results = parallel_map(_compare_block, tasks)
-        for (number, key), (only_tokens, only_packed) in zip(pending, results, strict=True):
+        for (number, block_hash), (only_tokens, only_packed) in zip(pending, results, strict=True):
             if len(only_tokens) or len(only_packed):
                 con.from_arrow(only_tokens).select(f"*, {number}").insert_into("only_tokens")
                 con.from_arrow(only_packed).insert_into("only_packed")
             else:
-                complete.add(key)
+                matching_hashes.add(block_hash)
 
         # The remaining files belong to blocks that no longer exist.
         orphaned_files = [file for files in files_by_block.values() for file in files]
@@ -160,8 +170,8 @@ def _compare(
             rows = con.sql(f"FROM {scan_files(storage, orphaned_files)}")
             rows.select(*SCHEMA.names).insert_into("only_packed")
 
-        if complete != known_complete:
-            storage.write_json(path, sorted(complete))
+        if matching_hashes != cached_hashes:
+            storage.write_json(cache_path, sorted(matching_hashes))
         yield con
 
 
@@ -182,15 +192,17 @@ def _compare_block(
 ) -> tuple[pa.Table, pa.Table]:
     """Compare the repeats that a block should have with the packed repeats that ``files`` list.
 
-    Returns the repeats that are not packed in their current version, with their ``row`` in the
-    block, and the packed repeats that the block no longer has.
+    A repeat is one use of a document, and a version is a hash that changes with the document.
+    Returns (only_tokens, only_packed). The first table has the repeats that are not packed in their
+    current version, with their ``row`` in the block. The second has the packed repeats that the
+    block no longer has.
     """
     decided = read_repeats(storage, block, ["doc_id"])
     index, repeat = _number_repeats(decided["repeats"].to_numpy() * block.component.repeats)
     decided = decided.take(index)
     versions = _read_versions(storage, block).take(decided["row"])
-    documents = pa.table([decided["doc_id"], repeat, versions], schema=SCHEMA)
-    documents = documents.append_column("row", decided["row"])
+    expected = pa.table([decided["doc_id"], repeat, versions], schema=SCHEMA)
+    expected = expected.append_column("row", decided["row"])
 
     stored = (storage.read_table(path, SCHEMA.names) for path in files)
     packed = pa.concat_tables([SCHEMA.empty_table(), *stored])
@@ -198,7 +210,7 @@ def _compare_block(
     def subtract(left: pa.Table, right: pa.Table) -> pa.Table:
         return left.join(right, SCHEMA.names, join_type="left anti", use_threads=False)
 
-    return subtract(documents, packed), subtract(packed, documents)
+    return subtract(expected, packed), subtract(packed, expected)
 
 
 def _write_block(storage: Storage, block: Block, selected: str, path: str) -> None:

@@ -132,8 +132,9 @@ def _note_earlier_runs(storage: Storage, packs: TableRecord) -> None:
     latest_pin_of_run = {run_by_pin[path]: path for path in paths_by_size}
     for run, path in latest_pin_of_run.items():
         version = _first_folder(records[path])
-        # A recipe's run folder is named after its version. Runs on the current one need no note.
-        if run.endswith(version) and not packs.parts[0].file.startswith(version):
+        is_recipe_run = run.endswith(version)  # A recipe names each run's folder after the version.
+        if is_recipe_run and not packs.parts[0].file.startswith(version):
+            # The current packs are in another folder, so they have replaced this run's packs.
             logger.warning(
                 f"  note: these packs have their own run. To resume {run} instead, add "
                 f"train.packs={storage.path(path)}"
@@ -148,7 +149,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
     config = train_config(recipe, packs)
     assert config is not None
     assert recipe.tokenize is not None
-    forgotten.require_finished(recipe.storage)
+    forgotten.require_finished(recipe.storage)  # An unfinished takedown blocks training.
 
     packs = _load_pinned(recipe) or packs
     for name, value in recipe.tokenize.operator.metadata.items():
@@ -161,11 +162,13 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
         _note_earlier_runs(recipe.storage, packs)
 
     # The random key lets several runs hold a lease on the same packs, without waiting.
-    name = leases.trainers_of(packs.table)
+    lease_name = leases.trainers_of(packs.table)
     lease_key = uuid.uuid4().hex
-    with leases.hold(recipe.storage, name, lease_key, wait=lambda _: None, progress=latest_line):
+    with leases.hold(
+        recipe.storage, lease_name, lease_key, wait=lambda _: None, progress=latest_line
+    ):
         operator = recipe.tokenize.operator
-        _train(config, name, operator.tokenizer, operator.vocabulary)
+        _train(config, lease_name, operator.tokenizer, operator.vocabulary)
     return config.output
 
 
@@ -202,7 +205,7 @@ def _train(
 
     if os.environ.get("RANK", "0") != "0":  # Only the first rank prints.
         return
-    if result.last is None:
+    if result.last is None:  # No step was left to train.
         progress.close("up to date")
     else:
         progress.close(f"{result.last.tokens_per_s:,.0f} tokens/s at the end")

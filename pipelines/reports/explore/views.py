@@ -117,6 +117,8 @@ class Explorer:
         self._decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
         self._resources = ExitStack()
 
+        # For a large dataset, the default database has only a random subset. `grid` opens the
+        # complete database on demand, and sets `_current` to the database for each request.
         self._default = self._open_database(exact=False)
         self._complete = self._default if self._default.subset.is_exact else None
         self._current = self._default
@@ -126,7 +128,11 @@ class Explorer:
         self._rule_columns = rows.columns(self._con)
 
     def _open_database(self, *, exact: bool) -> _Database:
-        """Copy the subset's samples, or all samples with ``exact``, into a temporary database."""
+        """Copy samples into a temporary database, which stays open as long as the explorer.
+
+        Unless ``exact`` is set, a large dataset is reduced to a random subset (``subset.storage``).
+        ``subset.examples`` has this subset plus examples of rare cases, for display.
+        """
         enter = self._resources.enter_context
         subset = enter(open_subset(self.recipe.storage, self.recipe.dataset, exact=exact))
         folder = enter(temporary_folder("explore"))
@@ -190,8 +196,8 @@ class Explorer:
             chosen = self._page_by_order(rows, selection)
         tiles = self._make_tiles(chosen, labels)
 
-        # Ids are hashes, so the ids below a limit form the random subset of a large dataset.
-        # The added examples of rare reasons are not random, and would distort the statistics.
+        # A large dataset's subset has all ids below a limit, which is random as ids are hashes. It
+        # also has extra samples with rare outcomes, which must not enter the statistics.
         is_random = f"sample_id < '{subset.below}'"
         [(total, num_random)] = con.execute(
             f"SELECT count(*), count(*) FILTER ({is_random}) FROM ({rows})"

@@ -104,10 +104,10 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationR
     Raises:
         ConfigError: If the settings are invalid, or no strategy has enough packs for one step.
     """
-    existing = documents.existing
+    existing = documents.existing  # The workspace's real packs of these documents, if any.
     code_rows = existing.code_rows if existing else _DEFAULT_CODE_ROWS
-    shape = qwen2_5(PRESETS[scenario.preset], code_rows)
-    coefficients = flop_coefficients(shape, checkpointing=scenario.checkpointing)
+    model_shape = qwen2_5(PRESETS[scenario.preset], code_rows)
+    coefficients = flop_coefficients(model_shape, checkpointing=scenario.checkpointing)
     tokens = scenario.tokens_per_pack
     if tokens is None:
         tokens = existing.packing.tokens_per_pack if existing else TOKENS_PER_PACK

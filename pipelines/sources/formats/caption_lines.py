@@ -49,5 +49,6 @@ def _continues(line: str, following: str) -> bool:
     starts_sentence = line[0].isupper()
     if following[0].isupper():  # A wrapped sentence may continue with a proper name.
         return starts_sentence and len(line) >= _MIN_WRAPPED_CHARS
-    # Any other line continues prose, which shows in a capital at its start or a final stop.
+    # The lines are one wrapped sentence if the first starts like a sentence, or if the second ends
+    # like one.
     return starts_sentence or _SENTENCE_END.search(following) is not None

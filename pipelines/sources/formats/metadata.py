@@ -250,15 +250,18 @@ def _parse_json_sidecar(source: Source, text: str) -> Note:
 
 
 def combine(notes: Iterable[Note]) -> dict[str, Any]:
-    """Merge a sample's parsed sidecars into its ``caption`` and ``metadata``. Earlier ones win.
+    """Merge a sample's parsed sidecar files (``notes``) into its ``caption`` and ``metadata``.
 
-    A damaged sidecar gives the sample an ``error`` only if no other sidecar has a caption.
-    Otherwise, the problem is stored in the metadata field ``sidecar_error``.
+    If several sidecars have a caption or the same field, the first sidecar wins. A damaged sidecar
+    gives the sample an ``error`` only if no other sidecar has a caption. Otherwise, the problem is
+    stored in the metadata field ``sidecar_error``.
     """
     notes = list(notes)
-    # The first sidecar with any caption provides it. `several` is its list of captions, if any.
-    best = next((note for note in notes if note.several or (note.caption or "").strip()), Note())
-    caption = _caption_text(best.several[0]) if best.several else best.caption
+    # `several` lists a sidecar's captions if it has more than one.
+    captioned = next(
+        (note for note in notes if note.several or (note.caption or "").strip()), Note()
+    )
+    caption = _caption_text(captioned.several[0]) if captioned.several else captioned.caption
     problem = next((note.problem for note in notes if note.problem), None)
     if problem and not caption:
         return {"error": failure("index", "bad_sidecar", problem)}
@@ -266,8 +269,8 @@ def combine(notes: Iterable[Note]) -> dict[str, Any]:
     json_objects = []
     if problem:
         json_objects.append(json.dumps({"sidecar_error": problem}))
-    if best.several:
-        json_objects.append(to_json({SEVERAL: best.several}) or "")
+    if captioned.several:
+        json_objects.append(to_json({SEVERAL: captioned.several}) or "")
     json_objects += [note.metadata for note in notes if note.metadata]
     if len(json_objects) < 2:
         return {"caption": caption, "metadata": json_objects[0] if json_objects else None}

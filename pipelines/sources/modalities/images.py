@@ -122,10 +122,11 @@ class Images(Modality):
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         """Find a table's image and caption columns. Raises WrongSchemaError if unusable."""
         source = _with_image_column(source, schema.names)
-        media = list(self.columns(source))  # It is empty if images are generated from captions.
-        options = ["image_column"] if media else []
-        require_columns(source, uri, schema, *options, if_renamed=["caption_column"])
-        for name in media:
+        # This list is empty if images are generated from captions.
+        image_columns = list(self.columns(source))
+        required_settings = ["image_column"] if image_columns else []
+        require_columns(source, uri, schema, *required_settings, if_renamed=["caption_column"])
+        for name in image_columns:
             type_ = schema.field(name).type
             item = item_type(type_) or plain_type(type_)
             if not (is_file(item) or is_bytes(item) or is_text(item)):
@@ -135,21 +136,23 @@ class Images(Modality):
                 )
 
         texts = [field.name for field in schema if is_caption(field.type)]
-        caption = caption_column(source, [name for name in texts if name not in media])
-        if caption is None and source.caption_column != Source.caption_column:
+        caption = caption_column(source, [name for name in texts if name not in image_columns])
+        is_caption_column_set = source.caption_column != Source.caption_column
+        if caption is None and is_caption_column_set:
             type_ = schema.field(source.caption_column).type
             raise WrongSchemaError(
                 f"{uri}: column `{source.caption_column}` is {type_}, expected text: set "
                 f"`caption_column` to one of {', '.join(texts) or '(no column contains texts)'}"
             )
 
-        has_uris = any(is_text(schema.field(name).type) for name in media)
-        return Columns(media, caption, metadata_columns(schema, media), has_uris)
+        has_uris = any(is_text(schema.field(name).type) for name in image_columns)
+        return Columns(image_columns, caption, metadata_columns(schema, image_columns), has_uris)
 
     def index_row(
         self, source: Source, columns: Columns, uri: str, number: int, values: dict[str, Any]
     ) -> Iterator[Row]:
         """Yield the sample for a table row, which either contains its image or refers to a file."""
+        # `image` is a URI or base64 text. It is None if the table has binary images or no images.
         image = values.pop(columns.media[0]) if columns.has_uris else None
         is_base64 = image and source.kind == "parquet" and BASE64.match(image)
         # An embedded image is located by its table and row number, and a file by its own URI.
@@ -166,9 +169,9 @@ class Images(Modality):
         if columns.has_uris and not image:
             row["error"] = failure("load", "no_image", f"{row['key']}: the URI is null")
         elif image and not is_base64:
-            identify_by_content(source, row, image)
+            identify_by_content(source, row, image)  # This derives the row's key from the URI.
         elif not columns.media and row.get("caption"):
-            # The image will be generated from the caption.
+            # The image will be generated from the caption, so the key derives from the caption.
             identify_by_content(source, row, digest(row["caption"]))
         yield row
 

@@ -59,7 +59,7 @@ class JsonRows(Modality):
         row = table_sample(source, uri, offset, offset=offset, length=len(line))
         try:
             values = parse_object(line)
-            identify_by_content(source, row, self.content(source, values))
+            identify_by_content(source, row, self.content(source, values))  # This updates `row`.
             content_columns = self.content_columns(source, values)
             metadata = {name: values[name] for name in values if name not in content_columns}
             row["metadata"] = to_json(metadata)
