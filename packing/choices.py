@@ -37,26 +37,26 @@ def choose_texts(tokens: pa.Table, repeats: ArrayLike) -> pa.Table:
         return tokens
 
     segments = tokens["segments"].combine_chunks()
-    flat = segments.flatten()
-    fields = dict(zip(flat.type.names, flat.flatten(), strict=True))
-    choices = fields.pop(CHOICES)
-    options = choices.flatten()
-    weights = options.field("weight").to_pylist()
+    all_segments = segments.flatten()
+    fields = dict(zip(all_segments.type.names, all_segments.flatten(), strict=True))
+    options_by_segment = fields.pop(CHOICES)
+    all_options = options_by_segment.flatten()
+    weights = all_options.field("weight").to_pylist()
     doc_ids = tokens["doc_id"].to_pylist()
-    counts = pc.fill_null(pc.list_value_length(choices), 0).to_numpy()
-    ends = np.cumsum(counts)
+    num_options = pc.fill_null(pc.list_value_length(options_by_segment), 0).to_numpy()
+    option_ends = np.cumsum(num_options)
     row_of_segment = pc.list_parent_indices(segments).to_numpy()
     repeat_numbers = np.asarray(repeats)
 
     # Each segment points into `all_texts`, which lists the default texts and then all options.
-    text_index = np.arange(len(flat))
-    for segment in np.flatnonzero(counts).tolist():
+    text_index = np.arange(len(all_segments))
+    for segment in np.flatnonzero(num_options).tolist():
         row = row_of_segment[segment]
-        end = ends[segment]
-        start = end - counts[segment]
+        end = option_ends[segment]
+        start = end - num_options[segment]
         choice = choice_of(doc_ids[row], repeat_numbers[row], tuple(weights[start:end]))
-        text_index[segment] = len(flat) + start + choice
-    all_texts = pa.concat_arrays([fields["text_ids"], options.field("text_ids")])
+        text_index[segment] = len(all_segments) + start + choice
+    all_texts = pa.concat_arrays([fields["text_ids"], all_options.field("text_ids")])
     fields["text_ids"] = all_texts.take(pa.array(text_index))
 
     offsets = pc.subtract(segments.offsets, segments.offsets[0])
@@ -76,10 +76,10 @@ def choice_of(doc_id: str, repeat: int, weights: tuple[float, ...]) -> int:
 
 @lru_cache(maxsize=1024)
 def _turns(weights: tuple[float, ...]) -> NDArray[np.int64]:
-    """Return the choice of each turn, by weighted round robin.
+    """Return a cycle of `_NUM_TURNS` indices into ``weights``, in weighted round-robin order.
 
-    Choice i has its turns at the times (k + 1/2) / weight, as in the apportionment method of
-    Sainte-Laguë. For the weights 3 and 1, any four consecutive turns contain the second one once.
+    Index i occurs at the times (k + 1/2) / weights[i], as in the apportionment method of
+    Sainte-Laguë. For the weights 3 and 1, any four consecutive entries contain index 1 once.
     """
     fractions = np.array(weights) / sum(weights)
     times = [np.arange(0.5, fraction * _NUM_TURNS + 2) / fraction for fraction in fractions]

@@ -43,7 +43,10 @@ class Measures:
         return (self.num_tokens > 0) & (self.num_loss == 0)
 
     def without_text(self, is_removed: NDArray[np.bool_]) -> "Measures":
-        """Return the counts after emptying the unpredicted texts that ``is_removed`` selects."""
+        """Return the counts after emptying the segments that ``is_removed`` selects.
+
+        Images, and texts that have a loss, are never emptied.
+        """
         is_kept = self.is_image | (self.num_loss > 0) | ~is_removed
         return Measures(
             self.num_tokens * is_kept, self.num_loss, self.num_pairs * is_kept, self.is_image
@@ -67,22 +70,22 @@ class Measures:
     def _unpredicted(self) -> tuple[Int64, Int64]:
         """The correction for a document's first token, which no earlier position predicts.
 
-        For a document that starts at each segment, the two arrays [segments + 1] contain its first
-        non-empty segment, and the number of targets (0 or 1) that this segment loses.
+        Both arrays have the shape [segments + 1]. Element i describes a document that starts at
+        segment i: the index of its first non-empty segment, and the targets (0 or 1) to subtract.
         """
         non_empty = np.flatnonzero(self.num_tokens)
-        places = np.searchsorted(non_empty, np.arange(len(self) + 1))
-        first = np.append(non_empty, len(self))[places]
+        num_non_empty_before = np.searchsorted(non_empty, np.arange(len(self) + 1))
+        first_non_empty = np.append(non_empty, len(self))[num_non_empty_before]
         has_targets = np.append(self.num_loss > 0, False)
-        return first, has_targets.astype(np.int64)[first]
+        return first_non_empty, has_targets.astype(np.int64)[first_non_empty]
 
     def count(self, start: Int64, stop: Int64) -> Int64:
         """Count the tokens, targets and attended pairs of n documents, as an array [n, 3].
 
         Document i consists of the segments from ``start[i]`` up to, but excluding, ``stop[i]``.
         """
-        loss_before, pairs_before, squares_before = self._prefix_sums
-        loss = loss_before[stop] - loss_before[start]
+        targets_before, pairs_before, squares_before = self._prefix_sums
+        targets = targets_before[stop] - targets_before[start]
         pairs = pairs_before[stop] - pairs_before[start]
         squares = squares_before[stop] - squares_before[start]
         tokens = self.tokens_before[stop] - self.tokens_before[start]
@@ -93,9 +96,9 @@ class Measures:
 
         # Nothing predicts a document's first token, so its first non-empty segment may lose a
         # target.
-        first, num_unpredicted = self._unpredicted
-        loss = loss - np.where(first[start] < stop, num_unpredicted[start], 0)
-        return np.stack([tokens, loss, pairs], axis=-1)
+        first_non_empty, num_unpredicted = self._unpredicted
+        targets = targets - np.where(first_non_empty[start] < stop, num_unpredicted[start], 0)
+        return np.stack([tokens, targets, pairs], axis=-1)
 
 
 def measure_rows(segments: pa.ListArray) -> tuple[Measures, Int64]:

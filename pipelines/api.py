@@ -251,10 +251,10 @@ class Dataset:
         recipe = self.recipe
         storage = recipe.storage
         with _api_call():
-            decided = snapshot.decided(
+            decisions = snapshot.decided(
                 storage, recipe.dataset, recipe.sources, current=recipe.decide
             )
-            if decided.stale:
+            if decisions.stale:
                 logger.warning(STALE)
             limits = catalog.machine_limits()
             with catalog.connect(storage, *limits, query=query, dataset=recipe.dataset) as con:

@@ -54,7 +54,8 @@ def extract(
         precision: "fp32", "bf16" or "auto" for the encoder. The quantizer always uses float32.
 
     Returns:
-        The input codes and the target codes, [B, N] each.
+        The input codes, the target codes, and the mask ``sampled`` of the input codes that were
+        drawn at random. Each has the shape [B, N].
 
     Raises:
         ValueError: If the encoder's output does not match the last grid of the schedule.
@@ -66,8 +67,9 @@ def extract(
     grids = schedule.grids
     device = network.codebook.device
 
-    num_blank = ceil_div(num_images, batch_rows) * batch_rows - num_images
-    pixels = list(images) + [np.zeros_like(images[0])] * num_blank
+    # The batch size affects rounding, and thus the codes. Blank images keep this size constant.
+    num_blank_images = ceil_div(num_images, batch_rows) * batch_rows - num_images
+    pixels = list(images) + [np.zeros_like(images[0])] * num_blank_images
     with _use_precision(precision, device):
         batches = (to_unit(pixels[rows], device) for rows in _batch_slices(len(pixels), batch_rows))
         features = torch.cat([network.encode(batch) for batch in batches])[:num_images]
@@ -77,23 +79,23 @@ def extract(
             f"{list(features.shape[1:])}, which do not fit the schedule {schedule}"
         )
 
-    # The quantizer launches thousands of small operations, so it takes several batches at once.
-    # On a CPU, its results do not depend on the size of such a group, which needs no padding.
+    # The quantizer launches thousands of small operations per call, so each call gets a group of
+    # several batches. On a GPU, the group size affects the results, so the last group is padded.
     if features.is_cpu:
         group_rows = _QUANTIZED_IMAGES_ON_CPU
-        padding = 0
+        num_blank_features = 0
     else:
         group_rows = _QUANTIZED_BATCHES_ON_GPU * batch_rows
-        padding = ceil_div(num_images, group_rows) * group_rows - num_images
-    features = torch.cat([features, features.new_zeros(padding, *features.shape[1:])])
-    padded_ids = list(sample_ids) + [""] * padding
-    padded_rates = list(rates) + [0.0] * padding
+        num_blank_features = ceil_div(num_images, group_rows) * group_rows - num_images
+    features = torch.cat([features, features.new_zeros(num_blank_features, *features.shape[1:])])
+    padded_ids = list(sample_ids) + [""] * num_blank_features
+    padded_rates = list(rates) + [0.0] * num_blank_features
 
     groups = [
         encode(network, features[rows], grids, padded_ids[rows], correction, padded_rates[rows])
         for rows in _batch_slices(len(features), group_rows)
     ]
-    count_padding(num_images, batch_rows)
+    count_padding(num_images, batch_rows)  # Add the blank images to the run's usage counters.
     return Encoded(
         input_codes=np.concatenate([group.input_codes for group in groups])[:num_images],
         target_codes=np.concatenate([group.target_codes for group in groups])[:num_images],
@@ -176,6 +178,8 @@ def reduce_by_area(rgb: Pixels, factor: int) -> Pixels:
 
 def read_stored(data: bytes, schedules: Schedules, level: int) -> tuple[Schedule, Pixels]:
     """Decode a document's image file, shrink it to ``level``, and return its schedule and pixels.
+
+    A level is a nominal image size, such as 256 or 512. A schedule lists the grid of each scale.
 
     Raises DecodeError if the image does not have the size of a schedule (``wrong_size``) or is
     stored at a lower level (``too_small_for_level``), because images are never upsampled.

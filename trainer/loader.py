@@ -63,7 +63,7 @@ def read_batches(
             tensors = []
             error = ""
             for pack in islice(loaded, config.micro_batches):
-                if isinstance(pack, str):
+                if isinstance(pack, str):  # An unreadable pack arrives as its error message.
                     error = f"{packs.storage.root}: {pack}"
                     break  # Each further failing read may take minutes.
                 tensors.append(pack)

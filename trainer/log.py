@@ -105,7 +105,8 @@ class StepTotals:
         """Add the losses of a pack to the sums for their scales, and for their task and source."""
         loss = result.cross_entropy.double()
         weight = pack.weights.double()
-        # Each target adds five values to the column of its scale (0 for text).
+        # Each target adds (1, weight, weighted loss, loss, is correct) to the column of its scale.
+        # Text has column 0.
         rows = torch.stack(
             [torch.ones_like(loss), weight, weight * loss, loss, result.correct.double()]
         )
@@ -164,6 +165,7 @@ class StepTotals:
             for rank_sums in ranks.all_gather_objects(local_sums):
                 for label, sums in rank_sums.items():
                     self.by_label[label] = self.by_label.get(label, 0) + np.array(sums)
+            # Update the caller's list in place, so that later steps share the new labels.
             self.shared_labels[:] = self.by_label.keys()
         return summed_numbers
 

@@ -172,13 +172,13 @@ def reinforce(
 
     with process_group() as ranks, open_output(config.output, config, ranks) as log:
         config = for_device(config, ranks.device)
-        engine, reference, later, state = _prepare(config, schedule, ranks)
+        engine, reference, untrained_scales_model, state = _prepare(config, schedule, ranks)
         run = _ReinforceRun(
             config=config,
             ranks=ranks,
             engine=engine,
             reference=reference,
-            later=later,
+            later=untrained_scales_model,
             prompts=prompts,
             schedule=schedule,
             weights=weights,
@@ -187,11 +187,11 @@ def reinforce(
         )
 
         step_context = finish_steps(config, config.steps, engine, state, ranks, log, on_step)
-        with step_context as (has_signal, finish_step):
+        with step_context as (has_sigterm, log_and_checkpoint):
             if to_samples and not state["step"]:
                 _log_samples(run, log, to_samples)
             while state["step"] < config.steps:
-                entry, stops = _take_step(run, has_signal)
+                entry, must_stop = _take_step(run, has_sigterm)
                 if not math.isfinite(entry.gradient_norm):  # Stop before a checkpoint is written.
                     raise FloatingPointError(
                         f"step {entry.step} has gradient norm {entry.gradient_norm}: resume from "
@@ -199,11 +199,13 @@ def reinforce(
                         "reschedule_at"
                     )
                 _check_progress(run, entry)
-                is_saved = entry.step % config.checkpoint_every == 0 or entry.step == config.steps
-                if to_samples and is_saved:
+                is_checkpoint_step = (
+                    entry.step % config.checkpoint_every == 0 or entry.step == config.steps
+                )
+                if to_samples and is_checkpoint_step:
                     _log_samples(run, log, to_samples)
-                finish_step(entry, stops)
-                if stops:
+                log_and_checkpoint(entry, must_stop)
+                if must_stop:
                     raise KeyboardInterrupt
 
         engine.destroy()
@@ -293,21 +295,25 @@ def _prepare(
         "optimizer": config.optimizer,
     }
 
-    newest = newest_checkpoint(config.output)
+    checkpoint = newest_checkpoint(config.output)
     state: dict[str, Any] = {"is_trained": False, "step": 0, "settings": settings}
     state |= {key: getattr(metadata, key) for key in ("text_ids", *INHERITED_METADATA)}
-    if newest:
-        state = read_state(newest, settings)
-    state["lost_steps"] = 0
+    if checkpoint:
+        state = read_state(checkpoint, settings)
+    state["lost_steps"] = 0  # This counts consecutive steps in which every group lacks a reward.
     if state["step"] > config.steps:
-        raise ConfigError(f"steps is {config.steps}, but {newest} has more: choose another output")
+        raise ConfigError(
+            f"steps is {config.steps}, but {checkpoint} has more: choose another output"
+        )
     keep_schedule(config, config.steps, state)
 
     prepare_model(model, weights, config, ranks.device)
-    engine = start_engine(model, config, ranks, newest, state)
-    reference, later = load_for_sampling(folder, ranks.device)
+    engine = start_engine(model, config, ranks, checkpoint, state)
+    reference, models_by_first_scale = load_for_sampling(folder, ranks.device)
     reference.requires_grad_(False)
-    return engine, reference, later.get(config.trained_scales, reference), state
+    # Only a model from earlier reinforcement learning has its own decoder for the untrained scales.
+    untrained_scales_model = models_by_first_scale.get(config.trained_scales, reference)
+    return engine, reference, untrained_scales_model, state
 
 
 def _take_step(run: _ReinforceRun, has_signal: Callable[[], bool]) -> tuple[ReinforceLog, bool]:
@@ -334,34 +340,39 @@ def _take_step(run: _ReinforceRun, has_signal: Callable[[], bool]) -> tuple[Rein
     ranks.barrier()
 
     ranks.watch("a step")
-    totals = [
-        sum(weight * rated[name] for name, weight in run.weights.items() if name in rated)
-        for rated in rewards
+    weighted_rewards = [
+        sum(
+            weight * group_rewards[name]
+            for name, weight in run.weights.items()
+            if name in group_rewards
+        )
+        for group_rewards in rewards
     ]
     state["step"] += 1
     rate = config.learning_rate_at(state["step"], config.steps)
     set_learning_rate(run.engine, rate)
-    norm, losses = _update(run, groups, [torch.from_numpy(total) for total in totals])
+    norm, losses = _update(run, groups, [torch.from_numpy(total) for total in weighted_rewards])
 
-    values: dict[str, list[Any]] = {
-        "reward": totals,
+    metrics: dict[str, list[Any]] = {
+        "reward": weighted_rewards,
         "divergence": [loss.divergence.mean().cpu() for loss in losses],
         "clipped": [loss.is_clipped.double().mean().cpu() for loss in losses],
     }
     for name in run.weights:
-        values[f"rewards.{name}"] = [rated.get(name, ()) for rated in rewards]
-    num_lost = sum(not np.isfinite(total).all() for total in totals)
+        metrics[f"rewards.{name}"] = [group_rewards.get(name, ()) for group_rewards in rewards]
+    # A group is lost (not trained on) if any of its rewards is missing, which gives NaN.
+    num_lost = sum(not np.isfinite(total).all() for total in weighted_rewards)
 
     # One all-reduce sums two counters, and then a sum and a count for each metric.
     local_rows: list[tuple[float, int]] = [(num_lost, has_signal())]
-    local_rows += [_sum_and_count(metric) for metric in values.values()]
+    local_rows += [_sum_and_count(metric) for metric in metrics.values()]
     local_sums = torch.tensor(local_rows, dtype=torch.float64, device=ranks.device)
     summed_rows = ranks.all_reduce_sum(local_sums).tolist()
     num_lost, num_signals = summed_rows[0]
     sums = summed_rows[1:]
     means = {
         name: total / count if count else None
-        for name, (total, count) in zip(values, sums, strict=True)
+        for name, (total, count) in zip(metrics, sums, strict=True)
     }
 
     entry = ReinforceLog(
@@ -402,24 +413,25 @@ def _update(
         return -model(pack, only_codes=True).cross_entropy.view(config.group_size, -1)
 
     packs = [_trained_codes(run, group) for group in groups]
-    reference = [log_probabilities(run.reference, pack) for pack in packs]
-    old = [log_probabilities(engine, pack) for pack in packs]
+    reference_log_probs = [log_probabilities(run.reference, pack) for pack in packs]
+    old_log_probs = [log_probabilities(engine, pack) for pack in packs]
     advantages = []
     for reward, complete in zip(rewards, is_complete, strict=True):
         advantage = normalise_rewards(reward.nan_to_num(nan=0, posinf=0, neginf=0)) * complete
-        advantages.append(advantage.to(old[0])[:, None])
+        advantages.append(advantage.to(old_log_probs[0])[:, None])
 
     losses: list[CodeLoss] = []
     for update in range(config.updates):
         losses = []
         for i, pack in enumerate(packs):
+            # With these weights per code, the model's cross-entropy has the gradient of GRPO.
             weights, loss = cross_entropy_weights(
                 # Before the first update, the policy is still the one that sampled the images.
-                current=log_probabilities(engine, pack) if update else old[i],
-                old=old[i],
-                reference=reference[i],
+                current=log_probabilities(engine, pack) if update else old_log_probs[i],
+                old=old_log_probs[i],
+                reference=reference_log_probs[i],
                 advantages=advantages[i],
-                code_weights=pack.weights.view_as(old[i]),
+                code_weights=pack.weights.view_as(old_log_probs[i]),
                 clip=config.clip,
                 kl_weight=config.kl_weight,
             )
@@ -453,18 +465,19 @@ def _sample_group(run: _ReinforceRun, model: Decoder, number: int, size: int) ->
     so that a resumed run samples the same images.
     """
     config = run.config
-    prompt = number % len(run.prompts)
+    prompt_index = number % len(run.prompts)
     # Hash the two numbers, because PyTorch's generator reads only the lowest 32 bits of a seed.
     seed = int(digest(str(config.seed), str(number))[:8], 16)
     # The trained scales are sampled without guidance, because the loss uses unguided probabilities.
     guidance = (1.0,) * config.trained_scales + (config.guidance,)
     sampling = Sampling(seed=seed, guidance=guidance, temperature=1.0)
 
-    segments, prompt_schedule = run.prompts[prompt]
+    segments, prompt_schedule = run.prompts[prompt_index]
     schedule = prompt_schedule or run.schedule
-    later = {config.trained_scales: run.later}
-    codes = sample_images(model, [segments] * size, schedule, sampling, later)
-    return ImageGroup(prompt, codes, segments, schedule)
+    # A frozen model (`run.later`) takes over after the trained scales.
+    models_by_first_scale = {config.trained_scales: run.later}
+    codes = sample_images(model, [segments] * size, schedule, sampling, models_by_first_scale)
+    return ImageGroup(prompt_index, codes, segments, schedule)
 
 
 def _trained_codes(run: _ReinforceRun, group: ImageGroup) -> PackTensors:

@@ -164,7 +164,7 @@ def _run_steps(
     peak_flops = run.ranks.size * (config.peak_tflops or 0) * 1e12
     batches = read_batches(config, run.packs, run.ranks, state, run.to_tensors)
     step_context = finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step)
-    with step_context as (has_signal, finish_step):
+    with step_context as (has_sigterm, log_and_checkpoint):
         if state["step"] < run.steps:
             next_batch = next(batches)
             _require_packs(run, next_batch.error)
@@ -183,16 +183,19 @@ def _run_steps(
             read_start = time.perf_counter()
             next_batch = next(batches) if state["step"] < run.steps else batch
             data_s = time.perf_counter() - read_start
+            # One all-reduce sums `totals` in place, and returns the sums of these four values.
             norm, flops, num_signals, num_failed_reads = totals.reduce(
                 run.ranks,
                 local_norm if run.ranks.is_first else 0,  # All ranks have the same norm.
                 _count_flops(run, batch.packs),
-                has_signal(),
+                has_sigterm(),
                 bool(next_batch.error),
             )
 
             duration_s = time.perf_counter() - start
-            is_saved = state["step"] % config.checkpoint_every == 0 or state["step"] == run.steps
+            is_checkpoint_step = (
+                state["step"] % config.checkpoint_every == 0 or state["step"] == run.steps
+            )
             entry = totals.log(
                 step=state["step"],
                 packs_consumed=state["packs_consumed"],
@@ -201,7 +204,7 @@ def _run_steps(
                 gradient_norm=norm,
                 learning_rate=rate,
                 mfu=flops / (peak_flops * duration_s) if flops else None,
-                validation=_validate(run) if run.validation_packs and is_saved else None,
+                validation=_validate(run) if run.validation_packs and is_checkpoint_step else None,
             )
             if not math.isfinite(entry.loss + norm):  # Stop before a checkpoint is written.
                 raise FloatingPointError(
@@ -211,12 +214,12 @@ def _run_steps(
                 )
 
             must_stop = num_signals > 0 or num_failed_reads > 0
-            finish_step(entry, must_stop)
+            log_and_checkpoint(entry, must_stop)
             if num_signals:
                 raise KeyboardInterrupt
             if num_failed_reads:
                 _require_packs(run, next_batch.error)
-            if is_saved and on_checkpoint:
+            if is_checkpoint_step and on_checkpoint:
                 log_samples(
                     log, entry.step, run.ranks, lambda: on_checkpoint(_last_checkpoint(run))
                 )
@@ -251,7 +254,7 @@ def _step(
         result = engine(pack)
         engine.backward(result.loss * factor)
         totals.add(pack, result)
-        norm = finish_pass(engine)
+        norm = finish_pass(engine)  # After the last pack, this updates the weights.
     return totals, norm
 
 
@@ -273,7 +276,7 @@ def _validate(run: TrainingRun) -> dict[str, Any] | None:
     # reads the last one again, and a rank with a read error continues with empty packs.
     num_rounds = ceil_div(packs.num_packs, ranks.size)
     for number in range(ranks.rank, num_rounds * ranks.size, ranks.size):
-        loaded = Pack(number)
+        loaded = Pack(number)  # This pack is empty.
         if not error:
             try:
                 loaded = read_pack(packs, min(number, packs.num_packs - 1))
@@ -286,6 +289,7 @@ def _validate(run: TrainingRun) -> dict[str, Any] | None:
 
     # ZeRO-3 has begun to gather weights for a backward pass, which a checkpoint could not read.
     run.engine.empty_partition_cache()
+    # Sum `totals` over all ranks in place, and count the ranks with a read error.
     (num_errors,) = totals.reduce(ranks, bool(error))
     if error:
         logger.warning(f"warning: step {run.state['step']} has no validation ({error})")
@@ -338,22 +342,23 @@ def prepare_run(
     validation_packs = _open_validation_packs(config, metadata)
     if validation_packs:
         check_shards(validation_packs, ranks)
-    newest = newest_checkpoint(config.output)
-    config = for_device(with_initial_shape(config, newest), ranks.device)
+    checkpoint = newest_checkpoint(config.output)
+    config = for_device(with_initial_shape(config, checkpoint), ranks.device)
 
+    # The visual embeddings start from these vectors. A codebook may have separate ones for this.
     vectors = None
     if codebook is not None:
         vectors = codebook.vectors if codebook.embeddings is None else codebook.embeddings
     code_dim = config.code_dim if vectors is None else vectors.shape[1]
 
-    state = _load_state(config, packs, ranks, newest, code_dim)
+    state = _load_state(config, packs, ranks, checkpoint, code_dim)
     steps = _num_steps(config, packs, ranks, state)
     packs_per_step = ranks.size * config.micro_batches
     keep_schedule(config, steps, state)
     if ranks.is_first and print_line:
         for note in _notes(config, packs, state, steps, packs_per_step):
             print_line(note)
-        if codebook is None and config.initialise_from is None and not newest:
+        if codebook is None and config.initialise_from is None and not checkpoint:
             print_line("no codebook and no initial model: visual embeddings start at random")
     state["packs_per_step"] = packs_per_step
 
@@ -362,7 +367,7 @@ def prepare_run(
     with torch.device("meta"):
         model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
     weights = {} if vectors is None else dict(model.codebook_weights(vectors))
-    if newest:
+    if checkpoint:
         # Start from zeros, which the checkpoint overwrites. Random values can take minutes to draw.
         weights = {
             name: partial(torch.zeros(1).expand, tensor.shape)
@@ -372,13 +377,13 @@ def prepare_run(
         weights |= initial_weights(model, config, metadata)
 
     # This may take hours for large packs, so it comes after all fast checks.
-    if config.verify_packs and not newest:
+    if config.verify_packs and not checkpoint:
         check_packs(open_stream(config, packs, ranks, state), ranks, steps)
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # This reads and checks every pack.
 
     prepare_model(model, weights, config, ranks.device)
-    engine = start_engine(model, config, ranks, newest, state)
+    engine = start_engine(model, config, ranks, checkpoint, state)
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
     run = TrainingRun(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
     if state["step"] < steps:
@@ -547,19 +552,19 @@ def _fit_into_memory(run: TrainingRun, print_line: PrintLine | None) -> None:
     config = run.config
     ranks = run.ranks
     model = run.engine.module
-    longest, _ = run.packs.longest()
-    pack = run.to_tensors(read_pack(run.packs, longest)).to(ranks.device)
+    pack_number, _ = run.packs.longest()
+    pack = run.to_tensors(read_pack(run.packs, pack_number)).to(ranks.device)
     try:
-        needed = layers_to_recompute(run.engine, pack, has_moments=run.state["step"] > 0)
+        num_layers_needed = layers_to_recompute(run.engine, pack, has_moments=run.state["step"] > 0)
     except torch.OutOfMemoryError:
         remedy = "raise zero_stage" if model.num_recomputed else "set `recompute`"
         raise ConfigError(
-            f"the longest pack, {longest} with {pack.num_tokens:,} tokens, does not fit into the "
-            f"memory of the device: {remedy}, or lower tokens_per_pack"
+            f"the longest pack, {pack_number} with {pack.num_tokens:,} tokens, does not fit into "
+            f"the memory of the device: {remedy}, or lower tokens_per_pack"
         ) from None
 
     if config.recompute == "auto":
         # All ranks must agree, because ZeRO-3 gathers the weights of a recomputed layer again.
-        model.num_recomputed = ranks.all_reduce_max(needed)
+        model.num_recomputed = ranks.all_reduce_max(num_layers_needed)
         if model.num_recomputed and ranks.is_first and print_line:
             print_line(f"recompute: {model.num_recomputed} of {len(model.layers)} layers")

@@ -74,6 +74,9 @@ def nearest_row(height: int, width: int) -> ScheduleRow:
 def _schedules_at(level: int) -> tuple[Schedule, ...]:
     """Return one schedule for each image size of a level.
 
+    A level is a nominal image size, such as 256. `ROWS` is the paper's table of schedules, with one
+    row per aspect ratio.
+
     At the levels 64 and 128, several rows have the same size. The row with the nearest aspect ratio
     to this size is then preferred.
     """

@@ -110,16 +110,17 @@ def _find_timing(stream: VideoStream, span: tuple[float, float]) -> _Timing:
         if decoded_pts[-1] >= end:
             break
     in_span = frames_in_span(stream, decoded_pts, span)
-    shown = decoded_pts[in_span]
-    if not shown:
+    shown_pts = decoded_pts[in_span]
+    if not shown_pts:
         raise DecodeError("no_frames", "no frame of the span can be decoded")
 
-    # Each frame ends when the next one starts. Encoders often give the last one a single tick.
+    # Each frame ends when the next one starts. The last frame gets at least the median duration,
+    # because encoders often store only a single tick for it.
     intervals = [after - before for before, after in pairwise(decoded_pts)]
     typical_duration = median(intervals or [stream.frame_ticks])
     frame_ends = [*decoded_pts[1:], decoded_pts[-1] + max(last_duration, typical_duration)]
     # Frame i of the span is shown from borders[i] to borders[i + 1].
-    borders = np.array([shown[0], *frame_ends[in_span]], np.float64)
+    borders = np.array([shown_pts[0], *frame_ends[in_span]], np.float64)
 
     # Trim the first and the last frame to the span if they are shown for long, like a slide.
     if start - borders[0] > stream.frame_ticks:
@@ -128,17 +129,17 @@ def _find_timing(stream: VideoStream, span: tuple[float, float]) -> _Timing:
         borders[-1] = max(end, borders[-2] + stream.frame_ticks)
     start_s = stream.seconds(borders[0])
     borders_s = (borders - borders[0]) * stream.tick_s
-    average_rate = Fraction(len(shown) / borders_s[-1]).limit_denominator(1_000_000)
+    average_rate = Fraction(len(shown_pts) / borders_s[-1]).limit_denominator(1_000_000)
 
     # Use a constant frame rate if one fits all frames.
     indices = np.arange(len(borders_s))
     for rate in (stream.stream.guessed_rate, stream.stream.average_rate):
         if rate and np.abs(borders_s - indices / float(rate)).max() <= _ROUNDING_S:
-            return _Timing(shown, start_s, rate, tick=1 / rate, borders=indices.tolist())
+            return _Timing(shown_pts, start_s, rate, tick=1 / rate, borders=indices.tolist())
 
     ticks = np.round(borders_s / float(_VARIABLE_TICK)).astype(np.int64)
     ticks = np.maximum.accumulate(ticks - indices) + indices  # Give each frame at least one tick.
-    return _Timing(shown, start_s, average_rate, tick=_VARIABLE_TICK, borders=ticks.tolist())
+    return _Timing(shown_pts, start_s, average_rate, tick=_VARIABLE_TICK, borders=ticks.tolist())
 
 
 def _can_copy(stream: VideoStream, shown: Sequence[int]) -> bool:

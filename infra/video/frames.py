@@ -31,6 +31,7 @@ def to_frames(clips: Sequence[Sequence[Frame] | None]) -> pa.ListArray:
     columns = [
         pa.array([frame.timestamp_s for frame in all_frames], pa.float64()),
         to_struct([frame.rgb for frame in all_frames]),
+        # A partner is a second frame shortly after the first, which is used to measure motion.
         pa.array([frame.partner_s for frame in all_frames], pa.float64()),
         to_struct([frame.partner for frame in all_frames]),
         pa.array([frame.error for frame in all_frames], ERROR_TYPE),

@@ -294,22 +294,22 @@ def _straight_bar_width(side: NDArray[np.uint8], flat_rows: int, span: slice, bl
         span: The columns to examine. Most of them must have a colour step in the same row.
         block: The number of rows with JPEG ringing that may lie before the step.
     """
-    last = min(flat_rows + block, len(side) - 2)
-    if flat_rows == 0 or last < flat_rows or span.stop - span.start < _MIN_SIDE:
+    max_bar_width = min(flat_rows + block, len(side) - 2)
+    if flat_rows == 0 or max_bar_width < flat_rows or span.stop - span.start < _MIN_SIDE:
         return 0
 
     # Search for the step from the last row of one colour to just beyond the ringing.
-    rows = np.ascontiguousarray(side[flat_rows - 1 : last + 2, span])
+    rows = np.ascontiguousarray(side[flat_rows - 1 : max_bar_width + 2, span])
     # jumps[i] is the mean difference between row flat_rows + i and the row above it.
     jumps = np.minimum(_differences(rows[1:-1], rows[:-2]), _MAX_STEP).mean(axis=-1)
     # The first large step ends the bar. Later ones belong to the content.
-    end = int((jumps >= _LARGE_STEP * jumps.max()).argmax())
+    step_offset = int((jumps >= _LARGE_STEP * jumps.max()).argmax())
 
     # Compare rows that are three apart, because downscaling blends bar and content between them.
-    bar_row = rows[max(0, end - 1)]
-    content_row = rows[end + 2]
+    bar_row = rows[max(0, step_offset - 1)]
+    content_row = rows[step_offset + 2]
     has_step = _differences(content_row[None], bar_row[None]) > _MIN_STEP
-    return flat_rows + end if has_step.mean() >= _MIN_STRAIGHT else 0
+    return flat_rows + step_offset if has_step.mean() >= _MIN_STRAIGHT else 0
 
 
 def _differences(first: Pixels, second: Pixels) -> NDArray[np.uint8]:
@@ -320,6 +320,9 @@ def _differences(first: Pixels, second: Pixels) -> NDArray[np.uint8]:
 
 def _truncation_width(side: NDArray[np.uint8], flat_rows: int, span: slice, block: int) -> int:
     """Return ``flat_rows`` if these leading rows are the grey fill of a truncated JPEG, or else 0.
+
+    ``side`` is the image [h, w, 3], turned so that the examined side is at the top. Its first
+    ``flat_rows`` rows have one colour.
 
     Such a file ends in the middle of a row of blocks, so the fill has no straight edge. Instead,
     most columns of ``span`` must have content within two JPEG blocks of ``block`` pixels each.

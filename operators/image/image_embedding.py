@@ -84,4 +84,5 @@ def _load(device: str) -> Network:
     from nextscale.operators.models.mobilenets import load_efficientnet
 
     network = load_efficientnet(device)
+    # The square root keeps rare, strong activations from dominating the embedding.
     return lambda images: normalize(network.features(images).sqrt(), dim=-1)

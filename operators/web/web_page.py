@@ -107,8 +107,8 @@ def wanted_images(parts: Sequence[PagePart], max_images: int) -> list[tuple[int,
 def content_hash(parts: Sequence[PagePart], image_hashes: Mapping[int, str | None]) -> str:
     """Return the hex SHA-256 of a document's texts and images, for exact deduplication.
 
-    ``image_hashes`` contains hashes of image files by place. An image without a hash is represented
-    by its name. Texts are normalized.
+    ``image_hashes`` maps a part's index in the page (``place``) to the hash of its image file. An
+    image without a hash is represented by its name. Texts are normalized.
     """
     content = [
         (normalize(part.text or ""), image_hashes.get(part.place) or part.image) for part in parts

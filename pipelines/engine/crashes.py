@@ -83,7 +83,7 @@ class Rounds:
         """Return up to ``max_units`` units for the next round, or all if it is None.
 
         Units that were postponed after crashes run when no others wait, or when `add` has switched
-        to them early.
+        to them early. Their round is *watched*: it splits crashing batches to find the cause.
         """
         self.is_watched = bool(self.postponed) and (self.is_watched or not self.waiting)
         queue = self.postponed if self.is_watched else self.waiting
@@ -115,6 +115,7 @@ class Rounds:
             is_too_large = self.batch_rows > 1 and summary["used"]["smaller_batches"] > 0
             must_end = self._track_problem("too large", is_too_large, units_per_task=1)
             if must_end:
+                # The batch size is the cause, so queue all units again with smaller batches.
                 self.batch_rows = max(1, self.batch_rows // PIECES)
                 self.waiting = self.postponed | self.waiting
                 self.postponed = {}
@@ -122,7 +123,8 @@ class Rounds:
             must_end = self._track_problem("postponed", summary["is_postponed"], units_per_task)
             if must_end:
                 self.is_watched = True
-                self.limits["postponed"] *= 2  # Each round reloads the models, so keep rounds few.
+                # Tolerate twice as many crashes next time, because each round reloads the models.
+                self.limits["postponed"] *= 2
         return must_end
 
     def _track_problem(self, problem: str, is_present: bool, units_per_task: int) -> bool:

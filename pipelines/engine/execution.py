@@ -78,7 +78,8 @@ def run_phase(
     sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
     phase = replace(phase, pool=sized.pool)
 
-    # Costs are saved during the run, so that they still count after an interruption.
+    # Costs are saved to `costs.files` during the run, so that they count after an interruption.
+    # Runs with the same operator settings (`row_spec`) share the prefix of the file name.
     started_s = time.time()
     costs = costs or RunCosts()
     account = current_account()
@@ -88,12 +89,13 @@ def run_phase(
     costs.files = [(storage, f"{units_folder}/{costs_prefix}{file_name}")]
     has_prices = account.prices != Prices()
     if has_prices:
+        # The budget check reads the costs of unfinished runs from this second copy.
         costs.files.append((storage, f"{SPENT}/{account.dataset}/{phase.table}/{file_name}"))
 
     try:
         if phase.prepare is not None:
             phase.prepare(storage, phase, retry)
-            costs.add_amounts(take_used())
+            costs.add_amounts(take_used())  # Count the resources that `prepare` has used.
             phase = replace(phase, prepare=None)  # Workers do not need it.
         job = make_job(storage, phase, retry)
         parts = tuple(_update_parts(job, sized, costs))
@@ -115,8 +117,10 @@ def run_phase(
 
     record = TableRecord(phase.table, fingerprint, phase.row_spec, phase.key, parts, phase.metadata)
     if phase.assign_ids is not None:
+        # Make the sample ids unique across all parts.
         record = phase.assign_ids(storage, record, stored(storage, phase))
     else:
+        # Inherit the inputs' log of samples that have moved from one part to another.
         record = with_moves(record, moves_of(*phase.inputs))
     spec = {"operators": phase.operators, **phase.spec}
     run_details = {
@@ -125,15 +129,16 @@ def run_phase(
         **costs.to_dict(retry),
     }
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
-    for path in cost_files:
+    for path in cost_files:  # The run's record now contains these costs.
         storage.remove(path)
     return record
 
 
 def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     """Compute the outdated parts, and return all parts of the table in order."""
-    existing = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
+    existing_files = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
     side_tasks = SideTasks(job)
+    # A part is None if it is missing or its fingerprint has changed.
     parts = {number: job.current(number) for number in range(job.phase.num_parts)}
     outdated = [
         number
@@ -141,7 +146,7 @@ def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
         if part is None or (job.retry is not None and part.num_failed)
     ]
 
-    unwritten = [number for number in outdated if not is_finished(job.file(number), existing)]
+    unwritten = [number for number in outdated if not is_finished(job.file(number), existing_files)]
     row_counts = side_tasks.map(workers.count, unwritten)
     to_compute = {}
     for number, num_rows in row_counts.items():
@@ -155,14 +160,14 @@ def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     written = [number for number in outdated if number not in row_counts]
     finished |= side_tasks.map(workers.describe_part, written)
 
-    # Each finished part replaces its stored version, unless their content is equal.
+    # Each new part replaces the stored part, unless their content hashes (`version`) are equal.
     for number, (part, num_retried, num_recovered) in finished.items():
         costs.amounts["rows_retried"] += num_retried
         costs.amounts["rows_recovered"] += num_recovered
-        current = parts[number]
-        if current is None or current.version != part.version:
+        stored_part = parts[number]
+        if stored_part is None or stored_part.version != part.version:
             parts[number] = part
-        else:  # A retry that recovers no row leaves the table unchanged.
+        else:  # A retry has recovered no row, so delete its new file and keep the stored one.
             job.remove(number)
     return [part for part in parts.values() if part is not None]
 
@@ -180,8 +185,11 @@ def _compute_parts(
     number.
     """
     pool = job.phase.pool
-    starts = {part: list(range(0, count, pool.unit_rows)) for part, count in row_counts.items()}
-    unfinished_starts = _find_unfinished_units(job, starts)
+    # A unit is a range of a part's rows that is committed at once. Its first row identifies it.
+    unit_starts = {
+        part: list(range(0, count, pool.unit_rows)) for part, count in row_counts.items()
+    }
+    unfinished_starts = _find_unfinished_units(job, unit_starts)
     finished: dict[int, FinishedPart] = {}
     compactions: deque[tuple[int, Any]] = deque()
 
@@ -190,7 +198,7 @@ def _compute_parts(
         if len(compactions) == side_tasks.limit:
             oldest_part, oldest_future = compactions.popleft()
             finished[oldest_part] = oldest_future.result()
-        future = side_tasks.submit(workers.compact, part, starts[part])
+        future = side_tasks.submit(workers.compact, part, unit_starts[part])
         if not uses_ray():
             future.result()  # Source readers are not thread-safe.
         compactions.append((part, future))
@@ -203,7 +211,7 @@ def _compute_parts(
             unit = {
                 "part": part,
                 "start": start,
-                "is_only": len(starts[part]) == 1,
+                "is_only": len(unit_starts[part]) == 1,
                 "batch_rows": pool.batch_rows,
                 # This counts input rows. One source file may turn into thousands of samples.
                 "num_rows": min(pool.unit_rows, row_counts[part] - start),
@@ -253,15 +261,16 @@ def _run_with_progress(
     table = job.phase.table
     progress = UnitProgress(table, sum(unit["num_rows"] for unit in units))
     failure_limit = FailureLimit(table, job.phase.pool.max_failed)
-    allowance = Allowance(job.storage, job.phase, costs)
+    budget = Allowance(job.storage, job.phase, costs)
     num_failed = 0
     has_warned = False
 
-    summaries = _summaries(job, units, sized, allowance, progress)
+    summaries = _summaries(job, units, sized, budget, progress)
+    # `remind` logs a progress line after a long silence, so that slow work does not look stuck.
     with repeat(progress.remind, REMIND_S), closing(summaries):
         for summary in summaries:
-            amounts = costs.add(job.phase.pool, summary)
-            allowance.add(amounts)
+            unit_costs = costs.add(job.phase.pool, summary)
+            budget.add(unit_costs)
             if summary["used"]["smaller_batches"] and not has_warned:
                 logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
                 has_warned = True
@@ -287,20 +296,21 @@ def _summaries(
 ) -> Generator[Summary, None, None]:
     """Run the units, first in this process and then on Ray, and yield the summary of each."""
     num_done = 0
-    has_crashed = start_ray_after_crash(job)
+    # If an earlier run died in this phase, start Ray now. There, a crash only fails its row.
+    has_crash_marker = start_ray_after_crash(job)
     if not uses_ray():
         with closing(run_in_process(job, units, sized.workers, allowance, progress)) as summaries:
             for summary in summaries:
                 num_done += 1
                 yield summary
-    if num_done < len(units):
+    if num_done < len(units):  # `run_in_process` was skipped, or stopped as Ray is faster.
         start_ray()
         from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import.
 
         yield from run_on_ray(
             job, units[num_done:], _resize_for_ray(job, sized), allowance, progress
         )
-    if has_crashed:
+    if has_crash_marker:
         job.storage.remove(crash_marker(job))
 
 

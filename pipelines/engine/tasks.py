@@ -26,7 +26,7 @@ def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -
     elapsed_s = 0.0
     for values in remaining:
         # The number of arguments is unknown, so assume that half of the work is done.
-        if is_ray_faster(elapsed_s, elapsed_s, local_cpus()):
+        if is_ray_faster(elapsed_s, left_s=elapsed_s, num_workers=local_cpus()):
             start_ray()
         if uses_ray():
             yield from _map_on_ray(work, chain([values], remaining))
@@ -41,6 +41,7 @@ def _map_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) ->
     """Yield ``work(*values)`` in order, from Ray tasks. Two tasks per CPU are in flight."""
     import ray
 
+    # Fences stop a task from writing once this process has lost its lock on a table.
     fences = current_fences()
     task = ray.remote(lambda *values: call_fenced(fences, work, *values))
     task = task.options(num_cpus=1, name=getattr(work, "__name__", None))

@@ -51,7 +51,8 @@ class WholeTable:
     def for_part(self, origin: str, fingerprint: str = "") -> "WholeTable":
         """Return a writer that only knows one part, and so is small enough to send to a task.
 
-        A part that only depends on some rows may have its own ``fingerprint``.
+        ``origin`` names the part, such as ``photos/00003``. A non-empty ``fingerprint`` replaces
+        the table's fingerprint, for a part that depends on only some of the input rows.
         """
         writer = copy.copy(self)
         writer.fingerprint = fingerprint or self.fingerprint
@@ -64,25 +65,25 @@ class WholeTable:
     def write(self, origin: str, compute: Callable[[], pa.Table]) -> Part:
         """Write the rows that ``compute`` returns as a part, and return the part's record.
 
-        ``compute`` is not called if an earlier run has written the file. If the content equals the
-        previous version of the part, the previous file is kept.
+        ``origin`` names the part, such as ``photos/00003``. ``compute`` is not called if an earlier
+        run has written the file. If the part's content is unchanged, its previous file is kept.
         """
         file = self._file(origin)
         path = f"{self.table}/{file}"
         is_written = self.is_written(origin)
         rows = self.storage.read_table(path) if is_written else compute()
         data = encode_part(rows, self.schema, self.key, path)
-        version = content_digest(data)
+        content_hash = content_digest(data)
 
-        old = self._previous_parts.get(origin)
-        if old is not None and old.version == version:
-            return replace(old, fingerprint=self.fingerprint)
+        old_part = self._previous_parts.get(origin)
+        if old_part is not None and old_part.version == content_hash:
+            return replace(old_part, fingerprint=self.fingerprint)
         if not is_written:
             self.storage.write(path, data)
         num_failed = 0
         if "status" in rows.column_names:
             num_failed = pc.sum(pc.equal(rows["status"], "failed")).as_py() or 0
-        return Part(file, len(rows), num_failed, origin, self.fingerprint, version)
+        return Part(file, len(rows), num_failed, origin, self.fingerprint, content_hash)
 
 
 def write_rows(storage: Storage, table: str, version: str, rows: pa.Table) -> TableRecord:

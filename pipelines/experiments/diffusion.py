@@ -123,7 +123,8 @@ class TokenizedImages:
             if rgb.shape[0] >= height and rgb.shape[1] >= width:
                 codes = np.array(image["input_codes"], np.int64)
                 rgb = pixels.resize_crop(rgb, height, width)[0]
-                return TrainingImage(schedule, codes, rgb, loaded["shown"] or "")
+                caption = loaded["shown"] or ""
+                return TrainingImage(schedule, codes, rgb, caption)
 
         raise ConfigError(
             f"no images of {factor} x the size of their codes were found in {len(rows):,} samples: "

@@ -75,6 +75,7 @@ def check_calibration(recipe: Recipe, documents: TableRecord) -> None:
     computed, and whenever the number of documents passes a power of two.
     """
     tokenizer = recipe.tokenizer
+    # `recipe.level` is the image size, such as 256. It is None for a dataset without images.
     if not isinstance(tokenizer, Latent) or tokenizer.needs_calibration or recipe.level is None:
         return
 

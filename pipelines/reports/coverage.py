@@ -51,6 +51,8 @@ def cluster_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[C
 def word_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:
     """Count the seen, passing and kept samples for each frequent word in the source captions.
 
+    A passing sample satisfies all rules, and a kept sample ends up in the dataset.
+
     The counts come from a random sample of the captions. The most frequent word comes first.
     """
     rows = f"FROM ({_outcomes_sql(decided, 'caption')}) ORDER BY {PICK_ORDER} LIMIT {_MAX_CAPTIONS}"

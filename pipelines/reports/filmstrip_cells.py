@@ -73,13 +73,14 @@ def make_cells(
     """
     candidates = _select_candidates(candidates)
     frames, clip_problem = _decode_candidates(process, sample, candidates)
-    grids = [flow_grid(candidate["flow"]) for candidate in candidates]
-    seconds = arrow_seconds(grids, flow_side)
+    flow_grids = [flow_grid(candidate["flow"]) for candidate in candidates]
+    arrow_duration_s = arrow_seconds(flow_grids, flow_side)
 
     cells = []
-    for candidate, frame, grid in zip(candidates, frames, grids, strict=True):
+    for candidate, frame, grid in zip(candidates, frames, flow_grids, strict=True):
         uri, size, frame_problem = _cell_image(candidate, frame)
         width, height = size
+        # A decoded frame is shown whole, so mark the region that the stored crop covers.
         is_uncropped = frame is not None and frame.rgb is not None
         crop = None
         if is_uncropped and candidate["width"]:
@@ -96,11 +97,13 @@ def make_cells(
                 uri=uri,
                 size=size,
                 problem=frame_problem or clip_problem,
-                arrows="" if grid is None else arrows(grid, width, height, seconds, flow_side),
+                arrows=""
+                if grid is None
+                else arrows(grid, width, height, arrow_duration_s, flow_side),
                 crop=crop,
             )
         )
-    return Cells(cells, seconds if any(cell.arrows for cell in cells) else None)
+    return Cells(cells, arrow_duration_s if any(cell.arrows for cell in cells) else None)
 
 
 def clip_time(candidate: Mapping[str, Any], sample: Mapping[str, Any]) -> str:

@@ -67,6 +67,7 @@ class Samples:
         if value is None:
             return ""
         text = f"{value:.3g}" if isinstance(value, float) else html.clean(value, 20)
+        # `place` is the time of a clip's best frame, or the position of a document's best image.
         place = "" if row.get("place") is None else f" at {row['place']:g}"
         return text + place
 

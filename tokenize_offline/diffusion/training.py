@@ -194,15 +194,19 @@ class DecoderTask:
         return warm_cosine(recipe.learning_rate, recipe.warmup_steps, step, self.steps[stage])
 
     def batch(self, stage: str, step: int, part: int) -> DecoderBatch:
-        """Sample random square crops, aligned to grid cells, for micro-batch ``part`` of a step."""
+        """Sample random square crops, aligned to grid cells, for one micro-batch of a step.
+
+        The argument ``part`` is the micro-batch's index in the step. Elsewhere, as in
+        ``parts_per_image``, a part is a crop. The stage "double" uses twice the resolution.
+        """
         learning = Learning(seed=self.recipe.seed)
         factor = 2 if stage == "double" else 1
         draws = StepDraws(learning, stage, step)
         # Consecutive steps sample from the same Parquet row group, which saves reads.
         row_group_draws = StepDraws(learning, stage, step // _STEPS_PER_GROUP)
-        first = part * self.recipe.batch_size
-        crop_numbers = range(first, first + self.recipe.batch_size)
-        rngs = [draws.rng("part", number) for number in crop_numbers]
+        first_crop = part * self.recipe.batch_size
+        crop_numbers = range(first_crop, first_crop + self.recipe.batch_size)
+        crop_rngs = [draws.rng("part", number) for number in crop_numbers]
 
         # Crops are numbered within the whole step, so their images do not depend on the batch size.
         image_numbers = [number // self.recipe.parts_per_image for number in crop_numbers]
@@ -216,7 +220,7 @@ class DecoderTask:
         cell_pixels = PIXELS_PER_CELL * factor
         corners = []
         crops = []
-        for image, rng in zip(images, rngs, strict=True):
+        for image, rng in zip(images, crop_rngs, strict=True):
             height, width = image.schedule.grids[-1]
             top = int(rng.integers(height - side + 1))
             left = int(rng.integers(width - side + 1))
@@ -227,7 +231,7 @@ class DecoderTask:
 
         # The perceptual loss compares the crops at this random offset, in pixels.
         shift_y, shift_x = draws.rng("shift").integers(PIXELS_PER_CELL, size=2).tolist()
-        return DecoderBatch(images, corners, to_unit(crops), rngs, (shift_y, shift_x))
+        return DecoderBatch(images, corners, to_unit(crops), crop_rngs, (shift_y, shift_x))
 
     def _crop_side(self, num_scales: int) -> int:
         """Return the side of the crops in grid cells, limited to fit every aspect ratio."""
@@ -251,8 +255,9 @@ class DecoderTask:
         sigma = torch.from_numpy(sigma_logits).to(device).sigmoid()
         if decoder.settings.one_step:
             sigma = torch.ones_like(sigma)
-        start = decoder.start(condition, torch.from_numpy(noise).to(device))
-        latents = torch.lerp(target, start, sigma[:, None, None, None])
+        # The latents at sigma = 1 are pure noise, or the tokenizer's reconstruction plus noise.
+        noisy_start = decoder.start(condition, torch.from_numpy(noise).to(device))
+        latents = torch.lerp(target, noisy_start, sigma[:, None, None, None])
 
         captions = [image.caption for image in batch.images]
         velocity = decoder.velocity(latents, sigma, condition, captions)
@@ -271,24 +276,26 @@ class DecoderTask:
     def _crop_conditions(self, batch: DecoderBatch) -> DecoderCondition:
         """Decode each whole image with the tokenizer, and cut out the condition of each crop."""
         crops = []
-        previous = None
+        previous_image = None
         for image, (top, left) in zip(batch.images, batch.corners, strict=True):
-            if image is not previous:  # The crops of one image are adjacent in the batch.
+            if image is not previous_image:  # The crops of one image are adjacent in the batch.
                 codes = torch.from_numpy(image.codes.astype(np.int64))[None].to(self.ranks.device)
-                whole = self.decoder.read(codes, image.schedule.grids)
-                previous = image
+                image_condition = self.decoder.read(codes, image.schedule.grids)
+                previous_image = image
 
             side = self._crop_side(image.schedule.num_scales)
             cropped_maps = []
             # The three maps of a condition have 1, 4 and 16 values along each side of a grid cell.
-            for per_cell, feature_map in zip((1, 4, PIXELS_PER_CELL), whole, strict=True):
+            for per_cell, feature_map in zip((1, 4, PIXELS_PER_CELL), image_condition, strict=True):
                 rows = slice(per_cell * top, per_cell * (top + side))
                 columns = slice(per_cell * left, per_cell * (left + side))
                 cropped_maps.append(feature_map[:, :, rows, columns])
             crops.append(cropped_maps)
 
-        features, fine, reconstructions = zip(*crops, strict=True)
-        return DecoderCondition(torch.cat(features), torch.cat(fine), torch.cat(reconstructions))
+        features, fine_features, reconstructions = zip(*crops, strict=True)
+        return DecoderCondition(
+            torch.cat(features), torch.cat(fine_features), torch.cat(reconstructions)
+        )
 
     def after_update(self, stage: str, step: int, batch: DecoderBatch) -> None:
         """Do nothing, because this task has no other state to update after an optimizer step."""
@@ -304,6 +311,7 @@ class DecoderTask:
         draws = StepDraws(Learning(seed=self.recipe.seed), stage, step=0)
         samples: dict[str, Sample] = {}
         for number in range(_NUM_SAMPLES):
+            # `self.draw` picks a training image, and `decoder.draw` generates it from its codes.
             image = self.draw(
                 draws.rng("image", number), draws.rng("row group"), self.decoder.factor
             )
@@ -354,14 +362,18 @@ def train_decoder(
         tokenizer_id = checkpoint.identity(tokenizer)
         task = DecoderTask(recipe, decoder, draw, ranks, perceptual)
 
-        # A checkpoint does not contain the frozen networks, whose files may have been replaced.
-        frozen = [
+        # A checkpoint does not contain the frozen networks. It stores their hashes instead, so that
+        # a run refuses to resume if their files were replaced.
+        frozen_checksums = [
             str(checksum(parameter))
             for parameter in decoder.parameters()
             if not parameter.requires_grad
         ]
-        weights = {"frozen": digest(*frozen), "perceptual": hash_network(perceptual)}
+        weight_hashes = {
+            "frozen": digest(*frozen_checksums),
+            "perceptual": hash_network(perceptual),
+        }
         loop = Loop(recipe, task, training_log, log_on_first_rank)
-        loop.train(recipe.identity(images, tokenizer_id) | {"weights": weights})
+        loop.train(recipe.identity(images, tokenizer_id) | {"weights": weight_hashes})
         if ranks.is_first:
             save(decoder, recipe.folder, tokenizer_id)

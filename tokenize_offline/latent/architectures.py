@@ -86,6 +86,7 @@ class Autoencoder:
         """The local folder with config and weights. It is not cached, because it varies by node."""
         folder = self._config_file.parent
         root = self.checkpoint.download(_CONFIGS, also=())
+        # Download the weights next to the config, which is in the model's root or in vae/.
         prefix = "vae/" if folder != root else ""
         weights = tuple(prefix + pattern for pattern in _WEIGHTS)
         self.checkpoint.download(weights, also=(f"{prefix}*.safetensors.index.json",))

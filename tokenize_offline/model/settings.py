@@ -46,7 +46,7 @@ class Siglip2Settings:
             width=self.hidden_size,
             intermediate=self.intermediate_size,
             num_heads=self.num_heads,
-            num_layers=self.num_layers - 1,
+            num_layers=self.num_layers - 1,  # The published model's last layer is not used.
             num_positions=self.num_patches,
         )
 

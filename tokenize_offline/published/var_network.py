@@ -57,7 +57,9 @@ class VarNetwork:
 
     def nearest(self, rows: Tensor, scale: int, k: int) -> tuple[Tensor, Tensor]:
         """Return the k nearest codes, and their squared distances relative to a typical code."""
-        queries = F.pad(rows, (0, 1), value=1.0)  # The extra 1 multiplies -|code|^2 in the keys.
+        # `_keys` has a column [2 code, -|code|^2] per code. Its product with [row, 1] is |row|^2 -
+        # |row - code|^2, so the nearest code has the largest product.
+        queries = F.pad(rows, (0, 1), value=1.0)
         index, products = largest_products(queries, self._keys, k)
         distance = rows.square().sum(dim=-1, keepdim=True) - products
         return index, distance.clamp_min(0) / self._mean_square

@@ -159,8 +159,8 @@ class Loop:
     def train(self, settings: Mapping[str, Any]) -> nn.Module:
         """Train all stages, or resume from the newest checkpoint in the recipe's folder.
 
-        Raises ConfigError for a checkpoint with other ``settings`` or wrong checksums, and if a
-        loss is not finite.
+        Returns the trained network, frozen and in eval mode. Raises ConfigError for a checkpoint
+        with other ``settings`` or wrong checksums, and if a loss is not finite.
         """
         self._settings = settings
         stages = list(self.task.steps)
@@ -168,21 +168,22 @@ class Loop:
         checkpoint = checkpoints[-1] if checkpoints else None
         with self.ranks.raise_on_all_ranks():
             state = read_state(checkpoint, settings) if checkpoint else None
-            networks = _read_networks(checkpoint) if checkpoint else None
+            saved_networks = _read_networks(checkpoint) if checkpoint else None
 
         stage = state["stage"] if state else stages[0]
         step = state["step"] if state else 0
+        # Open the log, and drop any entries that were written after the checkpoint.
         self.log.start(self._global_step(stage, step), self._step_of)
         if state:
             self._seconds_before = state["seconds"]
             self.print_line(f"resuming after step {step} of {stage}")
 
         for name in stages[stages.index(stage) :]:
-            self._optimizer = self._begin_stage(name, networks)
-            if checkpoint and state and networks:
+            self._optimizer = self._begin_stage(name, saved_networks)
+            if checkpoint and state and saved_networks:
                 with self.ranks.raise_on_all_ranks():
                     verify_checksums(checkpoint, state.get("checksums", {}), self._checksums())
-            networks = None  # This frees their memory, and later stages start from their beginning.
+            saved_networks = None  # Only the resumed stage restores them. This also frees memory.
             self._train_stage(name, step)
             step = 0
         return self.task.network.requires_grad_(False).eval()
@@ -255,7 +256,7 @@ class Loop:
 
     def _save_checkpoint(self, stage: str, step: int) -> None:
         """Save the networks, the optimizer and the progress. All ranks must call this."""
-        self.ranks.watch("a checkpoint")
+        self.ranks.watch("a checkpoint")  # The watchdog ends the process if saving hangs.
         state = {"settings": self._settings, "stage": stage, "step": step, "seconds": self.seconds}
         networks = self.task.state_dict()
         state["checksums"] = self._checksums()
@@ -297,13 +298,15 @@ class Loop:
     def _batches(self, stage: str, start: int, stop: int) -> Generator[Any, None, None]:
         """Yield this rank's micro-batches for the steps [start, stop), prefetched by threads."""
         ranks = self.ranks
-        passes = self.task.passes
+        batches_per_step = self.task.passes
 
         def create_batch(number: int) -> Any:
-            step, pass_index = divmod(number, passes)
-            return self.task.batch(stage, step, pass_index * ranks.size + ranks.rank)
+            step, index_in_step = divmod(number, batches_per_step)
+            return self.task.batch(stage, step, index_in_step * ranks.size + ranks.rank)
 
-        yield from prefetch(create_batch, start * passes, stop * passes, self.recipe.read_ahead)
+        yield from prefetch(
+            create_batch, start * batches_per_step, stop * batches_per_step, self.recipe.read_ahead
+        )
 
     def _report(self, stage: str, step: int, means: StepMeans) -> None:
         """Log the steps since the last report, and print a summary.

@@ -144,24 +144,26 @@ class EmbeddingSearch(Search):
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Return the index pairs [2, pairs] of similar embeddings within each linked set.
 
-        A large set is clustered again, so that not all of its pairs are compared.
+        A linked set is a connected set of candidate duplicates, and ``linked_sets`` has each key's
+        set id. A large set is clustered again, so that not all of its pairs are compared.
         """
         pairs = [NO_PAIRS]
-        for rows in _group_indices(linked_sets):
-            vectors = _normalize(keys.take(rows))
-            nearest = np.zeros((len(rows), 1), np.int64)
-            num_clusters = self.semantic.count_clusters(len(rows))
+        for set_rows in _group_indices(linked_sets):
+            vectors = _normalize(keys.take(set_rows))
+            nearest = np.zeros((len(set_rows), 1), np.int64)
+            num_clusters = self.semantic.count_clusters(len(set_rows))
             if num_clusters > 1:
                 nearest = self._find_clusters(vectors, _train_kmeans(vectors, num_clusters))
 
-            # A vector queries all of its near clusters, but is only stored in the nearest.
-            positions, ranks = np.nonzero(nearest >= 0)
-            for entries in _group_indices(nearest[positions, ranks]):
-                members = positions[entries]
-                is_query = np.ones(len(entries), np.bool_)
-                is_stored = ranks[entries] == 0
+            # `nearest` lists each vector's clusters from near to far, with -1 for distant ones. A
+            # vector queries all of its near clusters, but is only stored in the nearest (rank 0).
+            vector_indices, ranks = np.nonzero(nearest >= 0)
+            for cluster_entries in _group_indices(nearest[vector_indices, ranks]):
+                members = vector_indices[cluster_entries]
+                is_query = np.ones(len(cluster_entries), np.bool_)
+                is_stored = ranks[cluster_entries] == 0
                 member_pairs = self._compare(vectors[members], is_query, is_stored)
-                pairs.append(rows[members[member_pairs]])
+                pairs.append(set_rows[members[member_pairs]])
         return np.concatenate(pairs, axis=1)
 
     @_one_thread()

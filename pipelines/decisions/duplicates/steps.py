@@ -98,6 +98,8 @@ def index_parts(
 ) -> dict[str, Any]:
     """Write the sorted ids of changed parts, and index entries for parts whose keys have changed.
 
+    A key is the value by which rows are compared, such as a hash or an embedding.
+
     Args:
         job: The shared settings of the deduplication.
         name: The task's name, which also names its files.
@@ -220,11 +222,12 @@ def connect_rows(
         old: The file with the previous linked sets, or "".
         slots: The slot for each part number, or -1 if the number is no longer in use.
         is_unchanged: A mask by part number that selects the parts with unchanged inputs.
-        crowded: The previous `State.crowded`.
+        crowded: ``[set id, number of keys]`` for each stored set that was too dense to compare
+            these keys fully.
 
     Returns:
-        The file with all ``linked_sets``, a sorted run with the rows of the ``changed`` sets, and
-        the ``crowded`` counts of the unchanged sets.
+        The file with all ``linked_sets``, a file sorted by slot with the rows of the ``changed``
+        sets, and the ``crowded`` entries of the unchanged sets.
     """
     # Arrays of shape [2, n] contain row numbers, and the lowest row of each row's set.
     new = np.hstack([NO_PAIRS, *(_read_linked_sets(job, path) for path in links)])
@@ -236,7 +239,8 @@ def connect_rows(
     is_touched = ~is_unchanged[previous_rows >> PART_SHIFT] | np.isin(previous_rows, new[0])
     is_changed = np.isin(previous_sets, previous_sets[is_touched])
 
-    # Rows stay connected if a row between them is removed, which does not change their groups.
+    # Connect the rows first, and then drop the removed ones. If a-b-c loses b, then a and c stay in
+    # one set. This is harmless, because a later step divides each set into duplicate groups.
     rows, roots = find_linked_sets(np.hstack([new, previous[:, is_changed]]))
     is_current = part_slots[rows >> PART_SHIFT] >= 0
     rows = rows[is_current]
@@ -278,7 +282,8 @@ def fetch_details(
     """Look up the keys and preferences of the rows whose duplicate groups must be formed again.
 
     A linked set is a connected set of candidate duplicates, and a slot is the shuffle key that
-    decides which task receives a row.
+    decides which task receives a row. Keys are the compared values, such as hashes. Preferences are
+    the scores by which a group's representative is chosen.
 
     Args:
         job: The shared settings of the deduplication.
@@ -288,7 +293,7 @@ def fetch_details(
 
     Returns:
         A sorted run in which all rows of a linked set share a slot, so that one task of the next
-        step gets the whole set. The column ``part_slot`` is each row's return address.
+        step gets the whole set. That task uses ``part_slot`` to send each row back to its part.
     """
     changed = slots.read(job.storage)
     tables = []
@@ -298,6 +303,7 @@ def fetch_details(
             ids = job.storage.read_table(part.rows, ["sample_id"])["sample_id"].take(positions)
             con.register("ids", pa.table({"sample_id": ids}))
 
+            # Mark the representatives of the previous run (`part.results`), because they win ties.
             was_kept = "false"
             if part.results:
                 results = f"{scan_files(job.storage, part.results)} SEMI JOIN ids USING (sample_id)"
@@ -332,9 +338,11 @@ def _rows_in_part(part: PartInput, rows: pa.Table) -> tuple[pa.Table, Integers]:
 def group_slots(job: Job, name: str, slots: SlotRange) -> dict[str, Any]:
     """Divide one task's linked sets (connected candidate duplicates) into duplicate groups.
 
-    ``slots`` is the task's range of shuffle keys. The result has ``groups``, a sorted run whose
-    slots send each row back to its part, and ``crowded``, the number of keys in each set that could
-    not be compared fully.
+    A slot is the shuffle key that decides which task receives a row. This task reads ``slots``.
+
+    Returns:
+        ``groups``: A file with each row's group and the slot of its part, or None without rows.
+        ``crowded``: ``(set id, number of keys)`` for keys with too many candidates to compare.
     """
     rows = slots.read(job.storage)
     if not len(rows):
@@ -374,7 +382,8 @@ def write_parts(
             "num_copies": len(rows) - (pc.sum(rows["representative"]).as_py() or 0),
             "largest": [[row["group"], row["group_size"]] for row in largest],
         }
-        record = writer.write(part.origin, partial(pa.table, rows))
+        get_rows = partial(pa.table, rows)
+        record = writer.write(part.origin, get_rows)
         written.append({"record": vars(record), "counts": counts})
     return written
 

@@ -132,9 +132,8 @@ def _read_gedit(files: list[Path], parameters: Mapping[str, Any]) -> Benchmark:
             if row["Intersection_exist"]:
                 subsets = (language, f"{language}, intersection")
             key = f"fullset/{task}/{language}/{row['key']}"
-            edits.append(
-                BenchmarkEdit(key, task, row["instruction"], images[number].as_py, subsets)
-            )
+            read_image = images[number].as_py  # The bytes are only read when this is called.
+            edits.append(BenchmarkEdit(key, task, row["instruction"], read_image, subsets))
 
     judges = (
         _build_judge(parameters, "judge_gedit_semantics.txt"),

@@ -115,18 +115,20 @@ def rate_edits(
     pixels = {name: to_struct(column) for name, column in images.items()}
     batch = pa.table({**pixels, "caption": captions, "error": pa.array(errors, ERROR_TYPE)})
     judges = benchmark.judges[edits[0].task]
-    names: list[str] = []
+    score_names: list[str] = []
     for judge in judges:
         batch = judge(batch)
-        names.extend(judge.scales)
+        score_names.extend(judge.scales)
 
     reason_columns = [judge.reasons for judge in judges]
-    columns = [*reason_columns, *names, "error"]
+    columns = [*reason_columns, *score_names, "error"]
     rows = []
     for edit, row in zip(edits, batch.select(columns).to_pylist(), strict=True):
-        scores = None if row["error"] else benchmark.combine({name: row[name] for name in names})
-        about = {"key": edit.key, "task": edit.task, "instruction": edit.instruction}
-        rows.append(about | row | {"subsets": edit.subsets, "scores": scores})
+        scores = (
+            None if row["error"] else benchmark.combine({name: row[name] for name in score_names})
+        )
+        edit_fields = {"key": edit.key, "task": edit.task, "instruction": edit.instruction}
+        rows.append(edit_fields | row | {"subsets": edit.subsets, "scores": scores})
     return rows
 
 

@@ -126,15 +126,17 @@ def rate_images(source: RewardSource, groups: Sequence[RatedGroup]) -> list[Valu
     Raises:
         PluginError: If a reward function fails.
     """
-    rated = {
+    applicable_groups = {
         str(number): group
         for number, group in enumerate(groups)
-        if source.rates(bool(group.inputs))
+        if source.rates(has_inputs=bool(group.inputs))
     }
     if source.function:
-        values = {key: _call_function(source, group) for key, group in rated.items()}
+        values = {key: _call_function(source, group) for key, group in applicable_groups.items()}
     else:
-        values = _ask_server(source, {key: _request_body(group) for key, group in rated.items()})
+        values = _ask_server(
+            source, {key: _request_body(group) for key, group in applicable_groups.items()}
+        )
     return [values.get(str(number), {}) for number in range(len(groups))]
 
 

@@ -94,13 +94,14 @@ def fetch_answers(
     ]
     budget_left(storage)  # This raises if the budget is used up.
 
-    reported_s = time.monotonic()
+    last_report_s = time.monotonic()
     num_kept = 0
     num_failed = 0
     first_error = ""
     for first in range(0, len(outdated), WAVE_PARTS):
         questions = _question_dataset(job, outdated[first : first + WAVE_PARTS], workers)
         summaries = processor(questions).map_batches(
+            # Workers store the answers, but only while this run holds its lock on the table.
             partial(call_fenced, job.fences, keep_answers),
             fn_args=(storage,),
             batch_size=None,
@@ -114,15 +115,15 @@ def fetch_answers(
 
             now_s = time.monotonic()
             # Periodically book the GPU time, stop if the budget is used up, and log progress.
-            if now_s - reported_s > REPORT_EVERY_S:
-                USED["gpu_s"] += (now_s - reported_s) * num_gpus
-                reported_s = now_s
+            if now_s - last_report_s > REPORT_EVERY_S:
+                USED["gpu_s"] += (now_s - last_report_s) * num_gpus
+                last_report_s = now_s
                 budget_left(storage)
                 logger.info(
                     f"  {phase.table:<28} {num_kept:,} answers so far, {num_failed:,} without"
                 )
 
-    USED["gpu_s"] += (time.monotonic() - reported_s) * num_gpus
+    USED["gpu_s"] += (time.monotonic() - last_report_s) * num_gpus
     result = f"{num_kept:,} new answers, {num_failed:,} without {first_error}".rstrip()
     logger.info(f"  {phase.table:<28} {result}")
 
@@ -168,7 +169,7 @@ class Questions:
         index = task["index"][0].as_py()
         num_tasks = task["num_tasks"][0].as_py()
 
-        rows = self.job.split(part).rows
+        rows = self.job.split(part).rows  # These rows have no reusable result.
         answers = self.job.answers(part)
         for number, start in enumerate(range(0, len(rows), self.batch_rows)):
             if number % num_tasks == index:

@@ -32,7 +32,7 @@ def save_labels(
         values: The answers by sample id. None removes the sample's label.
     """
     table = Tables.LABELS.of(dataset)
-    with leases.hold(storage, table, "", lambda _: None, latest_line):
+    with leases.hold(storage, table, row_spec="", wait=lambda _: None, progress=latest_line):
         rows = {row["label_id"]: row for row in _read_label_table(storage, dataset).to_pylist()}
         for id_, value in values.items():
             key = digest(name, id_)

@@ -127,8 +127,8 @@ def _tables_with_losses(outcomes: Sequence[TableRecord]) -> list[TableRecord]:
     caption_decisions = tables_of(Tables.CAPTION_DECISIONS)
     documents = tables_of(Tables.DOCUMENTS)
 
-    # Documents inherit the errors of frames and captions. With caption rules, however, a failed
-    # caption does not become a document.
+    # Documents inherit the errors of frames and captions, so these two tables can be skipped. With
+    # caption rules, a failed caption does not become a document, so captions are searched too.
     tables = []
     if not documents:
         tables += tables_of(Tables.FRAMES)
@@ -137,7 +137,7 @@ def _tables_with_losses(outcomes: Sequence[TableRecord]) -> list[TableRecord]:
     tables += caption_decisions
     tables += documents
 
-    # A token table may come from other documents, for example at another level.
+    # Skip token tables that come from other documents, for example with another image size.
     for tokens in tables_of(Tables.TOKENS):
         if not any(tokens.has_other_settings(record) for record in documents):
             tables.append(tokens)
@@ -155,6 +155,7 @@ def count_rows(
         f"SELECT status, {REASON}, count(*) FROM {scan(storage, outcomes[0])} "
         "GROUP BY ALL ORDER BY ALL"
     ).fetchall()
+    # `place` labels the table that lost a sample, and `number` is its position in the data flow.
     lost = con.execute(
         "SELECT concat_ws(' ', status, place, reason) AS step, min(number), count(*) "
         f"FROM ({lost_sql(storage, outcomes)}) GROUP BY step ORDER BY step"
@@ -209,6 +210,7 @@ def count_parts(
         outcomes: The dataset's decisions and later tables, from `outcome_tables`.
         save: Whether to store the newly computed counts for later calls.
     """
+    # An origin names the source part from which rows derive, such as "photos/00003".
     tables_by_origin = split_by_origin(outcomes)
     if not all(tables[0].parts for tables in tables_by_origin.values()):
         # Some part has no decisions (the first table), because `workspace compact` has moved the
@@ -217,23 +219,24 @@ def count_parts(
 
     dataset = parse_table(outcomes[0].table).name
     path = f"{SUMMARIES}/{dataset}/_counts.json"
-    stored = {}
+    cache = {}
     with suppress(FileNotFoundError):
-        stored = storage.read_json(path)
+        cache = storage.read_json(path)
 
-    versions = {origin: version_of(tables) for origin, tables in tables_by_origin.items()}
+    # The counts of an origin are cached under a hash of its parts in all tables.
+    cache_keys = {origin: version_of(tables) for origin, tables in tables_by_origin.items()}
     missing = {
-        version: tables_by_origin[origin]
-        for origin, version in versions.items()
-        if version not in stored
+        cache_key: tables_by_origin[origin]
+        for origin, cache_key in cache_keys.items()
+        if cache_key not in cache
     }
     counted = parallel_map(_count_in_task, ((storage, tables) for tables in missing.values()))
-    stored |= dict(zip(missing, counted, strict=True))
+    cache |= dict(zip(missing, counted, strict=True))
     if save and missing:
-        storage.write_json(path, {version: stored[version] for version in versions.values()})
+        storage.write_json(path, {cache_key: cache[cache_key] for cache_key in cache_keys.values()})
 
-    for origin, version in versions.items():
-        yield CountedPart(origin, tables_by_origin[origin], Counts(*stored[version]))
+    for origin, cache_key in cache_keys.items():
+        yield CountedPart(origin, tables_by_origin[origin], Counts(*cache[cache_key]))
 
 
 def version_of(tables: Sequence[TableRecord]) -> str:

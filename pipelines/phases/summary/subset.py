@@ -102,7 +102,8 @@ class Subset:
         storage = self.examples if with_examples else self.storage
         sources = {part.place.source.name: part.place.source for part in decided.parts}
         restricted = snapshot.decided(storage, decided.dataset, tuple(sources.values()))
-        # Rules that keep the best fraction must use the cut-off values of the whole dataset.
+        # Rules that keep the best fraction would compute other cut-offs on the subset. `held` fixes
+        # them at the values of the whole dataset.
         cuts = load_existing(storage, Tables.DECISIONS.of(decided.dataset)).metadata["cuts"]
         return replace(restricted, stale=decided.stale, held=cuts)
 
@@ -121,7 +122,7 @@ def open_subset(storage: Storage, dataset: str, exact: bool = False) -> Iterator
         try:
             with tarfile.open(fileobj=io.BytesIO(storage.read(_path(dataset, tables)))) as tar:
                 tar.extractall(folder, filter="data")
-        except FileNotFoundError:
+        except FileNotFoundError:  # `save_summary` has not stored a subset of these tables.
             _write_subset(storage, tables, list(count_parts(storage, outcomes)), folder)
 
         random_rows = Storage(f"{folder}/random")
@@ -135,21 +136,27 @@ def open_subset(storage: Storage, dataset: str, exact: bool = False) -> Iterator
 
 
 def save_summary(storage: Storage, dataset: str) -> None:
-    """Store the counts and the subset of a large dataset, unless they are up to date."""
+    """Store the counts and the subset of a large dataset, unless they are up to date.
+
+    All other stored subsets of the dataset are deleted. A small dataset keeps none.
+    """
     decisions = load_record(storage, Tables.DECISIONS.of(dataset))
-    path = ""
+    current_path = ""
     if decisions is not None and is_large(decisions):
         outcomes = outcome_tables(storage, dataset)
         tables = [*_input_tables(storage, decisions), *outcomes]
         counted = list(count_parts(storage, outcomes, save=True))
-        path = _path(dataset, tables)
-        if not storage.exists(path):
+        current_path = _path(dataset, tables)
+        if not storage.exists(current_path):
             with temporary_folder("subset") as folder:
                 _write_subset(storage, tables, counted, folder)
-                with storage.writing(path) as file, tarfile.open(fileobj=file, mode="w") as tar:
+                with (
+                    storage.writing(current_path) as file,
+                    tarfile.open(fileobj=file, mode="w") as tar,
+                ):
                     tar.add(folder, ".")
 
-    for outdated_path in set(stored_subsets(storage, dataset)) - {path}:
+    for outdated_path in set(stored_subsets(storage, dataset)) - {current_path}:
         storage.remove(outdated_path)
 
 
@@ -199,14 +206,14 @@ def _write_subset(
     """
     [decisions] = [record for record in tables if Tables.DECISIONS.includes(record.table)]
     # Ids are hashes, so the samples with an id below a limit are a uniform random sample.
-    below = _limit(decisions)
+    random_id_limit = _limit(decisions)
     sampled_tables = [record for record in tables if record.key in ("sample_id", "doc_id")]
     example_ids = _choose_examples(storage, tables, counted)
     tables_by_origin = split_by_origin(sampled_tables)
 
     # Each task reads the rows from one origin (source part). Examples under "" may be in any part.
     tasks = (
-        (storage, origin_tables, below, example_ids[origin] | example_ids[""])
+        (storage, origin_tables, random_id_limit, example_ids[origin] | example_ids[""])
         for origin, origin_tables in tables_by_origin.items()
     )
     # Collect the chosen rows by table name, and then by source.
@@ -218,12 +225,12 @@ def _write_subset(
             if len(chosen_rows) or not batches:  # An empty first batch provides the schema.
                 batches.append(chosen_rows)
 
-    for name, id_limit in (("random", below), ("examples", _ABOVE_ALL_IDS)):
+    for name, id_limit in (("random", random_id_limit), ("examples", _ABOVE_ALL_IDS)):
         target = Storage(f"{folder}/{name}")
         for record in tables:
             if record in sampled_tables:
                 _write_table(target, record, rows[record.table], id_limit)
-            else:
+            else:  # Its rows are neither samples nor documents, so the whole table is copied.
                 for path in record.paths():
                     target.write(path, storage.read(path))
                 save_record(target, record)
@@ -247,6 +254,7 @@ def _write_table(
         table = pa.concat_tables(rows[source], promote_options="permissive")
         table = _filter(table, below, ids=())
         file = part_file(f"{source}/00000", record.version)
+        # Frames and documents have a second file per part, which omits the media columns.
         if kind in _WITH_MEDIA:
             target.write_rows(without_media(f"{record.table}/{file}"), table)
         if kind == Tables.FRAMES:  # The SQL view `candidates` needs this column.
@@ -264,7 +272,7 @@ def _choose_examples(
     """Choose example samples for each funnel step and for the largest groups of duplicates.
 
     Each such category contributes its lowest ids, which is a random choice because ids are hashes.
-    The ids are returned by the origin of their part.
+    Returns ``{origin: sample ids}``, where an origin names a source part, such as ``photos/00003``.
     """
     parts_by_step = defaultdict(list)
     for part in counted:
@@ -281,15 +289,16 @@ def _choose_examples(
     for record in tables:
         queries += _largest_groups_sql(storage, record)
 
-    lowest: dict[str, list[tuple[str, str]]] = defaultdict(list)
+    # Keep the lowest (sample id, origin) pairs of each category over all queries.
+    lowest_by_category: dict[str, list[tuple[str, str]]] = defaultdict(list)
     results = parallel_map(_lowest_ids, ((storage, query) for _, query in queries))
     for (origin, _), categories in zip(queries, results, strict=True):
         for category, ids in categories:
-            candidates = lowest[category] + [(sample_id, origin) for sample_id in ids]
-            lowest[category] = sorted(candidates)[:NUM_EXAMPLES]
+            candidates = lowest_by_category[category] + [(sample_id, origin) for sample_id in ids]
+            lowest_by_category[category] = sorted(candidates)[:NUM_EXAMPLES]
 
     ids_by_origin = defaultdict(set)
-    for examples in lowest.values():
+    for examples in lowest_by_category.values():
         for sample_id, origin in examples:
             ids_by_origin[origin].add(sample_id)
     return ids_by_origin
@@ -336,20 +345,21 @@ def _read_origin(
     samples must therefore come first in ``tables``.
     """
     results = []
-    slice_ids = ["0" * 32]  # The first slice is always read, so that every table has a schema.
+    # The all-zero id selects the first slice, so that every table returns at least its schema.
+    wanted_ids = ["0" * 32]
     for record in tables:
         kind = parse_table(record.table).kind
         paths = record.paths()
         if len(paths) > 1:
-            slices = {slice_of(slice_id, len(paths)) for slice_id in slice_ids}
-            paths = [paths[number] for number in sorted(slices)]
+            slice_numbers = {slice_of(wanted_id, len(paths)) for wanted_id in wanted_ids}
+            paths = [paths[number] for number in sorted(slice_numbers)]
 
         for path in paths:
             rows = _read(storage, without_media(path) if kind in _WITH_MEDIA else path, below, ids)
             results.append((record.table, rows))
             # A sample's slice is determined by its group's id, or else by its own id.
             if kind == Tables.SAMPLES:
-                slice_ids += pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
+                wanted_ids += pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
     return results
 
 

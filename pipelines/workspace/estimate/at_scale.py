@@ -55,10 +55,11 @@ DOCUMENT_UNIT_REQUESTS = 6  # A unit of tokens also reads its documents.
 def global_costs(table: str, rows: Floats) -> tuple[Floats, Floats]:
     """Estimate the CPU seconds and state bytes of deduplicating, deciding or packing ``rows`` rows.
 
-    Both are zero for all other tables, whose costs are measured on the sample.
+    The state is the data that a step stores for incremental updates. Both values are zero for all
+    other tables, whose costs are measured on the sample.
     """
-    kind, _, group = parse_table(table)
-    cost = GLOBAL_STEPS.get(group if kind == Tables.DUPLICATES else kind)
+    kind, _, deduplication_method = parse_table(table)
+    cost = GLOBAL_STEPS.get(deduplication_method if kind == Tables.DUPLICATES else kind)
     if cost is None:
         return np.zeros_like(rows), np.zeros_like(rows)
     millions = np.maximum(rows, 0) / 1e6

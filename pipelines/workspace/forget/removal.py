@@ -119,6 +119,7 @@ def select_samples(
         views = {name for (name,) in con.execute("SELECT view_name FROM duckdb_views()").fetchall()}
         if "samples" not in views:
             raise ConfigError(f"{storage.path()} does not contain any samples: check the workspace")
+        # The steps below collect the ids to remove in this table.
         con.execute("CREATE TEMP TABLE removed (sample_id VARCHAR)")
         _add_earlier_samples(con, storage)
 
@@ -127,9 +128,11 @@ def select_samples(
             note_unknown_samples(con, storage)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
-        ambiguous = _select_by_name(con, storage, list(names))
-        requested = select_values(con, "FROM removed")
+        ambiguous_ids = _select_by_name(con, storage, list(names))
+        requested_ids = select_values(con, "FROM removed")
 
+        # Add exact copies to `removed`, and get the content hashes. Near-duplicates may have exact
+        # copies too, so this step is repeated after adding them.
         content = add_identical_samples(con, storage, views)
         near_duplicates = find_near_duplicates(con, views)
         if with_copies and near_duplicates:
@@ -140,8 +143,8 @@ def select_samples(
         return replace(
             removal,
             conditions=frozenset(() if where is None else (where,)),
-            identical=_name_samples(con, removal.samples - requested),
-            ambiguous=_name_samples(con, ambiguous),
+            identical=_name_samples(con, removal.samples - requested_ids),
+            ambiguous=_name_samples(con, ambiguous_ids),
             near_duplicates=_name_samples(con, near_duplicates - removal.samples),
         )
 
@@ -151,11 +154,12 @@ def earlier_removal(storage: Storage, names: Iterable[str]) -> Removal:
     names_by_id = _possible_ids(storage, names)
     samples = frozenset(forgotten.find(storage, names_by_id))
     removed_names = frozenset(names_by_id[id_] for id_ in samples)
+    removed_keys = removed_names - samples  # A name that is not an id is a key.
     return Removal(
         samples=samples,
         documents=find_documents(storage, samples),
         files=frozenset(),
-        keys=_searchable(removed_names - samples),
+        keys=_searchable(removed_keys),
         hashes=frozenset(),
     )
 
@@ -265,7 +269,8 @@ def _describe(
 ) -> Removal:
     """Collect the ids, documents, files, keys and hashes of the samples in the table ``removed``.
 
-    Files and keys that a remaining sample also has are left out.
+    Files and keys that a remaining sample also has are left out. ``content`` has the samples'
+    content hashes, and the ids that had these hashes in the past. These ids join ``removed``.
     """
     # No later run may add the blocked ids. They include the videos that lose their last clip.
     blocked_ids = select_values(con, "FROM removed")
@@ -289,6 +294,7 @@ def _describe(
             f"SEMI JOIN chosen USING ({names}) WHERE sample_id NOT IN (FROM removed)"
         )
 
+    # `chosen` lists the removed samples, and `gone` lists the files without any remaining sample.
     con.execute(f"CREATE TABLE gone AS {only_removed('source, uri')}")
     # Only the files of folder sources count. Tars and tables hold many samples, and may get more.
     indexed = catalog.records(storage, SAMPLE_TABLES)
@@ -303,13 +309,14 @@ def _describe(
         documents=find_documents(storage, samples),
         files=select_values(con, f"SELECT source || '/' || uri {single_files}"),
         keys=_searchable(keys),
+        # A removed image stays in the workspace if a remaining edit uses it as its input.
         hashes=hashes - find_inputs_of_edits(con, views, hashes),
         blocked=blocked_ids | hashes,
     )
 
 
 def _first_occurrences(con: duckdb.DuckDBPyConnection, rows: str) -> frozenset[str]:
-    """Return the id that follows from each (source, key) in the SQL relation ``rows``.
+    """Return ``sample_id(source, key)`` for each row of the SQL relation ``rows``.
 
     A takedown must block this id, because indexing first gives it to all rows with the key, and
     only later makes their ids distinct.
