@@ -41,7 +41,10 @@ class PathField:
     must_exist: bool
 
     def resolve(self, text: YamlString) -> str:
-        """Make a relative path absolute. URLs, absolute paths and names are returned unchanged."""
+        """Make a relative path absolute. URLs and absolute paths are returned unchanged.
+
+        With ``must_exist``, a missing path also stays unchanged, because it may be a hub id.
+        """
         path = os.path.normpath(os.path.join(text.folder, text))
         is_relative = text and "://" not in text and not text.startswith(("/", "~"))
         if not is_relative or (self.must_exist and not os.path.exists(path)):

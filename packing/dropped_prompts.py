@@ -29,13 +29,13 @@ def exchange_prompts(pack: Pack, epoch: int, seed: int, max_tokens: int) -> Pack
     seed_words = divmod(seed % 2**64, 2**32)  # RandomState takes 32-bit words.
     rng = np.random.RandomState([*seed_words, epoch, pack.index])
     documents = list(pack.documents)
-    room = max_tokens - sum(count(document.segments).num_tokens for document in documents)
+    free_tokens = max_tokens - sum(count(document.segments).num_tokens for document in documents)
     # Restore each dropped prompt, and drop one from a random document with the same task instead.
     unprompted = [index for index, document in enumerate(documents) if document.dropped]
     for index in unprompted:
         stored = documents[index]
         documents[index] = _with_prompt(stored)
-        room -= _prompt_length(stored)
+        free_tokens -= _prompt_length(stored)
 
         # There is always a candidate, because dropping the same prompt again makes enough room.
         candidates = {}
@@ -43,13 +43,14 @@ def exchange_prompts(pack: Pack, epoch: int, seed: int, max_tokens: int) -> Pack
             if other.task != stored.task or other.dropped:
                 continue
             shortened = _without_prompt(other)
-            if shortened.dropped and room + _prompt_length(shortened) >= 0:
+            if shortened.dropped and free_tokens + _prompt_length(shortened) >= 0:
                 candidates[other_index] = shortened
 
         chosen = list(candidates)[rng.randint(len(candidates))]
         documents[chosen] = candidates[chosen]
-        room += _prompt_length(documents[chosen])
+        free_tokens += _prompt_length(documents[chosen])
 
+    # Encoding and decoding converts the documents to the flat arrays that a `Pack` holds.
     records, segments = decode_members(encode_documents(documents, 2**MAX_BITS))
     return Pack(pack.index, records, segments)
 

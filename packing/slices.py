@@ -118,35 +118,41 @@ def slice_documents(
         [pc.fill_null(tokens[name], 0).to_numpy().astype(np.int64) for name in COUNTS], axis=1
     )
     counts = row_counts[row]
+    # A repeat uses the segments `first:stop` of its document.
     first = np.zeros(len(row), np.int64)
     stop = pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64)[row]
 
-    rejections = _rejections(counts, token_cap, budget, coefficients)
-    # A document that only fits without its prompt would never be trained with it.
-    loses_caption = _sample_caption_drops(tokens, row, repeat, slicing) & (rejections == 0)
-    is_inspected = loses_caption | (rejections > 0)
-    loses_text = loses_caption & _is_task(tokens, EDITS)[row]
+    rejections = _rejections(counts, token_cap, budget, coefficients)  # 0 means that it fits.
+    # Oversized documents keep their prompt. Otherwise, some would only ever be trained without it.
+    drops_prompt = _sample_caption_drops(tokens, row, repeat, slicing) & (rejections == 0)
+    is_inspected = drops_prompt | (rejections > 0)
+    drops_edit_text = drops_prompt & _is_task(tokens, EDITS)[row]
 
-    # A row is measured once with its instructions and once without, if its repeats need both.
-    # The lowest bit of the key distinguishes the two forms.
-    form_keys = 2 * row + loses_text
-    inspected, place = np.unique(form_keys[is_inspected], return_inverse=True)
-    inspected_rows = inspected // 2
-    measures, starts = measure_rows(segments.take(pa.array(inspected_rows)))
-    measured_counts = measures.count(starts[:-1], starts[1:])
+    # Count the segments once per form of a document. The key `2 * row` is the complete form, and
+    # `2 * row + 1` is an edit without its instructions.
+    form_keys = 2 * row + drops_edit_text
+    forms, form_index = np.unique(form_keys[is_inspected], return_inverse=True)
+    inspected_rows = forms // 2
+    segment_counts, starts = measure_rows(segments.take(pa.array(inspected_rows)))
+    measured_counts = segment_counts.count(starts[:-1], starts[1:])
     _check_counts(tokens["doc_id"], inspected_rows, row_counts[inspected_rows], measured_counts)
-    measures = measures.without_text(np.repeat(inspected % 2 == 1, np.diff(starts)))
-    offset = np.zeros(len(row), np.int64)  # Index of each repeat's first segment in `measures`.
-    offset[is_inspected] = starts[:-1][place]
+    segment_counts = segment_counts.without_text(np.repeat(forms % 2 == 1, np.diff(starts)))
+    # `offset` is the index of each repeat's first segment in `segment_counts`.
+    offset = np.zeros(len(row), np.int64)
+    offset[is_inspected] = starts[:-1][form_index]
 
     # An edit loses its instructions, and a text-to-image document starts at its first image.
-    counts[loses_text] = measures.count(offset[loses_text], (offset + stop)[loses_text])
-    shortened = np.flatnonzero(loses_caption & ~loses_text)
-    image = _first_prompted_image(measures, offset[shortened], (offset + stop)[shortened])
-    shortened = shortened[image >= 0]
-    image = image[image >= 0]
-    first[shortened] = image - offset[shortened]
-    counts[shortened] = measures.count(image, (offset + stop)[shortened])
+    counts[drops_edit_text] = segment_counts.count(
+        offset[drops_edit_text], (offset + stop)[drops_edit_text]
+    )
+    shortened = np.flatnonzero(drops_prompt & ~drops_edit_text)
+    first_image = _first_prompted_image(
+        segment_counts, offset[shortened], (offset + stop)[shortened]
+    )
+    shortened = shortened[first_image >= 0]  # -1 means that there is no prompt to drop.
+    first_image = first_image[first_image >= 0]
+    first[shortened] = first_image - offset[shortened]
+    counts[shortened] = segment_counts.count(first_image, (offset + stop)[shortened])
 
     # Cut oversized documents after images. This is only possible for interleaved documents in which
     # every segment is predicted, because targets must not be separated from their inputs.
@@ -157,14 +163,14 @@ def slice_documents(
         for i in np.flatnonzero(rejections).tolist():
             begin = int(offset[i])
             end = int(offset[i] + stop[i])
-            if not measures.is_image[begin:end].any():
+            if not segment_counts.is_image[begin:end].any():
                 continue
-            if not is_interleaved[i] or measures.is_input[begin:end].any():
+            if not is_interleaved[i] or segment_counts.is_input[begin:end].any():
                 rejections[i] = _CANNOT_BE_CUT_CODE
                 continue
             if (begin, end) not in bounds_by_range:
                 bounds_by_range[begin, end] = _cut(
-                    measures, begin, end, token_cap, budget, coefficients
+                    segment_counts, begin, end, token_cap, budget, coefficients
                 )
             bounds = bounds_by_range[begin, end]
             if bounds is not None:
@@ -182,7 +188,7 @@ def slice_documents(
     counts = counts[parent]
     for i, bounds in cuts.items():
         pieces = slice(first_piece[i], first_piece[i] + num_pieces[i])
-        counts[pieces] = measures.count(bounds[:-1], bounds[1:])
+        counts[pieces] = segment_counts.count(bounds[:-1], bounds[1:])
         first[pieces] = bounds[:-1] - offset[i]
         stop[pieces] = bounds[1:] - offset[i]
 
@@ -193,7 +199,7 @@ def slice_documents(
         "piece": np.arange(len(parent)) - first_piece[parent],
         "first_segment": first,
         "num_segments": stop - first,
-        "without_text": loses_text[parent],
+        "without_text": drops_edit_text[parent],
         "num_tokens": counts[:, 0],
         "num_loss": counts[:, 1],
         "num_pairs": counts[:, 2],
@@ -274,8 +280,8 @@ def _cut(
     num_slices = np.append(np.full(num_bounds - 1, np.inf), 0)
     next_cut = np.zeros(num_bounds, np.int64)
     for i in range(num_bounds - 2, -1, -1):
-        end = int(np.searchsorted(tokens, tokens[i] + token_cap, side="right"))
-        ends = np.arange(i + 1, end)
+        first_too_far = int(np.searchsorted(tokens, tokens[i] + token_cap, side="right"))
+        ends = np.arange(i + 1, first_too_far)
         counts = measures.count(np.full(len(ends), bounds[i]), bounds[ends])
         fits = _rejections(counts, token_cap, budget, coefficients) == 0
         # The columns of `counts` are tokens, targets and attended pairs.

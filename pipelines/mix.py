@@ -84,7 +84,9 @@ def mix(
         recipes_by_dataset = {recipe.dataset: recipe for recipe in recipes.values()}
         datasets = list(recipes_by_dataset.values())
 
+        # The runs get `yes=True`, because `check_mixture` has already required any confirmation.
         with open_session([*datasets, *later_recipes], ray_address, num_cpus):
+            # These datasets are not packed. They are curated to find their held-out samples.
             for recipe in later_recipes:
                 run(recipe, "curate", yes=True)
             _calibrate_on_all(datasets)
@@ -106,7 +108,8 @@ def mix(
 
 def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
     """Calibrate the shared tokenizer on the images of all datasets, if it needs a calibration."""
-    recipes = [recipe for recipe in datasets if recipe.level and needs_calibration(recipe)]
+    with_images = [recipe for recipe in datasets if recipe.level]
+    recipes = [recipe for recipe in with_images if needs_calibration(recipe)]
     if not recipes:
         return
     for recipe in recipes:
@@ -147,7 +150,7 @@ def check_mixture(
                 if component.where is not None:
                     check_rule(Rule(name="where", keep=component.where), check_scores(recipe))
                 if component.chat:
-                    chat_recipe(recipe)
+                    chat_recipe(recipe)  # This raises if the vocabulary has no chat tokens.
     with _prefix_errors("later_recipes"):
         later_recipes = [
             load_dataset_recipe(mixture, recipe_path(name, folder))
@@ -182,8 +185,9 @@ def _check_compatible(recipes: Mapping[str, Recipe]) -> None:
     for name, recipe in recipes.items():
         assert recipe.tokenize is not None
         metadata = recipe.tokenize.operator.metadata
+        is_text_only = not recipe.level
         for key in SHARED:
-            if key in IMAGE_METADATA and not recipe.level:  # The dataset has no images.
+            if key in IMAGE_METADATA and is_text_only:
                 continue
             first, value = settings.setdefault(key, (name, metadata[key]))
             if value != metadata[key]:
@@ -231,7 +235,7 @@ def _write_packs(
     else:
         hide_table(storage, mixture.held_out_table)
 
-    # Only recipes with images have a level, and they all use the same tokenizer.
+    # All recipes with images use the same tokenizer. Text recipes have no resolution (`level`).
     tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.level), None)
     table = mixture_table(mixture, components, tokenizer)
     packs = materialize(storage, table)
@@ -270,9 +274,8 @@ def _prepare_component(
         tokens, *noise_variants = [materialize(storage, phase) for phase in phases]
         loaded = replace(loaded, tokens=tokens, noise_variants=tuple(noise_variants))
     if component.where is not None:
-        # Apply `where` as a rule to the samples and scores behind the dataset's decisions. Element
-        # 0 is the main decision table, which caption decisions may follow.
-        decisions = loaded.decisions[0]
+        # Apply `where` as a rule to the samples and scores from which the dataset was decided.
+        decisions = loaded.decisions[0]  # Any further table has the decisions on captions.
         samples = (
             load_input(storage, decisions, Tables.SAMPLES.of(source.name))
             for source in recipe.sources

@@ -242,7 +242,7 @@ class ExtractCodes:
             try:
                 stored = batch["segments"][row].as_py()
                 task = batch["task"][row].as_py()
-                segments, pending = self._convert_document(stored, doc_id, task)
+                segments, images_to_encode = self._convert_document(stored, doc_id, task)
             except DecodeError as error:
                 yield {"stage": STAGE, "type": error.type, "message": str(error)}
                 continue
@@ -252,10 +252,11 @@ class ExtractCodes:
             if KNOWN_IMAGES in batch.column_names:
                 known_images = batch[KNOWN_IMAGES][row].as_py()
             if known_images:
-                for (_, image), token_segment in zip(pending, known_images, strict=True):
+                # Each `image.segment` is an element of `segments`, which is updated in place.
+                for (_, image), token_segment in zip(images_to_encode, known_images, strict=True):
                     image.segment.update(token_segment)
-                pending = []
-            yield _Converted(segments, pending)
+                images_to_encode = []
+            yield _Converted(segments, images_to_encode)
 
     def infer(
         self, batch: pa.Table, inputs: Iterable[_Converted | dict[str, str] | None]
@@ -302,6 +303,7 @@ class ExtractCodes:
     ) -> _Converted:
         """Tokenize a document's texts, and decode its images for later encoding.
 
+        Returns the token segments, and (schedule, image) for each image that still needs codes.
         Raises DecodeError if the document is empty, or has an invalid segment or image.
         """
         from nextscale.tokenize_offline.codes import read_stored
@@ -321,6 +323,7 @@ class ExtractCodes:
             schedule, rgb = read_stored(
                 segment["image"] or b"", self.tokenizer.schedules, self.level
             )
+            # This id seeds the random noise that self-correction adds to the image's codes.
             noise_id = segment["sample_id"] or doc_id
             role = segment["role"]
             if any(image.sample_id == noise_id and image.role == role for _, image in pending):
@@ -380,7 +383,7 @@ class ExtractCodes:
                 raise DecodeError(
                     "bad_segment", f"segment {index} has the kind {segment['kind']!r}"
                 )
-            if role not in self._rates:
+            if role not in self._rates:  # The keys are "target" and "condition".
                 raise DecodeError("bad_segment", f"image {index} has the role {role!r}")
             token_segment = {
                 "kind": "image",
@@ -390,6 +393,7 @@ class ExtractCodes:
             }
             transcript.add_image(token_segment, chats.SPEAKERS[role] if has_messages else None)
 
+        # Close the last chat message, if there is one, and append the end-of-text token.
         is_chat = transcript.end_message()
         chats.add_end(transcript.segments, self._text, is_chat)
         return transcript.segments
@@ -398,7 +402,7 @@ class ExtractCodes:
         """Add the codes of all images of one schedule to their segments."""
         from nextscale.tokenize_offline.codes import extract, per_scale
 
-        # Sorting puts images without noise into the same batches, which are then cheaper.
+        # Sorting by noise rate groups the images without noise, whose batches are cheaper.
         images = sorted(images, key=lambda image: self._rates[image.role])
         encoded = extract(
             self._network,

@@ -31,7 +31,8 @@ def layers_to_recompute(engine: Any, pack: PackTensors, has_moments: bool) -> in
     device = pack.positions.device
     if not pack.positions.is_cpu:
         torch.cuda.reset_peak_memory_stats(device)
-    # This one gradient needs a backward pass through all layers, and no other gradient is stored.
+    # The pass only runs to measure its peak memory. `length_gain` is a scalar at the model's input,
+    # so its gradient needs a backward pass through all layers, but stores no other gradient.
     torch.autograd.grad(model(pack).loss, model.length_gain)
     if pack.positions.is_cpu:
         return int(model.num_recomputed)

@@ -130,9 +130,10 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
     _check_range(pack.text_ids, vocabulary.text_size, "text ids")
     _check_range(pack.input_codes, vocabulary.num_codes, "input codes")
     _check_range(pack.target_codes, vocabulary.num_codes, "target codes")
-    images, bounds = _locate_images(pack)
+    images, bounds = _locate_images(pack)  # Document i covers `bounds[i]:bounds[i + 1]`.
 
-    # The initial values describe text without loss and with causal attention.
+    # The initial values describe text without loss and with causal attention. A position attends to
+    # `key_start:key_end`. `target_scale` is -1 for no target, 0 for text or <boi>, else the scale.
     num_tokens = bounds[-1]
     scale, num_scales, target_scale = np.zeros((3, num_tokens), np.int8)
     token_ids, targets, image, document, key_start = np.empty((5, num_tokens), np.int32)

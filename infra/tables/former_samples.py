@@ -24,6 +24,8 @@ def save_former_samples(
 ) -> None:
     """Save the sample ids and file hashes that would be lost by deleting old score files.
 
+    A takedown needs them to find a renamed file, which packs may contain under its former id.
+
     Args:
         storage: The workspace.
         table: Any table. Only score groups with the column ``sha256`` have former samples.
@@ -37,7 +39,7 @@ def save_former_samples(
 
     record = load_record(storage, table)
     current_paths = record.paths() if record else []
-    current_by_origin = {_without_digest(path): path for path in current_paths}
+    current_by_part_name = {_without_digest(path): path for path in current_paths}
     excluded = pa.array(forgotten, pa.string())
 
     for path in parts:
@@ -46,7 +48,7 @@ def save_former_samples(
         rows = storage.read_table(path, _COLUMNS).drop_null()
         rows = rows.filter(pc.invert(pc.is_in(rows["sample_id"], excluded)))
         # Rows that the current version of the same part still contains need no copy.
-        successor = current_by_origin.get(_without_digest(path))
+        successor = current_by_part_name.get(_without_digest(path))
         if successor and _has_hashes(storage, successor):
             current_rows = storage.read_table(successor, _COLUMNS)
             rows = rows.join(current_rows, _COLUMNS, join_type="left anti")

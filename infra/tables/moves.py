@@ -25,7 +25,10 @@ class Moves(TypedDict):
 
 
 def moves_of(*records: TableRecord) -> list[Moves]:
-    """Merge the tables' logs of moved samples, with the oldest entry of each source first."""
+    """Merge the tables' logs of samples that have moved from one part (partition) to another.
+
+    Each entry describes one update of a source. The entries of a source are ordered oldest first.
+    """
     entries_by_id = {}
     for record in records:
         for entry in record.metadata.get("moves", ()):
@@ -41,22 +44,25 @@ def with_moves(record: TableRecord, log: list[Moves]) -> TableRecord:
 def add_moves(
     record: TableRecord, previous: TableRecord, origins: Iterable[tuple[str, str]]
 ) -> TableRecord:
-    """Return ``record`` with the previous log of moves, plus an entry for the rows that moved now.
+    """Log which parts (partitions) have received rows from other parts, and return the new record.
+
+    The log of ``previous`` is copied to ``record``. It gets a new entry if any row has moved.
 
     Args:
         record: The new version of a source's table.
         previous: The version that it replaces.
-        origins: Pairs of the part in which a row is now and the part in which it was before.
+        origins: The names ``(new_part, old_part)`` for the rows that are in both versions.
     """
     log = moves_of(previous)
-    moved: dict[str, list[str]] = {}
-    for new_origin, old_origin in sorted(origins):
-        if new_origin != old_origin:
-            moved.setdefault(new_origin, []).append(old_origin)
-    if moved:
-        # The ids form a chain, because the same move may be undone and repeated.
+    old_parts_by_new: dict[str, list[str]] = {}
+    for new_part, old_part in sorted(origins):
+        if new_part != old_part:
+            old_parts_by_new.setdefault(new_part, []).append(old_part)
+    if old_parts_by_new:
+        # If a move is undone and repeated, the table has the same fingerprint again. Hashing the
+        # previous entry's id with it keeps the new id unique.
         last_id = log[-1]["id"] if log else ""
-        log.append({"id": digest(last_id, record.fingerprint), "origins": moved})
+        log.append({"id": digest(last_id, record.fingerprint), "origins": old_parts_by_new})
     return with_moves(record, log[-MAX_ENTRIES:])
 
 

@@ -61,6 +61,7 @@ def open_output(output: str, settings: LogSettings, ranks: Ranks) -> Iterator[Tr
         with _raise_together(ranks):
             storage.check(writable=ranks.is_first)
             if ranks.is_first:
+                # `refuse` waits for another run's lease to expire, and raises if it is renewed.
                 refuse = partial(_refuse_live_owner, storage)
                 lease = leases.hold(storage, _LEASE, row_spec="", wait=refuse)
                 confirm_lease = stack.enter_context(lease)
@@ -158,7 +159,7 @@ def upload_checkpoint(
     complete: list[str] = []
     with _raise_together(ranks):
         if ranks.is_first:
-            log.upload()  # This also confirms the lease.
+            log.upload()  # This raises if the run has lost its lock (lease) on the output.
             complete = [os.path.basename(url) for url in list_checkpoints(folder)]
             # A killed run may have left an incomplete checkpoint.
             for other in storage.names():
@@ -172,7 +173,7 @@ def upload_checkpoint(
 
     with _raise_together(ranks):
         if ranks.is_first:
-            log.upload()  # The lease may have been lost during a long upload.
+            log.upload()  # Check the lease again, because it may expire during a long upload.
             storage.write(f"{name}/{STATE}", json.dumps(state).encode() + b"\n")
             for old in [*complete, name][:-keep]:
                 # Without its state file, a partly deleted checkpoint does not look complete.

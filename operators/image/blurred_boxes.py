@@ -67,7 +67,8 @@ class Boxes(NamedTuple):
             boxes = self.corners if is_normalized else self.corners / np.tile(reference, 2)
             overlaps_image = (boxes[:, :2] < 1).all() and (boxes[:, 2:] > 0).all()
             centred = boxes - 0.5
-            if overlaps_image and np.abs(centred).max() <= 0.5 + _MAX_OUTSIDE:
+            is_nearly_inside = np.abs(centred).max() <= 0.5 + _MAX_OUTSIDE
+            if overlaps_image and is_nearly_inside:
                 ratios = np.tile(np.divide(reference, size), 2)
                 # A padded image was scaled by the larger ratio, and a cropped one by the smaller.
                 for ratio in sorted({ratios.max(), ratios.min()}):

@@ -19,7 +19,7 @@ class OriginalImage:
     def of_file(
         self, data: bytes, crop: str | None = None, boxes: Boxes | None = None
     ) -> dict[str, Any]:
-        """Convert an image file to a portable one, without re-encoding it where possible.
+        """Convert an image to a JPEG, PNG or WebP without metadata. Re-encode it only if necessary.
 
         Args:
             data: The encoded image.
@@ -35,22 +35,23 @@ class OriginalImage:
         from nextscale.infra.image import portable  # This imports Pillow.
 
         changes_pixels = bool(crop or boxes)
+        # `copy_portable` returns None if other programs would decode the file differently.
         file = None if changes_pixels else portable.copy_portable(data)
         if file:
-            full = file.height, file.width
-            box = (0, 0, file.height, file.width)
+            original_size = file.height, file.width
+            crop_box = (0, 0, file.height, file.width)
         else:
             decoded = decode(data)
             bars = Bars.parse(crop)
             rgb = bars.crop(boxes.blur(decoded) if boxes else decoded.rgb)
             file = portable.encode_portable(rgb, data, decoded.format)
-            full = decoded.height, decoded.width
-            box = bars.box(*full)
+            original_size = decoded.height, decoded.width
+            crop_box = bars.box(*original_size)
 
         return {
             "image": file.data,
             "width": file.width,
             "height": file.height,
             "cropped": 0.0,
-            "placement": Placement(full, box, (file.height, file.width)),
+            "placement": Placement(original_size, crop_box, (file.height, file.width)),
         }

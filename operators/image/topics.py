@@ -152,7 +152,10 @@ class Topics:
 
     @property
     def identity(self) -> str:
-        """Hashes of the classifier and the embeddings; an encoder has its own identity."""
+        """The hashes of the bundled classifier and of the file with the topics' text embeddings.
+
+        With an ``encoder``, neither is used and the result is empty.
+        """
         if self.encoder:
             return ""
         self._check_known()
@@ -177,7 +180,7 @@ class Topics:
             self._check_known()
         else:
             drop_outdated(self, "_prompt_features", self.encoder.identity)
-            _ = self._prompt_features
+            _ = self._prompt_features  # Reading the property computes and caches it.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         if self.encoder is None:
@@ -278,7 +281,8 @@ class Topics:
             probabilities, classes = network(images).softmax(dim=-1).topk(_NUM_LABELS)
             combination = (probabilities[..., None] * class_embeddings[classes]).sum(dim=1)
             cosines = normalize(combination, dim=-1) @ topic_embeddings.T
-            return cosines * probabilities.sum(dim=1, keepdim=True)
+            confidence = probabilities.sum(dim=1, keepdim=True)
+            return cosines * confidence
 
         return score
 

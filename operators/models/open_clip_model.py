@@ -94,8 +94,7 @@ def preprocessing(model: str, pretrained: str) -> dict[str, Any]:
     """Return overrides that make open_clip 4.3 preprocess images as in the model's training.
 
     Given a weights file, open_clip uses the settings of OpenAI's CLIP for every architecture. We
-    use the values on which all published weights of the architecture agree. For SigLIP 2, open_clip
-    resizes bicubically but Google's processor bilinearly, so their features have a cosine of 0.988.
+    use the values on which all published weights of the architecture agree.
     """
     import open_clip
 
@@ -108,6 +107,8 @@ def preprocessing(model: str, pretrained: str) -> dict[str, Any]:
             if len(values) == 1:
                 settings[name] = values.pop()
     if "siglip2" in model.lower():
+        # Google's processor resizes bilinearly. With open_clip's bicubic default, the features
+        # would only have a cosine of 0.988 with Google's features.
         settings["interpolation"] = "bilinear"
     return settings
 

@@ -65,6 +65,7 @@ def _character_kinds() -> NDArray[np.uint8]:
     kinds = np.array(
         [_LETTER if category in "LMN" else _SEPARATOR for category in categories], np.uint8
     )
+    # In scripts without spaces, such as Chinese, each letter counts as a whole word.
     for first, end in _UNSEPARATED:
         script = kinds[first:end]
         script[script == _LETTER] = _WORD

@@ -122,7 +122,7 @@ class FrameSelection:
     def _prepare(self, frames: Sequence[Frame] | None) -> "_Clip":
         """Choose a clip's output size, and form the pairs of frames for optical flow.
 
-        Raises DecodeError if the clip has too few frames, or if their size does not fit the level.
+        Raises DecodeError if the clip has too few frames, or if they do not fit the resolution.
         """
         frames = frames or []
         images = [frame.rgb for frame in frames if frame.rgb is not None]
@@ -135,25 +135,27 @@ class FrameSelection:
 
         # The frame size may change within a stream, so the smallest frame decides.
         height, width = min((rgb.shape[:2] for rgb in images), key=min)
-        target = self._level_image().target(height, width)
+        output_size = self._level_image().target(height, width)
 
         candidates: list[_Candidate] = []
-        size = self.flow.working_size(*images[0].shape[:2])
+        flow_size = self.flow.working_size(*images[0].shape[:2])
         for index, frame in enumerate(frames):
             if frame.rgb is None:
                 continue
-            resized = self.flow.resize(frame.rgb, size)
-            # `short` pairs the frame with its partner shortly after it. `across` pairs the previous
-            # decoded frame with it.
+            resized = self.flow.resize(frame.rgb, flow_size)
+            # `short` is (this frame, `frame.partner`), where the partner is a frame shortly after
+            # it. `across` is (previous candidate, this frame).
             short = None
             if frame.partner is not None:
-                short = _frame_pair(resized, self.flow.resize(frame.partner, size), gap_s(frame))
+                short = _frame_pair(
+                    resized, self.flow.resize(frame.partner, flow_size), gap_s(frame)
+                )
             across = None
             if candidates:
                 previous = candidates[-1]
                 across = _frame_pair(previous.resized, resized, previous.seconds_until(frame))
             candidates.append(_Candidate(index, frame, resized, short, across))
-        return _Clip(frames, target, candidates)
+        return _Clip(frames, output_size, candidates)
 
     def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
         """Compute the optical flow around each candidate, and classify its motion.
@@ -208,10 +210,11 @@ class FrameSelection:
             i for i, motion in enumerate(motions) if i == 0 or motion.verdict.class_ in QUALIFIED
         ]
         # Place the candidates on a line by their accumulated motion.
-        distances = list(accumulate(motion.step for motion in motions))
-        positions = [distances[i] for i in qualified]
+        accumulated_motion = list(accumulate(motion.step for motion in motions))
+        positions = [accumulated_motion[i] for i in qualified]
         # Keep the frames that are farthest apart. `chosen` has indices into `qualified`.
         chosen = spread(positions, self.frame_limit)
+        # Rank all qualified frames by farthest-point sampling, with the chosen frames first.
         ranks = dict(zip(qualified, importance(positions, chosen), strict=True))
         kept = {qualified[i] for i in chosen}
 
@@ -323,15 +326,16 @@ def _flows(flow: Flow, pairs: Sequence[_FramePair | None]) -> list[FlowField | N
 def _classify(
     rule: MotionRule, candidate: _Candidate, short: FlowField | None, across: FlowField | None
 ) -> _Motion:
-    """Classify a candidate's motion, and summarise its flow.
+    """Classify the motion at a candidate frame, and summarise its optical flow.
 
-    ``short`` is the flow to its partner frame, and ``across`` is the flow from the previous
-    candidate.
+    ``short`` is the flow to a frame shortly after the candidate, and ``across`` is the flow from
+    the previous candidate. A flow is None if it was not computed.
     """
     verdict = rule.classify(
         _with_flow(candidate.short, short), _with_flow(candidate.across, across)
     )
-    # The step is the distance from the previous candidate. A cut counts as a whole frame.
+    # `step` is the mean motion in pixels since the previous candidate. A scene cut counts as a
+    # motion by the frame's whole short side.
     step = 0.0 if across is None else mean_length(across)
     if verdict.class_ == "cut":
         step = SHORT_SIDE

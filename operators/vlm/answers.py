@@ -61,24 +61,25 @@ def answer_questions(
             (row, key): known.get((sample_ids[row], key), not_answered) for row, key in asked
         }
     open_questions = [row_and_key for row_and_key in asked if answers[row_and_key] is not_answered]
-    if not open_questions or not (parameters.sends_requests or parameters.runs_model):
+    may_ask_model = parameters.sends_requests or parameters.runs_model
+    if not open_questions or not may_ask_model:
         return answers
 
     new_answers: dict[str, Answer] = {}
 
-    def keep(key: str, answer: Answer) -> Answer:
-        """Count the tokens of an answer that has just arrived, and queue it for storage."""
+    def record_answer(key: str, answer: Answer) -> Answer:
+        """Count the tokens of an answer that has just arrived, and add it to ``new_answers``."""
         if parameters.sends_requests:  # A local model costs worker time instead of tokens.
             USED["vlm_tokens"] += (answer.num_tokens or 0) + (answer.num_prompt_tokens or 0)
         if stored and is_worth_keeping(answer):
             new_answers[key] = answer
             return answer
-        # Without a stored answer, a rerun would write another latency into the table.
+        # A rerun asks this question again. The latency is dropped, so that its row stays the same.
         return replace(answer, latency_s=None)
 
     distinct_questions = {key: asked[row, key] for row, key in open_questions}
     try:
-        results = _ask(parameters, distinct_questions, keep)
+        results = _ask(parameters, distinct_questions, record_answer)
     finally:  # Store the answers that have arrived, even after an exception.
         if stored:
             answered = [(row, key) for row, key in open_questions if key in new_answers]

@@ -52,6 +52,7 @@ class ConversationDocument(WebDocument):
             name: self._cropper.of_file(read_file(files[place], verdicts[place]))
             for place, name in wanted_images(parts, len(verdicts))
         }
+        # Boxes and points in the texts must be converted to the coordinates of the cropped images.
         original_texts = [part.text or "" for part in parts]
         texts = move_coordinates(original_texts, list(cropped.values()), self.coordinates)
 

@@ -147,7 +147,8 @@ def _specific_ngrams(
         rows_per_phrase: How many benchmark rows contain each phrase of ``min_words`` words.
         num_rows: The number of distinct rows in the benchmark.
     """
-    # A phrase in more than `max_rows` rows belongs to an instruction.
+    # A phrase in more than `max_rows` rows belongs to an instruction. The limit is a quarter of the
+    # rows up to `max_shared`, with a lower bound for tiny benchmarks.
     lowest_limit = 1 if num_rows <= 2 else 2
     max_rows = max(min(operator.max_shared, num_rows // 4), lowest_limit)
     counts = [rows_per_phrase[phrase] for phrase in _windows(words, operator.min_words)]
@@ -174,7 +175,7 @@ def _specific_ngrams(
     problem = words[positions[0] : positions[-1] + 1]
     if operator.min_words <= len(problem) < length:
         ngrams.append(problem)
-    return ngrams or [words]
+    return ngrams or [words]  # If no n-gram qualifies, the whole text must match.
 
 
 def _windows(words: Words, length: int) -> Iterator[Words]:

@@ -30,7 +30,7 @@ def budget_left(storage: Storage) -> float:
         if path.endswith(".json"):  # A killed run may have left a temporary file.
             table = "/".join(path.split("/")[2:-1])  # The path is spent/DATASET/TABLE/FILE.
             costs[table] += prices.cost(storage.read_json(path))
-    # vLLM's usage is not in a file until it has answered all questions.
+    # vLLM's usage is only saved after its last answer. Until then, it is in the counter `USED`.
     costs["vLLM"] += prices.cost(USED)
 
     total = sum(costs.values())
@@ -75,7 +75,7 @@ class Allowance:
         """
         if not self.is_limited:
             return None
-        self.costs.save()
+        self.costs.save()  # `budget_left` reads the costs from the saved files.
         self.left = budget_left(self.storage)
         # Rounds grow slowly, because the first units may be cheaper than the others.
         max_units = GROWTH * self.num_units

@@ -73,8 +73,8 @@ class Stages:
             batch = apply(operator, batch, inputs)
 
         read_later = {name for operator in self.after for name in operator.reads}
-        unused = set(TRANSIENT) - read_later
-        return batch.drop_columns(sorted(unused & set(batch.column_names)))
+        unused_media = set(TRANSIENT) - read_later
+        return batch.drop_columns(sorted(unused_media & set(batch.column_names)))
 
 
 def _inputs_column(number: int) -> str:
@@ -88,11 +88,11 @@ def split_stages(operators: Sequence[Operator]) -> Stages:
     A CPU operator moves ahead of the GPU operators if it does not depend on their results.
     """
     before: list[Operator] = []
-    later: list[Operator] = []
-    preprocessed = []
+    later: list[Operator] = []  # These operators run in the GPU stage or after it.
+    preprocessed = []  # These are indices into `later`.
     num_on_device = 0  # The GPU stage ends with the last operator that may use a GPU.
     for operator in operators:
-        may_use_gpu = needs_device(operator) is not False
+        may_use_gpu = needs_device(operator) is not False  # With None, the pool's settings decide.
         written_later = {name for other in later for name in other.writes.names}
         # A custom operator may use columns that it does not declare, so it is never reordered.
         follows_custom = any(is_custom(other) for other in later)

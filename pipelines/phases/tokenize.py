@@ -47,21 +47,23 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
 
 
 def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
-    """Return the worker pool for tokenizing.
+    """Return the worker settings for tokenizing, with a default for ``gpu_batch_rows``.
 
-    Images are batched by aspect ratio. By default, a GPU therefore receives enough documents at
-    once to fill most of these batches.
+    A forward pass only takes images of one aspect ratio, and is padded if there are too few. A GPU
+    worker therefore receives the documents for several passes at once (``gpu_images`` images).
     """
     pool = section.pool
-    if not recipe.level:  # A text dataset has no images to encode.
+    is_text_only = not recipe.level
+    if is_text_only:
         return replace(pool, num_gpus=0)
-    rows = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
-    return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or rows)
+    num_documents = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
+    return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or num_documents)
 
 
 def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
     """Warn once if any recipe encodes images with the bundled tokenizer, which is for demos."""
-    if any(recipe.level and recipe.tokenizer == Nextscale() for recipe in recipes):
+    with_images = (recipe for recipe in recipes if recipe.level)
+    if any(recipe.tokenizer == Nextscale() for recipe in with_images):
         logger.warning(
             "note: the codes of the bundled tokenizer are only for demonstrations, because they "
             "lose faces and letters. For training, set `tokenizer: latent`"

@@ -143,6 +143,7 @@ def index_images(source: Source, uris: Sequence[str]) -> Iterator[dict[str, Any]
                 unpacked_path = posixpath.normpath(posixpath.join(folder, name))
                 images[unpacked_path] = (uri, offset, length)
     except RefusedError as error:
+        # The archive is unsafe, such as a ZIP bomb, so the images found so far are dropped too.
         images = {}
         problem = explain_missing(uris[0], error, "index")
     except (FileNotFoundError, *DAMAGED) as error:
@@ -167,11 +168,12 @@ def list_members(storage: SourceStorage, uris: Sequence[str]) -> Iterator[tuple[
 
     reader: Any = JoinedFile(storage, uris)
     with reader as file:
+        # `header_file` avoids downloading the members' data, but only works without compression.
         tar_file = file if compression_of(uris[0]) else header_file(storage, file)
         for _, _, member in iterate_members(tar_file):
             check_member(member.name)
-            number, offset = file.find(member.offset_data)
-            yield member.name, uris[number], offset, member.size
+            file_index, offset = file.find(member.offset_data)
+            yield member.name, uris[file_index], offset, member.size
 
 
 def find_members(

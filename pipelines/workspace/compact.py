@@ -32,25 +32,29 @@ def compact_dataset(
     Raises:
         ConfigError: The dataset was never curated, or a run would discard expensive results.
     """
+    # This only checks that the dataset has been curated.
     load_existing(
         recipe.storage, Tables.DOCUMENTS.of(recipe.dataset), "run `nextscale curate` first"
     )
-    last: Step
+    last_step: Step
     if recipe.tokenize is None:
-        last = "curate"
+        last_step = "curate"
     elif recipe.pack is None:
-        last = "tokenize"
+        last_step = "tokenize"
     else:
-        last = "pack"
+        last_step = "pack"
 
     # The run would check this, too, but only after the parts have changed.
     try:
         protect_results(recipe.storage, check(recipe).outdated)
     except ConfirmationError as error:
-        raise ConfigError(f"{error.problem}. Run `nextscale run --until {last}` first") from None
+        raise ConfigError(
+            f"{error.problem}. Run `nextscale run --until {last_step}` first"
+        ) from None
 
+    # Only the tables that index a source are merged here. `run` then updates the later tables.
     with leases.use_workspace(recipe.storage):
         for source in recipe.sources:
             for kind in INDEXED:
                 compact(recipe.storage, source, kind.of(source.name))
-    return run(recipe, last, ray_address=ray_address, num_cpus=num_cpus, name=name)
+    return run(recipe, last_step, ray_address=ray_address, num_cpus=num_cpus, name=name)

@@ -75,10 +75,10 @@ def _collect(
     """
     tables = catalog.table_paths(storage)
     now_s = time.time()
-    pins: dict[str, str] = {}
+    run_by_pin: dict[str, str] = {}
     for table in tables:
-        pins.update(list_pins(storage, table))
-    released = _select_pins(storage, pins, release)
+        run_by_pin.update(list_pins(storage, table))
+    released = _select_pins(storage, run_by_pin, release)
     if not is_dry_run:
         for path in released:
             storage.remove(path)
@@ -99,8 +99,11 @@ def _collect(
     verb = "can be removed" if is_dry_run else "removed"
     yield f"{total_bytes / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
 
-    kept_pins = (path for path in pins if path not in released and _is_replaced(storage, path))
-    for run in sorted({pins[path] for path in kept_pins}):
+    # Name the runs whose pins keep outdated packs from being deleted.
+    kept_pins = (
+        path for path in run_by_pin if path not in released and _is_replaced(storage, path)
+    )
+    for run in sorted({run_by_pin[path] for path in kept_pins}):
         yield (
             "kept: replaced packs that a run was trained on. If you will not resume it, "
             f"add --release {shlex.quote(run)}"

@@ -82,11 +82,13 @@ def retry_failed(
 def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
     """Recompute the chosen failed rows, and update the existing tables that depend on them.
 
-    The caller must first validate the request with `check_choice`.
+    Returns the numbers of retried and recovered rows for each table with retries. The caller must
+    first validate the request with `check_choice`.
     """
     outcomes: list[RetryCounts] = []
 
     def run(storage: Storage, table: Table) -> TableRecord:
+        """Update one table, and append its counts to ``outcomes``."""
         costs = RunCosts()
         record = materialize(storage, table, choice, costs)
         tried = int(costs.amounts["rows_retried"])
@@ -132,9 +134,10 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
     for stage, error_type in failed:
         if choice.stage in (None, stage) and choice.type in (None, error_type):
             return
-    # Nothing matches. This is fine for a retry without filters, or one that has run before.
+    # No row matches, but an interrupted retry may have fixed the rows without updating the later
+    # tables. A retry may therefore run if it has no filters, or if it has run before.
     if choice == Retry() or _was_tried(recipe.storage, choice):
-        return  # An earlier retry may have been interrupted before it updated the later tables.
+        return
 
     failures = [
         f"{stage}:{error_type} ({count:,})" for (stage, error_type), count in sorted(failed.items())
@@ -152,13 +155,15 @@ def failed_rows(storage: Storage, tables: Sequence[TableRecord]) -> Counter[tupl
     counts_by_step: dict[tuple[str, str], Counter[tuple[str, str]]] = {}
     for record in tables:
         kind, name, group = parse_table(record.table)
-        # Different sources have different rows, so their counts add up within a step.
+        # A step is one kind of table, one score group or one tokens table. Its tables belong to
+        # different sources and have different rows, so their counts add up.
         step = (kind, name if kind == Tables.TOKENS else group)
         counts = counts_by_step.setdefault(step, Counter())
         for number, part in enumerate(record.parts):
             if part.num_failed:
                 errors = storage.read_table(record.path(number), ["error"])["error"]
-                for error in errors.filter(Retry().mask(errors)).to_pylist():
+                is_retryable = Retry().mask(errors)
+                for error in errors.filter(is_retryable).to_pylist():
                     counts[error["stage"], error["type"]] += 1
 
     # Later steps and noise variants repeat the same rows, so take the maximum across steps.

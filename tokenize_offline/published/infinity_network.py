@@ -33,7 +33,8 @@ class InfinityNetwork:
         )
         self._encoder = architecture.load_encoder(tensors)
         self._decoder = architecture.load_decoder(tensors)
-        tensors.check_rest(unused=r"quantizer?\.lfq\.mask")  # This only holds the powers of two.
+        # All tensors must have been loaded, except for the mask, which only holds powers of two.
+        tensors.check_rest(unused=r"quantizer?\.lfq\.mask")
         for network in self._encoder, self._decoder:
             network.to(device).eval().requires_grad_(False)
 

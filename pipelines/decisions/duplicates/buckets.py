@@ -35,9 +35,9 @@ class Search:
     def create_entries(self, members: pa.Table) -> pa.Table:
         """Return the index entries for a table with the columns ``row``, ``key`` and ``key_hash``.
 
-        An entry has a ``slot``, its ``row``, and the columns that `link` needs. Similar rows must
-        have entries with the same slot. Entries with a true ``is_probe`` only query the index, and
-        are not stored in it.
+        An entry has its ``row``, the columns that `link` needs, and a ``slot``: a 16-bit hash that
+        assigns it to a task. Similar rows must have entries with the same slot. Subclasses may set
+        ``is_probe`` for entries that only query the index, and are not stored in it.
         """
         buckets = members["key_hash"].to_numpy()
         return pa.table({"slot": to_slots(buckets), "row": members["row"], "bucket": buckets})

@@ -127,6 +127,7 @@ def evaluate(
     table = Tables.EVALUATIONS.of(name)
     spec = {
         "model": model.hash_weights(),
+        # The batch size is reset, so that changing it does not count as another evaluation.
         "sampling": replace(settings, batch_size=Generation.batch_size),
         "prompts": digest(*prompts),
         "evaluate": recipe.evaluate,
@@ -205,13 +206,14 @@ def _measure_images(
     section = recipe.evaluate
     held_out = list(read_examples(recipe, validation, section.num_images, needs_prompt=True))
     # The real images for comparison are training images, because the MMD needs independent sets.
-    others = list(read_examples(recipe, training, section.num_images, needs_prompt=True))
-    if min(len(held_out), len(others)) < _MIN_IMAGES:
+    trained_on = list(read_examples(recipe, training, section.num_images, needs_prompt=True))
+    if min(len(held_out), len(trained_on)) < _MIN_IMAGES:
         return {}, []
 
     prompts = prompts or [example.prompt for example in held_out]
+    # Each output is a list of texts and images, which ends with the generated image.
     generated = [np.asarray(parts[-1]) for parts in model.stream(prompts, settings)]
-    originals = [example.image for example in others]
+    originals = [example.image for example in trained_on]
     level = training.metadata["level"]
     reconstructed = [model.decode_image(model.encode_image(image, level)) for image in originals]
 
@@ -220,8 +222,8 @@ def _measure_images(
     features = {}
     for group, images, texts in (
         ("generated", generated, prompts),
-        ("reconstructed", reconstructed, [example.prompt for example in others]),
-        ("real", originals, [example.prompt for example in others]),
+        ("reconstructed", reconstructed, [example.prompt for example in trained_on]),
+        ("real", originals, [example.prompt for example in trained_on]),
     ):
         for name, scores in measures.rate(images, texts).items():
             results[name, "images", group] = estimate_mean(scores)
@@ -238,12 +240,12 @@ def _measure_images(
     for group, values in zip(queries, np.split(cosines, ends[:-1]), strict=True):
         results["nearest_training_cosine", "images", group] = estimate_mean(values)
 
-    # The generated images are the first queries. The page shows the first of them, followed by
-    # the remaining ones that are most similar to a training image.
+    # The generated images are the first queries, so `zip` drops the results of the other groups.
     shown = [
         Shown(*fields)
         for fields in zip(prompts, generated, nearest, cosines.tolist(), strict=False)
     ]
+    # Half of the page shows the first images. The other half shows the likeliest memorised ones.
     half = MAX_SHOWN // 2
     most_similar = sorted(shown[half:], key=lambda sample: -sample.cosine)
     estimates = {key: result for key, result in sorted(results.items()) if result}

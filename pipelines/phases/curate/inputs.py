@@ -76,7 +76,10 @@ class SampleInput:
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples that pass the gate, without content, in reading order."""
-        rows = _add_to_versions(read_samples(storage, self.samples, part), self._locations_version)
+        rows = read_samples(storage, self.samples, part)
+        # A row must be recomputed if its path may now resolve to another file.
+        rows = _add_to_versions(rows, self._locations_version)
+        # Even without a gate, samples that failed in an earlier score table are dropped.
         if self.earlier or self.gate:
             passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
             rows = rows.filter(pc.is_in(rows["sample_id"], passed))
@@ -138,10 +141,10 @@ class StoredInput(SampleInput):
         return False
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
-        """Return a part's samples that pass the gate, with their positions in the score tables.
+        """Return a part's samples that pass the SQL filter, with their positions in score tables.
 
         The column ``_row_N`` is the position in the N-th needed table, from which `load` reads.
-        FILE_VERSION combines the versions of these score rows.
+        The column FILE_VERSION is a hash that changes whenever one of these score rows changes.
         """
         rows = storage.read_table(self.samples.path(part))
         passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
@@ -153,7 +156,7 @@ class StoredInput(SampleInput):
         versions = np.zeros(len(rows), np.uint64)
         for number, (record, _) in enumerate(self._needed_tables):
             ids = storage.read_table(record.path(part), ["sample_id"])["sample_id"].combine_chunks()
-            # The position is null if that group's gate has skipped the sample.
+            # The position is null if this score table has no row for the sample.
             positions = pc.index_in(rows["sample_id"], ids)
             score_versions = row_versions(storage, record, part).take(positions).fill_null(0)
             versions = versions * _HASH_MULTIPLIER + score_versions.to_numpy()
@@ -268,6 +271,7 @@ class KeptInput:
         """Return a part's kept samples with all columns except their content, in reading order."""
         dataset_part = self.parts[part]
         rows = read_samples(storage, dataset_part.samples, dataset_part.part)
+        # `allowed_folders` decides which files can be read, so changing it must outdate the rows.
         rows = _add_to_versions(rows, "|".join(dataset_part.source.allowed_folders))
 
         rows = rows.filter(
@@ -393,7 +397,7 @@ class KnownCodesInput(DocumentInput):
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Read documents, and append KNOWN_IMAGES with the codes of already tokenized images.
 
-        The column is null unless a known document has exactly the same image segments.
+        The column is null unless a tokenized document has exactly the same image segments.
         """
         loaded = super().load(storage, rows)
         if not self.known or not len(rows):
@@ -401,8 +405,8 @@ class KnownCodesInput(DocumentInput):
         part = rows["_part"][0].as_py()
         wanted_ids = {tuple(ids) for ids in loaded["sample_ids"].to_pylist()}
 
-        # Find the known documents with the same samples, and map their images to their codes.
-        codes: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
+        # Find the tokenized documents with the same samples, and map their images to their codes.
+        codes_by_images: dict[tuple[Any, ...], list[dict[str, Any]]] = {}
         for documents, tokens in self.known:
             id_table = storage.read_table(without_media(documents.path(part)), ["sample_ids"])
             positions = [
@@ -414,11 +418,16 @@ class KnownCodesInput(DocumentInput):
             originals = storage.read_rows(documents.path(part), positions)["segments"].to_pylist()
             tokenized = storage.read_rows(tokens.path(part), positions)["segments"].to_pylist()
             for segments, token_segments in zip(originals, tokenized, strict=True):
-                if token_segments:
-                    codes[_images_key(segments)] = _image_segments(token_segments)
+                if token_segments:  # A failed document has none.
+                    codes_by_images[_images_key(segments)] = _image_segments(token_segments)
 
-        known = [codes.get(_images_key(segments)) for segments in loaded["segments"].to_pylist()]
-        return loaded.append_column(KNOWN_IMAGES, pa.array(known, TOKENS.field("segments").type))
+        row_codes = [
+            codes_by_images.get(_images_key(segments))
+            for segments in loaded["segments"].to_pylist()
+        ]
+        return loaded.append_column(
+            KNOWN_IMAGES, pa.array(row_codes, TOKENS.field("segments").type)
+        )
 
 
 def _image_segments(segments: list[dict[str, Any]] | None) -> list[dict[str, Any]]:

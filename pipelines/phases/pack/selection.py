@@ -57,8 +57,9 @@ def select_documents(
 ) -> list[tuple[Block, Totals]]:
     """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
 
-    The columns are doc_id, sample_ids, row (in the block), first_repeat and repeats. The repeats
-    before first_repeat are already packed, and do not count. A block without repeats has no file.
+    A block is a range of parts of a tokens table. Its file has the columns doc_id, sample_ids, row
+    (in the block), first_repeat (the number of copies that are already packed) and repeats (the
+    number of copies to add). A block with nothing to pack has no file.
 
     Args:
         storage: The workspace.
@@ -81,7 +82,8 @@ def _select(
 ) -> tuple[Block, Totals]:
     """Write the list of one block's documents to pack, and return the block with their totals.
 
-    When appending, ``candidates`` has the ``row`` and ``first_repeat`` of the documents to add.
+    When appending to existing packs, ``candidates`` has the ``row`` of each document to add, and
+    the number of its copies that are already packed (``first_repeat``). None selects all documents.
     """
     rows = read_repeats(storage, block, ["doc_id", *COUNTS])
     num_documents = len(rows)
@@ -136,6 +138,7 @@ def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table
     samples = pc.list_flatten(sample_ids)
 
     sample_repeats = np.ones(len(samples), np.int64)
+    # If the component has no decision tables, every sample counts as decided and is used once.
     is_decided = np.full(len(samples), not component.all_decisions)
     for record in component.all_decisions:
         if not record.parts:

@@ -75,12 +75,13 @@ def funnel(
     An open DuckDB connection ``con`` is reused. Raises ConfigError if there are no decisions.
     """
     rules = [rule.name for rule in snapshot.rules(storage, dataset)]
-    outcomes = outcome_tables(storage, dataset)
-    if is_large(outcomes[0]):
-        parts = [part.counts for part in count_parts(storage, outcomes)]
+    # The first table has the decisions. The later tables follow in order, up to the tokens.
+    tables = outcome_tables(storage, dataset)
+    if is_large(tables[0]):
+        parts = [part.counts for part in count_parts(storage, tables)]
     else:
         with nullcontext(con) if con else catalog.connect(storage, views=False) as con:
-            parts = [count_rows(con, storage, outcomes)]
+            parts = [count_rows(con, storage, tables)]
 
     decisions: Counter[tuple[str, str | None]] = Counter()
     totals: Counter[str] = Counter()
@@ -90,9 +91,9 @@ def funnel(
         for status, reason, count in counts.decisions:
             decisions[status, reason] += count
         totals.update(counts.totals)
-        for step, number, count in counts.lost:
+        for step, table_index, count in counts.lost:
             lost[step] += count
-            first_table[step] = min(number, first_table.get(step, number))
+            first_table[step] = min(table_index, first_table.get(step, table_index))
 
     steps = steps_of(rules, decisions)
     _, num_selected = steps[-1]
@@ -101,11 +102,11 @@ def funnel(
         steps.append((step, lost[step]))
     steps.append(("kept", num_selected - lost.total()))
 
-    for record in outcomes:
+    for record in tables:
         step = record.table.replace("/", " ", 1)
         if Tables.DOCUMENTS.includes(record.table):
             steps.append(("documents", record.num_rows - record.num_failed))
-        elif step.startswith(NOT_SAMPLES):
+        elif step.startswith(NOT_SAMPLES):  # The step counts frames or tokens.
             steps.append((step, totals[record.table]))
     for packs in packs_of(storage, dataset):
         steps.append((packs.table.replace("/", " ", 1), packs.num_rows))
@@ -211,6 +212,8 @@ def topics(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TopicCount]
     """Count the samples of the 100 most frequent topics, before and after balancing."""
     record = records.load_record(decided.storage, Tables.DECISIONS.of(decided.dataset))
     assert record is not None
+    # `status = 'kept'` holds after balancing. `is_kept` also excludes samples that were lost later.
+    # Samples that only balancing has rejected have passed all rules, so they count as `passed`.
     counts = con.execute(
         "SELECT topic, count(*) AS passed, count(*) FILTER (status = 'kept'), "
         "count(*) FILTER (is_kept), sum(if(is_kept, repeats, 0))::BIGINT "

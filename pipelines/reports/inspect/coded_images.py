@@ -104,8 +104,8 @@ def find_images(
         # Read only a few parts of the tokens, and the document parts that they derive from.
         with_images = [part for part in tokens.parts if part.num_rows > part.num_failed]
         tokens = replace(tokens, parts=tuple(spread(with_images, MAX_PARTS)) or tokens.parts)
-        origins = {part.origin for part in tokens.parts}
-        parts = tuple(part for part in documents.parts if part.origin in origins)
+        part_names = {part.origin for part in tokens.parts}
+        parts = tuple(part for part in documents.parts if part.origin in part_names)
         documents = replace(documents, parts=parts or documents.parts)
 
     with catalog.connect(storage, views=False) as con:
@@ -128,6 +128,7 @@ def find_images(
     originals = {row["doc_id"]: row for row in stored.to_pylist()}
     coded_images = []
     for row in coded.to_pylist():
+        # If the document is missing or has another number of images, `zip` raises ValueError.
         document = originals.get(row["doc_id"], {"images": [], "text": ""})
         try:
             for segment, data in zip(row["images"], document["images"] or [], strict=True):

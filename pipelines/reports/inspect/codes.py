@@ -199,11 +199,12 @@ def _make_card(
     image: CodedImage, decoded: Reconstruction, decoder: DiffusionDecoder | None
 ) -> Card:
     """Encode an image's reconstructions for the page, and run the diffusion decoder if given."""
-    drawn = None
+    diffusion_result = None
     if decoder is not None:
         rgb = decoder.draw(image.input_codes, image.schedule, image.text)
+        # The decoder may upscale, so its image is reduced to the original's size for the PSNR.
         error = mse(image.original, reduce_by_area(rgb, decoder.factor))
-        drawn = _uri(rgb, LARGE), psnr_db(error)
+        diffusion_result = _uri(rgb, LARGE), psnr_db(error)
 
     flipped = image.flipped / image.num_codes
     steps = [
@@ -222,6 +223,6 @@ def _make_card(
         original_uri=_uri(image.original, LARGE),
         target_uri=_uri(decoded.from_targets[-1], LARGE),
         input_uri=_uri(decoded.from_inputs[-1], LARGE),
-        decoder=drawn,
+        decoder=diffusion_result,
         steps=steps,
     )

@@ -44,7 +44,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
         uri = min(non_empty or tables).uri
         with _open(source.storage, uri) as file:
             header = next(read_cells(file, uri), [])
-        _find_columns(source, uri, header)
+        _find_columns(source, uri, header)  # This only validates the header.
 
     pieces = []
     for table in tables:
@@ -108,6 +108,7 @@ def _index_piece(
                 message = f"row {number} has {len(cells)} cells, the header has {len(header)}"
                 yield failed_row(source, uri, number, "ragged_row", message)
             elif _has_invalid_utf8(cells):
+                # Without values, `index_row` yields a failed row of type `bad_utf8`.
                 yield from index_row(source, columns, uri, number, values=None)
             else:
                 values = dict(zip(header, cells, strict=True))
@@ -115,6 +116,7 @@ def _index_piece(
                 yield from index_row(source, columns, uri, number, values | typed)
     except ValueError as error:
         type_ = "wrong_schema" if isinstance(error, WrongSchemaError) else "broken_csv"
+        # `start` gives the failed row of each byte range its own key.
         yield failed_row(source, uri, f"broken{start or ''}", type_, str(error))
 
 
@@ -156,13 +158,15 @@ def read_cells(file: BinaryIO, uri: str) -> Iterator[list[str]]:
     delimiter = "\t" if table_suffix(uri) == "tsv" else max(",;\t|", key=header.count)
     lines = itertools.chain([header], lines)
     rows = csv.reader(lines, delimiter=delimiter, skipinitialspace=True)
-    if delimiter == "\t" and "://" in header:  # Conceptual Captions has no header and no quoting.
+    # A first line with a URL is data, as in Conceptual Captions. Such a file has no quoting, and
+    # its column names are inferred from this line.
+    if delimiter == "\t" and "://" in header:
         rows = csv.reader(lines, delimiter=delimiter, quoting=csv.QUOTE_NONE)
         yield ["url" if cell.startswith("http") else "caption" for cell in header.split("\t")]
 
     try:
         while True:
-            with _long_cells:
+            with _long_cells:  # This raises the `csv` module's limit on cell size.
                 cells = next(filter(None, rows), None)  # The filter skips blank lines.
             if cells is None:
                 return

@@ -69,6 +69,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
             first readable file has the wrong columns.
     """
     tables = find_tables(source, files, *TABLES["parquet"])
+    # Skip the `cache-*.arrow` copies that Hugging Face's `Dataset.map` leaves behind.
     tables = [table for table in tables if not _CACHE.search(table.uri)]
     for table in tables:
         if compression_of(table.uri) and not _is_arrow(table.uri):
@@ -108,7 +109,7 @@ def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
     for folder, table in sorted(first_table_by_folder.items()):
         try:
             uri, schema = _first_schema(source, [table])
-            source.modality.find_columns(source, uri, schema)
+            source.modality.find_columns(source, uri, schema)  # This raises for wrong columns.
         except ValueError:
             wrong.append(folder)
     if not wrong or len(wrong) == len(first_table_by_folder):
@@ -206,6 +207,7 @@ def index_row(
 
 def identify_rows(source: Source, rows: Sequence[Row]) -> None:
     """Read the content of samples stored in Parquet cells, and derive their keys from it."""
+    # `columns` names the table columns that may hold content, such as the image column.
     if source.kind != "parquet" or not source.modality.columns(source):
         return
     # `offset` is the Parquet row number. A sample that only refers to a file has none.
@@ -249,10 +251,14 @@ def read_rows(
     """
     _read_cells(source, storage, wanted, data, errors)
 
+    # A string is a path. Replace it by the file's bytes, or by None if the file is unreadable.
     with_paths = [(i, uri, data[i]) for i, uri, _ in wanted if isinstance(data[i], str)]
     for i, _, _ in with_paths:
         data[i] = None
-    read_files(source, [(i, path, 0, None) for i, _, path in with_paths], data, errors)
+    whole_files: list[tuple[int, str, int, int | None]] = [
+        (i, path, 0, None) for i, _, path in with_paths
+    ]
+    read_files(source, whole_files, data, errors)
 
     for i, uri, _ in with_paths:
         problem = errors[i]
@@ -310,7 +316,7 @@ def _read_group(
     for row, i in rows_in_order:
         location = f"{uri} row {row} of row group {number}"
         try:
-            rows, position = _reader(source, storage, uri, version, number).find(row)
+            batch, row_in_batch = _reader(source, storage, uri, version, number).find(row)
         except (WrongSchemaError, *UNREADABLE) as error:
             # Only the rest of this group fails, so that results do not depend on the batching.
             for other_row, other_index in rows_in_order:
@@ -319,7 +325,7 @@ def _read_group(
             break
 
         try:
-            values = {name: rows[name][position].as_py() for name in rows.column_names}
+            values = {name: batch[name][row_in_batch].as_py() for name in batch.column_names}
             data[i] = source.modality.content(source, values)
         except UnicodeDecodeError:
             errors[i] = failure("load", "bad_utf8", f"{location} is not UTF-8")

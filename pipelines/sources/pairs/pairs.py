@@ -42,9 +42,10 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     for uri, size, version in files:
         if not columns.is_table(uri) or (roots and uri not in roots):
             continue
-        step = jsonl.PIECE_BYTES if uri.endswith(".jsonl") else max(size, 1)
+        range_bytes = jsonl.PIECE_BYTES if uri.endswith(".jsonl") else max(size, 1)
+        # A file is indexed again if this string changes, so it includes the image folder.
         version = f"{size}|{version}|{roots.get(uri, '')}"
-        for start in range(0, max(size, 1), step):
+        for start in range(0, max(size, 1), range_bytes):
             entries.append(SourceEntry(uri, sidecars, size, version, start))
     return entries
 
@@ -96,6 +97,7 @@ def _record_rows(
         yield table_sample(source, uri, position, error=error)
         return
 
+    # `pair_columns` may refer to the file's name as if it were a column `_file`.
     file_stem, _ = split_name(posixpath.basename(uri))
     pairs = list(columns.pairs({"_file": file_stem, **record}))
     metadata = {
@@ -104,7 +106,8 @@ def _record_rows(
         if not columns.is_content(name) and not isinstance(value, PairImage)
     }
 
-    # The turns of one session share a group. Without a group column, their content defines it.
+    # Successive edits (turns) of one image form a session, which `group` identifies. Without a
+    # group column, a record with several edits is a session, identified by its content.
     group = None
     if columns.group:
         group = record.get(columns.group)
@@ -133,9 +136,10 @@ def _record_rows(
             row["caption"] = _require_instruction(pair) if columns.instruction else None
             row["files"] = _image_locations(pair.images, root)
             # A single Parquet cell may hold several images, so it is only checked on loading.
-            if len(row["files"]) < 2 and row["files"][0]["column"] is None:
+            is_single_file = len(row["files"]) < 2 and row["files"][0]["column"] is None
+            if is_single_file:
                 raise TextError("no_pair", "there is one image, expected an input and an output")
-            if columns.mask:
+            if columns.mask:  # The mask is the last file. An empty path means that it is missing.
                 row["files"] += _image_locations([pair.mask or PairImage("")], root)
         except ValueError as error:
             type_ = error.type if isinstance(error, TextError) else "bad_text"

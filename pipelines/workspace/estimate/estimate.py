@@ -171,6 +171,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     sample = sample_sources(recipe.sources, rows, seed, recipe.storage)
 
     decide = recipe.decide
+    # The limits of balancing are numbers of samples, so they must shrink with the dataset.
     if decide.balance:
         cap = _scale_limit(decide.balance.cap, sample.fraction)
         total = _scale_limit(decide.balance.total, sample.fraction)
@@ -178,9 +179,8 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     workspace = f"estimate-{uuid.uuid4().hex[:8]}"
     sample_recipe = replace(recipe, workspace=recipe.storage.path(workspace), decide=decide)
 
-    has_cached_answers = (
-        copy_answers(recipe.storage, sample_recipe.storage, only_estimates=True) > 0
-    )
+    # The temporary workspace needs the VLM answers of earlier estimates, and the takedown list.
+    num_answer_files = copy_answers(recipe.storage, sample_recipe.storage, only_estimates=True)
     forgotten.copy_list(recipe.storage, sample_recipe.storage)
     try:
         phases = _run_sample(sample_recipe, sample)
@@ -189,7 +189,6 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         copy_answers(sample_recipe.storage, recipe.storage)
         recipe.storage.remove(workspace)
 
-    # In the arrays of a phase, element 0 is the point estimate.
     notes = [
         f"based on {len(sample.ids):,} of {sample.num_source_rows:,.0f} rows (seed {seed}); ranges "
         "cover the sampling error 9 times out of 10, not how much machines vary",
@@ -201,6 +200,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         for phase in phases
         if Tables.PACKS.includes(phase.table)
     ]
+    # Element 0 of `cpu_s` and `gpu_s` is the point estimate.
     notes += [
         f"{phase.table} needs about {math.ceil(phase.cpu_s[0] / phase.gpu_s[0]):,} CPU cores per "
         "GPU, or the GPUs wait"
@@ -210,7 +210,7 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
     needs_all_rows = recipe.duplicates or any(rule.top for rule in recipe.decide.rules)
     if sample.fraction < 1 and needs_all_rows:
         notes.append("quantiles and duplicates were computed within the sample")
-    if has_cached_answers:
+    if num_answer_files > 0:
         notes.append(
             "the times do not include answers of models that an earlier estimate has stored"
         )
@@ -231,7 +231,9 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     # sum is an array: the point estimate, followed by its bootstrap replicates.
     source_rows = sample.weights.sum(axis=1)
 
-    def add(estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats = source_rows) -> None:
+    def add_estimate(
+        estimate: PhaseEstimate, requests: Floats = ZERO, rows: Floats = source_rows
+    ) -> None:
         """Record a phase's estimate, plus the costs that a small sample cannot show."""
         cpu_s, state_bytes = at_scale.global_costs(estimate.table, rows)
         estimate = replace(
@@ -245,35 +247,37 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
     def run(storage: Storage, phase: Table) -> TableRecord:
         """Compute a table for the sample, and record its estimate."""
         kind, name, _ = parse_table(phase.table)
+        # If media are downloaded or generated, the source is indexed as links instead of samples.
         index_kind = Tables.LINKS if recipe.media_phase else Tables.SAMPLES
         if kind == index_kind:  # The sample replaces the index of the whole source.
             record = _write_samples(storage, phase.table, sample.tables[name])
             scaled = scale_table(storage, record, sample)
             source = next(source for source in recipe.sources if source.name == name)
-            add(scaled, at_scale.index_requests(source, sample.tables[name], scaled.rows))
+            add_estimate(scaled, at_scale.index_requests(source, sample.tables[name], scaled.rows))
         elif isinstance(phase, PackPhase):
             record = phase.materialize(storage)
             # A pack mixes many samples, so packs are scaled by the number of tokenized documents.
             tokens = phase.components[0].tokens
-            documents = next(estimate for estimate in phases if estimate.table == tokens.table)
-            factor = documents.kept / max(tokens.num_rows - tokens.num_failed, 1)
+            tokenized = next(estimate for estimate in phases if estimate.table == tokens.table)
+            factor = tokenized.kept / max(tokens.num_rows - tokens.num_failed, 1)
             size_bytes = factor * sum(size for _, size, _ in storage.find(phase.folder))
             num_packs = factor * record.num_rows
             scaled = PhaseEstimate(
                 phase.table, rows=num_packs, kept=num_packs, failed=ZERO, size_bytes=size_bytes
             )
             requests = at_scale.pack_requests(recipe, record, factor, source_rows)
-            add(scaled, requests, rows=documents.kept)
+            add_estimate(scaled, requests, rows=tokenized.kept)
         elif isinstance(phase, PhaseSpec):
             record, scaled = _measure_phase(recipe, storage, phase, sample)
-            add(scaled, scaled.requests)
+            add_estimate(scaled, scaled.requests)
         elif isinstance(phase, FittedTable):  # Its rows are not samples, so they do not scale.
             record = phase.materialize(storage)
         else:
             record = phase.materialize(storage)
-            add(scale_table(storage, record, sample))
+            add_estimate(scale_table(storage, record, sample))
         return record
 
+    # `curate` calls `run` for each table, which fills `phases`.
     documents = curate(recipe, run)
     if recipe.tokenize is not None:
         calibrate_tokenizer(recipe, documents)
@@ -290,6 +294,7 @@ def _measure_phase(
     recipe: Recipe, storage: Storage, phase: PhaseSpec, sample: Sample
 ) -> tuple[TableRecord, PhaseEstimate]:
     """Run a phase's operators on the sample. Return its table and its extrapolated costs."""
+    # `full_phase` has the workers of a real run. It is only used to extrapolate.
     sized = size_pool(f"phase {phase.table}", phase.pool, phase.operators)
     num_workers = sized.pool.workers or sized.workers
     full_phase = replace(phase, pool=replace(sized.pool, workers=num_workers))
@@ -304,6 +309,7 @@ def _measure_phase(
         workers=max(1, min(num_workers, num_batches // MIN_BATCHES_PER_WORKER)),
         gpu_batch_rows=None,
     )
+    # `run_phase` fills `units` through the callback, with the timings of each finished unit.
     units: list[dict[str, Any]] = []
     costs = RunCosts(lambda unit: units.append(unit))
     record = run_phase(storage, replace(phase, pool=sample_pool), costs=costs)
@@ -318,10 +324,10 @@ def _measure_phase(
 def _write_samples(storage: Storage, table: str, rows: pa.Table) -> TableRecord:
     """Store the sampled rows as a table with one part, as if they were the whole source."""
     file = "sample.parquet"
-    origin = f"{parse_table(table).name}/00000"
+    part_name = f"{parse_table(table).name}/00000"
     version = storage.write_part(f"{table}/{file}", rows, SAMPLES, "sample_id")
     num_failed = len(rows) - rows["error"].null_count
-    part = Part(file, len(rows), num_failed, origin, fingerprint=version, version=version)
+    part = Part(file, len(rows), num_failed, part_name, fingerprint=version, version=version)
     record = TableRecord(
         table, fingerprint=version, row_spec="sample", key="sample_id", parts=(part,)
     )
@@ -366,7 +372,7 @@ def _measure_rows(rows: pa.Table, file_bytes: int) -> dict[str, Floats]:
     sizes *= max(0, file_bytes - first_row.tell()) / max(sizes[1:].sum(), 1)
     measured = {"rows": np.ones(len(rows)), "size_bytes": sizes}
 
-    if "status" in rows.column_names:
+    if "status" in rows.column_names:  # The table contains decisions.
         status = np.array(rows["status"].to_pylist())
         return measured | {"kept": status == "kept", "failed": status == "failed"}
     errors = rows["error"].to_pylist() if "error" in rows.column_names else [None] * len(rows)
@@ -378,7 +384,7 @@ def _measure_rows(rows: pa.Table, file_bytes: int) -> dict[str, Floats]:
         columns = {"variants", "transitions", *VLM_NUMBERS.values()} & set(rows.column_names)
         answers_per_row = []
         for row in rows.select(sorted(columns)).to_pylist():
-            captions = row["variants"] or [row]
+            captions = row["variants"] or [row]  # Without variants, the row is the only answer.
             transitions = row.get("transitions") or []
             answers_per_row.append(captions + transitions)
         for name, column in VLM_NUMBERS.items():
@@ -411,9 +417,9 @@ def _add_times(
     # therefore measured on the later units, if there are any.
     is_first = np.array([unit["is_first"] for unit in units])
     is_measured = is_first if is_first.all() else ~is_first
-    counts = bootstrap_counts(int(is_measured.sum()))
+    unit_weights = bootstrap_counts(int(is_measured.sum()))  # [1 + replicates, units]
     # Seconds per row: element 0 is the point estimate, followed by its bootstrap replicates.
-    row_s = (counts @ seconds[is_measured]) / (counts @ rows[is_measured])
+    row_s = (unit_weights @ seconds[is_measured]) / (unit_weights @ rows[is_measured])
     startup_s = max(0.0, float(np.mean(seconds[is_first] - row_s[0] * rows[is_first])))
     busy_s = estimate.rows * row_s + startup_s * (pool.workers or 1)
     cpu_s = busy_s * pool.num_cpus
@@ -429,10 +435,11 @@ def _add_times(
         gpu_s = estimate.rows * device_row_s * (pool.num_gpus or 0)
 
     for caption, vllm in vllm_engines(recipe, phase.operators):
-        # Requests overlap, so the engines are busy for the summed latency over the concurrency.
+        # Requests overlap, so their summed latency (`answer_s`) is divided by the concurrency.
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))
         engine_s = estimate.answer_s / concurrency
-        cpu_s = cpu_s + engine_s / vllm.engines * (VLLM_CPU_STAGES * vllm.cpu_workers + 1)
+        num_cpus = VLLM_CPU_STAGES * vllm.cpu_workers + 1
+        cpu_s = cpu_s + engine_s / vllm.engines * num_cpus
         gpu_s = gpu_s + engine_s * engine_gpus(caption)
     return replace(estimate, cpu_s=cpu_s, gpu_s=gpu_s)
 

@@ -41,15 +41,17 @@ def id_columns(removal: Removal, table: str) -> Wanted:
     kind = parse_table(table).kind
     samples = Ids(removal.samples)
     wanted = {"sample_id": samples, "sample_ids": samples}
-    # Documents and tokens are only searched by sample id, for which Parquet statistics rule out
-    # most files. They would not do so for document ids.
+    # Documents and tokens are only searched by sample id, because their Parquet statistics let that
+    # search skip most files. A search by document id could not skip them.
     if kind not in (Tables.DOCUMENTS, Tables.TOKENS):
         wanted["doc_id"] = Ids(removal.documents)
     if kind in SAMPLE_TABLES:
-        # Until indexing has numbered the rows with equal keys, a row may have another row's id.
+        # Rows with equal keys share an id until indexing has numbered them. The id may therefore
+        # miss a removed row, but its content hash finds it.
         wanted["content_hash"] = Ids(removal.blocked)
     if kind == Tables.DUPLICATES:
-        # A group has its representative's id. The next run finds the other duplicates again.
+        # `group` is the sample id of the group's representative. If that sample is removed, all
+        # rows of the group are dropped, and the next run groups the remaining samples again.
         wanted["group"] = samples
     return wanted
 
@@ -85,6 +87,7 @@ def purge_table(
         delete. Each maps to the part that replaces it, or to None.
     """
     versions = records.load_versions(storage, table)
+    # A record lists the parts of one table version. Replaced records are in `_versions`.
     current = {path: record for path, record in versions.items() if "/_versions/" not in path}
     # Rewrite each affected part once, even if several records use it.
     tasks = {}
@@ -123,6 +126,7 @@ def purge_table(
 
     if Tables.DUPLICATES.includes(table):
         purge_state(storage, table, affected)
+    # Keep the other samples' ids and hashes from the old files, for later takedowns.
     save_former_samples(storage, table, affected, removal.samples)
 
     replacements: dict[str, str | None] = {}
@@ -186,7 +190,8 @@ def _write_without(
 ) -> dict[str, Any]:
     """Write a new file for a part without the ``removed`` rows. Return its changed `Part` fields.
 
-    The input digests next to the part are filtered, too, so that the other rows stay reusable.
+    A sidecar file has a digest of each row's inputs, from which a run decides whether to reuse the
+    row. The removed rows are also dropped from this file.
     With ``needs_reindexing``, the part is left outdated, so that the next run updates it.
     """
     old_path = f"{table}/{part.file}"
@@ -196,8 +201,8 @@ def _write_without(
     version = storage.write_part(path, rows, rows.schema, key)
     num_failed = len(rows) - rows["error"].null_count if "error" in rows.column_names else 0
 
-    # `path_of` gives the file with the input digests. Decisions have none, but a `status`.
-    if storage.exists(path_of(old_path)):
+    has_sidecar = storage.exists(path_of(old_path))
+    if has_sidecar:
         inputs = read_row_inputs(storage, old_path)
         metadata = {name.decode(): value.decode() for name, value in inputs.schema.metadata.items()}
         if needs_reindexing:
@@ -206,7 +211,7 @@ def _write_without(
         version = part_version(version, inputs)
         counts = {"version": version, "num_failed": str(num_failed)}
         write_row_inputs(storage, path, inputs, metadata | counts)
-    elif "status" in rows.column_names:
+    elif "status" in rows.column_names:  # Decision tables mark failed rows in `status`.
         num_failed = rows["status"].to_pylist().count("failed")
 
     changes = {"file": file, "num_rows": len(rows), "num_failed": num_failed, "version": version}
@@ -218,8 +223,12 @@ def _write_without(
 def _write_listings(
     storage: Storage, record: TableRecord, affected: Mapping[str, Rows]
 ) -> dict[str, Any]:
-    """Rewrite a folder source's file listings without removed files. Return the new metadata."""
-    if record.metadata.get("kind") != "folder":  # Tars and tables also contain other samples.
+    """Rewrite a folder source's file listings without removed files. Return the new metadata.
+
+    ``affected`` maps the path of a listing to the numbers of the rows to remove from it.
+    """
+    # A tar or table file stays listed, because it also contains other samples.
+    if record.metadata.get("kind") != "folder":
         return record.metadata
 
     listings = record.metadata["files"]

@@ -38,7 +38,7 @@ def purge_versions(
 ) -> int:
     """Delete the old S3 object versions in a workspace and its exports, and return their number.
 
-    The user's files keep their versions, as do all files for whose full path ``is_input`` is true.
+    A file keeps its versions if nextscale did not write it, or if ``is_input(full_path)`` is true.
     Raises StorageError if the store refuses to list, read or delete versions.
     """
 
