@@ -62,10 +62,12 @@ class LowerBound:
         a weight, such that the weights in any pack add up to at most 1. The total weight is then a
         lower bound on the number of packs.
 
-        This is done for many ratios r of cost to tokens. Two documents above half the budget cannot
-        share a pack. If one has cost c, other documents in its pack with a ratio of at least r have
-        at most (1 - c) / r tokens. Its weight is therefore the maximum of its tokens and
-        1 - (1 - c) / r. The weight of these other documents is their tokens, and 0 for the rest.
+        This is done for many ratios r of cost to tokens. A document is large if its cost c is above
+        0.5, so a pack has at most one large document. The weights are:
+
+        - A small document weighs its length if its ratio is at least r, and otherwise 0.
+        - A large document weighs max(length, 1 - (1 - c) / r). It leaves the cost 1 - c for small
+          documents, so they weigh at most (1 - c) / r together.
         """
         # Element i of both accumulators belongs to the ratio r = i / RATIOS.
         is_large = cost > 0.5
@@ -121,15 +123,16 @@ def _martello_toth(number_by_size: Int64, capacity: int) -> int:
     first_large = np.searchsorted(sizes, capacity // 2, side="right")
     num_large = num_before[-1] - num_before[first_large]  # Each of them needs its own bin.
 
-    # Only these thresholds can increase the bound.
+    # A higher k only increases the bound if it makes another large item count as alone. For the
+    # size s, this happens at k = capacity + 1 - s.
     thresholds = np.append(0, capacity + 1 - sizes[first_large:])
     thresholds = thresholds[thresholds <= capacity // 2]
     first_counted = np.searchsorted(sizes, thresholds)
     first_alone = np.searchsorted(sizes, capacity - thresholds, side="right")
 
     # Small items fill the room beside the large items, and the overflow needs further bins.
-    num_open = num_before[first_alone] - num_before[first_large]
-    room = num_open * capacity - (volume_before[first_alone] - volume_before[first_large])
+    num_shared_bins = num_before[first_alone] - num_before[first_large]
+    room = num_shared_bins * capacity - (volume_before[first_alone] - volume_before[first_large])
     small_volume = volume_before[first_large] - volume_before[first_counted]
     overflow = np.maximum(small_volume - room, 0)
     return int(num_large) + ceil_div(int(overflow.max()), capacity)

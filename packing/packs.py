@@ -171,15 +171,15 @@ class Packs:
         name as ``missing_shard`` to read the file again.
         """
         number = bisect_right(self._starts, i) - 1
-        folder, first_level = self._numbered_folders[number]
-        if isinstance(first_level, IndexFile) and not missing_shard:
-            return folder, first_level
+        folder, folder_index = self._numbered_folders[number]
+        if isinstance(folder_index, IndexFile) and not missing_shard:
+            return folder, folder_index
 
         name = INDEX
         packs = range(self._starts[number], self._starts[number + 1])
         try:
-            if isinstance(first_level, ShardList):
-                name, packs = first_level.find(i)
+            if isinstance(folder_index, ShardList):
+                name, packs = folder_index.find(i)
             return folder, self._read_file(f"{folder}{name}", packs, missing_shard)
         except (PackError, OSError, ValueError, pa.ArrowException) as error:
             raise PackError(f"pack {i}: cannot read {folder}{name}: {error}") from None
@@ -248,7 +248,7 @@ def _freeze_once(process_id: int) -> None:
 def open_packs(path: str | Path) -> Packs:
     """Open a folder of packs, or the current version of a pack table in a workspace.
 
-    Only the metadata and the first level of the index are read.
+    Only the metadata and each folder's top-level index file are read.
 
     Args:
         path: A local folder or an ``s3://`` prefix. The path of a file in a table's ``_pins``
@@ -265,28 +265,28 @@ def open_packs(path: str | Path) -> Packs:
         )
 
     storage = Storage(os.fspath(path))
-    record = COMPLETION
+    record_path = COMPLETION
     # A pin is a saved copy of the table's record, and is read instead of the current record.
     table, has_pin, pin = storage.root.rpartition(f"/{PINS}/")
     if has_pin and pin.endswith(".json"):
         storage = Storage(table)
-        record = f"{PINS}/{pin}"
+        record_path = f"{PINS}/{pin}"
 
     folders = [""]
     try:
         try:
-            stored = _read(storage, METADATA)
+            metadata_json = _read(storage, METADATA)
         except FileNotFoundError:
             # This may be a workspace table, whose record lists the folders with its packs.
-            parts = json.loads(_read(storage, record))["parts"]
+            parts = json.loads(_read(storage, record_path))["parts"]
             folders = [f"{part['file'].rpartition('/')[0]}/" for part in parts]
-            # Folders are prefixes within the storage. A single folder becomes its root.
+            # If there is only one folder, open it as if its own path had been given.
             if len(folders) == 1:
                 storage = Storage(storage.path(folders[0].rstrip("/")))
                 folders = [""]
-            stored = _read(storage, f"{folders[-1]}{METADATA}")
-        tree = json.loads(stored)
-        first_levels = _read_folders(storage, folders)
+            metadata_json = _read(storage, f"{folders[-1]}{METADATA}")
+        metadata_fields = json.loads(metadata_json)
+        index_by_folder = _read_folders(storage, folders)
     except FileNotFoundError:
         raise PackError(
             f"{path} does not contain packs ({METADATA} or {INDEX} is missing): create them with "
@@ -297,8 +297,8 @@ def open_packs(path: str | Path) -> Packs:
     except (OSError, ValueError, pa.ArrowException) as error:  # The Parquet or JSON is damaged.
         raise PackError(f"{path}: metadata or index is damaged: {error}") from None
 
-    metadata = build(PackMetadata, tree, METADATA)
-    return Packs(storage, metadata, first_levels, codebook=f"{folders[0]}{CODEBOOK}")
+    metadata = build(PackMetadata, metadata_fields, METADATA)
+    return Packs(storage, metadata, index_by_folder, codebook=f"{folders[0]}{CODEBOOK}")
 
 
 def read_pack(packs: Packs, i: int) -> Pack:
@@ -347,19 +347,21 @@ def _read_index_file(storage: Storage, path: str, packs: range, missing_shard: s
 
 
 def _read_folders(storage: Storage, folders: Sequence[str]) -> dict[str, IndexFile | ShardList]:
-    """Read the first index level of each folder, and check that their packs are consecutive."""
-    first_levels: dict[str, IndexFile | ShardList] = {}
-    first = 0
+    """Read the top-level index of each folder, and check that their packs are consecutive."""
+    index_by_folder: dict[str, IndexFile | ShardList] = {}
+    first_pack = 0
     for folder in folders:
         # A small folder has one index file, and a large one has a list of shards instead.
         try:
-            first_levels[folder] = parse_index_file(_read(storage, f"{folder}{INDEX}"), first)
-        except FileNotFoundError:
-            first_levels[folder] = parse_shard_list(
-                _read(storage, f"{folder}{SHARD_LIST_FILE}"), first
+            index_by_folder[folder] = parse_index_file(
+                _read(storage, f"{folder}{INDEX}"), first_pack
             )
-        first += count_packs(first_levels[folder])
-    return first_levels
+        except FileNotFoundError:
+            index_by_folder[folder] = parse_shard_list(
+                _read(storage, f"{folder}{SHARD_LIST_FILE}"), first_pack
+            )
+        first_pack += count_packs(index_by_folder[folder])
+    return index_by_folder
 
 
 def _with_folder(folder: str, rows: pa.Table) -> pa.Table:

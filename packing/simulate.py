@@ -176,13 +176,14 @@ def plan_lengths(
         }
     )
 
-    codes = rejection_codes(tokens, costs, packing.token_cap, budget)
+    # Each document gets an index into `REASONS`, or 0 if it fits into a pack.
+    reason_codes = rejection_codes(tokens, costs, packing.token_cap, budget)
     summary = PlanSummary(packing, budget)
-    reasons, counts = np.unique(codes[codes > 0], return_counts=True)
+    reasons, counts = np.unique(reason_codes[reason_codes > 0], return_counts=True)
     summary.rejected = {
         REASONS[code]: int(count) for code, count in zip(reasons, counts, strict=True)
     }
-    is_packed = codes == 0
+    is_packed = reason_codes == 0
     if excluded is not None:
         is_packed &= ~excluded[order]
 

@@ -84,10 +84,12 @@ def pack_tensors(
         labels: The task and source of each document, for the log.
         answer_weight: The loss weight of text after a condition image.
     """
+    # An image cell's input is interpolated from several input codes, which are called its taps.
     tap_index, tap_weights = sequence_taps(
         sequence, accumulated=config.image_inputs == "accumulated"
     )
     is_vision = sequence.scale > 0
+    # "Length" is an image's number of scales, which is embedded at its <boi> and at its cells.
     has_length = sequence.num_scales > 0
     has_target = sequence.targets != NO_TARGET
     is_text = ~is_vision

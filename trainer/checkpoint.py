@@ -91,7 +91,7 @@ def finish_steps(
                 save_engine(config, engine, state, ranks, log)
 
         yield has_signal, finish
-    ranks.watch(None)
+    ranks.watch(None)  # Turn off the watchdog that detects hanging steps.
 
 
 def log_samples(
@@ -129,7 +129,8 @@ def save_engine(
         ranks: The process group.
         log: The log, which is uploaded with the checkpoint if the output is on S3.
     """
-    ranks.watch("a checkpoint")
+    ranks.watch("a checkpoint")  # Start the watchdog, which ends this process if saving hangs.
+    # This is the codebook (calibration) of the tokenizer `latent`, or None if the model has none.
     latents = engine.module.vision.latents
 
     def write_files(temporary: Path) -> None:
@@ -254,8 +255,8 @@ def _open_files(checkpoint: Location, ranks: Ranks, *, universal: bool) -> Itera
 def _download(checkpoint: str, folder: Path, ranks: list[int], *, universal: bool) -> None:
     """Download the checkpoint files that one machine's ``ranks`` load.
 
-    DeepSpeed only needs the file names of the other ranks' partitions. With ``universal``, all
-    partitions are downloaded and converted for any number of ranks.
+    The ZeRO partitions of other ranks become empty files, because DeepSpeed only needs their names.
+    With ``universal``, all partitions are downloaded and converted for any number of ranks.
     """
 
     def is_needed(name: str) -> bool:
@@ -293,6 +294,8 @@ def _load_engine(folder: Path, engine: Any) -> None:
     for group in engine.optimizer.param_groups:
         settings.append({name: group[name] for name in ("weight_decay", "betas", "is_muon")})
 
+    # This call loads nothing. It returns whether the checkpoint was converted to DeepSpeed's
+    # "universal" format, for another number of ranks.
     universal = engine.load_universal_checkpoint()
     tag = _UNIVERSAL if universal else _TAG
     # Every rank reads all weights. With mmap, the host holds them only once, in the page cache.

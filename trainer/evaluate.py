@@ -42,6 +42,8 @@ def held_out_losses(
     """
     values: dict[Key, list[float]] = defaultdict(list)
     for document, wrong_caption in zip(documents, _wrong_captions(documents), strict=True):
+        # Both arrays have one value per target token. The scale is 0 for text, and from 1 for
+        # images.
         losses, scales = _cross_entropy(model, document.segments)
         if not len(losses):
             continue

@@ -44,6 +44,7 @@ class ModelCache(Generic[T]):
         update_wrapper(self, load)
         self._count = count
 
+        # `_stamps` is only part of the cache key. It changes when the model's files change.
         def load_version(_stamps: object, *args: Any, **kwargs: Any) -> T:
             return load(*args, **kwargs)
 

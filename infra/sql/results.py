@@ -63,8 +63,8 @@ def results_sql(
 
     def find(table: str, settings: str) -> TableRecord | None:
         record = tables.get(table)
-        is_used = record is not None and record.settings == settings
-        return record if is_used else load(table, settings)
+        has_same_settings = record is not None and record.settings == settings
+        return record if has_same_settings else load(table, settings)
 
     selects = []
     for decisions in tables.values():
@@ -141,10 +141,12 @@ def _location_sql(storage: Storage, samples: TableRecord) -> str:
         f"WHEN contains(lower(s.uri), '.zip/') THEN 'zip://' || {member} || '::' || {folder} "
         f"|| {archive} ELSE {folder} || s.uri END"
     )
-    # These sources need no position. Others add a byte range if there is a length, or else a row.
+    # For these kinds of sources, the path alone is the location.
     if kind in ("folder", "pairs") or is_custom_source:
         return file
 
+    # `offset` is a byte offset if the sample has a `length`. Otherwise, `byte_range` is NULL, and
+    # `offset` is a row number in a table.
     byte_range = """'#bytes=' || s."offset" || '-' || (s."offset" + s.length - 1)"""
     row = "NULL" if kind == "webdataset" else """'#row=' || s."offset\""""
     return f"{file} || coalesce({byte_range}, {row}, '')"
@@ -186,7 +188,8 @@ def _dataset_sql(
         )
         values = f"max(num_kept) AS num_kept, {_first_error_sql('level')}"
         joins["frames"] = f"(SELECT sample_id, {values} FROM ({levels}) GROUP BY ALL)"
-        # A document already has the frame errors of its level, and other levels must not fail it.
+        # Frame errors only count if the sample has no document. A document already includes the
+        # errors of its own level (resolution), and errors at other levels must not fail it.
         errors.append(f"CASE WHEN NOT ({has_document}) THEN frames.error END")
         columns.append("frames.num_kept")
 
@@ -194,9 +197,9 @@ def _dataset_sql(
     if captions:
         caption = "if(c.engine = 'none', NULL, coalesce(c.text, s.caption))"
         joins["c"] = scan(storage, captions, absolute)
-        # A document may use other text if the caption is missing.
-        is_complete = f"{has_document} AND documents.error IS NULL" if documents else "false"
-        errors.append(f"if(c.error.type = 'no_caption' AND {is_complete}, NULL, c.error)")
+        # A missing caption is not an error if the document was built with other text.
+        has_valid_document = f"{has_document} AND documents.error IS NULL" if documents else "false"
+        errors.append(f"if(c.error.type = 'no_caption' AND {has_valid_document}, NULL, c.error)")
 
     if caption_decisions:
         joins["cd"] = scan(storage, caption_decisions, absolute)
@@ -259,7 +262,8 @@ def _tokens_sql(
     """
     selects = []
     for record in tokens:
-        # Ignore errors if the tokens come from other documents, such as another level's.
+        # Tokens may have been computed from a documents table with other settings, such as another
+        # level. Their errors do not apply to the current `documents`.
         errors_apply = not (documents and record.has_other_settings(documents))
         selects.append(
             f"SELECT {literal(record.table)} AS level, sample_id, sum(num_tokens) AS num_tokens, "

@@ -42,10 +42,10 @@ def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
     scanned = [
         stream.packet_time(packet) for packet in itertools.islice(stream.packets(), _MAX_PACKETS)
     ]
-    # Recordings of broadcasts start between two key frames.
+    # A recorded broadcast may start before its first key frame. Those packets cannot be decoded.
     decodable = list(itertools.dropwhile(lambda packet: not packet.is_key, scanned)) or scanned
-    packets = [packet for packet in decodable if not packet.is_hidden]
-    if not packets:
+    shown = [packet for packet in decodable if not packet.is_hidden]
+    if not shown:
         raise DecodeError("no_frames", "the video stream does not have any frames")
 
     frame = next(stream.decode_all(-inf, inf), None)
@@ -53,14 +53,15 @@ def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
         raise DecodeError("corrupt", "the stream has packets, but none of them can be decoded")
     shape = geometry(stream, frame)
 
-    is_complete = len(scanned) < _MAX_PACKETS
-    times = sorted({packet.pts for packet in packets})
-    if not is_complete:
+    has_scanned_all = len(scanned) < _MAX_PACKETS
+    times = sorted({packet.pts for packet in shown})
+    if not has_scanned_all:
         times = times[:-MAX_DELAY]  # Frames between the last ones may be in unread packets.
     intervals = [after - before for before, after in itertools.pairwise(times)]
     typical_interval = median(intervals) if intervals else stream.frame_ticks
-    last = max(packets if is_complete else _last_group(stream), key=lambda packet: packet.pts)
-    # Encoders often set the last duration to one tick.
+    final_packets = shown if has_scanned_all else _last_group(stream)
+    last = max(final_packets, key=lambda packet: packet.pts)
+    # Encoders often give the last frame only one tick, so assume at least a typical duration.
     duration_s = stream.seconds(last.pts + stream.delay + max(last.duration, typical_interval))
     if duration_s > _MAX_DURATION_S:
         raise DecodeError("endless", f"the last frame ends after {duration_s:,.0f} s")
@@ -72,10 +73,11 @@ def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
         fps = 1 / stream.frame_ticks / stream.tick_s
 
     estimated_frames = round(duration_s * fps)
-    header_frames = stream.stream.frames - (len(scanned) - len(packets))
-    # Some headers lack the number of frames, and H.264 in AVI counts fields instead.
+    num_never_shown = len(scanned) - len(shown)
+    header_frames = stream.stream.frames - num_never_shown
+    # Some headers lack the number of frames. H.264 in AVI counts fields (half frames) instead.
     counts_fields = not stream.has_display_times and header_frames > 1.5 * estimated_frames
-    if is_complete:
+    if has_scanned_all:
         num_frames = len(times)
     elif header_frames <= 0 or counts_fields:
         num_frames = estimated_frames

@@ -145,7 +145,7 @@ class Caption(RequestParameters):
         a given caption (one that came with the sample). Each resulting caption is a variant.
         """
         errors: list[Failure | None] = batch["error"].to_pylist()
-        plans = self._plan(batch, errors)
+        plans = self._plan(batch, errors)  # This also adds failures to `errors`.
         answers = answer_questions(self, batch, _list_questions(plans))
 
         styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
@@ -177,14 +177,16 @@ class Caption(RequestParameters):
         return [(row, question.key, question) for row, question in _list_questions(plans)]
 
     def _plan(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, Plan]:
-        """Decide which captions each row gets, and return its styles and questions by row index.
+        """Decide which captions each row gets, and return {row index: [(style, question), ...]}.
+
+        The question for the model is None if the caption came with the sample.
 
         A row that lacks an image or a usable style gets an entry in ``errors`` instead. A row that
         is kept without a caption gets an empty plan.
         """
         plans: dict[int, Plan] = {}
         columns = list(self._value_columns)
-        if CHOICES in batch.column_names:
+        if CHOICES in batch.column_names:  # This column lists a sample's alternative captions.
             columns.append(CHOICES)
         rows = batch.select(columns).to_pylist()
         images = [None] * len(batch) if self.engine == "given" else images_of(batch)
@@ -227,7 +229,10 @@ class Caption(RequestParameters):
         return plans
 
     def _usable_given(self, values: dict[str, Any]) -> Plan:
-        """Return a plan with the sample's own captions that pass all checks. It may be empty."""
+        """Return (caption, None) for each of the sample's own captions that passes all checks.
+
+        In a `Plan`, None takes the place of the question, so the model is not asked.
+        """
         try:
             given = fill_styles((_GIVEN_STYLE,), values, self.max_value_characters)
         except MissingValueError:
@@ -236,8 +241,8 @@ class Caption(RequestParameters):
         plan: Plan = []
         for filled in given:
             variant = to_variant(filled, answer=None, language=self.language)
-            # `checks` lists the failed checks. None means that the model is not asked.
-            if not variant["checks"]:
+            failed_checks = variant["checks"]
+            if not failed_checks:
                 plan.append((filled, None))
         return plan
 

@@ -142,7 +142,7 @@ class Group(TyperGroup):
         for group_name, group in self.commands.items():
             for subcommand in getattr(group, "commands", ()):
                 candidates.setdefault(subcommand, f"{group_name} {subcommand}")
-        # The other names only stand for top-level commands.
+        # At the top level, also match names that users may guess, such as `schema`.
         if ctx.parent is None:
             candidates |= OTHER_NAMES
 

@@ -54,6 +54,7 @@ def run_in_process(
     local_job = replace(job, phase=copy.deepcopy(job.phase))
     worker = UnitWorker(local_job, progress.advance)
 
+    # The worker has limited this process's threads. Leaving `worker.settings` restores them.
     with worker.settings, _hold_crash_marker(job):
         for num_done, unit in enumerate(units, 1):
             allowance.start_round(num_workers=1)
@@ -61,6 +62,7 @@ def run_in_process(
             try:
                 [summary] = worker.run_unit(pa.Table.from_pylist([unit])).to_pylist()
             except PluginError as error:
+                # Add the command that reproduces the failure to the message.
                 raise with_reproduction(error) from error.__cause__
             now_s = time.monotonic()
             yield summary

@@ -63,6 +63,7 @@ class PhaseMetrics:
                 counter.inc(amounts[name], self.labels)
         for error in errors:
             reason = f"{error['stage']}:{error['type']}"
+            # Limit the number of metric labels: all reasons after the first few count as "other".
             if len(self.reasons) < MAX_REASONS:
                 self.reasons.add(reason)
             reason = reason if reason in self.reasons else "other"

@@ -96,6 +96,7 @@ class Job:
 
         # A source part that has grown may be divided into more slices than before.
         candidates = list(by_prefix.get(origin) or by_prefix.get(source_part, []))
+        # Add the source parts from which samples have moved here since the previous version.
         for moved_from in earlier_origins(self._new_moves, source_part):
             candidates += by_prefix.get(moved_from, [])
         return candidates
@@ -114,8 +115,8 @@ class Job:
         identity = [self.phase.part_fingerprint(number)]
         current = self.current(number)
         if current is not None:
-            # An up-to-date part is only rewritten by a retry, which can only resume with the same
-            # selection of rows.
+            # Only a retry of failed rows rewrites an up-to-date part. The name includes the retry's
+            # selection of rows, so that a different retry does not resume its unfinished work.
             identity += [current.version, str(self.retry)]
         return part_file(self.phase.input.part(number).origin, digest(*identity))
 
@@ -145,11 +146,15 @@ class Job:
         return f"{self.units(number)}/{start:09d}-n{self.phase.pool.unit_rows}.parquet"
 
     def answers(self, number: int) -> StoredAnswers:
-        """Return the cached answers of vision-language models about a part's samples."""
+        """Return the cached answers of vision-language models about a part's samples.
+
+        Answers are also looked up in the parts that samples have moved from, and in the cache of
+        `nextscale estimate`.
+        """
         origin = self.phase.input.part(number).origin
         source_part, _, _ = _origin_prefixes(origin)
-        # Answers are also looked up in the parts that samples have moved from, and in the cache of
-        # `nextscale estimate`. Old moves count too: a sample may have been rejected when it moved.
+        # Follow all moves, and not only the latest. A sample that was rejected at the time of its
+        # move still has its answers under its old part.
         earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
         other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
         return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
@@ -173,25 +178,28 @@ class Job:
         rows = rows.append_column(INPUT_DIGEST, input_digests(rows, self.listed_columns(rows)))
         old_index = pc.index_in(rows[key], old[key].combine_chunks())  # This is null for new rows.
 
-        retry_mask = self._retry_mask(old)
+        is_old_row_retried = self._retry_mask(old)
         if "error" in rows.column_names:
-            # Rows that failed in an earlier phase would fail again.
+            # Do not retry rows that failed in an earlier phase, because they would fail again.
             failed_earlier = rows.filter(pc.is_valid(rows["error"]))[key].combine_chunks()
-            retry_mask = pc.and_(retry_mask, pc.invert(pc.is_in(old[key], failed_earlier)))
-        is_retried = pc.fill_null(retry_mask.take(old_index), False)
+            is_old_row_retried = pc.and_(
+                is_old_row_retried, pc.invert(pc.is_in(old[key], failed_earlier))
+            )
+        is_retried = pc.fill_null(is_old_row_retried.take(old_index), False)
 
         old_digests = old[INPUT_DIGEST].take(old_index)
         is_unchanged = pc.fill_null(pc.equal(old_digests, rows[INPUT_DIGEST]), False)
         is_reused = pc.and_(is_unchanged, pc.invert(is_retried))
-        reused = np.zeros(len(old), np.bool_)
-        reused[old_index.filter(is_reused).to_numpy()] = True
+        is_old_row_reused = np.zeros(len(old), np.bool_)
+        is_old_row_reused[old_index.filter(is_reused).to_numpy()] = True
 
-        # A worker may still reuse a row whose content is unchanged, unless the row is retried.
+        # The column `OLD` links each row to its stored result, which a worker still reuses if the
+        # loaded content is unchanged. Retried rows get no link, so they are always recomputed.
         candidates = pc.if_else(is_retried, pa.scalar(None, pa.int32()), old_index)
         return Split(
             rows=rows.append_column(OLD, candidates).filter(pc.invert(is_reused)),
             old=old,
-            reused=pa.array(reused),
+            reused=pa.array(is_old_row_reused),
             retried=rows[key].filter(is_retried).combine_chunks(),
         )
 
@@ -201,17 +209,19 @@ class Job:
         `INPUT_DIGEST` identifies a file and its version. The ``old`` rows of an unchanged file are
         reused together, unless one of them is retried.
         """
-        old_files = old[INPUT_DIGEST]
+        file_of_old_row = old[INPUT_DIGEST]
         retry_mask = self._retry_mask(old)
-        retried_files = pc.unique(old_files.filter(retry_mask))
-        is_unchanged = pc.is_in(old_files, pc.unique(files[INPUT_DIGEST]))
-        retried = old[self.phase.key].filter(pc.and_(retry_mask, is_unchanged)).combine_chunks()
+        retried_files = pc.unique(file_of_old_row.filter(retry_mask))
+        is_unchanged = pc.is_in(file_of_old_row, pc.unique(files[INPUT_DIGEST]))
+        retried_keys = (
+            old[self.phase.key].filter(pc.and_(retry_mask, is_unchanged)).combine_chunks()
+        )
 
-        reused = pc.and_(is_unchanged, pc.invert(pc.is_in(old_files, retried_files)))
-        reused_files = pc.unique(old_files.filter(reused))
+        is_reused = pc.and_(is_unchanged, pc.invert(pc.is_in(file_of_old_row, retried_files)))
+        reused_files = pc.unique(file_of_old_row.filter(is_reused))
         files = files.append_column(OLD, pa.nulls(len(files), pa.int32()))
         files_to_read = files.filter(pc.invert(pc.is_in(files[INPUT_DIGEST], reused_files)))
-        return Split(files_to_read, old, reused.combine_chunks(), retried)
+        return Split(files_to_read, old, is_reused.combine_chunks(), retried_keys)
 
     def _retry_mask(self, old: pa.Table) -> pa.ChunkedArray:
         """Return which previous rows have failed and are retried."""
@@ -248,15 +258,16 @@ class Job:
         """
         available = set(rows.column_names)
         columns = set(self.phase.read_columns)
-        if not columns <= available:
-            # Operators read data that is loaded later, so its location and version represent it.
+        needs_unloaded_media = not columns <= available
+        if needs_unloaded_media:
+            # The media cannot be hashed yet, so hash their location and file version instead.
             columns.update(LOCATION)
         return columns & available
 
     def read_columns(self, loaded: pa.Table) -> set[str]:
         """Return the columns to hash for `CONTENT_DIGEST`, given input rows with their media."""
-        # Location and version represent these columns. Videos are decoded from their files, and are
-        # not in the rows. Hashing an embedding would take longer than using it.
+        # For these columns, the file's path, version and time range (`SPAN`) are hashed instead.
+        # "file" only points to a video, and hashing an embedding would take longer than using it.
         not_hashed = {"file", "embedding", "embeddings"}
         columns = set(self.phase.read_columns - not_hashed)
         if not_hashed & self.phase.read_columns:
@@ -264,7 +275,10 @@ class Job:
         return columns & set(loaded.column_names)
 
     def read_old(self, old: pa.Table) -> pa.Table:
-        """Read all stored values for the given rows of `Split.old`, in their stored order."""
+        """Read complete rows from the table's previous version, in their stored order.
+
+        ``old`` is a selection from `old_rows`, which locates each row by ``part`` and ``row``.
+        """
         names = self.phase.schema.names
         schema = pa.schema([field.remove_metadata() for field in self.phase.schema])
         tables = [pa.schema([*schema, *ROW_INPUTS]).empty_table()]

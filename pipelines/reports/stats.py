@@ -82,14 +82,15 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
     quantile_headers = [f"~{quantile:.0%}" for quantile in QUANTILES]
     yield from text_table(("score", "min", *quantile_headers, "max", "missing"), score_rows)
 
-    groups = decided.parts[0].groups if decided.parts else ()
-    columns = []
-    for group in groups:
-        columns += group.metadata.get("columns", ())
-    if columns:
+    score_tables = decided.parts[0].groups if decided.parts else ()
+    score_descriptions = []
+    for score_table in score_tables:
+        score_descriptions += score_table.metadata.get("columns", ())
+    if score_descriptions:
         yield ""
-        yield from text_table(("score", "type", "unit", "meaning"), columns, right=False)
+        yield from text_table(("score", "type", "unit", "meaning"), score_descriptions, right=False)
 
+    # For videos, show how many candidate frames of each motion class were kept.
     for record in frames_of(storage, recipe.dataset):
         yield ""
         if not subset.is_exact and len(record.parts) > MAX_FRAME_PARTS:

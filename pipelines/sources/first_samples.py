@@ -108,8 +108,9 @@ def _require_readable_sample(source: Source, samples: list[dict[str, Any]]) -> N
     # The errors are computed lazily, so reading stops at the first batch with a valid sample.
     if not first_error or not all(errors):
         return
-    # The user may have downloaded only some of the files that a large table refers to.
-    if len(samples) == CHECKED_SAMPLES and "missing" in str(first_error):
+    # Accept missing files in a large table, because the user may have downloaded only later files.
+    may_have_more_samples = len(samples) == CHECKED_SAMPLES
+    if may_have_more_samples and "missing" in str(first_error):
         return
 
     message = first_error["message"][:300]

@@ -148,6 +148,7 @@ class IndexInput:
         # Millions of rows as dicts would need ten times the memory of an Arrow table.
         while batch := list(itertools.islice(samples, INDEX_ROWS)):
             if self.reads_cells:
+                # Fill in, in place, the keys that are derived from the samples' content.
                 self.identify(storage, [sample for sample, _ in batch])
             tables.append(_samples_table(batch, rows))
 
@@ -183,14 +184,15 @@ def _hash_videos(source: Source, samples: pa.Table) -> pa.Table:
     Other content is hashed when it is loaded, but videos are never loaded as a whole.
     """
     versions = samples[FILE_VERSION].combine_chunks()
-    # Only videos in folders and tars are hashed here. One that a table refers to has no length.
-    is_listed = pc.greater(samples["length"], 0).fill_null(False).combine_chunks()
-    content_versions = video_versions(source.storage, samples.filter(is_listed))
+    # Only videos in folders and tars are hashed here. Their size in bytes (`length`) is known,
+    # unlike the size of a video whose path comes from a table.
+    has_length = pc.greater(samples["length"], 0).fill_null(False).combine_chunks()
+    content_versions = video_versions(source.storage, samples.filter(has_length))
 
     hashes = samples["content_hash"].combine_chunks()
     columns = {
-        FILE_VERSION: pc.replace_with_mask(versions, is_listed, content_versions),
-        "content_hash": pc.replace_with_mask(hashes, is_listed, video_hashes(content_versions)),
+        FILE_VERSION: pc.replace_with_mask(versions, has_length, content_versions),
+        "content_hash": pc.replace_with_mask(hashes, has_length, video_hashes(content_versions)),
     }
     for name, values in columns.items():
         samples = samples.set_column(samples.column_names.index(name), name, values)
@@ -223,20 +225,20 @@ def _listing_table(entries: Iterable[SourceEntry]) -> pa.Table:
 
 
 def _with_versions(files: pa.Table, suffix: str = "") -> pa.Table:
-    """Append two version hashes to a file list.
+    """Append two hash columns to a file list, by which later runs detect changed files.
 
     FILE_VERSION covers a file, its sidecars and ``suffix``. _MEDIA_VERSION covers only the file
     itself, so that editing a caption in a sidecar does not invalidate the image's scores.
     """
     uris = files["uri"].to_pylist()
     starts = files["start"].to_pylist()
-    pieces = [f"{uri}|{start}" for uri, start in zip(uris, starts, strict=True)]
+    entry_keys = [f"{uri}|{start}" for uri, start in zip(uris, starts, strict=True)]
     versions = [f"{version}{suffix}" for version in files["version"].to_pylist()]
-    # The first two fields of a version are the file's own size and modification date.
+    # A version starts with the file's own "size|date". The rest, such as its sidecars, is dropped.
     media_versions = ("|".join(version.split("|")[:2]) for version in versions)
 
     for name, values in ((FILE_VERSION, versions), (_MEDIA_VERSION, media_versions)):
-        texts = (f"{piece}|{value}" for piece, value in zip(pieces, values, strict=True))
+        texts = (f"{key}|{value}" for key, value in zip(entry_keys, values, strict=True))
         files = files.append_column(name, text_digests(texts))
     return files
 
@@ -277,10 +279,12 @@ def index_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
 
     for number, uri in enumerate(entries["uri"].to_pylist()):
         if contains_images(source, uri):
-            # It is an image archive. A tar that is split into files lists the others as sidecars.
-            later_pieces = entries["sidecars"][number].as_py()
-            yield from index_images(source, (uri, *later_pieces))
-        elif table_suffix(uri) == "zip":  # A readable archive was replaced by its members.
+            # This is an image archive. If a tar is split into several files, the entry is the first
+            # file, and `sidecars` names the remaining files.
+            remaining_files = entries["sidecars"][number].as_py()
+            yield from index_images(source, (uri, *remaining_files))
+        elif table_suffix(uri) == "zip":
+            # The file list has the members of each readable ZIP instead, so this ZIP is unreadable.
             yield sample_row(source, f"{uri}#broken", uri, error=zip_problem(source, uri))
         else:
             file = entries.slice(number, 1)
@@ -331,18 +335,20 @@ def index_phase(
     if source.kind == "folder" and forgotten.exist(storage):
         entries = _hide_forgotten_files(storage, source, entries)
 
-    record = stored_index(storage, source, table)
-    if record is not None and record.metadata["kind"] != source.kind:
-        record = None
-    # Normally, files stay in their earlier parts. A requested compaction uses the fresh grouping
-    # instead, and `layout` counts how often this has happened.
-    layout = 0 if record is None else record.metadata["layout"]
+    previous = stored_index(storage, source, table)
+    if previous is not None and previous.metadata["kind"] != source.kind:
+        previous = None
+    # `layout` counts how often `nextscale workspace compact` has regrouped the files into parts.
+    layout = 0 if previous is None else previous.metadata["layout"]
+    # `listings` are the paths of the parts' file lists. A path changes if the part's files change.
     parts = parts_of(source, entries)
     listings = listing_paths(table, parts)
-    if record is not None and record.metadata.get("compact"):
+    if previous is not None and previous.metadata.get("compact"):
+        # A compaction was requested, so keep the fresh grouping.
         layout += 1
-    elif record is not None and record.metadata["files"] != listings:
-        parts = _assign_parts(storage, source, entries, record)
+    elif previous is not None and previous.metadata["files"] != listings:
+        # Otherwise, files that are already indexed must stay in their earlier parts.
+        parts = _assign_parts(storage, source, entries, previous)
         listings = listing_paths(table, parts)
 
     # A unit is one worker task, and its rows are input files.
@@ -396,9 +402,10 @@ def _assign_parts(
 
     # New files join a small last part, so that frequent updates do not create many tiny parts.
     is_last_part_small = bool(parts) and record.parts[-1].num_rows < MIN_PART_ROWS
-    if unassigned and is_last_part_small and not source.modality.is_streamed:
+    has_videos = source.modality.is_streamed
+    if unassigned and is_last_part_small and not has_videos:
         unassigned = parts.pop() + unassigned
-    # The next run lists the files in sorted order, and must not see a change.
+    # Sort each part as the next run will list it. Another order would look like a changed part.
     return parts + [sorted(part) for part in parts_of(source, unassigned)]
 
 
@@ -432,11 +439,11 @@ def _write_listings(
             "If a disk is missing, mount it and run the command again"
         )
 
-    # Lists that were written with other settings may have other columns.
-    is_current = previous is not None and previous.row_spec == phase.row_spec
-    written = set(storage.names(f"{phase.table}/_files")) if is_current else set()
+    # After a change of settings, all lists are rewritten, because their columns may differ.
+    has_same_settings = previous is not None and previous.row_spec == phase.row_spec
+    reusable_names = set(storage.names(f"{phase.table}/_files")) if has_same_settings else set()
     for path, entries in zip(listings, parts, strict=True):
-        if path.rpartition("/")[2] not in written:
+        if path.rpartition("/")[2] not in reusable_names:
             storage.write_part(path, _listing_table(entries), LISTING, "entry")
 
 
@@ -468,6 +475,7 @@ def list_source(source: Source) -> list[SourceEntry]:
     entries = [entry for entry in entries if entry.uri in selected]
 
     if source.names_images and entries:
+        # The samples refer to images by name, and these may be in archives beside the tables.
         archives = list_archives(files + auxiliary)
         entries += [archive for archive in archives if contains_images(source, archive.uri)]
     elif source.kind in ("jsonl", "parquet", "csv") and source.reads_zips:
@@ -494,7 +502,8 @@ def _warn_about_ignored_files(
         used_uris.add(entry.uri)
         used_uris.update(entry.sidecars or ())
     ignored = [file for file in files if file.uri not in used_uris]
-    if not source.lists_media:  # The tables may refer to any image or video.
+    if not source.lists_media:
+        # The source consists of tables, whose rows may use any image or video. Do not report these.
         media_suffixes = folder.IMAGES | folder.VIDEOS
         ignored = [
             file for file in ignored if file.uri.rpartition(".")[2].lower() not in media_suffixes
@@ -517,6 +526,7 @@ def parts_of(source: Source, entries: list[SourceEntry]) -> list[list[SourceEntr
     A part is full once it has both the source's ``files_per_part`` and a minimum size. It ends
     earlier if it would exceed the maximum size. A file flagged as large gets its own part.
     """
+    # The minimum size does not apply if the recipe sets the number of files per part.
     min_bytes = MIN_PART_BYTES.get(source.kind, 0) if source.part_files is None else 0
     max_bytes = source.modality.max_parquet_bytes if source.kind == "parquet" else math.inf
 
@@ -525,7 +535,8 @@ def parts_of(source: Source, entries: list[SourceEntry]) -> list[list[SourceEntr
     for entry in entries:
         is_full = bool(parts) and len(parts[-1]) >= source.files_per_part and size >= min_bytes
         size += entry.size_bytes
-        # A table with millions of URLs is listed in pieces, each of which starts a new part.
+        # A table with millions of URLs has several entries (pieces), and each starts a new part.
+        # The pieces of a JSONL file are byte ranges, which may share a part.
         is_later_piece = entry.start > 0 and source.kind != "jsonl"
         follows_large = bool(parts) and parts[-1][-1].is_large
         needs_own_part = is_later_piece or entry.is_large or follows_large

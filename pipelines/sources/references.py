@@ -259,6 +259,7 @@ def _parse_json_rows(stream: BinaryIO, *, may_be_one_value: bool) -> Iterator[An
         stream.seek(0)
 
     for line in _records(stream, is_array=is_array):
+        # An overlong line is None, and is passed on so that the caller can report it.
         yield parse_json(line.decode("utf-8-sig").strip() or "{}") if line else line
 
 

@@ -82,6 +82,8 @@ class SmallUnet(nn.Module):
         reconstruction = condition[:, -self.latent_channels :]
         difference = latents - reconstruction
         inputs = torch.cat([difference / _DETAIL_SCALE, condition], dim=1)
+        # The detail is a weighted mix of texture maps, which the convolution `textures` computes
+        # below. The UNet only predicts the strength of each map at each position.
         strengths = self.unet(inputs, NUM_TIMESTEPS * sigma).sample
         strengths = F.interpolate(strengths, scale_factor=self.pixels_per_latent, mode="bilinear")
 

@@ -117,7 +117,7 @@ class Quantizer(nn.Module):
         for branch, weight in ((semantic, 1.0), (pixel, self.pixel_weight)):
             squared_length = branch.square().sum(dim=-1, keepdim=True) + 1
             factor = weight**0.5 * squared_length.rsqrt()
-            parts += [branch * factor, factor]
+            parts += [branch * factor, factor]  # This is (branch, 1) * factor.
         return torch.cat(parts, dim=-1)
 
     def encode(self, features: Tensor, grids: Sequence[Grid]) -> Tensor:

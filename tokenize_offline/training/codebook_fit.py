@@ -46,6 +46,7 @@ def fit_codebooks(
         error = 0.0
         size = 0
         for features, grids in latents:
+            # The callback `choose` also collects the sums, counts and samples in `statistics`.
             residual = quantizer.codebook.subtract_codes(features, grids, statistics.choose)
             error += float(residual.square().sum())
             size += residual.numel()
@@ -82,9 +83,11 @@ def restart_unused_codes(
     if unused.any():
         statistics = _Statistics(quantizer, generator)
         features, grids = latents
+        # Quantize the batch only so that the callback `choose` fills `statistics.samples` with
+        # random residuals.
         quantizer.codebook.subtract_codes(features, grids, statistics.choose)
-        table = torch.cat([quantizer.semantic, quantizer.pixel], dim=1).cpu()
-        _set_codes(quantizer, table, unused, torch.cat(statistics.samples), generator)
+        current_codes = torch.cat([quantizer.semantic, quantizer.pixel], dim=1).cpu()
+        _set_codes(quantizer, current_codes, unused, torch.cat(statistics.samples), generator)
     return int(unused.sum())
 
 
@@ -158,6 +161,7 @@ def _initialize_codebooks(
     quantizer.pixel.zero_()
     statistics = _Statistics(quantizer, generator)
     for features, grids in latents:
+        # This call only serves to fill `statistics`, through the callback `measure`.
         quantizer.codebook.subtract_codes(features, grids, statistics.measure)
     statistics.set_magnitudes()
 

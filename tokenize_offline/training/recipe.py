@@ -226,8 +226,9 @@ class TrainTokenizer:
         choose_device(self.device)
         if Path(self.output).is_dir():
             raise ConfigError(f"output {self.output} is a folder: use a file name")
+        is_resuming = self.folder.exists()  # The folder contains this run's checkpoints and logs.
         for path in (Path(self.output), Path(self.output).with_suffix(".json")):
-            if path.exists() and not self.folder.exists():
+            if path.exists() and not is_resuming:
                 raise ConfigError(f"output would replace {path} of another run: use another name")
 
         parent = next(path for path in self.folder.absolute().parents if path.exists())
@@ -246,7 +247,7 @@ class TrainTokenizer:
     ) -> dict[str, Any]:
         """Return the settings that must not change when training resumes.
 
-        The number of processes, passes and images per pass may change if their product stays the
+        Process count, gradient accumulation and batch size may change if their product stays the
         same at every level. ``contents`` are hashes of the frozen networks, whose paths may change.
         """
         tree = config.as_dict(self)
@@ -260,11 +261,12 @@ class TrainTokenizer:
         del learning["gradient_checkpointing"]
         del learning["perceptual"]["weights"]
 
-        passes = settings.gradient_accumulation * num_processes()
+        micro_batches = settings.gradient_accumulation * num_processes()
+        # Only levels (resolutions) that are used count: for fitting the codebooks, or for training.
         learning["images_per_step"] = {
-            f"level_{level}": passes * settings.images_at(level)
-            for level, num_batches in zip(PAPER_LEVELS, settings.fit_batches, strict=True)
-            if num_batches or settings.fraction_at(level)
+            f"level_{level}": micro_batches * settings.images_at(level)
+            for level, num_fit_batches in zip(PAPER_LEVELS, settings.fit_batches, strict=True)
+            if num_fit_batches or settings.fraction_at(level)
         }
         tree["images"] = f"{len(images)} ({images.identity[:12]})"
         return tree | {"weights": dict(contents or {})}

@@ -142,6 +142,7 @@ def find_moving(first: Pixels, second: Pixels, flow: FlowField, camera: Camera) 
     tolerance = np.maximum(1.5 * expected_error, 3 * np.median(residual_length))
 
     is_moving = (residual_length > tolerance) & (improvement > 3 * noise) & is_valid
+    # A cell moves more clearly if its flow both fits better and differs more from the camera's.
     evidence = improvement * residual_length / tolerance
     objects = _regions(is_moving, width=3, min_area=_MIN_AREA)
     objects = _drop_false_objects(objects, flow, camera_flow, evidence)
@@ -172,11 +173,13 @@ def _difference(first: Grey, second: Grey) -> Grey:
     second_variance = np.maximum(local_mean(second * second) - second_mean * second_mean, 0)
     covariance = np.maximum(local_mean(first * second) - first_mean * second_mean, 0)
 
-    # Predict the frame with more contrast linearly from the other, and take the remaining error.
+    # Model a lighting change as `gain * frame + offset`, applied to the frame with less contrast.
+    # `unexplained` is the squared error that remains after the best such fit.
     smaller_variance = np.maximum(np.minimum(first_variance, second_variance), 1e-3)
     larger_variance = np.maximum(first_variance, second_variance)
     unexplained = larger_variance - covariance * covariance / smaller_variance
-    return np.asarray(np.minimum(local_mean((first - second) ** 2), unexplained))
+    plain_difference = local_mean((first - second) ** 2)
+    return np.asarray(np.minimum(plain_difference, unexplained))
 
 
 def _regions(mask: NDArray[np.bool_], width: int, min_area: float) -> NDArray[np.int32]:
@@ -207,7 +210,8 @@ def _drop_false_objects(
     """
     height, width = regions.shape
     max_camera_shift = np.abs(camera_flow).max((0, 1))
-    # Content that leaves the frame is not compared.
+    # Content that the camera moves out of the frame has no region. The (x, y) margin that counts as
+    # the frame's edge therefore grows with the camera's shift.
     margin = max_camera_shift / _CELL + _EDGE_CELLS
     for number in np.unique(regions[regions > 0]):
         rows, columns = np.nonzero(regions == number)
@@ -225,9 +229,9 @@ def _drop_false_objects(
             at_edge and cosine > _SAME_DIRECTION_COSINE and camera_length > _MIN_FLOW_ERROR
         )
 
-        # In a moving view, compression displaces faint details by a similar distance.
-        moves_like_view = np.hypot(*(region_shift - camera_shift)) < 4 * max_camera_shift.max()
-        is_artefact = moves_like_view and evidence[rows, columns].mean() < _MIN_EVIDENCE
+        # When the camera moves, compression displaces faint details by about the camera's shift.
+        is_near_camera_shift = np.hypot(*(region_shift - camera_shift)) < 4 * max_camera_shift.max()
+        is_artefact = is_near_camera_shift and evidence[rows, columns].mean() < _MIN_EVIDENCE
         if is_parallax or is_artefact:
             regions = np.where(regions == number, 0, regions).astype(np.int32)
     return regions

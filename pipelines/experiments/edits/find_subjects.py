@@ -232,6 +232,7 @@ def _find_candidates(
     Up to ``num_outputs`` images per place become outputs. Each gets 1 to ``num_inputs`` inputs: the
     most similar other images whose cosine is within the ``similarity`` range.
     """
+    # `together` has up to `MAX_TOGETHER` random images of each place that has at least two.
     con.execute(f"""
         CREATE TEMP TABLE together AS FROM images
         QUALIFY count(*) OVER (PARTITION BY place) > 1

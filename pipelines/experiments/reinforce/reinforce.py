@@ -56,7 +56,8 @@ class EncodedPrompts:
         """Decode the images sampled for one prompt, and add its text and inputs for rating."""
         prompt = self.raw[group.prompt]
         encoder = self.encoder
-        inputs = [read_stored(file, encoder.schedules, self.level)[1] for file in prompt.files]
+        decoded_files = [read_stored(file, encoder.schedules, self.level) for file in prompt.files]
+        inputs = [pixels for _schedule, pixels in decoded_files]
         images = decode(encoder.tokenizer, group.codes, group.schedule)
         return RatedGroup(list(images), prompt.text, inputs)
 
@@ -90,7 +91,7 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
     paths = [recipe.prompts] if isinstance(recipe.prompts, str) else recipe.prompts
     is_chat = encoder.metadata.chat if recipe.chat is None else recipe.chat
     prompts = EncodedPrompts(Prompts(paths, level), encoder, level, is_chat)
-    weights = check_rewards(recipe.rewards, prompts.raw.kinds)
+    weight_by_reward = check_rewards(recipe.rewards, prompts.raw.kinds)
     progress = Progress(f"reinforce {recipe.output}", recipe.steps, "steps")
 
     def get_rewards(groups: Sequence[ImageGroup]) -> list[Rewards]:
@@ -106,12 +107,18 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
         progress.add(entry.step - progress.done)
 
     try:
-        model = reinforce(
-            recipe, prompts, schedule, weights, get_rewards, show_progress, prompts.to_samples
+        model_folder = reinforce(
+            recipe,
+            prompts,
+            schedule,
+            weight_by_reward,
+            get_rewards,
+            show_progress,
+            prompts.to_samples,
         )
     except FloatingPointError as error:
         raise ConfigError(str(error)) from None
 
     if os.environ.get("RANK", "0") == "0":  # Only the first rank prints.
-        progress.close(str(model))
-    return model
+        progress.close(str(model_folder))
+    return model_folder

@@ -47,6 +47,7 @@ def plan_packs(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     metadata_path = f"{phase.folder}/_plan/plan.json"
     if not storage.exists(metadata_path):
         for component in phase.components:
+            # A noise variant is the same tokens table with other noise, so its metadata must match.
             for variant in component.noise_variants:
                 check_metadata(storage, variant, component.tokens)
         storage.write_json(metadata_path, _write_plan(storage, phase))
@@ -66,12 +67,13 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     """
     packing = phase.packing
     components = phase.components
-    earlier = phase.earlier
+    earlier = phase.earlier  # The packs to append to, or None when packing from scratch.
 
     # Select each component's documents. Their totals determine the cost budget of a pack.
-    selected = []
+    selected = []  # For each component, a list of (block, number of document repeats).
     totals = []
     for number, component in enumerate(components):
+        # A block has the documents of one source part. None selects all documents of the block.
         candidates: selection.Candidates = ((block, None) for block in split_blocks(component))
         if earlier is not None:
             candidates = find_new(storage, earlier, component)
@@ -89,7 +91,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         _check_repeats(phase, totals)
     budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
     if earlier is not None and earlier.metadata["budget"] is not None:
-        # New packs cost as much as the others, unless a document does not fit into them.
+        # Keep the earlier packs' budget, but raise it if a new document costs more.
         budget = max(earlier.metadata["budget"], *(total.max_cost for total in totals))
     limits = Limits(phase.slicing, packing, phase.coefficients, budget)
 
@@ -107,7 +109,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
             reasons.update(storage.read_table(path, ["reason"])["reason"].to_pylist())
         return {"plan": [], "num_packs": 0, "rejected": reasons}
 
-    epochs = []
+    epochs = []  # For each component, a list of its epochs.
     for number, num_epochs in enumerate(_count_epochs(phase, first_epochs)):
         later_epochs = [write_epoch(number, epoch) for epoch in range(1, num_epochs)]
         epochs.append([first_epochs[number], *later_epochs])
@@ -267,13 +269,14 @@ class _PlanWriter:
         self.num_rows += len(table)
         self.summary.add(table)
 
-        # A document that was cut has the pieces 0, 1, ..., so piece 1 counts it once. Piece 0 only
-        # skips segments or text if the document has lost its prompt.
+        # Each row is a piece of a document, numbered from 0. An uncut document only has piece 0.
         piece = table["piece"].to_numpy()
         first_segment = table["first_segment"].to_numpy()
         loses_text = (first_segment > 0) | table["without_text"].to_numpy()
         is_packed = table["pack"].is_valid().to_numpy()
+        # If the first piece skips segments or text, the document's caption was dropped.
         self.num_dropped_captions += int((is_packed & (piece == 0) & loses_text).sum())
+        # Each document that was cut has exactly one piece 1.
         self.num_cut += int((is_packed & (piece == 1)).sum())
         return numbered.append_column("row", row_numbers).select(PLAN.names)
 
@@ -317,6 +320,6 @@ def _metadata(
         "token_fill": summary.token_fill,
         "budget": None if math.isinf(summary.budget) else summary.budget,
         "dropped_captions": writer.num_dropped_captions,
-        "cut": writer.num_cut,
+        "cut": writer.num_cut,  # The repeats of documents that were cut into several pieces.
         "components": components,
     }

@@ -103,7 +103,8 @@ def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeat
     """
     # The last repeats go first, so that an interruption leaves no gaps in their numbers.
     folders = [f"{packs.table}/{part.file.partition('/')[0]}" for part in reversed(packs.parts)]
-    # After an interruption, the repeats must stay outdated even if the user undoes the change.
+    # First mark the repeats as outdated, by clearing their version hashes. If the removal is
+    # interrupted, the next run then still finds them, even if the user has undone the change.
     for folder in folders:
         _edit_listing(storage, f"{folder}/{VERSIONS}", documents, _clear_versions)
     _remove_repeats(storage, packs.table, folders, documents)
@@ -120,14 +121,15 @@ def _remove_repeats(
     for folder in folders:
         packs = _find_packs(storage, folder, documents)
         if packs:
-            # The new index needs the cost model from the run that wrote this folder, or the last
-            # run.
-            # The table may have only earlier versions, such as validation packs that were disabled.
+            # The new index needs the cost model of the run that wrote this folder. Search all table
+            # versions, because disabled validation packs have no current version.
             run = run_of(storage, _records_by_folder(storage, table)[folder])
-            run = run or load_run(storage, table)[1]
+            if not run:  # That run's record was removed, so use the current version's run.
+                _, run = load_run(storage, table)
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _rewrite_shards(storage, folder, packs, documents, coefficients)
-        # The listings change last, because a retry needs them to find the documents.
+        # These subfolders list the packed documents. They change last, because a retry needs them
+        # to find the documents.
         for listing in ("plan", VERSIONS):
             _edit_listing(storage, f"{folder}/{listing}", documents, _drop_repeats)
 
@@ -172,7 +174,10 @@ def _rewrite_shards(
 def _read_without(
     storage: Storage, shard: str, index: pa.Table, documents: FirstRepeats
 ) -> Iterator[tuple[int, Sequence[Document]]]:
-    """Yield the number and the remaining documents of each pack in a shard."""
+    """Yield (pack number, remaining documents) for each pack that a shard's ``index`` lists.
+
+    ``documents`` maps each doc_id to its first repeat (copy) to leave out, with all later repeats.
+    """
     for row in index.to_pylist():
         data = storage.read(shard, row["offset"], row["length"])
         decoded = decode_documents(split_members(data, row["pack"]))
@@ -181,11 +186,16 @@ def _read_without(
 
 
 def _edit_listing(storage: Storage, folder: str, documents: FirstRepeats, edit: _Edit) -> None:
-    """Apply ``edit`` to each Parquet file in ``folder`` that lists a repeat to remove."""
+    """Apply ``edit`` to each Parquet file in ``folder`` that lists a repeat to remove.
+
+    A repeat is one copy of a document. ``documents`` maps each doc_id to its first repeat to
+    remove.
+    """
     wanted = {"doc_id": Ids(frozenset(documents))}
     paths = find_rows(storage, own_parquet_files(storage, folder), wanted)
     tasks = ((storage, path, documents, edit) for path in paths)
     for _ in parallel_map(_edit_file, tasks):
+        # The tasks rewrite the files, and have no results.
         pass
 
 

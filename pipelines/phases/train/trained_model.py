@@ -64,7 +64,7 @@ class Generation(Sampling):
         if self.mode not in get_args(Mode):
             raise ConfigError(f"mode is {self.mode}: choose {', '.join(get_args(Mode))}")
         check_range(self, ("max_images", "batch_size"), 1)
-        parse_aspect(self.aspect or "1:1")
+        parse_aspect(self.aspect or "1:1")  # This raises ConfigError for an invalid ratio.
 
 
 @dataclass(eq=False)
@@ -175,8 +175,10 @@ class PromptEncoder:
             name = image if isinstance(image, Path) else "of a prompt"
             raise ConfigError(f"image {name}: {error}") from None
 
-        [codes] = extract(self.tokenizer, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
-        return Image(schedule, codes, codes, "condition", loss=False)
+        no_noise = Correction(rate=0.0)
+        sample_ids = [""]  # The id would only seed the noise.
+        [codes] = extract(self.tokenizer, [rgb], sample_ids, schedule, no_noise).target_codes
+        return Image(schedule, input_codes=codes, target_codes=codes, role="condition", loss=False)
 
 
 class TrainedModel(PromptEncoder):
@@ -293,6 +295,7 @@ class TrainedModel(PromptEncoder):
         num_rounds = settings.max_images if settings.mode == "interleaved" else 1
         for _ in range(num_rounds):
             if documents and settings.mode != "image":
+                # Append the texts, and keep only the documents that continue with an image.
                 documents = self._generate_texts(documents, settings)
             for schedule in {document.schedule for document in documents}:
                 same_shape = [document for document in documents if document.schedule == schedule]
@@ -309,7 +312,7 @@ class TrainedModel(PromptEncoder):
         if settings.mode == "text":
             banned.add(begin_image)  # The model must not begin an image.
         elif settings.mode == "reason":
-            banned |= end_ids  # The model must not end before the image.
+            banned |= end_ids  # In this mode, an image must always follow the text.
 
         prompts = [document.segments for document in documents]
         generators = [document.generator for document in documents]
@@ -336,7 +339,7 @@ class TrainedModel(PromptEncoder):
         )
 
         for document, codes in zip(documents, images, strict=True):
-            image = Image(schedule, codes, codes)
+            image = Image(schedule, input_codes=codes, target_codes=codes)
             document.segments.append(image)
 
             # A diffusion decoder receives all the text so far as the caption.
@@ -380,8 +383,9 @@ def match_tokenizers(
         )
 
     if metadata.has_calibration:
-        named = parse_tokenizer(tokenizer) if tokenizer else None
-        tokenizer = with_codebook(named, str(Path(model) / CODEBOOK))
+        # The model uses the tokenizer `latent`, whose codebook is stored in the model's folder.
+        requested = parse_tokenizer(tokenizer) if tokenizer else None
+        tokenizer = with_codebook(requested, str(Path(model) / CODEBOOK))
     return find_tokenizer(tokenizer, metadata.tokenizer_id, model)
 
 

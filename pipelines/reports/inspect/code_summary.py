@@ -112,6 +112,8 @@ def summarize(
         (image, decoded) for image, decoded in images if image.schedule.num_scales == num_scales
     ]
 
+    # Noise is counted per scale. A code is "sampled" if it was drawn instead of taking the nearest,
+    # and "flipped" if the input code then differs from the target code.
     flipped = np.sum([image.flipped for image, _ in images], axis=0)
     sampled = [image.sampled for image, _ in images if image.sampled is not None]
     target_db = np.mean([decoded.target_db for _, decoded in images], axis=0)

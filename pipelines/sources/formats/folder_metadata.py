@@ -48,6 +48,7 @@ def nearest(tables: Mapping[str, File], uri: str) -> list[File]:
 def look_up_note(source: Source, storage: Storage, table: str, uri: str) -> Note:
     """Look up a file's caption and metadata in the metadata table of its folder.
 
+    The returned `Note` contains both, or a ``problem`` if the table is unreadable.
     If the file has several rows, the last one provides the metadata. An image keeps all captions.
 
     Args:
@@ -72,8 +73,8 @@ def look_up_note(source: Source, storage: Storage, table: str, uri: str) -> Note
     notes = [read_sidecar(source, f"{table} ({uri}).json", row) for row in file_rows]
     if len(notes) == 1 or not source.modality.is_image:
         return notes[-1]
-    several = given_choices(source, ((note.caption, note.metadata) for note in notes))
-    return notes[-1]._replace(several=tuple(several))
+    weighted_captions = given_choices(source, ((note.caption, note.metadata) for note in notes))
+    return notes[-1]._replace(several=tuple(weighted_captions))
 
 
 @lru_cache(maxsize=2)

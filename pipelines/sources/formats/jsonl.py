@@ -41,7 +41,7 @@ _MULTILINE_OBJECT = re.compile(rb"(\xef\xbb\xbf)?\s*\{\s*\n")
 
 
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
-    """List the JSON Lines files and JSON arrays of a source, divided into pieces.
+    """List the JSON Lines files and JSON arrays of a source, divided into byte ranges (pieces).
 
     Raises:
         ValueError: If the first .jsonl file does not consist of lines, or if the source only has
@@ -55,13 +55,14 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
 
     pieces: list[SourceEntry] = []
     for file in line_files:
+        # A packed (compressed or zipped) file can only be read sequentially from its start.
         pieces += _split_into_pieces(file, is_sequential=is_packed(file.uri))
 
     # A .json file may be an array, a single object, or lines as `Dataset.to_json` writes them.
     json_files = find_tables(source, files, "json")
     heads = _read_heads(source, json_files)
     for file, head in zip(json_files, heads, strict=True):
-        if _MULTILINE_OBJECT.match(head):
+        if _MULTILINE_OBJECT.match(head):  # A single object has no rows.
             continue
         is_sequential = is_packed(file.uri) or bool(ARRAY.match(head))
         if line_files and not is_sequential and file.size_bytes <= PIECE_BYTES:

@@ -83,15 +83,15 @@ class Chats(JsonRows):
     def find_columns(self, source: Source, uri: str, schema: pa.Schema) -> Columns:
         """Find a table's text or chat columns. Raises WrongSchemaError if unusable."""
         names = schema.names
-        chat = chat_columns(source, names)
-        if not chat and source.text_column not in names:
+        chat_names = chat_columns(source, names)  # (messages,), (prompt, response) or ().
+        if not chat_names and source.text_column not in names:
             raise WrongSchemaError(
                 f"{uri} has none of the columns {', '.join(source.text_columns)}: set "
                 f"`{'`, `'.join(self.text_options)}`, or `prompt_column` and `response_column`, "
                 f"to some of {', '.join(names)}"
             )
 
-        for name in (*source.text_columns, *chat):
+        for name in (*source.text_columns, *chat_names):
             if name not in names:
                 continue
             type_ = schema.field(name).type
@@ -103,8 +103,9 @@ class Chats(JsonRows):
 
         content = self.content_columns(source, names)
         to_read = content
-        if chat:
-            # A chat must never silently lose its files or context, so all such columns are read.
+        if chat_names:
+            # Also read columns with attached files or with context, such as a system prompt, so
+            # that a chat never loses them silently.
             files = [field.name for field in schema if is_file(item_type(field.type) or field.type)]
             context = [name for name in (source.input_column, *CONTEXT) if name in names]
             to_read = list(dict.fromkeys(content + files + context))

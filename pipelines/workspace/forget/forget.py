@@ -238,17 +238,19 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     purge_exports(storage, places.exports, removal.samples)
 
     # Once a verification has failed, only a successful one can finish the takedown.
-    must_verify = request.verify or bool(removal.remains)
+    has_failed_verification = bool(removal.remains)
+    must_verify = request.verify or has_failed_verification
     if must_verify:
-        remains = _print_remains(recipe, removal, request)
-        if remains:
-            replace(removal, remains=frozenset(remains)).save(storage)
+        files_with_samples = _print_remains(recipe, removal, request)
+        if files_with_samples:
+            replace(removal, remains=frozenset(files_with_samples)).save(storage)
             return False
 
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
     num_versions = purge_versions(storage, exports, _input_test(recipe, request.ids))
     if num_versions:
         print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
+    # The pending takedown's file contains the ids, so delete it and its old S3 versions too.
     storage.remove(forgotten.PENDING)
     purge_request(storage)
 
@@ -382,14 +384,14 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
     """
     storage = recipe.storage
     places = places or find_places(storage, removal)
-    removal.save(storage)
+    removal.save(storage)  # Mark the takedown as pending, so that it resumes after a crash.
     forgotten.add(storage, removal.blocked)
 
     purge_clusters(storage, places.files)  # This comes first, because it needs the embeddings.
-    replaced_files: dict[str, str | None] = {}
+    replaced_files: dict[str, str | None] = {}  # {old file: its replacement, or None}
     for table, affected in places.rows.items():
         replaced_files |= purge_table(storage, table, removal, affected)
-    for path in places.others:
+    for path in places.others:  # These files cannot be filtered by id (see `_derived_files`).
         storage.remove(path)
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         purge_packs(storage, table, pack_folders(storage, table), removal.documents)

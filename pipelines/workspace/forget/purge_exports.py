@@ -67,15 +67,15 @@ def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[E
 
 def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
     """Decide which files of an export a takedown deletes, and which it rewrites without samples."""
-    # Each shard of the export has a list of its sample ids. `lists` have removed samples.
+    # Each shard of the export has a file that lists its sample ids.
     all_lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
-    lists = list(find_rows(export, all_lists, {"sample_id": Ids(sample_ids)}))
-    # A killed export leaves shards without a list, which may contain any sample.
+    affected_lists = list(find_rows(export, all_lists, {"sample_id": Ids(sample_ids)}))
+    # A shard is only clean if its list proves it. A killed export leaves shards without a list.
     listed_shards = {shard_of_list(path) for path in all_lists}
-    clean_shards = listed_shards - {shard_of_list(path) for path in lists}
+    clean_shards = listed_shards - {shard_of_list(path) for path in affected_lists}
 
-    deleted = []
-    filtered = []
+    to_delete = []
+    to_rewrite = []
     summaries = []
     for path, _, _ in export.find():
         if not is_export_file(path):
@@ -84,16 +84,18 @@ def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
         # A file with an id in its name holds only that sample. A shard's other files hold many
         # samples, and JSONL files outside of shards (summaries) may describe any sample.
         if TEMPORARY.search(path) or _contains_id(path, sample_ids):
-            deleted.append(path)
+            to_delete.append(path)
         elif shard is None:
             if path.endswith(".jsonl"):
                 summaries.append(path)
         elif shard not in clean_shards and not _SAMPLE_ID.search(path):
-            filtered.append(path)
+            to_rewrite.append(path)
 
-    if lists or deleted or not export.read_json(MARKER).get("is_complete"):
-        filtered += summaries
-    return ExportPurge(export, deleted, filtered, lists)
+    # Summaries only need rewriting if the export has the samples, or is unfinished and may have
+    # them.
+    if affected_lists or to_delete or not export.read_json(MARKER).get("is_complete"):
+        to_rewrite += summaries
+    return ExportPurge(export, to_delete, to_rewrite, affected_lists)
 
 
 def purge_exports(storage: Storage, purges: list[ExportPurge], sample_ids: frozenset[str]) -> None:
@@ -102,6 +104,7 @@ def purge_exports(storage: Storage, purges: list[ExportPurge], sample_ids: froze
     Raises StorageError if a file of an export is damaged.
     """
     for purge in purges:
+        # Refuse writes to the export if this run loses its workspace lock.
         with fenced_too(purge.export.root):
             _purge_export(purge, sample_ids)
         print(
@@ -231,6 +234,7 @@ def _update_sizes(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
     """Correct the numbers of rows in ``sizes.json``, from which open_clip computes an epoch."""
     export = purge.export
     counts: dict[str, Counter[str]] = defaultdict(Counter)
+    # Each list has the samples of one affected shard. `stem` is their tar's path without ".tar".
     for path in purge.lists:
         for row in export.read_table(path, ["stem", "sample_id"]).to_pylist():
             folder, _, name = row["stem"].rpartition("/")
