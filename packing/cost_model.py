@@ -21,7 +21,7 @@ def check_cost_model(name: str) -> None:
             f"cost_model is {name!r}: use one of {', '.join(PRESETS)}, {TRAINED}, or a .json file "
             "written by `nextscale packs calibrate`"
         )
-    read_calibration(name)
+    read_calibration(name)  # Raises ConfigError if the file is missing or invalid.
 
 
 def cost_coefficients(

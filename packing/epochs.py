@@ -27,7 +27,7 @@ def packs_at(positions: ArrayLike, size: int, epoch: int, seed: int) -> NDArray[
         seed: The seed of the order.
     """
     numbers = np.array(positions, np.int64)
-    if seed == epoch == 0:
+    if seed == epoch == 0:  # The first epoch with seed 0 reads the packs in their stored order.
         return numbers
 
     # Unlike `default_rng`, RandomState gives the same numbers in all versions of NumPy.

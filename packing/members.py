@@ -142,7 +142,8 @@ def documents_from_tokens(tokens: pa.Table, repeats: Sequence[int] | None = None
     """
     segments = tokens["segments"].combine_chunks()
     names = segments.type.value_type.names
-    # Unlike `field`, `flatten` respects offsets.
+    # Each column has the segments of all documents, and `offsets` below divides them by document.
+    # Arrow's `flatten` is used because, unlike `field`, it respects the offset of a sliced array.
     columns = dict(zip(names, segments.values.flatten(), strict=True))
     lists = {
         name: _split_rows(columns[name]) for name in ("text_ids", "input_codes", "target_codes")
@@ -338,16 +339,16 @@ def _read_npy(data: Any, name: str, dtypes: Mapping[bytes, np.dtype[Any]]) -> ND
     header = _HEADER.match(data)
     if header is None:
         raise ValueError(f"{name} is not an npy file of version 1.0 with a flat array")
-    length, stored, count = header.groups()
-    start = header.end()
+    header_length, dtype_name, count = header.groups()
+    data_start = header.end()
     num_bytes = len(data) - header.end()
-    header_end = _NPY_PREFIX_BYTES + int.from_bytes(length, "little")
-    dtype = dtypes.get(stored)
-    if dtype is None or header_end != start or int(count) * dtype.itemsize != num_bytes:
+    header_end = _NPY_PREFIX_BYTES + int.from_bytes(header_length, "little")
+    dtype = dtypes.get(dtype_name)
+    if dtype is None or header_end != data_start or int(count) * dtype.itemsize != num_bytes:
         raise ValueError(
             f"{name}: the header specifies {int(count)} values of "
-            f"{stored.decode('ascii', 'replace')} from byte {header_end}, but the file has "
-            f"{num_bytes} bytes from byte {start}; expected a flat array of "
+            f"{dtype_name.decode('ascii', 'replace')} from byte {header_end}, but the file has "
+            f"{num_bytes} bytes from byte {data_start}; expected a flat array of "
             f"{' or '.join(dtype.str for dtype in dtypes.values())}"
         )
-    return np.ndarray(int(count), dtype, data, start)  # This is faster than `np.frombuffer`.
+    return np.ndarray(int(count), dtype, data, data_start)  # This is faster than `np.frombuffer`.

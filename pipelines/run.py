@@ -107,6 +107,7 @@ def run(
             protect_results(recipe.storage, plan.outdated)
 
         with open_run(recipe, name, ray_address, num_cpus) as confirm_lease:
+            # Wait until the workers fit into the cluster, and prepare their models.
             require_pools(recipe, plan.outdated, curate_only="tokenize" not in steps)
             tables = _update_tables(recipe, steps, plan.listings, confirm_lease, name)
         versions.remove_expired(recipe.storage, tables)
@@ -158,6 +159,7 @@ def _update_tables(
     tables: dict[str, TableRecord] = {}
 
     def update(storage: Storage, table: Table) -> TableRecord:
+        """Compute a table if it is outdated, and add its record to ``tables``."""
         confirm_lease()
         tables[table.table] = materialize(storage, table)
         return tables[table.table]
@@ -176,6 +178,7 @@ def _update_tables(
     has_packs = load_record(recipe.storage, Tables.PACKS.of(recipe.tokens_name)) is not None
     has_documents = documents.num_failed < documents.num_rows
     if "tokenize" in steps and (has_packs or has_documents):
+        # For a `latent` tokenizer, warn if its calibration fits badly, or fit a missing one.
         check_calibration(recipe, documents)
         calibrate_tokenizer(recipe, documents)
         tokens = [update(recipe.storage, phase) for phase in token_phases(recipe, documents)]
@@ -261,7 +264,8 @@ def open_run(
                 hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
             save_summary(storage, recipe.dataset)
 
-        storage.remove(f"{SPENT}/{recipe.dataset}")  # The next run gets the full budget.
+        # Delete this run's saved costs, so that they do not count against the next run's budget.
+        storage.remove(f"{SPENT}/{recipe.dataset}")
         catalog.write_catalog(storage)
 
 
@@ -313,6 +317,7 @@ def compare_recipe(
 ) -> list[Comparison]:
     """Compare the tables up to the documents or tokens with their stored versions, in order."""
 
+    # `compare` replaces the action that computes a table, so the pipeline only records comparisons.
     def pipeline(compare: TableAction) -> None:
         documents = curate(recipe, compare, listings)
         if with_tokens and recipe.tokenize is not None:
@@ -343,6 +348,7 @@ def require_pools(
         ConfigError: If the cluster's nodes do not join in time, or a model cannot be used.
     """
     for section, pool in recipe.pools(curate_only).items():
+        # The count is not needed. The call waits until a worker fits, or raises ConfigError.
         count_workers(f"{section}.pool", pool.workers, pool.num_cpus, pool.num_gpus or 0)
     wait_for_engines(recipe, outdated)
     prepare_models(outdated)

@@ -71,8 +71,9 @@ class LatentCodebook(Codebook):
 
         Bits with long vectors flip rarely, because later scales could not correct such errors.
         """
+        num_scales = len(grids)
         lengths: NDArray[np.float32]
-        lengths = np.linalg.norm(self.calibration.vectors[len(grids)][scale], axis=1)
+        lengths = np.linalg.norm(self.calibration.vectors[num_scales][scale], axis=1)
         shortest = lengths[-1]  # The vectors are sorted by decreasing length.
         return _MAX_FLIP_FACTOR * shortest / lengths
 

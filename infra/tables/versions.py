@@ -130,6 +130,8 @@ def _used_names(
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
             used |= {name, *_files_of(storage.read_json(path))}
 
+    # These folders always stay. `FORMER` has the hashes of earlier samples, which takedowns need. A
+    # pin in `PINS` is the record of a version that was trained on.
     used |= {PINS, FORMER}
     for path in list_pins(storage, table):
         if path not in released:

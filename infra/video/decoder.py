@@ -48,14 +48,16 @@ class VideoStream:
         self.stream = stream
         self.has_one_clock = has_one_clock
         self.tick_s = float(stream.time_base)
-        self.zero = (container.start_time or 0) / 1_000_000 / self.tick_s
+        self.zero = (container.start_time or 0) / 1_000_000 / self.tick_s  # The file's first pts.
 
-        # The average rate of H.264 in AVI counts fields.
+        # Take the lower plausible frame rate, because the average rate of H.264 in AVI counts
+        # fields (half frames).
         rates = [float(rate or 0) for rate in (stream.average_rate, stream.guessed_rate)]
         rate = min((rate for rate in rates if 0.01 <= rate <= 1000), default=25.0)
         self.frame_ticks = 1 / rate / self.tick_s
 
-        # Matroska with very few frames has times, but no start, and positions in bytes are wrong.
+        # A missing start time normally means that there are no timestamps, so seeks go by byte.
+        # Very short Matroska files also lack it, but have timestamps and cannot seek by byte.
         self._has_times = container.start_time is not None or "matroska" in container.format.name
         self._is_seekable = has_one_clock and self._has_times
         self._reading: Iterator[Any] = iter(())
@@ -85,6 +87,8 @@ class VideoStream:
             return not codec.has_b_frames and codec.name not in _REORDERED
         if not codec.has_b_frames:
             return True
+        # B-frames are stored out of order, so real display times (pts) must differ from the
+        # decoding times (dts) in some of the first packets.
         return any(packet.pts != packet.dts for packet in islice(self.packets(), 2 * MAX_DELAY))
 
     def packets(self, from_pts: float | None = None) -> Iterator["av.Packet"]:
@@ -111,15 +115,16 @@ class VideoStream:
 
     def _from_key(self, packets: Iterator["av.Packet"], from_pts: float) -> Iterator["av.Packet"]:
         """Leave out the packets before the last key frame at or before ``from_pts``."""
-        # Buffer the packets since the latest key frame, until one is later than `from_pts`.
-        group: list[av.Packet] = []
+        # Buffer the packets since the latest key frame, until a packet is later than `from_pts` or
+        # the buffer is full.
+        buffered: list[av.Packet] = []
         for packet in packets:
             if packet.is_keyframe and self._pts(packet) <= from_pts:
-                group.clear()
-            group.append(packet)
-            if self._pts(packet) > from_pts or len(group) == _MAX_GROUP:
+                buffered.clear()
+            buffered.append(packet)
+            if self._pts(packet) > from_pts or len(buffered) == _MAX_GROUP:
                 break
-        yield from group
+        yield from buffered
         yield from packets
 
     def _read_from_start(self) -> Iterator["av.Packet"]:
@@ -240,10 +245,12 @@ class VideoStream:
         last_pts = packets[range_.stop - 1].pts
         # If the range starts shortly after the current position, reading on is cheaper than a seek.
         is_near = 0 < first_pts - self._highest_pts_read < _SEEK_GAP_S / self.tick_s
-        reading = self._read() if is_near else self.packets(first_pts)
-        started = dropwhile(lambda packet: self._pts(packet) != first_pts, reading)
+        file_packets = self._read() if is_near else self.packets(first_pts)
+        packets_from_range_start = dropwhile(
+            lambda packet: self._pts(packet) != first_pts, file_packets
+        )
         self._reset_decoder()
-        frames = self._decode_until(last_pts, started, range_.wanted, skip=skip)
+        frames = self._decode_until(last_pts, packets_from_range_start, range_.wanted, skip=skip)
         yield from self._from_first_intra_frame(frames)
 
     def _decode_until(
@@ -337,6 +344,7 @@ class VideoStream:
                 # (dts). Frames from the final flush have no dts, and fall back to their pts.
                 is_flushed = frame.dts is None and not self.has_display_times
                 pts = frame.pts if self.has_display_times or is_flushed else frame.dts
+                # The time of a flushed frame is only used if it advances by over half a frame.
                 lower_bound = previous_pts + self.frame_ticks / 2 if is_flushed else previous_pts
                 # If the time is missing or does not advance, continue one frame after the last.
                 if pts is None or pts <= lower_bound:

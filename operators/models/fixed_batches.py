@@ -86,5 +86,5 @@ def run_fixed(
         # Only this line waits for the GPU, so each batch is sent while the previous one runs.
         outputs = iter(torch.cat(results).float().cpu().numpy())
 
-    count_padding(len(valid_rows), batch_rows)
+    count_padding(len(valid_rows), batch_rows)  # Updates this process's usage statistics.
     return [None if row is None else next(outputs) for row in rows]

@@ -43,6 +43,7 @@ def default_threshold(model: str, name: str, setting: str) -> Any:
     Raises:
         ConfigError: The threshold was not measured for this encoder.
     """
+    # If a local folder contains known published weights, use the thresholds of their hub id.
     weights = Path(model, "model.safetensors")
     if model and weights.is_file():
         model = WEIGHTS.get(hash_file(weights), model)

@@ -41,17 +41,22 @@ def default_recipe(
     if not arguments or arguments[0].name != "recipe":
         return []
 
-    first = given.get("recipe") or "="  # A missing first argument is treated like an override.
-    is_complete = all(given.get(str(argument.name)) is not None for argument in arguments)
+    # If the first argument is missing, "=" makes it count as a KEY=VALUE override below.
+    first = given.get("recipe") or "="
+    has_all_arguments = all(given.get(str(argument.name)) is not None for argument in arguments)
     last = given.get(str(arguments[-1].name))
-    if is_complete and str(last).endswith(RECIPE_SUFFIXES) and _is_misplaced(str(last), first):
+    if (
+        has_all_arguments
+        and str(last).endswith(RECIPE_SUFFIXES)
+        and _is_misplaced(str(last), first)
+    ):
         ordered = shlex.join([str(last), *(word for word in words if word != last)])
         raise ConfigError(f"the recipe must be the first argument: run `{name} {ordered}`")
 
     # The user has named a recipe if the first argument is a YAML file, or if all required arguments
     # are present and the first is not KEY=VALUE.
     is_override = re.match(r"[\w.-]*=", first) is not None
-    if first.endswith(RECIPE_SUFFIXES) or (is_complete and not is_override):
+    if first.endswith(RECIPE_SUFFIXES) or (has_all_arguments and not is_override):
         return []
     return [given.get("workspace") or only_recipe(name, words)]
 
@@ -99,7 +104,7 @@ def find_packs(name: str, workspace: str | None) -> tuple[str, str]:
         recipes = _local_recipes()
         if len(recipes) != 1:
             raise ConfigError(f"{name} is not a recipe or a path: add -w with its workspace")
-        [workspace] = recipes
+        [workspace] = recipes  # `locate.find_packs` also accepts a recipe as the workspace.
     return locate.find_packs(name, workspace or ".")
 
 
@@ -112,18 +117,18 @@ def reject_folder(name: str, values: Mapping[str, Any]) -> None:
     folder = values.get("recipe")
     if not folder or not os.path.isdir(folder) or "workspace" in values:
         return
-    others = list(values.get("overrides") or ())
-    # With overrides, the name means a built-in recipe.
-    if others and recipe_path(folder).is_file():
+    other_arguments = list(values.get("overrides") or ())
+    # A folder may be named like a built-in recipe. If overrides follow, the recipe is meant.
+    if other_arguments and recipe_path(folder).is_file():
         return
 
     path = Path(folder).resolve()
     recipe = f"{path.name}.yaml"
     # The folder may be a checkpoint, data that already has a recipe, a workspace, or new data.
     if name == "export" and path.name.startswith("step-"):
-        fix = ["model", "export", folder, *(others or ["model"])]
+        fix = ["model", "export", folder, *(other_arguments or ["model"])]
     elif os.path.exists(recipe):
-        fix = [*name.split(), recipe, *others]
+        fix = [*name.split(), recipe, *other_arguments]
     elif (path / "catalog.sql").exists():
         raise ConfigError(f"{folder} is a workspace: name the recipe that has written it")
     else:

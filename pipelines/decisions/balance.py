@@ -124,6 +124,7 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
     # Otherwise, each row is kept once with its topic's rate as the probability, up to the cap.
     rates = {topic: balance.keep_rates.get(topic, 1.0) for topic in counts}
     if balance.temperature is not None:
+        # Topic sizes become proportional to size ** (1 / temperature).
         factors = {}
         for topic, count in counts.items():
             if rates[topic] > 0:
@@ -133,6 +134,7 @@ def quotas(balance: Balance, counts: Mapping[str, int]) -> dict[str, Quota]:
         max_factor = max(factors.values(), default=1.0)
         for topic, factor in factors.items():
             rates[topic] = rates[topic] * factor / max_factor
+    # With `repeats=0`, a row is only used if it is selected for the one extra repeat.
     return {
         topic: Quota(repeats=0, rate=rate, num_more=balance.cap) for topic, rate in rates.items()
     }
@@ -147,6 +149,7 @@ def _exact_quotas(totals: Mapping[str, int], counts: Mapping[str, int]) -> dict[
     quota_by_topic = {}
     for topic, count in counts.items():
         repeats, remainder = divmod(totals[topic], count)
+        # With the rate 1, any row may get an extra repeat, and exactly `remainder` rows get it.
         quota_by_topic[topic] = Quota(repeats, rate=float(remainder > 0), num_more=remainder)
     return quota_by_topic
 
@@ -235,8 +238,8 @@ def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -
     if values:
         con.executemany("INSERT INTO wanted VALUES (?, ?, ?, ?)", values)
 
-    # (last_u, last_id) is the last row that gets an extra repeat. It is NULL if the topic has no
-    # limit, or fewer rows than its limit.
+    # Rows are ordered by their random number `u`. (last_u, last_id) is the last row that may get an
+    # extra repeat. It is NULL if the topic has no limit, or fewer rows than its limit.
     con.execute(
         "CREATE OR REPLACE TEMP TABLE quota AS "
         "SELECT w.topic, w.repeats, w.rate, r.u AS last_u, r.sample_id AS last_id "
@@ -254,8 +257,8 @@ def repeats_sql(balance: Balance) -> str:
     All rows get the topic's base repeats, and a random selection gets one more. A row without a
     topic is used once.
     """
-    # `u` is the row's random number, and (last_u, last_id) is the last row within the topic's
-    # limit.
+    # `balance.u` is the row's random number in [0, 1). In the order of (u, sample_id), rows up to
+    # (last_u, last_id) are within the topic's limit. If last_u is NULL, all rows are.
     within_limit = f"{balance.u} < last_u OR ({balance.u} = last_u AND sample_id <= last_id)"
     extra_repeat = f"({balance.u} < rate AND (last_u IS NULL OR {within_limit}))::INTEGER"
     return f"coalesce(repeats + {extra_repeat}, 1)"

@@ -151,17 +151,18 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     old = load_record(storage, table)
     # "Cuts" are the cut-offs that depend on all rows: the quantiles of `top` rules, and the topic
     # quotas. With unchanged rules, `hold_cuts` keeps the cut-offs of the previous run.
-    held = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
+    previous_cuts = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
     started_s = time.time()
     parts = tuple(_without_unused_duplicates(part, config) for part in decision.parts)
 
     con = catalog.connect(storage, *catalog.machine_limits(), views=False)
-    failures = prepare_cuts(con, storage, parts, config)
+    # This also stores the new cut-offs in temporary tables of `con`, which `read_cuts` reads.
+    rejection_sqls = prepare_cuts(con, storage, parts, config)
     cuts = read_cuts(con, config)
-    if config.hold_cuts and held is not None:
-        for name, change in changed_cuts(held, cuts).items():
+    if config.hold_cuts and previous_cuts is not None:
+        for name, change in changed_cuts(previous_cuts, cuts).items():
             logger.warning(f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows")
-        hold(con, config, held)
+        restore_cuts(con, config, previous_cuts)
         cuts = read_cuts(con, config) | {"held": True}
     if config.balance:
         for topic in absent_topics(con, config.balance):
@@ -170,7 +171,7 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
                 f"{table} has"
             )
 
-    written = _update_parts(con, storage, replace(decision, parts=parts), failures, cuts, old)
+    written = _update_parts(con, storage, replace(decision, parts=parts), rejection_sqls, cuts, old)
     con.close()
     metadata = {"cuts": cuts}
     record = TableRecord(
@@ -235,8 +236,10 @@ def _update_parts(
         if fingerprint not in stored_parts
     }
 
-    places = [part.place for part in outdated.values()]
-    num_rows = sum(place.samples.parts[place.part].num_rows for place in places)
+    sample_parts = [part.place for part in outdated.values()]
+    num_rows = sum(
+        sample_part.samples.parts[sample_part.part].num_rows for sample_part in sample_parts
+    )
     progress = Progress(decision.table, num_rows)
     writer = WholeTable(storage, decision.table, decision.fingerprint, DECISIONS, "sample_id")
     tasks = (
@@ -247,8 +250,8 @@ def _update_parts(
         )
         for fingerprint, part in outdated.items()
     )
-    tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
-    for written in _map_parts(con, storage, _write_part, tasks, len(outdated), tables):
+    cut_tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
+    for written in _map_parts(con, storage, _write_part, tasks, len(outdated), cut_tables):
         stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
     progress.close()
@@ -330,7 +333,7 @@ def prepare_cuts(
         number: f"cut_{number}" for number, rule in enumerate(config.rules) if rule.top is not None
     }
     if cuts or config.balance:
-        _collect_cut_inputs(con, storage, parts, config)
+        _collect_cut_inputs(con, storage, parts, config)  # Creates the table `judged`.
 
     # Each quantile is taken among the rows that pass all earlier rules. In the table `judged`,
     # `first_failed` is the index of the first `keep` rule that a row fails. `passed` accumulates
@@ -397,7 +400,7 @@ def changed_cuts(held: dict[str, Any], cuts: dict[str, Any]) -> dict[str, str]:
     return changes
 
 
-def hold(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str, Any]) -> None:
+def restore_cuts(con: duckdb.DuckDBPyConnection, config: Decide, held: dict[str, Any]) -> None:
     """Overwrite the cut-off tables in ``con`` with the ``held`` values of an earlier run.
 
     This keeps decisions stable when a dataset grows. Topics without an earlier quota keep their new
@@ -479,6 +482,7 @@ def decisions_sql(
         # Only passed rows need their random number, which costs an MD5 hash each.
         passed = "error IS NULL AND len(failed_rules) = 0"
         uses = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
+    # A sample that a takedown has removed has the error `FORGOTTEN`, but counts as rejected.
     return f"""
         SELECT sample_id,
           CASE WHEN error.type = '{FORGOTTEN}' THEN 'rejected' WHEN error IS NOT NULL THEN 'failed'

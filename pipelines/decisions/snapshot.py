@@ -17,7 +17,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
-from nextscale.pipelines.decisions.decide import Decide, Decision, Stage, hold, prepare_cuts
+from nextscale.pipelines.decisions.decide import Decide, Decision, Stage, prepare_cuts, restore_cuts
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.sources.parts import dataset_parts
@@ -62,16 +62,19 @@ class Decided:
         Raises ConfigError for invalid rules.
         """
         self.config.check(self.columns(con))  # Stored rules are not trusted.
-        failures = prepare_cuts(con, self.storage, self.parts, self.config)
-        if self.held is not None:
-            hold(con, self.config, self.held)
+        rejection_sqls = prepare_cuts(con, self.storage, self.parts, self.config)
+        if self.held is not None:  # The decisions used the cut-offs of an earlier run.
+            restore_cuts(con, self.config, self.held)
         arrivals = []
         passed = "error IS NULL"
-        for number, (rule, failure) in enumerate(zip(self.config.rules, failures, strict=True)):
+        for number, (rule, rejection_sql) in enumerate(
+            zip(self.config.rules, rejection_sqls, strict=True)
+        ):
             rows = f"SELECT * FROM ({self.scores}) WHERE {passed}"
-            cut = None if rule.top is None else f"cut_{number}"
-            arrivals.append(Arrivals(rule, rows, failure, cut))
-            passed += f" AND ({failure}) IS NULL"
+            cut_table = None if rule.top is None else f"cut_{number}"
+            arrivals.append(Arrivals(rule, rows, rejection_sql, cut_table))
+            # The expression gives the reason for a rejection, or NULL if the row passes.
+            passed += f" AND ({rejection_sql}) IS NULL"
         return arrivals
 
 
@@ -110,35 +113,41 @@ def decided(
             "of this recipe: run `nextscale curate`"
         )
     samples = tuple(load_input(Tables.SAMPLES.of(source.name)) for source in used_sources)
-    groups = {}
+    scores_by_source = {}
     for source in used_sources:
         score_tables = [
             table
             for table in inputs
             if Tables.SCORES.includes(table) and parse_table(table).name == source.name
         ]
-        groups[source.name] = tuple(load_input(table) for table in score_tables)
+        scores_by_source[source.name] = tuple(load_input(table) for table in score_tables)
 
-    places = dataset_parts(used_sources, samples)
+    sample_parts = dataset_parts(used_sources, samples)
     duplicates = tuple(load_input(table) for table in inputs if Tables.DUPLICATES.includes(table))
     captions = tuple(load_input(table) for table in inputs if Tables.CAPTIONS.includes(table))
     parts = tuple(
-        ScoredPart(place, groups[place.source.name], duplicates, captions[0] if captions else None)
-        for place in places
+        ScoredPart(
+            part, scores_by_source[part.source.name], duplicates, captions[0] if captions else None
+        )
+        for part in sample_parts
     )
 
     # The tables are joined part by part, so their numbers of parts must agree.
     expected_counts: list[tuple[TableRecord, int]] = []
     for source, source_samples in zip(used_sources, samples, strict=True):
-        expected_counts += [(group, len(source_samples.parts)) for group in groups[source.name]]
-    expected_counts += [(table, len(places)) for table in (*duplicates, *captions)]
+        expected_counts += [
+            (group, len(source_samples.parts)) for group in scores_by_source[source.name]
+        ]
+    expected_counts += [(table, len(sample_parts)) for table in (*duplicates, *captions)]
     for table, count in expected_counts:
         if len(table.parts) != count:
             raise ConfigError(f"{table.table} is older than its samples: run `nextscale curate`")
 
     stale = Decision(dataset, parts, current or config, stage).fingerprint != record.fingerprint
     cuts = record.metadata["cuts"]
-    return Decided(storage, dataset, config, parts, stale, cuts if cuts["held"] else None)
+    # "held" means that the run reused the cut-offs of an earlier run (`hold_cuts`).
+    reused_cuts = cuts if cuts["held"] else None
+    return Decided(storage, dataset, config, parts, stale, reused_cuts)
 
 
 def rules(storage: Storage, dataset: str, stage: Stage = "decisions") -> tuple[Rule, ...]:

@@ -156,7 +156,10 @@ class RunCosts:
         self._saved_s = time.monotonic()
 
     def add(self, pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
-        """Add the summary of a unit, as `UnitWorker` returns it, and return its amounts."""
+        """Add a finished work unit's rows, seconds and other costs to the totals, and return them.
+
+        ``unit`` is the summary from `UnitWorker`. The totals are saved at intervals.
+        """
         amounts = unit_amounts(pool, unit)
         self.add_amounts(amounts)
         if time.monotonic() - self._saved_s > SAVE_EVERY_S:

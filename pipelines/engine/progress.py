@@ -39,7 +39,7 @@ class Progress:
         if now - self.printed_s >= self.interval_s:
             self.printed_s = now
             logger.info(self.line(now))
-            _latest[0] = self.line(now).strip()
+            _latest[0] = self.line(now).strip()  # `latest_line` returns this.
 
     def remind(self) -> None:
         """Log a line if none was logged for a while, so that slow work does not look stuck."""
@@ -63,7 +63,7 @@ class Progress:
 
     def close(self, note: str = "") -> None:
         """Log the final line with the total time and the rate, followed by ``note``."""
-        _latest[0] = ""
+        _latest[0] = ""  # `latest_line` no longer reports this work.
         elapsed = time.monotonic() - self.started_s
         rate = self.done / max(elapsed, 1e-9)
         logger.info(

@@ -35,7 +35,7 @@ def write_samples(
     Raises:
         ConfigError: If the level or an input image is invalid, or the folder cannot be created.
     """
-    settings = model.complete(settings)
+    settings = model.complete(settings)  # Unset values default to the values from training.
     level = settings.level or model.metadata.level
 
     # Validate the level and the input images before the folder is created.
@@ -49,6 +49,7 @@ def write_samples(
     results = zip(texts, model.stream(prompts, settings), strict=True)
     for seed, (text, parts) in enumerate(results, settings.seed):
         metadata = vars(settings) | {"prompt": text, "level": level, "seed": seed}
+        # `parts` are the generated texts and images. An empty result yields one empty text.
         for number, part in enumerate(parts or [""]):
             if isinstance(part, str):
                 yield part

@@ -140,6 +140,7 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
             segments = list(turn)
             values = sample | _content(settings.example, document["task"], segments)
             values["metadata"] = _select_fields(sample["metadata"], settings.fields)
+            # A key with a URL or an absolute path may contain secrets, so it is hashed.
             if _PRIVATE_KEY.search(sample["key"]):
                 values["key"] = digest(sample["key"])
             # A score is missing if the sample did not pass the gate of its score group.
@@ -171,8 +172,8 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     for sample_id, decision in read(job.decisions, "repeats").items():
         samples[sample_id] |= decision
 
-    # A source notices changes to its own files, but not to the images that its tables refer to.
-    # Such images are compared with their hashes instead.
+    # Listing a folder or tar reveals changed images, but listing a table does not. For tables, the
+    # stored hashes are read, so that the exported images can be checked against them.
     hash_columns = () if job.source.lists_media else ("sha256", "input_hashes")
     score_columns = list(dict.fromkeys((*inputs.settings.scores, *hash_columns)))
     if score_columns:
@@ -187,8 +188,9 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
 
     exported = {}
     for sample_id, sample in samples.items():
+        has_failed_to_tokenize = sample_id in inputs.not_kept
         # Relatives of held-out samples, such as their duplicates, belong to neither split.
-        if sample_id in inputs.not_kept or held_out_roles.get(sample_id) == "related":
+        if has_failed_to_tokenize or held_out_roles.get(sample_id) == "related":
             continue
         if sample_id in held_out_roles:
             exported[sample_id] = sample | {"split": "validation", "repeats": 1}
@@ -213,7 +215,8 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     rows = phase.input.rows(storage, job.number)
     rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(doc_ids, pa.string())))
 
-    # Web pages need no check here, because their operators compare the hashes themselves.
+    # `_read_samples` adds "sha256" if an image may have changed unnoticed. Web pages need no check
+    # here, because their operators compare the hashes themselves.
     must_check_hashes = job.source.modality.is_image and any(
         "sha256" in row for row in samples.values()
     )
@@ -269,7 +272,8 @@ def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> 
 
     for sample_id, data, width, height in read_clips(job.source, rows, inputs.probe):
         # A document has an optional caption, and then frames with texts (transitions) between them.
-        first, *others = documents[sample_id]["segments"]
+        first_segment, *later_segments = documents[sample_id]["segments"]
+        # `read_examples` exports the files of "image" segments, so the video gets this kind.
         video = {
             "kind": "image",
             "image": data,
@@ -277,13 +281,16 @@ def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> 
             "height": height,
             "sample_id": sample_id,
         }
-        caption = [first] if first["kind"] == "text" else []
-        transitions = [segment for segment in others if segment["kind"] == "text"]
+        caption = [first_segment] if first_segment["kind"] == "text" else []
+        transitions = [segment for segment in later_segments if segment["kind"] == "text"]
         yield documents[sample_id] | {"segments": [*caption, video, *transitions]}
 
 
 def _content(example: str, task: str, segments: list[Row]) -> Row:
-    """Convert a sample's document segments to exported columns, such as caption and image size."""
+    """Convert a sample's document segments to exported columns, such as caption and image size.
+
+    ``example`` is the kind of exported example, such as "messages" or "clip".
+    """
     if example == "messages":
         return {"messages": to_messages(segments, is_conversation=task == "conversation")}
 
@@ -303,6 +310,7 @@ def _content(example: str, task: str, segments: list[Row]) -> Row:
 
     # In image-to-text, a question may precede the caption. Otherwise, reasoning may follow it.
     text = texts[-1] if task == "i2t" else texts[0]
+    # A text may have several alternative captions, each with a sampling weight.
     choices = text.get(CHOICES) or [{"text": text["text"], "weight": 1.0}]
     total_weight = sum(choice["weight"] for choice in choices)
     return values | {

@@ -130,13 +130,14 @@ def load_component_recipe(mixture: Mixture, component: MixtureComponent, path: P
     Raises ConfigError if the recipe is invalid or does not fit the component.
     """
     recipe = load_dataset_recipe(mixture, path)
-    changes = dict(_UNUSED)
+    is_text_only = recipe.level is None  # The level is the image resolution.
+    changes = dict(_UNUSED)  # These overrides remove the sections `pack` and `train`.
     if recipe.tokenize is None:
         changes["tokenize"] = {"operator": {"level": recipe.level}} if recipe.level else {}
     changes["tokenize.noise_variants"] = component.noise_variants
-    if recipe.level is None and component.level is not None:
+    if is_text_only and component.level is not None:
         raise ConfigError(f"level is {component.level}, but {path} has only texts: remove it")
-    if recipe.level is not None and mixture.tokenizer is not None:
+    if not is_text_only and mixture.tokenizer is not None:
         changes["tokenizer"] = mixture.tokenizer
 
     recipe_level = recipe.tokenize.operator.level if recipe.tokenize else recipe.level

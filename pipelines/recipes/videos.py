@@ -147,7 +147,7 @@ class VideoRecipe(Recipe):
                 crop_bars=probe.crop_bars,
                 every_s=self.frames.every_s,
                 max_candidates=self.frames.max_candidates,
-                partner_gap_s=None,
+                partner_gap_s=None,  # Do not decode the extra frames for measuring motion.
                 limit_s=self.frames.limit_s,
             )
         except ValueError as error:
@@ -156,8 +156,9 @@ class VideoRecipe(Recipe):
 
     @property
     def _probe(self) -> ClipProbe:
-        """The clip decoder, with its frames for motion large enough for every optical flow."""
+        """The clip decoder, with a frame size that suffices for every `Motion` operator."""
         probe = self.clips.probe
+        # Motion is measured between a frame and its "partner", a frame shortly after it.
         short_side = probe.partner_short_side
         for operator in self.listed_operators:
             if isinstance(operator, Motion):

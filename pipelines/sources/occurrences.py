@@ -125,6 +125,8 @@ def assign_ids(
         return record
     with catalog.connect(storage, views=False) as con:
         _create_views(con, storage, record, previous)
+        # Rows with equal keys get distinct ids from their occurrence numbers. Only the parts in
+        # which such a number changes are rewritten.
         tasks = (
             (storage, record.table, record.parts[part], numbers, key_column)
             for part, numbers in _changed_numbers(con, is_unique=bool(key_column))
@@ -135,12 +137,13 @@ def assign_ids(
         if previous is None:
             return record
 
-        if renumbered:
+        if renumbered:  # The views must read the rewritten files.
             _create_views(con, storage, record, previous)
         # A sample may have moved if it is in both a newly written part and a replaced one.
         query = "SELECT DISTINCT w.part, r.part FROM written w JOIN replaced r USING (sample_id)"
         part_pairs = con.execute(query).fetchall()
 
+    # Each pair is (name of the new part, name of the old part).
     origins = [(parts[new].origin, previous.parts[old].origin) for new, old in part_pairs]
     return add_moves(record, previous, origins)
 
@@ -206,14 +209,14 @@ def _changed_numbers(
 
     # New rows inherit the numbers of old rows, matched by fewer columns in each pass. Rows without
     # a match then get unused numbers.
-    con.execute(_COLLECT_EQUAL_KEYS)
+    con.execute(_COLLECT_EQUAL_KEYS)  # Creates `old_rows`, `new_rows` and the result, `numbered`.
     for columns, allows_deletions in _MATCHES:
         if not con.execute("FROM old_rows LIMIT 1").fetchall():
             break
         con.execute(_MATCH_ROWS.format(columns=columns, allows_deletions=allows_deletions))
     con.execute(_NUMBER_NEW_ROWS)
     if is_unique:
-        con.execute(_PROMOTE_LOWEST)
+        con.execute(_PROMOTE_LOWEST)  # The lowest number of each key becomes 0.
 
     # The order lets DuckDB skip the rows of all other parts in the loop.
     con.execute("CREATE TABLE changes AS FROM numbered WHERE number <> stored ORDER BY part")
@@ -227,6 +230,8 @@ def _renumber_part(
 ) -> Part:
     """Rewrite a part of `samples` with new occurrence numbers and ids, and return the new part.
 
+    The occurrence numbers 0, 1, ... distinguish rows with the same key.
+
     ``numbers`` has the position (``row``) and the new occurrence (``number``) of each changed row.
     """
     old_path = f"{table}/{part.file}"
@@ -239,16 +244,19 @@ def _renumber_part(
     changed = rows.take(numbers["row"]).to_pylist()
     for row, number in zip(changed, numbers["number"].to_pylist(), strict=True):
         _set_occurrence(row, number, key_column)
-    others = rows.filter(other_rows(len(rows), numbers["row"].to_numpy()))
-    rows = pa.concat_tables([others, pa.Table.from_pylist(changed, rows.schema)])
+    unchanged = rows.filter(other_rows(len(rows), numbers["row"].to_numpy()))
+    rows = pa.concat_tables([unchanged, pa.Table.from_pylist(changed, rows.schema)])
     rows = rows.sort_by("sample_id")
 
+    # The new file has the part's stable name (`origin`) and a new hash, so the old file stays.
     file = part_file(part.origin, digest(part.version, str(numbers.to_pydict())))
     path = f"{table}/{file}"
-    version = part_version(storage.write_part(path, rows, SAMPLES, "sample_id"), rows)
+    content_version = part_version(storage.write_part(path, rows, SAMPLES, "sample_id"), rows)
     num_failed = len(rows) - rows["error"].null_count
-    write_row_inputs(storage, path, rows, {"version": version, "num_failed": str(num_failed)})
-    return replace(part, file=file, version=version, num_failed=num_failed)
+    write_row_inputs(
+        storage, path, rows, {"version": content_version, "num_failed": str(num_failed)}
+    )
+    return replace(part, file=file, version=content_version, num_failed=num_failed)
 
 
 def _set_occurrence(row: Row, number: int, key_column: str) -> None:
@@ -261,6 +269,7 @@ def _set_occurrence(row: Row, number: int, key_column: str) -> None:
     if not key_column:
         return
 
+    # Clear the error of an earlier numbering, because the row may now be the first with its key.
     if row["error"] and row["error"]["type"] == REPEATED_KEY:
         row["error"] = None
     if number and not row["error"]:

@@ -51,11 +51,15 @@ def dataset_parts(
             parts whole.
     """
     parts: list[DatasetPart] = []
-    index = 0
+    index_in_dataset = 0
     for source, record in zip(sources, samples, strict=True):
-        for number, part in enumerate(record.parts):
+        for index_in_source, part in enumerate(record.parts):
             num_slices = ceil_div(max(part.num_rows, 1), slice_rows) if slice_rows else 1
             for slice_number in range(num_slices):
-                parts.append(DatasetPart(source, record, number, index, slice_number, num_slices))
-            index += 1
+                parts.append(
+                    DatasetPart(
+                        source, record, index_in_source, index_in_dataset, slice_number, num_slices
+                    )
+                )
+            index_in_dataset += 1
     return tuple(parts)

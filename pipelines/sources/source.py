@@ -325,9 +325,9 @@ class Source:
 
         Tables are untrusted input, so they must not be able to read arbitrary files.
         """
-        names = [place.folder for place in self.places]
+        names = [place.folder for place in self.places]  # One for each entry of `path`.
         if self.kind == "pairs":
-            # Their image folders are allowed too, except for links, which could lead anywhere.
+            # Also allow the pairs' image folders, except for links, which could lead anywhere.
             names += [root for root in self.pair_columns.roots if not self._is_link(root)]
         if self.image_folder:
             names.append(self.image_folder)
@@ -461,7 +461,7 @@ class Modality(ABC):
         """Return the settings of a built-in source that require reindexing when they change."""
         names = ["name", "kind", "media", "image_column", "caption_column", "version"]
         names += self.settings
-        if source.max_expansion != MAX_EXPANSION:
+        if source.max_expansion != MAX_EXPANSION:  # The user has changed the decompression limit.
             names.append("max_expansion")
         return {name: getattr(source, name) for name in names} | {"columns": self.columns(source)}
 

@@ -51,6 +51,6 @@ def _read_first_metadata(source: Source) -> list[dict[str, Any]]:
         for sample in itertools.islice(samples, CHECKED_ROWS_PER_FILE):
             if not sample.get("error"):
                 # One table row may give several samples, such as clips, but must count only once.
-                place = sample.get("table_row") or sample["key"]
-                metadata[place] = json.loads(sample.get("metadata") or "{}")
+                row_id = sample.get("table_row") or sample["key"]
+                metadata[row_id] = json.loads(sample.get("metadata") or "{}")
     return list(metadata.values())

@@ -57,7 +57,8 @@ def detect_layout(path: str, media: str) -> Layout:
     for kind in modality.kinds:
         try:
             entries = _entries(_source(path, Layout(media, kind, {})))
-            # Each file counts once, by its first piece. The extra byte lets empty files count.
+            # A large file has several entries, so only the entry at its start counts. The extra
+            # byte lets empty files count.
             sizes[kind] = sum(entry.size_bytes + 1 for entry in entries if not entry.start)
         except ConfigError:
             raise
@@ -130,6 +131,7 @@ def _has_files(source: Source, row: dict[str, Any]) -> bool:
     A row of interleaved data, which is JSON, must list at least one image. A row for a single image
     or clip must have a caption or an end time.
     """
-    if not source.names_images:
+    is_single_image_or_clip = not source.names_images
+    if is_single_image_or_clip:
         return bool(row["caption"] or row["end_s"])
     return any(json.loads(row["bytes"])["images"])

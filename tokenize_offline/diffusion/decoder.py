@@ -118,9 +118,11 @@ class DiffusionDecoder(nn.Module):
         quantized = self.tokenizer.quantizer.decode(codes, grids)
         semantics = self.tokenizer.decode_semantics(quantized)
         # The last two layers of the pixel decoder convert its hidden features to pixels.
-        fine = self.tokenizer.pixel_decoder[:-2](quantized)
-        drawn = self.tokenizer.pixel_decoder[-2:](fine).clamp(-1, 1)
-        return DecoderCondition(torch.cat([quantized, semantics], dim=1), fine, drawn)
+        hidden_features = self.tokenizer.pixel_decoder[:-2](quantized)
+        reconstruction = self.tokenizer.pixel_decoder[-2:](hidden_features).clamp(-1, 1)
+        return DecoderCondition(
+            torch.cat([quantized, semantics], dim=1), hidden_features, reconstruction
+        )
 
     def start(self, condition: DecoderCondition, noise: Tensor) -> Tensor:
         """Return the latents at which the flow starts, given standard normal ``noise``.
@@ -134,10 +136,10 @@ class DiffusionDecoder(nn.Module):
 
     def _encode_reconstruction(self, condition: DecoderCondition) -> Tensor:
         """Upsample the tokenizer's reconstruction to the output size, and convert it to latents."""
-        drawn = condition.drawn
+        reconstruction = condition.drawn
         if self.factor > 1:
-            drawn = F.interpolate(drawn, scale_factor=self.factor, mode="bicubic")
-        return self.network.encode(drawn)
+            reconstruction = F.interpolate(reconstruction, scale_factor=self.factor, mode="bicubic")
+        return self.network.encode(reconstruction)
 
     def velocity(
         self, latents: Tensor, sigma: Tensor, condition: DecoderCondition, captions: Sequence[str]
@@ -180,6 +182,7 @@ class DiffusionDecoder(nn.Module):
 
         device = self.tokenizer.device
         indices = torch.from_numpy(codes.astype(np.int64))[None].to(device)
+        # The frozen tokenizer converts the codes to the features that guide the denoising.
         condition = self.read(indices, schedule.grids)
 
         image_height, image_width = PAPER.image_size(schedule)
@@ -187,7 +190,8 @@ class DiffusionDecoder(nn.Module):
         width = image_width * self.factor // self.network.pixels_per_latent
         generator = torch.Generator().manual_seed(seed)
         shape = (1, self.network.latent_channels, height, width)
-        latents = self.start(condition, torch.randn(shape, generator=generator).to(device))
+        noise = torch.randn(shape, generator=generator).to(device)
+        latents = self.start(condition, noise)
 
         euler: Any = diffusers.FlowMatchEulerDiscreteScheduler
         scheduler = euler()

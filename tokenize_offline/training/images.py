@@ -112,6 +112,7 @@ class ImageDataset(Sequence[NamedImage]):
     def random_subset(self, count: int, seed: int) -> "ImageDataset":
         """Select at most ``count`` images by seeded hashes of their names, keeping their order."""
         names = (name.as_py() for name in self.names)
+        # The arbitrary prefix makes these hashes independent of the hashes in `split`.
         hashes = np.array([schema.uniform(f"some {name}", seed) for name in names])
         mask = np.zeros(len(self), bool)
         mask[np.argsort(hashes, kind="stable")[:count]] = True

@@ -32,7 +32,10 @@ def identity(method: str, weights: str) -> str:
 
 @cache_models(4)
 def load_raft(method: str, weights: str, device: str) -> nn.Module:
-    """Load ``raft_small`` or ``raft_large`` in fp32, once per process."""
+    """Load ``raft_small`` or ``raft_large`` in fp32, once per process.
+
+    ``weights`` is a file, `DOWNLOAD` for torchvision's weights, or "" for the bundled weights.
+    """
     if weights != DOWNLOAD:
         return _load_from_file(method, weights or str(RAFT_SMALL)).to(device)
     network = _create_network(method)

@@ -106,12 +106,13 @@ class Duplicates:
 
     def check(self, columns: pa.Schema) -> None:
         """Check that gate, preferences and kinds fit the score columns. Raises ConfigError."""
+        # The SQL expressions are wrapped in temporary rules, so that `check_rule` validates them.
         if self.gate is not None:
             check_rule(Rule(name="duplicates.gate", keep=self.gate), columns)
         for expression in self.preferences(columns):
             check_rule(Rule(name="duplicates.prefer", top=1, by=expression), columns)
         if self.semantic is not None:
-            embeddings.import_faiss()
+            embeddings.import_faiss()  # Fail early if faiss is not installed.
         for name in self.kinds:
             if KEYS[name] not in columns.names:
                 raise ConfigError(
@@ -139,7 +140,8 @@ class Duplicates:
         conditions = " AND ".join(f"({rule.keep}\n)" for rule in other_rules if rule.keep)
         if conditions:
             preferences.append(f"coalesce({conditions}, false)")
-        if self.prefer == PREFER:
+        uses_default_preferences = self.prefer == PREFER
+        if uses_default_preferences:  # Also prefer high scores in the `top` rules.
             preferences += [rule.by for rule in other_rules if rule.by]
         return tuple(preferences)
 
@@ -147,6 +149,7 @@ class Duplicates:
         """Return ``prefer``, without the default expressions whose columns do not exist."""
         if self.prefer != PREFER:
             return self.prefer
+        # Each word in the default expressions (`PREFER`) is a column or the SQL function `if`.
         known_words = {"if", *columns.names}
         return tuple(sql for sql in PREFER if known_words.issuperset(re.findall(r"[a-z_]+", sql)))
 
@@ -211,28 +214,29 @@ class DuplicatesPhase(Table):
         The record's metadata contains the counts from `State.summarize`, and ``searched``, the
         number of rows that were compared with the index.
         """
-        old = stored(storage, self)
+        old_record = stored(storage, self)
         started_s = time.time()
-        state = load_state(storage, old)
+        state = load_state(storage, old_record)
+        # `state` describes the stored index. Start with an empty index if it cannot be reused.
         if state is None or state.settings != self._index_settings:
             state = State(self._index_settings)
 
         # In a tie, the row that was kept before stays, so the result depends on the old version.
-        old_versions = [old.version] if old else []
+        old_versions = [old_record.version] if old_record else []
         version = digest(self.fingerprint, *old_versions)[:12]
         # This names the update's folders. An interrupted update gets the same name, and resumes.
-        name = digest(version, repr(state), str(self.config.memory_gb))[:12]
+        update_name = digest(version, repr(state), str(self.config.memory_gb))[:12]
         if self._num_clusters > 1 and not state.centroids:
-            state = replace(state, centroids=self._write_centroids(storage, name))
+            state = replace(state, centroids=self._write_centroids(storage, update_name))
 
-        job = self._create_job(storage, name, state)
+        job = self._create_job(storage, update_name, state)
         writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
         inputs = [self._part_input(storage, part) for part in self.parts]
-        state, parts, num_new = update_groups(job, inputs, state, old, writer)
+        state, parts, num_new = update_groups(job, inputs, state, old_record, writer)
 
         path = f"{job.folder}/state.json"
         job.write(path, json.dumps(asdict(state)).encode())
-        metadata = {"search": name, "searched": num_new, "state": path}
+        metadata = {"search": update_name, "searched": num_new, "state": path}
         metadata |= {"files": [path, *state.files], **state.summarize()}
         record = TableRecord(
             self.table, self.fingerprint, self.row_spec, "sample_id", parts, metadata
@@ -249,7 +253,7 @@ class DuplicatesPhase(Table):
         workspace compact`), the version of DuckDB (which hashes the keys), and the encoder whose
         embeddings the centroids fit.
         """
-        # The origin photos/c1-00003 has the part name c1-00003, and the layout c1.
+        # A part's `origin` such as photos/c1-00003 contains its name c1-00003 and its layout c1.
         part_names = (part.place.origin.split("/")[1] for part in self.parts)
         layout = max(name.rpartition("-")[0] for name in part_names)
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
@@ -285,7 +289,10 @@ class DuplicatesPhase(Table):
         return path
 
     def _create_job(self, storage: Storage, name: str, state: State) -> Job:
-        """Return the settings that all tasks share. Raises ConfigError if scores are missing."""
+        """Return the settings that all tasks share. Raises ConfigError if scores are missing.
+
+        ``name`` names this update's folders, and ``state`` describes the stored index.
+        """
         config = self.config
         key = KEYS[self.kind]
         with catalog.connect(storage, views=False) as con:
@@ -294,8 +301,8 @@ class DuplicatesPhase(Table):
         config.check(columns)
 
         preferences = (*config.rule_preferences(self.rules), *config.preferences(columns))
-        # Ties follow the earlier kinds. If two kinds kept different rows of the same group, a rule
-        # that uses both kinds would reject the whole group.
+        # In a tie, prefer the row that earlier kinds of deduplication (such as exact) have kept. If
+        # two kinds kept different rows, a rule that uses both would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
         # Tasks fetch these columns for candidate duplicates, to rank them and count their captions.
@@ -328,29 +335,31 @@ class DuplicatesPhase(Table):
 
     def _part_input(self, storage: Storage, part: ScoredPart) -> PartInput:
         """Describe a part for the tasks: where its data is, and a digest to detect changes."""
-        place = part.place
-        tables = [place.samples, *part.groups]
+        dataset_part = part.place
+        tables = [dataset_part.samples, *part.groups]
         embeddings_path = ""
         if self.kind == "semantic":
             tables += [
                 record
                 for record in self.embeddings
-                if parse_table(record.table).name == place.source.name
+                if parse_table(record.table).name == dataset_part.source.name
             ]
-            embeddings_path = tables[-1].path(place.part)
+            embeddings_path = tables[-1].path(dataset_part.part)
 
         # Samples (the first table), scores and embeddings number their parts within the source. The
         # tables of earlier kinds of duplicates number them within the dataset.
-        input_parts = [table.parts[place.part] for table in tables]
-        input_parts += [earlier_kind.parts[place.index] for earlier_kind in part.duplicates]
+        input_parts = [table.parts[dataset_part.part] for table in tables]
+        input_parts += [earlier_kind.parts[dataset_part.index] for earlier_kind in part.duplicates]
         versions = [input_part.version or input_part.file for input_part in input_parts]
         return PartInput(
-            origin=place.origin,
+            origin=dataset_part.origin,
             inputs=digest(self.row_spec, *versions),
             num_rows=input_parts[0].num_rows,
             scores=scores_sql(storage, (part,)),
             embeddings=embeddings_path,
-            earlier_origins=tuple(earlier_origins(moves_of(place.samples), place.origin)),
+            earlier_origins=tuple(
+                earlier_origins(moves_of(dataset_part.samples), dataset_part.origin)
+            ),
         )
 
 
@@ -363,6 +372,6 @@ def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:
 
     state_files = set(record.metadata.get("files", ()))
     for path, *_ in storage.find(f"{record.table}/{FOLDER}/{name}"):
-        if path not in state_files:  # This sorted run was merged into a larger one.
+        if path not in state_files:  # This index file was merged into a larger one.
             storage.remove(path)
     storage.remove(temporary_folder)

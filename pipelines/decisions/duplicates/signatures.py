@@ -49,6 +49,8 @@ class NearText:
     def band_values(self) -> int:
         """The largest number of MinHash values per LSH band that still reaches `RECALL`."""
         sizes = range(1, VALUES + 1)
+        # Two texts at the threshold agree on a band with the probability threshold**size. The pair
+        # is missed if it agrees on none of the VALUES // size bands.
         miss_rates = {size: (1 - self.threshold**size) ** (VALUES // size) for size in sizes}
         return max(size for size in sizes if miss_rates[size] <= 1 - RECALL)
 
@@ -70,14 +72,21 @@ class SignatureSearch(Search):
     near_text: NearText
 
     def create_entries(self, members: pa.Table) -> pa.Table:
-        """Return one index entry for each band of each MinHash signature."""
+        """Return one index entry for each band of each MinHash signature.
+
+        ``members`` has the signatures in its column ``key``. An entry's ``bucket`` is the band's
+        hash, and its ``slot`` is a shorter hash that assigns the entry to a task.
+        """
         return pa.concat_tables(
             pa.table({"slot": to_slots(buckets), "row": members["row"], "bucket": buckets})
             for buckets in self._hash_bands(to_array(members["key"], np.uint16))
         )
 
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
-        """Return the index pairs [2, pairs] of signatures that share a band and enough values."""
+        """Return the index pairs [2, pairs] of signatures that share a band and enough values.
+
+        ``keys`` are the MinHash signatures. Only other kinds of search need ``linked_sets``.
+        """
         signatures = to_array(keys, np.uint16)
 
         # The candidate pair (a, b) is encoded as a * len(keys) + b.
@@ -105,7 +114,10 @@ class SignatureSearch(Search):
         return np.concatenate(pairs, axis=1)
 
     def _hash_bands(self, signatures: NDArray[np.uint16]) -> Iterator[Hashes]:
-        """Yield a hash [n] for each band of the signatures [n, `VALUES`]."""
+        """Yield a hash [n] for each band of the signatures [n, `VALUES`].
+
+        A band is a range of consecutive MinHash values, as in locality-sensitive hashing (LSH).
+        """
         size = self.near_text.band_values
         factors = mix(np.arange(1, VALUES + 1)) | np.uint64(1)  # Pseudorandom odd multipliers.
         for band in range(VALUES // size):

@@ -76,7 +76,10 @@ class ExperimentResults:
                 reference_values = self.values(reference, measure)
                 if values and reference_values:
                     verdict = judge_difference(
-                        values, reference_values, len(pairs), is_lower_better=is_lower_better
+                        values,
+                        reference_values,
+                        num_comparisons=len(pairs),
+                        is_lower_better=is_lower_better,
                     )
                     rows.append(VerdictRow(variant, reference, measure, verdict))
                 elif measure == primary:

@@ -78,14 +78,16 @@ def _choose_pairs(
     columns = decided.columns(con)
     check_expression(by, columns, "--by")
 
-    groups = [quote(name) for name in columns.names if name.endswith("_group")]
-    hashes = [name for name in ("input_phash", "phash") if name in columns.names]
-    files = "SELECT sample_id, unnest(list_append(input_hashes, sha256)) AS file FROM"
-    shared = f"({files} judged) SEMI JOIN ({files} kept) USING (file)"
+    # `overlaps` collects SQL conditions for sharing an image. They read tables that are created
+    # below: `judged` (all pairs), `kept` (training pairs) and `hashes` (their perceptual hashes).
+    group_columns = [quote(name) for name in columns.names if name.endswith("_group")]
+    phash_columns = [name for name in ("input_phash", "phash") if name in columns.names]
+    select_files_from = "SELECT sample_id, unnest(list_append(input_hashes, sha256)) AS file FROM"
+    shared = f"({select_files_from} judged) SEMI JOIN ({select_files_from} kept) USING (file)"
     overlaps = [f"sample_id IN (SELECT sample_id FROM {shared})"]
-    for group in groups:
+    for group in group_columns:
         overlaps.append(f"{group} IN (SELECT {group} FROM kept WHERE {group} IS NOT NULL)")
-    for name in hashes:
+    for name in phash_columns:
         distance = f"bit_count(xor(hash, {name}))"
         overlaps.append(f"EXISTS (FROM hashes WHERE {distance} <= {_MAX_HASH_DISTANCE})")
 
@@ -97,7 +99,7 @@ def _choose_pairs(
     con.execute("CREATE TEMP VIEW kept AS SELECT * FROM judged WHERE status = 'kept'")
     con.execute(f"""
         CREATE TEMP TABLE hashes AS SELECT DISTINCT hash
-        FROM (SELECT unnest([{", ".join(hashes)}]) AS hash FROM kept)
+        FROM (SELECT unnest([{", ".join(phash_columns)}]) AS hash FROM kept)
         WHERE hash <> 0  -- Images without detail all have the hash 0.
     """)
     con.execute(

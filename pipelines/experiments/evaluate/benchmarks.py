@@ -105,6 +105,7 @@ def write_benchmark(
 
     progress = Progress(benchmark, len(prompts), "prompts")
     for prompt in prompts:
+        # Each result lists the generated texts and images, and ends with the image to save.
         images: list[Pixels] = [np.asarray(parts[-1]) for parts in islice(results, per_prompt)]
         if benchmark == "geneval":
             samples = folder / prompt.name / "samples"

@@ -63,6 +63,7 @@ class ImageMeasures:
             _use_device(use_encoder(operator, recipe.encoder), device) for operator in chosen
         )
         self._raters = RewardOperators(operators=operators) if operators else None
+        # `without_inputs` lists the operators that do not need the input images of an edit.
         if self._raters and len(self._raters.without_inputs) < len(operators):
             raise ConfigError(
                 "evaluate.operators has an operator that needs input images: remove it, and rate "
@@ -124,7 +125,7 @@ class ImageMeasures:
 
 
 def _use_device(operator: Any, device: str) -> Any:
-    """Replace the device "auto" by ``device`` in a built-in operator, or in its encoder."""
+    """Return the operator with ``device`` instead of "auto". Custom operators stay unchanged."""
     if is_custom(operator):
         return operator
 

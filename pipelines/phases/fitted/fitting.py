@@ -79,6 +79,7 @@ def fit_operator(
     parts = tuple(ScoredPart(part, earlier[part.source.name]) for part in source_parts)
     labels = load_labels(storage, dataset, operator.name)
     thresholds = THRESHOLDS.get(recipe.model_of("embedding"), THRESHOLDS[SIGLIP2])
+    # Images with at least this similarity count as copies, and share a cross-validation fold.
     copy_cosine = thresholds.duplicate or 1
     record = run(storage, filter_table(dataset, operator, embeddings, parts, labels, copy_cosine))
     return replace(operator, weights=tuple(record.metadata.get("weights", ())))
@@ -87,7 +88,10 @@ def fit_operator(
 def _attach_reference_images(
     recipe: Recipe, operator: ReferenceImages, scorers: Sequence[Operator], run: TableAction
 ) -> ReferenceImages:
-    """Hash or embed the reference images with ``scorers``, and attach them to the operator."""
+    """Hash or embed the reference images with ``scorers``, and attach them to the operator.
+
+    Returns a copy of the operator. ``run`` computes the table of hashes or embeddings.
+    """
     record = run(recipe.storage, images_table(recipe.dataset, operator, scorers))
     references = file_of(recipe.storage, record)
     return replace(operator, references=references, threshold=_match_threshold(recipe, operator))
@@ -132,13 +136,13 @@ def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
 
     ``columns`` are the columns that exist before the group runs.
     """
-    place = f"scores.{group.name}"
+    section = f"scores.{group.name}"
     for operator in group.operators:
         if not isinstance(operator, FITTED):
             continue
 
         if isinstance(operator, ReferenceImages):
-            recipe.require_modality(f"{place}: reference_images", "image", "conversation", "web")
+            recipe.require_modality(f"{section}: reference_images", "image", "conversation", "web")
             _match_threshold(recipe, operator)  # Raises ConfigError if a needed default is unknown.
             if not recipe.modality.is_image:  # `PageReferences` reads the images itself.
                 continue
@@ -146,14 +150,15 @@ def check_fitted(recipe: Recipe, group: ScoreGroup, columns: pa.Schema) -> None:
             require_packages("faiss", "sklearn")
 
         reads_from_same_group = set(operator.reads) & set(group.columns.names)
-        if not recipe.reads_stored(group) or reads_from_same_group:
+        group_opens_media = not recipe.reads_stored(group)
+        if group_opens_media or reads_from_same_group:
             inputs = [name for name in operator.reads if name != "error"]
             raise ConfigError(
-                f"{place}: {name_of(operator)} reads the stored {', '.join(inputs)}: "
+                f"{section}: {name_of(operator)} reads the stored {', '.join(inputs)}: "
                 "move it to a later group, without operators that read media"
             )
 
         if isinstance(operator, Learned) and operator.labels:
-            kind = check_expression(operator.labels, columns, f"{place}: `labels`")
+            kind = check_expression(operator.labels, columns, f"{section}: `labels`")
             if kind != "BOOLEAN":
-                raise ConfigError(f"{place}: `{operator.labels}` is {kind}, expected a condition")
+                raise ConfigError(f"{section}: `{operator.labels}` is {kind}, expected a condition")

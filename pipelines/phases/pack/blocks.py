@@ -83,9 +83,11 @@ def split_blocks(component: PackComponent) -> list[Block]:
             noise_variants=tuple(noise_variants),
             decisions=tuple(decisions_of(record, origin) for record in component.decisions),
             where=tuple(decisions_of(record, origin) for record in component.where),
+            # Held-out tables keep all parts. `_with_parts` only removes their metadata here.
             held_out=tuple(_with_parts(record, record.parts) for record in component.held_out),
         )
 
+        # The block's version is a hash that changes whenever one of its inputs does.
         held_out_versions = (_held_out_version(record, origin) for record in component.held_out)
         decision_versions = (record.version for record in restricted.all_decisions)
         version = digest(
@@ -132,7 +134,7 @@ def is_in_split(
         if component.is_validation:
             held_out = held_out.filter(pc.field("role") == "validation")
         is_listed = pc.is_in(samples, held_out["sample_id"].combine_chunks()).to_numpy()
-        is_allowed &= is_listed == component.is_validation
+        is_allowed &= is_listed if component.is_validation else ~is_listed
     return min_over_samples(sample_ids, is_allowed.astype(np.int64)) > 0
 
 

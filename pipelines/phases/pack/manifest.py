@@ -97,7 +97,7 @@ class Manifest:
     def _partition_by_key(
         self, folder: str, epoch: int, blocks: Sequence[tuple[Block, int]]
     ) -> list[Section]:
-        """Write the blocks' slices into ``folder``, and return where each key range is stored.
+        """Write the blocks' manifest rows into ``folder``, and return each key range's location.
 
         This is the first half of a distributed sort by a random key. Each block comes with its
         number of document repeats, so that tasks and ranges get about `FILE_ROWS` rows each. Files
@@ -117,9 +117,9 @@ class Manifest:
                 tasks.append((self, epoch, path, batch_blocks, num_ranges))
 
         progress = Progress("manifest", len(tasks), "files")
-        for mismatch in parallel_map(_write_slices, tasks):
-            if mismatch:
-                raise ConfigError(mismatch)
+        for error_message in parallel_map(_write_slices, tasks):
+            if error_message:
+                raise ConfigError(error_message)
             progress.add(1)
         progress.close()
         return gather_groups(self.storage, folder, paths, num_ranges)
@@ -130,14 +130,15 @@ def take_tokens(stream: Iterator[pa.Table], num_tokens: int) -> Iterator[pa.Tabl
     remaining = num_tokens
     for table in stream:
         cumulative = np.cumsum(table["num_tokens"].to_numpy())
+        # `stop` is the number of rows to take, including the row that reaches `num_tokens`.
         stop = 0
         if remaining > 0:
             stop = min(int(np.searchsorted(cumulative, remaining)) + 1, len(table))
 
         # A document that was cut has adjacent rows, numbered from 0 in the column `piece`. Continue
         # up to the next piece 0, so that no document is taken in part.
-        next_repeats = np.flatnonzero(table["piece"].to_numpy()[stop:] == 0)
-        stop = stop + int(next_repeats[0]) if len(next_repeats) else len(table)
+        document_starts = np.flatnonzero(table["piece"].to_numpy()[stop:] == 0)
+        stop = stop + int(document_starts[0]) if len(document_starts) else len(table)
         if stop:
             yield table.slice(0, stop)
             remaining -= int(cumulative[stop - 1])
@@ -160,7 +161,8 @@ def _write_slices(
             f"{manifest.selected}/{block.name}.parquet", ["row", "first_repeat", "repeats"]
         )
         selected_rows = selected["row"].to_numpy()
-        repeats = np.zeros(block.part_starts[-1], np.int64)
+        num_documents = block.part_starts[-1]
+        repeats = np.zeros(num_documents, np.int64)  # Documents that are not selected keep 0.
         repeats[selected_rows] = selected["repeats"].to_numpy()
         # Repeats are numbered across epochs and runs, because the number selects caption and noise.
         first_repeat = epoch * repeats
@@ -174,9 +176,14 @@ def _write_slices(
                     return mismatch
             if repeats[start:stop].any():
                 rows = storage.read_table(tokens.path(part), COLUMNS)
-                number = block.first_part + part
+                part_in_table = block.first_part + part
                 slices = _slice_part(
-                    manifest, epoch, number, rows, repeats[start:stop], first_repeat[start:stop]
+                    manifest,
+                    epoch,
+                    part_in_table,
+                    rows,
+                    repeats[start:stop],
+                    first_repeat[start:stop],
                 )
                 tables.append(slices)
 
@@ -239,7 +246,8 @@ def _slice_part(
     num_tokens = slices["num_tokens"].to_numpy()
     num_loss = slices["num_loss"].to_numpy()
     num_pairs = slices["num_pairs"].to_numpy()
-    # All pieces of a repeat get the same key, so that they stay adjacent.
+    # A long document is cut into several rows. With `pieces=0`, the rows of one use of the document
+    # get the same sort key, so that they stay adjacent.
     keys = order_keys(doc_ids, slices["repeat"].to_numpy(), pieces=0, seed=limits.packing.seed)
     columns: dict[str, Any] = {name: slices[name] for name in slices.column_names}
     columns |= {

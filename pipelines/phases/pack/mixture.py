@@ -175,6 +175,7 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
         if component.held_out and has_documents(storage, component, packs.packing.token_cap)
     )
 
+    # The first component with images determines the visual tokenizer. None means only texts.
     leading = _first_with_images(storage, components)
     # A text-only table may name a different visual tokenizer, which the trainer would reject.
     lacks_images = leading is None and _first_with_images(storage, packs.components) is not None

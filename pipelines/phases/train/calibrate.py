@@ -160,15 +160,15 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         with torch.device("meta"):
             model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
-        prepare_model(model, {}, config, device)
+        prepare_model(model, weights={}, config=config, device=device)  # Initialises randomly.
         engine = build_engine(model, replace(config, micro_batches=1), device)
 
         # Use activation checkpointing in as many layers as the longest sequence needs.
         if config.recompute == "auto":
             longest = max(tensors, key=lambda pack: pack.num_tokens)
             with _explain_out_of_memory(longest):
-                needed = layers_to_recompute(engine, longest.to(device), has_moments=False)
-            model.num_recomputed = ranks.all_reduce_max(needed)
+                num_layers = layers_to_recompute(engine, longest.to(device), has_moments=False)
+            model.num_recomputed = ranks.all_reduce_max(num_layers)
 
         set_learning_rate(engine, 0.0)  # Every step then has the same weights.
         passes_s, update_s = _time_steps(engine, tensors, repeats, device)
@@ -266,7 +266,8 @@ def _time_steps(
     passes_s = np.zeros((num_rounds, len(tensors)))
     updates_s = np.zeros((num_rounds, len(tensors)))
 
-    # The first round starts with the largest piece. Later rounds are shuffled alike on all ranks.
+    # The first round keeps the order of `cut_pieces`, which yields the largest piece first. Later
+    # rounds are shuffled with the same seed on all ranks.
     rng = np.random.default_rng(0)
     order = np.arange(len(tensors))
     for round_index in range(num_rounds):
@@ -281,9 +282,9 @@ def _time_steps(
             updates_s[round_index, number] = now() - backward_end
             passes_s[round_index, number] = backward_end - start
         order = rng.permutation(len(tensors))
-    return np.median(passes_s[WARM_UP_ROUNDS:], axis=0), float(
-        np.median(updates_s[WARM_UP_ROUNDS:])
-    )
+    median_passes_s = np.median(passes_s[WARM_UP_ROUNDS:], axis=0)
+    median_update_s = float(np.median(updates_s[WARM_UP_ROUNDS:]))
+    return median_passes_s, median_update_s
 
 
 @contextmanager

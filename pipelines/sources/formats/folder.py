@@ -51,7 +51,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     tables_by_folder: dict[str, File] = {}
     for file in files:
         stem, suffix = split_name(file.uri)
-        if stem.endswith(_MASKS):
+        if stem.endswith(_MASKS):  # A mask such as a-masklabel.png is not a sample.
             continue
         if suffix in suffixes:
             media.append(file)
@@ -63,7 +63,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
             without_extension.append(file)
         else:
             folder, _, name = file.uri.rpartition("/")
-            if name in folder_metadata.NAMES:
+            if name in folder_metadata.NAMES:  # This table describes the files of its folder.
                 tables_by_folder.setdefault(folder, file)
 
     entries = []
@@ -71,6 +71,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
         sidecars = _find_sidecars(sidecars_by_stem, file.uri)
         if tables_by_folder:
             sidecars += folder_metadata.nearest(tables_by_folder, file.uri)
+        # The entry's version changes whenever the file or one of its sidecars changes.
         sidecar_versions = "|".join(sidecar.version for sidecar in sidecars)
         version = f"{file.size_bytes}|{file.version}|{sidecar_versions}"
         sidecar_uris = tuple(sidecar.uri for sidecar in sidecars)
@@ -128,15 +129,15 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
     contents = _read_sidecars(storage, entries)
     for entry in entries.to_pylist():
         uri = entry["uri"]
-        notes = []
+        parsed_sidecars = []
         for sidecar in entry["sidecars"] or ():
             if sidecar in contents:
-                notes.append(read_sidecar(source, sidecar, contents[sidecar]))
+                parsed_sidecars.append(read_sidecar(source, sidecar, contents[sidecar]))
             else:  # It is a table that describes the whole folder.
-                notes.append(folder_metadata.look_up_note(source, storage, sidecar, uri))
+                parsed_sidecars.append(folder_metadata.look_up_note(source, storage, sidecar, uri))
 
-        values = {"offset": 0, "length": entry["size_bytes"]} | combine(notes)
-        if split_name(uri)[1] == "zip":
+        values = {"offset": 0, "length": entry["size_bytes"]} | combine(parsed_sidecars)
+        if split_name(uri)[1] == "zip":  # An archive is only an entry if listing its files failed.
             values["error"] = zip_problem(source, uri)
         elif not source.modality.is_streamed and entry["size_bytes"] > MAX_FILE_BYTES:
             message = f"{uri} has {entry['size_bytes']:,} bytes"

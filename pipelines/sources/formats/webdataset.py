@@ -63,44 +63,47 @@ def _index_tar(
     source: Source, storage: Storage, uri: str, size_bytes: int
 ) -> Iterator[dict[str, Any]]:
     """Group a tar's members into samples and yield their rows, plus a failed row for any damage."""
-    # The member `key.name.jpg` is collected in `samples[key][name]`. For `key.jpg`, name is "".
+    # `samples[key][field_name]` collects the media files and the sidecars (captions, metadata).
+    # 0001.seg.png has the key "0001" and the field name "seg". For 0001.jpg, the name is "".
     samples: dict[str, dict[str, _Field]] = {}
-    broken = None
+    failed_row = None
     try:
         with storage.open(uri) as file:
             if compression_of(uri):
-                size_bytes = file.seek(0, os.SEEK_END)
-            for start, tar, member in iterate_members(header_file(storage, file)):
+                size_bytes = file.seek(0, os.SEEK_END)  # Offsets refer to the decompressed tar.
+            for archive_offset, tar, member in iterate_members(header_file(storage, file)):
                 if compression_of(uri):
-                    check_member(member.name)
+                    check_member(member.name)  # Raises RefusedError for a path such as ../a.jpg.
                 path = posixpath.normpath(member.name)  # A tar may contain a.jpg and ./a.txt.
                 if is_hidden(path):
                     continue
 
-                key, name, suffix = split_member(path)
-                if name in source.modality.suffixes:  # The file 0001.jpg.txt belongs to 0001.jpg.
-                    name = ""
-                # Archives that were concatenated may use the same names.
-                fields = samples.setdefault(f"{start}/{key}" if start else key, {})
+                key, field_name, suffix = split_member(path)
+                if field_name in source.modality.suffixes:  # 0001.jpg.txt belongs to 0001.jpg.
+                    field_name = ""
+                # Concatenated archives may repeat keys, so later archives prefix their offset.
+                fields = samples.setdefault(
+                    f"{archive_offset}/{key}" if archive_offset else key, {}
+                )
                 if suffix in source.modality.suffixes:
-                    fields.setdefault(name, _Field()).media.append(member)
+                    fields.setdefault(field_name, _Field()).media.append(member)
                 elif suffix in SIDECARS:
-                    note = _read_note(source, tar, member)
-                    fields.setdefault(name, _Field()).notes[path] = note
+                    parsed_sidecar = _read_note(source, tar, member)
+                    fields.setdefault(field_name, _Field()).notes[path] = parsed_sidecar
     except RefusedError as error:
-        samples = {}
-        broken = _failed_row(source, uri, "#refused", "bad_archive", str(error))
+        samples = {}  # No sample of an unsafe archive is used.
+        failed_row = _failed_row(source, uri, "#refused", "bad_archive", str(error))
     except DAMAGED as error:
         message = f"{error}: found {len(samples):,} samples"
-        broken = _failed_row(source, uri, "#broken", "broken_tar", message)
+        failed_row = _failed_row(source, uri, "#broken", "broken_tar", message)
     except MISSING as error:
         type_ = explain_missing(uri, error)["type"]
-        broken = _failed_row(source, uri, "#missing", type_, "the tar cannot be opened")
+        failed_row = _failed_row(source, uri, "#missing", type_, "the tar cannot be opened")
 
     for key, fields in samples.items():
         yield from _sample_rows(source, uri, key, fields, size_bytes)
-    if broken:
-        yield broken
+    if failed_row:
+        yield failed_row
 
 
 def _read_note(source: Source, tar: tarfile.TarFile, member: tarfile.TarInfo) -> Note:
@@ -120,23 +123,24 @@ def _sample_rows(
 
     ``fields`` groups the members by the NAME in ``key.NAME.jpg``, which is "" for ``key.jpg``.
     """
-    names = [name for name, members in fields.items() if members.media]
-    selected = _select_field(source, names)
+    media_names = [name for name, members in fields.items() if members.media]
+    selected = _select_field(source, media_names)
     if selected is not None:
         values = _combine_sidecars(source, fields, selected)
         yield from _media_rows(source, uri, key, fields[selected].media, values, size_bytes)
-    elif len(names) < 2 or not _uses_default_field(source):
+    elif len(media_names) < 2 or not _uses_default_field(source):
         # The sample has no media file, or none with the name that the recipe selects.
         name = "" if _uses_default_field(source) else f" `{_configured_field(source)}`"
         message = f"{key} has no {source.media}{name}"
         yield _failed_row(source, uri, key, f"no_{source.media}", message)
     else:
-        # These are separate samples with dots in their names, unless they share a sidecar.
+        # Several media files have this key, such as a.x.jpg and a.y.jpg. They count as separate
+        # samples, unless they share a sidecar such as a.txt.
         has_shared_sidecar = bool(fields.get("", _Field()).notes)
-        for name in names:
+        for name in media_names:
             values = combine(fields[name].notes.values())
             if has_shared_sidecar:
-                fix = f"set `{source.modality.file_option}` to one of {', '.join(names)}"
+                fix = f"set `{source.modality.file_option}` to one of {', '.join(media_names)}"
                 message = f"{key} has several {source.media}s: {fix}"
                 values["error"] = failure("index", "several_files", message)
             members = fields[name].media
@@ -150,27 +154,27 @@ def _combine_sidecars(source: Source, fields: dict[str, _Field], selected: str) 
     ``selected`` image, unnamed ones such as ``1.txt``, and other JSON files. Any other text file
     becomes a metadata field.
     """
-    other_notes = {}
+    other_sidecars = {}
     for name, members in fields.items():
         if name not in ("", selected):
-            for note in members.notes.values():
-                other_notes[name] = note
+            for sidecar in members.notes.values():
+                other_sidecars[name] = sidecar
 
-    caption_field = caption_column(source, other_notes)
-    notes = [other_notes.pop(caption_field)] if caption_field else []
+    caption_field = caption_column(source, other_sidecars)
+    sidecars = [other_sidecars.pop(caption_field)] if caption_field else []
     if selected:
-        notes += fields[selected].notes.values()
+        sidecars += fields[selected].notes.values()
     if "" in fields:
-        notes += fields[""].notes.values()
+        sidecars += fields[""].notes.values()
 
     texts = {}
-    for name, note in other_notes.items():
-        if note.metadata is not None:
-            notes.append(note._replace(problem=None))
-        elif note.caption:
-            texts[name] = note.caption
-    notes.append(Note(metadata=to_json(texts)))
-    return combine(notes)
+    for name, sidecar in other_sidecars.items():
+        if sidecar.metadata is not None:  # It is JSON. Its problems must not fail the sample.
+            sidecars.append(sidecar._replace(problem=None))
+        elif sidecar.caption:
+            texts[name] = sidecar.caption
+    sidecars.append(Note(metadata=to_json(texts)))
+    return combine(sidecars)
 
 
 def _configured_field(source: Source) -> str:
@@ -234,14 +238,15 @@ def _media_row(
     """
     full_key = clip_key(f"{uri}/{key}", source.video_stream)
     byte_range: dict[str, int | None] = {"offset": member.offset_data, "length": member.size}
+    is_loaded_into_memory = not source.modality.is_streamed  # Videos are streamed instead.
     problem = None
     if not member.isfile():
         problem = "missing", "is a link to a file outside the tar: use `tar --dereference`"
     elif member.offset_data + member.size > size_bytes and not member.issparse():
         problem = "truncated", "extends past the end of the tar"
-    elif not source.modality.is_streamed and member.size > MAX_FILE_BYTES:
+    elif is_loaded_into_memory and member.size > MAX_FILE_BYTES:
         problem = "too_large", f"has {member.size:,} bytes"
-    elif member.issparse() and not source.modality.is_streamed:
+    elif member.issparse() and is_loaded_into_memory:
         # A sparse file is not contiguous. Without a length, it is read through its tar header.
         byte_range = {"offset": member.offset, "length": None}
     elif member.issparse():

@@ -84,14 +84,18 @@ def add_identical_samples(
         """
         add_samples(con, select_values(con, unchanged_sql, other_ids, hashes))
 
-    # Later runs block a sample by its key, before they distinguish rows with equal keys.
+    # Later runs block all rows with the key of a removed sample, so these rows are removed now too.
+    # `KEY_OWNERS` selects the (source, key) of the removed samples.
     same_key = f"SELECT sample_id FROM samples SEMI JOIN ({KEY_OWNERS}) USING (source, key)"
     add_samples(con, select_values(con, same_key))
     return Content(hashes, frozenset(other_ids - select_values(con, "FROM removed")))
 
 
 def find_near_duplicates(con: duckdb.DuckDBPyConnection, views: set[str]) -> frozenset[str]:
-    """Return the ids of other samples that deduplication has grouped with the removed ones."""
+    """Return the ids of other samples that deduplication has grouped with the removed ones.
+
+    ``con`` has the ids of the removed samples in its table ``removed``.
+    """
     ids: set[str] = set()
     for view in views:
         if view.startswith("duplicates_"):
@@ -151,7 +155,10 @@ def _outputs_of_other_edits(
 def _hashes_of_removed(
     con: duckdb.DuckDBPyConnection, storage: Storage, views: set[str]
 ) -> frozenset[str]:
-    """Return the content hashes of the removed samples, from old score files if necessary."""
+    """Return the content hashes of the removed samples, from old score files if necessary.
+
+    ``con`` has the ids of these samples in its table ``removed``.
+    """
     only_removed = "SEMI JOIN removed USING (sample_id)"
     hashes = select_values(con, f"SELECT content_hash FROM samples {only_removed}")
     scores = _scores_with(con, views, "sha256")

@@ -30,6 +30,7 @@ def purge_clusters(storage: Storage, affected_rows: Mapping[str, Rows]) -> None:
             if cluster["cluster"] not in affected:
                 continue
             cluster["name"] = None
+            # The centre of only a few images could resemble the removed image.
             if cluster["num_fitted"] < _MIN_IMAGES:
                 cluster["centre"] = None
         storage.write_rows(path, pa.Table.from_pylist(clusters, rows.schema))
@@ -56,6 +57,7 @@ def _read_embeddings(storage: Storage, affected_rows: Mapping[str, Rows]) -> lis
     """Return the embeddings [n, d] in the given rows, with one matrix per score file."""
     matrices = []
     for path, rows in affected_rows.items():
+        # Reading zero rows gives the file's column names.
         if Tables.SCORES.includes(path) and "embedding" in storage.read_rows(path, []).column_names:
             column = storage.read_rows(path, rows.tolist(), ["embedding"])["embedding"]
             matrix, _ = to_matrix(column)

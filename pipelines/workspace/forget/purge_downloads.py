@@ -35,15 +35,15 @@ def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
                 ) WHERE uri IS NOT NULL GROUP BY uri
             """
             used = con.execute(sql, [sorted(removal.samples)])
-            for uri, images in iter(used.fetchone, None):
+            for uri, used_ranges in iter(used.fetchone, None):
                 path = uri.removeprefix(WORKSPACE)
-                file_bytes = sizes.pop(path, 0)
-                used_bytes = sum(length for _, length in images)
+                file_bytes = sizes.pop(path, 0)  # Only unused files remain in `sizes`.
+                used_bytes = sum(length for _, length in used_ranges)
                 if file_bytes > used_bytes:
-                    with_gaps[path] = images
+                    with_gaps[path] = used_ranges
 
-    # A gap may only contain the zeros of an earlier takedown.
-    tasks = ((storage, path, images) for path, images in with_gaps.items())
+    # Skip a file if its unused bytes are all zeros, because an earlier takedown has erased them.
+    tasks = ((storage, path, used_ranges) for path, used_ranges in with_gaps.items())
     affected = {}
     for path, has_data in zip(with_gaps, parallel_map(_has_other_bytes, tasks), strict=True):
         if has_data:
