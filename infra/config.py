@@ -80,6 +80,7 @@ def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
             f"recipe {path} contains {type(tree).__name__}, expected `key: value` lines"
         )
 
+    # Tag all strings with the file's folder, against which relative paths are resolved later.
     tree = attach_folder(tree, path)
     if isinstance(overrides, str):
         overrides = [overrides]
@@ -314,7 +315,7 @@ def _check_choices(section: Any, where: str) -> None:
         value = getattr(section, field.name)
         place = _dotted_key(where, field.name)
         if typing.get_origin(hints[field.name]) is typing.Literal:
-            convert(value, hints[field.name], place)
+            convert(value, hints[field.name], place)  # This raises for an invalid choice.
         items = value if isinstance(value, tuple) else (value,)
         for item in items:
             if dataclasses.is_dataclass(item):

@@ -122,6 +122,7 @@ def append_all_images(
 
     errors = batch["error"].to_pylist()
     images = to_frames(compute_rows(errors, "probe", range(len(batch)), decode_row))
+    # `compute_rows` has added the decoding errors to `errors`. Store them in the `error` column.
     batch = append_results(batch, schema=pa.schema([]), columns={}, errors=errors)
     return batch.append_column(ALL_IMAGES, images)
 

@@ -236,10 +236,10 @@ class PackStream(IterableDataset[Pack]):
         their beginning. ``pass_key`` identifies a running pass in all loader workers. 0 stands for
         the next pass.
         """
-        # The workers share one integer, which combines the last finished pass and the next epoch.
+        # The workers share one integer: key of the last finished pass * _MAX_EPOCHS + next epoch.
         finished_pass, epoch = divmod(int(self._progress[_PASS_AND_EPOCH]), _MAX_EPOCHS)
         if pass_key != 0 and finished_pass == pass_key:
-            epoch -= 1  # Another worker finished this pass before this worker started.
+            epoch -= 1  # A faster worker has finished this pass, and already advanced the epoch.
         if epoch == self._start.epoch:
             return self._start
         return _Position(epoch, packs_consumed=0, epoch_size=self.packs.num_packs)
@@ -261,29 +261,30 @@ class PackStream(IterableDataset[Pack]):
             loader_seed = worker.seed - worker.id  # The loader draws this for each pass.
         self._progress[_HAS_WORKERS] = worker is not None
 
-        # All workers compute the same key, from which they can see that their pass has ended.
+        # `pass_key` identifies this iteration over the stream, and is equal in all workers. With
+        # it, a worker that starts late detects that another has already advanced the epoch.
         self._num_passes += 1
         pass_key = 1 + hash((loader_seed, self._num_passes)) % (_MAX_EPOCHS - 1)
         start = self._position = self._find_start(pass_key)
-        end = self._count_steps(start.packs_consumed) * self.micro_steps
-        last_read = start.micro_step - 1
-        micro_steps = range(start.micro_step + worker_id, end, num_workers)
-        numbers = self._numbers_at(start, micro_steps)
-        loaded = read_ahead(packs, numbers, self.prefetch, self.on_error)
-        # Epochs after the first drop the prompts of other documents, which changes the lengths.
-        # No pack grows beyond the longest one, for which a trainer has checked its memory.
+        num_micro_steps = self._count_steps(start.packs_consumed) * self.micro_steps
+        last_micro_step = start.micro_step - 1
+        worker_micro_steps = range(start.micro_step + worker_id, num_micro_steps, num_workers)
+        pack_numbers = self._numbers_at(start, worker_micro_steps)
+        loaded = read_ahead(packs, pack_numbers, self.prefetch, self.on_error)
+        # After epoch 0, `exchange_prompts` redraws which documents lack their prompt. A pack may
+        # then grow, but only to the longest pack's token count, which is known to fit in memory.
         max_tokens = packs.longest()[1] if start.epoch else 0
 
         try:
-            for last_read, pack in zip(micro_steps, loaded, strict=True):
+            for last_micro_step, pack in zip(worker_micro_steps, loaded, strict=True):
                 # Record the position at which all workers have yielded as many packs as this one.
-                num_read = last_read - worker_id + num_workers
+                num_read = last_micro_step - worker_id + num_workers
                 steps, micro_step = divmod(num_read, self.micro_steps)
                 consumed = start.packs_consumed + steps * self.packs_per_step
                 self._position = start._replace(packs_consumed=consumed, micro_step=micro_step)
                 yield exchange_prompts(pack, start.epoch, self.seed, max_tokens)
         finally:  # The epoch also ends if the caller stops right after the last pack.
-            if last_read == end - 1:
+            if last_micro_step == num_micro_steps - 1:
                 self._position = _Position(start.epoch + 1, 0, packs.num_packs)
                 # Publish this pass's key and the next epoch as one integer in shared memory.
                 self._progress[_PASS_AND_EPOCH] = pass_key * _MAX_EPOCHS + start.epoch + 1

@@ -41,8 +41,9 @@ def check_shards(packs: Packs, ranks: Ranks) -> None:
 def identify_shards(packs: Packs) -> dict[str, str]:
     """Return hashes by shard number, with which a checkpoint recognises its training packs.
 
-    Normally, each shard has a hash of its packs' checksums. Removing documents must not prevent a
-    resume, so a rewritten shard (whose version is above 0) has the hash "", which matches any.
+    Normally, this is the shard's ``identity``, a hash of its packs' checksums. Removing documents
+    rewrites a shard, and raises its version above 0. Training must still be able to resume, so such
+    a shard gets the wildcard "".
 
     A very large folder has a `ShardList`, which keeps the hashes from before any removal. They are
     combined into a single hash, under the number of the folder's first shard.

@@ -264,24 +264,26 @@ class Decoder(nn.Module):
         Random initial values depend on PyTorch's seed, but not on ``weights`` or the device.
 
         Args:
-            weights: Readers for given tensors. Missing tensors are initialised from scratch, and so
-                are the remaining rows if a given table is too short.
+            weights: Maps tensor names to functions that load them. Missing tensors are initialised
+                from scratch, and so are the remaining rows if a loaded tensor is too short.
             device: The device of the new tensors.
             dtype: The dtype of the parameters. Buffers are in fp32.
             partition: Called with each new parameter, so that ZeRO-3 can shard it at once.
         """
         first_seed = int(torch.randint(1 << 31, ()))
-        for number, (name, empty) in enumerate(self.state_dict(keep_vars=True).items()):
-            is_parameter = isinstance(empty, nn.Parameter)
-            values = torch.empty(empty.shape, dtype=dtype if is_parameter else None, device=device)
-            given = weights[name]() if name in weights else values[:0]
-            if len(given) < len(values):
+        for number, (name, placeholder) in enumerate(self.state_dict(keep_vars=True).items()):
+            is_parameter = isinstance(placeholder, nn.Parameter)
+            values = torch.empty(
+                placeholder.shape, dtype=dtype if is_parameter else None, device=device
+            )
+            loaded_rows = weights[name]() if name in weights else values[:0]
+            if len(loaded_rows) < len(values):
                 self._initialise(name, values, first_seed + number)
-            values[: len(given)] = given
+            values[: len(loaded_rows)] = loaded_rows
 
-            owner, _, attribute = name.rpartition(".")
+            module_name, _, attribute = name.rpartition(".")
             tensor = nn.Parameter(values) if is_parameter else values
-            setattr(self.get_submodule(owner), attribute, tensor)
+            setattr(self.get_submodule(module_name), attribute, tensor)
             if partition and isinstance(tensor, nn.Parameter):
                 partition(tensor)
         self.row_of_id = nn.Buffer(self.row_of_id.to(device), persistent=False)
@@ -317,7 +319,9 @@ class Decoder(nn.Module):
 
         They are scaled to mean 0 and variance 1, so that one learning rate suits all tokenizers.
         """
-        if self.vocabulary.bitwise:  # A code is the sum of all bit vectors, with varying signs.
+        if self.vocabulary.bitwise:
+            # A code is the sum of all bit vectors with varying signs, so its mean is already 0 and
+            # its variance is the sum of their squares.
             return {"vision.codebook": lambda: codebook / codebook.square().sum(0).mean().sqrt()}
         centred = codebook - codebook.mean(dim=0)
         return {"vision.codebook": lambda: centred / centred.std()}
@@ -426,6 +430,7 @@ def _latent_logits(
     the codes among the pack's targets.
     """
     # The bit vectors depend on the code's scale, and on the number of scales in its image.
+    # Spread this number (`pack.length`) over all positions. `key_end` only provides the shape [T].
     num_scales = torch.zeros_like(pack.key_end).index_copy(0, pack.length_index, pack.length)
     positions = pack.loss_index[code_index]
     vectors = latents.table[num_scales[positions], pack.target_scale[code_index] - 1]

@@ -96,7 +96,7 @@ def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) ->
     """
     source = str(config.initialise_from)
     folder = _find_model(source).download(("*.safetensors",), also=_CONFIG)
-    if not is_exported(folder):
+    if not is_exported(folder):  # It is a Hugging Face language model, not a nextscale export.
         if not config.same_vocabulary:
             _check_vocabulary(source, folder, packs.vocabulary_id)
         return text_weights(model, folder)
@@ -117,7 +117,7 @@ def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) ->
     initial, weights = open_model(folder)
 
     def read_all_rows(name: str) -> Tensor:
-        """Read a table, and expand it if the initial model has a restricted vocabulary."""
+        """Read the embeddings or the head, and expand a restricted vocabulary to one row per id."""
         num_rows = len(model.get_parameter(name))
         table = weights[name]()
         return table[initial.row_of_id[:num_rows]]
@@ -134,7 +134,8 @@ def _find_model(name: str) -> Checkpoint:
 def _check_vocabulary(source: str, folder: Path, packs_vocabulary: str) -> None:
     """Raise ConfigError unless the model ``source`` is known to have the packs' text vocabulary."""
     config = _read_config(folder)
-    # Other publishers use the architecture of Qwen with their own vocabularies.
+    # All supported types but "llama" are Qwen architectures. Other publishers use them with their
+    # own vocabularies, so the vocabulary size must match Qwen's too.
     is_qwen = config["model_type"] != "llama" and config.get("vocab_size") in _QWEN_ROWS
     known = {QWEN_VOCABULARY_ID} if is_qwen else set()
     with suppress(ConfigError):  # The folder may not contain a text tokenizer.
@@ -175,26 +176,29 @@ def model_config(folder: str | Path, choices: ModelConfig | None = None) -> Mode
     Raises:
         ConfigError: The model has a feature that the decoder cannot reproduce.
     """
-    text = _read_config(folder)
-    text.setdefault("num_key_value_heads", text["num_attention_heads"])
-    rope = text.get("rope_parameters") or text.get("rope_scaling") or {}
+    hf_config = _read_config(folder)
+    hf_config.setdefault("num_key_value_heads", hf_config["num_attention_heads"])
+    rope = hf_config.get("rope_parameters") or hf_config.get("rope_scaling") or {}
     scaling = rope.get("rope_type") or rope.get("type") or "default"
-    is_qwen2 = text["model_type"].startswith("qwen2")
+    is_qwen2 = hf_config["model_type"].startswith("qwen2")
+    activation = hf_config.get("hidden_act", "silu")
     unsupported = {
         f"the rope_type {scaling}": scaling not in ("default", "mrope", "llama3"),
-        f"the hidden_act {text.get('hidden_act')}": text.get("hidden_act", "silu") != "silu",
-        "use_sliding_window": text.get("use_sliding_window"),
-        "mlp_bias": text.get("mlp_bias"),
+        f"the hidden_act {activation}": activation != "silu",
+        "use_sliding_window": hf_config.get("use_sliding_window"),
+        "mlp_bias": hf_config.get("mlp_bias"),
         # Except in Qwen2, this flag also gives the output projection a bias.
-        "attention_bias": text.get("attention_bias") and not is_qwen2,
+        "attention_bias": hf_config.get("attention_bias") and not is_qwen2,
     }
     features = [feature for feature, is_used in unsupported.items() if is_used]
     if features:
         raise ConfigError(f"{folder} has {features[0]}, which is not supported: use another model")
 
-    head_dim = text.get("head_dim") or text["hidden_size"] // text["num_attention_heads"]
-    theta = float(rope.get("rope_theta") or text.get("rope_theta") or 1e4)
-    sizes: dict[str, Any] = {field: text[key] for key, field in _FIELDS.items()}
+    head_dim = (
+        hf_config.get("head_dim") or hf_config["hidden_size"] // hf_config["num_attention_heads"]
+    )
+    theta = float(rope.get("rope_theta") or hf_config.get("rope_theta") or 1e4)
+    sizes: dict[str, Any] = {field: hf_config[key] for key, field in _FIELDS.items()}
     return replace(
         choices or ModelConfig(),
         **sizes,
@@ -202,7 +206,7 @@ def model_config(folder: str | Path, choices: ModelConfig | None = None) -> Mode
         rope_theta=theta,
         rope_divisors=_llama3_divisors(rope, theta, head_dim) if scaling == "llama3" else (),
         attention_bias=is_qwen2,
-        qk_norm=text["model_type"].startswith("qwen3"),
+        qk_norm=hf_config["model_type"].startswith("qwen3"),
     )
 
 
@@ -238,14 +242,15 @@ def text_weights(model: Decoder, folder: str | Path) -> Weights:
     weights = {}
     text_rows = model.vocabulary.text_size
     for name, parameter in model.named_parameters():
-        if name.startswith(NEW_PARTS):
+        if name.startswith(NEW_PARTS):  # A language model lacks these image parameters.
             continue
         if name not in stored:
             raise ConfigError(f"{folder} has no {name}: download the model again")
         weights[name] = stored[name]
         shape = stored[name].shape
-        first_axis = 1 if name in _TABLES else 0  # The embeddings and the head get additional rows.
-        if shape[first_axis:] != list(parameter.shape[first_axis:]):
+        # `_TABLES` are the embeddings and the head. They get more rows, so only widths must match.
+        first_compared_axis = 1 if name in _TABLES else 0
+        if shape[first_compared_axis:] != list(parameter.shape[first_compared_axis:]):
             raise ConfigError(
                 f"{folder}: {name} is {shape}, train.model requires {list(parameter.shape)}: set "
                 "train.model to the checkpoint's sizes"

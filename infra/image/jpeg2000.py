@@ -17,9 +17,10 @@ def restore_highlights(image: Image.Image, data: bytes) -> None:
     the file ``data`` again. Raises DecodeError ``unsupported_mode`` if OpenCV cannot do so and the
     image contains a 0, which may be an overflow.
     """
+    # Read the bit depth from the codestream, which is the whole file or lies in its "jp2c" box.
     start = 0 if data.startswith(_CODESTREAM) else data.index(_CODESTREAM, data.index(b"jp2c"))
     bits = (data[start + _DEPTH_OFFSET] & 0x7F) + 1
-    if bits <= 8 or image.mode.startswith("I"):
+    if bits <= 8 or image.mode.startswith("I"):  # Modes such as "I;16" keep all bits.
         return
 
     num_channels = len(image.getbands())
@@ -30,7 +31,7 @@ def restore_highlights(image: Image.Image, data: bytes) -> None:
     if samples is not None and samples.shape == (image.height, image.width, num_channels):
         pixels = (np.asarray(samples, np.uint16) >> (bits - 8)).clip(max=255).astype(np.uint8)
         image.frombytes(pixels.tobytes(), "raw", image.mode.replace("RGB", "BGR"))
-    elif not np.asarray(image).all():
+    elif not np.asarray(image).all():  # The image contains a 0.
         raise DecodeError(
             "unsupported_mode",
             f"white may be read as black in this {bits}-bit {image.mode} JPEG 2000",

@@ -201,15 +201,16 @@ def _retry_delay_s(
     # host that an earlier request has already given up on.
     default_s = S3_WAIT_S if endpoint.host in _reached_hosts else SHORT_WAIT_S
     wait_s = float(os.environ.get(S3_WAIT, default_s))
-    since_s = request_dict["context"].setdefault("failing_since_s", time.monotonic())
+    failing_since_s = request_dict["context"].setdefault("failing_since_s", time.monotonic())
     limit_s = SHORT_WAIT_S if endpoint.host in _unavailable_hosts else wait_s
-    if time.monotonic() - since_s >= limit_s:
+    if time.monotonic() - failing_since_s >= limit_s:
         _unavailable_hosts.add(endpoint.host)
         raise StoreUnavailableError(
             f"the store at {endpoint.host} has failed for {wait_s:g} s ({reason}): check it and "
             "AWS_ENDPOINT_URL, and run the same command again"
         )
 
+    # A video decoding process, for example, reports to its parent that it is waiting for the store.
     for notify in outage_listeners:
         notify()
     delay_s = min(FIRST_DELAY_S * 3.0 ** min(attempts - 1, 10), MAX_DELAY_S)

@@ -97,9 +97,9 @@ def _align(
     ).configure()
 
     for frame in chain([first], others, (None,)):  # None flushes the filters.
-        # A frame in another format is refused, and the filter may already have enough samples.
+        # Skip a frame if `push` fails, because its format differs or the output is complete.
         with suppress(av.error.FFmpegError):
             graph.push(frame)
-        with suppress(BlockingIOError, EOFError):
+        with suppress(BlockingIOError, EOFError):  # The graph needs more input, or has ended.
             while True:
                 yield graph.pull()  # type: ignore[misc]

@@ -65,6 +65,8 @@ def clarity(rgb: Pixels, short_side: int = 512) -> float:
         size = (round(width * scale), round(height * scale))
         rgb = np.asarray(cv2.resize(rgb, size, interpolation=cv2.INTER_AREA), np.uint8)
 
+    # Blurring removes much of a sharp image's edge energy, but little of a blurred image's. The
+    # score is therefore the fraction of this energy that is lost in a blur.
     grey = cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY)
     vertical, lost_vertical = _energies(cv2.transpose(grey)[::_STEP])
     horizontal, lost_horizontal = _energies(grey[::_STEP])
@@ -91,11 +93,12 @@ def _energies(lines: "cv2.typing.MatLike") -> tuple[float, float]:
     """
     half = _WINDOW // 2
     difference = cv2.absdiff(lines[:, 1:], lines[:, :-1])[:, half:-half]
-    # After a box blur, neighbours differ by the difference between the box's ends over its length.
-    ends = cv2.absdiff(lines[:, _WINDOW:], lines[:, :-_WINDOW])
-    lost = cv2.subtract(difference, cv2.convertScaleAbs(ends, alpha=1.0 / _WINDOW))
+    # The blur need not be computed, because two blurred neighbours differ by (x[i + _WINDOW] -
+    # x[i]) / _WINDOW.
+    window_difference = cv2.absdiff(lines[:, _WINDOW:], lines[:, :-_WINDOW])
+    lost = cv2.subtract(difference, cv2.convertScaleAbs(window_difference, alpha=1.0 / _WINDOW))
     energy = cv2.norm(difference, cv2.NORM_L2SQR)
 
     # The lost energy is sum(lost * difference). It follows from a.b = (|a|² + |b|² - |a - b|²) / 2.
-    kept = cv2.norm(difference, lost, cv2.NORM_L2SQR)
-    return energy, (energy + cv2.norm(lost, cv2.NORM_L2SQR) - kept) / 2
+    squared_distance = cv2.norm(difference, lost, cv2.NORM_L2SQR)
+    return energy, (energy + cv2.norm(lost, cv2.NORM_L2SQR) - squared_distance) / 2

@@ -101,12 +101,13 @@ class PairChanges:
 
         # Each row of the statistics has a region's left, top, width, height and area.
         _, region_ids, statistics, _ = cv2.connectedComponentsWithStats(changed)
-        is_region = statistics[:, cv2.CC_STAT_AREA] >= self.min_region * changed.size
-        is_region[0] = False  # Region 0 is the unchanged background.
-        regions = np.asarray(statistics[is_region], np.int32)
+        is_large_change = statistics[:, cv2.CC_STAT_AREA] >= self.min_region * changed.size
+        is_large_change[0] = False  # Region 0 is the unchanged background.
+        regions = np.asarray(statistics[is_large_change], np.int32)
         areas = regions[:, cv2.CC_STAT_AREA]
         largest = regions[np.argsort(-areas, kind="stable")][:_MAX_REGIONS]
         largest[:, 2:4] += largest[:, :2]  # Convert width and height to right and bottom.
+        # Express (left, top, right, bottom, area) as fractions of the image.
         fractions = largest / np.array([*compared_size, *compared_size, changed.size])
 
         scores: dict[str, Any] = {
@@ -121,7 +122,7 @@ class PairChanges:
         }
         editable = None if mask is None else read_mask(mask, compared_size)
         if editable is not None:
-            scores |= _compare_with_mask(is_region[region_ids], editable)
+            scores |= _compare_with_mask(is_large_change[region_ids], editable)
         return scores
 
     def _find_changed_pixels(

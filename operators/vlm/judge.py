@@ -175,13 +175,14 @@ class Judge(RequestParameters):
             return {name: free_text}
 
         # Use the first position at which the likeliest token is one of the options.
-        probabilities: dict[str, float] = {}
+        token_probabilities: dict[str, float] = {}
         for position in json.loads(text):
             if position and max(position, key=position.get) in options:
-                probabilities = position
+                token_probabilities = position
                 break
 
-        weights = {value: probabilities.get(token, 0.0) for token, value in options.items()}
+        # Weight each allowed value by the probability of its token.
+        weights = {value: token_probabilities.get(token, 0.0) for token, value in options.items()}
         total = sum(weights.values())
         if not total:
             raise ValueError(f"the answer does not start with a value of `{name}`")
@@ -243,12 +244,13 @@ class Judge(RequestParameters):
         A row that lacks an image or a value for the prompt gets an entry in ``errors`` instead.
         """
         names = [*self.scales, *self.texts] if self._asks_separately else [_WHOLE_RUBRIC]
+        # A `Style` is a prompt template, which is filled with the values of each row.
         styles = [
             Style(name="", prompt=self._prompt_of(name), max_tokens=self.max_tokens)
             for name in names
         ]
         image_columns = [_images_of(batch[name]) for name in self.images]
-        values = batch.select(list(columns_of(self.prompt))).to_pylist()
+        prompt_values = batch.select(list(columns_of(self.prompt))).to_pylist()
 
         questions = {}
         for row in range(len(batch)):
@@ -260,10 +262,12 @@ class Judge(RequestParameters):
                 continue
             images = tuple(chain.from_iterable(images_per_column))
 
-            row_values = values[row] if values else {}
+            row_values = prompt_values[row] if prompt_values else {}
             prompts = []
             try:
-                for style in styles:  # Fill each separately, because all of them are required.
+                # Given several styles, `fill_styles` would skip one that lacks a value. Given a
+                # single style, it raises an error.
+                for style in styles:
                     prompts += fill_styles((style,), row_values, self.max_value_characters)
             except MissingValueError as error:
                 errors[row] = _failure(error.type, str(error))

@@ -54,6 +54,7 @@ class PageReferences:
             data = files[start : start + _DECODED_IMAGES]
             errors = pa.nulls(len(rows), ERROR_TYPE)
             images = pa.table({"bytes": pa.array(data, pa.large_binary()), "error": errors})
+            # The scorers append hashes and embeddings, which `operator` looks up in the references.
             for step in (*self.scorers, self.operator):
                 images = apply(step, images)
             for row, match in zip(rows, images.select(self.writes.names).to_pylist(), strict=True):

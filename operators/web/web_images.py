@@ -144,7 +144,7 @@ class WebImages:
             if document:
                 _, images = document
                 all_images += images
-        self._judge(all_images)
+        self._judge(all_images)  # This fills in each image's `verdict`, for `_summarize`.
 
         results = [_summarize(*document) if document else None for document in documents]
         return append_rows(batch, self.writes, results, errors)
@@ -154,16 +154,18 @@ class WebImages:
     ) -> tuple[list[PagePart], list[_Image]]:
         """Parse the page in a batch's ``row``, and pair each image that it names with its file.
 
+        Returns the page's parts (texts and image names) in order, and an `_Image` for each image.
         Images that are unreadable or beyond ``max_images`` are rejected. An image with a repeated
         name is linked to its first occurrence.
         """
         parts = parse(page.as_py())
-        # A place is an index in the page. Each name's file is stored under its first place.
+        # `place` is a part's index in the page. If an image name appears several times, its file is
+        # stored only for the first place.
         files_by_place = {file["place"].as_py(): file for file in (files.values or ())}
-        places = {name: place for place, name in wanted_images(parts, self.max_images)}
+        first_place_by_name = {name: place for place, name in wanted_images(parts, self.max_images)}
 
         images: list[_Image] = []
-        originals: dict[str, _Image] = {}
+        first_image_by_name: dict[str, _Image] = {}
         for part in parts:
             if part.image is None:
                 continue
@@ -173,11 +175,11 @@ class WebImages:
             image = _Image(row, verdict | {"name": name})
             if len(images) >= self.max_images:
                 image.reject("too_many_images")
-            elif part.image in originals:
-                image.original = originals[part.image]
+            elif part.image in first_image_by_name:
+                image.original = first_image_by_name[part.image]
             else:
-                originals[part.image] = image
-                file = files_by_place[places[part.image]]
+                first_image_by_name[part.image] = image
+                file = files_by_place[first_place_by_name[part.image]]
                 if file["error"].is_valid:
                     image.reject(file["error"]["type"].as_py())
                 else:
@@ -250,12 +252,14 @@ class WebImages:
             if operator is None:
                 continue
 
-            # An error makes the operator skip images that are repeated or already rejected.
+            # Operators skip failed rows, so set a placeholder error for each image that is already
+            # rejected, or is a copy of an earlier image (its `original`).
             needs_score = [image.original is None and image.verdict["kept"] for image in images]
             errors = pa.array(
                 [None if is_needed else _REJECTED for is_needed in needs_score], ERROR_TYPE
             )
             table = table.set_column(table.column_names.index("error"), "error", errors)
+            # Append the encoder features that the operator reads, unless the table has them.
             encoder = encoder_of(operator)
             if encoder is not None and encoder.column not in table.column_names:
                 table = encoder(table)

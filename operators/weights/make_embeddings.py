@@ -43,7 +43,7 @@ KINDS = [
 
 
 def label_texts() -> list[str]:
-    """Return the 1,000 class names (as in open_clip), with their kind where it is known."""
+    """Return the 1,000 class names of open_clip, some with a category: "goldfish, animal"."""
     kind_of: dict[int, str] = {}
     for indices, kind in KINDS:
         kind_of |= dict.fromkeys(indices, kind)

@@ -79,7 +79,7 @@ def require_for_command(name: str, values: Mapping[str, Any]) -> None:
 
 
 def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
-    """Return the extras that a command needs. ``values`` are its arguments and options."""
+    """Return the pip extras that a command needs. ``values`` are its arguments and options."""
     file = values.get("recipe") or values.get("experiment") or values.get("file") or ""
     tree = _read_recipe(recipe_path(file), values.get("overrides") or ()) if is_recipe(file) else {}
     extras = set(BY_COMMAND.get(name, "curate").split())
@@ -94,9 +94,11 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
         extras.add("tokenize")
     if values.get("decoder"):
         extras |= {"tokenize", "diffusion"}
+    # These commands use the recipe's operators, up to a step such as "tokenize".
     if name in LAST_STEP:
         extras |= recipe_extras(tree, values.get("until") or LAST_STEP[name], recipe_path(file))
-    if name == "status":  # Fingerprints contain the versions of these packages.
+    # `status` computes table fingerprints, which contain the versions of the OCR and text packages.
+    if name == "status":
         extras |= recipe_extras(tree, "curate", recipe_path(file)) & {"ocr", "text"}
 
     locations = list(values.values())
@@ -131,11 +133,13 @@ def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
         path: The recipe's file, against which the paths of other recipes are resolved.
     """
     curation = {key: value for key, value in tree.items() if key not in _NOT_CURATED}
-    words = set(_find_keywords(curation))
-    extras = {extra for extra, names in BY_WORD.items() if words & set(names.split())}
-    if any(word.startswith("s3://") for word in words):
+    # Keywords imply extras. For example, the operator `aesthetics` needs the extra `models`.
+    keywords = set(_find_keywords(curation))
+    extras = {extra for extra, names in BY_WORD.items() if keywords & set(names.split())}
+    if any(word.startswith("s3://") for word in keywords):
         extras.add("s3")
-    if "video" in words and not words & {"dis", "farneback"}:  # Optical flow defaults to RAFT.
+    # Unless one of these OpenCV methods is chosen, optical flow uses the neural network RAFT.
+    if "video" in keywords and not keywords & {"dis", "farneback"}:
         extras.add("models")
     if "sources" in tree and "scores" not in tree:  # The default score groups apply.
         extras |= DEFAULT_SCORES.get(str(tree.get("media", "image")), set())
@@ -148,6 +152,7 @@ def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
         other_recipes = set(_find_values(tree, "recipe")) | set(_find_values(tree, "later_recipes"))
         for other in other_recipes:
             file = recipe_path(other, path.parent)
+            # With the kind "dataset", the recursion ends at this recipe.
             extras |= recipe_extras(_read_recipe(file) | {"kind": "dataset"}, "tokenize", file)
     return extras
 

@@ -133,8 +133,8 @@ def _imagefolder(shard: Shard, examples: Iterable[Example]) -> Iterator[Exported
     for stem, repeats in _shuffle(shard, _write_images(shard, examples)):
         shuffled = [example for example, _ in repeats]
         rows = [example.row for example in shuffled]
-        # `datasets` 5.2 takes the types of an image folder from one file, and not from the card.
-        # JSON would leave a column without any values untyped, so Parquet is used in that case.
+        # With `has_gaps`, a column may be null in all rows, and JSON would leave it untyped.
+        # Parquet is then needed, because `datasets` 5.2 takes all types from one metadata file.
         if shard.has_gaps:
             schema = shard.schema.insert(0, pa.field("file_name", pa.string()))
             path = f"{stem}/metadata.parquet"
@@ -157,7 +157,7 @@ def _infinity(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow
             values = {
                 "image_path": shard.export.path(path),
                 "h_div_w": row["height"] / row["width"],
-                "text": "",  # Infinity's loader fails without this key for a short caption.
+                "text": "",  # This is the short caption. Infinity's loader requires the key.
                 "long_caption": _caption_of(example, repeat),
                 "long_caption_type": "nextscale",
             }
@@ -224,6 +224,7 @@ def _write_captioned(
         line |= {"inputs": controls, "group": row["group"], "turn": row["turn"]}
     files = [path, *controls]
 
+    # The field `SEVERAL` lists all captions of a sample that has more than one.
     captions = row.get(SEVERAL) or [row["caption"]]
     chosen = [line["caption"]] if shard.settings.one_caption else captions
     text = "\n".join(" ".join(caption.splitlines()) for caption in chosen)  # One caption per line.
@@ -232,8 +233,9 @@ def _write_captioned(
         files.append(f"{stem}.txt")
 
     # A JSON file is only written if the text file does not hold everything.
-    has_values = row["metadata"] != "{}" or shard.settings.scores or row.get("transitions")
-    if has_values or captions != [text]:
+    has_metadata = row["metadata"] != "{}" or shard.settings.scores or row.get("transitions")
+    is_text_the_only_caption = captions == [text]
+    if has_metadata or not is_text_the_only_caption:
         values = json.loads(row["metadata"]) | row
         del values["metadata"]
         export.write_quickly(f"{stem}.json", json.dumps(values).encode())

@@ -53,9 +53,9 @@ def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> 
     Raises StorageError if a source file can no longer be read.
     """
     may_lack_captions = getattr(inputs.phase.operators[0], "allow_no_text", False)
-    has_gaps = may_lack_captions or bool(inputs.settings.scores)
+    may_have_null_columns = may_lack_captions or bool(inputs.settings.scores)
     for job in jobs:
-        shard = Shard(export, inputs.settings, inputs.schema, job.number, has_gaps)
+        shard = Shard(export, inputs.settings, inputs.schema, job.number, may_have_null_columns)
         write_shard = WRITERS[inputs.settings.format]
         entries = write_shard(shard, read_examples(inputs, job))
         listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
@@ -143,6 +143,7 @@ def edited_files(export: Storage) -> list[str]:
     export_finished_s = modified_s[MARKER] if marker.get("is_complete") else math.inf
 
     def finished_s(path: str) -> float:
+        # Unfinished shards and unknown files get infinity, so they never count as newer.
         if _SUMMARY.fullmatch(path):
             return export_finished_s
         return shard_finished_s.get(shard_of_file(path) or "", math.inf)
@@ -164,14 +165,14 @@ def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
     """
     exports = {}
     for name in storage.names(_ELSEWHERE):
-        note = f"{_ELSEWHERE}/{name}"
-        export = Storage(storage.read_json(note)["path"])
+        pointer_file = f"{_ELSEWHERE}/{name}"
+        export = Storage(storage.read_json(pointer_file)["path"])
         errors: tuple[type[Exception], ...] = (ConfigError, *client_errors(export.root))
         try:
             exports[export] = export.exists(MARKER)
         except errors as error:
             raise StorageError(
                 f"cannot look at the export in {export.root} ({error}). If it does not exist any "
-                f"more, delete {storage.path(note)}"
+                f"more, delete {storage.path(pointer_file)}"
             ) from None
     return exports

@@ -32,7 +32,11 @@ Counts = Mapping[str, Mapping[str, int]]
 
 
 def count_rows(export: Storage, settings: Settings, list_names: Sequence[str]) -> Counts:
-    """Count the exported rows by split and output file. An empty tar has the count 0."""
+    """Count the exported rows by split and output file. An empty tar has the count 0.
+
+    ``list_names`` has one Parquet file per shard, which lists the shard's rows. The result has the
+    form ``{"train": {"data/000003": 1000}}``.
+    """
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     for name in list_names:
         if settings.format == "webdataset" and not settings.by_size:
@@ -77,6 +81,7 @@ def write_summaries(
         elif settings.format == "folder":
             with export.writing(f"{split}.jsonl") as file:
                 has_messages = settings.example == "messages"
+                # Readers infer types from the first lines, so these must cover all fields.
                 first_lines = _lines_with_types(lines(split)) if has_messages else {}
                 file.writelines(first_lines.values())
                 file.writelines(
@@ -89,7 +94,7 @@ def write_summaries(
 
 
 def _lines_with_types(lines: Iterator[bytes]) -> dict[int, bytes]:
-    """Return the JSON lines in which some field first has a value, by line number.
+    """Return ``{line number: line}`` with the first JSON line that has a value for each field.
 
     They must go to the top of the file, because LLaMA-Factory reads it with `datasets`, which
     infers the types from the first 10 MB. If no conversation there has an image, a later one fails.

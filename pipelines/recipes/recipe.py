@@ -345,7 +345,7 @@ class Recipe:
                 raise ConfigError(
                     "`generate` needs sources of kind `parquet` with captions, which become images"
                 )
-            changes["image_column"] = ""
+            changes["image_column"] = ""  # The sources only provide captions.
         elif self.downloads is not None and self.modality.image_names_in is None:
             raise ConfigError(f"`downloads` is not available for media `{self.media}`")
 
@@ -380,11 +380,11 @@ class Recipe:
             object.__setattr__(self, "duplicates", duplicates)
 
     def _use_tokenizer(self) -> None:
-        """Pass the tokenizer to `tokenize.operator`, and check that it supports the levels."""
+        """Pass the tokenizer to `tokenize.operator`, and check that it supports the resolutions."""
         object.__setattr__(self, "tokenizer", in_workspace(self.tokenizer, self.storage.root))
         check_attributes(self.tokenizer, ("schedules", "bitwise"))
 
-        levels = {} if self.level is None else {"documents": self.level}
+        level_by_section = {} if self.level is None else {"documents": self.level}
         if self.tokenize:
             default = Nextscale()
             if self.tokenizer == default and self.tokenize.operator.tokenizer != default:
@@ -394,16 +394,16 @@ class Recipe:
                 )
             operator = replace(self.tokenize.operator, tokenizer=self.tokenizer)
             object.__setattr__(self, "tokenize", replace(self.tokenize, operator=operator))
-            levels["tokenize.operator"] = operator.level
+            level_by_section["tokenize.operator"] = operator.level
             if operator.chat and not self.modality.is_image:
                 raise ConfigError(
                     f"`chat` is for images and pairs, not for media `{self.media}`: remove it. "
                     "Chats and conversations are messages already"
                 )
 
-        for section, level in levels.items():
+        for section, level in level_by_section.items():
             try:
-                self.tokenizer.schedules.at(level)
+                self.tokenizer.schedules.at(level)  # This raises for an unsupported resolution.
             except ConfigError as error:
                 raise ConfigError(f"`{section}`: {error}") from None
 
@@ -482,7 +482,7 @@ class Recipe:
             check_expression(self.hold_out_by, rule_columns(), "hold_out_by")
 
     def _check_noise_variants(self) -> None:
-        """Raise ConfigError if several token tables would be equal or are never used."""
+        """Raise ConfigError if the noise variants (token tables) would be equal or unused."""
         if self.tokenize is None or self.tokenize.noise_variants == 1:
             return
 
@@ -490,6 +490,7 @@ class Recipe:
         operator = self.tokenize.operator
         rates = {name: getattr(operator, name) for name in self.noise_rates}
         # Each kind of tokenizer has one setting that turns off the noise, whatever the rates are.
+        # It then replaces the rates as a rate of 0, so that the error below names it as the cause.
         if operator.tokenizer.bitwise and not operator.max_flipped:
             rates = {"max_flipped": 0.0}
         elif not operator.tokenizer.bitwise and operator.top_k == 1:
@@ -539,7 +540,8 @@ class Recipe:
         available = {*SAMPLES.names, *group.columns.names}
         for earlier in earlier_groups:
             available.update(score_schema(self.media_operators(earlier)).names)
-            # With a different gate, the features may be missing for some of this group's samples.
+            # A gate is an SQL filter on the samples to score. Stored embeddings are only sure to
+            # cover this group's samples if the earlier group has no gate, or the same gate.
             if earlier.gate in (None, group.gate):
                 available |= self.stored_features(earlier)
 

@@ -47,6 +47,7 @@ def choose_clips(storage: Storage, record: TableRecord, limit: int) -> list[Clip
         table = storage.read_table(record.path(part), ["sample_id", CLASS, "error"])
         for mix, clips in _group_by_mix(table, part).items():
             mix_sizes[mix] += len(clips)
+            # Clips sort by a random number, so the smallest ones are a random sample.
             clips_by_mix[mix] = heapq.nsmallest(limit, clips_by_mix[mix] + clips)
 
     picks = []
@@ -64,7 +65,11 @@ def choose_clips(storage: Storage, record: TableRecord, limit: int) -> list[Clip
 
 
 def _group_by_mix(table: pa.Table, part: int) -> dict[str, list[Clip]]:
-    """Group clips by their motion classes, as in "camera static", or their error, "stage:type"."""
+    """Group clips by their mix: the distinct motion classes of their candidate frames.
+
+    A clip with the classes "camera" and "static" has the key "camera static". A failed clip has the
+    key "<error stage>:<error type>".
+    """
     clips: dict[str, list[Clip]] = defaultdict(list)
     rows = zip(
         table["sample_id"].to_pylist(),

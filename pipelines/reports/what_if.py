@@ -109,12 +109,13 @@ def _apply_change(config: Decide, change: str, new_name: str) -> Decide:
 
 def count_outcome(con: duckdb.DuckDBPyConnection, decided: Decided, config: Decide) -> RuleCounts:
     """Count which samples the validated rules in ``config`` would select, without writing them."""
-    failures = prepare_cuts(con, decided.storage, decided.parts, config)
+    # This stores the cut-offs of `top` rules and balancing in `con`, and returns SQL for each rule.
+    rejection_sql = prepare_cuts(con, decided.storage, decided.parts, config)
     outcome = RuleCounts()
     for part in decided.parts:
         rows = con.execute(
             f"SELECT status, {REASON} AS why, topic, count(*), sum(repeats)::BIGINT "
-            f"FROM ({decisions_sql(decided.storage, (part,), config, failures)}) GROUP BY ALL"
+            f"FROM ({decisions_sql(decided.storage, (part,), config, rejection_sql)}) GROUP BY ALL"
         ).fetchall()
         for status, reason, topic_name, count, repeats in rows:
             outcome.ends[status, reason] += count
@@ -146,7 +147,10 @@ def estimate_outcome(
     balance = config.balance
     grouping_only = Balance(by=balance.by) if balance else None
     counted = count_outcome(con, decided, replace(config, balance=grouping_only))
-    ends = Counter({end: subset.estimate(count) for end, count in counted.ends.items()})
+    # Scale up the sample counts by (status, reason), and the passing samples by topic.
+    by_outcome = Counter(
+        {outcome: subset.estimate(count) for outcome, count in counted.ends.items()}
+    )
     passed = Counter({topic: subset.estimate(count) for topic, count in counted.passed.items()})
 
     selected = passed.copy()
@@ -154,15 +158,16 @@ def estimate_outcome(
     if balance:
         by_topic = {topic: count for topic, count in passed.items() if topic is not None}
         for topic, quota in quotas(balance, by_topic).items():
-            # Every sample is used `quota.repeats` times, and `num_more` samples once more.
+            # Every sample is used `quota.repeats` times. The fraction `quota.rate` is used once
+            # more, up to the optional limit of `quota.num_more` samples.
             count = passed[topic]
             num_more = min(round(count * quota.rate), quota.num_more or count)
             selected[topic] = count if quota.repeats else num_more
             repeats[topic] = count * quota.repeats + num_more
 
-    ends["kept", None] = selected.total()
-    ends["rejected", "balance:"] = passed.total() - selected.total()
-    return RuleCounts(ends, passed, selected, repeats)
+    by_outcome["kept", None] = selected.total()
+    by_outcome["rejected", "balance:"] = passed.total() - selected.total()
+    return RuleCounts(by_outcome, passed, selected, repeats)
 
 
 def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -> Iterator[str]:
@@ -173,30 +178,31 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -
     Raises:
         ConfigError: If the dataset has not been curated, or a change is invalid.
     """
-    now = decided(recipe.storage, recipe.dataset, recipe.sources, current=recipe.decide)
-    config = change_rules(now.config, changes)
+    current = decided(recipe.storage, recipe.dataset, recipe.sources, current=recipe.decide)
+    proposed = change_rules(current.config, changes)
     with (
         open_subset(recipe.storage, recipe.dataset, exact=exact) as subset,
         catalog.connect(subset.storage, views=False) as con,
     ):
-        rows = subset.restrict(now)
-        columns = rows.columns(con)
-        now.config.check(columns)
-        config.check(columns)
-        before = estimate_outcome(con, subset, rows, now.config)
-        after = estimate_outcome(con, subset, rows, config)
+        subset_scores = subset.restrict(current)
+        columns = subset_scores.columns(con)
+        current.config.check(columns)
+        proposed.check(columns)
+        before = estimate_outcome(con, subset, subset_scores, current.config)
+        after = estimate_outcome(con, subset, subset_scores, proposed)
 
     yield f"dataset {recipe.dataset} in {recipe.storage.path()}"
-    if now.stale:
+    if current.stale:
         yield funnel.STALE
     if not subset.is_exact:
         yield f"All numbers are estimated from {subset}. --exact reads all."
     yield ""
 
-    old = {rule.name: rule_text(rule) for rule in now.config.rules}
-    new = {rule.name: rule_text(rule) for rule in config.rules}
+    old = {rule.name: rule_text(rule) for rule in current.config.rules}
+    new = {rule.name: rule_text(rule) for rule in proposed.rules}
     rules = [(name, old.get(name, "-"), new.get(name, "-")) for name in _merge_names(old, new)]
-    if now.config.balance != config.balance:
+    # A change can only remove the balancing, which "-" shows.
+    if current.config.balance != proposed.balance:
         rules.append(("balance", "as in the recipe", "-"))
     changed = [
         (name, old_text, new_text) for name, old_text, new_text in rules if old_text != new_text
@@ -205,7 +211,7 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -
     yield ""
 
     yield from _funnel_table(
-        subset, dict(before.steps(now.config.rules)), dict(after.steps(config.rules))
+        subset, dict(before.steps(current.config.rules)), dict(after.steps(proposed.rules))
     )
     if any(topic is not None for topic in before.passed | after.passed):
         yield ""

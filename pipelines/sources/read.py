@@ -18,7 +18,7 @@ def read_media(source: Source, rows: pa.Table) -> pa.Table:
     A missing or forbidden file only sets the ``error`` of its row. Other storage errors are
     raised, because running the phase again can fix them.
     """
-    errors = rows["error"].to_pylist()
+    errors = rows["error"].to_pylist()  # `modality.read` writes new errors into this list.
     modality = source.modality
     for field, values in zip(modality.loaded, modality.read(source, rows, errors), strict=True):
         rows = rows.append_column(field, pa.array(values, field.type))
@@ -89,6 +89,7 @@ def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | N
         else:
             in_files.append((i, uri, offset or 0, length))
 
+    # Each reader stores its results in `data[i]` or `errors[i]`.
     if in_parquet:
         parquet.read_rows(source, storage, in_parquet, data, errors)
     if in_lines:

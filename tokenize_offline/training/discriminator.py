@@ -99,7 +99,8 @@ class AdversarialTraining:
         self.ranks = ranks
         self.passes = learning.gradient_accumulation
         self.bfloat16 = learning.bfloat16
-        # `start_step` counts from the start of the joint stage, and on through the next stage.
+        # Each training stage counts its steps from 0. These offsets convert them to steps since the
+        # start of the joint stage, for comparison with `settings.start_step`.
         self.first_step = {"joint": 0, "decoders": learning.joint_steps}
 
         self.discriminator = Discriminator(settings).to(ranks.device)

@@ -77,7 +77,7 @@ def evaluate(
     device = tokenizer.device
     num_scales = NUM_SCALES[level]
     ranks = ranks or Ranks(rank=0, size=1, device=device)
-    counts = torch.zeros((num_scales, tokenizer.settings.num_codes), dtype=torch.long)
+    code_histogram = torch.zeros((num_scales, tokenizer.settings.num_codes), dtype=torch.long)
     num_decoded = num_scales if by_scale else 1
     # Per image: SSIM, the PSNR of both thumbnails, the cosine, and the error after each scale.
     rows: list[list[float]] = []
@@ -95,14 +95,15 @@ def evaluate(
         pixels = to_unit([rgb]).to(device)
         with exact_float32(device):  # This gives the same codes as extraction in fp32.
             codes = tokenizer.quantizer.encode(tokenizer.encode(pixels), grids)
-        count_codes(counts, codes.cpu(), grids)
+        count_codes(code_histogram, codes.cpu(), grids)
 
-        errors = []
+        mse_by_scale = []
         for last_scale in range(num_scales - num_decoded + 1, num_scales + 1):
             quantized = tokenizer.quantizer.decode(codes, grids, last_scale)
             decoded = to_pixels(tokenizer.decode(quantized))[0]
-            errors.append(mse(rgb, decoded))
+            mse_by_scale.append(mse(rgb, decoded))
 
+        # `quantized` and `decoded` now hold the reconstruction from all scales.
         cosine = math.nan
         if teacher is not None:
             target = tokenizer.standardize(teacher(pixels))
@@ -111,17 +112,18 @@ def evaluate(
         if frechet is not None:
             frechet.update(pixels, real=True)
             frechet.update(to_unit([decoded]).to(device), real=False)
-        thumbnails = [_thumbnail_db(pixels, rgb, side * (level // 256)) for side in (16, 32)]
-        rows.append([ssim(rgb, decoded), *thumbnails, cosine, *errors])
+        # As baselines, measure how well plain thumbnails of two sizes reconstruct the image.
+        baseline_psnrs = [_thumbnail_db(pixels, rgb, side * (level // 256)) for side in (16, 32)]
+        rows.append([ssim(rgb, decoded), *baseline_psnrs, cosine, *mse_by_scale])
 
     table = torch.tensor(rows, dtype=torch.float64, device=device)
     table = table.reshape(-1, _FIRST_ERROR_COLUMN + num_decoded)  # This rank may have no rows.
     per_image = ranks.all_gather(table).cpu().numpy()
     if not len(per_image):
         raise ValueError("no images to evaluate the tokenizer on")
-    counts = ranks.all_reduce_sum(counts.to(device)).cpu()
+    code_histogram = ranks.all_reduce_sum(code_histogram.to(device)).cpu()
     means = per_image[:, :_FIRST_ERROR_COLUMN].mean(axis=0)
-    similarity, thumbnail16_db, thumbnail32_db, cosine = means.tolist()
+    mean_ssim, thumbnail16_db, thumbnail32_db, cosine = means.tolist()
     squared_errors = per_image[:, _FIRST_ERROR_COLUMN:]
 
     distance = None
@@ -133,14 +135,14 @@ def evaluate(
         level=level,
         num_images=len(per_image),
         psnr_db=float(np.mean([psnr_db(error) for error in squared_errors[:, -1]])),
-        ssim=similarity,
+        ssim=mean_ssim,
         thumbnail16_db=thumbnail16_db,
         thumbnail32_db=thumbnail32_db,
         psnr_by_scale_db=tuple(map(psnr_db, squared_errors.mean(axis=0))) if by_scale else None,
-        usage=tuple((counts > 0).double().mean(1).tolist()),
-        usage_all=float((counts.sum(0) > 0).double().mean()),
-        perplexity_by_scale=tuple(perplexity(counts).tolist()),
-        perplexity=float(perplexity(counts.sum(0))),
+        usage=tuple((code_histogram > 0).double().mean(1).tolist()),
+        usage_all=float((code_histogram.sum(0) > 0).double().mean()),
+        perplexity_by_scale=tuple(perplexity(code_histogram).tolist()),
+        perplexity=float(perplexity(code_histogram.sum(0))),
         semantic_cosine=None if teacher is None else cosine,
         frechet_distance=distance,
         frechet_features=None if features is None else features.name,

@@ -26,6 +26,9 @@ def form_groups(
 ) -> tuple[pa.Table, Counter[int]]:
     """Divide rows into duplicate groups, and choose the representative of each group.
 
+    A key is the value that is compared, such as a perceptual hash. A linked set has all rows that
+    are connected by chains of similar keys, and may contain several groups.
+
     The row with the highest preferences wins, and nulls rank last. In a tie, a row that was kept
     before wins, and then the lowest id.
 
@@ -56,6 +59,7 @@ def form_groups(
     if max_difference is None:
         best_keys = choose_representatives(pairs, len(first_rows))
     else:
+        # Form larger candidate groups, which `split_by_thumbnails` then splits in place.
         best_keys = follow_chains(pairs, len(first_rows))
     groups = first_rows[best_keys[key_numbers]]
     if max_difference is not None:
@@ -86,16 +90,17 @@ def choose_representatives(pairs: Integers, count: int) -> Integers:
     The ``count`` keys are numbered from best to worst, and ``pairs`` [2, pairs] lists the similar
     ones. Returns the representative of each key [count].
     """
-    best = list(range(count))
+    representative_of = list(range(count))
     pairs = np.sort(pairs, axis=0)
     # Sorting by the worse key ensures that all better keys are decided before it.
     pairs = pairs[:, np.lexsort(pairs)]
     for start in range(0, pairs.shape[1], BATCH_PAIRS):
         better_keys, worse_keys = pairs[:, start : start + BATCH_PAIRS].tolist()
         for better, worse in zip(better_keys, worse_keys, strict=True):
-            if best[better] == better and best[worse] == worse:
-                best[worse] = better
-    return np.array(best, np.int64)
+            # A key that maps to itself is a representative (`better`) or unassigned (`worse`).
+            if representative_of[better] == better and representative_of[worse] == worse:
+                representative_of[worse] = better
+    return np.array(representative_of, np.int64)
 
 
 def follow_chains(pairs: Integers, count: int) -> Integers:
@@ -104,8 +109,8 @@ def follow_chains(pairs: Integers, count: int) -> Integers:
     Keys are numbered from best to worst, and ``pairs`` [2, pairs] lists the similar ones.
 
     This forms generous candidate groups, which `split_by_thumbnails` then splits. With
-    `choose_representatives`, a copy could join another image of the same template, and miss its
-    original.
+    `choose_representatives`, a copy could join a different image with the same layout, and would
+    then never be compared with its original.
     """
     best = np.arange(count)
     for _ in range(MAX_CHAIN):
@@ -141,7 +146,8 @@ def _match_or_add(
 ) -> int:
     """Return the row of the first representative that looks like ``thumbnail``.
 
-    If there is none, ``row`` is added to the ``representatives`` and returned.
+    ``representatives`` maps thumbnails to rows. Only an identical thumbnail or one of the latest
+    `MAX_COMPARED` can match. Without a match, ``row`` is added to the mapping and returned.
     """
     if representatives and thumbnail not in representatives:
         latest = list(islice(reversed(representatives), MAX_COMPARED))

@@ -54,6 +54,7 @@ class SlotRange(NamedTuple):
                 if slots is not None and slots.min < self.stop and slots.max >= self.start:
                     groups.append(number)
             rows = file.read_row_groups(groups, use_threads=False)
+        # A slot is the 16-bit key by which rows are sorted. A range of all slots needs no filter.
         if self.stop - self.start == SLOTS:
             return rows
         first, last = np.searchsorted(rows["slot"].to_numpy(), [self.start, self.stop])

@@ -45,7 +45,7 @@ class Arm:
 
 
 def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) -> list[Arm]:
-    """Return an arm for each variant, followed by the random controls.
+    """Return the arms (the setups to train): one for each variant, and then the random controls.
 
     The first selection is the baseline, with which all other variants are compared. A variant whose
     rules keep fewer documents also gets a control: a random subset of the baseline of equal size.
@@ -68,14 +68,14 @@ def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) ->
                     f"variant `{name}` keeps no document: `nextscale stats {dataset}` shows why"
                 )
 
-            references = [arms[0].name] if arms else []
+            compared_with = [arms[0].name] if arms else []
             if selection.variant.rules != baseline.variant.rules and count < arms[0].num_documents:
                 subsets = tuple(
                     _random_subset(con, count, seed) for seed in range(experiment.seeds)
                 )
                 controls[count] = Arm(f"random-{count}", baseline, count, subsets=subsets)
-                references.append(controls[count].name)
-            arms.append(Arm(name, selection, count, tuple(references)))
+                compared_with.append(controls[count].name)
+            arms.append(Arm(name, selection, count, tuple(compared_with)))
     return [*arms, *controls.values()]
 
 
@@ -91,6 +91,7 @@ def select_table(
         number: A unique number for the table ``selected_<number>``, whose columns are ``doc_id``
             and the document's first ``sample_id``.
     """
+    # This creates the table `repeats_<number>`, in which unused documents have 0 repeats.
     count_repeats(con, storage, selection.component, number)
     documents = scan_documents(storage, selection.component, "doc_id, sample_ids[1] AS sample_id")
     con.execute(f"""
@@ -144,19 +145,21 @@ def _pack_table(arm: Arm, seed: int) -> PackTable:
     assert recipe.pack is not None
     assert recipe.tokenize is not None
 
-    others: list[PackComponent] = []
+    mixed_in: list[PackComponent] = []
     for other, fraction in variant.mixed:
         entry = MixtureComponent(
             name=other.dataset, tokens=other.tokens_name, share=fraction, max_epochs=_MAX_EPOCHS
         )
         component = load_component(recipe.storage, entry, other.tokens_name, other.dataset)
+        # This raises ConfigError if the two token tables cannot be packed together.
         check_metadata(recipe.storage, component.tokens, main.tokens)
-        others.append(replace(component, held_out=main.held_out))
+        mixed_in.append(replace(component, held_out=main.held_out))
 
-    main_fraction = 1 - sum(other.share for other in others)
+    main_fraction = 1 - sum(other.share for other in mixed_in)
     subset = arm.subsets[seed] if arm.subsets else None
     main = replace(main, share=main_fraction, max_epochs=_MAX_EPOCHS, subset=subset)
 
     packing = replace(recipe.pack.packing, seed=recipe.pack.packing.seed + seed)
     slicing = replace(recipe.pack, packing=packing).slicing
-    return PackTable("", (main, *others), packing, _TOKENS, slicing, tokenizer=recipe.tokenizer)
+    # The cost model `_TOKENS` balances the packs by their numbers of tokens.
+    return PackTable("", (main, *mixed_in), packing, _TOKENS, slicing, tokenizer=recipe.tokenizer)

@@ -82,6 +82,7 @@ class UnionDecision(DriverTable):
         """
         decisions = scan_files(storage, [record.path(part) for record in self.inputs])
         is_held_out = "false"
+        # `held_out` has one table in the baseline's union, and none in the others.
         for record in self.held_out:
             validation = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'validation'"
             is_held_out = f"sample_id IN ({validation})"
@@ -107,6 +108,7 @@ def find_unions(name: str, variants: Sequence[Variant]) -> list[Union]:
     """
     unions: list[Union] = []
     for variant in variants:
+        # `unfiltered` is the recipe without rules, tokenizing, packing and training.
         group = tuple(other for other in variants if other.unfiltered == variant.unfiltered)
         # Create each group only once, at its first member.
         if group[0] is variant:
@@ -122,29 +124,30 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDoc
     Each of the ``unions`` is a dataset with all samples that any of its variants keeps. It is
     curated once, and each variant then selects from it with its own decisions.
     """
-    first = unions[0].recipe
-    storage = first.storage
+    baseline_recipe = unions[0].recipe
+    storage = baseline_recipe.storage
     mixed_datasets: set[str] = set()
     for union in unions:
         for variant in union.variants:
             mixed_datasets.update(recipe.dataset for recipe, _ in variant.mixed)
-    others = tuple(load_split(storage, dataset) for dataset in sorted(mixed_datasets))
+    mixed_splits = tuple(load_split(storage, dataset) for dataset in sorted(mixed_datasets))
 
-    curated = [_curate_union(name, union, first, others) for union in unions]
-    held_out = load_existing(storage, Tables.HELD_OUT.of(first.dataset))
+    curated = [_curate_union(name, union, baseline_recipe, mixed_splits) for union in unions]
+    held_out = load_existing(storage, Tables.HELD_OUT.of(baseline_recipe.dataset))
 
-    tokenized: list[tuple[TableRecord, TableRecord]] = []  # Pairs of documents and their tokens.
+    # `_tokenize` appends each (documents, tokens) to this cache, and reuses their image codes.
+    tokenized: list[tuple[TableRecord, TableRecord]] = []
     selections = {}
     for union, (documents, decisions) in zip(unions, curated, strict=True):
         for variant in union.variants:
             # Variants with equal settings use the tokens and decisions of the first among them.
-            owner = next(
+            same_tokenization = next(
                 other
                 for other in union.variants
                 if other.recipe.tokenize == variant.recipe.tokenize
             )
-            suffix = "" if owner is union.variants[0] else f"-{owner.name}"
-            recipe = replace(owner.recipe, dataset=union.recipe.dataset + suffix)
+            suffix = "" if same_tokenization is union.variants[0] else f"-{same_tokenization.name}"
+            recipe = replace(same_tokenization.recipe, dataset=union.recipe.dataset + suffix)
             tokens, *noise_variants = _tokenize(recipe, documents, tokenized)
 
             same_rules = next(other for other in union.variants if other.rules == variant.rules)
@@ -162,7 +165,7 @@ def select_documents(name: str, unions: Sequence[Union]) -> dict[str, VariantDoc
 def _curate_union(
     name: str, union: Union, first: Recipe, others: tuple[Split, ...]
 ) -> tuple[TableRecord, dict[str, tuple[TableRecord, ...]]]:
-    """Curate a union's samples once, while applying each variant's rules separately.
+    """Curate all samples that any variant keeps, and apply each variant's rules separately.
 
     Args:
         name: The experiment's name.
@@ -174,6 +177,7 @@ def _curate_union(
         The union's document table, and the decision tables of each variant by its name.
     """
     storage = first.storage
+    # `curate` calls `update` for each of its tables, which fills these three collections.
     tables: dict[str, TableRecord] = {}
     decisions: dict[str, tuple[Decision, TableRecord]] = {}
     searches: list[DuplicatesPhase] = []
@@ -182,8 +186,8 @@ def _curate_union(
         """Compute one of `curate`'s tables, but replace its decisions by the variants' union."""
         if isinstance(table, DuplicatesPhase):
             searches.append(table)
-            # Deduplicate without a gate: rejected samples can be held out too, and then their
-            # copies must be found.
+            # Deduplicate all samples, ignoring the `gate` filter. Rejected samples can be held out
+            # too, and then their copies must be found.
             table = replace(table, dataset=first.dataset, config=replace(table.config, gate=None))
 
         if isinstance(table, Decision):
@@ -199,10 +203,10 @@ def _curate_union(
             held_out: tuple[TableRecord, ...] = ()
             if union.recipe is first:
                 split = Split(first.dataset, table.inputs, first.hold_out, first.hold_out_by)
-                chosen = HeldOutTable.from_splits(
+                held_out_table = HeldOutTable.from_splits(
                     Tables.HELD_OUT.of(first.dataset), (split, *others)
                 )
-                held_out = (materialize(storage, chosen),)
+                held_out = (materialize(storage, held_out_table),)
             decided = tuple(record for _, record in decisions.values())
             table = UnionDecision(table.table, {"decide": Decide()}, decided, held_out)
 
@@ -225,6 +229,7 @@ def _curate_union(
             )
             records_by_variant[variant.name] = record, materialize(storage, caption_decision)
         else:
+            # Hide the caption decisions that an earlier run may have left.
             records.hide_table(storage, Tables.CAPTION_DECISIONS.of(decision.dataset))
     return documents, records_by_variant
 
@@ -256,14 +261,17 @@ def _tokenize(
     ``tokenized`` lists the (documents, tokens) computed so far, and new tables are appended to it.
     Image codes are reused from its tables if they have the same tokenizer settings.
     """
+    # This stores the tokenizer's calibration in the workspace, if it still needs one.
     calibrate_tokenizer(recipe, documents)
     tables = []
     for phase in token_phases(recipe, documents):
+        # `row_spec` is a hash of the settings with which a table's rows are computed.
         reusable = tuple(
             (known_documents, known_tokens)
             for known_documents, known_tokens in tokenized
             if known_tokens.row_spec == phase.row_spec
         )
+        # An earlier variant may have computed this very table.
         tokens = next((tokens for _, tokens in reusable if tokens.table == phase.table), None)
         if tokens is None:
             reusing = replace(phase, input=KnownCodesInput(documents, reusable))

@@ -104,16 +104,19 @@ def _expand_sweep(experiment: Experiment, folder: Path, name: str) -> Iterator[V
     try:
         yield _build_variant(experiment, folder, name, changes)
     except WrongValueError as error:
-        swept = next((key for key, value in changes.items() if value == error.value), None)
-        if swept is None or not isinstance(error.value, list) or not error.value:
+        # Find the setting whose value was rejected. It is a sweep if the value is a non-empty list.
+        swept_key = next((key for key, value in changes.items() if value == error.value), None)
+        if swept_key is None or not isinstance(error.value, list) or not error.value:
             raise _explain_list(error) from None
 
-        for number, value in enumerate(changes[swept], start=1):
-            single = changes | {swept: value}
+        for number, value in enumerate(changes[swept_key], start=1):
+            item_changes = changes | {swept_key: value}
             try:
-                yield _build_variant(experiment, folder, f"{name}-{number}", single, sweep=name)
-            except WrongValueError as other:
-                raise _explain_list(other) from None
+                yield _build_variant(
+                    experiment, folder, f"{name}-{number}", item_changes, sweep=name
+                )
+            except WrongValueError as item_error:
+                raise _explain_list(item_error) from None
 
 
 def _explain_list(error: WrongValueError) -> ConfigError:
@@ -129,7 +132,8 @@ def _build_variant(
     """Apply a variant's ``changes`` to the experiment's base recipe, and validate the result.
 
     Paths are relative to ``folder``. Raises ConfigError if a change is invalid, or touches a
-    setting that must be equal in all variants.
+    setting that must be equal in all variants. ``sweep`` names the parameter sweep that the variant
+    belongs to, if any.
     """
     for key, value in changes.items():
         if key.partition(".")[0] in _SHARED:
@@ -141,6 +145,7 @@ def _build_variant(
                 f"`{key}` would replace the recipe's whole section: write `{key}.{min(value)}`"
             )
 
+    # `mix` is not a recipe setting. It maps other recipes to their fractions of the tokens.
     overrides = {key: value for key, value in changes.items() if key != "mix"}
     path = find_recipe(recipe_path(experiment.recipe, folder), "dataset")
     tree = config.read(path, {**experiment.changes, **overrides})

@@ -101,19 +101,20 @@ def require_no_blocked_data(recipe: Recipe, name: str = "") -> None:
     records = [
         load_existing(storage, Tables.SCORES.of(source.name, STAGE)) for source in recipe.sources
     ]
-    listed = " UNION ALL ".join(
+    # Blocklisted samples are stored as failed rows, so tables without failures can be skipped.
+    blocked_sql = " UNION ALL ".join(
         f"SELECT sample_id FROM {scan(storage, record)} WHERE {CONDITION}"
         for record in records
         if record.num_failed
     )
-    if not listed:
+    if not blocked_sql:
         return
-    stored = _stored_samples_sql(storage)
-    if not stored:
+    stored_sql = _stored_samples_sql(storage)
+    if not stored_sql:
         return
 
     with catalog.connect(storage, views=False) as con:
-        sql = f"SELECT count(*) FROM ({listed}) SEMI JOIN ({stored}) USING (sample_id)"
+        sql = f"SELECT count(*) FROM ({blocked_sql}) SEMI JOIN ({stored_sql}) USING (sample_id)"
         [(count,)] = con.execute(sql).fetchall()
     if count:
         command = f'nextscale forget {shlex.quote(name or "RECIPE")} --where "{CONDITION}"'

@@ -109,14 +109,15 @@ class ClipInput:
         names = {"sample_id": "video_id"}
         videos = videos.rename_columns([names.get(name, name) for name in videos.column_names])
 
-        # FILE keeps the video file's version for `load`. FILE_VERSION hashes the whole row, so that
-        # new shots or a new caption also recompute the clips.
+        # Clips are recomputed when FILE_VERSION changes, so it hashes the whole row, including
+        # shots and caption. The version of the video file itself is passed to `load` as FILE.
         videos = videos.append_column(FILE, row_versions(storage, self.videos, part))
         return videos.append_column(FILE_VERSION, content_digests(videos, videos.column_names))
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Expand videos into clips, each with the INPUT_DIGEST and FILE_VERSION of its video."""
-        if not self.source.lists_media:  # Indexing has not opened the files.
+        # If a table lists the videos, indexing has not opened their files, so hash them now.
+        if not self.source.lists_media:
             hashes = pa.array(hash_named_videos(self.source, rows), pa.string())
             rows = rows.drop_columns("content_hash").append_column("content_hash", hashes)
 
@@ -127,6 +128,7 @@ class ClipInput:
         schema = pa.schema([field.remove_metadata() for field in SAMPLES])
         schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64()))
         schema = schema.append(pa.field(FILE, pa.uint64()))
+        # Clips on the takedown list become anonymous rows.
         table = forgotten.replace_by_tombstones(storage, pa.Table.from_pylist(clips, schema=schema))
         # The last column, FILE (the video file's version), becomes the clips' FILE_VERSION.
         return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
@@ -139,7 +141,8 @@ def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, A
     if video["error"] is not None:
         return [video | {"sample_id": id_}]
 
-    # A row may be a span of a longer video. The key of a clip contains only its own span.
+    # The row may be a time span of a longer video, and then its key ends with this span. Remove
+    # that suffix, because each clip appends its own span to the file's key.
     span_suffix = fragment(source.video_stream, video["start_s"], video["end_s"])
     file_key = video["key"]
     if span_suffix:
@@ -148,6 +151,7 @@ def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, A
 
     clips = []
     for span in spans:
+        # `occurrence` numbers rows with equal keys. `set_key` gives the clip a new key and id.
         clip = video | span | {"occurrence": None}
         set_key(clip, clip_key(file_key, source.video_stream, span["start_s"], span["end_s"]))
         if video["content_hash"] is not None:

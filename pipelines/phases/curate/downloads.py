@@ -76,12 +76,13 @@ def check_downloads(recipe: Recipe, listings: Listings) -> None:
     """
     if recipe.downloads is not None:
         require_packages("aiohttp", "protego", "cachetools")
-    if recipe.media_phase is not None:
+    if recipe.media_phase is not None:  # The recipe downloads or generates its images.
         return
 
     for source in recipe.sources:
         is_table = source.kind in ("parquet", "jsonl", "csv", "pairs")
-        if not is_table or source.modality.image_names_in is None:
+        can_name_images = source.modality.image_names_in is not None
+        if not is_table or not can_name_images:
             continue
         url = find_url(source, listings[source.name])
         if url:

@@ -71,8 +71,8 @@ def _fit_clusters(
     if not ids:
         return CLUSTERS.empty_table(), {}
 
-    levels = operator.levels or default_levels(len(ids))
-    centres, paths = fit_hierarchy(vectors, levels, operator.seed)
+    clusters_per_level = operator.levels or default_levels(len(ids))
+    centres, paths = fit_hierarchy(vectors, clusters_per_level, operator.seed)
     nearest_centres, _ = best_matches(vectors, centres)
     # A path such as "3.1" names child 1 of top-level cluster 3.
     sample_paths = [paths[centre] for centre in nearest_centres]
@@ -81,7 +81,7 @@ def _fit_clusters(
 
     rows = []
     level_sizes = []
-    for level in range(1, len(levels) + 1):
+    for level in range(1, len(clusters_per_level) + 1):
         sample_clusters = [ancestor(path, level) for path in sample_paths]
         names = distinctive_words(sample_clusters, captions)
         sizes = Counter(sample_clusters)

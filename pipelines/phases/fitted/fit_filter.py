@@ -41,7 +41,7 @@ def filter_table(
     manual_labels: Mapping[str, bool],
     copy_cosine: float,
 ) -> FittedTable:
-    """Define ``filters/<dataset>/<name>``: the labelled samples, with the head as metadata.
+    """Define ``filters/<dataset>/<name>``, which stores a linear classifier and its labels.
 
     Args:
         dataset: The dataset's name.
@@ -49,7 +49,7 @@ def filter_table(
         embeddings: The score table with the embeddings, for each source.
         parts: The dataset's parts with the scores that the SQL in ``operator.labels`` may read.
         manual_labels: A person's labels by sample id. They override the labels from SQL.
-        copy_cosine: Images with at least this cosine similarity go into the same fold.
+        copy_cosine: Images with at least this cosine similarity share a cross-validation fold.
     """
     labels_hash = digest(repr(sorted(manual_labels.items())))
     spec = {"learned": replace(operator, weights=()), "labels": labels_hash}

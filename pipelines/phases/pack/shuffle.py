@@ -73,7 +73,8 @@ def shuffle_documents(
     Raises:
         ValueError: A code is too large, or a document lacks segments that the plan selects.
     """
-    # Number the parts of all tables consecutively.
+    # Number the parts (files) of all token tables consecutively. `first_parts[c][v]` is the number
+    # of the first part in noise variant v of component c.
     all_tables = [table for variants in tables for table in variants]
     paths = [table.path(part) for table in all_tables for part in range(len(table.parts))]
     num_parts = np.array([len(table.parts) for table in all_tables], np.int64)
@@ -100,7 +101,7 @@ def shuffle_documents(
     )
     for _ in parallel_map(_write_route, route_tasks):
         pass
-    routed = gather_groups(storage, f"{folder}/split-routes", routes, len(batches))
+    plan_by_batch = gather_groups(storage, f"{folder}/split-routes", routes, len(batches))
 
     def paths_of(batch: int) -> dict[int, str]:
         return {part: paths[part] for part in batches[batch]}
@@ -110,7 +111,7 @@ def shuffle_documents(
     num_runs = {int(batch): int(count) for batch, count in markers}
     unfinished = [batch for batch in range(len(batches)) if batch not in num_runs]
     run_tasks = (
-        (storage, folder, batch, paths_of(batch), routed[batch], group_packs, num_codes)
+        (storage, folder, batch, paths_of(batch), plan_by_batch[batch], group_packs, num_codes)
         for batch in unfinished
     )
     num_runs |= dict(zip(unfinished, parallel_map(_write_runs, run_tasks), strict=True))
@@ -119,7 +120,8 @@ def shuffle_documents(
     for batch in range(len(batches)):
         runs += [_run_path(folder, batch, run) for run in range(num_runs[batch])]
     groups = gather_groups(storage, f"{folder}/split-runs", runs, len(group_packs))
-    if groups[0].runs != tuple(runs):  # A further pass of the exchange has copied the runs.
+    # With many groups, `gather_groups` copies the rows to new files, which makes the runs obsolete.
+    if groups[0].runs != tuple(runs):
         storage.remove(f"{folder}/runs")
     return groups
 
@@ -162,7 +164,11 @@ def _read_plan(
 def _count_bytes(
     storage: Storage, files: abc.Sequence[str], first_parts: abc.Sequence[Ints], num_codes: int
 ) -> Ints:
-    """Estimate how many bytes the plan ``files`` select from each part of the tokens."""
+    """Estimate how many bytes the plan ``files`` select from each part of the tokens.
+
+    The result is indexed by part number across all token tables. ``first_parts`` has the number of
+    each table's first part.
+    """
     rows, part = _read_plan(storage, files, ["pack", "repeat", "num_tokens"], first_parts)
     sizes = rows["num_tokens"].to_numpy() * token_bytes(num_codes) + DOCUMENT_BYTES
     return np.bincount(part, weights=sizes).astype(np.int64)
@@ -177,7 +183,8 @@ def _write_route(
 ) -> None:
     """Copy the rows of plan ``files`` to ``path``, partitioned by the batch that has their tokens.
 
-    A batch is a range of token parts that one task reads. ``batch_starts`` has each first part.
+    A batch is a range of token parts that one task reads. Parts are numbered across all tables.
+    ``first_parts`` has the first number of each table, and ``batch_starts`` of each batch.
     """
     rows, part = _read_plan(storage, files, ["token_row", "num_segments", *_PLACE], first_parts)
     batch = np.searchsorted(batch_starts, part, side="right") - 1
@@ -239,19 +246,21 @@ def _read_slices(
     token_rows = rows["token_row"].to_numpy()
     with storage.open(path) as file:
         parquet = pq.ParquetFile(file)
-        first = 0
+        file_row = 0
         for group in range(parquet.num_row_groups):
-            stop = first + parquet.metadata.row_group(group).num_rows
-            is_needed = np.searchsorted(token_rows, first) < np.searchsorted(token_rows, stop)
+            group_end = file_row + parquet.metadata.row_group(group).num_rows
+            num_before_group = np.searchsorted(token_rows, file_row)
+            is_needed = num_before_group < np.searchsorted(token_rows, group_end)
             if is_needed:
                 for batch in parquet.iter_batches(BATCH_ROWS, row_groups=[group], columns=_COLUMNS):
-                    start, end = np.searchsorted(token_rows, (first, first + len(batch))).tolist()
+                    batch_bounds = (file_row, file_row + len(batch))
+                    plan_start, plan_end = np.searchsorted(token_rows, batch_bounds).tolist()
                     # With repeats, the plan may select more rows than the batch has.
-                    for i in range(start, end, BATCH_ROWS):
-                        selected = rows.slice(i, min(BATCH_ROWS, end - i))
-                        yield _select_segments(batch, first, selected, num_codes)
-                    first += len(batch)
-            first = stop
+                    for i in range(plan_start, plan_end, BATCH_ROWS):
+                        selected = rows.slice(i, min(BATCH_ROWS, plan_end - i))
+                        yield _select_segments(batch, file_row, selected, num_codes)
+                    file_row += len(batch)
+            file_row = group_end
 
 
 def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_codes: int) -> pa.Table:
@@ -268,7 +277,8 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     num_segments = rows["num_segments"].to_numpy().astype(np.int64)
     batch_row = token_row - first
 
-    # A text-to-image document keeps its dropped prompt, because the pack also stores it.
+    # The plan drops a text-to-image prompt by starting after it. Packs also store dropped prompts,
+    # so extend the selection back to segment 0.
     is_t2i = pc.equal(batch.column("task"), "t2i").to_numpy(zero_copy_only=False)[batch_row]
     num_segments[is_t2i] += first_segment[is_t2i]
     first_segment[is_t2i] = 0

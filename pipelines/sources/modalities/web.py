@@ -104,6 +104,7 @@ def _parse_list_column(source: Source, values: Mapping[str, Any], name: str) -> 
         with suppress(ValueError):
             value = parse_json(value if isinstance(value, str) else value.decode())
     if name == source.images_column and isinstance(value, list):
+        # A timestamp in the row's video, such as 12.5, becomes the image name "<video>#t=12.5".
         value = [_frame_name(source, values, item) or item for item in value]
     if not isinstance(value, list) or any(not isinstance(item, str | None) for item in value):
         raise TextError("bad_document", f"`{name}` is not a list of texts and nulls")

@@ -85,6 +85,7 @@ def sample_sources(
         tables[source.name] = rows
         ids += rows["sample_id"].to_pylist()
         weights.append(source_weights)
+    # The weights [1 + REPLICATES, rows] state how many source rows each sampled row represents.
     return Sample(tables, ids, np.concatenate(weights, axis=1))
 
 
@@ -122,9 +123,9 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
         )
 
     entries.sort(key=lambda entry: uniform(f"estimate {entry.uri} {entry.start}", seed))
-    # A large file is listed in several pieces, among which its size is divided.
-    num_pieces = Counter(entry.uri for entry in entries)
-    sizes = np.array([max(entry.size_bytes, 1) / num_pieces[entry.uri] for entry in entries])
+    # A large file has several entries, one per range. Each gets an equal share of the file's size.
+    entries_per_file = Counter(entry.uri for entry in entries)
+    sizes = np.array([max(entry.size_bytes, 1) / entries_per_file[entry.uri] for entry in entries])
 
     tables: list[pa.Table] = []
     if source.kind == "folder":
@@ -156,7 +157,7 @@ def _identify(source: Source, sampled: pa.Table, workspace: Storage) -> pa.Table
     # Both lists share their dictionaries, so the in-place updates below also change `rows`.
     in_file_order = sorted(rows, key=lambda row: (row["uri"], row["offset"] or 0))
     IndexInput(source).identify(workspace, in_file_order)
-    number_in_order(in_file_order, source.key_column)
+    number_in_order(in_file_order, source.key_column)  # Rows with equal keys get distinct ids.
     return forgotten.replace_by_tombstones(workspace, pa.Table.from_pylist(rows, sampled.schema))
 
 
@@ -164,11 +165,13 @@ def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, F
     """Draw random rows from the indexed files, and return them with their bootstrap weights.
 
     The weights [1 + REPLICATES, rows] state how many rows of the source each drawn row represents.
+    ``weights[0]`` is for the sample itself, and the others are for its bootstrap replicates.
     """
     rows = pa.concat_tables(files.tables)
-    # Rows with equal keys still have equal ids, but must be drawn independently.
-    places = rows["table_row"].fill_null("")
-    ids = pc.binary_join_element_wise(rows["sample_id"], places, "").to_pylist()
+    # Rows with equal keys still have equal ids. Append their positions in the source table, so that
+    # they get independent random numbers.
+    table_rows = rows["table_row"].fill_null("")
+    ids = pc.binary_join_element_wise(rows["sample_id"], table_rows, "").to_pylist()
     order = sorted(range(len(ids)), key=lambda row: uniform(f"estimate {ids[row]}", seed))
     order = order[:num_rows]
 
@@ -181,9 +184,9 @@ def _sample_rows(files: _Indexed, num_rows: int, seed: int) -> tuple[pa.Table, F
         rows_per_file = np.array([len(table) for table in files.tables])
         file_of_row = np.repeat(np.arange(len(files.tables)), rows_per_file)[order]
         sampled_per_file = np.bincount(file_of_row, minlength=len(files.tables))
-        counts = bootstrap_counts(len(files.tables), fraction)
+        file_draws = bootstrap_counts(len(files.tables), fraction)
         # Scale from the indexed files to the source by bytes, and from drawn to indexed rows.
-        scale = files.source_size / (counts @ files.file_sizes)
-        scale *= (counts @ rows_per_file) / (counts @ sampled_per_file)
-        weights = counts[:, file_of_row] * scale[:, None]
+        scale = files.source_size / (file_draws @ files.file_sizes)
+        scale *= (file_draws @ rows_per_file) / (file_draws @ sampled_per_file)
+        weights = file_draws[:, file_of_row] * scale[:, None]
     return rows.take(pa.array(order, pa.int64())), weights

@@ -213,13 +213,13 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
 
     try:
         with catalog.connect(storage, views=False) as con:
-            is_appended = create_views(con, storage, phase)
-            for message in compare_plan(con, phase, is_appended=is_appended):
+            has_mixed_versions = create_views(con, storage, phase)
+            for message in compare_plan(con, phase, is_appended=has_mixed_versions):
                 is_intact = False
                 yield message
-            # The tokens of appended and purged packs may have changed since.
-            is_compared = is_intact and not is_appended
-            sample = sample_plan(con, SAMPLE_SIZE, phase.packing.seed) if is_compared else []
+            # Packs from several versions of the inputs need not match the current tokens.
+            can_compare = is_intact and not has_mixed_versions
+            sample = sample_plan(con, SAMPLE_SIZE, phase.packing.seed) if can_compare else []
     except duckdb.Error as error:  # DuckDB 2.0.1 raises this base class for a damaged footer.
         reason = " ".join(str(error).split())
         yield f"{phase.table}: cannot read the plan or the tokens: {reason}"
@@ -340,15 +340,16 @@ def create_views(con: duckdb.DuckDBPyConnection, storage: Storage, phase: PackPh
     ]
     con.execute(f"CREATE VIEW documents AS {' UNION ALL '.join(selects)}")
 
-    # The inputs have several versions if packs were appended (more than one part), the tokens have
-    # changed since planning, or outdated documents were purged from the packs or kept there.
-    planned = [component["versions"] for component in record.metadata["components"]]
-    current = []
+    planned_token_versions = [component["versions"] for component in record.metadata["components"]]
+    token_versions = []
     for component in phase.components:
-        current.append([table.version for table in component.tables])
-    has_lost_repeats = record.metadata.get("purged") and record.metadata.get("num_purges")
-    has_other_decisions = bool(has_lost_repeats or record.metadata.get("num_outdated"))
-    return len(record.parts) > 1 or planned != current or has_other_decisions
+        token_versions.append([table.version for table in component.tables])
+    # New decisions make packed documents outdated. A later run either purges them from the packs
+    # (`num_purges`), or keeps them there (`num_outdated`).
+    has_purged_outdated = record.metadata.get("purged") and record.metadata.get("num_purges")
+    has_other_decisions = bool(has_purged_outdated or record.metadata.get("num_outdated"))
+    has_appended_packs = len(record.parts) > 1
+    return has_appended_packs or planned_token_versions != token_versions or has_other_decisions
 
 
 def compare_plan(
@@ -359,6 +360,7 @@ def compare_plan(
     ``is_appended`` means that the packs were written from several versions of the tokens. They may
     then contain documents that no longer exist, so only missing repeats are errors.
     """
+    # A mixture or a token budget may leave out repeats, so missing ones are then allowed.
     has_quota = len(phase.components) > 1 or phase.num_tokens is not None
     compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS
     for query, parameters in (
