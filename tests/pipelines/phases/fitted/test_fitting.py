@@ -123,7 +123,7 @@ def test_the_report_warns_about_what_the_rules_remove():
     assert query(recipe, "SELECT count(*) FROM decisions WHERE status = 'kept'") == [(60,)]
     page = " ".join(Path(write_report(recipe)).read_text().split())
     assert "words of the captions: <b>red</b> (0 of 15 pass)." in page
-    assert "The clusters of the top level" in page
+    assert "the size of each top-level cluster" in page
     assert main(["explain", "007.png", "-w", "workspace"]) == 0
     check_as_large(recipe)
 
