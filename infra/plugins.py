@@ -123,7 +123,7 @@ def load(name: str) -> Any:
     without an installation.
     """
     module_name, _, attribute = name.partition(":")
-    search_folder(os.getcwd())
+    add_import_folder(os.getcwd())
     try:
         module = importlib.import_module(module_name)
     except ImportError as error:
@@ -148,7 +148,7 @@ def load(name: str) -> Any:
     return getattr(module, attribute)
 
 
-def search_folder(folder: str) -> None:
+def add_import_folder(folder: str) -> None:
     """Let imports find the modules in a folder, after all installed ones."""
     if folder not in sys.path:
         sys.path.append(folder)

@@ -15,7 +15,7 @@ from typing import Annotated, Any
 
 import yaml
 
-from nextscale.infra.plugins import search_folder
+from nextscale.infra.plugins import add_import_folder
 
 _BUILT_IN = Path(__file__).resolve().parents[1] / "pipelines"
 _IMPORT_PATH = re.compile(r"[\w.]+:\w+")
@@ -81,7 +81,7 @@ def attach_folder(tree: Any, file: Path) -> Any:
         if not isinstance(value, str):
             return value
         if _IMPORT_PATH.fullmatch(value):
-            search_folder(str(folder))
+            add_import_folder(str(folder))
         string = YamlString(value)
         string.folder = str(folder)
         return string

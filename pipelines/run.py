@@ -118,7 +118,7 @@ def run(
             if "train" in steps:
                 train_packs(recipe, packs)
 
-        log_losses(recipe)
+        log_kept_samples(recipe)
         return RunResult(
             dataset=recipe.dataset,
             workspace=recipe.storage.root,
@@ -269,7 +269,7 @@ def open_run(
         catalog.write_catalog(storage)
 
 
-def log_losses(recipe: Recipe) -> None:
+def log_kept_samples(recipe: Recipe) -> None:
     """Log how many samples were kept, and warn if most were lost."""
     summary, *losses = loss_lines(recipe)
     logger.info(summary)

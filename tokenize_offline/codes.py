@@ -21,7 +21,7 @@ from nextscale.infra.networks.codebook import exact_float32
 from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.networks.memory import max_batch_rows, to_device
 from nextscale.infra.sequence.schedules import Schedule, Schedules
-from nextscale.infra.tables.accounting import count_padding
+from nextscale.infra.tables.accounting import record_padding
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.protocol import Network
 
@@ -95,7 +95,7 @@ def extract(
         encode(network, features[rows], grids, padded_ids[rows], correction, padded_rates[rows])
         for rows in _batch_slices(len(features), group_rows)
     ]
-    count_padding(num_images, batch_rows)  # Add the blank images to the run's usage counters.
+    record_padding(num_images, batch_rows)  # Add the blank images to the run's usage counters.
     return Encoded(
         input_codes=np.concatenate([group.input_codes for group in groups])[:num_images],
         target_codes=np.concatenate([group.target_codes for group in groups])[:num_images],

@@ -192,7 +192,7 @@ class ExtractCodes:
     @property
     def gpu_images(self) -> int:
         """How many images a GPU should receive at once: by default, up to 200 MB of pixels."""
-        return _count_together(self._gpu_batch_rows)
+        return _max_waiting_images(self._gpu_batch_rows)
 
     @property
     def _gpu_batch_rows(self) -> int:
@@ -278,7 +278,7 @@ class ExtractCodes:
             for schedule, image in converted.images:
                 images[schedule].append(image)
                 num_waiting = sum(map(len, images.values()))
-                if num_waiting == _count_together(self._batch_rows):
+                if num_waiting == _max_waiting_images(self._batch_rows):
                     most_common = max(images, key=lambda schedule: len(images[schedule]))
                     self._encode_images(most_common, images.pop(most_common))
         for schedule, waiting in images.items():
@@ -428,7 +428,7 @@ class ExtractCodes:
             image.segment.update({name: codes[position] for name, codes in columns.items()})
 
 
-def _count_together(batch_rows: int) -> int:
+def _max_waiting_images(batch_rows: int) -> int:
     """Return how many images to collect before encoding, so that batches need little padding.
 
     Batches of one image are never padded, so a small number is enough for them.

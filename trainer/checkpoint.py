@@ -156,7 +156,7 @@ def _checksums(engine: Any) -> dict[str, list[int]]:
     }
 
 
-def keep_schedule(config: LoopConfig, steps: int, state: dict[str, Any]) -> None:
+def store_and_check_schedule(config: LoopConfig, steps: int, state: dict[str, Any]) -> None:
     """Store the learning-rate schedule in ``state``, and check that a resumed run keeps it.
 
     ``steps`` is the length of the whole run. Raises ConfigError if the schedule differs from the

@@ -76,7 +76,7 @@ def check_packs(stream: PackStream, ranks: Ranks, steps: int) -> None:
     prefetch = 0 if packs.storage.is_local else _REMOTE_FETCHES
     with _report_damage(packs, ranks):
         for pack in read_ahead(packs, numbers, prefetch):
-            _read_text_ids(packs, pack)
+            _validate_and_read_text_ids(packs, pack)
 
 
 def find_text_ids(packs: Packs, ranks: Ranks, first: int = 0) -> list[int]:
@@ -88,7 +88,7 @@ def find_text_ids(packs: Packs, ranks: Ranks, first: int = 0) -> list[int]:
     occurs = torch.zeros(packs.metadata.text_vocab_size, device=ranks.device)
     with _report_damage(packs, ranks):
         for number in range(first + ranks.rank, packs.num_packs, ranks.size):
-            pack_ids = _read_text_ids(packs, read_pack(packs, number))
+            pack_ids = _validate_and_read_text_ids(packs, read_pack(packs, number))
             occurs[pack_ids.astype(np.int64)] = 1
 
     ids = ranks.all_reduce_sum(occurs).nonzero().flatten().tolist()
@@ -107,7 +107,7 @@ def _report_damage(packs: Packs, ranks: Ranks) -> Iterator[None]:
             raise PackError(f"{packs.storage.root}: {error}: pack again") from None
 
 
-def _read_text_ids(packs: Packs, pack: Pack) -> NDArray[np.int32]:
+def _validate_and_read_text_ids(packs: Packs, pack: Pack) -> NDArray[np.int32]:
     """Return all text ids of a pack. Raises PackError for codes or ids outside the vocabulary."""
     segments = pack.segments
     dropped = [text.ids for record in pack.records for text in record.dropped if text.ids]

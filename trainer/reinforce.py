@@ -34,7 +34,12 @@ from nextscale.infra.training.log import Curves, TrainingLog
 from nextscale.infra.training.remote import open_output
 from nextscale.infra.training.trackers import Sample
 from nextscale.trainer.batch import PackTensors, pack_tensors
-from nextscale.trainer.checkpoint import finish_steps, keep_schedule, log_samples, start_engine
+from nextscale.trainer.checkpoint import (
+    finish_steps,
+    log_samples,
+    start_engine,
+    store_and_check_schedule,
+)
 from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.engine import (
     finish_pass,
@@ -305,7 +310,7 @@ def _prepare(
         raise ConfigError(
             f"steps is {config.steps}, but {checkpoint} has more: choose another output"
         )
-    keep_schedule(config, config.steps, state)
+    store_and_check_schedule(config, config.steps, state)
 
     prepare_model(model, weights, config, ranks.device)
     engine = start_engine(model, config, ranks, checkpoint, state)

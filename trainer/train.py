@@ -38,7 +38,12 @@ from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
 from nextscale.trainer import codebook
 from nextscale.trainer.batch import Label, PackTensors, pack_tensors
-from nextscale.trainer.checkpoint import finish_steps, keep_schedule, log_samples, start_engine
+from nextscale.trainer.checkpoint import (
+    finish_steps,
+    log_samples,
+    start_engine,
+    store_and_check_schedule,
+)
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import (
     finish_pass,
@@ -76,7 +81,7 @@ class TrainingRun:
     engine: Any  # The DeepSpeed engine that wraps the decoder.
     to_tensors: Callable[[Any], PackTensors]  # Converts a `Pack` to the model's inputs.
     steps: int  # Number of steps in the whole run.
-    # The progress and settings that a checkpoint stores (see `_load_state` and `keep_schedule`).
+    # The progress and settings that a checkpoint stores (see `_load_state` and `store_and_check_schedule`).
     state: dict[str, Any]
     labels: list[Label] = field(default_factory=list)  # The tasks and sources seen so far.
 
@@ -167,7 +172,7 @@ def _run_steps(
     with step_context as (has_sigterm, log_and_checkpoint):
         if state["step"] < run.steps:
             next_batch = next(batches)
-            _require_packs(run, next_batch.error)
+            _raise_if_read_failed(run, next_batch.error)
 
         while state["step"] < run.steps:
             run.ranks.watch("a step")
@@ -218,7 +223,7 @@ def _run_steps(
             if num_signals:
                 raise KeyboardInterrupt
             if num_failed_reads:
-                _require_packs(run, next_batch.error)
+                _raise_if_read_failed(run, next_batch.error)
             if is_checkpoint_step and on_checkpoint:
                 log_samples(
                     log, entry.step, run.ranks, lambda: on_checkpoint(_last_checkpoint(run))
@@ -226,7 +231,7 @@ def _run_steps(
     return entry
 
 
-def _require_packs(run: TrainingRun, error: str) -> None:
+def _raise_if_read_failed(run: TrainingRun, error: str) -> None:
     """Raise PackError on all ranks if any rank failed to read a pack. All ranks must call this."""
     with run.ranks.raise_on_all_ranks(PackError):
         if error:
@@ -354,7 +359,7 @@ def prepare_run(
     state = _load_state(config, packs, ranks, checkpoint, code_dim)
     steps = _num_steps(config, packs, ranks, state)
     packs_per_step = ranks.size * config.micro_batches
-    keep_schedule(config, steps, state)
+    store_and_check_schedule(config, steps, state)
     if ranks.is_first and print_line:
         for note in _notes(config, packs, state, steps, packs_per_step):
             print_line(note)

@@ -30,7 +30,7 @@ def take_used() -> dict[str, float]:
     return {name: USED.pop(name, 0.0) for name in USES}
 
 
-def count_padding(num_rows: int, batch_rows: int) -> None:
+def record_padding(num_rows: int, batch_rows: int) -> None:
     """Count the computed rows and the padding when ``num_rows`` inputs fill fixed-size batches."""
     padding = -num_rows % batch_rows
     USED["network_rows"] += num_rows + padding

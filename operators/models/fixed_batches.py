@@ -16,7 +16,7 @@ from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.memory import max_batch_rows, to_device
-from nextscale.infra.tables.accounting import count_padding
+from nextscale.infra.tables.accounting import record_padding
 
 if TYPE_CHECKING:  # PyTorch takes seconds to import, and recipes import all operators.
     from torch import Tensor
@@ -86,5 +86,5 @@ def run_fixed(
         # Only this line waits for the GPU, so each batch is sent while the previous one runs.
         outputs = iter(torch.cat(results).float().cpu().numpy())
 
-    count_padding(len(valid_rows), batch_rows)  # Updates this process's usage statistics.
+    record_padding(len(valid_rows), batch_rows)  # Updates this process's usage statistics.
     return [None if row is None else next(outputs) for row in rows]

@@ -203,7 +203,7 @@ class UnitWorker:
             return
 
         with self._track_usage(works[0]):
-            self._open_answers(works[0].unit["part"])
+            self._select_answer_cache(works[0].unit["part"])
             inferred = []
             for batch in split_batches(pa.concat_tables(tables), self.pool.device_rows):
                 inferred.append(self._run_within_memory(self.stages.infer, batch))
@@ -228,7 +228,7 @@ class UnitWorker:
         started_s = time.perf_counter()
         unit = work.unit
         with self._track_usage(work):
-            self._open_answers(unit["part"])
+            self._select_answer_cache(unit["part"])
             tables = work.computed
             if not is_complete:
                 run = partial(_apply_operators, self.stages.after)
@@ -265,7 +265,7 @@ class UnitWorker:
         USED["cpu_s"] += _cpu_time() - started_cpu_s
         work.used.update(take_used())
 
-    def _open_answers(self, part: int) -> None:
+    def _select_answer_cache(self, part: int) -> None:
         """Switch to a part's cache of vision-language model answers, unless it is already open."""
         if self.answers is None or self.answers[0] != part:
             self.answers = part, self.job.answers(part)
@@ -307,7 +307,7 @@ class UnitWorker:
         work = Work(unit, is_first=not self.num_batches)
         batch_started_s = time.perf_counter()
         with self._track_usage(work):
-            self._open_answers(unit["part"])
+            self._select_answer_cache(unit["part"])
             previous = self._previous_rows(unit["part"])
             unit_rows = previous.split.rows.slice(unit["start"], self.pool.unit_rows)
             for rows, loaded in self._load(unit, unit_rows):

@@ -163,7 +163,7 @@ def export_dataset(
         marker = json.loads(json.dumps(asdict(settings)))
         marker["workspace"] = digest(storage.root) if output else ""
         if not yes:
-            _protect_export(export, marker, sorted(edited.intersection(files_to_delete)))
+            _check_overwrite(export, marker, sorted(edited.intersection(files_to_delete)))
         marker["edited"] = sorted(edited.difference(files_to_delete))
 
         if output:
@@ -205,7 +205,7 @@ def _write_in_parallel(
     progress.close()
 
 
-def _protect_export(export: Storage, marker: dict[str, Any], edited: Sequence[str]) -> None:
+def _check_overwrite(export: Storage, marker: dict[str, Any], edited: Sequence[str]) -> None:
     """Raise ConfirmationError before overwriting a different export, or files that a user edited.
 
     Args:

@@ -293,7 +293,7 @@ class Recipe:
                     f"`{self.media}`: set its `media`, or use one recipe per kind of media"
                 )
 
-        self._check_media_phase()
+        self._configure_media_phase()
         self._use_encoder()
         self._use_tokenizer()
 
@@ -333,7 +333,7 @@ class Recipe:
                 value = with_media(value, self.media)
             object.__setattr__(self, name, convert(value, hints[name], name))
 
-    def _check_media_phase(self) -> None:
+    def _configure_media_phase(self) -> None:
         """Validate `downloads` and `generate`, and pass the workspace's path to every source."""
         changes: dict[str, Any] = {"workspace": self.storage.root}
         if self.generate is not None:

@@ -30,7 +30,7 @@ from nextscale.pipelines.sources.read import read_media
 
 MAX_CLIPS = 24  # Number of clips that are shown with their candidate frames.
 # These limits apply to clips that were rejected or failed before frame selection.
-MAX_EARLIER = 8
+MAX_DROPPED_CLIPS = 8
 MAX_PER_REASON = 2
 
 
@@ -170,7 +170,7 @@ def _choose_dropped_clips(
         "ANTI JOIN (SELECT sample_id FROM frames WHERE dataset = $table) USING (sample_id) "
         "WHERE dataset = $dataset AND status <> 'kept' QUALIFY row_number() OVER "
         f"(PARTITION BY reason ORDER BY {PICK_ORDER}) <= {MAX_PER_REASON} "
-        f"ORDER BY status DESC, reason, {PICK_ORDER} LIMIT {MAX_EARLIER}",
+        f"ORDER BY status DESC, reason, {PICK_ORDER} LIMIT {MAX_DROPPED_CLIPS}",
         {"table": parse_table(record.table).name, "dataset": dataset},
     ).fetchall()
     return [sample_id for (sample_id,) in rows]

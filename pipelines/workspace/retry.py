@@ -27,7 +27,7 @@ from nextscale.pipelines.run import (
     check,
     compare_recipe,
     curate,
-    log_losses,
+    log_kept_samples,
     open_run,
     require_pools,
     update_held_out,
@@ -75,7 +75,7 @@ def retry_failed(
     with open_run(recipe, name, ray_address, num_cpus):
         require_pools(recipe, plan.outdated)
         outcomes = retry(recipe, choice)
-    log_losses(recipe)
+    log_kept_samples(recipe)
     return outcomes
 
 

@@ -138,7 +138,9 @@ def test_rows_do_not_depend_on_their_neighbours(
     sample_images: list[NamedImage], batch_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Images of many schedules and both roles get the same codes in a batch as alone."""
-    monkeypatch.setattr(extract_codes, "_count_together", lambda _: 8)  # fewer than the batch has
+    monkeypatch.setattr(
+        extract_codes, "_max_waiting_images", lambda _: 8
+    )  # fewer than the batch has
     operator = ExtractCodes(batch_rows=batch_rows)
     turned = [NamedImage(f"{p.name} turned", np.rot90(p.rgb).copy()) for p in sample_images]
     documents = [

@@ -319,7 +319,7 @@ class DecoderTask:
             samples[f"samples/{stage}_{number + 1}"] = np.hstack([image.rgb, decoded])
         return samples
 
-    def log_values(self, stage: str) -> dict[str, Any]:
+    def pop_scale_metrics(self, stage: str) -> dict[str, Any]:
         return {}
 
     def state_dict(self) -> dict[str, Any]:

@@ -102,7 +102,7 @@ class Task(Protocol):
         """Return images for the log by their tags, if any are due. The first rank calls this."""
         ...
 
-    def log_values(self, stage: str) -> dict[str, Any]:
+    def pop_scale_metrics(self, stage: str) -> dict[str, Any]:
         """Return metrics since the last call, with one value per scale. Every rank calls this."""
         ...
 
@@ -322,7 +322,7 @@ class Loop:
                 f"the losses of {stage} are not finite at step {step}: lower "
                 f"learning.learning_rate and remove {self.recipe.folder}"
             )
-        scale_metrics = task.log_values(stage)
+        scale_metrics = task.pop_scale_metrics(stage)
         if not ranks.is_first:
             return
 

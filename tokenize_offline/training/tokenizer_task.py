@@ -84,7 +84,7 @@ class TokenizerTask:
     def samples(self, stage: str, step: int) -> Mapping[str, Sample]:
         return self.draw(self.network, stage, step)
 
-    def log_values(self, stage: str) -> dict[str, Any]:
+    def pop_scale_metrics(self, stage: str) -> dict[str, Any]:
         """Return each scale's codebook usage and perplexity since the last call, over all ranks."""
         counts = self.ranks.all_reduce_sum(self.stages.counts)
         self.stages.counts.zero_()

@@ -20,7 +20,7 @@ from nextscale.pipelines.experiments.compare.union import VariantDocuments
 from nextscale.pipelines.phases.pack.held_out import validation_packs
 from nextscale.pipelines.phases.pack.mixture import load_component
 from nextscale.pipelines.phases.pack.noise_variants import check_metadata
-from nextscale.pipelines.phases.pack.selection import count_repeats, scan_documents
+from nextscale.pipelines.phases.pack.selection import create_repeats_table, scan_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent, Subset
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.experiment import Experiment
@@ -60,7 +60,7 @@ def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) ->
     with catalog.connect(storage, views=False) as con:
         for number, selection in enumerate(selections):
             name = selection.variant.name
-            table = select_table(con, storage, selection, number)
+            table = create_selection_table(con, storage, selection, number)
             [(count,)] = con.execute(f"SELECT count(*) FROM {table}").fetchall()
             if not count:
                 dataset = f"{experiment.name}-{name} -w {storage.root}"
@@ -79,7 +79,7 @@ def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) ->
     return [*arms, *controls.values()]
 
 
-def select_table(
+def create_selection_table(
     con: duckdb.DuckDBPyConnection, storage: Storage, selection: VariantDocuments, number: int
 ) -> str:
     """Create a DuckDB table with the documents that a variant trains on, and return its name.
@@ -92,7 +92,7 @@ def select_table(
             and the document's first ``sample_id``.
     """
     # This creates the table `repeats_<number>`, in which unused documents have 0 repeats.
-    count_repeats(con, storage, selection.component, number)
+    create_repeats_table(con, storage, selection.component, number)
     documents = scan_documents(storage, selection.component, "doc_id, sample_ids[1] AS sample_id")
     con.execute(f"""
         CREATE TABLE selected_{number} AS SELECT doc_id, sample_id FROM ({documents})

@@ -9,7 +9,7 @@ import duckdb
 
 from nextscale.infra.image.pixels import decode
 from nextscale.infra.sql import catalog
-from nextscale.pipelines.experiments.compare.arms import Arm, select_table
+from nextscale.pipelines.experiments.compare.arms import Arm, create_selection_table
 from nextscale.pipelines.experiments.compare.results import ExperimentResults, format_verdict
 from nextscale.pipelines.experiments.compare.trainings import NUM_SHOWN
 from nextscale.pipelines.experiments.evaluate.images import read_documents, read_examples
@@ -103,13 +103,13 @@ def _differences(comparison: ExperimentResults) -> dict[str, dict[str, list[Docu
     storage = comparison.held_out.recipe.storage
     differences = {}
     with catalog.connect(storage, views=False) as con:
-        base_table = select_table(con, storage, baseline.selection, 0)
+        base_table = create_selection_table(con, storage, baseline.selection, 0)
         for number, arm in enumerate(comparison.arms):
             # Skip the baseline and the random controls, which have nothing to be compared with.
             if not arm.references:
                 continue
 
-            arm_table = select_table(con, storage, arm.selection, number)
+            arm_table = create_selection_table(con, storage, arm.selection, number)
             removed = _previews(con, baseline, f"{base_table} ANTI JOIN {arm_table}", NUM_EXAMPLES)
             added = _previews(con, arm, f"{arm_table} ANTI JOIN {base_table}", NUM_EXAMPLES)
             common = _previews(con, arm, f"{arm_table} SEMI JOIN {base_table}", _NUM_COMPARED)

@@ -165,7 +165,7 @@ def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table
     return rows.append_column("repeats", pa.array(repeats)).filter(is_included)
 
 
-def count_repeats(
+def create_repeats_table(
     con: duckdb.DuckDBPyConnection, storage: Storage, component: PackComponent, number: int
 ) -> None:
     """Create the table ``repeats_<number>`` with the documents whose number of repeats is not 1.

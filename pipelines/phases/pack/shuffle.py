@@ -212,11 +212,11 @@ def _write_runs(
             documents.append(table)
             num_bytes += table.nbytes
             if num_bytes >= 2 * RUN_BYTES:
-                _write_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
+                _flush_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
                 num_bytes = 0
                 num_runs += 1
     if documents:
-        _write_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
+        _flush_run(storage, _run_path(folder, batch, num_runs), documents, group_packs)
         num_runs += 1
 
     # This marker lets a resumed command skip the batch.
@@ -310,7 +310,7 @@ def _select_segments(batch: pa.RecordBatch, first: int, rows: pa.Table, num_code
     return table.combine_chunks()
 
 
-def _write_run(storage: Storage, path: str, documents: list[pa.Table], group_packs: range) -> None:
+def _flush_run(storage: Storage, path: str, documents: list[pa.Table], group_packs: range) -> None:
     """Write documents partitioned by their group of shards, and empty the list to free memory.
 
     ``group_packs`` has the first pack of each group, so its step is the number of packs per group.

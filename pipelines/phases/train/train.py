@@ -118,7 +118,7 @@ def _load_pinned(recipe: "Recipe") -> TableRecord | None:
     )
 
 
-def _note_earlier_runs(storage: Storage, packs: TableRecord) -> None:
+def _log_earlier_runs(storage: Storage, packs: TableRecord) -> None:
     """Log how to resume the runs of a recipe whose packs were since replaced.
 
     Each run leaves a pin: a file that preserves its version of the packs. Setting ``train.packs``
@@ -159,7 +159,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
                 f"{value}: use the tokenizer of the packs, or run `nextscale pack` again"
             )
     if os.environ.get("RANK", "0") == "0":
-        _note_earlier_runs(recipe.storage, packs)
+        _log_earlier_runs(recipe.storage, packs)
 
     # The random key lets several runs hold a lease on the same packs, without waiting.
     lease_name = leases.trainers_of(packs.table)

@@ -16,7 +16,7 @@ from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import Plugin, code_version, wrap_error
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.sources.formats.metadata import check_text, to_json
+from nextscale.pipelines.sources.formats.metadata import sanitize_text, to_json
 from nextscale.pipelines.sources.source import Source, SourceEntry, failure, sample_row
 
 
@@ -115,7 +115,7 @@ def _to_sample_row(source: Source, file: str, sample: Mapping[str, Any]) -> dict
     key = f"{file}#{sample['key']}"
     try:
         values: dict[str, Any] = {
-            "caption": check_text(caption),
+            "caption": sanitize_text(caption),
             "metadata": to_json(metadata or {}),
         }
     except ValueError as error:

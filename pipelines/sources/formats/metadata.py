@@ -69,13 +69,13 @@ def split_caption(
         if not texts:
             return None, values
         is_tag_list = re.search("tag|keyword|label", name or "", re.IGNORECASE)
-        return check_text(", ".join(texts) if is_tag_list else texts[0]), values
+        return sanitize_text(", ".join(texts) if is_tag_list else texts[0]), values
 
     if isinstance(caption, float) and math.isnan(caption):  # Missing texts are NaN in pandas.
         caption = None
     if not isinstance(caption, str | None):
         raise ValueError(f"`{name}` is {type(caption).__name__}, expected text")
-    return check_text(caption), {key: values[key] for key in values if key != name}
+    return sanitize_text(caption), {key: values[key] for key in values if key != name}
 
 
 def given_choices(
@@ -140,7 +140,7 @@ def parse_json(text: str) -> Any:
     return json.loads(text)
 
 
-def check_text(text: str | None) -> str | None:
+def sanitize_text(text: str | None) -> str | None:
     """Remove NUL characters from a text. Raises ValueError if it has an unpaired surrogate."""
     if text is None:
         return None
@@ -222,7 +222,7 @@ def _parse_text_sidecar(source: Source, text: str) -> Note:
     lines = text.strip().splitlines()
     if lines and all(_YOLO_BOX.fullmatch(line) for line in lines):
         return Note(metadata=to_json({"annotations": lines}))
-    caption = check_text(text.strip()) or None
+    caption = sanitize_text(text.strip()) or None
     mode = source.caption_lines if source.modality.is_image else "together"
     return Note(caption, several=split_lines(caption or "", mode))
 
@@ -234,9 +234,9 @@ def _parse_json_sidecar(source: Source, text: str) -> Note:
     """
     values = parse_json(text) if text.strip() else {}
     if isinstance(values, str):
-        return Note(check_text(values.strip()) or None)
+        return Note(sanitize_text(values.strip()) or None)
     if isinstance(values, list) and values and isinstance(values[0], str):
-        captions = [check_text(_caption_text(item).strip()) or None for item in values]
+        captions = [sanitize_text(_caption_text(item).strip()) or None for item in values]
         if source.modality.is_image and len(captions) > 1:
             return Note(captions[0], several=tuple(caption for caption in captions if caption))
         return Note(captions[0])

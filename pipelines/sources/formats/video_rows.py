@@ -13,7 +13,7 @@ from typing import Any
 
 from nextscale.pipelines.sources.formats.metadata import (
     caption_column,
-    check_text,
+    sanitize_text,
     split_caption,
     to_json,
 )
@@ -98,7 +98,7 @@ def _video_row(source: Source, table: str, number: int, row: Mapping[str, Any]) 
             problem = ("bad_span", str(error))
 
     try:
-        check_text(video)
+        sanitize_text(video)
         caption, others = split_caption(caption_column(source, row), row)
         caption = (caption or "").strip() or None
         clip_columns = (source.video_column, source.start_column, source.end_column)

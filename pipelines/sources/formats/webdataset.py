@@ -88,7 +88,7 @@ def _index_tar(
                 if suffix in source.modality.suffixes:
                     fields.setdefault(field_name, _Field()).media.append(member)
                 elif suffix in SIDECARS:
-                    parsed_sidecar = _read_note(source, tar, member)
+                    parsed_sidecar = _read_tar_sidecar(source, tar, member)
                     fields.setdefault(field_name, _Field()).notes[path] = parsed_sidecar
     except RefusedError as error:
         samples = {}  # No sample of an unsafe archive is used.
@@ -106,7 +106,7 @@ def _index_tar(
         yield failed_row
 
 
-def _read_note(source: Source, tar: tarfile.TarFile, member: tarfile.TarInfo) -> Note:
+def _read_tar_sidecar(source: Source, tar: tarfile.TarFile, member: tarfile.TarInfo) -> Note:
     """Read and parse a tar member with a caption or metadata."""
     reader = tar.extractfile(member) if member.isfile() else None
     if reader is None:

@@ -15,7 +15,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.formats import jsonl, parquet
 from nextscale.pipelines.sources.formats.file_types import split_name
-from nextscale.pipelines.sources.formats.metadata import check_text, to_json
+from nextscale.pipelines.sources.formats.metadata import sanitize_text, to_json
 from nextscale.pipelines.sources.formats.parquet_rows import UNREADABLE
 from nextscale.pipelines.sources.formats.tar_members import DAMAGED
 from nextscale.pipelines.sources.keys import set_key, table_sample
@@ -153,7 +153,7 @@ def _require_instruction(pair: EditTurn) -> str:
     """Return an edit's instruction. Raises TextError if it is empty or not a string."""
     if not isinstance(pair.instruction, str) or not pair.instruction:
         raise TextError("no_instruction", f"the instruction is {pair.instruction!r:.100}")
-    return check_text(pair.instruction) or ""
+    return sanitize_text(pair.instruction) or ""
 
 
 def _image_locations(images: Iterable[Any], root: str) -> list[dict[str, Any]]:
@@ -166,7 +166,7 @@ def _image_locations(images: Iterable[Any], root: str) -> list[dict[str, Any]]:
         items = value if isinstance(value, list) else [value]
         for image in items:
             if isinstance(image, str) and image:
-                image = PairImage(posixpath.join(root, check_text(image) or ""))
+                image = PairImage(posixpath.join(root, sanitize_text(image) or ""))
             if not isinstance(image, PairImage):
                 raise TextError("no_pair", f"an image is {image!r:.100}")
             files.append(image._asdict())

@@ -38,7 +38,7 @@ def list_packed_sources(storage: Storage) -> set[str]:
     return {block_name_of(path).rpartition(".")[0] for path in _list_packed_versions(storage)}
 
 
-def note_unknown_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
+def warn_about_unknown_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
     """Warn about packed samples that the view `samples` lacks, because --where cannot see them."""
     files = _list_packed_versions(storage)
     if not files:

@@ -163,7 +163,7 @@ def _remove(recipe: Recipe, request: Request) -> bool:
         dataset=recipe.dataset,
     )
     if not request.dry_run:
-        _require_decisions(removal, request)
+        _require_user_consent(removal, request)
     # --verify also searches for the given names that an earlier takedown has already removed.
     must_verify = request.verify and not request.dry_run
     removed_before = earlier_removal(storage, names if must_verify else [])
@@ -182,7 +182,7 @@ def _remove(recipe: Recipe, request: Request) -> bool:
     return is_clean
 
 
-def _require_decisions(removal: Removal, request: Request) -> None:
+def _require_user_consent(removal: Removal, request: Request) -> None:
     """Raise an error if a takedown affects samples about which the user has not yet decided.
 
     Near-duplicates need an explicit option (ConfigError). Identical copies and ambiguous keys need

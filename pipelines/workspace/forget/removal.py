@@ -34,7 +34,7 @@ from nextscale.pipelines.workspace.forget.documents import (
     find_documents,
     find_samples_in_documents,
     list_packed_sources,
-    note_unknown_samples,
+    warn_about_unknown_samples,
 )
 
 SAMPLE_TABLES = frozenset({Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES})
@@ -125,7 +125,7 @@ def select_samples(
 
         if where is not None:
             _select_by_condition(con, where, has_scores="scores" in views)
-            note_unknown_samples(con, storage)
+            warn_about_unknown_samples(con, storage)
             if not allow_empty and not con.execute("FROM removed LIMIT 1").fetchall():
                 raise ConfigError(f"no sample matches: nothing was removed. {METADATA}")
         ambiguous_ids = _select_by_name(con, storage, list(names))
@@ -274,12 +274,12 @@ def _describe(
     """
     # No later run may add the blocked ids. They include the videos that lose their last clip.
     blocked_ids = select_values(con, "FROM removed")
-    blocked_ids |= _first_occurrences(con, f"({KEY_OWNERS})")
+    blocked_ids |= _ids_from_keys(con, f"({KEY_OWNERS})")
     hashes = content.hashes
     if "videos" in views:
         con.execute(_FIND_EMPTIED_VIDEOS)
         blocked_ids |= select_values(con, "SELECT sample_id FROM emptied_videos")
-        blocked_ids |= _first_occurrences(con, "emptied_videos WHERE error IS NULL")
+        blocked_ids |= _ids_from_keys(con, "emptied_videos WHERE error IS NULL")
         hashes |= select_values(con, "SELECT content_hash FROM emptied_videos")
 
     # Samples that only had the content in the past are removed, but their ids are not blocked.
@@ -315,7 +315,7 @@ def _describe(
     )
 
 
-def _first_occurrences(con: duckdb.DuckDBPyConnection, rows: str) -> frozenset[str]:
+def _ids_from_keys(con: duckdb.DuckDBPyConnection, rows: str) -> frozenset[str]:
     """Return ``sample_id(source, key)`` for each row of the SQL relation ``rows``.
 
     A takedown must block this id, because indexing first gives it to all rows with the key, and

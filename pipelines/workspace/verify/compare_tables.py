@@ -51,7 +51,7 @@ def verify_equal(first: str, second: str, workspace: str) -> int:
             "same kind"
         )
 
-    differences = list(compare_facts(left.record, right.record))
+    differences = list(compare_metadata(left.record, right.record))
     differences += compare_rows("rows", left, right)
     if "plan" in left.record.metadata and "plan" in right.record.metadata:
         # Packs also have a plan, which assigns the documents to them.
@@ -86,7 +86,7 @@ def find_table(name: str, workspace: str) -> StoredTable:
     raise ConfigError(f"{name} is neither a table of the workspace {workspace} nor a table's path")
 
 
-def compare_facts(left: TableRecord, right: TableRecord) -> Iterator[str]:
+def compare_metadata(left: TableRecord, right: TableRecord) -> Iterator[str]:
     """Yield a line per metadata value that differs, except file names and versions."""
     for name in sorted(left.metadata.keys() | right.metadata.keys()):
         left_value = left.metadata.get(name)

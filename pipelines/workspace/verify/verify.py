@@ -31,7 +31,7 @@ from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.table import build_described, load_existing, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.noise_variants import find_differences
-from nextscale.pipelines.phases.pack.selection import count_repeats, scan_documents
+from nextscale.pipelines.phases.pack.selection import create_repeats_table, scan_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
 
 MAX_ERRORS_SHOWN = 20
@@ -389,7 +389,7 @@ def _documents(
 ) -> str:
     """Return SQL for the documents of a mixture's component, with their repeats over all epochs."""
     # This creates the table `repeats_<number>`. A document that it does not list is used once.
-    count_repeats(con, storage, component, number)
+    create_repeats_table(con, storage, component, number)
     return f"""
         SELECT
             {number} AS component, part, token_row, doc_id,

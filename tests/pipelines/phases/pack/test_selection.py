@@ -18,7 +18,7 @@ from nextscale.packing.strategies import Packing, default_budget
 from nextscale.pipelines.phases.pack.blocks import split_blocks
 from nextscale.pipelines.phases.pack.selection import (
     add_up,
-    count_repeats,
+    create_repeats_table,
     mixture_budget,
     select_documents,
 )
@@ -88,7 +88,7 @@ def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
         due = [3 * min(map(repeats_of, row["sample_ids"]), default=1) for row in rows]
         fine = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
         with catalog.connect(storage, views=False) as con:
-            count_repeats(con, storage, component, 0)
+            create_repeats_table(con, storage, component, 0)
             other = con.sql("SELECT 17 * part + token_row, 3 * repeats FROM repeats_0").fetchall()
         assert other == [(row, n) for row, n in enumerate(due) if fine[row] and n != 3]
         totals = _totals(storage, component, packing)

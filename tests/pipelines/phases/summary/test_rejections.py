@@ -14,7 +14,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.images import ImageDocuments, ImageRecipe
 from nextscale.pipelines.recipes.load import build_recipe
-from nextscale.pipelines.run import curate, log_losses
+from nextscale.pipelines.run import curate, log_kept_samples
 
 
 def keep(condition: str) -> Decide:
@@ -91,13 +91,13 @@ def test_the_exit_status_without_kept_samples(
     curate_here: Callable[[ImageRecipe], None],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    log_losses(curated)
+    log_kept_samples(curated)
     assert exit_status(curated, allow_empty=False) == 0
     [line] = capsys.readouterr().err.splitlines()
     assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", line)
     recipe = replace(curated, decide=keep("width > 9000"))
     curate_here(recipe)
-    log_losses(recipe)
+    log_kept_samples(recipe)
     assert exit_status(recipe, allow_empty=False) == NOTHING_KEPT
     assert exit_status(recipe, allow_empty=True) == 0
     assert "\nno sample of mixed was kept\n" in capsys.readouterr().err
