@@ -81,7 +81,8 @@ class TrainingRun:
     engine: Any  # The DeepSpeed engine that wraps the decoder.
     to_tensors: Callable[[Any], PackTensors]  # Converts a `Pack` to the model's inputs.
     steps: int  # Number of steps in the whole run.
-    # The progress and settings that a checkpoint stores (see `_load_state` and `store_and_check_schedule`).
+    # The progress and settings that a checkpoint stores (see `_load_state` and
+    # `store_and_check_schedule`).
     state: dict[str, Any]
     labels: list[Label] = field(default_factory=list)  # The tasks and sources seen so far.
 
