@@ -12,8 +12,7 @@ import tempfile
 import time
 from collections.abc import Callable
 
-from decisions import DECIDE, PART_ROWS, TABLES, records, write_tables
-
+from benchmarks.decisions import DECIDE, PART_ROWS, TABLES, records, write_tables
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
@@ -44,7 +43,7 @@ def what_if(storage: Storage, parts: int) -> str:
     with catalog.connect(storage, views=False) as con:
         config = change_rules(made.config, ["aesthetic > 4"])
         found = count_outcome(con, made, config)
-    return f"{found.kept.total():,} kept, {found.repeats.total():,} repeats"
+    return f"{found.selected.total():,} kept, {found.repeats.total():,} repeats"
 
 
 def main(parts: int = 10, folder: str = "") -> None:
