@@ -19,6 +19,7 @@ MAY_IMPORT = {
     "trainer": {"packing", "infra"},
     "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
 }
+NOT_INSTALLED = {"tests", "benchmarks", "examples", "docs"}
 HEAVY = "ray torch duckdb cv2 PIL open_clip transformers deepspeed numba".split()
 PARSERS = {"argparse", "click", "typer"}
 LIGHT = {
@@ -69,7 +70,7 @@ def test_imports_between_packages() -> None:
         assert modules(package)
         for path in modules(package):
             names = {name.partition(".")[0] for name in imported(path)}
-            wrong = names & (MAY_IMPORT.keys() | {"tests"}) - allowed - {package}
+            wrong = names & (MAY_IMPORT.keys() | NOT_INSTALLED) - allowed - {package}
             assert not wrong, f"{path.relative_to(ROOT)} imports {wrong}"
             if package != "pipelines" and path != ROOT / "infra/cluster.py":
                 assert "ray" not in names, f"{path.relative_to(ROOT)} imports Ray"
@@ -155,20 +156,24 @@ def test_imports_do_not_change_the_program() -> None:
     loaded_packages("\n".join(lines))
 
 
-# Folders of pipelines/ from the lowest to the highest.
-LEVELS = {
-    "pages": 0,
-    "engine": 0,
-    "sources": 1,
-    "decisions": 2,
-    "recipes": 3,
-    "phases": 4,
-    "reports": 5,
-    "export": 5,
-    "workspace": 6,
-    "experiments": 7,
-    "commands": 8,
-}
+# The folders and modules of pipelines/, from the lowest layer to the highest.
+LAYERS = [
+    "pages",
+    "engine",
+    "sources",
+    "decisions",
+    "recipes",
+    "phases",
+    "run",
+    "mix",
+    "export",
+    "reports",
+    "workspace",
+    "api",
+    "ray_data",
+    "experiments",
+    "commands",
+]
 
 
 def imports_of(package: str) -> dict[str, set[str]]:
@@ -220,8 +225,8 @@ def test_no_import_cycles(package: str) -> None:
 def test_pipelines_import_downwards() -> None:
     for module, imported in imports_of("pipelines").items():
         for other in imported:
-            if module.count(".") > 2 and other.count(".") > 2:
-                level, below = (LEVELS[folder_of(name)] for name in (module, other))
+            if module.count(".") > 1 and other.count(".") > 1:
+                level, below = (LAYERS.index(folder_of(name)) for name in (module, other))
                 assert below <= level, f"{module} imports {other}, which is in a higher folder"
 
 
