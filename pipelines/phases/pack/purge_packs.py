@@ -176,7 +176,7 @@ def _read_without(
 ) -> Iterator[tuple[int, Sequence[Document]]]:
     """Yield (pack number, remaining documents) for each pack that a shard's ``index`` lists.
 
-    ``documents`` maps each doc_id to its first repeat (copy) to leave out, with all later repeats.
+    ``documents`` maps each doc_id to its first repeat to leave out, with all later repeats.
     """
     for row in index.to_pylist():
         data = storage.read(shard, row["offset"], row["length"])
@@ -188,7 +188,7 @@ def _read_without(
 def _edit_listing(storage: Storage, folder: str, documents: FirstRepeats, edit: _Edit) -> None:
     """Apply ``edit`` to each Parquet file in ``folder`` that lists a repeat to remove.
 
-    A repeat is one copy of a document. ``documents`` maps each doc_id to its first repeat to
+    A repeat is one use of a document. ``documents`` maps each doc_id to its first repeat to
     remove.
     """
     wanted = {"doc_id": Ids(frozenset(documents))}

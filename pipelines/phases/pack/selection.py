@@ -58,8 +58,8 @@ def select_documents(
     """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
 
     A block is a range of parts of a tokens table. Its file has the columns doc_id, sample_ids, row
-    (in the block), first_repeat (the number of copies that are already packed) and repeats (the
-    number of copies to add). A block with nothing to pack has no file.
+    (in the block), first_repeat (the number of uses that are already packed) and repeats (the
+    number of uses to add). A block with nothing to pack has no file.
 
     Args:
         storage: The workspace.
@@ -83,7 +83,7 @@ def _select(
     """Write the list of one block's documents to pack, and return the block with their totals.
 
     When appending to existing packs, ``candidates`` has the ``row`` of each document to add, and
-    the number of its copies that are already packed (``first_repeat``). None selects all documents.
+    the number of its uses that are already packed (``first_repeat``). None selects all documents.
     """
     rows = read_repeats(storage, block, ["doc_id", *COUNTS])
     num_documents = len(rows)
