@@ -136,7 +136,8 @@ def _update_index(
     state = _read_state(storage, folder)
     num_rows = sum(table.num_rows for table in tables)
     row_spec = tables[0].row_spec
-    if state.get("row_spec") == row_spec and num_rows <= _MAX_GROWTH * state["fitted_rows"]:
+    has_same_settings = state.get("row_spec") == row_spec
+    if has_same_settings and num_rows <= _MAX_GROWTH * state["fitted_rows"]:
         index = _load_index(storage, f"{folder}/{state['file']}", writable=True)
     else:
         index = _create_index(storage, tables, column)
@@ -229,16 +230,18 @@ def unusable_files(storage: Storage) -> Iterator[str]:
         if state and importlib.util.find_spec("faiss"):
             current_names = ("_index.json", state["file"])
             files = [path for path in files if path.rpartition("/")[2] not in current_names]
+        # The state file, _index.json, comes first.
         yield from sorted(files, key=lambda path: not path.endswith(".json"))
 
 
 def outdated_indexes(storage: Storage, files: Collection[str]) -> Iterator[str]:
     """Yield the folder of each index that has vectors from ``files`` or from deleted files."""
-    stored = set(own_files(storage, Tables.SCORES)) if storage.names(FOLDER) else set()
+    existing_paths = set(own_files(storage, Tables.SCORES)) if storage.names(FOLDER) else set()
     for name in storage.names(FOLDER):
         folder = f"{FOLDER}/{name}"
+        # "slots" maps the path of each indexed file to its number in the index.
         indexed_paths = _read_state(storage, folder).get("slots", {})
-        if any(path in files or path not in stored for path in indexed_paths):
+        if any(path in files or path not in existing_paths for path in indexed_paths):
             yield folder
 
 
