@@ -31,6 +31,7 @@ def source_of(value: Any) -> str:
 
     Raises ConfigError if the module has no file, or if the file was edited after the import.
     """
+    # On first use, this check also stores the source in `_loaded_sources`.
     require_current(value)
     if value not in _loaded_sources:
         raise ConfigError(

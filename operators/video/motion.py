@@ -63,6 +63,7 @@ class Motion:
         The flow leads from each decoded frame to its partner, a frame shortly after it.
         """
         given_scores = given_numbers(batch, self.given) if self.given else [None] * len(batch)
+        # A clip that is missing or already has a score gets no frames, which skips its flow.
         clips = [
             clip if clip is not None and given_score is None else []
             for clip, given_score in zip(frames_of(batch), given_scores, strict=True)

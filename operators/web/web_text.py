@@ -105,6 +105,7 @@ def _with_images(signature: bytes | None, page: Sequence[PagePart]) -> bytes | N
 
     Conversations with equal texts about different images then do not count as near-duplicates.
     """
+    # Only the parts of a conversation have a role.
     names = [part.image for part in page if part.role and part.image]
     if signature is None or not names:
         return signature

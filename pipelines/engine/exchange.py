@@ -78,6 +78,7 @@ def gather_groups(
     runs = tuple(runs)
     sections = [Section(runs, number) for number in range(ceil_div(num_groups, spans[0]))]
 
+    # A span is the number of groups per section. `write_run` has done the first pass.
     for span in spans[1:]:
         pass_folder = f"{folder}/span-{span}"
         existing = set(storage.names(pass_folder))

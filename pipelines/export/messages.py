@@ -44,6 +44,7 @@ def to_messages(segments: Sequence[dict[str, Any]], *, is_conversation: bool) ->
         if role != previous_role or kind == previous_kind == "text":
             messages.append({"role": role, "content": [], "weight": 0})
         messages[-1]["content"].append({"type": kind, "text": segment["text"]})
+        # The weight 1 marks a message that counts in the training loss.
         if role == "assistant" and segment["loss"]:
             messages[-1]["weight"] = 1
         previous_role = role

@@ -62,5 +62,6 @@ def _read_downloads(source: Source, downloads: list[dict[str, Any]]) -> list[byt
         (i, download["uri"], download["offset"], download["length"])
         for i, download in enumerate(downloads)
     ]
+    # This call fills `data` in place.
     read_files(source, ranges, data, errors=[None] * len(downloads))
     return data

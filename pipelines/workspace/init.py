@@ -115,6 +115,7 @@ def create_recipe(
     text = re.sub(r"path: PATH.*", lambda match: match[0] + column_lines, text)
     text = _fill_placeholders(text, kind, path, output, default_name=media)
 
+    # Only templates with a `captions:` or `transitions:` section depend on existing captions.
     if CAPTIONS in text or TRANSITIONS in text:
         count = CaptionCount()
         with suppress(ConfigError):  # `check` reports it below.

@@ -149,6 +149,7 @@ class PackPhase:
         name = self.fingerprint
         if self.num_purges:  # An earlier folder with this fingerprint may have lost documents.
             name = digest(name, str(self.num_purges))
+        # When appending, the name also depends on the existing packs.
         if self.earlier is not None:
             name = digest(name, *(part.file for part in self.earlier.parts))
         return f"{self.table}/v-{name[:12]}"
@@ -166,6 +167,7 @@ def count_text_ids(storage: Storage, tokens: TableRecord) -> int:
         for segments in rows["segments"].chunks:
             ids = segments.values.field("text_ids").values
             occurs[ids.to_numpy()] = True
+        # A segment may have alternative texts (choices), whose ids also count.
         if has_choices(rows):
             for segments in rows["segments"].chunks:
                 ids = segments.values.field(CHOICES).values.field("text_ids").values

@@ -87,6 +87,7 @@ def read_pairs(source: Source, rows: pa.Table, errors: Errors) -> list[list[byte
         for number, (_, place) in enumerate(images)
         if not isinstance(place, bytes)
     ]
+    # This call fills `data` and `image_errors` in place.
     read_files(source, ranges, data, image_errors)
 
     pairs: list[list[bytes]] = [[] for _ in range(len(rows))]
@@ -125,6 +126,7 @@ def _read_table_cells(
         for i, places in enumerate(places_by_row)
         if errors[i] is None and places[0]["column"] is not None
     ]
+    # This call fills `cells` and `errors` in place.
     parquet.read_rows(source, source.storage, in_tables, cells, errors)
 
     images = []
