@@ -40,6 +40,7 @@ def best_fit(first: Int64, second: Int64, capacity: int) -> Int64:
     """
     global _num_items
     smallest = int(np.minimum(first, second).min(initial=capacity))
+    # Numba compiles the loop only once all calls together reach `MIN_COMPILED` items.
     _num_items += len(first)
     place = _place if _num_items < MIN_COMPILED else _compile()
     return place(first, second, capacity, smallest)
@@ -77,6 +78,7 @@ def _place(first: Int64, second: Int64, capacity: int, smallest: int) -> Int64:
         second_size = second[item]
 
         # Look for a tight fit among the bins that may or may not have enough room.
+        # Every bin at `certain_level` or above has room for both sizes.
         certain_level = _level(max(first_size, second_size), capacity) + 1
         level = _next_list(heads, num_lists, _level(min(first_size, second_size), capacity))
         chosen = -1

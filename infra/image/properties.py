@@ -36,6 +36,7 @@ def code_points(image: Image.Image, data: bytes) -> tuple[int, int] | None:
         colours = _avif_colours(data)
         if colours:
             return colours
+    # In a PNG chunk and in an ICC tag, the two codes follow an 8-byte header.
     if image.format == "PNG":
         chunk_start = data.find(b"\0\0\0\4cICP", 0, data.find(b"IDAT"))
         if chunk_start > 0:

@@ -80,6 +80,7 @@ class WebText:
             if not page:
                 continue
             columns["num_coordinates"][row] = count_coordinates([part.text or "" for part in page])
+            # Chats with equal texts but different images must not count as near-duplicates.
             columns["minhash"][row] = _with_images(columns["minhash"][row], page)
             if text_counts[row] == 0:
                 for name in _COUNTS:

@@ -97,6 +97,7 @@ def gather_groups(
             runs = tuple(new_runs)
             finer_sections += [Section(runs, index) for index in range(sections_per_run)]
 
+        # Wait until each task has written its new run.
         for _ in parallel_map(_split_section, tasks):
             pass
         sections = finer_sections[: ceil_div(num_groups, span)]

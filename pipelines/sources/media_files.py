@@ -254,6 +254,7 @@ def hash_named_videos(source: Source, rows: pa.Table) -> list[str | None]:
             hashes.append(None)
             continue
         whole_file = file | {"length": VideoFile.from_location(file).num_bytes()}
+        # A version is a fingerprint of the length and of a few blocks of the file.
         versions = video_versions(Storage(file["root"]), pa.Table.from_pylist([whole_file]))
         hashes += video_hashes(versions).to_pylist()
     return hashes

@@ -208,6 +208,7 @@ def _read_locations(
         (i, location["uri"], location.get("offset", 0), location.get("length"))
         for i, location in enumerate(locations.values())
     ]
+    # This fills `data` and `errors` in place.
     read_files(source, ranges, data, errors)
     return {name: Content(data[i], errors[i]) for i, name in enumerate(locations)}
 

@@ -366,6 +366,7 @@ def detect_format(path: str) -> str:
     for pattern, line in OTHER_PAIRS.items():
         columns = PairColumns(images=("?",), tables=pattern)  # Any name will do for a listing.
         try:
+            # The listing only tests whether any file matches `pattern`.
             list_source(Source(name="mine", kind="pairs", columns=columns, path=path))
         except ConfigError:
             continue

@@ -85,6 +85,7 @@ class DecodedImages:
         try:
             rgb = pixels.decode(source.read(index), self._short_side).rgb
         except DecodeError as error:
+            # This also stores the error in `self.failed`.
             self._log_failure(number, source.place(index), error)
             raise
 

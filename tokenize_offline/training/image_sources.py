@@ -244,7 +244,7 @@ def _scan_images(file: tuple[Storage, str]) -> tuple[pa.Table, tuple[int, int, i
 
     Returns:
         A table with each image's sample id, size, row, row group and position in this group.
-        Second, the file's numbers of rows, of row groups and of bytes in the image column.
+        The file's totals as (rows, row groups, bytes in the image column).
     """
     storage, path = file
     leaves = [_SEGMENT + name for name in ("kind", "sample_id", "height", "width")]

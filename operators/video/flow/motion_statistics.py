@@ -99,7 +99,7 @@ class Pair:
 def measure(short: Pair | None, across: Pair | None) -> Statistics:
     """Compute the motion `STATISTICS` of a candidate frame.
 
-    ``short`` pairs the candidate with its partner shortly after it, and ``across`` pairs the
+    ``short`` pairs the candidate with a frame shortly after it, and ``across`` pairs the
     previous candidate with it. The statistics of a missing pair are None.
     """
     statistics: Statistics = dict.fromkeys(name for name, *_ in STATISTICS)

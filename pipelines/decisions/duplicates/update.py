@@ -57,6 +57,7 @@ def update_groups(
     Returns:
         The new state, all parts of the new table, and the number of rows added to the index.
     """
+    # A part's `origin` is its stable name, which identifies it across table versions.
     records = {part.origin: part for part in old.parts} if old else {}
     parts = list(_locate_parts(job, parts, state, records, writer.table))
     # Only a changed part has its file of ids (`rows`) in the temporary folder (`units`).

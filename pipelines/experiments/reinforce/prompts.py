@@ -97,6 +97,7 @@ class Prompts:
 
             table = _open_table(path)
             self._sources.append(table)
+            # Each row of `places` is (part, row, has input images).
             has_inputs = table.places[:, 2]
             self.kinds.update(bool(value) for value in np.unique(has_inputs))
             if has_inputs.any() and table.record.metadata["level"] < level:

@@ -176,6 +176,7 @@ def _collect_packs(
     pack = rows["pack"].to_numpy()[order]
     position = rows["position"].to_numpy()[order]
     bounds = np.searchsorted(pack, np.arange(start, stop + 1))
+    # The positions within each pack must be 0, 1, 2 and so on.
     expected = np.arange(len(rows)) - bounds[pack - start]
     if (np.diff(bounds) == 0).any() or not np.array_equal(position, expected):
         raise ValueError(problem)
@@ -197,7 +198,7 @@ def _drop_prompt(document: Document, first_segment: int, *, without_text: bool) 
     """Drop a document's prompt or instructions, if the plan says so.
 
     `shuffle_documents` has already removed the segments before ``first_segment``, except in
-    text-to-image documents, where they are the prompt.
+    text-to-image documents, where these segments are the prompt.
     """
     start = first_segment if document.task == "t2i" else 0
     sliced = document.slice(start, len(document.segments), without_text=without_text)

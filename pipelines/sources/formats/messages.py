@@ -569,6 +569,7 @@ def _place_in_order(
     num_mentions = sum(
         len(_find_placeholders(text, _IMAGE_PLACEHOLDER, strict=False)) for text in texts
     )
+    # With `strict`, an `<image>` in code or inside a sentence stays text.
     strict = image_parts.count(_NEXT_IMAGE) + num_mentions != len(images)
     parts_by_message = []
     for message in messages:
@@ -613,6 +614,7 @@ def _place_by_number(messages: list[Message], images: dict[int, MessageImage]) -
         parts: list[Any] = []
         for part in message.parts:
             if isinstance(part, str):
+                # This removes each image that it inserts from `unplaced`.
                 parts += _fill_numbered_placeholders(part, unplaced)
             else:
                 parts.append(part)
