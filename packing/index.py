@@ -240,7 +240,7 @@ def replace_shards(
     files = sorted({shard_list.find(pack)[0] for pack in packs})
     replaced = pa.concat_tables(parallel_map(replace_in, [(file,) for file in files]))
 
-    # A shard keeps its identity, so that checkpoints still recognise their packs.
+    # Keep the old `identity` (a hash of pack checksums), so checkpoints recognise their packs.
     identities = shard_list.rows["identity"].take(
         pc.index_in(replaced["pack"], shard_list.rows["pack"])
     )

@@ -330,6 +330,7 @@ class _Cache:
         end_column = width - 1 if without_last else width
         columns = np.arange(self.length, end_column)
         index = starts + (columns - padding).clip(0)  # Padding repeats the first position.
+        # `key_end` is the first column that each position does not attend to.
         key_end = documents.key_end[index] - starts + padding
         if (key_end == key_end[:, :1]).all():  # All cells of a scale can use one row of the mask.
             key_end = key_end[:, :1]

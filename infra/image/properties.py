@@ -57,8 +57,8 @@ def colour_conversion(image: Image.Image, points: tuple[int, int] | None) -> Con
     has any. Raises `colour_profiles.ProfileError`.
     """
     profile = image.info.get("icc_profile")
-    # HDR always needs the codes. Otherwise, PNG prefers them to a profile (W3C PNG 3, section 4.3),
-    # and HEIF prefers the profile.
+    # The HDR transfer functions PQ and HLG always need the codes. Otherwise, PNG prefers the codes
+    # to a profile (W3C PNG 3, section 4.3), and HEIF prefers the profile.
     if points and (points[1] in (PQ, HLG) or image.format == "PNG" or not profile):
         primaries, transfer = points
         if is_srgb(primaries, transfer):

@@ -107,6 +107,7 @@ def jpeg_quality(luma: Floats) -> int | None:
         counts = _count_coefficients(luma[top:, left:])
         for histograms in (counts.ravel(), counts.transpose(1, 0, 2).ravel()):
             num_coefficients = np.maximum(is_nonzero @ histograms, _MIN_COEFFICIENTS)
+            # This is the mean of cos(2 pi * coefficient / step) for each quality.
             agreement = np.maximum(agreement, cosines @ histograms / num_coefficients)
 
     matches = np.flatnonzero(agreement >= _MIN_AGREEMENT)

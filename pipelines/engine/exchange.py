@@ -57,6 +57,7 @@ def write_run(
     """
     sections_per_run, spans = _plan_passes(num_groups)
     rows = rows.append_column(_GROUP, pa.array(group))
+    # This is the first pass, in which each section has `spans[0]` consecutive groups.
     _write_sections(storage, path, rows, spans[0], sections_per_run)
 
 

@@ -191,7 +191,7 @@ def locate(source: Source, rows: pa.Table, errors: Errors) -> list[dict[str, Any
             if problem:
                 files[i] = None
                 errors[i] = problem
-            # The whole video can replace a missing clip file only if the row has a time span.
+            # For the id `a_3`, accept `a_3.mp4`, or the whole `a.mp4` if the row has a time span.
             elif file is not None and resolved and (resolved.startswith(path) or file["end_s"]):
                 folder = posixpath.dirname(file["uri"])
                 file["uri"] = posixpath.join(folder, posixpath.basename(resolved))

@@ -35,6 +35,7 @@ class Tensors:
 
         content = read_weights(path)
         if isinstance(content, Mapping):
+            # The tensors may be nested under one of the keys in `sections`.
             content = next((content[key] for key in sections if key in content), content)
         if not isinstance(content, Mapping):
             raise self.error(f"it contains a {type(content).__name__}")

@@ -195,6 +195,7 @@ def open_documents(tables: Sequence[str], cache_bytes: int = 2**30) -> DocumentI
         scans = list(pool.map(_scan_images, files))
 
     # Rows and row groups are renumbered, so that they are unique across all files.
+    # Each scan has a table of images, and the totals of its file.
     num_rows, num_groups, num_bytes = np.array([counts for _, counts in scans]).T
     first_rows = np.cumsum(num_rows) - num_rows
     first_groups = np.cumsum(num_groups) - num_groups

@@ -123,6 +123,7 @@ def _locate_parts(
     An unchanged part takes its ids from the previous duplicate ``table``, whose parts are the
     ``records``. A changed part gets a temporary file, which the index step writes.
     """
+    # An origin is the stable name of a part, and starts with the name of its source.
     previous_files = {origin: f"{table}/{record.file}" for origin, record in records.items()}
 
     # `nextscale workspace compact` moves rows to parts with other origins.

@@ -73,6 +73,7 @@ class _Documents:
                 parts.append(segment["image"])
 
         target = segments[len(prompt_segments)]
+        # Only a prompt with input images gets the size of its target image.
         size = (target["height"], target["width"]) if has_inputs else None
         return RawPrompt(parts, size)
 

@@ -189,6 +189,7 @@ def read_messages(source: Source, row: Mapping[str, Any]) -> list[Message] | Non
     messages = _add_context(row, messages)
 
     images = _row_images(row, image_column)
+    # `names_images` is false for a text source, whose chats must not have images.
     if images and not source.names_images:
         raise _unexpected_image_error(f"the column `{image_column}`")
     messages = _place_images(messages, images)

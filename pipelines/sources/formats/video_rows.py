@@ -125,6 +125,7 @@ def _video_row(source: Source, table: str, number: int, row: Mapping[str, Any]) 
         error=row_error,
     )
     if problem is None:
+        # This changes `sample` in place.
         identify_by_content(source, sample, clip_key(video, source.video_stream, start_s, end_s))
     return sample
 

@@ -50,6 +50,7 @@ def _identify_pair(source: Source, row: Row, cells: Any) -> None:
         row["content_hash"] = names[-1]
     has_bytes = any(isinstance(image, bytes) for image in images)
     key = digest(*names) if has_bytes else " -> ".join(names)
+    # This changes `row` in place.
     identify_by_content(source, row, key)
 
 
