@@ -270,6 +270,7 @@ def check_declaration(operator: Operator) -> None:
 
     for field in writes:
         # DuckDB 2.0 cannot read float16 from Arrow, and misses such values in Parquet files.
+        # Embeddings are exempt, because rules do not read them.
         if "halffloat" in str(field.type) and field.name not in ("embedding", "embeddings"):
             raise ConfigError(
                 f"operator {name_of(operator)}: `{field.name}` has the type float16, which rules "

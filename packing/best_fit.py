@@ -171,6 +171,7 @@ def pack_window(
     if not is_last:
         fill = np.maximum(_sum_by_bin(bins, first), _sum_by_bin(bins, second))
         is_kept = fill >= int(MIN_FILL * capacity)
+        # A bin also stays if one of its items has already been postponed too often.
         is_kept[bins[num_carries >= MAX_CARRIES]] = True
         # Only the last bins are emptied. The emptiest bins would be a bad choice, because their
         # items are alike, and would all start the next window.

@@ -209,6 +209,7 @@ def finish_pass(engine: Any) -> Tensor | float:
         ]
         norm = nn.utils.get_total_norm(gradients)
         engine.step()
+    # If the optimizer is Muon, it updates the weight matrices after DeepSpeed's step.
     update_matrices(engine)
     return norm
 
@@ -219,6 +220,7 @@ def train_new_parts(model: Decoder) -> None:
     The connector, the rows of ``<boi>``, ``<eoi>`` and the codes in both embeddings (paper, section
     3.2.2, joint strategy), and the visual, scale and length embeddings remain trainable.
     """
+    # The embedding tables have both text rows and new rows, so a hook freezes their text rows.
     tables = extended_tables(model)
     for name, parameter in model.named_parameters():
         is_new = name.startswith(NEW_PARTS)

@@ -230,6 +230,7 @@ def image_documents(
     """
     num_scales = schedule.code_ends.index(codes.shape[1]) + 1
     first_scales = schedule.first(num_scales)
+    # Without training noise, the input codes and the target codes are equal.
     images = (Image(first_scales, row, row) for row in codes)
     documents = [[*prompt, image] for prompt, image in zip(prompts, images, strict=True)]
     sequence = layout(documents, vocabulary)

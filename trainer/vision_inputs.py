@@ -82,6 +82,7 @@ def _image_taps(
     code_starts = (0, *schedule.code_ends)
     # The first scale of a target image has no cells, because <boi> predicts its code.
     cell_grids = grids[1:] if role == "target" else grids
+    # A grid's position in `cell_grids` is also the finest scale that its cells may read.
     for finest_visible, (height, width) in enumerate(cell_grids):
         source_scale = max(finest_visible - scales_back, 0)
         source_height, source_width = grids[source_scale]

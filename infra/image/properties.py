@@ -76,6 +76,7 @@ def colour_conversion(image: Image.Image, points: tuple[int, int] | None) -> Con
 
 def _is_adobe_rgb(image: Image.Image) -> bool:
     """Return whether EXIF declares Adobe RGB. Cameras do this instead of a profile (DCF 2.0)."""
+    # The interoperability index "R03" means Adobe RGB. Most files lack it, and need no parsing.
     if b"R03\0" not in (image.info.get("exif") or b""):
         return False
     exif = image.getexif()

@@ -104,6 +104,7 @@ def connect(
         connection.register_filesystem(client)
         connection.execute(f"SET disable_parquet_prefetching = {has_media}")
         if views:
+            # The client keeps this listing, so that the views need no request per folder.
             client.list_below(storage.root)
             storage = storage.with_client(client)
     elif not storage.is_local:
@@ -263,6 +264,7 @@ def make_views(
     if score_groups and "samples" in tables:
         views.append(View("scores", _joined_scores(score_groups)))
 
+    # The view `results` can only be built if all kinds of tables that it joins were loaded.
     if kinds.issuperset(KINDS):
         by_path = {record.table: record for records in tables.values() for record in records}
         results = results_sql(

@@ -76,6 +76,7 @@ def check_fences(path: str) -> None:
     """
     lost_error = None
     for fence in current_fences():
+        # A fence covers neither other folders nor the lease files themselves.
         if not path.startswith(f"{fence.root}/") or path.startswith(f"{fence.root}/{LEASES}/"):
             continue
 

@@ -24,6 +24,7 @@ def check_record_format(storage: Storage, record: Mapping[str, Any]) -> None:
 
 def check_workspace_format(storage: Storage) -> None:
     """Raise ConfigError if the workspace has another format. Call this before writing to it."""
+    # All tables of a workspace have the same format, so the first record decides.
     for source in storage.names(Tables.SAMPLES):
         with suppress(FileNotFoundError, NotADirectoryError):
             record = storage.read_json(f"{Tables.SAMPLES.of(source)}/_table.json")

@@ -56,6 +56,7 @@ def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()
     scores = []
     for operator in operators:
         for field in operator.writes:
+            # Transient columns, such as decoded images, only pass between operators.
             if not is_transient(field.name) and field.name not in stored_names:
                 scores.append(field)
     return pa.schema([SAMPLE_ID, *scores, ERROR])
@@ -134,6 +135,7 @@ def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
     errors = ["s.error"]
     tables = f"{_scan_sql(storage, first.place.samples, source_indices)} AS s"
 
+    # Each group of scoring operators has its own table.
     for number, record in enumerate(first.groups):
         name = f"g{number}"
         tables += (
@@ -158,6 +160,7 @@ def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
         )
         columns.append("c.* EXCLUDE (sample_id, error)")
         errors.append("c.error")
+    # If earlier decisions are given, only the samples that they have kept remain.
     if first.kept is not None:
         kept = f"FROM {_scan_sql(storage, first.kept, dataset_indices)} WHERE status = 'kept'"
         tables += f" SEMI JOIN ({kept}) AS k USING (sample_id)"

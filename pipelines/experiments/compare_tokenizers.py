@@ -192,6 +192,7 @@ def _measure(
     for original in originals:
         rgb, _ = resize_crop(original, height, width)
         start = time.perf_counter()
+        # A rate of 0 turns off the training noise, so the sample id that seeds it can be empty.
         codes = extract(network, [rgb], [""], schedule, Correction(rate=0.0)).target_codes
         durations_s.append(time.perf_counter() - start)
 

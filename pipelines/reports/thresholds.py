@@ -39,32 +39,35 @@ def thresholds(rule: Rule) -> list[Threshold]:
 
     con = connect_in_memory()
     statement = parse(rule.keep)
-    text = partial(to_sql, statement=statement)
+    sql_of = partial(to_sql, statement=statement)
 
     def evaluate(node: Node) -> float | None:
         """Compute a constant such as ``2 * 128``, or return None if it is not a number."""
-        [(value,)] = con.execute(f"SELECT try_cast(({text(node)}) AS DOUBLE)").fetchall()
+        [(value,)] = con.execute(f"SELECT try_cast(({sql_of(node)}) AS DOUBLE)").fetchall()
         return None if value is None else float(value)
 
     [condition] = statement["node"]["select_list"]
-    sides: dict[str, set[Side]] = {}
+    limits_by_expression: dict[str, set[Side]] = {}
     plotted_columns: set[str] = set()
     for conjunct in _conjuncts(condition):
-        scored, limits = _limits(conjunct)
+        compared, limits = _limits(conjunct)
         numeric_limits = []
         for constant, above in limits:
             value = evaluate(constant)
             if value is not None:
                 numeric_limits.append(Side(value, above))
-        if scored is not None and len(numeric_limits) == len(limits):
-            sides.setdefault(text(scored), set()).update(numeric_limits)
-            plotted_columns.update(text(column) for column in _columns(conjunct))
+        if compared is not None and len(numeric_limits) == len(limits):
+            limits_by_expression.setdefault(sql_of(compared), set()).update(numeric_limits)
+            plotted_columns.update(sql_of(column) for column in _columns(conjunct))
 
     for column in _columns(condition):
-        name = text(column)
+        name = sql_of(column)
         if name not in plotted_columns:
-            sides.setdefault(name, set())
-    return [Threshold(expression, tuple(sorted(sides[expression]))) for expression in sides]
+            limits_by_expression.setdefault(name, set())
+    return [
+        Threshold(expression, tuple(sorted(limits_by_expression[expression])))
+        for expression in limits_by_expression
+    ]
 
 
 def _conjuncts(node: Node) -> Iterator[Node]:

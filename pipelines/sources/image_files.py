@@ -32,6 +32,7 @@ def read_image_files(source: Source, rows: pa.Table) -> pa.Table:
         for i, row in enumerate(rows.select(["downloads", "error"]).to_pylist()):
             downloads = row["downloads"] or []
             if row["error"]:
+                # Only a successful download has a `uri` in the workspace.
                 downloads = [download for download in downloads if download["uri"]]
                 files[i] = _read_downloads(source, downloads)
             for download in downloads:

@@ -184,6 +184,7 @@ def _adapt_to_captions(
     Returns the new YAML text and notes for the user. See `adapt_images` for the arguments.
     """
     notes = []
+    # Only the image recipe has a `captions` section.
     if CAPTIONS in text:
         text, outcome = adapt_images(text, count, captions=captions, is_offline=is_offline)
         if count.has_faces:
@@ -321,6 +322,7 @@ def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
         safety_lines = "".join(SAFETY.findall(text))
         [model] = re.findall(r"# +model: (\S+)", safety_lines)
         try:
+            # Pin the model to its current revision. This fails if it is not available.
             text = text.replace(model, find_checkpoint(model).identity)
         except ConfigError as error:
             problem = str(error)

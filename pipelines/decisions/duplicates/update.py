@@ -164,6 +164,7 @@ def _index_and_link(
     # Changed parts get fresh part numbers, which tell their index entries from the stored ones.
     first_new = state.num_numbers
     changed = [part._replace(number=first_new + index) for index, part in enumerate(changed)]
+    # `keys` is a hash of all values that a part is compared by, such as its perceptual hashes.
     old_digests = {origin: part.keys for origin, part in state.parts.items()}
     index_tasks = []
     for batch in _batch_parts(job, changed):
@@ -208,6 +209,7 @@ def _merge_runs(
         runs = sorted(runs, key=lambda run: run.size_bytes)
         num_merged = len(runs) // fan_in * fan_in  # Only full batches are merged.
         batches = [runs[start : start + fan_in] for start in range(0, num_merged, fan_in)]
+        # Runs are sorted by hash bucket (slot), so each task can merge one range of slots.
         ranges_by_batch = [divide_slots(batch, job.task_bytes) for batch in batches]
         tasks = [(slots, is_current, folder) for ranges in ranges_by_batch for slots in ranges]
         results = iter(run_step(job, f"merge-{step}-{len(runs)}", steps.merge_slots, tasks))
@@ -263,8 +265,8 @@ def run_step(
     table = job.units.partition("/_units")[0]
     progress = Progress(table, len(tasks), "tasks", note=f" to {step}")
     results = []
-    named = ((work, job, f"{step}-{number:05d}", *values) for number, values in enumerate(tasks))
-    for result in parallel_map(_run_once, named):
+    calls = ((work, job, f"{step}-{number:05d}", *values) for number, values in enumerate(tasks))
+    for result in parallel_map(_run_once, calls):
         results.append(json.loads(result))
         progress.add(1)
 

@@ -93,6 +93,7 @@ class FramesInput:
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return the clips of an output part, with all columns except the frames themselves."""
+        # One output part may combine several parts of the frames table, from one source part.
         numbers = self._frame_parts(part)
         dataset_part = self.parts[numbers[0]]
         samples = storage.read_table(dataset_part.samples.path(dataset_part.part))

@@ -130,6 +130,7 @@ def chat_columns(source: Source, names: Collection[str]) -> tuple[str, ...]:
         (source.prompt_column, source.response_column),
         ("conversations",),
     ]
+    # In a text-only source, a plain text column takes precedence over these guesses.
     if source.names_images or source.text_column not in names:
         candidates += [(name,) for name in LISTS]
         candidates += PAIRS
@@ -409,6 +410,7 @@ def _parse_pair(
     response = row[response_column]
     if isinstance(prompt, str) and _TEMPLATE.match(prompt):
         raise _chat_template_error(prompt)
+    # A multiple-choice question would be incomplete without its options.
     for name in CHOICES:
         if _is_set(row.get(name)):
             raise _unsupported_error("the row", name)

@@ -164,6 +164,7 @@ def extract_images(places: Sequence[Place], cells: Any, mask: str) -> list[bytes
         values = cell if isinstance(cell, list) else [cell]
         for value in values:
             image = parquet.image_of(value)
+            # A string is the path of an image file.
             if isinstance(image, str):
                 images.append({"uri": image, "offset": None, "length": None})
             else:
