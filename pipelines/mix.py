@@ -108,7 +108,7 @@ def mix(
 
 def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
     """Calibrate the shared tokenizer on the images of all datasets, if it needs a calibration."""
-    with_images = [recipe for recipe in datasets if recipe.level]
+    with_images = [recipe for recipe in datasets if recipe.has_images]
     recipes = [recipe for recipe in with_images if needs_calibration(recipe)]
     if not recipes:
         return
@@ -185,7 +185,7 @@ def _check_compatible(recipes: Mapping[str, Recipe]) -> None:
     for name, recipe in recipes.items():
         assert recipe.tokenize is not None
         metadata = recipe.tokenize.operator.metadata
-        is_text_only = not recipe.level
+        is_text_only = not recipe.has_images
         for key in SHARED:
             if key in IMAGE_METADATA and is_text_only:
                 continue
@@ -236,7 +236,7 @@ def _write_packs(
         hide_table(storage, mixture.held_out_table)
 
     # All recipes with images use the same tokenizer. Text recipes have no resolution (`level`).
-    tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.level), None)
+    tokenizer = next((recipe.tokenizer for recipe in recipes.values() if recipe.has_images), None)
     table = mixture_table(mixture, components, tokenizer)
     packs = materialize(storage, table)
 

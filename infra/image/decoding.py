@@ -36,7 +36,7 @@ from nextscale.infra.image.properties import (
     pixel_ratio,
 )
 from nextscale.infra.image.repair import repair
-from nextscale.infra.image.tiff_samples import SIGNATURES, open_tiff
+from nextscale.infra.image.tiff_samples import TIFF_SIGNATURES, open_tiff
 from nextscale.infra.image.tone_mapping import HLG, PQ
 from nextscale.infra.lazy_modules import cv2
 
@@ -85,16 +85,24 @@ def _decode_or_repair(data: bytes, short_side: int | None, max_pixels: int) -> D
     return replace(decoded, repaired=errors + decoded.repaired)
 
 
+def _repair_sony_colour_range(data: bytes) -> bytes:
+    """Set the full-range flag that Sony's cameras omit in HEIF files (libheif issue 1770)."""
+    has_sony_brand = b"SHIF" in data[8:64]
+    if not has_sony_brand:
+        return data
+    # The box names the primaries, the transfer function and the matrix. The flag follows them.
+    colour_box = b"colrnclx\0\1\0\r\0\5"
+    return data.replace(colour_box + b"\0", colour_box + b"\x80")
+
+
 def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
     """Decode a file to upright sRGB, downscaled to ``short_side``. Raises the decoders' errors."""
     plain = _decode_plain_jpeg(data, short_side, max_pixels)
     if plain is not None:
         return plain
 
-    # Sony's cameras wrongly flag full-range colours as limited (libheif issue 1770).
-    if b"SHIF" in data[8:64]:
-        data = data.replace(b"colrnclx\0\1\0\r\0\5\0", b"colrnclx\0\1\0\r\0\5\x80")
-    tiff = open_tiff(data, max_pixels) if data.startswith(SIGNATURES) else None
+    data = _repair_sony_colour_range(data)
+    tiff = open_tiff(data, max_pixels) if data.startswith(TIFF_SIGNATURES) else None
     with tiff or open_image(data) as image:
         width, height = image.size
         check_size(width, height, max_pixels)
@@ -107,6 +115,7 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
         if format_ in ("TIFF", "HEIF"):  # Pillow turns these formats upright while loading.
             image.load()
             width, height = image.size
+            # Pillow removes the tag from a TIFF that it has turned, so read the tag again.
             pending_orientation = orientation(image) if format_ == "TIFF" else 1
 
         # Make the pixels square by shrinking one side.
@@ -115,13 +124,14 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
         height = round(height / max(ratio, 1)) or 1
         target_size = _reduced_size(width, height, short_side)
         image.draft(None, target_size)  # This lets JPEGs be downscaled while they are decoded.
-        if format_ != "JPEG":
+        if format_ != "JPEG":  # `_to_rgb` decodes JPEGs itself.
             image.load()
         if format_ == "JPEG2000":
             restore_highlights(image, data)  # Pillow may read white as black. Fix it in place.
             profile = jpeg2000_profile(data)
             if profile:
                 image.info["icc_profile"] = profile
+        # The file may state its colour space as the codes (primaries, transfer function).
         colour_codes = code_points(image, data)
         rgb, convert_to_srgb, tolerated_defects = _to_rgb(image, data, colour_codes, target_size)
 
@@ -131,7 +141,7 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int) -> Decoded:
     pixels = _apply_orientation(pixels, pending_orientation)
     if pending_orientation in _TRANSPOSED_ORIENTATIONS:
         width, height = height, width
-    # The codes are (primaries, transfer function), and PQ and HLG are the HDR transfer functions.
+    # PQ and HLG are the HDR transfer functions.
     hdr = colour_codes is not None and colour_codes[1] in (PQ, HLG)
     return Decoded(pixels, width, height, format_, mode, stored_orientation, hdr, tolerated_defects)
 

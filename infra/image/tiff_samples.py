@@ -19,7 +19,7 @@ from PIL import ExifTags, Image, TiffImagePlugin, UnidentifiedImageError
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.arrays import DecodeError, check_size
 
-SIGNATURES = b"II*\0", b"MM\0*", b"II+\0", b"MM\0+"
+TIFF_SIGNATURES = b"II*\0", b"MM\0*", b"II+\0", b"MM\0+"
 _Tag = ExifTags.Base
 _Tags = TiffImagePlugin.ImageFileDirectory_v2
 # Pillow's mode for each photometric interpretation.

@@ -38,7 +38,7 @@ class Clusters:
     levels: tuple[int, ...] = ()
     sample_rows: int = 200_000  # Maximum number of embeddings on which the clusters are fitted.
     seed: int = 0  # Clustering seed. Change it to refit the clusters after the dataset has grown.
-    centres: FittedFile | None = None  # File with the fitted cluster centres. Set by the pipeline.
+    centres: FittedFile | None = None  # File with the fitted cluster centres. Set automatically.
 
     def __post_init__(self) -> None:
         if any(coarser >= finer for coarser, finer in pairwise((1, *self.levels))):

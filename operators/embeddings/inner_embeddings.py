@@ -34,7 +34,7 @@ class InnerEmbeddings:
     packages: ClassVar[tuple[str, ...]] = ImageFeatures.packages
 
     model: ImageFeatures | None = None  # The image encoder. Default: the recipe's `encoder`.
-    images: str = "frames"  # Column with the images: `frames` or `page_images`. Set by the recipe.
+    images: str = "frames"  # Column with the images: `frames` or `page_images`. Set automatically.
 
     @property
     def reads(self) -> tuple[str, ...]:

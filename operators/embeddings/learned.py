@@ -34,7 +34,7 @@ class Learned:
     # for which it is NULL get no label.
     labels: str = ""
     max_labels: int = 5_000  # Maximum number of labelled samples per class to train on.
-    weights: tuple[float, ...] = ()  # The classifier's weights, then its bias. Set by the pipeline.
+    weights: tuple[float, ...] = ()  # The classifier's weights, then its bias. Set automatically.
 
     def __post_init__(self) -> None:
         if not NAME.fullmatch(self.name):

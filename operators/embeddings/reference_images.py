@@ -49,7 +49,7 @@ class ReferenceImages:
     by: tuple[Literal["file", "hash", "embedding"], ...] = ("file", "hash", "embedding")
     # Minimum cosine between matching embeddings. Default: as for semantic deduplication.
     threshold: float | None = None
-    # File with the hashes and embeddings of the references. Set by the pipeline.
+    # File with the hashes and embeddings of the references. Set automatically.
     references: FittedFile | None = None
 
     def __post_init__(self) -> None:

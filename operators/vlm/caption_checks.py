@@ -121,7 +121,7 @@ def failed_checks(
         "file_name": _FILE_NAME.fullmatch(text) is not None,
         "encoded": _ENCODED.match(text) is not None,
         "camera": _CAMERA.fullmatch(text) is not None,
-        "echo": bool(prompt) and not _word_runs(prompt).isdisjoint(_word_runs(text)),
+        "echo": bool(prompt) and bool(_word_runs(prompt) & _word_runs(text)),
         "paraphrase": _is_paraphrase(text, prompt),
         "language": language is not None and _is_other_language(text, language),
     }

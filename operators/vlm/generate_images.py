@@ -45,7 +45,7 @@ class GenerateImages(Endpoint):
     size: str = "1024x1024"  # Image width and height in pixels, in the endpoint's notation.
     # Further fields of the request, such as ``quality: high`` or ``seed: 0``.
     options: dict[str, Any] = field(default_factory=dict)
-    workspace: str = ""  # Workspace to which the images are written. Set by the recipe.
+    workspace: str = ""  # Workspace to which the images are written. Set automatically.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Generate missing images. A row keeps its earlier image if its caption is unchanged."""

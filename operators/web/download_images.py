@@ -76,8 +76,8 @@ class DownloadImages(HttpOptions):
     )
 
     max_images: int = 100  # Maximum number of images to download per web document.
-    workspace: str = ""  # Workspace to which the images are written. Set by the recipe.
-    blocklist: Blocklist | None = None  # URLs and images that are never stored. Set by the recipe.
+    workspace: str = ""  # Workspace to which the images are written. Set automatically.
+    blocklist: Blocklist | None = None  # URLs and images that are never stored. Set automatically.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Download the batch's images, and point each image or pair to its stored files."""

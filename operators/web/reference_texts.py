@@ -58,7 +58,7 @@ class ReferenceTexts:
     # A phrase is ignored as a common instruction if it occurs in more rows of a benchmark than
     # this, or in more than a quarter of them.
     max_shared: int = 10
-    references: FittedFile | None = None  # File with the benchmarks' texts. Set by the pipeline.
+    references: FittedFile | None = None  # File with the benchmarks' texts. Set automatically.
 
     def __post_init__(self) -> None:
         if not self.paths:
@@ -142,7 +142,8 @@ def _specific_ngrams(
     """Return the n-grams that identify a benchmark text, ignoring instructions common to many rows.
 
     Args:
-        operator: The settings, such as the n-gram length.
+        operator: The settings. Its ``words`` is the length of the returned n-grams, and its
+            ``min_words`` is the length of the shorter phrases that reveal instructions.
         words: The words of one text in a benchmark row.
         rows_per_phrase: How many benchmark rows contain each phrase of ``min_words`` words.
         num_rows: The number of distinct rows in the benchmark.
@@ -152,7 +153,8 @@ def _specific_ngrams(
     lowest_limit = 1 if num_rows <= 2 else 2
     max_rows = max(min(operator.max_shared, num_rows // 4), lowest_limit)
     counts = [rows_per_phrase[phrase] for phrase in _windows(words, operator.min_words)]
-    # The exception is a long passage about which several rows ask questions.
+    # The exception is a long passage about which several rows ask questions. Even its rarest phrase
+    # is repeated, but in at most half of the rows, whereas an instruction is in most of them.
     is_passage = len(words) >= _PASSAGE_WORDS and max_rows < min(counts) <= num_rows / 2
 
     is_specific = [True] * len(words)
@@ -170,7 +172,7 @@ def _specific_ngrams(
         if sum(is_specific[start : start + length]) > length / 2:
             ngrams.append(ngram)
 
-    # A short problem may be quoted without the instruction before or after it.
+    # Without its instruction, the benchmark's problem may be shorter than an n-gram. Add it whole.
     positions = [position for position, specific in enumerate(is_specific) if specific]
     problem = words[positions[0] : positions[-1] + 1]
     if operator.min_words <= len(problem) < length:

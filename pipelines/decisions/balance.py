@@ -246,6 +246,7 @@ def prepare_quota(con: duckdb.DuckDBPyConnection, rows: str, balance: Balance) -
         "FROM wanted AS w LEFT JOIN ("
         f"SELECT topic, {balance.u} AS u, sample_id FROM ({rows}) "
         "JOIN wanted USING (topic) WHERE num_more > 0 "
+        # Keep each topic's row at position `num_more` in the random order, which is its cut-off.
         "QUALIFY row_number() OVER (PARTITION BY topic ORDER BY u, sample_id) = num_more"
         ") AS r USING (topic)"
     )

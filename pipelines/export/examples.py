@@ -211,7 +211,7 @@ def _original_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row])
     storage = inputs.storage
     phase = inputs.phase
     stored = storage.read_table(job.documents, ["doc_id", "sample_ids"]).to_pylist()
-    doc_ids = [row["doc_id"] for row in stored if not samples.keys().isdisjoint(row["sample_ids"])]
+    doc_ids = [row["doc_id"] for row in stored if any(id_ in samples for id_ in row["sample_ids"])]
     rows = phase.input.rows(storage, job.number)
     rows = rows.filter(pc.is_in(rows["doc_id"], pa.array(doc_ids, pa.string())))
 

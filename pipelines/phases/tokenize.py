@@ -53,8 +53,7 @@ def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
     worker therefore receives the documents for several passes at once (``gpu_images`` images).
     """
     pool = section.pool
-    is_text_only = not recipe.level
-    if is_text_only:
+    if not recipe.has_images:
         return replace(pool, num_gpus=0)
     num_documents = max(pool.batch_rows, section.operator.gpu_images // recipe.images_per_document)
     return replace(pool, gpu_batch_rows=pool.gpu_batch_rows or num_documents)
@@ -62,7 +61,7 @@ def _choose_pool(recipe: Recipe, section: Tokenize) -> Pool:
 
 def note_demonstration_codes(recipes: Iterable[Recipe]) -> None:
     """Warn once if any recipe encodes images with the bundled tokenizer, which is for demos."""
-    with_images = (recipe for recipe in recipes if recipe.level)
+    with_images = (recipe for recipe in recipes if recipe.has_images)
     if any(recipe.tokenizer == Nextscale() for recipe in with_images):
         logger.warning(
             "note: the codes of the bundled tokenizer are only for demonstrations, because they "

@@ -597,8 +597,13 @@ class Recipe:
 
     @property
     def level(self) -> int | None:
-        """The highest level of the documents' images, None without images."""
+        """The highest resolution of the documents' images, such as 256. None without images."""
         return None
+
+    @property
+    def has_images(self) -> bool:
+        """Whether the documents can contain images, which is false only for text datasets."""
+        return self.level is not None
 
     @property
     def tokens_name(self) -> str:

@@ -117,6 +117,7 @@ def _match_samples(
         raise ConfigError(f"{storage.path()} does not contain any samples: check --workspace")
 
     samples = " UNION ALL ".join(f"SELECT sample_id, key, table_row FROM {rows}" for rows in scans)
+    # If any key equals the text, QUALIFY drops the samples that only match in another way.
     return con.execute(
         f"SELECT sample_id, key FROM ({samples}) WHERE starts_with(sample_id, $text) "
         "OR ends_with('/' || key, '/' || $text) OR ends_with($text, '/' || key) "

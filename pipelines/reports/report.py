@@ -137,8 +137,7 @@ def _sections(
     dataset = recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
     captions = load_record(subset.storage, Tables.CAPTIONS.of(dataset))
-    has_images = bool(recipe.level)
-    documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if has_images else None
+    documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.has_images else None
 
     def show(choices: list[Choice]) -> list[Preview]:
         return previews(examples, recipe.sources, dataset, choices, recipe.blocklist)
@@ -248,8 +247,7 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
     tokens = load_record(recipe.storage, Tables.TOKENS.of(recipe.tokens_name))
     pairs = []
     problem = None
-    has_images = recipe.level is not None
-    if tokens is not None and recipe.tokenize is not None and has_images:
+    if tokens is not None and recipe.tokenize is not None and recipe.has_images:
         try:
             with explain_errors():
                 require_extras("tokenize")

@@ -183,8 +183,8 @@ class Source:
     format: str | None = None
     # For `kind: pairs`, the column layout of a dataset that has no built-in `format`.
     columns: PairColumns | None = None
-    # The workspace folder, which the recipe fills in. Downloaded images are read from it, and it
-    # is skipped when the source's files are listed.
+    # Set automatically to the recipe's workspace, which stores downloaded images. If the workspace
+    # lies inside `path`, its files are not listed as samples.
     workspace: str = ""
     # For `kind: folder`, the maximum number of files in one part (one Parquet file) of the table
     # `samples`.

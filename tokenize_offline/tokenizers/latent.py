@@ -54,7 +54,7 @@ class Latent:
     # If empty, the default model with 32 or 64 bits uses a bundled calibration, and any other
     # choice is calibrated during the first run.
     calibration: FilePath = ""
-    workspace: str = ""  # Workspace that stores the computed calibration. The recipe sets it.
+    workspace: str = ""  # Workspace that stores the computed calibration. Set automatically.
 
     def __post_init__(self) -> None:
         check_range(self, ("bits",), 1, 64)

@@ -123,7 +123,7 @@ class Duplicates:
     def is_used_by(self, rule: Rule) -> bool:
         """Return whether a rule names a column of the duplicates."""
         names = {column.name for column in duplicate_columns(self.kinds)}
-        return not names.isdisjoint(re.findall(r"\w+", rule.expression.lower()))
+        return any(word in names for word in re.findall(r"\w+", rule.expression.lower()))
 
     def rule_preferences(self, rules: Sequence[Rule]) -> tuple[str, ...]:
         """Return SQL expressions that rank a group's rows by how well they meet the other rules.

@@ -64,7 +64,7 @@ class State:
     def without_unused_runs(self) -> "State":
         """Return the state without index runs that only contain removed or replaced parts."""
         numbers = {part.number for part in self.parts.values()}
-        return replace(self, runs=[run for run in self.runs if not numbers.isdisjoint(run.parts)])
+        return replace(self, runs=[run for run in self.runs if numbers.intersection(run.parts)])
 
     def summarize(self) -> dict[str, Any]:
         """Return statistics of the duplicates, summed over all parts.

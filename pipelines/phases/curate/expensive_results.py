@@ -40,7 +40,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
         table = comparison.table
         record = comparison.record
         # `waits_for` names the table's outdated inputs.
-        has_new_inputs = not invalidated.isdisjoint(comparison.waits_for)
+        has_new_inputs = any(name in invalidated for name in comparison.waits_for)
         if has_new_inputs:
             invalidated.add(table.table)
         if record is None or not isinstance(table, PhaseSpec):

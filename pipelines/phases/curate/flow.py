@@ -277,13 +277,14 @@ def decide_captions(
 
 def score_columns(recipe: Recipe, curated: Curated, names: Sequence[str]) -> ScoreColumns:
     """Find the score tables that contain the columns ``names``, for a later phase to read."""
-    has_column = [not set(names).isdisjoint(schema.names) for schema in score_schemas(recipe)]
-    if not any(has_column):
+    # Every source has one table per score group, in the order of these schemas.
+    group_mask = [any(name in schema.names for name in names) for schema in score_schemas(recipe)]
+    if not any(group_mask):
         return ScoreColumns()
 
     tables: tuple[TableRecord, ...] = ()
     for source_tables in curated.groups.values():
-        tables += _select_tables(source_tables, has_column)
+        tables += _select_tables(source_tables, group_mask)
     return ScoreColumns(tuple(names), tables)
 
 

@@ -141,7 +141,7 @@ def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
 
 def _contains_id(text: str, sample_ids: frozenset[str]) -> bool:
     """Return whether a path or a line of text contains one of the sample ids."""
-    return not sample_ids.isdisjoint(_SAMPLE_ID.findall(text))
+    return any(id_ in sample_ids for id_ in _SAMPLE_ID.findall(text))
 
 
 def _filter_file(export: Storage, path: str, sample_ids: frozenset[str]) -> str:

@@ -121,7 +121,7 @@ def purge_table(
     # Delete the records of earlier versions that refer to an affected file.
     for path, record in versions.items():
         files = {*record.paths(), *record.metadata.get("files", [])}
-        if path not in current and not files.isdisjoint(affected):
+        if path not in current and files.intersection(affected):
             storage.remove(path)
 
     if Tables.DUPLICATES.includes(table):
