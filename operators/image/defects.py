@@ -106,14 +106,15 @@ def jpeg_quality(luma: Floats) -> int | None:
     for top, left in grid_offsets:
         counts = _count_coefficients(luma[top:, left:])
         for histograms in (counts.ravel(), counts.transpose(1, 0, 2).ravel()):
+            # For each quality, average cos(2π · coefficient / step) over non-zero coefficients.
             num_coefficients = np.maximum(is_nonzero @ histograms, _MIN_COEFFICIENTS)
-            # This is the mean of cos(2 pi * coefficient / step) for each quality.
             agreement = np.maximum(agreement, cosines @ histograms / num_coefficients)
 
     matches = np.flatnonzero(agreement >= _MIN_AGREEMENT)
     if not len(matches):
         return 100
-    # A higher quality whose steps are half as large would also agree, so take the first peak.
+    # A higher quality whose steps are half as large would also agree, so only compare
+    # the qualities up to `_PEAK_WIDTH` times the lowest match.
     in_first_peak = _PEAK_WIDTH * _QUALITIES[matches[0]] >= _QUALITIES
     best = agreement[in_first_peak].argmax()
     return int(_QUALITIES[in_first_peak][best])
@@ -175,11 +176,12 @@ def enlargement(luma: Floats) -> float | None:
     if not len(tiles) or not np.ptp(tiles, axis=(1, 2)).any():
         return None
 
-    # Multiplying by the frequency makes the spectrum of a sharp photograph flat.
+    # A tile's spectrum is the average over its pixel rows and columns.
     lines = np.concatenate([tiles, tiles.transpose(0, 2, 1)], axis=1)
     window = np.hanning(_TILE + 2)[1:-1]
     spectra = np.fft.rfft((lines - lines.mean(axis=2, keepdims=True)) * window)
     amplitudes = np.sqrt(np.square(np.abs(spectra)).mean(axis=1))
+    # Multiplying by the frequency makes the spectrum of a sharp photograph flat.
     detail_per_tile = amplitudes * np.arange(_TILE // 2 + 1)
 
     # The sharpest tiles decide, because the background of a good photograph may be blurred.
@@ -190,8 +192,8 @@ def enlargement(luma: Floats) -> float | None:
     # Find where a moving average over five frequencies drops. Its last two values are incomplete.
     first_frequency = _LOW_FREQUENCIES.stop
     smoothed = np.convolve(detail, np.full(5, 0.2), mode="same")[first_frequency:-2]
-    lacking = np.flatnonzero(smoothed < _MIN_DETAIL * detail[_LOW_FREQUENCIES].mean())
-    blur_factor = _TILE / 2 / (first_frequency + lacking[0]) if len(lacking) else 1.0
+    weak_bins = np.flatnonzero(smoothed < _MIN_DETAIL * detail[_LOW_FREQUENCIES].mean())
+    blur_factor = _TILE / 2 / (first_frequency + weak_bins[0]) if len(weak_bins) else 1.0
 
     # Nearest-neighbour upscaling creates sharp edges instead of blur, but repeats rows and columns.
     repeat_factor = min(_median_row_run(luma), _median_row_run(luma.T))

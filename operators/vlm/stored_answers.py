@@ -130,8 +130,8 @@ def copy_answers(source: Storage, target: Storage, *, only_estimates: bool = Fal
         _, *folders, part, file = path.split("/")
         if part == ESTIMATE or not only_estimates:
             # Score tables are named scores/<source>/<group>, and other tables <kind>/<name>.
-            depth = 3 if folders[0] == "scores" else 2
-            target_path = "/".join([ANSWERS, *folders[:depth], ESTIMATE, file])
+            table_name_depth = 3 if folders[0] == "scores" else 2
+            target_path = "/".join([ANSWERS, *folders[:table_name_depth], ESTIMATE, file])
             target.write(target_path, source.read(path))
             num_copied += 1
     return num_copied
@@ -158,19 +158,20 @@ def current_answers() -> StoredAnswers | None:
 def merge_answers(
     answers: StoredAnswers, others: Iterable[StoredAnswers], sample_ids: pa.ChunkedArray
 ) -> None:
-    """Merge a part's answer files into one file. Of duplicate answers, the first is kept.
+    """Merge the answer files of one table partition into one. The first duplicate is kept.
 
     Args:
         answers: The part's answers.
         others: The answers of other parts, from which samples may have moved to this one.
         sample_ids: The samples whose answers are copied from ``others``.
     """
-    names, part_rows = answers.read()
+    old_files, part_rows = answers.read()
     copied = []
     for other in others:
         _, other_rows = other.read()
         copied.append(other_rows.filter(pc.is_in(other_rows["sample_id"], sample_ids)))
-    if len(names) < 2 and not any(len(table) for table in copied):
+    is_merged = len(old_files) < 2 and not any(len(table) for table in copied)
+    if is_merged:
         return
 
     rows = pa.concat_tables([part_rows, *copied])
@@ -178,9 +179,9 @@ def merge_answers(
     first_rows = rows.group_by("id").aggregate([("row", "min")])["row_min"]
     rows = rows.take(first_rows).drop_columns("row")
 
-    # "all-…" sorts before "new-…", so that older answers take precedence.
-    merged = f"all-{_hash_ids(rows)}.parquet"
-    answers.storage.write_part(f"{answers.folder}/{merged}", rows, STORED, "id")
-    for name in names:
-        if name != merged:
+    # Later answers go to "new-…" files. "all-…" is read before them, so older answers win.
+    merged_file = f"all-{_hash_ids(rows)}.parquet"
+    answers.storage.write_part(f"{answers.folder}/{merged_file}", rows, STORED, "id")
+    for name in old_files:
+        if name != merged_file:
             answers.storage.remove(f"{answers.folder}/{name}")

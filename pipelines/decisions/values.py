@@ -58,9 +58,8 @@ def value_sql(expression: str) -> str:
     statement = parse(expression)
     [node] = statement["node"]["select_list"]
 
-    # DuckDB 2.0.1 reads at most 256 levels of JSON, which 19 guarded additions exceed. Each guarded
-    # subexpression is therefore converted to SQL at once, and a placeholder replaces it in the
-    # tree.
+    # `_guard` wraps each operation in checks, so 19 additions exceed DuckDB 2.0.1's 256 levels of
+    # JSON. To keep the tree shallow, each wrapped subtree becomes SQL and leaves a placeholder.
     prefix = f"part_{uuid.uuid4().hex}_"
     fragments: list[str] = []
 
@@ -73,7 +72,8 @@ def value_sql(expression: str) -> str:
         """Store a tree as an SQL fragment, and return a column reference that stands for it."""
         name = f"{prefix}{len(fragments)}"
         fragments.append(f"({convert(tree)})")
-        return _parse_expression("name") | {"column_names": [name]}
+        column_reference = _parse_expression("name")
+        return column_reference | {"column_names": [name]}
 
     guarded = _guard(node, templates, to_placeholder)
     return f"({convert(guarded)})"
@@ -147,9 +147,9 @@ def _guard(
     if kind == "COLUMN_REF":
         return wrap("column_or_error" if raises else "column", node)
     if function not in ("isnan", "isfinite"):  # These functions need the original value.
-        hides_null = raises or kind == "CASE" or function in _IGNORE_NULL
+        operands_must_raise = raises or kind == "CASE" or function in _IGNORE_NULL
         node = _map_operands(
-            node, lambda part: _guard(part, templates, to_placeholder, raises=hides_null)
+            node, lambda part: _guard(part, templates, to_placeholder, raises=operands_must_raise)
         )
     # TRY turns an error into NULL. AND and OR need none, because their operands are guarded.
     if not raises and kind != "CONJUNCTION":

@@ -116,17 +116,18 @@ def rule_section(
 
     scores = []
     for threshold in thresholds(rule)[:MAX_CHARTS]:
-        # A condition states its limits. A `top` rule's cut-off was computed from the data.
-        sides = threshold.sides if arrivals.cut is None else _read_cutoff(con, arrivals.cut)
-        cuts = list(dict.fromkeys(side.at for side in sides))
-        value = value_sql(threshold.expression)
-        chart = histogram_chart(con, arrivals.rows, value, cuts, arrivals.failure)
+        # `1 < score AND score < 5` has two limits. Only a `top` rule has `arrivals.cut`, the
+        # cut-off that was computed from the data.
+        limits = threshold.sides if arrivals.cut is None else _read_cutoff(con, arrivals.cut)
+        limit_values = list(dict.fromkeys(side.at for side in limits))
+        score_sql = value_sql(threshold.expression)
+        chart = histogram_chart(con, arrivals.rows, score_sql, limit_values, arrivals.failure)
         if chart is not None:
-            edges = [
+            nearest_samples = [
                 _samples_near_threshold(con, arrivals, threshold, side, show, num_previews)
-                for side in sides
+                for side in limits
             ]
-            scores.append(ScoreChart(threshold.expression, chart, edges))
+            scores.append(ScoreChart(threshold.expression, chart, nearest_samples))
 
     condition = rule.expression if rule.top is None else f"top {rule.top:g} by {rule.by}"
     return RuleSection(rule.name, condition, num_rows, num_passed, num_missing, scores)
@@ -152,18 +153,18 @@ def _samples_near_threshold(
     compares ``threshold.expression`` with the value ``side.at``, and ``side.above`` says whether
     higher scores pass. ``show`` turns the chosen samples into previews.
     """
-    value = value_sql(threshold.expression)
+    score_sql = value_sql(threshold.expression)
 
     def nearest(condition: str) -> list[Preview]:
         rows = con.execute(
-            f"SELECT sample_id, v FROM (SELECT sample_id, {value}::DOUBLE AS v, "
+            f"SELECT sample_id, v FROM (SELECT sample_id, {score_sql}::DOUBLE AS v, "
             f"({arrivals.failure}) AS failure FROM ({arrivals.rows})) "
             f"WHERE isfinite(v) AND {condition} "
             f"ORDER BY abs(v - {side.at!r}), sample_id LIMIT {limit}"
         ).fetchall()
-        return show([Choice(sample_id, number(value)) for sample_id, value in rows])
+        return show([Choice(sample_id, number(score)) for sample_id, score in rows])
 
-    # A row may fail another condition of the same rule, which does not concern this threshold.
+    # `wrong_side` excludes rows that pass this threshold but fail another condition of the rule.
     wrong_side = f"v {'<=' if side.above else '>='} {side.at!r}"
     rejected = nearest(f"failure IS NOT NULL AND {wrong_side}")
     return Edge(number(side.at), nearest("failure IS NULL"), rejected)
@@ -182,19 +183,19 @@ def crop_section(
     """
     num_cropped, num_documents, strongest = strong_crops(storage, documents, max_parts)
     choices = []
-    uris = []
-    for cropped, part, row in strongest:
+    crop_thumbnails = []
+    for cropped_fraction, part, row in strongest:
         [segments] = storage.read_rows(documents.path(part), [row])["segments"].to_pylist()
         image = max(segments, key=lambda segment: segment["cropped"] or 0)
-        choices.append(Choice(image["sample_id"], f"{cropped:.0%}"))
+        choices.append(Choice(image["sample_id"], f"{cropped_fraction:.0%}"))
         rgb = shrink(decode(image["image"]).rgb, THUMBNAIL)
-        uris.append(image_uri(rgb))
+        crop_thumbnails.append(image_uri(rgb))
 
     originals = show(choices) if choices else []
     # An original without a thumbnail may be on a blocklist, so its crop is not shown either.
     crops = [
         replace(original, uri=uri) if original.uri else original
-        for original, uri in zip(originals, uris, strict=True)
+        for original, uri in zip(originals, crop_thumbnails, strict=True)
     ]
     return CropSection(STRONG_CROP, num_cropped, num_documents, originals, crops)
 
@@ -204,6 +205,7 @@ def caption_section(
 ) -> CaptionSection:
     """Return the report section that counts captions by engine, style, failed check and error."""
     table_scan = scan(storage, record)
+    # The fields of `CaptionSection` describe the columns that each query returns.
     engines = con.execute(
         "SELECT coalesce(engine, 'none'), coalesce(model, ''), "
         "count(*) FILTER (error IS NULL AND coalesce(engine, 'none') <> 'none'), count(error), "
@@ -220,7 +222,7 @@ def caption_section(
     ).fetchall()
 
     # A row has a single caption or a list of variants. A variant counts as used if it is the
-    # row's main caption or passes all checks, unless the whole row has failed.
+    # row's main caption (`chosen`) or passes all checks, unless the whole row has failed.
     columns = "style, checks, num_prompt_tokens, num_tokens, latency_s, error"
     variant_columns = ", ".join(f"v.{name}" for name in columns.split(", "))
     is_used = "chosen IS NOT NULL AND ([v.style, v.text] = chosen OR len(v.checks) = 0)"
@@ -270,36 +272,36 @@ def pack_section(
         f"avg(cost), max(cost) FROM ({rows})"
     ).fetchall()
 
-    plan = record.metadata
+    plan = record.metadata  # The settings and statistics of the packing plan.
     cap = plan.get("token_cap")
     budget = plan.get("budget")
-    metadata: list[tuple[str, str]] = []
+    summary: list[tuple[str, str]] = []  # The (label, text) pairs to display.
     if mean_cost:
-        metadata.append(("highest cost / mean cost", f"{max_cost / mean_cost:.4f}"))
+        summary.append(("highest cost / mean cost", f"{max_cost / mean_cost:.4f}"))
     if mean_cost and budget:
-        metadata.append(("mean cost / budget", f"{mean_cost / budget:.1%}"))
+        summary.append(("mean cost / budget", f"{mean_cost / budget:.1%}"))
     if cap and record.num_rows:
-        metadata.append(("mean positions / token cap", f"{tokens / record.num_rows / cap:.1%}"))
+        summary.append(("mean positions / token cap", f"{tokens / record.num_rows / cap:.1%}"))
     if "lower_bound" in plan:
-        metadata.append(("lower bound of packs", f"{plan['lower_bound']:,}"))
+        summary.append(("lower bound of packs", f"{plan['lower_bound']:,}"))
 
     rejected = [f"{count:,} {reason}" for reason, count in sorted(plan.get("rejected", {}).items())]
-    metadata.append(("rejected documents", ", ".join(rejected) or "none"))
+    summary.append(("rejected documents", ", ".join(rejected) or "none"))
     for name, key in (("dropped captions", "dropped_captions"), ("split documents", "cut")):
         if plan.get(key):
-            metadata.append((name, f"{plan[key]:,}"))
+            summary.append((name, f"{plan[key]:,}"))
 
-    components = plan.get("components", [])
+    components = plan.get("components", [])  # The components of the data mixture.
     if len(components) > 1:
         for component in components:
             text = f"{component['share']:.2%} of the tokens, quota {component['quota']:.2%}"
             if component["left_out_documents"]:
                 text += f", {component['left_out_documents']:,} documents not used"
-            metadata.append((component["name"], text))
+            summary.append((component["name"], text))
 
     for name in ("strategy", "token_cap", "level", "seed"):
         if name in plan:
-            metadata.append((name.replace("_", " "), str(plan[name])))
+            summary.append((name.replace("_", " "), str(plan[name])))
 
     cost_sql = f"cost / {float(budget)!r}" if budget else "cost"
     return PackSection(
@@ -307,7 +309,7 @@ def pack_section(
         packs=record.num_rows,
         documents=documents,
         tokens=tokens,
-        metadata=metadata,
+        metadata=summary,
         cost=histogram_chart(con, rows, cost_sql, [1.0] if budget else []),
         cost_label="cost per pack / budget" if budget else "cost per pack",
         lengths=histogram_chart(con, rows, "num_tokens", [float(cap)] if cap else []),

@@ -42,6 +42,8 @@ def read_records(source: Source, storage: Storage, entry: Mapping[str, Any]) -> 
 
     The position is a row number, a byte offset, or the key of a tar's members. In a record, an
     embedded image is replaced by its location (`PairImage`), while image paths remain strings.
+    ``entry`` has the file's ``uri`` and ``size_bytes``. For JSONL, its ``start`` is the offset of
+    the byte range to read.
     """
     uri = entry["uri"]
     suffix = split_name(uri)[1]
@@ -51,7 +53,7 @@ def read_records(source: Source, storage: Storage, entry: Mapping[str, Any]) -> 
         yield from _parquet_records(source, storage, uri)
     elif suffix == "jsonl":
         for offset, line in lines_of(storage, uri, entry["start"], entry["size_bytes"]):
-            if line is None or line.strip():
+            if line is None or line.strip():  # None is an overlong line, which becomes an error.
                 yield offset, _parse_record(line)
     elif suffix in ("csv", "tsv"):
         yield from _csv_records(storage, uri)
@@ -134,7 +136,7 @@ def _tar_records(storage: Storage, uri: str) -> Records:
         for key, group in itertools.groupby(members, key=lambda item: item[0]):
             record: dict[str, Any] = {}
             for _, field, tar, member in group:
-                # Some names have two dots after the key.
+                # `1.left.jpg` is stored as "left". `1.jpg` and `1..jpg` are stored as "jpg".
                 name, _, suffix = field.lstrip(".").rpartition(".")
                 content = tar.extractfile(member) if member.size <= MAX_SIDECAR_BYTES else None
                 if suffix in IMAGES:
