@@ -121,7 +121,7 @@ def sample_images(
         for context_prompts, cache in active_contexts:
             # This scale's codes are still zeros, which is fine because they are only targets.
             pack = image_documents(context_prompts, schedule, codes[:, :end], model.vocabulary)
-            hidden = cache.read(pack, schedule.num_codes - end, without_last=True)  # Skip <eoi>.
+            hidden = cache.append(pack, schedule.num_codes - end, without_last=True)  # Skip <eoi>.
             states.append(hidden[:, -num_cells:])
 
         drawn = _draw_scale(decoder, states, schedule, scale, sampling, generators)
@@ -199,7 +199,7 @@ def sample_texts(
 
     texts: list[list[int]] = [[] for _ in prompts]
     unfinished = list(range(len(prompts)))
-    hidden = cache.read(layout(prompts, vocabulary), sampling.max_tokens)[:, -1]
+    hidden = cache.append(layout(prompts, vocabulary), sampling.max_tokens)[:, -1]
     for _ in range(sampling.max_tokens):
         logits = model.text_logits(hidden)[unfinished][:, allowed_rows].float()
         drawn = draw(logits, settings, [generators[i] for i in unfinished])
@@ -208,7 +208,7 @@ def sample_texts(
         unfinished = [i for i in unfinished if texts[i][-1] not in stop_ids]
         if not unfinished:
             break
-        hidden = cache.read_text_ids([text[-1] for text in texts])
+        hidden = cache.append_text_ids([text[-1] for text in texts])
     return texts
 
 
@@ -312,7 +312,7 @@ class _Cache:
         # The keys and values, [layers, 2, B, kv heads, final length, head_dim].
         self.memory: Tensor | None = None
 
-    def read(self, documents: Pack, num_later: int, *, without_last: bool = False) -> Tensor:
+    def append(self, documents: Pack, num_later: int, *, without_last: bool = False) -> Tensor:
         """Run the model on the positions that are not cached yet, and return [B, n, hidden].
 
         Args:
@@ -348,12 +348,13 @@ class _Cache:
             )
         return self._run(x, pack.positions[rows], ends)
 
-    def read_text_ids(self, ids: Sequence[int]) -> Tensor:
+    def append_text_ids(self, ids: Sequence[int]) -> Tensor:
         """Append one text id to each document, and return the new hidden states [B, hidden].
 
-        Each document must end with text or ``<eoi>``.
+        Each document must end with text or ``<eoi>``, so that the new id has the next position.
         """
         embedded = self.model.embed_tokens(self.model.row_of_id[list(ids)])
+        # In each of the B documents, the new id attends to all cached columns and to itself.
         key_end = torch.full_like(self.padding, self.length + 1)
         return self._run(embedded[:, None], self.last_position + 1, key_end)[:, 0]
 

@@ -52,7 +52,9 @@ _TEMPLATES = {
 def value_sql(expression: str) -> str:
     """Rewrite a validated SQL expression so that errors, NaN and infinity become NULL.
 
-    The result needs a connection with `queries.KEEP_TRY`.
+    DuckDB parses the expression to a syntax tree in JSON. Its operations are wrapped in checks such
+    as ``TRY(...)``, and the tree is converted back to SQL. Run the result on a connection with the
+    settings `queries.KEEP_TRY`, which stop the optimizer from bypassing ``TRY``.
     """
     templates = {name: _parse_expression(sql) for name, sql in _TEMPLATES.items()}
     statement = parse(expression)
@@ -72,7 +74,7 @@ def value_sql(expression: str) -> str:
         """Store a tree as an SQL fragment, and return a column reference that stands for it."""
         name = f"{prefix}{len(fragments)}"
         fragments.append(f"({convert(tree)})")
-        column_reference = _parse_expression("name")
+        column_reference = _parse_expression("any_column")
         return column_reference | {"column_names": [name]}
 
     guarded = _guard(node, templates, to_placeholder)

@@ -186,10 +186,10 @@ def _read_without(
 
 
 def _edit_listing(storage: Storage, folder: str, documents: FirstRepeats, edit: _Edit) -> None:
-    """Apply ``edit`` to each Parquet file in ``folder`` that lists a repeat to remove.
+    """Apply ``edit`` to each Parquet file in ``folder`` that has rows of these documents.
 
-    A repeat is one use of a document. ``documents`` maps each doc_id to its first repeat to
-    remove.
+    A document may be packed several times. In ``documents``, ``{doc_id: 2}`` selects all but the
+    document's first two uses. ``edit`` receives a file's rows and a mask of the selected ones.
     """
     wanted = {"doc_id": Ids(frozenset(documents))}
     paths = find_rows(storage, own_parquet_files(storage, folder), wanted)

@@ -74,7 +74,7 @@ def train_config(recipe: "Recipe", packs: TableRecord | None = None) -> "TrainCo
             "train.codebook is set by the recipe's own packs and tokenizer: remove it"
         )
 
-    packs = _load_pinned(recipe) or packs
+    packs = _load_packs_override(recipe) or packs
     # The folder of the first pack file names the version.
     version = _first_folder(packs) if packs else "v"
     output = settings.pop("output", None) or recipe.storage.path(f"train/{recipe.tokens_name}")
@@ -97,7 +97,7 @@ def _first_folder(packs: TableRecord) -> str:
     return packs.parts[0].file.partition("/")[0]
 
 
-def _load_pinned(recipe: "Recipe") -> TableRecord | None:
+def _load_packs_override(recipe: "Recipe") -> TableRecord | None:
     """Return the older version of the packs that ``train.packs`` selects, or None if it is unset.
 
     Raises ConfigError unless the setting is the path of a pin, which an earlier run has written to
@@ -151,7 +151,7 @@ def train_packs(recipe: "Recipe", packs: TableRecord) -> str:
     assert recipe.tokenize is not None
     forgotten.require_finished(recipe.storage)  # An unfinished takedown blocks training.
 
-    packs = _load_pinned(recipe) or packs
+    packs = _load_packs_override(recipe) or packs
     for name, value in recipe.tokenize.operator.metadata.items():
         if packs.metadata.get(name, value) != value:
             raise ConfigError(
@@ -216,7 +216,7 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     """Return whether the run on these packs is missing, partial or done, according to its log."""
     config = train_config(recipe, packs)
     assert config is not None
-    packs = _load_pinned(recipe) or packs
+    packs = _load_packs_override(recipe) or packs  # The recipe may select older packs.
     name = f"train/{recipe.tokens_name}"
     output = Storage(config.output)
     if not output.exists(LOG):
