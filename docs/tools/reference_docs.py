@@ -84,7 +84,8 @@ def recipes() -> Iterator[str]:
         *(f"`kind: {kind}`" for kind in OTHER_RECIPES),
     ]
     links = (f"[{root.__name__}](#{root.__name__.lower()})" for root in roots)
-    yield table("contains class", zip(kinds, links, strict=True))
+    summaries = (inspect.getdoc(root).splitlines()[0] for root in roots)
+    yield table("contains class meaning", zip(kinds, links, summaries, strict=True))
     yield from _describe({root.__name__: root for root in roots})
 
 

@@ -247,8 +247,8 @@ def evaluate(
     prompts: Annotated[
         str | None,
         option(
-            "A file with one prompt per line, or the prompts of --benchmark (default: the "
-            "captions of the held-out samples).",
+            "A file with one prompt per line (default: the captions of the held-out samples). With "
+            "--benchmark, pass the prompts that the benchmark has published.",
             metavar="PATH",
         ),
     ] = None,

@@ -42,7 +42,7 @@ class PairDocuments(LevelDocuments):
 
 @dataclass(frozen=True, kw_only=True, repr=False)
 class PairRecipe(Recipe):
-    """A recipe whose sources contain pairs of images with an instruction."""
+    """A recipe whose sources contain image edits: input images, an instruction and the result."""
 
     media: ClassVar[str] = "pair"
     images_per_document: ClassVar[int] = 2

@@ -89,7 +89,8 @@ class WebRecipe(Recipe):
 
     def _for_pages(self, operator: Operator) -> Operator:
         """Adapt an operator to web pages, which contain any number of images."""
-        if isinstance(operator, WebImages):  # It judges images by the size that documents need.
+        if isinstance(operator, WebImages):
+            # It rejects a page's images if they do not fit the documents' resolution and crop.
             return replace(
                 operator,
                 level=self.documents.level,
@@ -97,7 +98,9 @@ class WebRecipe(Recipe):
                 sizes=self.image_sizes,
             )
         if isinstance(operator, ReferenceImages):
+            # Decontamination must compare every image of a page with the benchmark images.
             return PageReferences(operator, self._reference_scorers(operator))
+        # `FrameScores` runs a single-image operator on all images, as it does for a clip's frames.
         return FrameScores(operator, all_images=True) if is_for_images(operator) else operator
 
     def _reference_scorers(self, operator: ReferenceImages) -> tuple[Operator, ...]:

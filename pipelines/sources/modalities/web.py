@@ -43,7 +43,11 @@ class Interleaved(JsonRows):
 
 
 class WebDocuments(Interleaved):
-    """Web pages. Their split key is not the first image, because that is often the site's logo."""
+    """The modality of web pages, in which texts and images alternate.
+
+    Unlike conversations, pages with the same first image are not held out together for validation,
+    because that image is often the site's logo.
+    """
 
     name = "web"
     plural = "web"
@@ -70,6 +74,7 @@ class WebDocuments(Interleaved):
             is_json = is_bytes(type_) or is_text(type_)
             is_text_list = item is not None and is_text(item)
             is_float_list = item is not None and pa.types.is_floating(item)
+            # A document about a video lists the times of its frames instead of image names.
             is_timestamps = is_float_list and name == source.images_column
             if not (is_json or is_text_list or is_timestamps):
                 raise WrongSchemaError(

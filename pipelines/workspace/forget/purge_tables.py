@@ -46,8 +46,8 @@ def id_columns(removal: Removal, table: str) -> Wanted:
     if kind not in (Tables.DOCUMENTS, Tables.TOKENS):
         wanted["doc_id"] = Ids(removal.documents)
     if kind in SAMPLE_TABLES:
-        # Rows with equal keys share an id until indexing has numbered them. The id may therefore
-        # miss a removed row, but its content hash finds it.
+        # Rows with the same path or URL only get distinct ids in the last step of indexing. A file
+        # from before that step may have a removed row under another id, so match its content too.
         wanted["content_hash"] = Ids(removal.blocked)
     if kind == Tables.DUPLICATES:
         # `group` is the sample id of the group's representative. If that sample is removed, all
