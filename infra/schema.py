@@ -46,6 +46,7 @@ FORGOTTEN = "forgotten"
 
 REJECTIONS = (
     FORGOTTEN,
+    "no_clip",
     "too_small_for_level",
     "too_elongated",
     "too_few_frames",

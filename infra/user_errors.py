@@ -28,7 +28,7 @@ EXTRAS = {
     "diffusion": "peft",
     "semantic": "faiss sklearn",
     "explore": "flask",
-    "video": "av scenedetect",
+    "video": "av",
     "download": "aiohttp protego cachetools",
     "pdq": "pdqhash",
     "s3": "s3fs",

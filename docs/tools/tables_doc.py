@@ -35,11 +35,13 @@ from nextscale.infra.schema import (
 from nextscale.operators.operator import NamedOperator
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.operators.video.shots import Shots
+from nextscale.operators.video.video_duration import VideoDuration
 from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.packing.plan import PLAN
 from nextscale.packing.shards import PACK_INDEX
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase_spec import is_transient
+from nextscale.pipelines.phases.curate.shots import CUTS
 
 TEXT = Path(__file__).with_name("tables.md").read_text(encoding="utf-8")
 QUERIES = tuple(re.findall(r"\n([^\n]+)\n\n```sql\n(.+?);\n```", TEXT, re.DOTALL))
@@ -100,6 +102,18 @@ DOWNLOADS = [
 
 TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ("videos", "videos/<source>/", "One row per video that is cut into clips.", SAMPLES),
+    (
+        "durations",
+        "durations/<source>/",
+        "One row per video, with its measured length.",
+        score_schema((VideoDuration(),)).insert(1, SAMPLES.field("source")),
+    ),
+    (
+        "cuts",
+        "cuts/<source>/",
+        "One row per section of a video, with the cuts in it.",
+        CUTS.insert(2, SAMPLES.field("source")),
+    ),
     (
         "shots",
         "shots/<source>/",

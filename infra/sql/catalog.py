@@ -26,7 +26,7 @@ from nextscale.infra.tables.records import TableRecord, load_record, record_at, 
 # the rows already contain the name.
 _NAME_COLUMNS: dict[str, str] = {kind.value: "dataset" for kind in Tables} | {
     **dict.fromkeys((Tables.ARCHIVES, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""),
-    **dict.fromkeys((Tables.SHOTS, Tables.SCORES), "source"),
+    **dict.fromkeys((Tables.DURATIONS, Tables.CUTS, Tables.SHOTS, Tables.SCORES), "source"),
     **dict.fromkeys((Tables.TRAININGS, Tables.COMPARISONS), "experiment"),
     Tables.COMPONENT_DECISIONS: "component",
     Tables.PACKS: "pack_set",

@@ -16,6 +16,8 @@ class Tables(StrEnum):
     ARCHIVES = auto()  # <source>
     LINKS = auto()  # <source>
     VIDEOS = auto()  # <source>
+    DURATIONS = auto()  # <source>
+    CUTS = auto()  # <source>
     SHOTS = auto()  # <source>
     SAMPLES = auto()  # <source>
     LABELS = auto()

@@ -162,7 +162,6 @@ def small_frames(
     end_s: float | None,
     width: int,
     height: int,
-    max_s: float = np.inf,
 ) -> tuple[NDArray[np.float64], Pixels]:
     """Decode every frame of a span at a small fixed size, for example to detect shots.
 
@@ -174,8 +173,6 @@ def small_frames(
         end_s: The exclusive end of the span, or None for the end of the video.
         width: The width of the returned upright frames, in pixels.
         height: Their height in pixels.
-        max_s: Stop this many seconds after the first frame. At least one later frame is still
-            returned, because a single frame may be shown for longer.
 
     Returns:
         The times [n] in seconds, and the RGB frames [n, height, width, 3].
@@ -187,15 +184,19 @@ def small_frames(
         start, end = span_ticks(stream, start_s, end_s)
         times: list[int] = []
         images: list[Pixels] = []
+        previous = None
         # The frames next to the span are needed to round its start and end.
-        for frame in stream.decode_all(start - stream.frame_ticks, end + stream.frame_ticks):
+        for frame in stream.frames_from(start - stream.frame_ticks):
             pts = frame.pts or 0
-            has_later_frame = len(times) > 1 and times[-1] > start + stream.frame_ticks
-            # Stop after `max_s`, but only once a frame after the span's first one is collected.
-            if has_later_frame and pts >= max(start, times[0]) + max_s / stream.tick_s:
+            if pts < start - stream.frame_ticks:
+                previous = frame  # It is still shown at the start if a pause follows it.
+                continue
+            if pts >= end + stream.frame_ticks:
                 break
-            times.append(pts)
-            images.append(to_rgb(frame, geometry(stream, frame), width, height))
+            for shown in (frame,) if previous is None else (previous, frame):
+                times.append(shown.pts or 0)
+                images.append(to_rgb(shown, geometry(stream, shown), width, height))
+            previous = None
 
         chosen = frames_in_span(stream, times, (start, end))
         frames = np.stack(images[chosen]) if images[chosen] else np.empty((0, height, width, 3))

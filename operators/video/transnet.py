@@ -15,9 +15,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional
 
-from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.networks.memory import cache_models
 from nextscale.infra.networks.weight_files import read_weights
+from nextscale.operators.video.shot_cuts import Cut, Frames, Times
 
 WIDTH, HEIGHT = 48, 27  # The size of a frame in pixels.
 WINDOW = 100  # The network sees this many frames at once.
@@ -31,57 +31,35 @@ _BATCH_NORM_EPSILON = 1e-3
 Weights = Mapping[str, Tensor]
 
 
-class TransitionDetector:
-    """Compute the probabilities of one video whose frames arrive in portions.
+def transnet_cuts(weights: Weights, times: Times, frames: Frames, threshold: float) -> list[Cut]:
+    """Detect cuts and gradual transitions in consecutive frames.
 
-    ``feed`` takes frames [n, 27, 48, 3] uint8 RGB and returns the probabilities that are complete;
-    ``finish`` returns the rest. Together, they return one float32 in 0..1 per frame.
+    Consecutive frames above the threshold are one transition, whose first frame ends a shot.
+
+    Args:
+        weights: The network, from `load_transnet`.
+        times: The times [n] of the frames, in seconds.
+        frames: The RGB frames [n, 27, 48, 3].
+        threshold: The probability above which a frame belongs to a transition.
     """
+    is_transition = video_probabilities(weights, frames) > threshold
+    # The edges alternate between a transition's first frame and the first frame after it.
+    edges = np.flatnonzero(np.diff(is_transition.astype(np.int8), prepend=0, append=0))
+    return [
+        Cut(float(times[first + 1]), float(times[after]))
+        for first, after in edges.reshape(-1, 2).tolist()
+        if after < len(times)  # No shot follows a transition at the end.
+    ]
 
-    def __init__(self, weights: str, device: str = "cpu") -> None:
-        self._weights = load_transnet(weights, device)
-        self._frames = np.zeros((0, HEIGHT, WIDTH, 3), np.uint8)
-        self._last_frame: NDArray[np.uint8] | None = None
-        self._num_pending = 0  # The number of frames that have no probability yet.
 
-    def feed(self, frames: NDArray[np.uint8]) -> NDArray[np.float32]:
-        """Add frames [n, 27, 48, 3], and return the probabilities that can be computed so far."""
-        if not len(frames):
-            return np.zeros(0, np.float32)
-        if self._last_frame is None:
-            # Pad the start of the video with its first frame.
-            self._frames = np.repeat(frames[:1], _MARGIN, axis=0)
-        self._last_frame = frames[-1:]
-        self._frames = np.concatenate([self._frames, frames])
-        self._num_pending += len(frames)
-        return self._compute()
-
-    def finish(self) -> NDArray[np.float32]:
-        """Pad the video with its last frame, and return the remaining probabilities."""
-        if self._last_frame is None:
-            return np.zeros(0, np.float32)
-        # Each window scores its `USED` middle frames, with `_MARGIN` frames of context per side.
-        num_pending = self._num_pending
-        num_windows = ceil_div(num_pending, USED)
-        num_padding = num_windows * USED + 2 * _MARGIN - len(self._frames)
-        self._frames = np.concatenate(
-            [self._frames, np.repeat(self._last_frame, num_padding, axis=0)]
-        )
-        return self._compute()[:num_pending]
-
-    def _compute(self) -> NDArray[np.float32]:
-        """Run the network on each full window in the buffer, and drop the finished frames.
-
-        Windows overlap. Only their `USED` middle frames get a probability, and the rest is context.
-        """
-        results = [np.zeros(0, np.float32)]
-        while len(self._frames) >= WINDOW:
-            # One window at a time, so that the result does not depend on the size of the portions.
-            window = probabilities(self._weights, self._frames[:WINDOW])
-            results.append(window[_MARGIN : _MARGIN + USED])
-            self._frames = self._frames[USED:]
-            self._num_pending -= USED
-        return np.concatenate(results)
+def video_probabilities(weights: Weights, frames: Frames) -> NDArray[np.float32]:
+    """Return the probabilities [n] of any number of frames [n, 27, 48, 3], window by window."""
+    results = [np.zeros(0, np.float32)]
+    for start in range(0, len(frames), USED):
+        # Clipping the indices repeats the first and the last frame.
+        window = frames.take(start - _MARGIN + np.arange(WINDOW), axis=0, mode="clip")
+        results.append(probabilities(weights, window)[_MARGIN : _MARGIN + USED])
+    return np.concatenate(results)[: len(frames)]
 
 
 def probabilities(weights: Weights, frames: NDArray[np.uint8]) -> NDArray[np.float32]:

@@ -44,8 +44,8 @@ class Clips:
     # Maps a score column to a metadata key with precomputed scores. Only the clips without such a
     # value are scored.
     given: dict[str, str] = field(default_factory=dict)
-    # The workers that cut videos into clips.
-    pool: Pool = field(default_factory=lambda: Pool(unit_rows=32, batch_rows=8))
+    # The workers that search for cuts. Each row is a section of a video (`shots.section_s`).
+    pool: Pool = field(default_factory=lambda: Pool(unit_rows=4, batch_rows=1))
 
 
 @dataclass(frozen=True, kw_only=True)

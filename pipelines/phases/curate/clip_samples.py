@@ -2,10 +2,11 @@
 
     videos/<source>  ─► shots/<source> ─► samples/<source>
 
-A clip has the caption and the metadata of its video. A video that cannot be read or does not
-contain a clip becomes one failed sample.
+A clip has the metadata of its video, and also its caption if the video is one shot. A video that
+cannot be read or does not contain a clip becomes one sample with an error.
 """
 
+import json
 from dataclasses import dataclass
 from typing import Any
 
@@ -16,8 +17,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.video.shots import Shots
-from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
@@ -27,7 +26,7 @@ from nextscale.pipelines.engine.row_inputs import (
     content_digests,
     row_versions,
 )
-from nextscale.pipelines.phases.curate.inputs import SampleInput
+from nextscale.pipelines.sources.formats.metadata import to_json
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.keys import set_key
 from nextscale.pipelines.sources.media_files import hash_named_videos
@@ -36,27 +35,6 @@ from nextscale.pipelines.sources.source import Source
 
 FILE = "_file"
 """A temporary column for the video file's version, while FILE_VERSION covers the whole row."""
-
-
-def shot_phase(source: Source, videos: TableRecord, shots: Shots, pool: Pool) -> Phase:
-    """Return the phase that detects shots, and writes their time spans to ``shots/<source>``.
-
-    Args:
-        source: The source of the videos.
-        videos: The table ``videos/<source>``, with one row per video.
-        shots: The shot detection operator.
-        pool: The workers that run it.
-    """
-    return Phase(
-        table=Tables.SHOTS.of(source.name),
-        key="sample_id",
-        schema=score_schema((shots,)),
-        input=SampleInput(source, videos),
-        num_parts=len(videos.parts),
-        operators=(shots,),
-        pool=pool,
-        inputs=(videos,),
-    )
 
 
 def clip_phase(source: Source, videos: TableRecord, shots: TableRecord) -> Phase:
@@ -99,13 +77,14 @@ class ClipInput:
         Their id column is renamed to ``video_id``, because each clip gets a new ``sample_id``.
         """
         videos = storage.read_table(self.videos.path(part))
-        shots = storage.read_table(self.shots.path(part), ["sample_id", "spans", "error"])
+        shots = storage.read_table(self.shots.path(part))
         # Both parts are sorted by the id.
         assert videos["sample_id"].equals(shots["sample_id"]), "the tables contain different videos"
 
         error_index = videos.column_names.index("error")
         videos = videos.set_column(error_index, ERROR.remove_metadata(), shots["error"])
         videos = videos.append_column("spans", shots["spans"])
+        videos = videos.append_column("is_one_shot", shots["is_one_shot"])
         names = {"sample_id": "video_id"}
         videos = videos.rename_columns([names.get(name, name) for name in videos.column_names])
 
@@ -140,6 +119,11 @@ def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, A
     id_ = video.pop("video_id")
     if video["error"] is not None:
         return [video | {"sample_id": id_}]
+
+    # Nothing shows which of several shots a caption describes. Prompts and rules can still use it.
+    if video["caption"] and not video["is_one_shot"]:
+        metadata = json.loads(video["metadata"] or "{}") | {"video_caption": video["caption"]}
+        video = video | {"caption": None, "metadata": to_json(metadata)}
 
     # The row may be a time span of a longer video, and then its key ends with this span. Remove
     # that suffix, because each clip appends its own span to the file's key.

@@ -13,8 +13,9 @@ from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow, transitions
-from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phase
+from nextscale.pipelines.phases.curate.clip_samples import clip_phase
 from nextscale.pipelines.phases.curate.inputs import KeptInput
+from nextscale.pipelines.phases.curate.shots import cut_phase, duration_phase, shot_phase
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
@@ -55,8 +56,10 @@ def index_clips(
     for source in recipe.sources:
         table = Tables.VIDEOS.of(source.name)
         videos = run(storage, index_phase(storage, source, listings[source.name], table))
-        cuts = run(storage, shot_phase(source, videos, shots, recipe.clips.pool))
-        samples.append(run(storage, clip_phase(source, videos, cuts)))
+        durations = run(storage, duration_phase(source, videos, shots, recipe.clips.pool))
+        cuts = run(storage, cut_phase(source, videos, durations, shots, recipe.clips.pool))
+        spans = run(storage, shot_phase(source, durations, cuts, shots))
+        samples.append(run(storage, clip_phase(source, videos, spans)))
     return tuple(samples)
 
 
@@ -66,7 +69,7 @@ def check_inputs(recipe: VideoRecipe) -> Listings:
     Raises:
         ConfigError: If any of them is unusable.
     """
-    shots = () if recipe.clips.shots is None else (recipe.clips.shots,)
+    shots = () if recipe.clips.shots is None else (recipe.clips.shots.section_cuts,)
     needs_captions = recipe.transitions.operator.engine == "given"
     operators = (*frame_operators(recipe), *shots)
     return flow.check_workspace(recipe, operators, needs_captions=needs_captions)

@@ -19,7 +19,7 @@ from nextscale.pipelines.engine.status import Comparison
 MAX_GPU_S = 300.0
 MAX_REQUESTS = 100
 # New parameters for these tables may change every row of the tables downstream.
-CONTENT = (Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
+CONTENT = (Tables.CUTS, Tables.SHOTS, Tables.FRAMES, Tables.CAPTIONS, Tables.DOCUMENTS)
 
 
 def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:

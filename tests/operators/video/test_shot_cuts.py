@@ -1,107 +1,139 @@
-"""Detectors find cuts where they were made, and nothing depends on how a video is portioned."""
+"""Cuts are found where they were made, and nothing else is a cut.
 
-from collections.abc import Iterator
+Several cases are faults of PySceneDetect 0.7.2, which their docstrings describe.
+"""
+
 from pathlib import Path
 
-import cv2
 import numpy as np
 import pytest
-from numpy.typing import NDArray
+from PIL import Image, ImageOps
 
-from nextscale.infra.image.pixels import decode
-from nextscale.operators.video.shot_cuts import Cut, merge_close_cuts, scene_cuts, transnet_cuts
+from nextscale.infra.image.arrays import resize
+from nextscale.operators.video.shot_cuts import HEIGHT, WIDTH, Cut, find_cuts, merge_cuts
 
-FPS = 24
-Frames = NDArray[np.uint8]
+FPS = 25
+NAMES = ("china.jpg", "coffee.png", "rocket.jpg", "chelsea.png", "flower.jpg")
+
+
+def pan(file: Path, num_frames: int = 75, speed: int = 1) -> np.ndarray:
+    """Return float frames of a pan by ``speed`` of 320 pixels per frame."""
+    image = ImageOps.fit(Image.open(file).convert("RGB"), (320 + speed * num_frames, 180))
+    wide = np.array(image)
+    views = [wide[:, speed * i : speed * i + 320] for i in range(num_frames)]
+    return np.array([resize(view, HEIGHT, WIDTH) for view in views], np.float32)
 
 
 @pytest.fixture(scope="session")
-def shots(photos: Path) -> list[Frames]:
-    """A slow pan of 2 seconds over each of three images: [48, 72, 128, 3] each."""
-    found = []
-    for name in ("china.jpg", "coffee.png", "rocket.jpg"):
-        rgb = decode((photos / name).read_bytes(), 200, 10**8).rgb
-        size = (128, 72)
-        crops = [rgb[20 : 20 + 108, 2 * i : 2 * i + 160] for i in range(2 * FPS)]
-        found.append(np.stack([cv2.resize(c, size, interpolation=cv2.INTER_AREA) for c in crops]))
-    return [np.asarray(shot, np.uint8) for shot in found]
+def shots(photos):
+    return np.array([pan(photos / name) for name in NAMES])
 
 
-def portions(frames: Frames, size: int) -> Iterator[tuple[NDArray[np.float64], Frames]]:
-    for start in range(0, len(frames), size):
-        some = frames[start : start + size]
-        yield (start + np.arange(len(some))) / FPS, some
+def cuts_of(*pieces) -> list[tuple[int, int]]:
+    """Join the pieces, and return the frame numbers at which each cut starts and ends."""
+    frames = np.concatenate(pieces).clip(0, 255).astype(np.uint8)
+    cuts = merge_cuts(find_cuts(np.arange(len(frames)) / FPS, frames, 0.3))
+    return [(round(cut.start_s * FPS), round(cut.end_s * FPS)) for cut in cuts]
 
 
-def small(frames: Frames) -> Frames:
-    resized = [cv2.resize(frame, (48, 27), interpolation=cv2.INTER_AREA) for frame in frames]
-    return np.asarray(np.stack(resized), np.uint8)
+def blend(first, second):
+    opacity = np.linspace(0, 1, len(first) + 2)[1:-1, None, None, None]
+    return first * (1 - opacity) + second * opacity
 
 
-def dissolve(a: Frames, b: Frames, num: int) -> Frames:
-    """``a`` into ``b`` over ``num`` frames of each."""
-    share = np.linspace(0, 1, num)[:, None, None, None]
-    mixed = (a[-num:] * (1 - share) + b[:num] * share).astype(np.uint8)
-    return np.concatenate([a[:-num], mixed, b[num:]])
+@pytest.mark.parametrize("tint", [None, (1, 1, 1), (1, 0.85, 0.6), (0.2, 0.2, 0.3)])
+def test_hard_cuts_in_colour_grey_sepia_and_night(shots, tint):
+    """`ContentDetector` averages hue, saturation and brightness, so it misses cuts in grey."""
+    if tint:
+        shots = shots.mean(axis=-1, keepdims=True) * tint
+    assert cuts_of(*shots) == [(frame, frame) for frame in (75, 150, 225, 300)]
 
 
-@pytest.mark.parametrize(("detector", "threshold"), [("content", 27.0), ("adaptive", 3.0)])
-@pytest.mark.parametrize("size", [1, 7, 1000])
-def test_cuts_are_found_at_their_frames(
-    shots: list[Frames], detector: str, threshold: float, size: int
-) -> None:
-    video = np.concatenate(shots)
-    found = scene_cuts(portions(video, size), detector, threshold, 0.6)  # type: ignore[arg-type]
-    assert found.cuts == [Cut(2.0, 2.0), Cut(4.0, 4.0)]
-    assert found.times.tolist() == [i / FPS for i in range(len(video))]
+def test_hard_cuts_between_wide_bars(shots):
+    upright = np.zeros_like(shots)
+    upright[..., 33:63, :] = shots[..., 33:63, :]
+    assert cuts_of(*upright) == [(frame, frame) for frame in (75, 150, 225, 300)]
 
 
-@pytest.mark.parametrize(("detector", "threshold"), [("content", 27.0), ("adaptive", 3.0)])
-def test_one_shot_is_one(shots: list[Frames], detector: str, threshold: float) -> None:
-    found = scene_cuts(portions(shots[0], 20), detector, threshold, 0.6)  # type: ignore[arg-type]
-    assert found.cuts == []
-    assert scene_cuts(iter(()), detector, threshold, 0.6).cuts == []  # type: ignore[arg-type]
+@pytest.mark.parametrize("length", [3, 10])
+def test_every_cut_of_a_montage(shots, length):
+    """The flash filter only reports the first and the last of a run of close cuts."""
+    montage = [shots[1 + number % 4][:length] for number in range(9)]
+    frames = range(75, 75 + 10 * length, length)
+    assert cuts_of(shots[0], *montage, shots[0]) == [(frame, frame) for frame in frames]
 
 
-def test_a_flash_is_no_shot(shots: list[Frames]) -> None:
-    flash = np.full((2, 72, 128, 3), 255, np.uint8)
-    video = np.concatenate([shots[0], shots[1][:24], flash, shots[1][24:]])
-    found = scene_cuts(portions(video, 50), "content", 27.0, 0.6)
-    assert len(found.cuts) == 2
-    assert found.cuts[0] == Cut(2.0, 2.0)
-    assert len(scene_cuts(portions(video, 50), "content", 27.0, 0.0).cuts) == 3
+def test_a_single_foreign_frame_is_a_shot(shots):
+    assert cuts_of(shots[1][:40], shots[0][:1], shots[1][41:]) == [(40, 40), (41, 41)]
 
 
-def test_uneven_times_are_kept(shots: list[Frames]) -> None:
-    """Variable frame rate: the cut is where the frame is, to the last bit."""
-    video = np.concatenate(shots[:2])
-    times = np.cumsum(np.random.default_rng(0).uniform(0.01, 0.1, len(video)))
-    found = scene_cuts([(times, video)], "content", 27.0, 0.6)
-    assert found.cuts == [Cut(times[48], times[48])]
+def test_a_jump_within_a_scene(photos):
+    shot = pan(photos / "china.jpg", 150)
+    assert cuts_of(shot[:50], shot[90:]) == [(50, 50)]
 
 
-@pytest.mark.integration
-def test_a_dissolve_is_seen_by_transnet_alone(assets: Path, shots: list[Frames]) -> None:
-    weights = str(assets / "weights/transnetv2_fp16.safetensors")
-    video = dissolve(shots[0], shots[2], 16)
-    assert scene_cuts(portions(video, 500), "content", 27.0, 0.6).cuts == []
-    found = transnet_cuts(portions(small(video), 31), weights, 0.5, 0.6)
-    [cut] = found.cuts
-    assert 32 / FPS <= cut.end_s < cut.start_s <= 49 / FPS
+@pytest.mark.parametrize("length", [1, 6, 20, 40])
+@pytest.mark.parametrize("first", range(4))
+def test_a_dissolve(shots, first, length):
+    """Neither `ContentDetector` nor `AdaptiveDetector` sees a dissolve."""
+    before, after = shots[first : first + 2]
+    mixed = blend(before[-length:], after[:length])
+    [(start, end)] = cuts_of(before[:-length], mixed, after[length:])
+    # The other shot has at most 10% opacity in a frame that stays, and little else is lost.
+    assert 75 - length - 10 <= start <= 75 - 0.9 * length
+    assert 75 - 0.1 * length <= end <= 75 + 10
 
 
-@pytest.mark.integration
-def test_transnet_on_hard_cuts(assets: Path, shots: list[Frames]) -> None:
-    weights = str(assets / "weights/transnetv2_fp16.safetensors")
-    video = small(np.concatenate([shots[0][:20], shots[1], shots[2][:20]]))
-    found = transnet_cuts(portions(video, 31), weights, 0.5, 0.6)
-    assert found.cuts == [Cut(20 / FPS, 20 / FPS), Cut(68 / FPS, 68 / FPS)]
-    assert len(found.times) == len(video)
+@pytest.mark.parametrize("colour", [0, 255])
+def test_fades_at_both_ends(shots, colour):
+    shot = shots[0]
+    plain = np.full_like(shot[:20], colour)
+    fade_in, fade_out = cuts_of(blend(plain, shot[:20]), shot[20:55], blend(shot[55:], plain))
+    assert fade_in == pytest.approx((0, 20), abs=3)
+    assert fade_out == pytest.approx((55, 75), abs=3)
 
 
-def test_cuts_too_near_are_one_transition() -> None:
-    cuts = [Cut(1.0, 1.2), Cut(1.5, 1.6), Cut(2.3, 2.3), Cut(2.5, 2.5), Cut(9.0, 9.1)]
-    assert merge_close_cuts(cuts, 0.0) == cuts
-    assert merge_close_cuts(cuts, 0.6) == [Cut(1.0, 1.6), Cut(2.3, 2.5), Cut(9.0, 9.1)]
-    assert merge_close_cuts(cuts, 5.0) == [Cut(1.0, 2.5), Cut(9.0, 9.1)]
-    assert merge_close_cuts([], 1.0) == []
+@pytest.mark.parametrize("brightness", [130, 255])
+@pytest.mark.parametrize("length", [1, 3])
+def test_a_flash_is_not_a_cut(shots, brightness, length):
+    for shot in shots:
+        assert cuts_of(shot[:30], shot[30 : 30 + length] + brightness, shot[30 + length :]) == []
+
+
+def test_switching_on_a_lamp_is_not_a_cut(shots):
+    assert cuts_of(0.6 * shots[1][:40], shots[1][40:]) == []
+
+
+@pytest.mark.parametrize("hold", [1, 2, 5])
+@pytest.mark.parametrize("name", NAMES)
+def test_a_fast_pan_with_held_frames_is_one_shot(photos, name, hold):
+    """`AdaptiveDetector` cuts such a pan every 15 frames."""
+    assert cuts_of(pan(photos / name, 100, speed=4)[::hold].repeat(hold, axis=0)) == []
+
+
+def test_a_slow_change_of_red_is_not_a_cut():
+    """`ContentDetector` subtracts hues, which jump from 179 to 0 at pure red."""
+    colours = np.linspace((200, 20, 60), (200, 60, 20), 75)
+    assert cuts_of(np.broadcast_to(colours[:, None, None], (75, HEIGHT, WIDTH, 3))) == []
+
+
+def test_a_subtitle_is_not_a_cut(shots):
+    shot = shots[0].copy()
+    shot[30:60, 44:50, 16:80:2] = 255
+    assert cuts_of(shot) == []
+
+
+def test_a_variable_frame_rate_gives_the_exact_time(shots):
+    frames = np.concatenate(shots[:2]).astype(np.uint8)
+    times = np.cumsum(np.random.default_rng(0).uniform(0.01, 0.1, len(frames)))
+    assert find_cuts(times, frames, 0.3) == [Cut(times[75], times[75])]
+
+
+@pytest.mark.parametrize("num_frames", [0, 1, 2])
+def test_too_few_frames_for_a_cut(shots, num_frames):
+    assert cuts_of(shots[0][:num_frames]) == []
+
+
+def test_overlapping_cuts_are_one_transition():
+    cuts = [Cut(5, 5), Cut(2, 2), Cut(1, 3), Cut(3, 4), Cut(5.1, 5.1)]
+    assert merge_cuts(cuts) == [Cut(1, 4), Cut(5, 5), Cut(5.1, 5.1)]

@@ -1,4 +1,4 @@
-"""TransNetV2: each frame gets one probability, however the frames come."""
+"""TransNetV2: each frame gets one probability."""
 
 import math
 from pathlib import Path
@@ -8,7 +8,14 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from nextscale.operators.video.transnet import TransitionDetector, load_transnet, probabilities
+from nextscale.infra.image.arrays import resize
+from nextscale.operators.video.transnet import (
+    load_transnet,
+    probabilities,
+    transnet_cuts,
+    video_probabilities,
+)
+from tests.operators.video.test_shot_cuts import blend, pan
 
 
 @pytest.fixture(scope="session")
@@ -51,8 +58,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.parametrize("num", [1, 51])
 def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
     frames = np.random.default_rng(num).integers(0, 256, (num, 27, 48, 3), np.uint8)
-    whole = TransitionDetector(weights)
-    once = np.concatenate([whole.feed(frames), whole.finish()])
+    once = video_probabilities(load_transnet(weights), frames)
     assert once.shape == (num,)
     assert ((once > 0) & (once < 1)).all()
     assert np.ptp(once) > 0 or num == 1
@@ -66,16 +72,14 @@ def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
 
 
 @pytest.mark.integration
-def test_portions_do_not_matter(weights: str) -> None:
-    frames = np.random.default_rng(7).integers(0, 256, (49, 27, 48, 3), np.uint8)
-    results = []
-    for cuts in ([], [25, 26, 26]):
-        parts = np.split(frames, cuts)
-        network = TransitionDetector(weights)
-        results.append(np.concatenate([*(network.feed(part) for part in parts), network.finish()]))
-    for other in results[1:]:
-        np.testing.assert_array_equal(results[0], other)
-    assert TransitionDetector(weights).finish().shape == (0,)
+def test_a_dissolve_belongs_to_neither_shot(assets: Path, photos: Path) -> None:
+    before, after = (pan(photos / name, 48) for name in ("china.jpg", "rocket.jpg"))
+    video = np.concatenate([before[:32], blend(before[32:], after[:16]), after[16:]])
+    frames = np.array([resize(frame, 27, 48) for frame in video.astype(np.uint8)])
+    network = load_transnet(str(assets / "weights/transnetv2_fp16.safetensors"))
+    [cut] = transnet_cuts(network, np.arange(80.0), frames, 0.5)
+    assert 32 <= cut.start_s < cut.end_s <= 49
+    assert transnet_cuts(network, np.arange(0.0), frames[:0], 0.5) == []
 
 
 def test_what_is_no_transnet(tmp_path: Path) -> None:

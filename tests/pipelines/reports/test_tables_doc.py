@@ -18,11 +18,13 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
 from nextscale.operators.video.shots import Shots
+from nextscale.operators.video.video_duration import VideoDuration
 from nextscale.operators.web.download_images import DOWNLOAD
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.phases.curate.shots import CUTS
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
 
@@ -77,14 +79,17 @@ def write_downloads(storage: Storage, samples: TableRecord) -> None:
 
 def write_shots(storage: Storage) -> None:
     spans = [{"start_s": 0.0, "end_s": 4.5}, {"start_s": 4.5, "end_s": 9.0}]
-    shots = pa.table({"sample_id": ["a"], "spans": [spans], "num_shots": [2]})
-    schema = score_schema((Shots(),))
-    for field in schema:
-        if field.name not in shots.column_names:
-            shots = shots.append_column(field.remove_metadata(), pa.nulls(1, field.type))
+    row = {"section_id": "a-0", "sample_id": "a", "spans": spans, "num_shots": 2}
+    schemas = {
+        "durations/some": score_schema((VideoDuration(),)),
+        "cuts/some": CUTS,
+        "shots/some": score_schema((Shots(),)),
+    }
     file = "v-1/part-00000.parquet"
-    storage.write_part(f"shots/some/{file}", shots, schema, "sample_id")
-    save_record(storage, TableRecord("shots/some", "f", "s", "sample_id", (Part(file, 1),)))
+    for table, schema in schemas.items():
+        key = schema.names[0]
+        storage.write_part(f"{table}/{file}", pa.Table.from_pylist([row], schema), schema, key)
+        save_record(storage, TableRecord(table, "f", "s", key, (Part(file, 1),)))
 
 
 def test_all_operators_are_listed() -> None:

@@ -20,8 +20,9 @@ from nextscale.operators.video.shots import Shots
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.phases.curate.clip_samples import clip_phase, shot_phase
+from nextscale.pipelines.phases.curate.clip_samples import clip_phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput
+from nextscale.pipelines.phases.curate.shots import cut_phase, duration_phase, shot_phase
 from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 
@@ -67,11 +68,13 @@ def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def make_samples(storage: Storage, source: Source, shots: Shots, run: TableAction) -> pa.Table:
-    """Return all samples of a source after its three phases."""
+    """Return all samples of a source after its phases."""
     videos = run(
         storage, index_phase(storage, source, list_source(source), f"videos/{source.name}")
     )
-    cuts = run(storage, shot_phase(source, videos, shots, Pool(unit_rows=1)))
+    durations = run(storage, duration_phase(source, videos, shots, Pool()))
+    sections = run(storage, cut_phase(source, videos, durations, shots, Pool(unit_rows=1)))
+    cuts = run(storage, shot_phase(source, durations, sections, shots))
     samples = run(storage, clip_phase(source, videos, cuts))
     assert (videos.table, cuts.table, samples.table) == (
         f"videos/{source.name}",
@@ -98,7 +101,9 @@ def test_a_clip_is_a_sample(videos: Path, tmp_path: Path) -> None:
     for key, row in rows.items():
         assert row["sample_id"] == sample_id("s", key)
         assert row["uri"] == key.partition("#")[0]
-        assert row["caption"] == ("A video." if row["uri"] == "a.mp4" else None)
+        assert row["caption"] is None
+        video_caption = json.loads(row["metadata"] or "{}").get("video_caption")
+        assert video_caption == ("A video." if row["uri"] == "a.mp4" else None)
         assert row["media"] == "video"
     assert rows["broken.mp4"]["error"]["stage"] == "shots"
     assert rows["broken.mp4"]["start_s"] is None
@@ -145,15 +150,24 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
     }
 
 
-def test_the_fingerprint_follows_the_shots(videos: Path, tmp_path: Path) -> None:
+def test_the_parts_of_a_long_take_keep_its_caption(tmp_path: Path) -> None:
+    write_video(tmp_path / "a.mp4", (9,))
+    (tmp_path / "a.txt").write_text("A red wall.")
+    source = Source(name="s", kind="folder", path=str(tmp_path), media="video")
+    samples = make_samples(Storage(str(tmp_path / "ws")), source, Shots(max_clip_s=5), materialize)
+    assert samples["caption"].to_pylist() == ["A red wall."] * 2
+
+
+def test_only_the_detector_outdates_the_cuts(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video")
     storage = Storage(str(tmp_path))
     indexed = materialize(storage, index_phase(storage, source, list_source(source), "videos/s"))
-    seen = set()
-    for shots in (Shots(), Shots(threshold=20.0), Shots(limit_s=5.0), Shots(min_clip_s=1.0)):
-        phase = shot_phase(source, indexed, shots, Pool(workers=3))
-        seen.add(phase.row_spec)
-    assert len(seen) == 3  # the time limit does not affect values
+
+    def row_spec(**settings: float) -> str:
+        return cut_phase(source, indexed, indexed, Shots(**settings), Pool()).row_spec
+
+    assert row_spec() == row_spec(limit_s=5.0) == row_spec(min_clip_s=1.0)
+    assert row_spec() != row_spec(threshold=0.2)
 
 
 def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path) -> None:
