@@ -1,20 +1,22 @@
 """How much a clip moves, including camera motion."""
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
 import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import given_numbers
-from nextscale.operators.video.flow.optical_flow import Flow, FlowField
+from nextscale.operators.video.flow.optical_flow import Flow, FlowField, Pair
+from nextscale.operators.video.flow.scene_change import compare_frames
 
 SHORT_SIDE = 256  # Speeds are scaled to frames with this short side, in pixels.
 _MIN_CONTRAST = 2.0  # A frame with a lower standard deviation, in grey levels, is a plain colour.
+# If DIS leaves a larger fraction of the detail unmatched, its speed may be wrong several times over.
+_MAX_UNMATCHED = 0.15
 
 
 @dataclass(frozen=True)
@@ -26,7 +28,7 @@ class Motion:
     move only with the camera or with their outline. Frames of one colour, as in a fade, are
     ignored. Clips without a pair of frames get null.
 
-    With partners 1/8 s apart, a static scene has less than 1, running water 1 to 2, a slow pan 10
+    With partners 1/8 s apart, a static scene has less than 1, running water 1 to 3, a slow pan 10
     to 25, and a drive through a town 10 to 60.
     """
 
@@ -38,9 +40,12 @@ class Motion:
             "The mean speed of all pixels at a short side of 256 pixels, or the `given` value.",
         )
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     flow: Flow = field(default_factory=Flow)  # How optical flow is computed.
+    # If `flow` uses RAFT on a CPU, run the faster method DIS first, and use RAFT only for the frames
+    # that DIS cannot align, as in very fast motion.
+    dis_first: bool = True
     # A key of the sample's metadata with a precomputed motion score. Clips that have such a score
     # are not measured.
     given: str | None = None
@@ -70,10 +75,10 @@ class Motion:
         ]
 
         # Compute the flow of all clips together, so that RAFT gets full batches.
-        pairs: list[tuple[Pixels, Pixels] | None] = []
+        pairs: list[Pair | None] = []
         for clip in clips:
             pairs.extend(short_pair(frame) for frame in clip)
-        flows = iter(self.flow.flow(pairs))
+        flows = iter(self._compute_flows(pairs))
 
         scores = []
         for given_score, clip in zip(given_scores, clips, strict=True):
@@ -85,8 +90,22 @@ class Motion:
             scores.append(float(np.mean(speeds)) if speeds else given_score)
         return batch.append_column(self.writes.field("motion"), pa.array(scores, pa.float32()))
 
+    def _compute_flows(self, pairs: list[Pair | None]) -> list[FlowField | None]:
+        """Return the optical flow of each pair of frames. None gives None."""
+        if not (self.dis_first and any(pairs) and self.flow.is_raft_on_cpu):
+            return self.flow.flow(pairs)
 
-def short_pair(frame: Frame) -> tuple[Pixels, Pixels] | None:
+        flows = replace(self.flow, method="dis", weights="").flow(pairs)
+        for index, (pair, flow) in enumerate(zip(pairs, flows, strict=True)):
+            if pair is None or flow is None:
+                continue
+            first, second = (self.flow.resize(rgb, flow.shape[:2]) for rgb in pair)
+            if compare_frames(first, second, flow).unlike > _MAX_UNMATCHED:
+                [flows[index]] = self.flow.flow([pair])
+        return flows
+
+
+def short_pair(frame: Frame) -> Pair | None:
     """Return the pixels of a frame and of its partner, a slightly later frame, to measure motion.
 
     Returns None if one of them is missing, the partner is not later, or the frame has one colour.

@@ -19,6 +19,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
+from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.operators.models.fixed_batches import Network, run_fixed
@@ -93,6 +94,11 @@ class Flow:
     @property
     def is_raft(self) -> bool:
         return self.method.startswith("raft")
+
+    @property
+    def is_raft_on_cpu(self) -> bool:
+        """Whether this process would run RAFT on a CPU, where DIS is 30 times as fast."""
+        return self.is_raft and choose_device(self.device).type == "cpu"
 
     @property
     def identity(self) -> str:

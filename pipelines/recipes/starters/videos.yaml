@@ -11,22 +11,17 @@ sources:
     path: PATH
 
 clips:
-  shots: {}                        # Cut videos where the scene changes. `null` keeps them whole.
+  shots:                           # Cut videos where the scene changes. `null` keeps them whole.
+    min_clip_s: 2                  # Shorter shots are left out.
+    max_clip_s: 10                 # Longer shots are split into equal clips.
   probe: {crop_bars: true}         # Remove black bars from all frames.
-
-encoder:                           # The model is a Hugging Face Hub id or a folder.
-  model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.
 
 scores:
   - name: heuristics
-    operators: [clarity, motion]   # Image operators run on frames of each clip.
+    operators: [clarity, moving_area, motion]   # Image operators run on frames of each clip.
     pool: {unit_rows: 32, batch_rows: 8}
-  - name: models
-    gate: duration_s BETWEEN 2 AND 20 AND motion > 4
-    operators: [topics]
-    pool: {unit_rows: 16, batch_rows: 8}
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
-  #   gate: duration_s BETWEEN 2 AND 20 AND motion > 4
+  #   gate: moving_fraction > 0.003 OR motion > 2
   #   operators:
   #     - use: image_classifier    # Reports the highest score among all candidate frames.
   #       model: Freepik/nsfw_image_detector
@@ -34,11 +29,9 @@ scores:
 
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
-    - {name: short, keep: "duration_s >= 2"}
-    - {name: long, keep: "duration_s <= 20"}
-    - {name: still, keep: "motion > 4"}        # Motion is in pixels/s at a short side of 256.
+    - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
+      keep: moving_fraction > 0.003 OR motion > 2
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
-  # balance: {keep_rates: {human: 0.5}}
 
 frames: {every_s: 2}               # Seconds between candidate frames. Motion decides which stay.
 transitions:

@@ -71,8 +71,17 @@ def test_speed_does_not_depend_on_the_size(photo: Pixels) -> None:
 
 def test_raft_agrees(photo: Pixels) -> None:
     clip = table([shifting(photo, 4, 0.125, number=1)])
-    (by_raft,) = scores(Motion(flow=Flow(updates=6)), clip)
+    (by_raft,) = scores(Motion(flow=Flow(updates=6), dis_first=False), clip)
     assert by_raft == pytest.approx(32, rel=0.05)
+
+
+def test_raft_only_measures_what_dis_cannot_align(photo: Pixels) -> None:
+    raft = Flow(updates=2, device="cpu")
+    batch = table([shifting(photo, shift, 0.125, number=1) for shift in (4, 150)])
+    slow_by_dis, fast_by_dis = scores(Motion(flow=DIS), batch)
+    [fast_by_raft] = scores(Motion(flow=raft, dis_first=False), batch[1:])
+    assert fast_by_raft != fast_by_dis
+    assert scores(Motion(flow=raft), batch) == [slow_by_dis, fast_by_raft]
 
 
 def test_the_mean_over_the_frames_that_have_a_partner(photo: Pixels) -> None:
@@ -119,7 +128,9 @@ def test_failed_rows_stay_empty(photo: Pixels) -> None:
 
 
 def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
-    operator = Motion(flow=Flow(method="raft_small", short_side=128, updates=2, batch_pairs=2))
+    operator = Motion(
+        flow=Flow(method="raft_small", short_side=128, updates=2, batch_pairs=2), dis_first=False
+    )
     clips = [shifting(photo, 4, 0.125, number, at) for number, at in ((1, 0), (3, 5), (2, 9))]
     together = scores(operator, table([clips[0], None, *clips[1:]]))
     alone = [scores(operator, table([clip]))[0] for clip in clips]

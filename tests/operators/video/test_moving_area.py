@@ -1,0 +1,57 @@
+"""Small and slow subjects move, and noise, exposure and a new slide do not."""
+
+import numpy as np
+import pytest
+
+from nextscale.infra.image.pixels import decode
+from nextscale.infra.video.frames import Frame
+from nextscale.operators.video.clip_probe import ClipProbe
+from nextscale.operators.video.moving_area import MovingArea
+from tests.operators.video.test_motion import table
+from tests.operators.video.test_shots import videos
+
+STARTER_THRESHOLD = 0.003
+
+
+@pytest.fixture(scope="module")
+def photo(photos):
+    return decode((photos / "china.jpg").read_bytes(), 360).rgb
+
+
+def fraction(*images):
+    frames = [Frame(i, image.clip(0, 255).astype(np.uint8)) for i, image in enumerate(images)]
+    return MovingArea()(table([frames]))["moving_fraction"][0].as_py()
+
+
+def test_a_distant_bird_moves(photo):
+    images = [photo.copy() for _ in range(4)]
+    for number, image in enumerate(images):
+        image[40:50, 350 + 30 * number : 364 + 30 * number] = 60
+    assert STARTER_THRESHOLD < fraction(*images) < 0.02
+
+
+def test_noise_exposure_and_a_new_slide_do_not_move(photo):
+    noise = np.random.default_rng(0).normal(0, 10, (4, *photo.shape[:2], 1))
+    assert fraction(*(photo + noise)) < STARTER_THRESHOLD
+    assert fraction(*(photo * gain for gain in (0.5, 0.7, 1.0, 0.7))) == 0
+    assert fraction(photo, photo, photo[::-1], photo[::-1]) == 0
+
+
+def test_clips_with_missing_or_resized_frames(photo):
+    clips = [None, [Frame(0, photo), Frame(None, None)]]
+    assert MovingArea()(table(clips))["moving_fraction"].to_pylist() == [None, None]
+    assert fraction(photo, photo.repeat(2, axis=0).repeat(2, axis=1)) < STARTER_THRESHOLD
+
+
+@pytest.mark.parametrize(
+    ("name", "end_s", "moves"),
+    [
+        ("flower_bloom.mp4", None, True),
+        ("stream_static.mp4", None, True),
+        ("persons_static_139s.mp4", 5.0, False),  # The room is still empty.
+        ("cars_topdown_30s.mp4", 4.0, False),
+    ],
+)
+def test_real_clips_of_a_static_camera(assets, name, end_s, moves):
+    batch = ClipProbe()(videos({"root": str(assets / "videos"), "uri": name, "end_s": end_s}))
+    assert (MovingArea()(batch)["moving_fraction"][0].as_py() > STARTER_THRESHOLD) == moves
