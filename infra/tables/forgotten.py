@@ -9,6 +9,8 @@ funnel count it. A file with a new name is only recognised when it is downloaded
 """
 
 import hashlib
+import math
+import re
 import secrets
 from collections.abc import Iterable
 from functools import lru_cache, reduce
@@ -28,6 +30,7 @@ UNFINISHED = "a removal of samples is not finished: run `nextscale forget RECIPE
 TOMBSTONE = "forgotten://"
 """The prefix of a tombstone's key and URI."""
 ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was removed on request"}
+_MOMENT_S = 0.25  # A removed clip is listed at these intervals of its video.
 
 
 def require_finished(storage: Storage) -> None:
@@ -45,6 +48,16 @@ def add(storage: Storage, values: Iterable[str]) -> None:
     salt = existing_salt or secrets.token_hex(16)
     hashes = sorted(_hash(salt, value) for value in values)
     storage.write_json(f"{FOLDER}/{digest(salt, *hashes)}.json", {"salt": salt, "hashes": hashes})
+
+
+def moments_of_clip(source: str, key: str, start_s: float, end_s: float) -> list[str]:
+    """Return ids for the moments of a video that the clip with this key shows.
+
+    A clip's own id changes if its video is cut differently, but the ids of its moments do not.
+    """
+    video_key = re.sub(r"[#&]t=[0-9.,]+$", "", key)
+    moments = range(math.ceil(start_s / _MOMENT_S), math.ceil(end_s / _MOMENT_S))
+    return [digest(source, video_key, str(moment)) for moment in moments]
 
 
 def copy_list(source: Storage, target: Storage) -> None:
@@ -95,7 +108,7 @@ def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
     masks = (
         pc.is_in(samples["sample_id"], pa.array(listed_ids, pa.string())),
         pc.is_in(samples["content_hash"], pa.array(listed_hashes, pa.string())),
-        # In a folder source, the file listing has already replaced the keys of such samples.
+        # The listing of a folder, or the cutting of a video, has already replaced these keys.
         pc.starts_with(samples["key"], TOMBSTONE),
     )
     positions = np.flatnonzero(reduce(pc.or_, masks))

@@ -8,6 +8,7 @@ cannot be read or does not contain a clip becomes one sample with an error.
 
 import json
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any
 
 import pyarrow as pa
@@ -103,6 +104,8 @@ class ClipInput:
         clips = []
         for video in rows.to_pylist():
             clips += _split_into_clips(self.source, video)
+        if forgotten.exist(storage):
+            _mark_forgotten_footage(storage, clips)
 
         schema = pa.schema([field.remove_metadata() for field in SAMPLES])
         schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64()))
@@ -111,6 +114,19 @@ class ClipInput:
         table = forgotten.replace_by_tombstones(storage, pa.Table.from_pylist(clips, schema=schema))
         # The last column, FILE (the video file's version), becomes the clips' FILE_VERSION.
         return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
+
+
+def _mark_forgotten_footage(storage: Storage, clips: list[dict[str, Any]]) -> None:
+    """Give the key of a tombstone to each clip that overlaps a clip on the takedown list."""
+    clips = [clip for clip in clips if clip["error"] is None]
+    moments_per_clip = [
+        forgotten.moments_of_clip(clip["source"], clip["key"], clip["start_s"], clip["end_s"])
+        for clip in clips
+    ]
+    listed = forgotten.find(storage, chain.from_iterable(moments_per_clip))
+    for clip, moments in zip(clips, moments_per_clip, strict=True):
+        if listed.intersection(moments):
+            clip["key"] = forgotten.TOMBSTONE
 
 
 def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:

@@ -20,6 +20,7 @@ from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.removal import select_samples
 from tests.misbehaving_server import misbehaving_server
+from tests.pipelines.phases.curate.test_clip_samples import write_video
 from tests.pipelines.small_tables import LAYOUTS, PAIRS, make_recipe, png, save_png, write_table
 from tests.scenes import query
 
@@ -149,6 +150,19 @@ def test_a_video_in_a_tar_is_removed_with_its_last_clip(demo_clips):
     assert forget_samples(recipe, Request("key LIKE '%china%'", verify=True))
     index_clips(recipe, materialize, None)
     assert query(recipe, "SELECT key FROM videos WHERE error IS NULL") == [("a.tar/rocket_short",)]
+
+
+def test_a_removed_clip_stays_out_if_its_video_is_cut_differently():
+    def cut(**shots):
+        recipe = make_recipe("video", {"kind": "folder"}, clips={"shots": shots})
+        index_clips(recipe, materialize, None)
+        return recipe
+
+    write_video(Path("data/a.mp4"), (3, 12, 3))
+    spans = "SELECT start_s, end_s FROM samples WHERE error IS NULL ORDER BY 1"
+    assert forget_samples(cut(max_clip_s=6), Request("start_s = 3", verify=True))
+    assert query(cut(max_clip_s=6), spans) == [(0, 3), (9, 15), (15, 18)]
+    assert query(cut(max_clip_s=4), spans) == [(0, 3), (11, 15), (15, 18)]
 
 
 def test_a_new_url_of_the_image_is_not_stored():
