@@ -14,7 +14,7 @@ PACKAGE ?=
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
 PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines
 
-.PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench peers clean
+.PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench quality peers clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:.*## /\t/' | expand -t 18
@@ -117,6 +117,9 @@ bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -m benchmarks.combinations
 	$(BIN)/python -m benchmarks.loss_memory
 	$(BIN)/python -m benchmarks.training_work
+
+quality: setup  ## compare the starters' decisions with labels: make quality CHECKOUTS=FOLDER
+	$(BIN)/python -m benchmarks.quality $(or $(CHECKOUTS),workspace/checkouts) workspace/quality $(OPTIONS)
 
 peers: setup  ## compare the speed with other tools, which are installed first: make peers ROWS=images
 	$(BIN)/python -m benchmarks.peers $(ROWS)

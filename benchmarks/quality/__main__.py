@@ -1,0 +1,41 @@
+"""How well the unchanged starters decide on public files that were labelled by eye.
+
+    python -m benchmarks.quality CHECKOUTS WORK [--split tune|test] [--no-captions]
+
+CHECKOUTS has a git clone at OWNER/NAME for each repository that the labels name. WORK is a folder
+for copies of the files, the recipes and their workspaces. The labels were written without seeing
+any score. Thresholds are chosen on the split `tune`, and results are reported on `test`.
+"""
+
+import argparse
+import sys
+from pathlib import Path
+
+from benchmarks.quality import videos
+from nextscale.infra.errors import ConfigError
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("checkouts", type=Path)
+    parser.add_argument("work", type=Path)
+    parser.add_argument("--split", choices=("tune", "test"), default="test")
+    parser.add_argument("--no-captions", action="store_true", help="Skip the slow captioner.")
+    options = parser.parse_args()
+
+    work = options.work.resolve() / options.split
+    captions = False if options.no_captions else None
+    try:
+        results = videos.measure(options.checkouts, work, options.split, captions=captions)
+    except ConfigError as error:
+        sys.exit(str(error))
+
+    print("| | count | fraction | 95% interval | target |\n|---|---|---|---|---|")
+    for result in results:
+        print(result.table_row())
+
+
+if __name__ == "__main__":
+    main()
