@@ -15,7 +15,7 @@ from nextscale.operators.video.flow.scene_change import compare_frames
 
 SHORT_SIDE = 256  # Speeds are scaled to frames with this short side, in pixels.
 _MIN_CONTRAST = 2.0  # A frame with a lower standard deviation, in grey levels, is a plain colour.
-# If DIS leaves a larger fraction of the detail unmatched, its speed may be wrong several times over.
+# If DIS leaves a larger fraction of the detail unmatched, its speed may be several times off.
 _MAX_UNMATCHED = 0.15
 
 
@@ -43,7 +43,7 @@ class Motion:
     version: ClassVar[int] = 2
 
     flow: Flow = field(default_factory=Flow)  # How optical flow is computed.
-    # If `flow` uses RAFT on a CPU, run the faster method DIS first, and use RAFT only for the frames
+    # If `flow` uses RAFT on a CPU, run the faster method DIS first, and use RAFT only for frames
     # that DIS cannot align, as in very fast motion.
     dis_first: bool = True
     # A key of the sample's metadata with a precomputed motion score. Clips that have such a score

@@ -33,7 +33,8 @@ class MovingArea:
     Unlike ``motion``, it is not diluted by a static background. It is the median over consecutive
     frames, so a single change of slide does not count. Clips with fewer than two frames get null.
 
-    An empty room has less than 0.002, a person who signs about 0.1, and a pan more than 0.4.
+    The margin around a subject counts too. An empty room has less than 0.002, a person who signs
+    about 0.1, and a pan more than 0.4.
     """
 
     reads: ClassVar[tuple[str, ...]] = ("frames", "error")

@@ -27,7 +27,7 @@ def test_a_distant_bird_moves(photo):
     images = [photo.copy() for _ in range(4)]
     for number, image in enumerate(images):
         image[40:50, 350 + 30 * number : 364 + 30 * number] = 60
-    assert STARTER_THRESHOLD < fraction(*images) < 0.02
+    assert STARTER_THRESHOLD < fraction(*images) < 0.03
 
 
 def test_noise_exposure_and_a_new_slide_do_not_move(photo):
