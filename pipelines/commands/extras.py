@@ -45,7 +45,7 @@ BY_WORD = {
     "models": "aesthetics topics similarity image_embedding inner_embeddings image_classifier "
     "overlays edit_similarity image_features encoder transformers transnetv2",
     "semantic": "semantic clusters learned",
-    "ocr": "text_in_image signature",
+    "ocr": "text_in_image signature subtitles",
     "vlm": "openai base_url",
     "text": "language web_text",
     "video": "video",
@@ -112,7 +112,7 @@ def _init_extras(modality: str, *, is_offline: bool) -> set[str]:
     """Return the pip extras for the starter recipe that `nextscale init` writes."""
     extras = set()
     if modality == "videos":
-        extras.add("video")
+        extras |= {"video", "ocr"}
     elif modality in ("texts", "web"):
         extras.add("text")
     elif modality == "images":

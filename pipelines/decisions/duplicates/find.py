@@ -26,12 +26,17 @@ from nextscale.infra.tables import records
 from nextscale.infra.tables.moves import earlier_origins, moves_of
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.image.perceptual_hash import DEFAULT_MAX_DIFFERENCE, DEFAULT_RADIUS
+from nextscale.operators.image.perceptual_hash import (
+    DEFAULT_MAX_DIFFERENCE,
+    DEFAULT_RADIUS,
+    local_differences,
+)
+from nextscale.operators.video.clip_hash import change_distances
 from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, scores_sql
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.buckets import Search
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
-from nextscale.pipelines.decisions.duplicates.groups import PREFERENCE
+from nextscale.pipelines.decisions.duplicates.groups import PREFERENCE, ThumbnailCheck
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
 from nextscale.pipelines.decisions.duplicates.state import FOLDER, State, load_state
@@ -60,7 +65,7 @@ VERSION = 3  # Increase it when the algorithm changes, so that tables are recomp
 
 @dataclass(frozen=True, kw_only=True)
 class Perceptual:
-    """Perceptual deduplication: finds images that look the same by their perceptual hashes."""
+    """Perceptual deduplication: finds images or clips that look the same by their hashes."""
 
     # How many of the 64 hash bits may differ, from 0 to 8. A radius of 4 finds images that were
     # re-encoded or resized. Mirrored, rotated and strongly cropped images are never found.
@@ -70,11 +75,22 @@ class Perceptual:
     # also find copies with watermarks or other colours, and with `radius: 8` copies with small
     # crops and thin borders.
     max_difference: float | None = DEFAULT_MAX_DIFFERENCE
+    # Largest cosine distance (0 to 2) between the changes over time in two duplicate clips. It
+    # keeps the clips of a static camera apart. With `clip_hash`, it replaces `max_difference`.
+    max_clip_distance: float = 0.1
 
     def __post_init__(self) -> None:
         if not 0 <= self.radius <= 8:
             raise ConfigError(f"radius is {self.radius}: use 0 to 8")
-        check_range(self, ("max_difference",), 0)
+        check_range(self, ("max_difference", "max_clip_distance"), 0)
+
+    def choose_check(self, columns: pa.Schema) -> ThumbnailCheck | None:
+        """Return how these score columns confirm duplicates, or None if the hashes alone decide."""
+        if "frame_changes" in columns.names:
+            return ThumbnailCheck("frame_changes", change_distances, self.max_clip_distance)
+        if "tiny_thumbnail" in columns.names and self.max_difference is not None:
+            return ThumbnailCheck("tiny_thumbnail", local_differences, self.max_difference)
+        return None
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -311,16 +327,16 @@ class DuplicatesPhase(Table):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
 
         search = Search()
-        max_difference = None
+        thumbnail_check = None
         if self.kind == "near_text" and config.near_text:
             search = SignatureSearch(config.near_text)
         elif self.kind == "semantic" and config.semantic:
             search = EmbeddingSearch(config.semantic, storage, state.centroids)
         elif self.kind == "perceptual" and config.perceptual:
             search = HashSearch(config.perceptual.radius)
-            if "tiny_thumbnail" in columns.names and config.perceptual.max_difference is not None:
-                max_difference = config.perceptual.max_difference
-                details.append("tiny_thumbnail")
+            thumbnail_check = config.perceptual.choose_check(columns)
+            if thumbnail_check:
+                details.append(thumbnail_check.column)
         return Job(
             storage,
             search,
@@ -329,7 +345,7 @@ class DuplicatesPhase(Table):
             key=key,
             is_member=f"error IS NULL AND {key} IS NOT NULL AND {value_sql(config.gate or 'true')}",
             details=", ".join(details),
-            max_difference=max_difference,
+            thumbnail_check=thumbnail_check,
             memory_bytes=int(config.memory_gb * 2**30),
         )
 

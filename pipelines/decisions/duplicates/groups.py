@@ -7,12 +7,14 @@ representatives are similar. The groups of a linked set do not depend on any oth
 """
 
 from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from itertools import islice
 
 import numpy as np
 import pyarrow as pa
+from numpy.typing import NDArray
 
-from nextscale.operators.image.perceptual_hash import local_differences
 from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, count_equal
 
 BATCH_PAIRS = 1 << 17  # How many pairs are converted to Python lists at once.
@@ -21,8 +23,18 @@ MAX_COMPARED = 256  # An image's thumbnail is compared with at most this many re
 PREFERENCE = "preference_"  # The name prefix of the columns that rank rows.
 
 
+@dataclass(frozen=True)
+class ThumbnailCheck:
+    """How the thumbnails of images or clips confirm that rows with similar hashes are copies."""
+
+    column: str  # The score column with the thumbnails.
+    # This function compares one thumbnail with several others.
+    distances: Callable[[bytes, Sequence[bytes]], NDArray[np.float32]]
+    max_distance: float  # The largest distance between two copies.
+
+
 def form_groups(
-    rows: pa.Table, search: Search, max_difference: float | None = None
+    rows: pa.Table, search: Search, check: ThumbnailCheck | None = None
 ) -> tuple[pa.Table, Counter[int]]:
     """Divide rows into duplicate groups, and choose the representative of each group.
 
@@ -36,8 +48,7 @@ def form_groups(
         rows: Complete linked sets, with the columns ``row``, ``linked_set``, ``sample_id``,
             ``key``, ``caption`` (a hash), ``preference_<n>`` and ``was_kept``.
         search: Finds the pairs of similar keys.
-        max_difference: If it is set, the images in the column ``tiny_thumbnail`` may differ by at
-            most this pixel value.
+        check: If it is set, duplicates must also have similar thumbnails.
 
     Returns:
         A table with ``row`` and the columns of `DUPLICATES`, and for each linked set the number of
@@ -56,14 +67,14 @@ def form_groups(
     pairs = search.find_pairs(keys.dictionary, linked_sets)
 
     # A group is identified by the row index of its representative.
-    if max_difference is None:
+    if check is None:
         best_keys = choose_representatives(pairs, len(first_rows))
     else:
         # Form larger candidate groups, which `split_by_thumbnails` then splits in place.
         best_keys = follow_chains(pairs, len(first_rows))
     groups = first_rows[best_keys[key_numbers]]
-    if max_difference is not None:
-        split_by_thumbnails(groups, rows["tiny_thumbnail"].combine_chunks(), max_difference)
+    if check is not None:
+        split_by_thumbnails(groups, rows[check.column].combine_chunks(), check)
 
     # To count each group's distinct captions, select one row per pair of group and caption.
     captions = rows["caption"].to_numpy()
@@ -119,15 +130,15 @@ def follow_chains(pairs: Integers, count: int) -> Integers:
     return best
 
 
-def split_by_thumbnails(groups: Integers, tiny_thumbnails: pa.Array, max_difference: float) -> None:
+def split_by_thumbnails(groups: Integers, thumbnails: pa.Array, check: ThumbnailCheck) -> None:
     """Split candidate groups in place, so that only images with similar thumbnails stay together.
 
     A row is compared with the latest `MAX_COMPARED` representatives, so that costs stay linear.
 
     Args:
         groups: The row index of each row's representative [rows]. Rows are sorted by preference.
-        tiny_thumbnails: The thumbnail bytes of each row. A row without them keeps its group.
-        max_difference: The largest pixel difference between the thumbnails of duplicates.
+        thumbnails: The thumbnail bytes of each row. A row without them keeps its group.
+        check: Decides which thumbnails are similar.
     """
     order = np.argsort(groups, kind="stable")
     current_group = None
@@ -136,13 +147,13 @@ def split_by_thumbnails(groups: Integers, tiny_thumbnails: pa.Array, max_differe
         if group != current_group:
             current_group = group
             representatives = {}
-        thumbnail = tiny_thumbnails[row].as_py()
+        thumbnail = thumbnails[row].as_py()
         if thumbnail:
-            groups[row] = _match_or_add(representatives, row, thumbnail, max_difference)
+            groups[row] = _match_or_add(representatives, row, thumbnail, check)
 
 
 def _match_or_add(
-    representatives: dict[bytes, int], row: int, thumbnail: bytes, max_difference: float
+    representatives: dict[bytes, int], row: int, thumbnail: bytes, check: ThumbnailCheck
 ) -> int:
     """Return the row of the first representative that looks like ``thumbnail``.
 
@@ -152,7 +163,7 @@ def _match_or_add(
     if representatives and thumbnail not in representatives:
         latest = list(islice(reversed(representatives), MAX_COMPARED))
         latest.reverse()
-        similar = np.flatnonzero(local_differences(thumbnail, latest) <= max_difference)
+        similar = np.flatnonzero(check.distances(thumbnail, latest) <= check.max_distance)
         if len(similar):
             return representatives[latest[similar[0]]]
     return representatives.setdefault(thumbnail, row)

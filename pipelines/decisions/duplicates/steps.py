@@ -29,7 +29,7 @@ from nextscale.pipelines.decisions.duplicates.buckets import (
     to_slots,
 )
 from nextscale.pipelines.decisions.duplicates.embeddings import add_embeddings
-from nextscale.pipelines.decisions.duplicates.groups import form_groups
+from nextscale.pipelines.decisions.duplicates.groups import ThumbnailCheck, form_groups
 from nextscale.pipelines.decisions.duplicates.sorted_runs import SlotRange, SortedRun, encode_run
 from nextscale.pipelines.decisions.duplicates.state import MAX_LARGEST, select_parts
 from nextscale.pipelines.engine.whole_table import WholeTable
@@ -49,7 +49,7 @@ class Job:
     key: str  # The SQL expression over the scores that gives the value to compare.
     is_member: str  # The SQL condition that selects the rows to compare.
     details: str  # The SQL select list for the score columns that `form_groups` needs.
-    max_difference: float | None  # The limit for comparing thumbnails, or None to skip that.
+    thumbnail_check: ThumbnailCheck | None  # With None, the keys alone decide.
     memory_bytes: int  # The memory of each task.
 
     @property
@@ -347,7 +347,7 @@ def group_slots(job: Job, name: str, slots: SlotRange) -> dict[str, Any]:
     rows = slots.read(job.storage)
     if not len(rows):
         return {"groups": None, "crowded": []}
-    groups, crowded = form_groups(rows, job.search, job.max_difference)
+    groups, crowded = form_groups(rows, job.search, job.thumbnail_check)
     # `form_groups` reorders the rows, so both tables are aligned by row number.
     part_slots = rows["part_slot"].take(pc.sort_indices(rows["row"]))
     groups = groups.sort_by("row").append_column("slot", part_slots)

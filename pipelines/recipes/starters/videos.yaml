@@ -17,8 +17,8 @@ clips:
   probe: {crop_bars: true}         # Remove black bars from all frames.
 
 scores:
-  - name: heuristics
-    operators: [clarity, moving_area, motion]   # Image operators run on frames of each clip.
+  - name: heuristics               # These operators share 4 decoded frames of each clip.
+    operators: [clip_hash, clarity, logo, subtitles, moving_area, motion]
     pool: {unit_rows: 32, batch_rows: 8}
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: moving_fraction > 0.003 OR motion > 2
@@ -27,10 +27,20 @@ scores:
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
+duplicates:                        # Among copies, the best clip that passes the other rules stays.
+  exact: false                     # `perceptual` also finds the clips of equal files.
+  perceptual: {radius: 8}
+  prefer: [width * height, "if(caption <> '', 1, 0)", file_bytes]
+
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
+    - {name: small, keep: "least(width, height) >= 256"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
       keep: moving_fraction > 0.003 OR motion > 2
+    - {name: blurred, keep: "clarity > 0.3"}
+    - {name: subtitles, keep: "subtitles < 0.8"}       # Also rejects titles and time stamps.
+    - {name: logo, keep: "logo < 0.17"}
+    - {name: copy, keep: "NOT perceptual_duplicate"}
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
 
 frames: {every_s: 2}               # Seconds between candidate frames. Motion decides which stay.

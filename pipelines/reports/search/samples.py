@@ -18,7 +18,7 @@ def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
 
     ``con`` must have the workspace's views.
     """
-    hidden = {*NOT_FOR_RULES, *RESULT_COLUMNS, "tiny_thumbnail", "minhash"}
+    hidden = {*NOT_FOR_RULES, *RESULT_COLUMNS, "tiny_thumbnail", "frame_changes", "minhash"}
     names = [quote(name) for name in decided.columns(con).names if name not in hidden]
     results = (
         f"SELECT sample_id, {', '.join(RESULT_COLUMNS)} "

@@ -10,10 +10,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.operators.image.perceptual_hash import tiny_thumbnail
+from nextscale.operators.image.perceptual_hash import local_differences, tiny_thumbnail
 from nextscale.pipelines.decisions.duplicates import groups as groups_module
 from nextscale.pipelines.decisions.duplicates.buckets import Search
-from nextscale.pipelines.decisions.duplicates.groups import form_groups
+from nextscale.pipelines.decisions.duplicates.groups import ThumbnailCheck, form_groups
 
 Row = tuple[str, int, float | None]  # sample_id, key, preference
 
@@ -47,7 +47,8 @@ def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
     columns |= {"preference_0": pa.array(preferences, pa.float64())}
     columns |= dict.fromkeys(("row", "linked_set", "was_kept"), np.zeros(len(rows), np.int64))
     columns |= {"tiny_thumbnail": tiny_thumbnails} if tiny_thumbnails else {}
-    table, _ = form_groups(pa.table(columns), ListedPairs(near), 14 if tiny_thumbnails else None)
+    check = ThumbnailCheck("tiny_thumbnail", local_differences, 14) if tiny_thumbnails else None
+    table, _ = form_groups(pa.table(columns), ListedPairs(near), check)
     return {row["sample_id"]: row for row in table.to_pylist()}
 
 

@@ -207,7 +207,7 @@ def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots
     for name, span in zip(["ab_0", "ab_1"], spans, strict=True) if is_cut else [("ab", (0, 18))]:
         write_video(name, photo, *span, bar=48)
     changes = {"clips.shots": shots, "scores": [{"name": "s", "operators": ["clarity"]}]}
-    changes |= {"decide.rules": [], "frames.flow.method": "dis"}
+    changes |= {"duplicates": None, "decide.rules": [], "frames.flow.method": "dis"}
     recipe, _, documents = curate("videos", changes)
     frames = [images_of(segments) for segments in documents]
     assert sorted([*map(time_s, clip)] for clip in frames) == [[2, 4], [12, 14]]

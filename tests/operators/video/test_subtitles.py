@@ -1,0 +1,47 @@
+"""Burnt-in text is found, and signs in the scene are not."""
+
+import pytest
+from PIL import Image
+
+from nextscale.operators.video.subtitles import Subtitles
+from tests.operators.video.camera_shots import add_text, open_scene, pan, score_clip
+
+pytest.importorskip("rapidocr", reason="the extra ocr is not installed")
+
+THRESHOLD = 0.8  # The starter uses this value.
+
+
+@pytest.fixture
+def scene(photos):
+    return open_scene(photos / "chelsea.png")
+
+
+def test_a_subtitle_in_one_frame_is_read(scene):
+    images = pan(scene)
+    partners = pan(scene.rotate(0, translate=(-5, 0)))
+    images[2] = add_text(images[2], "Where have you been?")
+    partners[2] = add_text(partners[2], "Where have you been?")
+    row = score_clip(Subtitles(), images, [image.resize((455, 256)) for image in partners])
+    assert row["subtitles"] > THRESHOLD
+    assert row["subtitles_text"] == "Where have you been?"
+
+
+@pytest.mark.parametrize(("centre", "size"), [((256, 258), 20), ((70, 24), 20), ((256, 140), 60)])
+def test_text_only_counts_if_it_does_not_move_with_the_scene(scene, centre, size):
+    overlay = [add_text(image, "BAKERY", centre, size) for image in pan(scene, count=2)]
+    assert score_clip(Subtitles(), overlay)["subtitles"] > THRESHOLD
+
+    with_sign = add_text(scene, "BAKERY", (centre[0], centre[1] + 90), size)
+    partners = pan(with_sign.rotate(0, translate=(-5, 0)))
+    assert score_clip(Subtitles(), pan(with_sign, count=2), partners)["subtitles"] == 0
+
+
+@pytest.mark.parametrize("centre", [(256, 60), (90, 150)])
+def test_signs_in_front_of_a_static_camera_do_not_count(scene, centre):
+    image = add_text(pan(scene)[0], "BAKERY", centre)
+    assert score_clip(Subtitles(), [image, image])["subtitles"] == 0
+
+
+def test_missing_frames_and_slivers():
+    assert score_clip(Subtitles(), [None, Image.new("RGB", (4096, 2))])["subtitles"] == 0
+    assert score_clip(Subtitles(), [None])["subtitles"] is None

@@ -1,0 +1,67 @@
+"""The video starter's rules against copies, overlays, blur and small clips, on encoded files."""
+
+import shutil
+from pathlib import Path
+
+import av
+import pytest
+from PIL import ImageFilter, ImageOps
+
+import nextscale
+from nextscale.pipelines.commands.cli import main
+from tests.operators.video.camera_shots import add_logo, add_text, open_scene, pan
+
+pytestmark = pytest.mark.integration
+
+
+@pytest.fixture(autouse=True)
+def data(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+
+
+def write_clip(name, images, crf=20):
+    with av.open(f"data/{name}.mp4", "w") as video:
+        stream = video.add_stream("libx264", 8, {"crf": str(crf), "preset": "veryfast"})
+        stream.width, stream.height = images[0].size
+        for image in images:
+            video.mux(stream.encode(av.VideoFrame.from_image(image)))
+        video.mux(stream.encode())
+
+
+def test_the_largest_clean_copy_stays_also_after_growth(photos, curate_here):
+    def curate():
+        starter = Path("videos.yaml").read_text(encoding="utf-8")
+        fast = starter.replace(" motion]", " {use: motion, flow: {method: dis}}]")
+        Path("fast.yaml").write_text(fast, encoding="utf-8")
+        recipe = nextscale.load_recipe("fast.yaml", {"frames.flow.method": "dis"})
+        curate_here(recipe)
+        query = (
+            "SELECT parse_filename(uri, true), reason FROM decisions JOIN samples USING (sample_id)"
+        )
+        return dict(nextscale.connect(recipe).sql(query).fetchall())
+
+    clip = pan(open_scene(photos / "chelsea.png"), step=3, count=40)
+    write_clip("original", clip)
+    write_clip("reversed", clip[::-1])  # It has the same mean frame.
+    write_clip("compressed", clip, crf=30)
+    write_clip("grey", [image.convert("L").convert("RGB") for image in clip])
+    write_clip("bars", [ImageOps.expand(image.resize((480, 270)), (0, 44)) for image in clip])
+    write_clip("logo", [add_logo(image).resize((640, 360)) for image in clip])
+    write_clip("subtitles", [add_text(image, "Where have you been?") for image in clip])
+    write_clip("blurred", [image.filter(ImageFilter.GaussianBlur(3)) for image in clip])
+    write_clip("small", [image.reduce(2) for image in clip])
+    assert main(["init", "videos", "data", "--offline"]) == 0
+
+    expected = {"original": None, "reversed": None}
+    expected |= dict.fromkeys(["compressed", "grey", "bars"], "copy")
+    expected |= {rule: rule for rule in ("logo", "subtitles", "blurred", "small")}
+    assert curate() == expected
+
+    shutil.copy("data/reversed.mp4", "data/equal.mp4")
+    larger = [image.resize((576, 324)) for image in clip]
+    write_clip("larger", larger, crf=26)
+    assert curate() == expected | {"equal": "copy", "larger": None, "original": "copy"}
+
+    write_clip("better", larger)
+    assert {name for name, reason in curate().items() if reason is None} == {"better", "reversed"}
