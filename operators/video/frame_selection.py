@@ -21,7 +21,7 @@ from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
-from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict, may_be_noise
+from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict
 from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
 from nextscale.operators.video.motion import SHORT_SIDE, gap_s, mean_length
@@ -48,7 +48,8 @@ class FrameSelection:
 
     All kept frames of a clip are cropped to the same size by `operators.image.level_image`. They
     are never enlarged, so they must have been decoded large enough for ``level``. Rows fail with
-    type ``too_small_for_level``, ``too_elongated`` or ``too_few_frames``. Candidates that could not
+    type ``too_small_for_level``, ``too_elongated`` or ``too_few_frames``. A row with too few frames
+    still keeps those that qualify, so that a model can caption the clip. Candidates that could not
     be decoded are skipped.
 
     Raises ConfigError for invalid settings.
@@ -58,7 +59,7 @@ class FrameSelection:
     writes: ClassVar[pa.Schema] = pa.schema(
         [FRAMES.field(name) for name in ("candidates", "num_candidates", "num_kept")]
     )
-    version: ClassVar[int] = 6
+    version: ClassVar[int] = 7
 
     level: int = 512  # The resolution level of the kept frames, such as 256, 512 or 1024.
     # The maximum number of frames to keep per clip. The default is 5 up to level 512, and 3 above
@@ -122,11 +123,11 @@ class FrameSelection:
     def _prepare(self, frames: Sequence[Frame] | None) -> "_Clip":
         """Choose a clip's output size, and form the pairs of frames for optical flow.
 
-        Raises DecodeError if the clip has too few frames, or if they do not fit the resolution.
+        Raises DecodeError if the clip has no frames, or if they do not fit the resolution.
         """
         frames = frames or []
         images = [frame.rgb for frame in frames if frame.rgb is not None]
-        if len(images) < self.min_frames:
+        if not images:
             raise DecodeError(
                 "too_few_frames",
                 f"{len(images)} of {len(frames)} candidates were decoded, but min_frames is "
@@ -189,7 +190,7 @@ class FrameSelection:
 
         # Let RAFT check the objects that DIS may have found in noise.
         uncertain_pairs = [
-            candidate.short if may_be_noise(motion.verdict) else None
+            candidate.short if rule.may_be_noise(motion.verdict) else None
             for candidate, motion in zip(candidates, motions, strict=True)
         ]
         for i, raft_flow in enumerate(_flows(self.flow, uncertain_pairs)):
@@ -219,6 +220,13 @@ class FrameSelection:
         kept = {qualified[i] for i in chosen}
 
         error: dict[str, str] | None = None
+        if len(kept) < self.min_frames:
+            message = (
+                f"{len(kept)} of {len(clip.frames)} candidates qualify, but min_frames is "
+                f"{self.min_frames}"
+            )
+            error = {"stage": "frames", "type": "too_few_frames", "message": message}
+
         images: dict[int, dict[str, Any]] = {}
         try:
             images = self._crop(clip, kept)
@@ -245,16 +253,9 @@ class FrameSelection:
     def _crop(self, clip: "_Clip", kept: set[int]) -> dict[int, dict[str, Any]]:
         """Crop and encode the candidates at the indices ``kept``, and return them by index.
 
-        Raises DecodeError if too few are kept, or if a frame does not fit the clip's output size.
+        Raises DecodeError if a frame does not fit the clip's output size.
         Frames may differ in shape from the one that determined this size.
         """
-        if len(kept) < self.min_frames:
-            raise DecodeError(
-                "too_few_frames",
-                f"{len(kept)} of {len(clip.candidates)} candidates qualify, but min_frames is "
-                f"{self.min_frames}",
-            )
-
         images = {}
         target_height, target_width = clip.target
         for i in kept:

@@ -121,6 +121,17 @@ class MotionRule:
             class_, evidence = self._classify_by_residual(statistics)
         return MotionVerdict(class_, evidence, statistics)
 
+    def may_be_noise(self, verdict: MotionVerdict) -> bool:
+        """Return whether a verdict of "object" should be checked with the better flow method RAFT.
+
+        While the camera moves, the fast method DIS finds small objects in compression noise.
+        """
+        object_fraction = verdict.statistics.get("short_object_fraction") or 0.0
+        speed = verdict.statistics.get("short_camera_speed") or 0.0
+        shift = verdict.statistics.get("across_camera_shift") or 0.0
+        is_moving = speed >= self.least_speed or shift >= self.least_shift
+        return verdict.class_ == "object" and 0 < object_fraction < _SMALL_OBJECTS and is_moving
+
     def _classify_as_in_paper(self, values: Statistics) -> tuple[str, str]:
         """Return the motion class and its reason, from the flow's length and direction (5.4).
 
@@ -252,18 +263,6 @@ class MotionRule:
             f"{lost_detail:.0%} of the detail disappeared {across_period}, "
             f"colours differ by {colours:.2f}"
         )
-
-
-def may_be_noise(verdict: MotionVerdict) -> bool:
-    """Return whether a verdict of "object" should be checked with the better flow method RAFT.
-
-    While the camera moves, the fast method DIS finds small objects in compression noise.
-    """
-    object_fraction = verdict.statistics.get("short_object_fraction") or 0.0
-    speed = verdict.statistics.get("short_camera_speed") or 0.0
-    shift = verdict.statistics.get("across_camera_shift") or 0.0
-    is_moving = speed >= MotionRule.least_speed or shift >= MotionRule.least_shift
-    return verdict.class_ == "object" and 0 < object_fraction < _SMALL_OBJECTS and is_moving
 
 
 def _describe_period(seconds: float | None) -> str:

@@ -26,7 +26,8 @@ MAX_EXACT_ROWS = 100_000
 """Datasets with more samples are large: commands read their stored counts and a subset."""
 REASON = "if(starts_with(reason, 'balance:'), 'balance:', reason)"
 """SQL for the reason of a decision without its topic, of which there may be thousands."""
-_TOTALS = {"frames": "num_kept", "tokens": "if(error IS NULL, num_tokens, 0)"}  # SQL to sum up.
+# The SQL that is summed up for each kind of table.
+_TOTALS = {"frames": "if(error IS NULL, num_kept, 0)", "tokens": "if(error IS NULL, num_tokens, 0)"}
 
 
 class Counts(NamedTuple):

@@ -174,8 +174,9 @@ def test_too_few_frames_is_a_verdict_that_keeps_the_candidates() -> None:
     assert errors[3]["message"] == "0 of 0 candidates were decoded, but min_frames is 2"
     candidates = done["candidates"][0].as_py()
     assert [c["class"] for c in candidates] == ["static", "camera", "static", "static"]
-    assert not any(c["kept"] or c["image"] for c in candidates)
-    assert done["num_kept"].to_pylist() == [0, 2, None, None]
+    assert kept(done, 0) == kept(done, 2) == [0]
+    assert [c["image"] is not None for c in candidates] == [True, False, False, False]
+    assert done["num_kept"].to_pylist() == [1, 2, 1, None]
     done = selection(min_frames=1)(table([marked("scss"), marked("s")]))
     assert done["error"].null_count == 2
     assert done["num_kept"].to_pylist() == [1, 1]

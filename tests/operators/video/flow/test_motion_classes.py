@@ -204,3 +204,13 @@ def test_a_flash_is_not_a_fade() -> None:
         flash = np.clip(case.now * 1.6, 0, 255).astype(np.uint8)
         said = MotionRule().classify(*pairs_of(replace(case, now=flash), Flow(method="dis")))
         assert said.class_ == "static", f"{seed}: {said.evidence}"
+
+
+@pytest.mark.parametrize(
+    ("statistic", "threshold"),
+    [("short_camera_speed", "least_speed"), ("across_camera_shift", "least_shift")],
+)
+def test_noise_is_suspected_by_the_thresholds_of_the_rule(statistic: str, threshold: str) -> None:
+    verdict = MotionVerdict("object", "", {"short_object_fraction": 0.005, statistic: 5.0})
+    assert MotionRule().may_be_noise(verdict)
+    assert not MotionRule(**{threshold: 6.0}).may_be_noise(verdict)
