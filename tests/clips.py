@@ -88,6 +88,19 @@ def write_clip(
     return path
 
 
+def write_images(path: Path, images: Sequence[np.ndarray]) -> Path:
+    """Write RGB images as an H.264 clip with 25 frames per second."""
+    import av
+
+    with av.open(str(path), "w") as container:
+        stream = container.add_stream("libx264", 25, {"preset": "veryfast", "crf": "10"})
+        stream.height, stream.width = images[0].shape[:2]
+        for rgb in images:
+            container.mux(stream.encode(av.VideoFrame.from_ndarray(rgb, format="rgb24")))
+        container.mux(stream.encode(None))
+    return path
+
+
 def remux(source: Path, target: Path, change: Callable[[Any], None] = lambda packet: None) -> Path:
     """Copy the packets of a clip to another container, after ``change`` was applied to each."""
     import av

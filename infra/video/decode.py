@@ -9,9 +9,10 @@ damaged files, so use `infra.video.process.VideoProcess` for untrusted files.
 """
 
 from bisect import bisect_left
-from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence, Set
-from itertools import pairwise
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import chain, pairwise
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -24,7 +25,7 @@ from nextscale.infra.video.facts import VideoFacts, read_facts
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.frames import Frame
 from nextscale.infra.video.packets import FrameChoice, PacketTime, choose_frames, plan_decoding
-from nextscale.infra.video.stream import geometry, open_stream, to_rgb
+from nextscale.infra.video.stream import Geometry, geometry, open_stream, sharpness, to_rgb
 
 if TYPE_CHECKING:
     import av
@@ -34,17 +35,54 @@ _TOLERANCE_S = 0.5
 _MAX_CUT_ERROR_S = 3.0  # A cut without re-encoding is inexact, as it starts at a key frame.
 _ROUNDING_S = 0.002  # Tables and some containers round times to milliseconds.
 _MAX_WITHOUT_FRAME = 2  # If more consecutive packets yield no frame, they count as damaged.
+# The search for a sharp frame looks at these multiples of its radius. The first wins a tie.
+_SEARCH_OFFSETS = (0.0, -0.5, 0.5, -1.0, 1.0)
 
-_Images = dict[tuple[int, int | None], Pixels]  # The key is (pts, short side).
+
+@dataclass(frozen=True)
+class _RawImage:
+    """A frame in the decoder's size and pixel format."""
+
+    time_s: float
+    frame: "av.VideoFrame"
+    shape: Geometry
+
+    def rgb(self, short_side: int | None) -> Pixels:
+        return to_rgb(self.frame, self.shape, *self.shape.reduced(short_side))
+
+
+@dataclass(frozen=True)
+class RawFrame:
+    """A `Frame` before it is scaled. It can be converted to several sizes without decoding."""
+
+    image: _RawImage | None = None
+    partner: _RawImage | None = None
+    error: Mapping[str, str] | None = None
+
+    def convert(self, short_side: int | None, partner_short_side: int | None) -> Frame:
+        """Return the frame and its partner in RGB, with at most these short sides in pixels."""
+        if self.image is None:
+            return Frame(None, None, error=self.error)
+        rgb = self.image.rgb(short_side)
+        if self.partner is None:
+            return Frame(self.image.time_s, rgb)
+        partner_rgb = self.partner.rgb(partner_short_side)
+        return Frame(self.image.time_s, rgb, self.partner.time_s, partner_rgb)
 
 
 def probe(file: VideoFile) -> VideoFacts:
-    """Read the properties of a file, and decode one frame.
+    """Read the properties of a file, and decode one frame. Results are cached until it changes.
 
     Raises DecodeError: ``missing``, ``empty``, ``unknown_format``, ``truncated``, ``corrupt``,
     ``no_video_stream``, ``no_frames``, ``too_many_pixels``, ``endless``.
     """
-    with decode_errors(file), open_stream(file) as stream:
+    with decode_errors(file):
+        return _cached_facts(file, file.version())
+
+
+@lru_cache(maxsize=4096)
+def _cached_facts(file: VideoFile, _version: str) -> VideoFacts:
+    with open_stream(file) as stream:
         return read_facts(stream, file.num_bytes())
 
 
@@ -105,55 +143,76 @@ def read_frames(
         return []
 
     with decode_errors(file), open_stream(file) as stream:
-        # Convert to ticks, the stream's time unit. Subtract the tolerance of half a tick that
-        # `choose_frames` adds, because it would be half a frame in AVI.
-        times = [stream.ticks(time_s + _ROUNDING_S) - 0.5 for time_s in times_s]
-        gap = None if partner_gap_s is None else partner_gap_s / stream.tick_s
-        span = span_ticks(stream, start_s, end_s)
-        sides = (short_side, partner_short_side or short_side)
+        frames = decode_frames(stream, times_s, partner_gap_s, start_s, end_s)
+        return [frame.convert(short_side, partner_short_side or short_side) for frame in frames]
 
-        def choose(shown: Sequence[int], times: Sequence[float]) -> list[FrameChoice]:
-            """Choose a frame per time from the timestamps ``shown``, preferably within the span."""
-            candidates = shown[frames_in_span(stream, shown, span)] or shown
-            return choose_frames(candidates, times, gap)
 
-        # Choose the frames by the packets' timestamps, and decode only what they need.
-        packets = stream.times_around(times, gap or 0.0)
-        shown = sorted({packet.pts for packet in packets if not packet.is_hidden})
-        choices = choose(shown, times)
-        images: _Images = {}  # `_store_images` adds the pixels by (timestamp, short side).
+def decode_frames(
+    stream: VideoStream,
+    times_s: Sequence[float],
+    partner_gap_s: float | None,
+    start_s: float | None,
+    end_s: float | None,
+    sharpest_within_s: float = 0.0,
+) -> Iterator[RawFrame]:
+    """Yield one unscaled frame per time. See `read_frames` for the arguments and errors.
+
+    With ``sharpest_within_s``, it is the sharpest of five frames that are shown at most this many
+    seconds before or after the time.
+    """
+    # Convert to ticks, the stream's time unit. Subtract the tolerance of half a tick that
+    # `choose_frames` adds, because it would be half a frame in AVI.
+    times = [stream.ticks(time_s + _ROUNDING_S) - 0.5 for time_s in times_s]
+    gap = None if partner_gap_s is None else partner_gap_s / stream.tick_s
+    radius = sharpest_within_s / stream.tick_s
+    span = span_ticks(stream, start_s, end_s)
+    window_starts = [time - radius for time in times]
+    window_length = 2 * radius + (gap or 0.0)
+
+    def choose(shown: Sequence[int], time: float) -> list[FrameChoice]:
+        """Choose the frames near a time from the timestamps ``shown``, preferably in the span."""
+        candidates = shown[frames_in_span(stream, shown, span)] or shown
+        near_times = [time + offset * radius for offset in _SEARCH_OFFSETS]
+        return list(dict.fromkeys(choose_frames(candidates, near_times, gap)))
+
+    packets = stream.times_around(window_starts, window_length)
+    shown = sorted({packet.pts for packet in packets if not packet.is_hidden})
+    if not shown:
+        raise DecodeError("no_frames", "the video does not have any frames")
+    planned = [choose(shown, time) for time in times]
+
+    def decode_each_time() -> Iterator[RawFrame]:
+        num_done = 0
         if stream.has_display_times:
-            wanted = _sizes_by_pts(choices, sides)
-            for range_ in plan_decoding(packets, set(wanted)):
-                _store_images(stream, stream.decode(packets, range_), wanted, images)
+            for frame in _decode_planned(stream, packets, planned):
+                num_done += 1
+                yield frame
 
         # Fall back to sequential decoding. Some packets do not have a frame, and some files have
         # wrong times or key frames.
-        missing = [i for i, choice in enumerate(choices) if _is_missing(choice, sides, images)]
-        decoded = stream.frames_around([times[i] for i in missing], gap or 0.0, packets)
-        for i, frames in zip(missing, decoded, strict=True):
-            [choice] = choose([frame.pts or 0 for frame in frames], times[i : i + 1])
+        windows = stream.frames_around(window_starts[num_done:], window_length, packets)
+        for i, window in enumerate(windows, start=num_done):
+            choices = choose([frame.pts or 0 for frame in window], times[i])
+            expected = planned[i][0]
             # Accept a slightly earlier frame. A larger gap means that the video is damaged here.
-            if _num_between(shown, choice, choices[i]) <= _MAX_WITHOUT_FRAME:
-                choices[i] = choice
-                _store_images(stream, frames, _sizes_by_pts([choice], sides), images)
-
-        video_end_s = _end_s(stream, packets, shown)
-        results = []
-        for time_s, choice in zip(times_s, choices, strict=True):
-            # A time after the end also selects the last frame, but must be reported as an error.
-            is_last_frame = choice.pts is not None and choice.pts >= shown[-1]
-            if not is_last_frame or time_s <= video_end_s + _TOLERANCE_S:
-                results.append(_build_frame(stream, choice, sides, images))
+            if window and _num_between(shown, choices[0], expected) <= _MAX_WITHOUT_FRAME:
+                yield _sharpest(stream, choices, {frame.pts or 0: frame for frame in window})
             else:
-                message = f"{time_s:.3f} s is after the end at {video_end_s:.3f} s"
-                results.append(_failed_frame("past_end", message))
+                yield _failed_frame("corrupt", f"the frame at {times_s[i]:.3f} s cannot be decoded")
 
-    if all(frame.rgb is None for frame in results):
-        error = results[0].error
-        assert error is not None
-        raise DecodeError(error["type"], error["message"])
-    return results
+    video_end_s = _end_s(stream, packets, shown)
+    errors = []
+    for time_s, choices, decoded in zip(times_s, planned, decode_each_time(), strict=True):
+        frame = decoded
+        # A time after the end also selects the last frame, but must be reported as an error.
+        if choices[0].pts == shown[-1] and time_s > video_end_s + _TOLERANCE_S:
+            message = f"{time_s:.3f} s is after the end at {video_end_s:.3f} s"
+            frame = _failed_frame("past_end", message)
+        if frame.error:
+            errors.append(frame.error)
+        yield frame
+    if len(errors) == len(times_s):
+        raise DecodeError(errors[0]["type"], errors[0]["message"])
 
 
 def small_frames(
@@ -241,46 +300,54 @@ def frames_in_span(stream: VideoStream, shown: Sequence[int], span: tuple[float,
     return slice(start, max(stop, start + 1))  # A span has at least one frame.
 
 
-def _sizes_by_pts(
-    choices: Iterable[FrameChoice], sides: tuple[int | None, int | None]
-) -> Mapping[int, Set[int | None]]:
-    """Map the timestamp (pts) of each needed frame to the sizes at which it must be decoded.
+def _decode_planned(
+    stream: VideoStream, packets: Sequence[PacketTime], planned: Sequence[Sequence[FrameChoice]]
+) -> Iterator[RawFrame]:
+    """Yield the sharpest frame of each list of choices, and decode only the packets that they need.
 
-    Each choice names a frame and optionally its partner, a later frame for measuring motion.
-    ``sides`` has the short side in pixels for each of the two, where None is the full size.
+    This stops early at a list in which every choice lacks its frame or its partner.
     """
-    wanted = defaultdict(set)
-    for choice in choices:
-        for pts, side in zip((choice.pts, choice.partner), sides, strict=True):
-            if pts is not None:
-                wanted[pts].add(side)
-    return wanted
+    wanted = _needed_pts(*chain.from_iterable(planned))
+    ranges = plan_decoding(packets, wanted)
+    frames = chain.from_iterable(stream.decode(packets, range_) for range_ in ranges)
+
+    decoded: dict[int, av.VideoFrame] = {}
+    for choices in planned:
+        needed = _needed_pts(*choices)
+        # Frames arrive in display order. Release the earlier ones, as unscaled frames are large.
+        decoded = {pts: frame for pts, frame in decoded.items() if pts >= min(needed)}
+        while not decoded or max(decoded) < max(needed):
+            frame = next(frames, None)
+            if frame is None:
+                break
+            if frame.pts in wanted and not frame.is_corrupt:
+                decoded[frame.pts] = frame
+
+        complete = [choice for choice in choices if _needed_pts(choice) <= decoded.keys()]
+        if not complete:
+            return
+        yield _sharpest(stream, complete, decoded)
 
 
-def _is_missing(choice: FrameChoice, sides: tuple[int | None, int | None], images: _Images) -> bool:
-    """Return whether a chosen frame, or its partner for measuring motion, is not decoded yet.
-
-    ``sides`` has the needed short side of each. ``images`` is keyed by (timestamp, short side).
-    """
-    for pts, side in zip((choice.pts, choice.partner), sides, strict=True):
-        if pts is not None and (pts, side) not in images:
-            return True
-    return False
+def _needed_pts(*choices: FrameChoice) -> set[int]:
+    """Return the timestamps of the chosen frames and of their partners."""
+    return {pts for choice in choices for pts in (choice.pts, choice.partner) if pts is not None}
 
 
-def _store_images(
-    stream: VideoStream,
-    frames: Iterable["av.VideoFrame"],
-    wanted: Mapping[int, Set[int | None]],
-    images: _Images,
-) -> None:
-    """Convert frames to RGB at each short side in ``wanted[pts]``, and add them to ``images``."""
-    for frame in frames:
-        pts = frame.pts
-        if pts is not None and pts in wanted and not frame.is_corrupt:
-            shape = geometry(stream, frame)
-            for side in wanted[pts]:
-                images[pts, side] = to_rgb(frame, shape, *shape.reduced(side))
+def _sharpest(
+    stream: VideoStream, choices: Sequence[FrameChoice], frames: Mapping[int, "av.VideoFrame"]
+) -> RawFrame:
+    """Return the sharpest of the chosen frames with its partner. ``frames`` is keyed by pts."""
+
+    def image_at(pts: int | None) -> _RawImage | None:
+        if pts is None:
+            return None
+        return _RawImage(stream.seconds(pts), frames[pts], geometry(stream, frames[pts]))
+
+    best = choices[0]
+    if len(choices) > 1:
+        best = max(choices, key=lambda choice: sharpness(frames[choice.pts or 0]))
+    return RawFrame(image_at(best.pts), image_at(best.partner))
 
 
 def _num_between(shown: Sequence[int], decoded: FrameChoice, expected: FrameChoice) -> int:
@@ -294,39 +361,13 @@ def _num_between(shown: Sequence[int], decoded: FrameChoice, expected: FrameChoi
     return sum(decoded.pts < pts <= expected.pts for pts in shown)
 
 
-def _build_frame(
-    stream: VideoStream, choice: FrameChoice, sides: tuple[int | None, int | None], images: _Images
-) -> Frame:
-    """Build the `Frame` for a choice from ``images``, which is keyed by (timestamp, short side).
-
-    The partner is a slightly later frame for measuring motion. ``sides`` has the short side of the
-    frame and of its partner. A missing frame gives a `Frame` with an error. A missing partner is
-    just left out.
-    """
-    if choice.pts is None:
-        return _failed_frame("no_frames", "the video does not have any frames")
-
-    frame_side, partner_side = sides
-    time_s = stream.seconds(choice.pts)
-    rgb = images.get((choice.pts, frame_side))
-    if rgb is None:
-        return _failed_frame("corrupt", f"the frame at {time_s:.3f} s cannot be decoded")
-
-    partner = None if choice.partner is None else images.get((choice.partner, partner_side))
-    if choice.partner is None or partner is None:
-        return Frame(time_s, rgb)
-    return Frame(time_s, rgb, stream.seconds(choice.partner), partner)
-
-
 def _end_s(stream: VideoStream, packets: Sequence[PacketTime], shown: Sequence[int]) -> float:
     """Return the time in seconds at which the last frame of these packets ends."""
-    if not shown:
-        return 0.0
     last_end = max(packet.pts + packet.duration for packet in packets if not packet.is_hidden)
     # Measure the frame duration, because the header may overstate a variable frame rate.
     typical_duration = float(np.median(np.diff(shown))) if len(shown) > 1 else stream.frame_ticks
     return stream.seconds(max(last_end, shown[-1] + typical_duration))
 
 
-def _failed_frame(type_: str, message: str) -> Frame:
-    return Frame(None, None, error={"stage": "decode", "type": type_, "message": message})
+def _failed_frame(type_: str, message: str) -> RawFrame:
+    return RawFrame(error={"stage": "decode", "type": type_, "message": message})

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 _SEEK_GAP_S = 10.0  # Over shorter gaps, reading all packets is cheaper than seeking.
 _STEPS_BACK_S = (0, 1, 4, 16, 64)  # A seek that lands too late is retried this much earlier.
 _MAX_GROUP = 1000  # At most this many packets are buffered while looking for a key frame.
+_MAX_BUFFERED_BYTES = 128 << 20  # Scanned packets beyond this size are read again for decoding.
 MAX_DELAY = 16  # H.264 and HEVC allow at most this many frames between decoding and display.
 _REORDERED = ("h264", "hevc", "mpeg4")  # These codecs may store frames out of display order.
 _INTRA = 1  # FFmpeg's AV_PICTURE_TYPE_I.
@@ -62,6 +63,8 @@ class VideoStream:
         self._is_seekable = has_one_clock and self._has_times
         self._reading: Iterator[Any] = iter(())
         self._highest_pts_read = -math.inf  # Each seek resets it.
+        self._scanned_runs: list[list[av.Packet]] = []  # Each run has consecutive packets.
+        self._scanned_bytes = 0
 
         self.has_display_times = True  # The check below reads packets, which needs a value.
         self.has_display_times = self._find_display_times()
@@ -199,6 +202,7 @@ class VideoStream:
 
         Nothing is decoded. ``times`` are ascending. Nearby times are read in one pass, and long
         gaps between them are skipped by seeking. The packets after a gap start with a key frame.
+        The packets stay in memory for `decode`, up to `_MAX_BUFFERED_BYTES`.
         """
         groups: list[list[float]] = []
         for time in times:
@@ -222,7 +226,12 @@ class VideoStream:
         """
         times: list[PacketTime] = []
         first_pts_after = math.inf  # The pts of the first frame that is shown after the range.
+        self._scanned_runs.append([])
         for packet in self.packets(start):
+            self._scanned_bytes += packet.size
+            if self._scanned_bytes <= _MAX_BUFFERED_BYTES:
+                self._scanned_runs[-1].append(packet)
+
             time = self.packet_time(packet)
             times.append(time)
             # If the video begins after `stop`, the lookahead counts from its first packet.
@@ -243,15 +252,22 @@ class VideoStream:
         """
         first_pts = packets[range_.start].pts
         last_pts = packets[range_.stop - 1].pts
-        # If the range starts shortly after the current position, reading on is cheaper than a seek.
-        is_near = 0 < first_pts - self._highest_pts_read < _SEEK_GAP_S / self.tick_s
-        file_packets = self._read() if is_near else self.packets(first_pts)
         packets_from_range_start = dropwhile(
-            lambda packet: self._pts(packet) != first_pts, file_packets
+            lambda packet: self._pts(packet) != first_pts,
+            self._packets_covering(first_pts, last_pts),
         )
         self._reset_decoder()
         frames = self._decode_until(last_pts, packets_from_range_start, range_.wanted, skip=skip)
         yield from self._from_first_intra_frame(frames)
+
+    def _packets_covering(self, first_pts: int, last_pts: int) -> Iterator["av.Packet"]:
+        """Return consecutive packets that include both pts, from memory if they were scanned."""
+        for run in self._scanned_runs:
+            if {first_pts, last_pts} <= {self._pts(packet) for packet in run}:
+                return iter(run)
+        # If the range starts shortly after the current position, reading on is cheaper than a seek.
+        is_near = 0 < first_pts - self._highest_pts_read < _SEEK_GAP_S / self.tick_s
+        return self._read() if is_near else self.packets(first_pts)
 
     def _decode_until(
         self, last_pts: int, packets: Iterator["av.Packet"], wanted: Set[int], *, skip: bool

@@ -11,8 +11,8 @@ from nextscale.infra.video.fields import is_combed
 from nextscale.infra.video.packets import PacketTime
 from nextscale.infra.video.stream import geometry, is_hdr, video_streams
 
-# This many packets are read from the start, which is 20 s at 30 frames per second.
-_MAX_PACKETS = 600
+# This many packets are read from the start, which is 6 s at 30 frames per second.
+_MAX_PACKETS = 180
 _MAX_DURATION_S = 10 * 86_400
 
 
@@ -26,10 +26,10 @@ class VideoFacts:
     height: int
     rotation: int  # In degrees, counterclockwise.
     fps: float  # The average frame rate.
-    # It is exact below 600 frames. For longer videos, it comes from the header or the duration.
+    # It is exact below 180 frames. For longer videos, it comes from the header or the duration.
     num_frames: int
     duration_s: float  # The time at which the last frame ends.
-    variable_frame_rate: bool  # Only the first 600 frames are examined.
+    variable_frame_rate: bool  # Only the first 180 frames are examined.
     interlaced: bool  # Whether the first frame is interlaced. Decoded frames are deinterlaced.
     hdr: bool  # Whether the first frame is HDR. Decoded frames are SDR.
     num_video_streams: int
@@ -72,7 +72,8 @@ def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
     else:
         fps = 1 / stream.frame_ticks / stream.tick_s
 
-    estimated_frames = round(duration_s * fps)
+    first_frame_s = stream.seconds(times[0] + stream.delay)
+    estimated_frames = round((duration_s - first_frame_s) * fps)
     num_never_shown = len(scanned) - len(shown)
     header_frames = stream.stream.frames - num_never_shown
     # Some headers lack the number of frames. H.264 in AVI counts fields (half frames) instead.

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, BinaryIO, cast
 
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import Storage, version_of
 
 # Read this far ahead. Decoders read small pieces in order, but also skip to other key frames.
 AHEAD_BYTES = 2 << 20
@@ -50,6 +50,13 @@ class VideoFile:
             return self.length
         storage = Storage(self.root)
         return int(storage.fs.size(storage.path(self.uri))) - (self.offset or 0)
+
+    def version(self) -> str:
+        """Return a text that changes when the file is rewritten. Raises FileNotFoundError."""
+        storage = Storage(self.root)
+        info = storage.fs.info(storage.path(self.uri))
+        # Copying may preserve the modification time of a local file, but not `created` (ctime).
+        return f"{info['size']} {version_of(info)} {info.get('created')}"
 
 
 class _Window(io.RawIOBase):

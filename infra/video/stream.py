@@ -3,6 +3,7 @@
 Errors of damaged files are raised unchanged; `infra.video.errors` converts them.
 """
 
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -11,14 +12,17 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
+from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.image.pixels import MAX_ASPECT, DecodeError, Pixels
 from nextscale.infra.image.tone_mapping import HLG, PQ, is_srgb, to_srgb
+from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.video.decoder import VideoStream, has_no_index, is_other_clock
 from nextscale.infra.video.fields import deinterlace, is_combed
 from nextscale.infra.video.file import VideoFile
 
 if TYPE_CHECKING:
     import av
+    from av.video.reformatter import VideoReformatter
 
 # Only media formats are allowed, because playlists (HLS, concat) would open other files.
 FORMATS = (
@@ -28,6 +32,7 @@ FORMATS = (
 MAX_PIXELS = 64_000_000  # The limit per frame. An 8K frame has 33 million pixels.
 _MAX_SCANNED_BYTES = 1 << 30  # This is the largest file on a DVD. Scanning it takes a second.
 _COMBING_INVISIBLE_FACTOR = 8  # Downscaling by this factor hides interlacing.
+_SHARPNESS_SIDE = 360  # Sharpness is measured at no more than this short side, to average noise.
 _UNSPECIFIED = 2  # The ITU-T H.273 code of an unspecified colour matrix.
 _BT709 = 1  # The ITU-T H.273 code of the usual SDR transfer function.
 
@@ -77,7 +82,9 @@ def open_stream(file: VideoFile) -> Iterator[VideoStream]:
         context.open()
         # "One clock" means that the timestamps never jump. Only formats without a seek index (MPEG
         # streams) are scanned for jumps.
-        has_one_clock = _has_one_clock(file, stream.index) if has_no_index(container) else True
+        has_one_clock = True
+        if has_no_index(container):
+            has_one_clock = _has_one_clock(file, file.version(), stream.index)
         yield VideoStream(container, stream, has_one_clock)
 
 
@@ -94,11 +101,12 @@ def open_container(file: VideoFile) -> Any:
 
 
 @lru_cache(maxsize=64)
-def _has_one_clock(file: VideoFile, index: int) -> bool:
+def _has_one_clock(file: VideoFile, _version: str, index: int) -> bool:
     """Return whether the timestamps of the stream at ``index`` are continuous.
 
     They restart or jump in concatenated recordings, and after 26.5 hours, when a 33-bit broadcast
-    clock overflows. A file that is too large to scan counts as continuous.
+    clock overflows. A file that is too large to scan counts as continuous. The file's version only
+    serves as a key of the cache.
     """
     import av
 
@@ -217,8 +225,6 @@ def to_rgb(frame: "av.VideoFrame", shape: Geometry, width: int, height: int) -> 
     Raises:
         DecodeError: The frame has more than `MAX_PIXELS` pixels.
     """
-    from av.video.reformatter import Colorspace, Interpolation
-
     _check_size(frame)
     if shape.turns % 2:  # The frame is scaled before it is turned.
         width, height = height, width
@@ -229,17 +235,50 @@ def to_rgb(frame: "av.VideoFrame", shape: Geometry, width: int, height: int) -> 
     primaries = frame.color_primaries
     transfer = frame.color_trc if is_hdr(frame) else _BT709  # Players treat all SDR curves alike.
     needs_conversion = not is_srgb(primaries, transfer)
-    rgb: Any = frame.reformat(
-        width,
-        height,
-        format="rgb48le" if needs_conversion else "rgb24",
-        src_colorspace=Colorspace.ITU709 if _is_untagged_hd(frame) else None,
-        interpolation=Interpolation.AREA,
-        threads=1,
-    ).to_ndarray()
+    rgb = _scale(frame, width, height, "rgb48le" if needs_conversion else "rgb24")
 
     if needs_conversion:
         rgb = to_srgb(rgb, primaries, transfer)
     if shape.flipped:
         rgb = rgb[:, ::-1]
     return np.ascontiguousarray(np.rot90(rgb, shape.turns))
+
+
+def sharpness(frame: "av.VideoFrame") -> float:
+    """Return the standard deviation of a frame's Laplacian, in grey levels.
+
+    It depends on the content, so it only compares neighbouring frames (J. Pech-Pacheco et al.,
+    ICPR 2000). Raises DecodeError if the frame has more than `MAX_PIXELS` pixels.
+    """
+    _check_size(frame)
+    # An even factor averages the fields of an interlaced frame, whose combing would count as sharp.
+    factor = 2 * ceil_div(min(frame.width, frame.height), 2 * _SHARPNESS_SIDE)
+    grey = _scale(frame, ceil_div(frame.width, factor), ceil_div(frame.height, factor), "gray")
+    _, deviation = cv2.meanStdDev(cv2.Laplacian(grey, cv2.CV_16S))
+    return float(deviation[0, 0])
+
+
+def _scale(frame: "av.VideoFrame", width: int, height: int, pixel_format: str) -> Any:
+    """Scale a frame by area averaging, and return it as an array in one of FFmpeg's formats."""
+    from av.video.reformatter import Colorspace, Interpolation
+
+    # Without these flags, colours are too dark at even widths: white becomes 253 (PyAV 18.1).
+    exact_colours = Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
+    scaler = _cached_scaler((threading.get_ident(), width, height, pixel_format))
+    return scaler.reformat(
+        frame,
+        width,
+        height,
+        format=pixel_format,
+        src_colorspace=Colorspace.ITU709 if _is_untagged_hd(frame) else None,
+        interpolation=Interpolation.AREA | exact_colours,
+        threads=1,
+    ).to_ndarray()
+
+
+@lru_cache(maxsize=8)
+def _cached_scaler(_key: object) -> "VideoReformatter":
+    """Return one scaler per key. A scaler keeps its last filters, and is not thread-safe."""
+    from av.video.reformatter import VideoReformatter
+
+    return VideoReformatter()

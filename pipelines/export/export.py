@@ -63,7 +63,7 @@ from nextscale.pipelines.sources.source import all_modalities
 
 logger = logging.getLogger(__name__)
 
-VERSION = 3  # Increase it whenever the same settings produce different files.
+VERSION = 4  # Increase it whenever the same settings produce different files.
 MAX_TASKS = 1_000  # Each task receives the records of all parts, so the cost grows quadratically.
 _MAX_CHOICES_CHARS = 500  # An error message truncates its list of metadata fields to this length.
 

@@ -14,7 +14,7 @@ from nextscale.infra.video.cut import cut_clip
 from nextscale.infra.video.decode import read_frames
 from nextscale.infra.video.decoder import VideoStream
 from nextscale.infra.video.file import VideoFile
-from tests.clips import image, number_of, remux, write_clip
+from tests.clips import image, number_of, remux, write_clip, write_images
 from tests.infra.video.test_fields import SPEED, write_bar
 
 SIZE = 160, 96
@@ -257,3 +257,12 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
     assert cut(tmp_path / name, 3.6, 6.0).read_bytes() == content
     with av.open(str(cut(tmp_path / name, 7.0, 8.0))) as container:
         assert not container.streams.audio
+
+
+@pytest.mark.parametrize("colour", [(255, 255, 255), (40, 40, 40), (200, 120, 60)])
+def test_encoding_keeps_the_colours(tmp_path: Path, colour: tuple[int, int, int]) -> None:
+    write_images(tmp_path / "a.mkv", [np.full((64, 64, 3), colour, np.uint8)] * 3)
+    cut_clip(VideoFile(str(tmp_path), "a.mkv"), str(tmp_path / "b.mp4"), None, None)
+    with av.open(str(tmp_path / "a.mkv")) as source, av.open(str(tmp_path / "b.mp4")) as exported:
+        source_yuv = next(source.decode(video=0)).to_ndarray()
+        assert np.array_equal(next(exported.decode(video=0)).to_ndarray(), source_yuv)

@@ -10,6 +10,7 @@ import numpy as np
 import pytest
 
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.decode import probe, read_frames, small_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.stream import geometry, open_stream, to_rgb
@@ -215,3 +216,27 @@ def test_without_times(tmp_path: Path) -> None:
     assert read_frames(VideoFile(str(tmp_path), "nothing.mp4"), [], 96) == []
     with pytest.raises(ValueError, match="must be ascending"):
         read_frames(VideoFile(str(tmp_path), "nothing.mp4"), [2.0, 1.0], 96)
+
+
+@pytest.mark.parametrize("max_bytes", [0, 4000])
+def test_packets_that_do_not_fit_into_memory_are_read_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_bytes: int
+) -> None:
+    monkeypatch.setattr("nextscale.infra.video.decoder._MAX_BUFFERED_BYTES", max_bytes)
+    file = in_file(write_clip(tmp_path / "a.mp4", [40 * i for i in range(100)]))
+    assert file.num_bytes() > 2 * max_bytes
+    frames = read_frames(file, [0.0, 1.0, 2.0, 3.8], 96)
+    assert [number_of(frame.rgb) for frame in frames] == [0, 25, 50, 95]
+
+
+@pytest.mark.parametrize("store", ["tmp_path", pytest.param("s3", marks=pytest.mark.integration)])
+def test_a_file_is_probed_again_only_after_a_change(
+    tmp_path: Path, request: pytest.FixtureRequest, store: str
+) -> None:
+    storage = Storage(str(request.getfixturevalue(store)))
+    file = VideoFile(storage.root, "shard.tar", 512, 20_000)
+    for num_frames in (3, 5):
+        path = write_clip(tmp_path / "a.mp4", [40 * i for i in range(num_frames)])
+        storage.write("shard.tar", bytes(512) + path.read_bytes().ljust(20_000, b"\0"))
+        assert probe(file).num_frames == num_frames
+        assert probe(file) is probe(file)

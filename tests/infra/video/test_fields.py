@@ -5,6 +5,7 @@ from pathlib import Path
 import av
 import numpy as np
 import pytest
+from av.video.reformatter import Interpolation
 
 from nextscale.infra.video.decode import probe, read_frames
 from nextscale.infra.video.file import VideoFile
@@ -50,4 +51,5 @@ def test_films_that_are_marked_as_interlaced_keep_all_lines(tmp_path: Path) -> N
     assert decoded.interlaced_frame
     (frame,) = read_frames(file, [0.0], None)
     assert frame.rgb is not None
-    assert np.array_equal(frame.rgb, decoded.to_ndarray(format="rgb24"))
+    exact = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
+    assert np.array_equal(frame.rgb, decoded.to_ndarray(format="rgb24", interpolation=exact))

@@ -126,3 +126,24 @@ def test_the_default_or_largest_stream_is_selected(tmp_path: Path) -> None:
         32,
         96,
     ]
+
+
+@pytest.mark.parametrize("width", [64, 32, 31])
+def test_colours_follow_the_formulas_of_the_standards(width: int) -> None:
+    """The matrices alternate, because frames of different videos share a scaler."""
+    colours = [(255, 255, 255), (0, 0, 0), (128, 128, 128), (255, 0, 0), (0, 0, 255), (40, 200, 90)]
+    for red, green, blue in colours:
+        for colorspace, red_weight, blue_weight in ((1, 0.2126, 0.0722), (6, 0.299, 0.114)):
+            luma = green + red_weight * (red - green) + blue_weight * (blue - green)
+            yuv = (
+                16 + 219 / 255 * luma,
+                128 + 112 / 255 * (blue - luma) / (1 - blue_weight),
+                128 + 112 / 255 * (red - luma) / (1 - red_weight),
+            )
+            frame = av.VideoFrame(64, 64, "yuv420p")
+            frame.colorspace = colorspace
+            for plane, value in zip(frame.planes, yuv, strict=True):
+                plane.update(bytes([round(value)]) * plane.buffer_size)
+            rgb = to_rgb(frame, Geometry(64, 64, turns=0), width, width)
+            rounding = 0 if red == green == blue else 1
+            assert np.abs(rgb.astype(int) - (red, green, blue)).max() <= rounding
