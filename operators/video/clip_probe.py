@@ -7,8 +7,9 @@ hangs or crashes the decoder fails only its own row.
 
 import hashlib
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from functools import partial
+from itertools import chain, islice
 from typing import Any, ClassVar
 
 import numpy as np
@@ -17,14 +18,18 @@ import pyarrow as pa
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import FRAME_TYPE, column, make_schema
-from nextscale.infra.video.decode import probe, read_frames, span_in_file
+from nextscale.infra.video.decode import RawFrame, decode_frames, probe, span_in_file
+from nextscale.infra.video.errors import decode_errors
+from nextscale.infra.video.facts import VideoFacts
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.frames import Frame, to_frames
 from nextscale.infra.video.process import worker_process
+from nextscale.infra.video.stream import open_stream
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.borders import Bars, find_bars
 
 MAX_HASHED_BYTES = 256 << 20
+_FRAMES_FOR_BARS = 12  # Bars are measured on the first frames, which wait in memory at full size.
 
 _METADATA = make_schema(
     column(
@@ -91,7 +96,7 @@ class ClipProbe:
         *_METADATA,
         column("frames", pa.list_(FRAME_TYPE), "", "The decoded frames, which are not stored."),
     )
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
     not_in_output: ClassVar[tuple[str, ...]] = ("limit_s",)
 
     short_side: int = 512  # Larger frames are downscaled to this short side, in pixels.
@@ -108,9 +113,17 @@ class ClipProbe:
     max_candidates: int = 64
     # Whether to crop away bars, such as letterboxing, that the frames have in common.
     crop_bars: bool = False
+    # With `every_s`, frames are closer together in a clip that would have fewer than this number.
+    min_candidates: int = 1
+    # The seconds at each end of a clip from which no frame is taken, up to a quarter of the clip.
+    margin_s: float = 0.0
+    # Each frame is the sharpest of five within this many seconds before and after its time.
+    sharpest_within_s: float = 0.0
 
     def __post_init__(self) -> None:
         check_range(self, ("short_side", "num_frames", "partner_short_side", "max_candidates"), 1)
+        check_range(self, ("min_candidates",), 1)
+        check_range(self, ("margin_s", "sharpest_within_s"), 0)
         check_positive(self, "every_s", "partner_gap_s", "limit_s")
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -128,21 +141,35 @@ class ClipProbe:
             raise DecodeError("missing_file", "the row has no clip to decode")
         return worker_process().call(open_clip, self, location, limit_s=self.limit_s)
 
+    def search_radius_s(self, duration_s: float) -> float:
+        """Return ``sharpest_within_s``, reduced so that the searches in a clip do not overlap."""
+        num_frames = self.num_frames if self.every_s is None else self.min_candidates
+        # The margins leave at least half of the clip.
+        min_step_s = min(self.every_s or math.inf, duration_s / 2 / num_frames)
+        return min(self.sharpest_within_s, min_step_s / 4)
+
     def times(self, start_s: float, end_s: float) -> list[float]:
         """Return the times of the frames to decode, in seconds of the file.
 
-        They are ``every_s`` seconds apart, or else the centres of ``num_frames`` equal intervals.
-        More than ``max_candidates`` times are thinned out evenly.
+        Between the margins, they are ``every_s`` seconds apart, or else the centres of
+        ``num_frames`` equal intervals. More than ``max_candidates`` times are thinned out evenly.
         """
-        duration_s = end_s - start_s
+        clip_s = end_s - start_s
+        margin_s = min(self.margin_s, clip_s / 4) + self.search_radius_s(clip_s)
+        start_s += margin_s
+        duration_s = clip_s - 2 * margin_s
         if self.every_s is None:
             num_frames = min(self.num_frames, self.max_candidates)
             return [start_s + (i + 0.5) * duration_s / num_frames for i in range(num_frames)]
 
         # Rounding errors must not add a frame at the end of the span.
         count = max(1, math.ceil(duration_s / self.every_s - 1e-6))
+        step_s = self.every_s
+        if count < self.min_candidates:
+            count = self.min_candidates
+            step_s = duration_s / (count - 1)
         chosen = np.linspace(0, count - 1, min(count, self.max_candidates)).round().astype(int)
-        return [start_s + int(i) * self.every_s for i in chosen]
+        return [start_s + int(i) * step_s for i in chosen]
 
 
 def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, Any], list[Frame]]:
@@ -168,15 +195,12 @@ def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, 
 
     # Each frame is read with a partner, a slightly later frame for measuring motion.
     times_s = settings.times(start_s, end_s)
-    read = partial(read_frames, file, times_s, end_s=end_s, start_s=span_start_s)
-    frames = read(settings.short_side, settings.partner_gap_s, settings.partner_short_side)
-    bars = _common_bars(frames) if settings.crop_bars else Bars()
-    if any(bars):
-        # The frames have letterbox or pillarbox bars. Decode them again at a larger size, so that
-        # the requested short side remains after cropping.
-        side = bars.side_for(settings.short_side, video.height, video.width)
-        partner_side = bars.side_for(settings.partner_short_side, video.height, video.width)
-        frames = [_crop(frame, bars) for frame in read(side, settings.partner_gap_s, partner_side)]
+    radius_s = settings.search_radius_s(end_s - start_s)
+    with decode_errors(file), open_stream(file) as stream:
+        raw_frames = decode_frames(
+            stream, times_s, settings.partner_gap_s, span_start_s, end_s, radius_s
+        )
+        frames, bars = _convert_frames(settings, video, raw_frames)
 
     _, _, height, width = bars.box(video.height, video.width)
     values = {name: getattr(video, name) for name in _METADATA.names if hasattr(video, name)}
@@ -189,6 +213,22 @@ def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, 
         "sha256": hash_video(location, video.file_bytes),
     }
     return values, frames
+
+
+def _convert_frames(
+    settings: ClipProbe, video: VideoFacts, raw_frames: Iterator[RawFrame]
+) -> tuple[list[Frame], Bars]:
+    """Scale and crop the frames of a clip, and return them with the bars that were removed."""
+    sides = [settings.short_side, settings.partner_short_side]
+    examined = list(islice(raw_frames, _FRAMES_FOR_BARS)) if settings.crop_bars else []
+    frames = [frame.convert(*sides) for frame in examined]
+    bars = _common_bars(frames)
+    if not any(bars):
+        return frames + [frame.convert(*sides) for frame in raw_frames], bars
+
+    # Scale to a larger size, so that the requested short sides remain after cropping.
+    sides = [bars.side_for(side, video.height, video.width) for side in sides]
+    return [_crop(frame.convert(*sides), bars) for frame in chain(examined, raw_frames)], bars
 
 
 def _common_bars(frames: list[Frame]) -> Bars:

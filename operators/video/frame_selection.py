@@ -1,12 +1,12 @@
 """Select the frames of a clip by motion, measured with optical flow (paper, 5.4).
 
-Each decoded frame is a candidate. Candidates qualify if they show something new, because objects
+Each usable frame is a candidate. Candidates qualify if they show something new, because objects
 move or the scene changes. Among them, the frames with the most motion between them are kept.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from itertools import accumulate
+from itertools import accumulate, chain
 from typing import Any, ClassVar
 
 import numpy as np
@@ -26,8 +26,8 @@ from nextscale.operators.video.flow.motion_statistics import Pair
 from nextscale.operators.video.flow.optical_flow import Flow, FlowField
 from nextscale.operators.video.motion import SHORT_SIDE, gap_s, mean_length
 from nextscale.operators.video.spread import importance, spread
+from nextscale.operators.video.unusable_frames import find_unusable
 
-QUALIFIED = ("object", "cut")
 GRID = 8  # A candidate's flow is stored as GRID x GRID vectors.
 # `MotionRule.other_scene` is multiplied by this for DIS, which matches more detail across a cut.
 _DIS_OTHER_SCENE = 0.87
@@ -41,7 +41,8 @@ class FrameSelection:
     (see `operators.video.flow.motion_classes`). The first frame qualifies, and so does each frame
     with object motion or a cut. If more than ``max_frames`` qualify, the frames that are farthest
     apart are kept (see `operators.video.spread`). The distance between two candidates is the mean
-    length of the optical flow between them, or the frame's short side at a cut.
+    length of the optical flow between them, or the frame's short side at a cut. Unless
+    ``across_cuts`` is set, only the frames of one shot qualify.
 
     On a CPU, the flow method RAFT takes 30 times as long as DIS. With ``dis_first``, RAFT therefore
     only checks small objects that DIS finds while the camera moves.
@@ -50,7 +51,7 @@ class FrameSelection:
     are never enlarged, so they must have been decoded large enough for ``level``. Rows fail with
     type ``too_small_for_level``, ``too_elongated`` or ``too_few_frames``. A row with too few frames
     still keeps those that qualify, so that a model can caption the clip. Candidates that could not
-    be decoded are skipped.
+    be decoded, have one colour or belong to a fade are skipped.
 
     Raises ConfigError for invalid settings.
     """
@@ -59,13 +60,16 @@ class FrameSelection:
     writes: ClassVar[pa.Schema] = pa.schema(
         [FRAMES.field(name) for name in ("candidates", "num_candidates", "num_kept")]
     )
-    version: ClassVar[int] = 7
+    version: ClassVar[int] = 8
 
     level: int = 512  # The resolution level of the kept frames, such as 256, 512 or 1024.
     # The maximum number of frames to keep per clip. The default is 5 up to level 512, and 3 above
     # it (paper, 5.4).
     max_frames: int | None = None
     min_frames: int = 2  # A clip is rejected if fewer of its frames qualify.
+    # Whether frames on both sides of a cut may be kept, as in the paper (5.4). Otherwise, all come
+    # from the shot in which the most frames qualify.
+    across_cuts: bool = False
     flow: Flow = field(default_factory=Flow)  # How optical flow is computed.
     # If `flow` uses RAFT on a CPU, run the faster method DIS first, and use RAFT only where DIS is
     # uncertain.
@@ -140,8 +144,9 @@ class FrameSelection:
 
         candidates: list[_Candidate] = []
         flow_size = self.flow.working_size(*images[0].shape[:2])
+        unusable = find_unusable(frames)
         for index, frame in enumerate(frames):
-            if frame.rgb is None:
+            if frame.rgb is None or index in unusable:
                 continue
             resized = self.flow.resize(frame.rgb, flow_size)
             # `short` is (this frame, `frame.partner`), where the partner is a frame shortly after
@@ -156,7 +161,7 @@ class FrameSelection:
                 previous = candidates[-1]
                 across = _frame_pair(previous.resized, resized, previous.seconds_until(frame))
             candidates.append(_Candidate(index, frame, resized, short, across))
-        return _Clip(frames, output_size, candidates)
+        return _Clip(frames, output_size, candidates, unusable)
 
     def _measure(self, candidates: Sequence["_Candidate"]) -> list["_Motion"]:
         """Compute the optical flow around each candidate, and classify its motion.
@@ -206,10 +211,7 @@ class FrameSelection:
         Returns the clip's output columns, and an error if too few frames qualify or one cannot be
         cropped.
         """
-        # The first frame qualifies, and so does each frame with object motion or a cut.
-        qualified = [
-            i for i, motion in enumerate(motions) if i == 0 or motion.verdict.class_ in QUALIFIED
-        ]
+        qualified = self._qualify(motions)
         # Place the candidates on a line by their accumulated motion.
         accumulated_motion = list(accumulate(motion.step for motion in motions))
         positions = [accumulated_motion[i] for i in qualified]
@@ -236,6 +238,8 @@ class FrameSelection:
 
         # Every frame gets an entry. Start with "not decoded", and overwrite the decoded ones.
         rows = [_undecoded_row(frame) for frame in clip.frames]
+        for index, reason in clip.unusable.items():
+            rows[index]["evidence"] = reason
         for i, (candidate, motion) in enumerate(zip(clip.candidates, motions, strict=True)):
             rows[candidate.index] = {
                 "timestamp_s": candidate.frame.timestamp_s,
@@ -249,6 +253,18 @@ class FrameSelection:
             }
         columns = {"candidates": rows, "num_candidates": len(rows), "num_kept": len(kept)}
         return columns, error
+
+    def _qualify(self, motions: Sequence["_Motion"]) -> list[int]:
+        """Return the indices of the candidates that start a shot or have object motion."""
+        shots: list[list[int]] = []
+        for i, motion in enumerate(motions):
+            if i == 0 or motion.verdict.class_ == "cut":
+                shots.append([i])
+            elif motion.verdict.class_ == "object":
+                shots[-1].append(i)
+        if self.across_cuts:
+            return list(chain.from_iterable(shots))
+        return max(shots, key=len, default=[])
 
     def _crop(self, clip: "_Clip", kept: set[int]) -> dict[int, dict[str, Any]]:
         """Crop and encode the candidates at the indices ``kept``, and return them by index.
@@ -297,11 +313,12 @@ class _Candidate:
 
 @dataclass(frozen=True)
 class _Clip:
-    """A clip's frames, its output size (height, width), and its decoded candidates."""
+    """A clip's frames, its output size (height, width), and its usable candidates."""
 
     frames: Sequence[Frame]
     target: Size
     candidates: Sequence[_Candidate]
+    unusable: Mapping[int, str]  # Why decoded frames were skipped, by their index in `frames`.
 
 
 @dataclass(frozen=True)

@@ -157,10 +157,10 @@ class Transitions(RequestParameters):
                 errors[row] = failure(error.type, str(error))
                 continue
 
-            # If the clip was cut out of its video during the download, its timestamps start at 0.
+            # If the clip was cut out of its video during the download, its times start near 0.
             first_timestamp_s = batch["candidates"][row][0]["timestamp_s"].as_py()
             start_s = starts[row] or 0.0
-            if first_timestamp_s == 0:
+            if first_timestamp_s is not None and first_timestamp_s < start_s / 2:
                 start_s = 0.0
             questions = [
                 self.question(self.style, filled.text, pair, _labels(first, second, start_s))

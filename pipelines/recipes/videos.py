@@ -56,11 +56,21 @@ class Frames:
     every_s: float = 2.0
     # Seconds between a candidate frame and the later frame against which its motion is measured.
     partner_gap_s: float = 0.125
+    # Seconds at each end of a clip without candidates, up to a quarter of the clip. The ends may
+    # contain a transition or frames of another shot.
+    margin_s: float = 0.25
+    # Each candidate is the sharpest of five frames within this many seconds of its time.
+    sharpest_within_s: float = 0.08
+    # Minimum number of candidate frames per clip. In short clips, they are closer than `every_s`.
+    min_candidates: int = 3
     # Maximum number of candidate frames per clip. Longer clips get evenly spaced candidates.
     max_candidates: int = 64
     # Maximum number of frames per document. With null, it is 5 up to level 512, and 3 above.
     max_frames: int | None = None
     min_frames: int = 2  # Minimum number of kept frames. A clip with fewer gets no document.
+    # Whether frames on both sides of a cut may be kept, as in the paper (5.4). Otherwise, all come
+    # from the shot in which the most frames qualify.
+    across_cuts: bool = False
     flow: Flow = field(default_factory=Flow)  # The optical flow method that measures motion.
     # Whether to try the faster DIS optical flow first, and use RAFT only where DIS is uncertain.
     # This only applies if `flow` is RAFT on a CPU.
@@ -137,22 +147,34 @@ class VideoRecipe(Recipe):
         operators = [self._for_clips(operator, group) for operator in group.operators]
         return (self._probe, *with_decoder(self._candidates, operators))
 
-    @property
-    def _candidates(self) -> CandidateFrames:
-        """The operator that decodes every frame that a document might use, at the scoring size."""
-        probe = self.clips.probe
+    def candidate_probe(self, short_side: int, partner_short_side: int) -> ClipProbe:
+        """Return the decoder of candidate frames, with these short sides in pixels.
+
+        The sizes do not affect which frames are decoded, so detectors and the frame selection see
+        the same frames. Raises ConfigError for invalid settings.
+        """
         try:
-            candidate_probe = ClipProbe(
-                short_side=probe.short_side,
-                crop_bars=probe.crop_bars,
+            return ClipProbe(
+                short_side=short_side,
+                partner_short_side=partner_short_side,
+                crop_bars=self.clips.probe.crop_bars,
                 every_s=self.frames.every_s,
+                margin_s=self.frames.margin_s,
+                sharpest_within_s=self.frames.sharpest_within_s,
+                min_candidates=self.frames.min_candidates,
                 max_candidates=self.frames.max_candidates,
-                partner_gap_s=None,  # Do not decode the extra frames for measuring motion.
+                partner_gap_s=self.frames.partner_gap_s,
                 limit_s=self.frames.limit_s,
             )
         except ValueError as error:
             raise ConfigError(f"`frames`: {error}") from None
-        return CandidateFrames(candidate_probe)
+
+    @property
+    def _candidates(self) -> CandidateFrames:
+        """The operator that decodes every frame that a document might use, at the scoring size."""
+        # Detectors do not read partners, but a damaged partner changes which frame is chosen.
+        probe = self.candidate_probe(self.clips.probe.short_side, partner_short_side=32)
+        return CandidateFrames(probe)
 
     @property
     def _probe(self) -> ClipProbe:

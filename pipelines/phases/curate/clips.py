@@ -8,7 +8,6 @@ from nextscale.infra.schema import FRAMES
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
-from nextscale.operators.video.clip_probe import ClipProbe
 from nextscale.operators.video.frame_selection import FrameSelection
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import TableAction, materialize
@@ -88,21 +87,14 @@ def frame_operators(recipe: VideoRecipe) -> tuple[Operator, ...]:
     """
     section = recipe.frames
     documents = recipe.documents
+    # Frames are decoded at 1.5 times the final size, so that resizing averages true areas.
+    probe = recipe.candidate_probe(documents.level * 3 // 2, section.flow.short_side)
     try:
-        probe = ClipProbe(
-            crop_bars=recipe.clips.probe.crop_bars,
-            # Frames are decoded at 1.5 times the final size, so that resizing averages true areas.
-            short_side=documents.level * 3 // 2,
-            every_s=section.every_s,
-            partner_gap_s=section.partner_gap_s,
-            partner_short_side=section.flow.short_side,
-            limit_s=section.limit_s,
-            max_candidates=section.max_candidates,
-        )
         selection = FrameSelection(
             level=documents.level,
             max_frames=section.max_frames,
             min_frames=section.min_frames,
+            across_cuts=section.across_cuts,
             flow=section.flow,
             dis_first=section.dis_first,
             rule=section.rule,

@@ -56,6 +56,8 @@ hold_out: 0.0001             # Holds out this fraction of the videos, with all t
 
 frames:                      # A document has at most 5 frames up to level 512, and 3 above.
   every_s: 2                 # This gives 0.5 frames per second.
+  min_candidates: 1          # Short clips have the same rate.
+  across_cuts: true          # A change of scene qualifies a frame.
 
 transitions:                 # A VLM describes what happens between frames. `engine: none` skips it.
   operator:

@@ -7,16 +7,21 @@ import signal
 from pathlib import Path
 from typing import Any
 
+import cv2
+import numpy as np
 import pyarrow as pa
 import pytest
 
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import ERROR_TYPE, FILE_TYPE
+from nextscale.infra.video.decode import probe as probe_file
+from nextscale.infra.video.decoder import VideoStream
+from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.frames import frames_of
 from nextscale.infra.video.process import worker_process
 from nextscale.operators.video import clip_probe
 from nextscale.operators.video.clip_probe import ClipProbe
-from tests.clips import number_of, write_clip
+from tests.clips import image, number_of, write_clip, write_images
 
 
 @pytest.fixture(scope="module")
@@ -83,6 +88,55 @@ def test_at_most_so_many_candidates_are_decoded(folder: Path) -> None:
     assert chosen[0] == 0
     assert chosen[-1] >= 95
     assert probe.times(0.0, 1e9)[-1] == pytest.approx(1e9, rel=1e-3)
+
+
+def test_short_clips_have_enough_candidates_between_the_margins(folder: Path) -> None:
+    probe = ClipProbe(every_s=2.0, margin_s=0.3, min_candidates=3)
+    spans = [{"uri": "ten.mp4", "start_s": 1.0, "end_s": end_s} for end_s in (3.0, 7.5, 1.4)]
+    table = probe(batch(folder, *spans))
+    assert [numbers(table, row) for row in range(3)] == [[13, 20, 27], [13, 33, 53], [11, 12, 13]]
+
+
+@pytest.mark.parametrize("name", ["planned.mp4", "sequential.avi"])
+def test_the_sharpest_frame_near_each_time_is_chosen(tmp_path: Path, name: str) -> None:
+    sharp = [2, 7, 20, 33, 56]  # Frame 2 is in the margin, and 20 is far from every time.
+    images = [image(i) if i in sharp else cv2.blur(image(i), (7, 7)) for i in range(75)]
+    write_images(tmp_path / name, images)
+    for short_side in (96, 192):
+        probe = ClipProbe(short_side, every_s=1.0, margin_s=0.25, sharpest_within_s=0.08)
+        table = probe(batch(tmp_path, {"uri": name}))
+        assert numbers(table) == [7, 33, 56]
+        assert [number_of(frame.partner) for frame in frames_of(table)[0]] == [10, 36, 59]
+
+
+def test_a_clip_with_bars_is_read_and_decoded_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    content = np.random.default_rng(0).integers(80, 255, (96, 160, 3), np.uint8)
+    write_images(tmp_path / "a.mp4", [np.pad(content, ((32, 32), (0, 0), (0, 0)))] * 100)
+    location = batch(tmp_path, {"uri": "a.mp4"})["file"][0].as_py()
+    probe_file(VideoFile.from_location(location))
+    read_packets = []
+    decoded_packets = []
+    read = VideoStream._read
+    decode = VideoStream._frames
+
+    def counted_read(stream: VideoStream) -> Any:
+        for packet in read(stream):
+            read_packets.append(packet)
+            yield packet
+
+    def counted_decode(stream: VideoStream, packet: Any) -> Any:
+        decoded_packets.append(packet)
+        return decode(stream, packet)
+
+    monkeypatch.setattr(VideoStream, "_read", counted_read)
+    monkeypatch.setattr(VideoStream, "_frames", counted_decode)
+    values, frames = clip_probe.open_clip(ClipProbe(64, num_frames=20, crop_bars=True), location)
+    assert values["height"] == pytest.approx(96, abs=6)
+    assert [len(frame.rgb) for frame in frames] == pytest.approx([64] * 20, abs=1)
+    assert 90 < len(decoded_packets) < 105
+    assert 90 < len(read_packets) < 105
 
 
 def test_a_bad_clip_costs_its_own_row(folder: Path) -> None:

@@ -84,6 +84,7 @@ def marked(
         rgb = np.full((height, width, 3), 255, np.uint8)
         rgb[..., 0] = "scox".index(letter) * 64 + 32
         rgb[..., 1] = places[i] if places else 10 * i
+        rgb[height // 2 :, :, 2] = 0  # Frames of one colour would be skipped.
         frames.append(Frame(2.0 * i, rgb, 2.0 * i + 0.125, rgb))
     return frames
 
@@ -94,7 +95,7 @@ def table(clips: list[list[Frame] | None]) -> pa.Table:
 
 def selection(**settings: Any) -> FrameSelection:
     fixed = {"level": 256, "flow": Steps(), "dis_first": False, "rule": Marked()}
-    return FrameSelection(**fixed | settings)
+    return FrameSelection(**fixed | {"across_cuts": True} | settings)
 
 
 def kept(done: pa.Table, row: int = 0) -> list[int]:
@@ -130,6 +131,21 @@ def test_the_first_and_those_that_qualify(classes: str, expected: list[int]) -> 
     assert [c["rank"] is not None for c in candidates] == [
         i in expected for i in range(len(classes))
     ]
+
+
+@pytest.mark.parametrize(
+    ("classes", "expected"), [("oxo", [1, 2]), ("oox", [0, 1]), ("ssssxsoxs", [4, 6]), ("ox", [0])]
+)
+def test_frames_come_from_one_shot(classes: str, expected: list[int]) -> None:
+    assert kept(selection(across_cuts=False)(table([marked(classes)]))) == expected
+
+
+def test_frames_of_one_colour_are_never_kept() -> None:
+    black = Frame(0.0, np.zeros((256, 256, 3), np.uint8))
+    done = selection()(table([[black, *marked("sso")[1:]], [black, black]]))
+    assert (kept(done, 0), kept(done, 1)) == ([1, 2], [])
+    assert done["candidates"][0].as_py()[0]["evidence"] == "the frame has one colour"
+    assert done["error"][1].as_py()["type"] == "too_few_frames"
 
 
 def test_those_that_cover_the_motion_are_kept_when_there_are_too_many() -> None:
@@ -272,7 +288,7 @@ def test_a_clip_that_turns_midway_fails_alone(shapes: Any, message: str) -> None
         frames = [rng.integers(0, 255, (*size, 3), np.uint8) for size in sizes]
         return [Frame(2.0 * t, rgb, 2.0 * t + 0.1, rgb) for t, rgb in enumerate(frames)]
 
-    done = FrameSelection(level=256, flow=Flow(method="dis"))(
+    done = FrameSelection(level=256, flow=DIS, across_cuts=True)(
         table([clip(*shapes), clip(shapes[0], shapes[0])])
     )
     failed, fine = done["error"].to_pylist()

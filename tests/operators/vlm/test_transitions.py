@@ -284,7 +284,8 @@ def test_equal_requests_are_sent_once(server: Any) -> None:
 def test_times_are_those_in_the_clip(server: Any) -> None:
     two = frame(0), frame(1)
     clips = [clip(*two, start_s=599.98), clip(*two, every_s=0.5), clip(*two, start_s=7.0)]
-    endpoint(server, concurrency=1)(rows(clips, starts=[600.0, 0.0, None]))
+    clips.append(clip(*two, start_s=0.3))  # This file was cut to its span during the download.
+    endpoint(server, concurrency=1)(rows(clips, starts=[600.0, 0.0, None, 17.0]))
     labels = [
         [part["text"].partition(", ")[2] for part in request["messages"][0]["content"][:3:2]]
         for request in server.requests
@@ -293,6 +294,7 @@ def test_times_are_those_in_the_clip(server: Any) -> None:
         ["0.0 s into the clip:", "2.0 s into the clip:"],
         ["0.0 s into the clip:", "0.5 s into the clip:"],
         ["7.0 s into the clip:", "9.0 s into the clip:"],
+        ["0.3 s into the clip:", "2.3 s into the clip:"],
     ]
 
 
