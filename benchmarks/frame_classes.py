@@ -55,7 +55,8 @@ def classify(case: Case, selection: FrameSelection) -> tuple[str, float]:
     clip = pa.table({"frames": to_frames([[first, second]]), "error": pa.nulls(1, ERROR.type)})
     start = process_time()
     result = selection(clip)
-    return result["candidates"][0].as_py()[1]["class"], process_time() - start
+    # A frame that is skipped as part of a fade has no class. The cases label fades as cuts.
+    return result["candidates"][0].as_py()[1]["class"] or "cut", process_time() - start
 
 
 def compare(

@@ -106,10 +106,17 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
         return recipe_of(folder, "video", {"kind": "folder"}, limit, frames=frames, **sections)
 
     assert curate(clips, with_limit(0.5)) == [["kept", "rejected"], 0]
-    assert curate(clips, with_limit(0.95)) == [["kept", "kept"], 2]
+    assert curate(clips, with_limit(0.95)) == [["kept", "kept"], 1]
     assert len(scored) == 2 * 5  # once for each candidate
+    # Each selected frame was scored itself, and not a neighbour in which the patch has moved.
+    with catalog.connect(with_limit(0.95).storage) as con:
+        selected = con.sql("SELECT unnest(segments).image FROM documents").fetchall()
+    halved = np.array([Image.fromarray(rgb).convert("L").reduce(2) for rgb in scored], int)
+    for (data,) in selected:
+        grey = np.asarray(Image.open(io.BytesIO(data)).convert("L"))
+        assert np.abs(halved - grey)[:, 30:54].mean(axis=(1, 2)).min() < 3
     usual = [{"name": "g", "operators": [DETECTOR], "all_images": False}]
-    assert curate(clips, with_limit(0.5, scores=usual)) == [["kept", "kept"], 2]
+    assert curate(clips, with_limit(0.5, scores=usual)) == [["kept", "kept"], 1]
 
 
 def test_a_pair_is_rejected_for_any_input(folder: Path) -> None:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from nextscale.examples.demo.clips import FPS
 from nextscale.examples.demo.images import DemoFile
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -48,7 +49,7 @@ def make_recipe(workspace: Path, folder: Path, /, **changes: object) -> Recipe:
         "clips": {"given": {"motion": "motion_score"}},
         "scores": [{"name": "heuristics", "operators": ["clarity", "motion"]}],
         "decide": {"rules": [{"name": "short", "keep": "duration_s >= 2"}]},
-        "frames": {"flow": {"method": "dis"}, "pool": pool},  # a hundred times as fast as RAFT
+        "frames": {"flow": {"method": "dis"}, "across_cuts": True, "pool": pool},
     }
     return build_recipe(sections | changes)
 
@@ -102,7 +103,7 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
         assert candidates[0]["kept"]
         assert all((frame["image"] is None) != frame["kept"] for frame in candidates)
         assert [frame["timestamp_s"] for frame in candidates] == pytest.approx(
-            [2.0 * n for n in range(len(candidates))], abs=0.03
+            [0.33 + 2.0 * n for n in range(len(candidates))], abs=0.08 + 1 / FPS
         )
     classes = {key: [frame["class"] for frame in candidates] for key, _, candidates in rows}
     assert classes["four_pictures.mp4"][1:] == ["cut"] * 3
