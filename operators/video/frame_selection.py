@@ -15,7 +15,6 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import cv2
-from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.video.frames import Frame, frames_of
@@ -170,13 +169,12 @@ class FrameSelection:
         the previous candidate. The network RAFT is slow on a CPU, so with ``dis_first`` the cheap
         method DIS runs first there.
         """
-        starts_with_dis = (
-            self.dis_first and self.flow.is_raft and choose_device(self.flow.device).type == "cpu"
-        )
+        starts_with_dis = self.dis_first and self.flow.is_raft_on_cpu
         first_flow = self.flow
         rule = self.rule
         if starts_with_dis:
             first_flow = replace(self.flow, method="dis", weights="")
+        if first_flow.method == "dis":
             # DIS matches more detail across a cut, so it needs a lower threshold for cuts.
             rule = replace(self.rule, other_scene=_DIS_OTHER_SCENE * self.rule.other_scene)
 
