@@ -11,8 +11,9 @@ from nextscale.infra.video.fields import is_combed
 from nextscale.infra.video.packets import PacketTime
 from nextscale.infra.video.stream import geometry, is_hdr, video_streams
 
-# This many packets are read from the start, which is 6 s at 30 frames per second.
-_MAX_PACKETS = 180
+# The packets of this many frames are read from the start, which is 6 s at 30 frames per second.
+_SCANNED_FRAMES = 180
+_MAX_PACKETS = 3000  # The scan also ends in a file that does not flag any key frame.
 _MAX_DURATION_S = 10 * 86_400
 
 
@@ -39,9 +40,7 @@ class VideoFacts:
 
 def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
     """Measure a video from its first and last packets and one frame. Raises DecodeError."""
-    scanned = [
-        stream.packet_time(packet) for packet in itertools.islice(stream.packets(), _MAX_PACKETS)
-    ]
+    scanned, has_scanned_all = _scan_start(stream)
     # A recorded broadcast may start before its first key frame. Those packets cannot be decoded.
     decodable = list(itertools.dropwhile(lambda packet: not packet.is_key, scanned)) or scanned
     shown = [packet for packet in decodable if not packet.is_hidden]
@@ -53,9 +52,8 @@ def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
         raise DecodeError("corrupt", "the stream has packets, but none of them can be decoded")
     shape = geometry(stream, frame)
 
-    has_scanned_all = len(scanned) < _MAX_PACKETS
     times = sorted({packet.pts for packet in shown})
-    if not has_scanned_all:
+    if not has_scanned_all and len(times) > MAX_DELAY:
         times = times[:-MAX_DELAY]  # Frames between the last ones may be in unread packets.
     intervals = [after - before for before, after in itertools.pairwise(times)]
     typical_interval = median(intervals) if intervals else stream.frame_ticks
@@ -106,6 +104,24 @@ def read_facts(stream: VideoStream, file_bytes: int) -> VideoFacts:
         num_audio_streams=len(container.streams.audio),
         file_bytes=file_bytes,
     )
+
+
+def _scan_start(stream: VideoStream) -> tuple[list[PacketTime], bool]:
+    """Return the packets of the first frames, and whether the file ends with them.
+
+    A video that was cut without encoding may start with hundreds of packets that are never shown.
+    """
+    packets = []
+    has_key_frame = False
+    num_shown = 0
+    for packet in map(stream.packet_time, stream.packets()):
+        packets.append(packet)
+        has_key_frame |= packet.is_key
+        if has_key_frame and not packet.is_hidden:
+            num_shown += 1
+        if num_shown == _SCANNED_FRAMES or len(packets) == _MAX_PACKETS:
+            return packets, False
+    return packets, True
 
 
 def _last_group(stream: VideoStream) -> list[PacketTime]:

@@ -203,7 +203,7 @@ def _find_blends(video: _Video, window_s: float) -> Iterator[Cut]:
             yield _measure_blend(video, firsts[middle], middle, lasts[middle])
 
 
-def _root_mean_square(rows: Values) -> Values:
+def _root_mean_square(rows: NDArray[np.floating]) -> Values:
     return np.sqrt(np.square(rows).mean(axis=1))
 
 
@@ -270,8 +270,8 @@ def _grey_without_bars(*frames: Pixels) -> list[Pixels]:
     """Convert frames to grey and crop their common black bars, whose edges would always match."""
     greys = np.array([cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY) for rgb in frames], np.uint8)
     is_lit = greys > _BLACK
-    rows = _between_bars(is_lit.any(axis=(0, 2)))
-    columns = _between_bars(is_lit.any(axis=(0, 1)))
+    rows = _between_bars(np.asarray(is_lit.any(axis=(0, 2))))
+    columns = _between_bars(np.asarray(is_lit.any(axis=(0, 1))))
     return [resize(grey[rows, columns], HEIGHT, WIDTH) for grey in greys]
 
 

@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import av
 import pytest
 
 from nextscale.infra.video.decode import probe
@@ -42,6 +43,25 @@ def test_long_videos_are_measured_at_both_ends(tmp_path: Path) -> None:
         data = (tmp_path / name).read_bytes()
         (tmp_path / name).write_bytes(data[: len(data) * 95 // 100])
         assert 62 < probe(VideoFile(str(tmp_path), name)).duration_s < 69
+
+
+@pytest.mark.parametrize("num_hidden", [170, 240])
+def test_a_cut_without_encoding_long_after_a_key_frame(num_hidden: int, tmp_path: Path) -> None:
+    """`ffmpeg -ss -c copy` keeps the packets since the key frame, and an edit list hides them."""
+    write_clip(tmp_path / "whole.mp4", [40 * i for i in range(500)], size=(64, 48), gop=250)
+    with av.open(tmp_path / "whole.mp4") as whole, av.open(tmp_path / "cut.mp4", "w") as cut:
+        stream = cut.add_stream_from_template(whole.streams.video[0])
+        shift = round(num_hidden * 0.04 / whole.streams.video[0].time_base)
+        for packet in whole.demux():
+            if packet.size:
+                packet.pts -= shift
+                packet.dts -= shift
+                packet.stream = stream
+                cut.mux(packet)
+
+    facts = probe(VideoFile(str(tmp_path), "cut.mp4"))
+    assert facts.num_frames == 500 - num_hidden
+    assert facts.duration_s == pytest.approx(facts.num_frames * 0.04, abs=0.05)
 
 
 def test_streams_and_rotations(tmp_path: Path) -> None:
