@@ -44,12 +44,15 @@ REPEATED_KEY = "repeated_key"
 FORGOTTEN = "forgotten"
 """The error type and rejection reason of a row that a takedown (`nextscale forget`) excludes."""
 
+TOO_FEW_FRAMES = "too_few_frames"
+"""The error type of a clip that gets no document. The clip itself is kept and exported."""
+
 REJECTIONS = (
     FORGOTTEN,
     "no_clip",
     "too_small_for_level",
     "too_elongated",
-    "too_few_frames",
+    TOO_FEW_FRAMES,
     "coordinates_cropped",
     "coordinates_unclear",
 )

@@ -38,7 +38,7 @@ from nextscale.pipelines.phases.pack.noise_variants import IMAGE_METADATA, SHARE
 from nextscale.pipelines.phases.pack.removals import count_removals, format_removals
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
-from nextscale.pipelines.phases.summary.rejections import count_kept
+from nextscale.pipelines.phases.summary.rejections import count_documents
 from nextscale.pipelines.phases.tokenize import chat_phases, chat_recipe, note_demonstration_codes
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import find_recipe
@@ -92,7 +92,7 @@ def mix(
             _calibrate_on_all(datasets)
             for recipe in datasets:
                 run(recipe, "tokenize", yes=True)
-                if not count_kept(recipe):
+                if not count_documents(recipe):
                     raise ConfigError(
                         f"dataset {recipe.dataset} has no documents: apply the fix above, or "
                         "remove its component"

@@ -7,7 +7,7 @@ later phases. The first error along this data flow determines a sample's final s
 import re
 from collections.abc import Callable, Mapping, Sequence
 
-from nextscale.infra.schema import REJECTIONS, WORKSPACE
+from nextscale.infra.schema import REJECTIONS, TOO_FEW_FRAMES, WORKSPACE
 from nextscale.infra.sql.queries import literal, quote, scan, scan_without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
@@ -30,6 +30,14 @@ def is_rejection(error: str) -> str:
     ``error`` is the SQL expression of the error. If it is null, the condition is null too.
     """
     return f"{error}.type IN ({', '.join(map(literal, REJECTIONS))})"
+
+
+def is_loss(error: str) -> str:
+    """Return the SQL condition that an error of a later phase removes a sample from the dataset.
+
+    A clip with too few frames only loses its document. If ``error`` is null, so is the condition.
+    """
+    return f"{error}.type <> '{TOO_FEW_FRAMES}'"
 
 
 def score_names(scores: TableRecord) -> list[str]:
@@ -174,7 +182,7 @@ def _dataset_sql(
     errors = ["s.error"]
     joins = {}
     columns = []
-    has_document = "documents.doc_id IS NOT NULL" if documents else "false"
+    has_document = "documents.sample_id IS NOT NULL" if documents else "false"
     status = "d.status"
     reason = "d.reason"
     repeats = "d.repeats"
@@ -211,7 +219,8 @@ def _dataset_sql(
 
     if documents:
         rows = _by_sample(scan_without_media(storage, documents, absolute))
-        values = f"min(doc_id) AS doc_id, {_first_error_sql('doc_id')}"
+        doc_id = f"min(doc_id) FILTER (error.type IS DISTINCT FROM '{TOO_FEW_FRAMES}')"
+        values = f"{doc_id} AS doc_id, {_first_error_sql('doc_id')}"
         joins["documents"] = f"(SELECT sample_id, {values} FROM {rows} GROUP BY ALL)"
         errors.append("documents.error")
         columns.append("documents.doc_id")
@@ -277,8 +286,8 @@ def _tokens_sql(
 
 
 def _first_error_sql(order_column: str) -> str:
-    """Return the SQL aggregate for a group's first non-null error, ordered by a column."""
-    return f"arg_min(error, {order_column}) FILTER (error IS NOT NULL) AS error"
+    """Return the SQL aggregate for a group's first error that `is_loss`, ordered by a column."""
+    return f"arg_min(error, {order_column}) FILTER ({is_loss('error')}) AS error"
 
 
 def _if_selected_sql(value: str, otherwise: str) -> str:

@@ -275,7 +275,8 @@ def run(
         print_next("pack", recipe, overrides=overrides)
     else:
         print_next("report", recipe, overrides=overrides)
-    return exit_status(dataset, allow_empty)
+    needs_documents = until != "curate" and dataset.tokenize is not None
+    return exit_status(dataset, allow_empty, needs_documents=needs_documents)
 
 
 def export(

@@ -110,11 +110,15 @@ def run_confirmed(command: Callable[[bool], T], yes: bool) -> T:
         return command(True)
 
 
-def exit_status(recipe: "Recipe", allow_empty: bool) -> int:
-    """Return the exit status after curation, which is an error if the dataset is empty."""
-    from nextscale.pipelines.phases.summary.rejections import count_kept
+def exit_status(recipe: "Recipe", allow_empty: bool, *, needs_documents: bool = False) -> int:
+    """Return the exit status after curation, which is an error if the dataset is empty.
 
-    return 0 if allow_empty or count_kept(recipe) else NOTHING_KEPT
+    With ``needs_documents``, clips that are kept without a document do not count.
+    """
+    from nextscale.pipelines.phases.summary.rejections import count_documents, has_kept_samples
+
+    has_output = count_documents(recipe) > 0 if needs_documents else has_kept_samples(recipe)
+    return 0 if allow_empty or has_output else NOTHING_KEPT
 
 
 def print_lines(lines: Iterable[object]) -> None:

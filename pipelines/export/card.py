@@ -19,7 +19,7 @@ from nextscale.pipelines.export.examples import ALL_FIELDS, Inputs, Settings
 from nextscale.pipelines.export.formats import IMAGE, SPLIT_FOLDERS, file_columns
 from nextscale.pipelines.export.shards import LISTS
 from nextscale.pipelines.export.summaries import Counts, count_split
-from nextscale.pipelines.phases.summary.funnel import NOT_SAMPLES, funnel
+from nextscale.pipelines.phases.summary.funnel import NOT_SAMPLES
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.look_up import LICENCE_KEYS
 
@@ -44,7 +44,13 @@ _HOST = r"(?i)^https?://(?:[^/?#@]*@)?(?:www\.)?([^/?#:]+)"
 Rows = list[tuple[Any, ...]]
 
 
-def write_card(recipe: Recipe, export: Storage, inputs: Inputs, counts: Counts) -> None:
+def write_card(
+    recipe: Recipe,
+    export: Storage,
+    inputs: Inputs,
+    counts: Counts,
+    funnel: Sequence[tuple[str, int]],
+) -> None:
     """Write the dataset card README.md, whose header lets Hugging Face `datasets` load the export.
 
     Args:
@@ -52,6 +58,7 @@ def write_card(recipe: Recipe, export: Storage, inputs: Inputs, counts: Counts) 
         export: The export's folder, in which all shards are already written.
         inputs: The export's settings and the schema of its rows.
         counts: The numbers of exported rows, from `count_rows`.
+        funnel: The dataset's steps with their counts.
     """
     settings = inputs.settings
     num_train = count_split(counts, "train")
@@ -67,11 +74,7 @@ def write_card(recipe: Recipe, export: Storage, inputs: Inputs, counts: Counts) 
         for operator in recipe.listed_operators
     ]
 
-    steps = [
-        (step, count)
-        for step, count in funnel(recipe.storage, recipe.dataset)
-        if not step.startswith(NOT_SAMPLES)
-    ]
+    steps = [(step, count) for step, count in funnel if not step.startswith(NOT_SAMPLES)]
     steps.append(("exported for training, with repeats", num_train))
     steps.append(("for validation", num_validation))
 

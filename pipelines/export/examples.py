@@ -19,7 +19,7 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.errors import StorageError
-from nextscale.infra.schema import CHOICES, digest
+from nextscale.infra.schema import CHOICES, TOO_FEW_FRAMES, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.metadata_fields import parse_metadata
 from nextscale.operators.video.clip_probe import ClipProbe
@@ -127,7 +127,7 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
     elif settings.images == "original":
         documents = _original_documents(inputs, job, samples)
     else:
-        documents = _stored_documents(inputs.storage, job, columns=None)
+        documents = _stored_documents(inputs.storage, job)
 
     for document in documents:
         # A multi-turn edit is one document with several samples. Each becomes its own example.
@@ -160,8 +160,9 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     """Return the values, the split and the repeats of the samples to export, by their ids."""
     storage = inputs.storage
     documents = storage.read_table(job.documents, ["sample_ids", "error"])
-    valid_documents = documents.filter(documents["error"].is_null())
-    ids = pc.unique(pc.list_flatten(valid_documents["sample_ids"]))
+    lacks_frames = pc.equal(pc.struct_field(documents["error"], "type"), TOO_FEW_FRAMES)
+    is_exported = pc.or_kleene(documents["error"].is_null(), lacks_frames)
+    ids = pc.unique(pc.list_flatten(documents.filter(is_exported)["sample_ids"]))
 
     def read(path: str, *names: str) -> dict[str, Row]:
         table = storage.read_table(path, ["sample_id", *names])
@@ -199,10 +200,10 @@ def _read_samples(inputs: Inputs, job: ExportJob) -> dict[str, Row]:
     return exported
 
 
-def _stored_documents(storage: Storage, job: ExportJob, columns: list[str] | None) -> Iterator[Row]:
-    """Yield the stored documents of a shard that did not fail. ``columns=None`` reads all."""
+def _stored_documents(storage: Storage, job: ExportJob) -> Iterator[Row]:
+    """Yield the stored documents of a shard that did not fail."""
     with storage.open(job.documents) as file:
-        for batch in pq.ParquetFile(file).iter_batches(_READ_ROWS, columns=columns):
+        for batch in pq.ParquetFile(file).iter_batches(_READ_ROWS):
             yield from (document for document in batch.to_pylist() if not document["error"])
 
 
@@ -260,30 +261,27 @@ def _require_scored(batch: pa.Table, samples: dict[str, Row]) -> None:
 
 
 def _clip_documents(inputs: Inputs, job: ExportJob, samples: dict[str, Row]) -> Iterator[Row]:
-    """Yield documents that have the video of their clip in place of its frames."""
+    """Yield a document for each clip: its caption if it has one, its video, and its transitions.
+
+    The texts come from the captions, because a clip with too few frames has no stored document.
+    """
     from nextscale.pipelines.export.clips import read_clips  # This needs the extra `video`.
 
     assert inputs.probe is not None
-    segment_columns = [f"segments.list.element.{name}" for name in ("kind", "text", "sample_id")]
-    stored = _stored_documents(inputs.storage, job, ["doc_id", "task", "error", *segment_columns])
-    documents = {document["segments"][0]["sample_id"]: document for document in stored}
+    texts = inputs.phase.input.rows(inputs.storage, job.number)
+    texts = texts.select(["sample_id", "doc_id", "task", "text", "transitions"])
+    clips = {clip["sample_id"]: clip for clip in texts.to_pylist()}
     rows = inputs.storage.read_table(job.samples)
     rows = rows.filter(pc.is_in(rows["sample_id"], pa.array(samples, pa.string())))
 
     for sample_id, data, width, height in read_clips(job.source, rows, inputs.probe):
-        # A document has an optional caption, and then frames with texts (transitions) between them.
-        first_segment, *later_segments = documents[sample_id]["segments"]
+        clip = clips[sample_id]
+        segments: list[Row] = [{"kind": "text", "text": clip["text"]}] if clip["text"] else []
         # `read_examples` exports the files of "image" segments, so the video gets this kind.
-        video = {
-            "kind": "image",
-            "image": data,
-            "width": width,
-            "height": height,
-            "sample_id": sample_id,
-        }
-        caption = [first_segment] if first_segment["kind"] == "text" else []
-        transitions = [segment for segment in later_segments if segment["kind"] == "text"]
-        yield documents[sample_id] | {"segments": [*caption, video, *transitions]}
+        segments.append({"kind": "image", "image": data, "width": width, "height": height})
+        for transition in clip["transitions"] or ():
+            segments.append({"kind": "text", "text": transition["text"]})
+        yield clip | {"segments": [segment | {"sample_id": sample_id} for segment in segments]}
 
 
 def _content(example: str, task: str, segments: list[Row]) -> Row:

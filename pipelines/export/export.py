@@ -52,8 +52,8 @@ from nextscale.pipelines.export.shards import (
 from nextscale.pipelines.export.summaries import count_rows, count_split, write_summaries
 from nextscale.pipelines.phases.pack.blocks import HELD_OUT_VERSIONS
 from nextscale.pipelines.phases.pack.held_out import held_out_table
-from nextscale.pipelines.phases.summary.funnel import lost_later
-from nextscale.pipelines.phases.summary.rejections import count_kept
+from nextscale.pipelines.phases.summary.funnel import funnel, lost_later
+from nextscale.pipelines.phases.summary.rejections import count_without_document, has_kept_samples
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.run import check, curate
@@ -74,7 +74,7 @@ class Export(NamedTuple):
     path: str
     num_examples: int  # The training examples, including repeats.
     num_validation: int
-    num_left_out: int  # The samples that pass the rules, but have no document.
+    num_left_out: int  # The samples that pass the rules, but whose document has failed.
 
 
 def export_dataset(
@@ -181,7 +181,8 @@ def export_dataset(
 
         counts = count_rows(export, settings, list_names)
         write_summaries(export, settings, list_names, counts)
-        write_card(recipe, export, inputs, counts)
+        steps = funnel(storage, recipe.dataset)
+        write_card(recipe, export, inputs, counts, steps)
         export.write_json(MARKER, marker | {"is_complete": True})
 
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
@@ -189,7 +190,7 @@ def export_dataset(
         path=export.root,
         num_examples=count_split(counts, "train"),
         num_validation=count_split(counts, "validation"),
-        num_left_out=documents.num_failed,
+        num_left_out=documents.num_failed - count_without_document(recipe, steps),
     )
 
 
@@ -295,7 +296,7 @@ def _check_dataset(recipe: Recipe, name: str) -> Listings:
     listings, outdated = check(recipe, with_tokens=False)
     if outdated:
         raise ConfigError(f"the dataset is not up to date: run `nextscale curate {name}` first")
-    if not count_kept(recipe):
+    if not has_kept_samples(recipe):
         raise ConfigError(f"the dataset has no documents: see `nextscale stats {name}`")
     return listings
 
@@ -379,6 +380,9 @@ def _plan(
             decisions.parts[part.index].version,
         ]
         versions += [record.parts[part.part].version for record in score_tables]
+        if settings.example == "clip":
+            # The caption of a clip without a document is only in the inputs of the documents.
+            versions += document_phase.input.part(number).versions
         versions.append(held_out_versions.get(samples_part.origin, ""))
         versions += [str(row) for row in not_kept_rows.get(sample_files[number], ())]
 

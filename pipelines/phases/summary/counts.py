@@ -15,7 +15,7 @@ import duckdb
 from nextscale.infra.schema import digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
-from nextscale.infra.sql.results import is_rejection
+from nextscale.infra.sql.results import is_loss, is_rejection
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES
@@ -102,7 +102,7 @@ def lost_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
             id_column = "unnest(sample_ids)" if record.key == "doc_id" else "sample_id"
             status = f"if({is_rejection('error')}, 'rejected', 'failed')"
             values = f"{id_column}, {status}, error.stage || ':' || error.type"
-            is_lost = "error NOTNULL"
+            is_lost = is_loss("error")
         else:
             continue
         selects.append(

@@ -61,10 +61,29 @@ class _Loss(NamedTuple):
     population: str  # Either "samples" or "selected samples".
 
 
-def count_kept(recipe: Recipe) -> int:
+def count_documents(recipe: Recipe) -> int:
     """Return the number of documents of a dataset that did not fail."""
     documents = load_record(recipe.storage, Tables.DOCUMENTS.of(recipe.dataset))
     return documents.num_rows - documents.num_failed if documents else 0
+
+
+def has_kept_samples(recipe: Recipe) -> bool:
+    """Return whether a curated dataset has a document, or a clip that is kept without one."""
+    if count_documents(recipe):
+        return True
+    return dict(funnel(recipe.storage, recipe.dataset))["kept"] > 0
+
+
+def count_without_document(recipe: Recipe, steps: list[tuple[str, int]]) -> int:
+    """Return the number of kept clips that have too few frames for a document, from the funnel."""
+    counts = dict(steps)
+    if recipe.modality.example != "clip" or "documents" not in counts:
+        return 0
+    # Each document has one clip, which is kept unless the document fails to tokenize.
+    token_losses = ("failed tokens/", "rejected tokens/")
+    num_not_tokenized = sum(count for step, count in steps if step.startswith(token_losses))
+    num_with_document = counts["documents"] - num_not_tokenized
+    return counts["kept"] - num_with_document
 
 
 def loss_lines(recipe: Recipe) -> list[str]:
@@ -84,10 +103,12 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     steps = funnel(storage, dataset)
     counts = dict(steps)
     num_seen = counts["seen"]
-    num_documents = count_kept(recipe)
+    num_documents = count_documents(recipe)
+    is_empty = not num_documents and not counts["kept"]
 
     summary = f"{counts['kept']:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
-    lines = [f"{dataset}: {summary}" if num_documents else f"no sample of {dataset} was kept"]
+    lines = [f"no sample of {dataset} was kept" if is_empty else f"{dataset}: {summary}"]
+    lines += _missing_documents(recipe, steps)
     if "page_images" in recipe.media_columns:
         lines += _image_losses(recipe, subset)
     lines += _archive_losses(recipe)
@@ -97,7 +118,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
 
     losses = _list_losses(steps)
     major_losses = [loss for loss in losses if loss.num_lost > loss.num_total / 2]
-    if not major_losses and not num_documents:
+    if not major_losses and is_empty:
         major_losses = losses[:1]
     for status, reason, num_lost, num_total, population in major_losses:
         # Search the small subset first, and the whole workspace only if it has no example.
@@ -154,6 +175,17 @@ def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[st
     return lines
 
 
+def _missing_documents(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
+    """Yield a note on the clips that are kept without a document."""
+    count = count_without_document(recipe, steps)
+    if count:
+        yield (
+            f"{count:,} of {dict(steps)['kept']:,} kept clips of {recipe.dataset} have no document "
+            "(too_few_frames): they are too brief, or only the camera moves. They are exported, "
+            "but not packed. To pack them, lower frames.every_s or frames.min_frames"
+        )
+
+
 def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
     """Yield a note on documents without text. They do not fail, so the funnel omits them."""
     storage = subset.storage
@@ -167,7 +199,7 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
         ).fetchall()
     if count:
         yield (
-            f"{subset.format(subset.estimate(count))} of {count_kept(recipe):,} documents of "
+            f"{subset.format(subset.estimate(count))} of {count_documents(recipe):,} documents of "
             f"{recipe.dataset} have no given or generated text{_estimated(subset)}: for a model to "
             f"write it, {recipe.modality.with_captioner}"
         )

@@ -44,7 +44,7 @@ def test_tokens_of_two_levels_do_not_duplicate_samples(storage: Storage) -> None
     assert found[4] == ("k4", "failed", None)
 
 
-@pytest.mark.parametrize("type_", [*REJECTIONS, "truncated"])
+@pytest.mark.parametrize("type_", sorted({*REJECTIONS, "truncated"} - {"too_few_frames"}))
 def test_rejected_documents_are_rejections_in_the_results(tmp_path: Path, type_: str) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
@@ -60,10 +60,10 @@ def test_rejected_documents_are_rejections_in_the_results(tmp_path: Path, type_:
 def test_the_results_contain_clips(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
-    few = {"stage": "frames", "type": "too_few_frames", "message": "0 frames qualify"}
-    put_frames(storage, 256, {"s3": BAD, "s4": few})
+    small = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
+    put_frames(storage, 256, {"s3": BAD, "s4": small})
     sql = "SELECT sample_id, status, reason, num_kept FROM results ORDER BY sample_id"
-    # Documents take precedence: d3 failed, and d4 exists although these frames are too few.
+    # Documents take precedence: d3 failed, and d4 exists although these frames are too small.
     assert rows(catalog.connect(storage), sql) == [
         ("s0", "kept", None, 3),
         ("s1", "failed", "probe:cut", None),
@@ -73,11 +73,11 @@ def test_the_results_contain_clips(tmp_path: Path) -> None:
         ("s5", "rejected", "small", None),
     ]
     storage.remove("documents/d")
-    put_frames(storage, 512, {"s4": few})
+    put_frames(storage, 512, {"s4": small})
     found = rows(catalog.connect(storage), sql)
     assert found[3:5] == [
         ("s3", "failed", "probe:cut", 2),
-        ("s4", "rejected", "frames:too_few_frames", None),
+        ("s4", "rejected", "frames:too_small_for_level", None),
     ]
 
 

@@ -201,8 +201,8 @@ def test_kept_frames_are_always_shown(recipe: VideoRecipe) -> None:
 def test_reasons_for_rejection(recipe: VideoRecipe) -> None:
     shown = strips(page_of(recipe))
     few, early = shown["few.mp4"], shown["early.mp4"]
-    assert 'class="status rejected">rejected' in few
-    assert "frames:too_few_frames, 1 would be kept" in few
+    assert 'class="status kept">kept' in few
+    assert "without a document: 1 would be kept" in few
     assert 'class="status rejected">rejected' in early
     assert "too_long" in early
     for strip in (few, early):

@@ -266,7 +266,7 @@ def test_clips_have_a_page_of_filmstrips(
         .sql("SELECT min(sample_id) FROM decisions WHERE status = 'kept'")
         .fetchall()
     )
-    few = {"stage": "frames", "type": "too_few_frames", "message": "none qualifies"}
+    small = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
     bad = {"stage": "probe", "type": "endless", "message": "it has no end"}
     write_frames(curated, ["object", "static"], {kept: bad})
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
@@ -277,6 +277,6 @@ def test_clips_have_a_page_of_filmstrips(
     assert "endless" in strips
     # Without documents, frames say what was rejected later.
     curated.storage.remove("documents/mixed")
-    write_frames(curated, ["object", "static"], {kept: few})
+    write_frames(curated, ["object", "static"], {kept: small})
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
-    assert "rejected later: frames:too_few_frames" in page.texts
+    assert "rejected later: frames:too_small_for_level" in page.texts

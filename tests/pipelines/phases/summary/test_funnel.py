@@ -76,8 +76,8 @@ def test_frames_and_their_rejections(
         ).to_pylist()
         if row["status"] == "kept"
     ]
-    few = {"stage": "frames", "type": "too_few_frames", "message": "none qualifies"}
-    record = write_frames(curated, ["object", "static", "cut", "object"], {kept[0]: few})
+    small = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
+    record = write_frames(curated, ["object", "static", "cut", "object"], {kept[0]: small})
     assert [one.table for one in frames_of(curated.storage, "mixed")] == [record.table]
     steps = dict(funnel(curated.storage, "mixed"))
     assert steps["frames mixed-256"] == 3 * (record.num_rows - 1)
@@ -85,11 +85,11 @@ def test_frames_and_their_rejections(
     assert re.search(rf"object +{2 * (record.num_rows - 1)} +.* 100.0%", text)
     assert re.search(r"frames mixed-256 +\d+\n", text + "\n")  # no share of the samples
     # Until there are documents, frames say what is lost.
-    assert "rejected later frames:too_few_frames" not in steps
+    assert "rejected later frames:too_small_for_level" not in steps
     for table in ("documents/mixed", "captions/mixed"):
         curated.storage.remove(table)
     steps = dict(funnel(curated.storage, "mixed"))
-    assert steps["rejected later frames:too_few_frames"] == 1
+    assert steps["rejected later frames:too_small_for_level"] == 1
 
 
 def test_tables_of_several_levels_come_in_their_order(
