@@ -44,6 +44,9 @@ REPEATED_KEY = "repeated_key"
 FORGOTTEN = "forgotten"
 """The error type and rejection reason of a row that a takedown (`nextscale forget`) excludes."""
 
+NO_CLIP = "no_clip"
+"""The error type of a video that consists only of short shots and transitions."""
+
 TOO_FEW_FRAMES = "too_few_frames"
 """The error type of a clip that gets no document. The clip itself is kept and exported."""
 

@@ -10,11 +10,12 @@ import tempfile
 from collections.abc import Iterable, Set
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
+from functools import cache
 
 import duckdb
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql.footage import footage_sql
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
 from nextscale.infra.store.storage import Storage
@@ -34,6 +35,7 @@ _NAME_COLUMNS: dict[str, str] = {kind.value: "dataset" for kind in Tables} | {
 }
 # These tables have the path <kind>/<name>/<group>, and each group gets its own view.
 _BY_GROUP = ("filters", "scores", "duplicates")
+_FOOTAGE_KINDS = (*KINDS, "videos", "shots")
 # The kinds of tables that each derived view reads.
 _KINDS_BY_VIEW = {
     "scores": ("samples", "scores"),
@@ -43,6 +45,7 @@ _KINDS_BY_VIEW = {
     "pack_plan": ("packs",),
     "runs": ("runs",),
     "results": KINDS,
+    "footage": _FOOTAGE_KINDS,
 }
 _ALL_KINDS = frozenset(_NAME_COLUMNS) | {"runs"}
 # With `read_json_auto`, DuckDB 2.0 keeps 32 MB of memory for each file, and fails at 60 runs.
@@ -264,14 +267,8 @@ def make_views(
     if score_groups and "samples" in tables:
         views.append(View("scores", _joined_scores(score_groups)))
 
-    # The view `results` can only be built if all kinds of tables that it joins were loaded.
-    if kinds.issuperset(KINDS):
-        by_path = {record.table: record for records in tables.values() for record in records}
-        results = results_sql(
-            storage, by_path, absolute, load=partial(_load_version, storage, at_s)
-        )
-        if results:
-            views.append(View("results", results))
+    by_path = {record.table: record for records in tables.values() for record in records}
+    views += _outcome_views(storage, by_path, kinds, at_s, absolute=absolute)
 
     if "packs" in tables:
         plans = [
@@ -284,6 +281,30 @@ def make_views(
     if "runs" in kinds and storage.names("runs"):
         views.append(View("runs", _runs_sql(storage, at_s, absolute=absolute)))
     return views
+
+
+def _outcome_views(
+    storage: Storage,
+    tables: dict[str, TableRecord],
+    kinds: Set[str],
+    at_s: float | None,
+    *,
+    absolute: bool,
+) -> list[View]:
+    """Return the views `results` and `footage`, if all ``kinds`` that they join were loaded."""
+
+    @cache
+    def find(table: str, settings: str) -> TableRecord | None:
+        record = tables.get(table)
+        has_same_settings = record is not None and record.settings == settings
+        return record if has_same_settings else _load_version(storage, at_s, table, settings)
+
+    views = []
+    if kinds >= set(KINDS):
+        views.append(View("results", results_sql(storage, tables, absolute, find)))
+    if kinds >= set(_FOOTAGE_KINDS):
+        views.append(View("footage", footage_sql(storage, tables, absolute, find)))
+    return [view for view in views if view.sql]
 
 
 def _downloads_sql(storage: Storage, samples: list[TableRecord], *, absolute: bool) -> str:

@@ -23,6 +23,9 @@ COLUMNS = frozenset(
 NOT_SCORES = ("embedding", "embeddings", "tiny_thumbnail", "frame_changes", "minhash")
 """Large columns of score groups, which only serve to compare samples."""
 
+FindTable = Callable[[str, str], TableRecord | None]
+"""A function that returns the record for a table path and a settings hash, if it exists."""
+
 
 def is_rejection(error: str) -> str:
     """Return the SQL condition that an error rejects a row for its content, and is not a failure.
@@ -53,11 +56,18 @@ def has_only_embeddings(scores: TableRecord) -> bool:
     return score_names(scores) == ["embedding"]
 
 
+def input_tables(record: TableRecord, kind: Tables, find: FindTable) -> list[TableRecord]:
+    """Return the non-empty tables of one kind from which a table was computed, by name."""
+    inputs = [
+        find(table, settings)
+        for table, settings in sorted(record.inputs.items())
+        if kind.includes(table)
+    ]
+    return [table for table in inputs if table is not None and table.parts]
+
+
 def results_sql(
-    storage: Storage,
-    tables: Mapping[str, TableRecord],
-    absolute: bool,
-    load: Callable[[str, str], TableRecord | None],
+    storage: Storage, tables: Mapping[str, TableRecord], absolute: bool, find: FindTable
 ) -> str:
     """Return the query with one row per dataset and sample, or "" if there are no decisions.
 
@@ -65,31 +75,19 @@ def results_sql(
         storage: The workspace.
         tables: The records of all tables that have parts, by table path.
         absolute: Whether to write absolute paths into the SQL.
-        load: Loads the record for a table path and a settings hash. It is needed if a recipe with
+        find: Finds the record for a table path and a settings hash. It is needed if a recipe with
             other settings has updated a shared table since a dataset's decisions were made.
     """
-
-    def find(table: str, settings: str) -> TableRecord | None:
-        record = tables.get(table)
-        has_same_settings = record is not None and record.settings == settings
-        return record if has_same_settings else load(table, settings)
-
     selects = []
     for decisions in tables.values():
         if not Tables.DECISIONS.includes(decisions.table):
             continue
 
-        inputs = []
-        for table, settings in sorted(decisions.inputs.items()):
-            if parse_table(table).kind in (Tables.SAMPLES, Tables.SCORES):
-                record = find(table, settings)
-                if record is not None and record.parts and not has_only_embeddings(record):
-                    inputs.append(record)
-
+        scores = input_tables(decisions, Tables.SCORES, find)
+        scores = [record for record in scores if not has_only_embeddings(record)]
         sources = [
-            _source_sql(storage, record, inputs, absolute)
-            for record in inputs
-            if Tables.SAMPLES.includes(record.table)
+            _source_sql(storage, samples, scores, absolute)
+            for samples in input_tables(decisions, Tables.SAMPLES, find)
         ]
         if sources:
             scored = "\nUNION ALL BY NAME\n".join(sources)

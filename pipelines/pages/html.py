@@ -13,7 +13,7 @@ from typing import Any
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 
-POLICY = "default-src 'none'; img-src data:; style-src 'unsafe-inline'"
+POLICY = "default-src 'none'; img-src data:; media-src data:; style-src 'unsafe-inline'"
 """The Content-Security-Policy for the ``<meta>`` element of every template."""
 
 # Our pages are recognised by this tag, which page.html has within its first `START_BYTES` bytes.
@@ -27,8 +27,8 @@ def render(
 ) -> str:
     """Render a Jinja2 template to HTML, with all values escaped.
 
-    Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567) and
-    ``percent`` (12.3%).
+    Templates can use the filters ``text(limit)`` (see `clean`), ``count`` (1,234,567),
+    ``percent`` (12.3%) and ``duration`` (see `format_duration`).
 
     Args:
         folder: The folder with the templates.
@@ -52,6 +52,7 @@ def render(
         "text": clean,
         "count": "{:,}".format,
         "percent": "{:.1%}".format,
+        "duration": format_duration,
     }
 
     policy = POLICY
@@ -120,6 +121,17 @@ def clean(value: object, limit: int = 200) -> str:
     return shown if is_complete else shown[: limit - 1].rstrip() + "…"
 
 
+def format_duration(duration_s: float) -> str:
+    """Format a duration in seconds, or in hours if it is at least an hour."""
+    hours = duration_s / 3600
+    return f"{hours:,.1f} h" if hours >= 1 else f"{duration_s:,.1f} s"
+
+
 def jpeg_uri(data: bytes) -> str:
     """Return a JPEG file as a data URI for an ``<img>`` element."""
     return "data:image/jpeg;base64," + base64.b64encode(data).decode("ascii")
+
+
+def mp4_uri(data: bytes) -> str:
+    """Return an MP4 file as a data URI for a ``<video>`` element."""
+    return "data:video/mp4;base64," + base64.b64encode(data).decode("ascii")

@@ -5,6 +5,7 @@ samples an error, so that they are never displayed.
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -14,10 +15,11 @@ import pyarrow.compute as pc
 
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
 from nextscale.infra.schema import uniform_sql
+from nextscale.infra.video.previews import small_video
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.image.blocklist import Blocklist
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.pages.html import jpeg_uri
+from nextscale.pipelines.pages.html import jpeg_uri, mp4_uri
 from nextscale.pipelines.sources.image_files import read_image_files
 from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
@@ -25,6 +27,8 @@ from nextscale.pipelines.sources.source import Source
 
 THUMBNAIL = 160  # Longer side of a thumbnail, in pixels.
 LARGE = 480  # Longer side of an image on a sample's own page, in pixels.
+THUMBNAIL_S = 3.0  # A thumbnail plays this many seconds from the middle of its clip.
+LARGE_S = 20.0  # A clip's own page plays this many seconds.
 GAP = 6  # Pixels between the images of a pair.
 EXCERPT = 300  # Length of a text preview, in characters.
 LOAD_ROWS = 8  # Number of original files in memory at a time.
@@ -49,6 +53,7 @@ class Preview:
     caption: str = ""
     credit: str = ""
     uri: str | None = None
+    video_uri: str | None = None  # A short video, which plays in place of the thumbnail.
     excerpt: str | None = None
     problem: str | None = None
     is_pair: bool = False  # Whether the thumbnail contains several images side by side.
@@ -60,6 +65,9 @@ def previews(
     dataset: str,
     choices: Sequence[Choice],
     blocklist: Blocklist | None = None,
+    *,
+    play: bool = False,
+    process: VideoProcess | None = None,
 ) -> list[Preview]:
     """Read the chosen samples from their sources, and return their previews in the same order.
 
@@ -69,12 +77,14 @@ def previews(
         dataset: The dataset whose captions are shown.
         choices: The samples to show.
         blocklist: Samples on this list get an error message instead of a thumbnail.
+        play: Whether clips also get a short video.
+        process: A process for decoding clips. By default, each call starts its own.
     """
     ids = [choice.sample_id for choice in choices]
     by_name = {source.name: source for source in sources}
-    with VideoProcess() as process:
+    with nullcontext(process) if process else VideoProcess() as process:
         by_id = {
-            row["sample_id"]: _preview(process, by_name[row["source"]], row)
+            row["sample_id"]: _preview(process, by_name[row["source"]], row, play=play)
             for row in read_samples(con, sources, dataset, ids, blocklist)
         }
 
@@ -114,13 +124,16 @@ def read_samples(
             yield from read_media(source, batch).to_pylist()
 
 
-def _preview(process: VideoProcess, source: Source, row: dict[str, Any]) -> Preview:
+def _preview(process: VideoProcess, source: Source, row: dict[str, Any], *, play: bool) -> Preview:
     """Decode a sample to a thumbnail or a text excerpt. A failure becomes the `problem` field."""
     preview = Preview(row["key"], caption=row["shown"] or "", credit=row["credit"])
     if row["error"] is not None:
         return replace(preview, problem=f"{row['error']['stage']}:{row['error']['type']}")
 
     try:
+        if play and source.modality.example == "clip":
+            video, poster = small_video(process, row["file"], THUMBNAIL, THUMBNAIL_S)
+            return replace(preview, uri=image_uri(poster), video_uri=mp4_uri(video))
         texts, images = source.modality.glimpse(source, row, THUMBNAIL, process)
     except (DecodeError, TextError) as error:
         return replace(preview, problem=error.type)
@@ -182,6 +195,18 @@ def large_images(row: dict[str, Any]) -> tuple[str, ...]:
         before, after = images
         images.append(_difference(before, after))
     return tuple(image_uri(image) for image in images)
+
+
+def large_videos(row: dict[str, Any]) -> tuple[str, ...]:
+    """Return a clip's video as a data URI, or nothing if it has an error or cannot be decoded."""
+    if row["error"] is not None:
+        return ()
+    try:
+        with VideoProcess() as process:
+            video, _ = small_video(process, row["file"], LARGE, LARGE_S)
+    except DecodeError:
+        return ()
+    return (mp4_uri(video),)
 
 
 def _difference(before: Pixels, after: Pixels) -> Pixels:

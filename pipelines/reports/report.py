@@ -13,6 +13,7 @@ import re
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from itertools import takewhile
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -28,6 +29,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.infra.user_errors import explain_errors, require_extras
+from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.snapshot import Decided
 from nextscale.pipelines.engine.table import load_existing
@@ -35,6 +37,8 @@ from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.summary import funnel
 from nextscale.pipelines.phases.summary.counts import REASON, frames_of, tokens_of
+from nextscale.pipelines.phases.summary.footage import sum_footage
+from nextscale.pipelines.phases.summary.rejections import count_without_document
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports import coverage, sections
@@ -55,11 +59,11 @@ MAX_CROP_PARTS = 16  # In a large dataset, only this many document parts are che
 
 @dataclass(frozen=True)
 class FunnelBar:
-    """A step of the funnel. ``start`` and ``width`` are percentages of all samples."""
+    """A step of the funnel. ``start`` and ``width`` are percentages of the first step."""
 
     kind: str
     name: str
-    count: int
+    count: float  # The number of samples or seconds.
     start: float
     width: float
 
@@ -108,7 +112,8 @@ def write_report(recipe: Recipe, path: str | None = None, exact: bool = False) -
         con = stack.enter_context(catalog.connect(subset.storage))
         # A random subset may lack rare cases, so thumbnails come from a copy that adds them.
         examples = con if subset.is_exact else stack.enter_context(catalog.connect(subset.examples))
-        values = _sections(con, examples, subset, recipe, decided)
+        process = stack.enter_context(VideoProcess())
+        values = _sections(con, examples, subset, recipe, decided, process)
 
     link = quote(filmstrip) if has_frames else None
     page = html.render(TEMPLATES, "report.html", filmstrip=link, **values)
@@ -123,6 +128,7 @@ def _sections(
     subset: Subset,
     recipe: Recipe,
     decided: Decided,
+    process: VideoProcess,
 ) -> dict[str, Any]:
     """Compute all sections of the report, as the variables of report.html.
 
@@ -132,15 +138,19 @@ def _sections(
         subset: The random subset. For a small dataset, this is the whole workspace.
         recipe: The dataset's recipe.
         decided: The scores and decisions of the whole dataset.
+        process: The process that decodes the clips of all sections.
     """
     storage = recipe.storage
     dataset = recipe.dataset
     steps = funnel.funnel(storage, dataset, con)
+    footage = sum_footage(recipe, subset)
     captions = load_record(subset.storage, Tables.CAPTIONS.of(dataset))
     documents = load_record(storage, Tables.DOCUMENTS.of(dataset)) if recipe.has_images else None
 
-    def show(choices: list[Choice]) -> list[Preview]:
-        return previews(examples, recipe.sources, dataset, choices, recipe.blocklist)
+    def show(choices: list[Choice], *, play: bool = False) -> list[Preview]:
+        return previews(
+            examples, recipe.sources, dataset, choices, recipe.blocklist, play=play, process=process
+        )
 
     def show_any(choices: list[Choice]) -> list[Preview]:
         """Return previews of samples that may be outside the subset."""
@@ -154,7 +164,7 @@ def _sections(
     decided = subset.restrict(decided)
 
     rules = [
-        sections.rule_section(con, rule_input, show, EDGE_PREVIEWS)
+        sections.rule_section(con, rule_input, partial(show, play=True), EDGE_PREVIEWS)
         for rule_input in decided.arrivals(con)
     ]
     tokens = [
@@ -181,6 +191,9 @@ def _sections(
         "stale": funnel.STALE if decided.stale else None,
         "steps": dict(steps),
         "bars": funnel_bars(steps),
+        "footage": footage,
+        "footage_bars": funnel_bars(footage.steps) if footage else [],
+        "num_without_document": count_without_document(recipe, steps),
         "subset": None if subset.is_exact else str(subset),
         "rules": rules,
         "sheets": _contact_sheets(examples, subset, dataset, steps, show),
@@ -260,16 +273,16 @@ def _reconstructions(recipe: Recipe) -> dict[str, Any]:
     return {"reconstructions": pairs, "reconstruction_problem": problem}
 
 
-def funnel_bars(steps: Sequence[tuple[str, int]]) -> list[FunnelBar]:
+def funnel_bars(steps: Sequence[tuple[str, float]]) -> list[FunnelBar]:
     """Lay out the funnel's (step, count) pairs as a waterfall chart.
 
     Totals start at the left edge. The bar for rejected or failed samples starts where the remaining
     samples end. Steps that do not count samples are left out.
     """
     _, num_seen = steps[0]
-    full_width = max(num_seen, 1)
+    full_width = num_seen or 1
     bars = []
-    remaining = 0
+    remaining = 0.0
     for step, count in steps:
         kind, _, name = step.partition(" ")
         if step.startswith(funnel.NOT_SAMPLES):

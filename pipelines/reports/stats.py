@@ -6,7 +6,9 @@ from dataclasses import replace
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.pages.charts import number
+from nextscale.pipelines.pages.html import format_duration
 from nextscale.pipelines.phases.summary.counts import frames_of
+from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
 from nextscale.pipelines.phases.summary.funnel import (
     QUANTILES,
     STALE,
@@ -63,6 +65,10 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
         catalog.connect(subset.storage, views=False) as con,
     ):
         yield from funnel_lines(funnel(storage, recipe.dataset, con))
+        footage = sum_footage(recipe, subset)
+        if footage:
+            yield ""
+            yield from _footage_table(footage, is_exact=subset.is_exact)
         rows = subset.restrict(decided)
         scores = distributions(con, rows)
         topic_counts = topics(con, rows)
@@ -112,3 +118,12 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
         yield from text_table(
             ("topic", "passed the rules", "selected", "kept", "repeats"), topic_rows
         )
+
+
+def _footage_table(footage: Footage, *, is_exact: bool) -> list[str]:
+    """Format the seconds of a video dataset as a text table."""
+    rows = [
+        (step, format_duration(duration_s), f"{duration_s / footage.total_s:.1%}")
+        for step, duration_s in footage.steps
+    ]
+    return text_table(("footage", "duration" if is_exact else "estimate", "of seen"), rows)

@@ -37,5 +37,5 @@ def _look(recipe: Recipe) -> tuple:
         page = Path(write_report(recipe, f"{folder}/report.html")).read_text(encoding="utf-8")
     with closing(Explorer(recipe)) as explorer:
         tiles = explorer.grid(GridQuery())["tiles"]
-    images = sorted(re.findall(r'src="data:image[^"]+', page))
+    images = sorted(re.findall(r'src="data:[^"]+', page))
     return funnel(recipe.storage, recipe.dataset), len(loss_lines(recipe)), images, tiles

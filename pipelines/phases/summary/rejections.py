@@ -11,14 +11,17 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.pages.html import format_duration
 from nextscale.pipelines.phases.summary.counts import tokens_of
 from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
+from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
+MAX_FOOTAGE_REASONS = 5  # The summary of a video dataset names this many reasons.
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
 _PHOTOGRAPHIC = re.compile(r"\b(aesthetic|border_fraction|clarity)\b")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
@@ -38,6 +41,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "coordinates_unclear": "set documents.coordinates to `pixels` or `thousandths`, as the dataset "
     "states, or to `ignore` if the numbers are not positions",
     "forgotten": "`nextscale forget` has removed them for good: delete them from the source",
+    "no_clip": "use longer videos, or lower clips.shots.min_clip_s",
     "no_key": "give each row a value in `key_column`, or remove this option",
     "repeated_key": "choose a `key_column` with unique values, or remove this option",
     "no_image": "set `image_column` of the source",
@@ -108,6 +112,9 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
 
     summary = f"{counts['kept']:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"no sample of {dataset} was kept" if is_empty else f"{dataset}: {summary}"]
+    footage = sum_footage(recipe, subset)
+    if footage:
+        lines[0] = "\n  ".join([lines[0], *_footage_lines(footage, subset)])
     lines += _missing_documents(recipe, steps)
     if "page_images" in recipe.media_columns:
         lines += _image_losses(recipe, subset)
@@ -130,6 +137,23 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
         lines.append(f"  example: {key}{detail}")
         lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
     return lines + _rule_lines(recipe, counts, num_seen)
+
+
+def _footage_lines(footage: Footage, subset: Subset) -> Iterator[str]:
+    """Yield the kept seconds of a video dataset, and the reasons that cost the most seconds."""
+
+    def describe(duration_s: float) -> str:
+        return f"{format_duration(duration_s)} ({duration_s / footage.total_s:.1%})"
+
+    total = format_duration(footage.total_s)
+    yield f"kept {describe(footage.kept_s)} of {total} of video{_estimated(subset)}"
+    for loss in footage.losses[:MAX_FOOTAGE_REASONS]:
+        yield f"{loss.status} {describe(loss.duration_s)}: {loss.reason}"
+    other_s = sum(loss.duration_s for loss in footage.losses[MAX_FOOTAGE_REASONS:])
+    if other_s:
+        yield f"lost {describe(other_s)} for other reasons"
+    if footage.num_unknown:
+        yield f"failed videos of unknown length: {subset.format(footage.num_unknown)}"
 
 
 def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:

@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import TypeVar
 
 import pyarrow as pa
@@ -26,7 +27,7 @@ from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
-from nextscale.infra.sql.results import NOT_SCORES, has_only_embeddings
+from nextscale.infra.sql.results import NOT_SCORES, has_only_embeddings, input_tables
 from nextscale.infra.store.part_files import part_file, without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
@@ -185,12 +186,18 @@ def _limit(decisions: TableRecord) -> str:
 
 
 def _input_tables(storage: Storage, decisions: TableRecord) -> list[TableRecord]:
-    """Return the samples, scores and duplicates that decisions have read, and their clusters."""
+    """Return the tables from the videos to the duplicates behind decisions, and their clusters."""
+    find = partial(load_record, storage)
     tables = []
     for kind in (Tables.SAMPLES, Tables.SCORES, Tables.DUPLICATES):
         for table, settings in sorted(decisions.inputs.items()):
             if kind.includes(table):
-                tables.append(load_record(storage, table, settings))
+                tables.append(find(table, settings))
+    # The ids of videos are hashes too, so the subset gets the same fraction of the left-out spans.
+    for samples in tuple(tables):
+        if samples is not None and Tables.SAMPLES.includes(samples.table):
+            tables += input_tables(samples, Tables.VIDEOS, find)
+            tables += input_tables(samples, Tables.SHOTS, find)
     dataset = parse_table(decisions.table).name
     tables.append(load_record(storage, Tables.CLUSTERS.of(dataset)))
     return [record for record in tables if record is not None and not has_only_embeddings(record)]

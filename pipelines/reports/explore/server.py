@@ -80,7 +80,7 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
                 values = explorer.history(flask.request.args["id"])
                 status = 200
             except _ERRORS as error:
-                values = {"lines": [str(error)], "images": []}
+                values = {"lines": [str(error)], "images": [], "videos": []}
                 status = 404
         return page("explore_sample.html", **values), status
 

@@ -36,6 +36,7 @@ from nextscale.pipelines.reports.contact_sheets import (
     Choice,
     Preview,
     large_images,
+    large_videos,
     previews,
     read_samples,
 )
@@ -228,7 +229,7 @@ class Explorer:
         )
         recipe = self.recipe
         sample_previews = previews(
-            self._con, recipe.sources, recipe.dataset, chosen, recipe.blocklist
+            self._con, recipe.sources, recipe.dataset, chosen, recipe.blocklist, play=True
         )
         return [
             Tile(id_, outcomes[id_], labels.get(id_), preview)
@@ -338,7 +339,7 @@ class Explorer:
         return selection.link(where=where, text="", like="")
 
     def history(self, sample_id: str) -> dict[str, Any]:
-        """Return the variables of a sample's page: the output of `explain`, and large images."""
+        """Return the variables of a sample's page: the output of `explain`, and its media."""
         recipe = self.recipe
         lines = list(explain(recipe.storage, sample_id, recipe.dataset))
 
@@ -346,10 +347,13 @@ class Explorer:
             self._largest_con, recipe.sources, recipe.dataset, [sample_id], recipe.blocklist
         )
         images: list[str] = []
+        videos: list[str] = []
         for row in rows:
             if recipe.modality.is_image:
                 images += large_images(row)
-        return {"lines": lines, "images": images}
+            elif recipe.modality.example == "clip":
+                videos += large_videos(row)
+        return {"lines": lines, "images": images, "videos": videos}
 
     def save(self, name: str, values: Mapping[str, bool | None]) -> None:
         """Store a person's answers for the label ``name`` by sample id. None removes a label.

@@ -16,12 +16,16 @@ from nextscale.infra.errors import StorageError
 from nextscale.infra.image import pixels
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import worker_process
+from nextscale.pipelines.commands.options import NOTHING_KEPT, exit_status
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.export.clips import read_clips
 from nextscale.pipelines.export.export import export_dataset
 from nextscale.pipelines.phases.curate.clips import index_clips
+from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.videos import VideoRecipe
+from nextscale.pipelines.run import run
+from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 from tests.clips import number_of, write_clip
 from tests.scenes import query
 
@@ -153,3 +157,65 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
             if segment["image"]:
                 one, other = (pixels.decode(s["image"]).rgb.astype(int) for s in (segment, copy))
                 assert abs(one - other).mean() < 4
+
+
+def write_brief_clips(tmp_path: Path, captions: list[str], **sections: Any) -> VideoRecipe:
+    """Write clips that have only one candidate frame, and return their recipe."""
+    folder = tmp_path / "data"
+    folder.mkdir()
+    for number, caption in enumerate(captions):
+        write_clip(folder / f"{number}.mp4", [0, 40, 80], first_number=10 * number)
+        (folder / f"{number}.txt").write_text(caption)
+    rules = [{"name": "advert", "keep": "text NOT LIKE 'Buy%'"}]
+    return make_recipe(
+        tmp_path / "workspace",
+        {"path": str(folder)},
+        scores=[{"name": "heuristics", "operators": ["clarity"]}],
+        frames={"flow": {"method": "dis"}},
+        transitions={"operator": {"engine": "given"}, "rules": rules},
+        documents={"level": 128},
+        **sections,
+    )
+
+
+def read_captions(export: str, split: str = "train") -> dict[str, str]:
+    rows = map(json.loads, Path(export, f"{split}.jsonl").read_text().splitlines())
+    return {row["key"]: row["caption"] for row in rows}
+
+
+def test_clips_without_a_document_are_exported_updated_and_forgotten(tmp_path: Path) -> None:
+    recipe = write_brief_clips(tmp_path, ["A red ramp.", "A secret ramp.", "Buy a ramp.", ""])
+    steps = run(recipe, "curate").funnel
+    assert (steps["kept"], steps["documents"]) == (2, 0)
+    assert query(recipe, "SELECT status, reason, doc_id FROM results ORDER BY key") == [
+        ("kept", None, None),
+        ("kept", None, None),
+        ("rejected", "advert", None),
+        ("failed", "caption:no_caption", None),
+    ]
+    assert "2 of 2 kept clips of clips have no document" in loss_lines(recipe)[1]
+    assert exit_status(recipe, allow_empty=False) == 0
+    assert exit_status(recipe, allow_empty=False, needs_documents=True) == NOTHING_KEPT
+
+    export = export_dataset(recipe)
+    assert read_captions(export.path) == {"0.mp4": "A red ramp.", "1.mp4": "A secret ramp."}
+    assert export.num_left_out == 0
+    assert "| kept | 2 |" in Path(export.path, "README.md").read_text()
+
+    (tmp_path / "data/0.txt").write_text("A moving ramp.")
+    run(recipe, "curate")
+    export_dataset(recipe)
+    assert forget_samples(recipe, Request(where="key = '1.mp4'", verify=True))
+    assert read_captions(export.path) == {"0.mp4": "A moving ramp."}
+    [video] = Path(export.path).rglob("*.mp4")
+    assert [number_of(frame) for frame in decode(video.read_bytes())] == [0, 1, 2]
+
+
+def test_clips_without_a_document_are_held_out(tmp_path: Path) -> None:
+    recipe = write_brief_clips(tmp_path, ["A ramp."] * 6, hold_out=0.4, hold_out_by="key")
+    run(recipe, "curate")
+    export = export_dataset(recipe)
+    held_out = query(recipe, "SELECT key FROM held_out JOIN samples USING (sample_id)")
+    validation = set(read_captions(export.path, "validation"))
+    assert validation == {key for (key,) in held_out}
+    assert set(read_captions(export.path)) == {f"{number}.mp4" for number in range(6)} - validation

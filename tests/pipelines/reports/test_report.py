@@ -15,6 +15,7 @@ from PIL import Image
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.tables.records import TableRecord, load_record, save_record
+from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
 from nextscale.pipelines.decisions.rules import Rule
@@ -154,7 +155,9 @@ def test_rules_on_captions_and_duplicates_are_shown(
     with catalog.connect(storage) as con:
         ends = dict(con.execute("SELECT key, reason FROM results").fetchall())
         made = decided(storage, recipe.dataset, recipe.sources)
-        sections = reporting._sections(con, con, Subset(storage, storage), recipe, made)
+        sections = reporting._sections(
+            con, con, Subset(storage, storage), recipe, made, VideoProcess()
+        )
     shown = {
         sheet.name: (sheet.total, [preview.key for preview in sheet.previews])
         for sheet in sections["sheets"]

@@ -4,14 +4,19 @@ import shutil
 import threading
 import urllib.error
 import urllib.request
+from contextlib import contextmanager
 from urllib.parse import urlencode
 
 import pytest
 import yaml
 from playwright.sync_api import expect, sync_playwright
 
+from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.explore.server import create_server
 from nextscale.pipelines.reports.explore.views import Explorer
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.run import curate
+from tests.clips import write_clip
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
 
 pytestmark = pytest.mark.xdist_group("explore")
@@ -29,13 +34,21 @@ def recipe(tmp_path_factory, photos):
 
 @pytest.fixture(scope="module")
 def address(recipe):
+    with serve(recipe) as address:
+        yield address
+
+
+@contextmanager
+def serve(recipe):
     explorer = Explorer(recipe)
     server, address = create_server(explorer)
     assert server.socket.getsockname()[0] == "127.0.0.1"
     threading.Thread(target=server.serve_forever).start()
-    yield address
-    server.shutdown()
-    explorer.close()
+    try:
+        yield address
+    finally:
+        server.shutdown()
+        explorer.close()
 
 
 @pytest.fixture
@@ -119,6 +132,46 @@ def test_captions_names_and_conditions_are_not_html(page):
     page.click("a.history")
     expect(page.locator("main")).to_contain_text(HOSTILE)
     assert page.locator("img, b").count() == 1
+
+
+def count_playing_videos(page):
+    """Wait until each video has played by itself. Browsers only start the visible ones."""
+    videos = page.locator("video").all()
+    for video in videos:
+        video.scroll_into_view_if_needed()
+        expect(video).not_to_have_js_property("currentTime", 0, timeout=60_000)
+    return len(videos)
+
+
+@pytest.mark.integration
+def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
+    folder = tmp_path / "videos"
+    folder.mkdir()
+    for seconds in (1, 2, 3):
+        write_clip(folder / f"{seconds}.mp4", range(0, 1000 * seconds, 100))
+    clips = build_recipe(
+        {
+            "media": "video",
+            "dataset": "clips",
+            "workspace": str(tmp_path / "workspace"),
+            "sources": [{"name": "mine", "kind": "folder", "path": str(folder)}],
+            "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+            "decide": {"rules": [{"name": "short", "keep": "duration_s > 1.5"}]},
+            "frames": {"flow": {"method": "dis"}},
+        }
+    )
+    curate(clips)
+    (folder / "3.mp4").write_bytes(b"")
+
+    page.goto(f"file://{write_report(clips)}")
+    assert (page.locator(".edge figure").count(), count_playing_videos(page)) == (3, 2)
+    with serve(clips) as address:
+        for key, num_videos in (("2.mp4", 1), ("3.mp4", 0)):
+            page.goto(address)
+            assert (total(page), count_playing_videos(page)) == (3, 2)
+            page.get_by_text(key).click()
+            expect(page.locator("main")).to_contain_text("decisions/clips")
+            assert count_playing_videos(page) == num_videos
 
 
 def status_of(url, **options):

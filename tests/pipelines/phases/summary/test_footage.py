@@ -1,0 +1,173 @@
+"""Every second of the videos is counted once, and SQL, the summary and the report agree."""
+
+import json
+import re
+import shutil
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+import av
+import duckdb
+import numpy as np
+import pytest
+from PIL import Image
+from skimage import data
+
+from nextscale.infra.sql.catalog import write_catalog
+from nextscale.pipelines.phases.summary import counts, subset
+from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
+from nextscale.pipelines.phases.summary.funnel import funnel
+from nextscale.pipelines.phases.summary.rejections import loss_lines
+from nextscale.pipelines.recipes.load import build_recipe
+from nextscale.pipelines.recipes.recipe import Recipe
+from nextscale.pipelines.reports.report import write_report
+from nextscale.pipelines.reports.stats import dataset_stats
+from nextscale.pipelines.run import curate
+from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
+from tests.scenes import query
+
+pytestmark = pytest.mark.xdist_group("footage")
+
+RATE = 12
+
+
+def shot(photo: str, seconds: int) -> list[np.ndarray]:
+    image = Image.fromarray(getattr(data, photo)()).resize((224, 160))
+    return [np.asarray(image)] * (seconds * RATE)
+
+
+def write_video(path: Path, frames: Sequence[np.ndarray]) -> None:
+    with av.open(str(path), "w") as video:
+        stream = video.add_stream("libx264", RATE, {"preset": "ultrafast"}, width=224, height=160)
+        for frame in frames:
+            video.mux(stream.encode(av.VideoFrame.from_ndarray(frame, format="rgb24")))
+        video.mux(stream.encode())
+
+
+@pytest.fixture(scope="module")
+def videos(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Ten seconds of video, and a file that is not a video."""
+    folder = tmp_path_factory.mktemp("videos")
+    write_video(folder / "cuts.mp4", shot("coffee", 3) + shot("rocket", 1) + shot("chelsea", 5))
+    write_video(folder / "brief.mp4", shot("astronaut", 1))
+    (folder / "damaged.mp4").write_bytes(b"This is not a video.")
+    return folder
+
+
+def curate_videos(workspace: Path, path: Path, kind: str = "folder", **changes: Any) -> Recipe:
+    sections = {
+        "media": "video",
+        "dataset": "clips",
+        "workspace": str(workspace),
+        "sources": [{"name": "mine", "kind": kind, "path": str(path)}],
+        "clips": {"shots": {}},
+        "scores": [{"name": "heuristics", "operators": ["clarity"]}],
+        "decide": {"rules": [{"name": "long", "keep": "duration_s < 4"}]},
+        "frames": {"flow": {"method": "dis"}},
+        "transitions": {"operator": {"engine": "none"}},
+        "documents": {"level": 128},
+    }
+    recipe = build_recipe(sections | changes)
+    curate(recipe)
+    return recipe
+
+
+@pytest.fixture(scope="module")
+def recipe(videos: Path, tmp_path_factory: pytest.TempPathFactory) -> Recipe:
+    return curate_videos(tmp_path_factory.mktemp("footage"), videos)
+
+
+def footage_of(recipe: Recipe) -> Footage:
+    with subset.open_subset(recipe.storage, recipe.dataset) as rows:
+        return sum_footage(recipe, rows)
+
+
+def seconds_of(recipe: Recipe) -> dict[str, float]:
+    return {step: round(duration_s, 2) for step, duration_s in footage_of(recipe).steps}
+
+
+def test_plain_duckdb_lists_every_span(recipe: Recipe) -> None:
+    with duckdb.connect() as con:
+        con.execute(Path(write_catalog(recipe.storage)).read_text())
+        rows = con.sql(
+            "SELECT split_part(key, '#', 1), round(start_s, 2), round(duration_s, 2), status "
+            "FROM footage ORDER BY ALL"
+        ).fetchall()
+    assert rows == [
+        ("brief.mp4", 0, 1, "rejected"),
+        ("cuts.mp4", 0, 3, "kept"),
+        ("cuts.mp4", 3, 1, "rejected"),
+        ("cuts.mp4", 4, 5, "rejected"),
+        ("damaged.mp4", None, None, "failed"),
+    ]
+
+
+def test_the_summary_and_the_report_show_seconds(recipe: Recipe) -> None:
+    assert loss_lines(recipe)[0].splitlines()[1:] == [
+        "  kept 3.0 s (30.0%) of 10.0 s of video",
+        "  rejected 5.0 s (50.0%): long",
+        "  rejected 2.0 s (20.0%): shots:short",
+        "  failed videos of unknown length: 1",
+    ]
+    page = re.sub(r"<[^>]*>", " ", Path(write_report(recipe)).read_text())
+    expected = "rejected long 5.0 s 50.0% rejected shots:short 2.0 s 20.0% kept 3.0 s 30.0%"
+    for text in (page, dataset_stats(recipe)):
+        assert expected in " ".join(text.split())
+
+
+def test_a_video_without_a_clip_is_rejected_in_the_funnel(recipe: Recipe) -> None:
+    steps = dict(funnel(recipe.storage, recipe.dataset))
+    assert steps["rejected shots:no_clip"] == 1
+    for status, count in query(recipe, "SELECT status, count(*) FROM results GROUP BY status"):
+        assert count == sum(steps[step] for step in steps if step.startswith(status))
+
+
+def test_the_subset_of_a_large_dataset_has_the_left_out_spans(
+    recipe: Recipe, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    expected = seconds_of(recipe)
+    monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)
+    monkeypatch.setattr(subset, "_limit", lambda _: "g")  # The subset contains all ids.
+    assert seconds_of(recipe) == expected
+    assert "estimated from a random subset" in loss_lines(recipe)[0]
+
+    tenth = subset.Subset(recipe.storage, recipe.storage, num_rows=4, num_all=40)
+    assert sum_footage(recipe, tenth).total_s == pytest.approx(100, abs=0.1)
+
+
+def test_transitions_are_counted(tmp_path: Path) -> None:
+    first = shot("coffee", 3)
+    second = shot("rocket", 3)
+    weights = np.linspace(0, 1, RATE)
+    dissolve = [((1 - weight) * first[0] + weight * second[0]).astype("u1") for weight in weights]
+    (tmp_path / "data").mkdir()
+    write_video(tmp_path / "data/a.mp4", first + dissolve + second)
+    seconds = seconds_of(curate_videos(tmp_path / "workspace", tmp_path / "data"))
+    assert seconds["seen"] == 7
+    assert seconds["rejected shots:transition"] == pytest.approx(1, abs=0.5)
+
+
+@pytest.mark.parametrize("shots", [None, {}])
+def test_only_the_spans_of_a_table_are_counted(videos: Path, tmp_path: Path, shots: Any) -> None:
+    spans = [("cuts.mp4", 0, 2.5), ("cuts.mp4", 4.5, 9), ("damaged.mp4", 1, 8)]
+    lines = [json.dumps({"video": name, "start": start, "end": end}) for name, start, end in spans]
+    folder = shutil.copytree(videos, tmp_path / "data")
+    (folder / "spans.jsonl").write_text("\n".join(lines))
+    recipe = curate_videos(
+        tmp_path / "workspace", folder / "spans.jsonl", "jsonl", clips={"shots": shots}
+    )
+    rows = query(recipe, "SELECT status, round(duration_s, 2) FROM footage ORDER BY ALL")
+    assert rows == [("failed", 7), ("kept", 2.5), ("rejected", 4.5)]
+
+
+@pytest.mark.integration
+def test_two_datasets_of_one_source_and_a_takedown(videos: Path, tmp_path: Path) -> None:
+    cut = curate_videos(tmp_path, videos)
+    whole = curate_videos(tmp_path, videos, dataset="whole", clips={"shots": None})
+    assert seconds_of(whole) == {"seen": 10, "rejected long": 9, "kept": 1}
+    assert seconds_of(cut) == {"seen": 10, "rejected long": 5, "rejected shots:short": 2, "kept": 3}
+
+    assert forget_samples(cut, Request(where="key LIKE 'cuts%'", yes=True))
+    curate(cut)
+    assert seconds_of(cut) == {"seen": 1, "rejected shots:short": 1, "kept": 0}
