@@ -52,7 +52,7 @@ TOO_FEW_FRAMES = "too_few_frames"
 
 REJECTIONS = (
     FORGOTTEN,
-    "no_clip",
+    NO_CLIP,
     "too_small_for_level",
     "too_elongated",
     TOO_FEW_FRAMES,

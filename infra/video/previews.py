@@ -17,7 +17,7 @@ SHORT_SIDE = 112  # The short side of a thumbnail, in pixels.
 LIMIT_S = 20.0  # A clip that takes longer to decode is shown without frames.
 FRAME_RATE = 12  # The frames per second of a small video.
 _X264 = {
-    "crf": "26",
+    "crf": "22",
     "preset": "veryfast",
     "profile": "baseline",
     "threads": "1",

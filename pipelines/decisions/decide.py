@@ -26,7 +26,7 @@ import pyarrow as pa
 import xxhash
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, FORGOTTEN, digest
+from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -482,10 +482,11 @@ def decisions_sql(
         # Only passed rows need their random number, which costs an MD5 hash each.
         passed = "error IS NULL AND len(failed_rules) = 0"
         uses = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
-    # A sample that a takedown has removed has the error `FORGOTTEN`, but counts as rejected.
+    # A forgotten sample and a video without a clip have an error, but count as rejected.
     return f"""
         SELECT sample_id,
-          CASE WHEN error.type = '{FORGOTTEN}' THEN 'rejected' WHEN error IS NOT NULL THEN 'failed'
+          CASE WHEN error.type IN ('{FORGOTTEN}', '{NO_CLIP}') THEN 'rejected'
+               WHEN error IS NOT NULL THEN 'failed'
                WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
           CASE WHEN error.type = '{FORGOTTEN}' THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type

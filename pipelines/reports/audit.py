@@ -14,7 +14,6 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.intervals import fraction_interval
-from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.tables.names import Tables
@@ -25,6 +24,7 @@ from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.phases.fitted.labels import load_labels
 from nextscale.pipelines.phases.summary.counts import is_large
+from nextscale.pipelines.phases.summary.funnel import IS_SCORED
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
@@ -98,8 +98,7 @@ def audit_dataset(
     for subset in subsets:
         if subset.num_judged < len(subset.items):
             # `explore` uses the same random order, so it shows the drawn samples first.
-            is_readable = f"status <> 'failed' AND reason IS DISTINCT FROM '{FORGOTTEN}'"
-            status = "status = 'kept'" if only_kept else is_readable
+            status = "status = 'kept'" if only_kept else IS_SCORED
             where = f"{_subset_sql(by)} = {literal(subset.name)} AND {status}"
             command = f"{explore} --where {shlex.quote(where)}{exact}"
             yield f"Label the first {len(subset.items)} samples of: {command}"

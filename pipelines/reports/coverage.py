@@ -4,10 +4,9 @@ from typing import NamedTuple
 
 import duckdb
 
-from nextscale.infra.schema import FORGOTTEN
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions.snapshot import Decided
-from nextscale.pipelines.phases.summary.funnel import is_kept
+from nextscale.pipelines.phases.summary.funnel import IS_SCORED, is_kept
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
 MIN_SAMPLES = 10  # Rarer clusters and words never get a warning.
@@ -90,8 +89,7 @@ def _outcomes_sql(decided: Decided, column: str) -> str:
     kept = is_kept(decided.storage, decided.dataset)
     decisions = (
         f"SELECT sample_id, len(failed_rules) = 0 AS passed, {kept} AS kept FROM decisions "
-        f"WHERE dataset = {literal(decided.dataset)} AND status <> 'failed' "
-        f"AND reason IS DISTINCT FROM '{FORGOTTEN}'"
+        f"WHERE dataset = {literal(decided.dataset)} AND {IS_SCORED}"
     )
     return (
         f"SELECT sample_id, {column}, d.passed, d.kept FROM ({decided.scores}) "

@@ -224,7 +224,8 @@ def _with_exact_rule_counts(
     # Steps after "selected" belong to later phases. Failures and takedowns reach no rule.
     counts = dict(takewhile(lambda step: step[0] != "selected", steps))
     num_failed = sum(count for step, count in counts.items() if step.startswith("failed "))
-    remaining = counts["seen"] - num_failed - counts.get(f"rejected {FORGOTTEN}", 0)
+    num_unscored = sum(counts.get(f"rejected {reason}", 0) for reason in funnel.BEFORE_RULES)
+    remaining = counts["seen"] - num_failed - num_unscored
 
     counted = []
     for rule in rules:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN
+from nextscale.infra.schema import FORGOTTEN, NO_CLIP
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
@@ -31,6 +31,10 @@ from nextscale.pipelines.phases.summary.counts import (
 
 NOT_SAMPLES = ("frames ", "tokens ", "packs ")
 """Prefixes of funnel steps that do not count samples."""
+BEFORE_RULES = (FORGOTTEN, f"shots:{NO_CLIP}")
+"""The reasons of rejected samples that have no scores, and reach no rule."""
+IS_SCORED = f"status <> 'failed' AND coalesce(reason, '') NOT IN {BEFORE_RULES}"
+"""The SQL condition that a row of the decisions has reached the rules."""
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
 MAX_CELL = 100  # Cells of text tables are truncated to this many characters.
 STALE = "note: samples, scores or rules have changed since these decisions: run `nextscale curate`"
@@ -139,8 +143,9 @@ def steps_of(
         elif status == "kept":
             num_selected += count
 
-    if FORGOTTEN in rejected:
-        steps.append((f"rejected {FORGOTTEN}", rejected[FORGOTTEN]))
+    for reason in BEFORE_RULES:
+        if reason in rejected:
+            steps.append((f"rejected {reason}", rejected[reason]))
     for rule in rules:
         steps.append((f"rejected {rule}", rejected.get(rule, 0)))
         if f"{rule}:missing" in rejected:
