@@ -12,7 +12,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, doc_id
+from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, TOO_FEW_FRAMES, doc_id
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -34,7 +34,8 @@ CLIP_CAPTIONS = CAPTIONS.insert(CAPTIONS.get_field_index("error"), TRANSITIONS)
 class FramesInput:
     """A phase input with clips, and optionally their frames, captions and document ids.
 
-    Rows follow the order of the frames table. A clip has an error if its frames have failed.
+    Rows follow the order of the frames table. A clip has an error if its frames have failed. The
+    error ``too_few_frames`` only applies to documents, because exported clips need captions too.
     """
 
     parts: tuple[DatasetPart, ...]  # The sliced parts of the frames table.
@@ -99,6 +100,8 @@ class FramesInput:
         samples = storage.read_table(dataset_part.samples.path(dataset_part.part))
         rows = pa.concat_tables([self._clips(storage, number, samples) for number in numbers])
 
+        if self.documents_of is None:
+            rows = _allow_few_frames(rows)
         if self.captions is not None:
             rows = _with_captions(rows, storage.read_table(self.captions.path(dataset_part.index)))
         if self.decisions is not None:
@@ -145,12 +148,20 @@ def _rows_of_clips(table: pa.Table, clips: pa.Table) -> pa.Table:
     return table.take(indices)
 
 
+def _allow_few_frames(rows: pa.Table) -> pa.Table:
+    """Clear the error of the clips that only have too few frames for a document."""
+    has_few_frames = pc.equal(pc.struct_field(rows["error"], "type"), TOO_FEW_FRAMES)
+    errors = pc.if_else(has_few_frames, None, rows["error"])
+    return rows.set_column(rows.column_names.index("error"), "error", errors)
+
+
 def _with_captions(rows: pa.Table, captions: pa.Table) -> pa.Table:
     """Join clips with the ``text``, ``transitions`` and ``error`` of their captions."""
     captions = _rows_of_clips(captions, rows)
     for name in ("text", "transitions"):
         rows = rows.append_column(name, captions[name])
-    return rows.set_column(rows.column_names.index("error"), "error", captions["error"])
+    errors = pc.coalesce(captions["error"], rows["error"])
+    return rows.set_column(rows.column_names.index("error"), "error", errors)
 
 
 def transition_phase(
