@@ -205,8 +205,8 @@ def _missing_documents(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator
     if count:
         yield (
             f"{count:,} of {dict(steps)['kept']:,} kept clips of {recipe.dataset} have no document "
-            "(too_few_frames): they are too brief, or only the camera moves. They are exported, "
-            "but not packed. To pack them, lower frames.every_s or frames.min_frames"
+            "(too_few_frames), for example because only the camera moves. They are exported, but "
+            "not packed: to pack them, lower frames.min_frames"
         )
 
 

@@ -137,7 +137,7 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
     shots = []
     for row in map(json.loads, lines):
         path = tmp_path / "export" / row["video_path"]
-        assert row["caption"] == path.with_suffix(".txt").read_text().strip() == "A square moves."
+        assert not row["caption"]  # The file's caption does not describe each of its shots.
         frames = np.stack(decode(path.read_bytes())).astype(int)
         margin = (192 - frames.shape[1]) // 2  # the row next to a bar is removed with it
         assert 0 <= margin <= 2
@@ -160,7 +160,7 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
 
 
 def write_brief_clips(tmp_path: Path, captions: list[str], **sections: Any) -> VideoRecipe:
-    """Write clips that have only one candidate frame, and return their recipe."""
+    """Write clips that have too few frames for a document, and return their recipe."""
     folder = tmp_path / "data"
     folder.mkdir()
     for number, caption in enumerate(captions):
@@ -171,16 +171,17 @@ def write_brief_clips(tmp_path: Path, captions: list[str], **sections: Any) -> V
         tmp_path / "workspace",
         {"path": str(folder)},
         scores=[{"name": "heuristics", "operators": ["clarity"]}],
-        frames={"flow": {"method": "dis"}},
+        frames={"min_frames": 4, "flow": {"method": "dis"}},
         transitions={"operator": {"engine": "given"}, "rules": rules},
         documents={"level": 128},
         **sections,
     )
 
 
-def read_captions(export: str, split: str = "train") -> dict[str, str]:
+def read_captions(recipe: VideoRecipe, export: str, split: str = "train") -> dict[str, str]:
     rows = map(json.loads, Path(export, f"{split}.jsonl").read_text().splitlines())
-    return {row["key"]: row["caption"] for row in rows}
+    keys = dict(query(recipe, "SELECT sample_id, key FROM samples"))
+    return {keys[Path(row["video_path"]).stem[-32:]]: row["caption"] for row in rows}
 
 
 def test_clips_without_a_document_are_exported_updated_and_forgotten(tmp_path: Path) -> None:
@@ -198,7 +199,7 @@ def test_clips_without_a_document_are_exported_updated_and_forgotten(tmp_path: P
     assert exit_status(recipe, allow_empty=False, needs_documents=True) == NOTHING_KEPT
 
     export = export_dataset(recipe)
-    assert read_captions(export.path) == {"0.mp4": "A red ramp.", "1.mp4": "A secret ramp."}
+    assert read_captions(recipe, export.path) == {"0.mp4": "A red ramp.", "1.mp4": "A secret ramp."}
     assert export.num_left_out == 0
     assert "| kept | 2 |" in Path(export.path, "README.md").read_text()
 
@@ -206,7 +207,7 @@ def test_clips_without_a_document_are_exported_updated_and_forgotten(tmp_path: P
     run(recipe, "curate")
     export_dataset(recipe)
     assert forget_samples(recipe, Request(where="key = '1.mp4'", verify=True))
-    assert read_captions(export.path) == {"0.mp4": "A moving ramp."}
+    assert read_captions(recipe, export.path) == {"0.mp4": "A moving ramp."}
     [video] = Path(export.path).rglob("*.mp4")
     assert [number_of(frame) for frame in decode(video.read_bytes())] == [0, 1, 2]
 
@@ -216,6 +217,9 @@ def test_clips_without_a_document_are_held_out(tmp_path: Path) -> None:
     run(recipe, "curate")
     export = export_dataset(recipe)
     held_out = query(recipe, "SELECT key FROM held_out JOIN samples USING (sample_id)")
-    validation = set(read_captions(export.path, "validation"))
+    validation = set(read_captions(recipe, export.path, "validation"))
     assert validation == {key for (key,) in held_out}
-    assert set(read_captions(export.path)) == {f"{number}.mp4" for number in range(6)} - validation
+    assert (
+        set(read_captions(recipe, export.path))
+        == {f"{number}.mp4" for number in range(6)} - validation
+    )
