@@ -124,7 +124,8 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
             {"path": str(path)},
             clips=clips,
             scores=[{"name": "heuristics", "operators": ["clarity"]}],
-            frames={"every_s": 1, "flow": {"method": "dis"}},
+            # Encoding again may change which of several equally sharp frames is the sharpest.
+            frames={"every_s": 1, "sharpest_within_s": 0, "flow": {"method": "dis"}},
             transitions={"operator": {"engine": "none"}},
             documents={"level": 128},
         )
