@@ -381,12 +381,11 @@ def _measure_rows(rows: pa.Table, file_bytes: int) -> dict[str, Floats]:
     measured["failed"] = np.array([type_ not in (None, *REJECTIONS) for type_ in types])
 
     if "prompt_hash" in rows.column_names:  # The table contains answers of a VLM.
-        columns = {"variants", "transitions", *VLM_NUMBERS.values()} & set(rows.column_names)
+        columns = {"variants", *VLM_NUMBERS.values()} & set(rows.column_names)
         answers_per_row = []
         for row in rows.select(sorted(columns)).to_pylist():
-            captions = row["variants"] or [row]  # Without variants, the row is the only answer.
-            transitions = row.get("transitions") or []
-            answers_per_row.append(captions + transitions)
+            # Without variants, the row has the totals, which include the transitions of a clip.
+            answers_per_row.append(row["variants"] or [row])
         for name, column in VLM_NUMBERS.items():
             measured[name] = np.array([_sum_column(answers, column) for answers in answers_per_row])
     return measured

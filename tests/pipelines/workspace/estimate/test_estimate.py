@@ -24,6 +24,8 @@ from nextscale.pipelines.recipes.load import build_recipe, load_recipe
 from nextscale.pipelines.run import curate, pack_table
 from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.workspace.estimate.estimate import (
+    VLM_NUMBERS,
+    _measure_rows,
     _round,
     estimate,
     scale_table,
@@ -175,3 +177,11 @@ def test_invalid_arguments_are_rejected(
 
 def test_numbers_that_round_to_100_have_no_exponent():
     assert [_round(number) for number in (1.26, 12.6, 99.7)] == ["1.3", "13", "100"]
+
+
+def test_the_transitions_of_a_clip_are_counted_once():
+    transition = dict.fromkeys(VLM_NUMBERS.values(), 3)
+    totals = dict.fromkeys(VLM_NUMBERS.values(), 6)
+    clip = totals | {"prompt_hash": "a", "variants": None, "transitions": [transition] * 2}
+    measured = _measure_rows(pa.Table.from_pylist([clip]), file_bytes=0)
+    assert {measured[name].item() for name in VLM_NUMBERS} == {6}
