@@ -209,11 +209,21 @@ def _load(folder: Path, device: str) -> tuple[Any, Any]:
     """Load the vision-language model in ``folder``, and return the network and its processor."""
     with explain_loading(str(folder), "a vision-language model"):
         with quiet_transformers():
-            processor = transformers.AutoProcessor.from_pretrained(folder, trust_remote_code=False)  # type: ignore[no-untyped-call]
+            processor = _load_processor(folder)
         class_ = transformers.AutoModelForImageTextToText
         network = load_weights(class_, folder, choose_dtype("auto", device))
     processor.tokenizer.padding_side = "left"  # All answers then start at the same position.
     return network.to(device), processor
+
+
+def _load_processor(folder: Path) -> Any:
+    """Load the processor that converts prompts and images to the inputs of a model."""
+    config = transformers.AutoConfig.from_pretrained(folder, trust_remote_code=False)
+    # SmolVLM2's processor requires the package num2words, but only uses it for video files. For
+    # images, the processor of its predecessor gives the same tensors.
+    if config.model_type == "smolvlm":
+        return transformers.Idefics3Processor.from_pretrained(folder, trust_remote_code=False)
+    return transformers.AutoProcessor.from_pretrained(folder, trust_remote_code=False)  # type: ignore[no-untyped-call]
 
 
 def check_model(parameters: RequestParameters) -> None:
