@@ -1,12 +1,13 @@
-"""Transition texts: descriptions of what happens between two frames of a clip (paper, 5.4)."""
+"""The texts of a clip: its caption, and what happens between two frames (paper, 5.4)."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
-from typing import Any, ClassVar, Literal
+from typing import Any, ClassVar, Literal, NamedTuple
 
 import pyarrow as pa
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.recipe_paths import PathOrName, as_written
 from nextscale.infra.schema import CAPTION_VARIANT, CAPTIONS, column, make_schema
@@ -25,12 +26,11 @@ from nextscale.operators.vlm.caption_style import (
     Style,
     fill_styles,
 )
-from nextscale.operators.vlm.prompt import columns_of
+from nextscale.operators.vlm.prompt import columns_of, read_prompt
 from nextscale.operators.vlm.request import SHORT_SIDE, Question, RequestParameters
-from nextscale.operators.vlm.stored_answers import Answer
 
 TRANSITION = pa.struct(
-    [field for field in CAPTION_VARIANT if field.name not in ("style", "weight")]
+    [member for member in CAPTION_VARIANT if member.name not in ("style", "weight")]
 )
 TRANSITIONS = column(
     "transitions",
@@ -38,15 +38,43 @@ TRANSITIONS = column(
     "",
     "texts between consecutive kept frames, or their errors; empty if the engine writes none",
 )
+MIN_CAPTION_CHARACTERS = len("A cat.")  # The usual minimum would drop good short captions.
+
+Text = dict[str, Any]
+"""A checked caption or transition, with the fields of `CAPTION_VARIANT`."""
+
+
+class _Request(NamedTuple):
+    """A question for the model, and the filled prompt against which its answer is checked."""
+
+    filled: FilledStyle
+    question: Question
+
+
+@dataclass
+class _Plan:
+    """The given caption of a clip, and the requests for its other texts."""
+
+    given: Text | None
+    caption: _Request | None = None
+    transitions: list[_Request] = field(default_factory=list)
+
+    @property
+    def requests(self) -> list[_Request]:
+        return [self.caption, *self.transitions] if self.caption else self.transitions
 
 
 @dataclass(frozen=True, kw_only=True)
 class Transitions(RequestParameters):
-    """Write the given caption of a clip, and a text for each pair of consecutive kept frames.
+    """Write the caption of a clip, and a text for each pair of consecutive kept frames.
 
-    A request contains both frames and their times in the clip. If the engine wrote transitions,
-    ``engine``, ``model`` and ``prompt_hash`` refer to them, and token counts and latencies are
-    summed. ``checks`` contains the failed checks of the caption and of all transitions.
+    With ``caption_prompt``, the model captions the clips whose given caption is missing or fails a
+    check. It sees the middle kept frame. If its answer fails a check too, the clip stays without a
+    caption. The request for a transition contains both frames and their times in the clip.
+
+    ``engine``, ``model`` and ``prompt_hash`` refer to the transitions if there are any, and else to
+    the caption. Token counts and latencies are summed over all requests. ``checks`` contains the
+    failed checks of ``text`` and of all transitions.
 
     Rows fail with the same errors as in `Caption`, or with the type of a `DecodeError`. A failed
     transition fails its row, but ``transitions`` still contains the others. Raises ConfigError for
@@ -57,20 +85,42 @@ class Transitions(RequestParameters):
         *(CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")),
         TRANSITIONS,
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
-    # What writes the transitions. `openai` asks an OpenAI-compatible endpoint, and `transformers`
-    # runs the model in the workers. The model must accept two images. `none` and `given` write no
-    # transitions, and `given` also fails clips that came without a caption.
+    # What writes the texts. `openai` asks an OpenAI-compatible endpoint, and `transformers` runs
+    # the model in the workers. `none` and `given` only use given captions, and `given` also fails
+    # clips that came without a caption.
     engine: Literal["none", "given", "openai", "transformers"] = "none"
-    # Prompt text, path of a .txt file, or name of a bundled prompt. It may use the variables
-    # {caption}, {key}, {source} and {metadata}.
+    # Whether the model writes transitions. It must accept two images, and small models mostly
+    # invent what happens between them.
+    between_frames: bool = True
+    # Prompt for transitions: a text, the path of a .txt file, or the name of a bundled prompt. It
+    # may use the variables {caption} (the given caption), {key}, {source} and {metadata}.
     prompt: PathOrName = "transition.txt"
-    max_tokens: int = 120  # Maximum length of a transition text, in tokens.
+    # Prompt for missing captions, such as the bundled caption_clip.txt. Default: none are written.
+    caption_prompt: PathOrName = ""
+    max_tokens: int = 120  # Maximum length of each generated text, in tokens.
 
     def __post_init__(self) -> None:
         super().__post_init__()
         self.check_model()
+        if self.caption_prompt:
+            object.__setattr__(self, "caption_prompt", read_prompt(self.caption_prompt))
+        elif self.asks_model and not self.between_frames:
+            raise ConfigError(
+                "`between_frames` is false and `caption_prompt` is empty, so the model would write "
+                "nothing: set `caption_prompt` to caption_clip.txt, or `engine` to none"
+            )
+
+    @property
+    def caption_style(self) -> Style:
+        """The prompt and the length limits of generated captions. It needs `caption_prompt`."""
+        return Style(
+            name="",
+            prompt=self.caption_prompt,
+            max_tokens=self.max_tokens,
+            min_characters=MIN_CAPTION_CHARACTERS,
+        )
 
     @property
     def style(self) -> Style:
@@ -85,51 +135,45 @@ class Transitions(RequestParameters):
 
     @property
     def _value_columns(self) -> tuple[str, ...]:
-        """The column ``caption``, and the columns that are needed to fill the prompt."""
-        prompt_columns = columns_of(self.prompt) if self.asks_model else ()
+        """The column ``caption``, and the columns that are needed to fill the prompts."""
+        prompt_columns = columns_of(self.prompt + self.caption_prompt) if self.asks_model else ()
         return tuple(dict.fromkeys(("caption", *prompt_columns)))
 
     def prepare(self) -> None:
         prepare_model(self)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        """Append each clip's given caption, and the model's texts between consecutive frames."""
+        """Append each clip's caption, and the model's texts between consecutive frames."""
         errors: list[Failure | None] = batch["error"].to_pylist()
-        rows = batch.select(list(self._value_columns)).to_pylist()
-        plans: dict[int, tuple[FilledStyle, list[Question]]] = {}
-        answers: dict[tuple[int, str], Answer | Failure] = {}
-        if self.asks_model:
-            plans = self._plan(batch, rows, errors)
-            asked: list[tuple[int, Question]] = []
-            for row, (_, questions) in plans.items():
-                asked.extend((row, question) for question in questions)
-            answers = answer_questions(self, batch, asked)
+        plans = self._plan(batch, errors)  # This also adds failures to `errors`.
+        questions: list[tuple[int, Question]] = []
+        for row, plan in plans.items():
+            questions.extend((row, request.question) for request in plan.requests)
+        answers = answer_questions(self, batch, questions)
+
+        def read_answer(row: int, request: _Request) -> Text:
+            return to_variant(request.filled, answers[row, request.question.key], self.language)
 
         results: list[dict[str, Any]] = [{} for _ in errors]
-        for row, values in enumerate(rows):
-            if errors[row] is not None:
-                continue
-            caption = self._given_caption(values)
-            if caption is None and self.engine == "given":
-                errors[row] = failure("no_caption", "the clip does not have a caption")
-                continue
-
-            transitions = []
-            if row in plans:
-                filled, questions = plans[row]
-                for question in questions:
-                    answer = answers[row, question.key]
-                    transitions.append(to_variant(filled, answer, self.language))
+        for row, plan in plans.items():
+            caption = plan.given
+            transitions = [read_answer(row, request) for request in plan.transitions]
+            generated = list(transitions)
+            if plan.caption:
+                answer = read_answer(row, plan.caption)
+                generated.append(answer)
+                # A bad answer is dropped, so that rules do not reject a good clip because of it.
+                caption = None if answer["checks"] else answer
             results[row]["transitions"] = transitions
 
-            failures = [transition["error"] for transition in transitions if transition["error"]]
+            failures = [text["error"] for text in generated if text["error"]]
             if failures:
                 errors[row] = failures[0]
             else:
-                results[row] |= self._summary(caption, transitions)
+                results[row] |= self._summary(caption, transitions) | _total_costs(generated)
         return append_rows(batch, self.writes, results, errors)
 
-    def _given_caption(self, values: Mapping[str, Any]) -> dict[str, Any] | None:
+    def _given_caption(self, values: Mapping[str, Any]) -> Text | None:
         """Return the checked caption that came with the clip as a `CAPTION_VARIANT`, or None."""
         try:
             [filled] = fill_styles((Style(name=GIVEN),), values, self.max_value_characters)
@@ -137,61 +181,101 @@ class Transitions(RequestParameters):
             return None
         return to_variant(filled, answer=None, language=self.language)
 
-    def _plan(
-        self, batch: pa.Table, rows: Sequence[Mapping[str, Any]], errors: list[Failure | None]
-    ) -> dict[int, tuple[FilledStyle, list[Question]]]:
-        """Return each clip's filled prompt, and one question per pair of consecutive frames.
+    def _plan(self, batch: pa.Table, errors: list[Failure | None]) -> dict[int, _Plan]:
+        """Decide which texts each clip gets, and return the plans by row index.
 
-        ``rows`` has each clip's values for the prompt. Clips with fewer than two frames are left
-        out. A clip with a missing value or a damaged frame gets an entry in ``errors`` instead.
+        A clip with a missing value or a damaged frame gets an entry in ``errors`` instead.
         """
-        plans: dict[int, tuple[FilledStyle, list[Question]]] = {}
-        starts = batch["start_s"].to_pylist()
-        for row, frames in enumerate(kept_frames(batch)):
-            if frames is None or len(frames) < 2:
+        plans: dict[int, _Plan] = {}
+        rows = batch.select(list(self._value_columns)).to_pylist()
+        clips = kept_frames(batch) if self.asks_model else [None] * len(batch)
+        for row, (values, frames) in enumerate(zip(rows, clips, strict=True)):
+            if errors[row] is not None:
                 continue
+            plan = _Plan(given=self._given_caption(values))
+            if plan.given is None and self.engine == "given":
+                errors[row] = failure("no_caption", "the clip does not have a caption")
+                continue
+
+            needs_caption = plan.given is None or bool(plan.given["checks"])
             try:
-                [filled] = fill_styles((self.style,), rows[row], self.max_value_characters)
-                images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
+                if frames and needs_caption and self.caption_prompt:
+                    plan.caption = self._request_caption(values, frames)
+                if frames and len(frames) > 1 and self.between_frames:
+                    start_s = _clip_start_s(batch, row)
+                    plan.transitions = self._request_transitions(values, frames, start_s)
             except (DecodeError, MissingValueError) as error:
                 errors[row] = failure(error.type, str(error))
-                continue
-
-            # If the clip was cut out of its video during the download, its times start near 0.
-            first_timestamp_s = batch["candidates"][row][0]["timestamp_s"].as_py()
-            start_s = starts[row] or 0.0
-            if first_timestamp_s is not None and first_timestamp_s < start_s / 2:
-                start_s = 0.0
-            questions = [
-                self.question(self.style, filled.text, pair, _labels(first, second, start_s))
-                for pair, (first, second) in zip(pairwise(images), pairwise(frames), strict=True)
-            ]
-            plans[row] = filled, questions
+            else:
+                plans[row] = plan
         return plans
 
-    def _summary(
-        self, caption: Mapping[str, Any] | None, transitions: Sequence[Mapping[str, Any]]
-    ) -> dict[str, Any]:
-        """Combine a clip's given caption and its transitions into one row of the captions table.
+    def _request_caption(self, values: Mapping[str, Any], frames: Sequence[KeptFrame]) -> _Request:
+        """Return the request for a clip's caption. Raises DecodeError or MissingValueError."""
+        [filled] = fill_styles((self.caption_style,), values, self.max_value_characters)
+        # A second frame doubles the cost, and hardly improves the captions of a small model.
+        middle_frame = frames[len(frames) // 2]
+        image = decode(middle_frame.image or b"", SHORT_SIDE).rgb
+        return _Request(filled, self.question(filled.style, filled.text, (image,)))
 
-        Transitions are the model's texts between consecutive frames. The row's ``text`` is the
-        caption, and ``checks`` has the failed checks of all texts. If there are transitions, the
-        other columns describe their model and their total cost.
-        """
+    def _request_transitions(
+        self, values: Mapping[str, Any], frames: Sequence[KeptFrame], start_s: float
+    ) -> list[_Request]:
+        """Return a request per pair of frames. Raises DecodeError or MissingValueError."""
+        [filled] = fill_styles((self.style,), values, self.max_value_characters)
+        images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
+        requests = []
+        for pair, (first, second) in zip(pairwise(images), pairwise(frames), strict=True):
+            labels = _labels(first, second, start_s)
+            question = self.question(filled.style, filled.text, pair, labels)
+            requests.append(_Request(filled, question))
+        return requests
+
+    def _summary(self, caption: Text | None, transitions: Sequence[Text]) -> dict[str, Any]:
+        """Return the columns with a clip's caption, and the checks and origin of its texts."""
         checks = list(caption["checks"]) if caption else []
         for transition in transitions:
             checks += transition["checks"]
-        summary: dict[str, Any] = {"checks": list(dict.fromkeys(checks))}
+        summary = {
+            "text": caption["text"] if caption else None,
+            "checks": list(dict.fromkeys(checks)),
+        }
 
-        if caption:
-            summary |= {"text": caption["text"], "style": GIVEN, "engine": GIVEN}
         if transitions:
-            summary |= {"style": None, "engine": self.engine, "model": as_written(self.model)}
-            summary["prompt_hash"] = self.prompt_hash(self.style)
-            for name in ("num_tokens", "num_prompt_tokens", "latency_s"):
-                numbers = [transition[name] for transition in transitions]
-                summary[name] = None if None in numbers else sum(numbers)
-        return summary
+            return summary | self._source(self.style)
+        if caption is None:
+            return summary
+        if caption["style"] == GIVEN:
+            return summary | {"style": GIVEN, "engine": GIVEN}
+        return summary | self._source(self.caption_style)
+
+    def _source(self, style: Style) -> dict[str, str]:
+        """Return the columns that record which engine, model and prompt produced a text."""
+        return {
+            "engine": self.engine,
+            "model": as_written(self.model),
+            "prompt_hash": self.prompt_hash(style),
+        }
+
+
+def _total_costs(generated: Sequence[Text]) -> dict[str, float]:
+    """Sum the token counts and latencies of generated texts. Unknown sums are left out."""
+    costs = {}
+    for name in ("num_tokens", "num_prompt_tokens", "latency_s"):
+        numbers = [text[name] for text in generated]
+        if numbers and None not in numbers:
+            costs[name] = sum(numbers)
+    return costs
+
+
+def _clip_start_s(batch: pa.Table, row: int) -> float:
+    """Return the timestamp at which a clip starts in its file."""
+    start_s = batch["start_s"][row].as_py() or 0.0
+    # If the clip was cut out of its video during the download, its times start near 0.
+    first_timestamp_s = batch["candidates"][row][0]["timestamp_s"].as_py()
+    if first_timestamp_s is not None and first_timestamp_s < start_s / 2:
+        return 0.0
+    return start_s
 
 
 def _labels(first: KeptFrame, second: KeptFrame, start_s: float) -> tuple[str, str]:

@@ -82,8 +82,8 @@ def init(
     captions: Annotated[
         bool | None,
         option(
-            "Let a small local model write the missing captions of images "
-            "(default: if more than 5% but at most 1,000 are missing).",
+            "Let a small local model write missing captions (default: for images if more than 5% "
+            "but at most 1,000 are missing, and for up to 1,000 videos with 5 GB in total).",
             "--captions/--no-captions",
         ),
     ] = None,

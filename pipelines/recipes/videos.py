@@ -86,7 +86,7 @@ class Frames:
 class TransitionTexts:
     """The texts of a clip's document: its caption, and what happens between its frames."""
 
-    # The engine, model and prompt that describe what happens between two frames.
+    # The engine, model and prompts that write missing captions and the texts between frames.
     operator: Transitions = field(default_factory=Transitions)
     # Rules that filter clips after captioning. They may use all scores and caption columns.
     rules: tuple[Rule, ...] = ()

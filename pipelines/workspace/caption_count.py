@@ -10,7 +10,7 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import has_faces
 from nextscale.pipelines.sources.formats.metadata import SEVERAL
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
-from nextscale.pipelines.sources.source import Source
+from nextscale.pipelines.sources.source import Source, SourceEntry
 
 MAX_SAMPLES = 5_000  # At most this many samples are examined.
 MAX_TABLES = 10  # They are drawn from at most this many tables or tars.
@@ -26,6 +26,7 @@ class CaptionCount(NamedTuple):
     is_complete: bool = False  # Whether all samples were counted.
     other_fields: tuple[str, ...] = ()  # The metadata fields that may contain better captions.
     has_faces: bool = False  # Whether the metadata has bounding boxes of faces.
+    size_bytes: int = 0  # The size of all listed files, without the media that tables refer to.
 
     @property
     def num_missing(self) -> int:
@@ -43,7 +44,10 @@ def count_captions(source: Source) -> CaptionCount:
 
     Raises ConfigError if the source cannot be listed.
     """
-    samples, is_complete = _draw_samples(source)
+    entries, _ = split_archives(source, list_source(source))
+    # A large file may have several entries.
+    file_sizes = {entry.uri: entry.size_bytes for entry in entries}
+    samples, is_complete = _draw_samples(source, entries)
     samples = [sample for sample in samples if not sample.get("error")]
     texts = [(sample.get("caption") or "").strip() for sample in samples]
     captions = [text for text in texts if text]
@@ -65,12 +69,12 @@ def count_captions(source: Source) -> CaptionCount:
         is_complete=is_complete,
         other_fields=tuple(suggestions[:MAX_FIELDS]),
         has_faces=has_faces(samples),
+        size_bytes=sum(file_sizes.values()),
     )
 
 
-def _draw_samples(source: Source) -> tuple[list[dict[str, Any]], bool]:
+def _draw_samples(source: Source, entries: list[SourceEntry]) -> tuple[list[dict[str, Any]], bool]:
     """Return samples from random files of a source, and whether they are all that it has."""
-    entries, _ = split_archives(source, list_source(source))
     is_folder = source.kind == "folder"
     num_files = min(len(entries), MAX_SAMPLES if is_folder else MAX_TABLES)
     chosen = sorted(random.Random(0).sample(range(len(entries)), num_files))

@@ -52,6 +52,10 @@ captions:
       keep: (engine = 'given' AND length(text) < 20) OR text_similarity > $caption_threshold
   pool: {unit_rows: 16}
 """
+CLIP_CAPTIONER = """
+    engine: transformers           # Takes seconds per clip on a CPU. Larger models write better.
+    model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct  # Its 2 GB are downloaded once.
+"""
 # The score group and the rule against unsafe images, which are comments in the starters.
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
 # The lines and comments of the image starter that only apply with a downloaded encoder.
@@ -60,6 +64,9 @@ NEEDS_ENCODER = (
 )
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
+# The number of clips is unknown before the videos are cut, so their size is limited too. At
+# 5 Mbit/s, this size is about 1,000 clips of 8 seconds.
+MAX_CAPTIONED_VIDEO_BYTES = 5 * 10**9
 
 
 class NewRecipe(NamedTuple):
@@ -84,8 +91,9 @@ def create_recipe(
         path: The data's folder, file or glob pattern. It may be a URL like ``s3://bucket/photos``.
         output: The file to write. The default is named after ``media``, such as ``images.yaml``.
         offline: Whether to use small bundled models instead of SigLIP 2 and the tokenizer `latent`.
-        captions: Whether a small local model writes the missing captions of images. By default, it
-            does if more than 5% but at most 1,000 are missing.
+        captions: Whether a small local model writes missing captions. By default, it does for
+            images if more than 5% but at most 1,000 are missing, and for up to 1,000 videos with
+            5 GB in total.
 
     Returns:
         The recipe's path, and notes about the data and about what to change.
@@ -97,8 +105,10 @@ def create_recipe(
     output = Path(output or f"{media}.yaml")
     if output.exists():
         raise ConfigError(f"{output} exists: choose another name with --output")
-    if captions and (offline or CAPTIONS not in modality.starter.read_text(encoding="utf-8")):
-        raise ConfigError("--captions is for `init images` without --offline: remove an option")
+    if captions and (offline or not _has_captions(modality)):
+        raise ConfigError(
+            "--captions is for `init images` and `init videos` without --offline: remove an option"
+        )
 
     notes = []
     columns: dict[str, str] = {}
@@ -115,8 +125,7 @@ def create_recipe(
     text = re.sub(r"path: PATH.*", lambda match: match[0] + column_lines, text)
     text = _fill_placeholders(text, kind, path, output, default_name=media)
 
-    # Only templates with a `captions:` or `transitions:` section depend on existing captions.
-    if CAPTIONS in text or TRANSITIONS in text:
+    if _has_captions(modality):
         count = CaptionCount()
         with suppress(ConfigError):  # `check` reports it below.
             source = {"name": "mine", "kind": kind, "path": path, "media": modality.name}
@@ -146,6 +155,12 @@ def create_recipe(
     except ConfigError as error:
         notes.append(f"First, change {output}: {error}")
     return NewRecipe(output, notes)
+
+
+def _has_captions(modality: Modality) -> bool:
+    """Return whether the starter of a modality has a section for captions."""
+    text = modality.starter.read_text(encoding="utf-8")
+    return CAPTIONS in text or TRANSITIONS in text
 
 
 def _modality_by_plural(media: str, path: str) -> Modality:
@@ -191,16 +206,19 @@ def _adapt_to_captions(
             text = _add_documents_option(text, f"blur_boxes: {FACES}")
             notes.append(f"the faces in `{FACES}` are blurred: to keep them, remove `blur_boxes`")
     else:
-        outcome = (
-            "the documents of the others contain only frames. For a model to write texts "
-            f"between the frames, {modality.with_captioner}"
-        )
+        text, outcome = _adapt_videos(text, count, captions=captions, is_offline=is_offline)
 
     if count.num_samples:
         note = count.describe(modality.plural)
-        if count.num_missing or captions:
+        # Clips may lack a caption even if all videos have one.
+        if count.num_missing or captions or TRANSITIONS in text:
             note += f": {outcome}"
         notes.append(note)
+    if count.num_usable and TRANSITIONS in text:
+        notes.append(
+            "only a video that is one shot passes its caption on to its clips. The clips of other "
+            "videos have no given caption, and keep the text as `video_caption` in their metadata"
+        )
     names = ", ".join(count.other_fields)
     if names:
         notes.append(f"other texts: {names}. To use one as caption, set `caption_column` to it")
@@ -281,6 +299,25 @@ def adapt_images(
     text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
     text = _add_documents_option(text, "allow_no_text: true")
     return text, f"the others are kept without text. For a model to write theirs, {option}"
+
+
+def _adapt_videos(
+    text: str, count: CaptionCount, *, captions: bool | None, is_offline: bool
+) -> tuple[str, str]:
+    """Add a captioner to the video recipe if needed. See `adapt_images` for the arguments."""
+    if captions is None:
+        # Captioned videos count too, because a video with several shots gives uncaptioned clips.
+        has_few_videos = count.is_complete and count.num_samples <= MAX_WRITTEN
+        is_small = has_few_videos and count.size_bytes <= MAX_CAPTIONED_VIDEO_BYTES
+        captions = is_small and not is_offline
+
+    if captions:
+        return text.replace("\n    engine: none\n", CLIP_CAPTIONER), (
+            "a small local model captions the clips that have none, in some seconds each on a CPU. "
+            "With --no-captions, it does not"
+        )
+    option = "use --captions instead of --offline" if is_offline else "use --captions"
+    return text, f"clips that have none are kept without text. For a model to write it, {option}"
 
 
 def use_bundled_models(text: str) -> str:

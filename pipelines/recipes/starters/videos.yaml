@@ -45,9 +45,13 @@ decide:
 
 frames: {every_s: 2}               # Seconds between candidate frames. Motion decides which stay.
 transitions:
-  # With `none`, the only text of a clip is its given caption, if it has one. `given` leaves out
-  # clips without one. With `transformers` or `openai`, a model describes what happens.
-  operator: {engine: none}
+  operator:
+    # With `transformers` or `openai`, a model writes the missing captions. `none` keeps such clips
+    # without text, and `given` leaves them out.
+    engine: none
+    caption_prompt: caption_clip.txt
+    between_frames: false          # `true` adds texts between the frames. Small models invent them.
+  pool: {unit_rows: 16}
   rules: [{name: bad_text, keep: "len(checks) = 0"}]           # Rejects loops, refusals and markup.
 documents: {level: 256}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).

@@ -58,7 +58,10 @@ class Videos(Modality):
         ("csv", _CLIPS),
     )
     without_captions = "set `transitions.operator.engine` to none"
-    with_captioner = "set `engine` (openai), `base_url` and `model` of `transitions.operator`"
+    with_captioner = (
+        "set `transitions.operator` to {engine: transformers, between_frames: false, "
+        "model: HuggingFaceTB/SmolVLM2-500M-Video-Instruct, caption_prompt: caption_clip.txt}"
+    )
     suffixes = VIDEOS
     signature = re.compile(
         rb"....ftyp(?!avi[fs]|hei[cxf]|mif1)|\x1aE\xdf\xa3|RIFF....AVI |\0\0\x01\xba|FLV\x01|OggS"

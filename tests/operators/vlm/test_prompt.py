@@ -35,6 +35,7 @@ def test_included_prompts_are_valid() -> None:
     texts = {path.name: read_prompt(path.name) for path in PROMPTS.iterdir()}
     assert {name: columns_of(text) for name, text in texts.items()} == {
         "caption.txt": (),
+        "caption_clip.txt": (),
         "describe.txt": (),
         "describe_short.txt": (),
         "describe_detailed.txt": (),

@@ -189,6 +189,39 @@ def test_one_transition_for_each_two_neighbours(server: Any) -> None:
     )
 
 
+@pytest.mark.parametrize("between_frames", [False, True])
+def test_missing_captions_describe_the_middle_frame(server: Any, between_frames: bool) -> None:
+    server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
+    clips = [clip(frame(0, 30), frame(0, 31), frame(0, 32)), clip(frame(0, 40)), clip(frame(0))]
+    batch = rows([*clips, clip()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}')
+    prompt = "Caption this shot of {metadata.title}."
+    out = endpoint(server, caption_prompt=prompt, between_frames=between_frames)(batch)
+    assert error_types(out) == [None] * 4
+    assert out["text"].to_pylist() == ["A bridge of [31].", "A bridge of [40].", "A cat.", None]
+    assert out["engine"].to_pylist() == ["openai", "openai", "given", None]
+    assert out["checks"].to_pylist() == [[]] * 4
+    transitions = ["A bridge of [30, 31].", "A bridge of [31, 32]."] if between_frames else []
+    assert texts(out) == [transitions, [], [], []]
+    assert out["num_tokens"].to_pylist() == [9 if between_frames else 3, 3, None, None]
+    prompts = [request["messages"][0]["content"][-1]["text"] for request in server.requests]
+    assert prompts.count("Caption this shot of Up.") == 2
+
+
+def test_a_bad_generated_caption_is_dropped_without_its_clip(server: Any) -> None:
+    replies = {
+        30: server.answer("A red car."),
+        31: server.answer("The cup falls and", "length"),
+        32: (400, {}, b"too odd"),
+    }
+    server.default = lambda body: replies[widths(body)[0]]
+    clips = [clip(frame(0, width)) for width in replies] + [clip(b"no image")]
+    out = endpoint(server, caption_prompt="caption_clip.txt")(rows(clips))
+    assert error_types(out) == [None, None, "http_400", "unknown_format"]
+    assert out["text"].to_pylist() == ["A red car.", None, None, None]
+    assert out["checks"].to_pylist() == [[], [], None, None]
+    assert out["engine"].to_pylist() == ["openai", None, None, None]
+
+
 def test_checks_are_of_all_texts(server: Any) -> None:
     refusal = "I'm sorry, but I can't help with that."
     server.default = lambda body: {
@@ -337,6 +370,8 @@ def test_values_of_the_sample_in_the_prompt(server: Any) -> None:
         ({"engine": "openai", "base_url": "http://localhost/v1"}, "`model` is empty"),
         ({"prompt": "Of {first}: what happens?"}, "unknown variable {first} in the prompt"),
         ({"prompt": "nothing.txt"}, "prompt file nothing.txt does not exist"),
+        ({"caption_prompt": "nothing.txt"}, "prompt file nothing.txt does not exist"),
+        ({"engine": "transformers", "model": "m", "between_frames": False}, "would write nothing"),
         ({"max_tokens": 0}, "max_tokens is 0"),
         ({"temperature": -1.0}, "temperature is -1.0"),
         ({"language": "xx"}, "`language` is 'xx'"),

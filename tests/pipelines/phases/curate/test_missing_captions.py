@@ -161,11 +161,38 @@ def test_init_chooses_by_the_count(monkeypatch, captions, options, engine, allow
     assert recipe.documents.allow_no_text == allows_no_text
 
 
-def test_init_states_that_videos_have_no_text():
-    for name in "a.mp4", "b.mp4", "b.txt":
-        Path("data", name).write_text("A pan.")
-    [note, *_] = init.create_recipe("videos", "data", offline=True).notes
-    assert note.startswith("1 of 2 videos have a caption: the documents of the others contain only")
+@pytest.mark.parametrize(
+    ("sizes", "options", "engine", "note"),
+    [
+        ([50, 50], {}, "transformers", "2 of 2 videos have a caption: a small local model"),
+        ([50, 51], {}, "none", "use --captions"),
+        ([1, 1, 1], {}, "none", "use --captions"),
+        ([50, 50, 50], {"captions": True}, "transformers", "a small local model"),
+        ([1], {"captions": False}, "none", "kept without text"),
+        ([1], {"offline": True}, "none", "--captions instead of --offline"),
+    ],
+)
+def test_init_chooses_by_the_amount_of_video(monkeypatch, sizes, options, engine, note):
+    monkeypatch.setattr(init, "MAX_WRITTEN", 2)
+    monkeypatch.setattr(init, "MAX_CAPTIONED_VIDEO_BYTES", 100)
+    monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
+    for number, size in enumerate(sizes):
+        Path(f"data/{number}.mp4").write_bytes(bytes(size))
+        Path(f"data/{number}.txt").write_text("A pan.")
+    notes = init.create_recipe("videos", "data", **options).notes
+    assert note in notes[0]
+    assert "`video_caption`" in notes[1]
+    assert nextscale.load_recipe("videos.yaml").transitions.operator.engine == engine
+
+
+def test_the_advice_for_clips_without_text_gives_the_captioner_of_init(monkeypatch):
+    monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
+    Path("data/a.mp4").write_bytes(b"x")
+    recipe = nextscale.load_recipe(init.create_recipe("videos", "data").path)
+    operator = yaml.safe_load(re.search(r"\{.*\}", recipe.modality.with_captioner)[0])
+    offline = init.create_recipe("videos", "data", "offline.yaml", offline=True).path
+    advised = nextscale.load_recipe(offline, {"transitions.operator": operator})
+    assert advised.transitions == recipe.transitions
 
 
 def test_large_sources_are_sampled_from_start_to_end(monkeypatch):

@@ -7,6 +7,7 @@ import pytest
 from nextscale.infra.sql import catalog
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
+from tests.conftest import published
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("siglip2")]
 TOPICS = {"astronaut.png": "human", "chelsea.png": "animal", "coffee.png": "food"}
@@ -61,3 +62,15 @@ def test_a_local_captioner_and_judge(curate, photos, smolvlm):
     sql = "SELECT cpu_s, duration_s FROM runs WHERE \"table\" LIKE 'captions/%'"
     [(cpu_s, duration_s)] = con.sql(sql).fetchall()
     assert 0 < cpu_s < duration_s
+
+
+@pytest.mark.nightly
+def test_the_starter_captions_a_real_clip(assets, tmp_path, monkeypatch):
+    published("HuggingFaceTB/SmolVLM2-500M-Video-Instruct")
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", "videos", str(assets / "videos/flower_bloom.mp4")]) == 0
+    assert main(["curate", "videos.yaml", "decide.rules=[]"]) == 0
+    con = catalog.connect(load_recipe("videos.yaml").storage)
+    [(text, transitions)] = con.sql("SELECT text, transitions FROM captions").fetchall()
+    assert "flower" in text
+    assert transitions == []

@@ -3,6 +3,7 @@
 import dataclasses
 import threading
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import Any
 
@@ -357,6 +358,29 @@ def test_new_clips_do_not_change_the_others(tmp_path: Path) -> None:
     job = Job(storage, all_.documents(more), documents)
     tried = {id_ for part in range(8) for id_ in job.split(part).rows["sample_id"].to_pylist()}
     assert tried == ids[1] - ids[0]
+
+
+def test_a_clip_with_too_few_frames_gets_a_caption_but_no_document(clips: Clips) -> None:
+    storage = clips.storage
+    few = {"stage": "frames", "type": "too_few_frames", "message": "1 frame qualifies"}
+    parts = rows_of(storage, clips.frames)
+    for row in chain(*parts):
+        row["error"] = row["error"] or few
+    clips.frames = write(storage, clips.frames.table, FRAMES, parts)
+
+    failures = [(503, b"down")]
+    with chat_server(lambda _: failures.pop() if failures else (200, completion(ANSWER))) as url:
+        model = {"engine": "openai", "base_url": url, "model": "m", "max_retries": 0}
+        phase = clips.transitions(**model, caption_prompt="caption_clip.txt", between_frames=False)
+        materialize(storage, phase)
+        assert not failures
+        captions = materialize(storage, phase, Retry())
+
+    errors = {row["sample_id"]: row["error"] for row in chain(*parts)}
+    captioned = {row["sample_id"] for row in chain(*rows_of(storage, captions)) if row["text"]}
+    assert captioned == {id_ for id_, error in errors.items() if error == few}
+    documents = rows_of(storage, materialize(storage, clips.documents(captions)))
+    assert {row["sample_ids"][0]: row["error"] for row in chain(*documents)} == errors
 
 
 def test_captions_depend_on_the_frames(clips: Clips) -> None:
