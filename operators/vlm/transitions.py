@@ -69,8 +69,9 @@ class Transitions(RequestParameters):
     """Write the caption of a clip, and a text for each pair of consecutive kept frames.
 
     With ``caption_prompt``, the model captions the clips whose given caption is missing or fails a
-    check. It sees the middle kept frame. If its answer fails a check too, the clip stays without a
-    caption. The request for a transition contains both frames and their times in the clip.
+    check. It sees the kept frame with the most contrast. If its answer fails a check too, the clip
+    stays without a caption. The request for a transition contains both frames and their times in
+    the clip.
 
     ``engine``, ``model`` and ``prompt_hash`` refer to the transitions if there are any, and else to
     the caption. Token counts and latencies are summed over all requests. ``checks`` contains the
@@ -213,9 +214,10 @@ class Transitions(RequestParameters):
     def _request_caption(self, values: Mapping[str, Any], frames: Sequence[KeptFrame]) -> _Request:
         """Return the request for a clip's caption. Raises DecodeError or MissingValueError."""
         [filled] = fill_styles((self.caption_style,), values, self.max_value_characters)
-        # A second frame doubles the cost, and hardly improves the captions of a small model.
-        middle_frame = frames[len(frames) // 2]
-        image = decode(middle_frame.image or b"", SHORT_SIDE).rgb
+        images = [decode(frame.image or b"", SHORT_SIDE).rgb for frame in frames]
+        # A second frame doubles the cost, and hardly improves the captions of a small model. The
+        # frame with the most contrast is the least likely to show only an empty background.
+        image = max(images, key=lambda rgb: float(rgb.std()))
         return _Request(filled, self.question(filled.style, filled.text, (image,)))
 
     def _request_transitions(

@@ -190,14 +190,15 @@ def test_one_transition_for_each_two_neighbours(server: Any) -> None:
 
 
 @pytest.mark.parametrize("between_frames", [False, True])
-def test_missing_captions_describe_the_middle_frame(server: Any, between_frames: bool) -> None:
+def test_missing_captions_avoid_empty_frames(server: Any, between_frames: bool) -> None:
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
-    clips = [clip(frame(0, 30), frame(0, 31), frame(0, 32)), clip(frame(0, 40)), clip(frame(0))]
+    plain = [encode_jpeg(np.zeros((20, width, 3), np.uint8), 90) for width in (31, 32)]
+    clips = [clip(frame(0, 30), *plain), clip(frame(0, 40)), clip(frame(0))]
     batch = rows([*clips, clip()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}')
     prompt = "Caption this shot of {metadata.title}."
     out = endpoint(server, caption_prompt=prompt, between_frames=between_frames)(batch)
     assert error_types(out) == [None] * 4
-    assert out["text"].to_pylist() == ["A bridge of [31].", "A bridge of [40].", "A cat.", None]
+    assert out["text"].to_pylist() == ["A bridge of [30].", "A bridge of [40].", "A cat.", None]
     assert out["engine"].to_pylist() == ["openai", "openai", "given", None]
     assert out["checks"].to_pylist() == [[]] * 4
     transitions = ["A bridge of [30, 31].", "A bridge of [31, 32]."] if between_frames else []
