@@ -7,6 +7,7 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
 from nextscale.infra.video.frames import Frame, frames_of
 from nextscale.operators.columns import given_numbers
@@ -112,7 +113,8 @@ def short_pair(frame: Frame) -> Pair | None:
     """
     if frame.rgb is None or frame.partner is None or gap_s(frame) <= 0:
         return None
-    if frame.rgb.std(axis=(0, 1)).max() < _MIN_CONTRAST:
+    _, deviations = cv2.meanStdDev(frame.rgb)  # NumPy would take longer than the optical flow.
+    if deviations.max() < _MIN_CONTRAST:
         return None
     return frame.rgb, frame.partner
 
