@@ -263,6 +263,7 @@ def _run_with_progress(
     failure_limit = FailureLimit(table, job.phase.pool.max_failed)
     budget = Allowance(job.storage, job.phase, costs)
     num_failed = 0
+    num_left_out = 0  # These rows are valid, but were rejected for their content or repeat a key.
     has_warned = False
 
     summaries = _summaries(job, units, sized, budget, progress)
@@ -282,13 +283,15 @@ def _run_with_progress(
                 progress.note = f"  {busy_fractions(costs.amounts, sized.resources)}"
             progress.advance(summary["number"], summary["num_rows"])
 
-            num_failed += summary["num_failed"]
+            num_failed += len(summary["errors"])
+            num_left_out += summary["num_failed"] - len(summary["errors"])
             failure_limit.add(summary)
             yield summary
 
     failures = f"{num_failed:,} failed" if num_failed else ""
+    left_out = f"{num_left_out:,} left out" if num_left_out else ""
     advice = advise(costs.amounts, sized.resources)
-    progress.close(", ".join(note for note in (failures, advice) if note))
+    progress.close(", ".join(note for note in (failures, left_out, advice) if note))
 
 
 def _summaries(
