@@ -293,6 +293,8 @@ def _reword_for_python(message: str) -> str:
         option = match[1]
         if not option:  # The match is a whole command.
             return match[0]
+        if option == "no-captions":
+            return "`captions=False`"
         return f"`{option.replace('-', '_')}`"
 
     message = _COMMAND_WITH_METHOD.sub(to_method, message)
