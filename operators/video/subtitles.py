@@ -28,15 +28,18 @@ _MAX_OFF_CENTRE = 0.05
 _SUBTITLE_ZONE = 0.35  # Subtitles lie within this distance from the bottom.
 _MIN_TITLE_WIDTH = 0.35
 _NEAR_EDGE = 0.12
+_BANNER_ZONE = 0.2  # News banners lie within this distance from the bottom, and are not centred.
+_MIN_BANNER_WIDTH = 0.2
 
 
 @dataclass(frozen=True)
 class Subtitles:
     """Detect subtitles, titles and other text that was added to a clip.
 
-    OCR reads every second frame. A horizontal line counts if it stays in place, and is either in a
-    corner, or centred like a subtitle or a title. Signs in the scene move with it, so they only
-    count if a static camera shows them in such a place. Scrolling and vertical text is missed.
+    OCR reads every second frame. A horizontal line counts if it stays in place, and is in a corner,
+    along the bottom like a news banner, or centred like a subtitle or a title. Signs in the scene
+    move with it, so they only count if a static camera shows them in such a place. Scrolling and
+    vertical text is missed.
 
     Raises ConfigError (from ``identity``) if the extra `ocr` is not installed.
     """
@@ -135,7 +138,8 @@ def _is_added(box: _Box, frame: Frame, clip: Sequence[Frame]) -> bool:
     """Return whether a line in ``frame`` is placed like added text, and stays in this place."""
     is_subtitle = box.is_centred and 1 - box.top <= _SUBTITLE_ZONE
     is_title = box.is_centred and box.width >= _MIN_TITLE_WIDTH
-    if not (is_subtitle or is_title or box.is_in_corner):
+    is_banner = 1 - box.top <= _BANNER_ZONE and box.width >= _MIN_BANNER_WIDTH
+    if not (is_subtitle or is_title or is_banner or box.is_in_corner):
         return False
 
     other_images = [other.rgb for other in clip if other is not frame]
