@@ -30,6 +30,7 @@ UNFINISHED = "a removal of samples is not finished: run `nextscale forget RECIPE
 TOMBSTONE = "forgotten://"
 """The prefix of a tombstone's key and URI."""
 ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was removed on request"}
+SPAN_SUFFIX = "[#&]t=[0-9.,]+$"  # This pattern matches the times at the end of a clip's key.
 _MOMENT_S = 0.25  # A removed clip is listed at these intervals of its video.
 
 
@@ -55,9 +56,14 @@ def moments_of_clip(source: str, key: str, start_s: float, end_s: float) -> list
 
     A clip's own id changes if its video is cut differently, but the ids of its moments do not.
     """
-    video_key = re.sub(r"[#&]t=[0-9.,]+$", "", key)
+    video_key = re.sub(SPAN_SUFFIX, "", key)
     moments = range(math.ceil(start_s / _MOMENT_S), math.ceil(end_s / _MOMENT_S))
     return [digest(source, video_key, str(moment)) for moment in moments]
+
+
+def partial_videos_marker(source: str) -> str:
+    """Return the entry that is listed if only some clips of a source's video were removed."""
+    return digest(source, "partly removed videos")
 
 
 def copy_list(source: Storage, target: Storage) -> None:

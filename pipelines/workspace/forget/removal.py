@@ -36,16 +36,13 @@ from nextscale.pipelines.workspace.forget.documents import (
     list_packed_sources,
     warn_about_unknown_samples,
 )
+from nextscale.pipelines.workspace.forget.footage import remove_footage
 
 SAMPLE_TABLES = frozenset({Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES})
 """The kinds of tables that list the samples of a source."""
 METADATA = "Other fields of a sample are in `metadata`: use metadata->>'user' = 'anna'"
 # A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
 _COMMON_KEY = re.compile(r"[\w -]{1,15}|[\d.]+")
-_REMOVED_CLIPS = """
-    SELECT source, key, start_s, end_s FROM samples SEMI JOIN removed USING (sample_id)
-    WHERE error IS NULL AND end_s > start_s AND source IN (SELECT source FROM videos)
-"""
 # A video is removed with its last clip. Clips have the place of their video in a tar or a table.
 _FIND_EMPTIED_VIDEOS = """
     CREATE TABLE emptied_videos AS
@@ -143,9 +140,12 @@ def select_samples(
             add_samples(con, near_duplicates)
             content = add_identical_samples(con, storage, views)
 
+        footage = remove_footage(con) if "videos" in views else frozenset()
+
         removal = _describe(con, storage, views, content)
         return replace(
             removal,
+            blocked=removal.blocked | footage,
             conditions=frozenset(() if where is None else (where,)),
             identical=_name_samples(con, removal.samples - requested_ids),
             ambiguous=_name_samples(con, ambiguous_ids),
@@ -280,10 +280,7 @@ def _describe(
     blocked_ids = select_values(con, "FROM removed")
     blocked_ids |= _ids_from_keys(con, f"({KEY_OWNERS})")
     hashes = content.hashes
-    moments: set[str] = set()
     if "videos" in views:
-        for clip in con.execute(_REMOVED_CLIPS).fetchall():
-            moments.update(forgotten.moments_of_clip(*clip))
         con.execute(_FIND_EMPTIED_VIDEOS)
         blocked_ids |= select_values(con, "SELECT sample_id FROM emptied_videos")
         blocked_ids |= _ids_from_keys(con, "emptied_videos WHERE error IS NULL")
@@ -318,7 +315,7 @@ def _describe(
         keys=_searchable(keys),
         # A removed image stays in the workspace if a remaining edit uses it as its input.
         hashes=hashes - find_inputs_of_edits(con, views, hashes),
-        blocked=blocked_ids | hashes | moments,
+        blocked=blocked_ids | hashes,
     )
 
 

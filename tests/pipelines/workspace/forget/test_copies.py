@@ -152,17 +152,36 @@ def test_a_video_in_a_tar_is_removed_with_its_last_clip(demo_clips):
     assert query(recipe, "SELECT key FROM videos WHERE error IS NULL") == [("a.tar/rocket_short",)]
 
 
-def test_a_removed_clip_stays_out_if_its_video_is_cut_differently():
-    def cut(**shots):
-        recipe = make_recipe("video", {"kind": "folder"}, clips={"shots": shots})
-        index_clips(recipe, materialize, None)
-        return recipe
+def cut_videos(shots):
+    recipe = make_recipe("video", {"kind": "folder"}, clips={"shots": shots})
+    index_clips(recipe, materialize, None)
+    return recipe
 
+
+@pytest.mark.parametrize("was_cut_differently", [False, True])
+def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differently):
     write_video(Path("data/a.mp4"), (3, 12, 3))
+    if was_cut_differently:
+        cut_videos({"max_clip_s": 4})
+    assert forget_samples(cut_videos({"max_clip_s": 6}), Request("end_s = 9", verify=True))
+
     spans = "SELECT start_s, end_s FROM samples WHERE error IS NULL ORDER BY 1"
-    assert forget_samples(cut(max_clip_s=6), Request("start_s = 3", verify=True))
-    assert query(cut(max_clip_s=6), spans) == [(0, 3), (9, 15), (15, 18)]
-    assert query(cut(max_clip_s=4), spans) == [(0, 3), (11, 15), (15, 18)]
+    assert query(cut_videos({"max_clip_s": 4}), spans) == [(0, 3), (11, 15), (15, 18)]
+    assert query(cut_videos({"max_clip_s": 6}), spans) == [(0, 3), (9, 15), (15, 18)]
+    with pytest.raises(ConfigError, match="uncut videos contain clips that `forget` has removed"):
+        cut_videos(None)
+
+
+def test_a_video_that_is_also_stored_uncut_is_removed_as_a_whole():
+    write_video(Path("data/a.mp4"), (3, 4))
+    write_video(Path("data/b.mp4"), (5,))
+    cut_videos(None)
+    recipe = cut_videos({})
+    with pytest.raises(ConfirmationError, match=r"a\.mp4#t=3"):
+        forget_samples(recipe, Request("end_s = 3"))
+    assert forget_samples(recipe, Request("end_s = 3", verify=True, yes=True))
+    files = "SELECT uri FROM samples WHERE error IS NULL"
+    assert query(cut_videos(None), files) == query(cut_videos({}), files) == [("b.mp4",)]
 
 
 def test_a_new_url_of_the_image_is_not_stored():
