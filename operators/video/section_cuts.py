@@ -6,6 +6,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple
 
+import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.config import check_positive
@@ -28,6 +29,9 @@ _THRESHOLDS = {"texture": 0.3, "transnetv2": 0.5}
 _SIZES = {"texture": (shot_cuts.WIDTH, shot_cuts.HEIGHT), "transnetv2": (48, 27)}
 _WEIGHT_FILES = ("*.safetensors", "*.pth")
 _SECONDS_PER_LIMIT = 20.0  # The time limit applies to this many seconds of video.
+# Frames are missing if the time between two is this long, and this many times the next interval.
+_MIN_GAP_S = 0.5
+_MIN_GAP_FACTOR = 8
 
 
 class _Decoded(NamedTuple):
@@ -82,6 +86,7 @@ class SectionCuts(CutDetection):
             "s",
             "The start and end of each transition. They are equal at a hard cut.",
         ),
+        column("gaps", pa.list_(SPAN), "s", "The spans without frames that end in the section."),
         column("first_frame_s", pa.float64(), "s", "The time of the first decoded frame, if any."),
     )
     version: ClassVar[int] = 1
@@ -148,6 +153,7 @@ class SectionCuts(CutDetection):
                 own_cuts.append(Cut(start_s, max(start_s, cut.end_s)))
         return {
             "cuts": [cut._asdict() for cut in merge_cuts(own_cuts)],
+            "gaps": _find_gaps(decoded.times, **row["section"]),
             "first_frame_s": decoded.times[0] if len(decoded.times) else None,
         }
 
@@ -181,3 +187,17 @@ class SectionCuts(CutDetection):
             f"weights {self.weights!r} must contain exactly one .safetensors or .pth file: "
             "name the file itself"
         )
+
+
+def _find_gaps(times: Times, start_s: float, end_s: float) -> list[dict[str, float]]:
+    """Return the spans without frames that end from ``start_s`` on, and before ``end_s``.
+
+    The file is damaged there, or a recording was paused. A clip would freeze in such a span.
+    """
+    intervals = np.diff(times)
+    is_gap = intervals[:-1] > np.maximum(_MIN_GAP_S, _MIN_GAP_FACTOR * intervals[1:])
+    return [
+        {"start_s": times[i] + intervals[i + 1], "end_s": times[i + 1]}
+        for i in np.flatnonzero(is_gap)
+        if start_s <= times[i + 1] < end_s
+    ]

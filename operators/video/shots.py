@@ -33,7 +33,7 @@ class Shots(CutDetection):
     with the type ``no_clip``, and still has all columns. Raises ConfigError for invalid settings.
     """
 
-    reads: ClassVar[tuple[str, ...]] = ("span", "cuts", "first_frame_s", "error")
+    reads: ClassVar[tuple[str, ...]] = ("span", "cuts", "gaps", "first_frame_s", "error")
     writes: ClassVar[pa.Schema] = make_schema(
         column(
             "spans", pa.list_(SPAN), "s", "The start and exclusive end of each clip in the video."
@@ -42,7 +42,8 @@ class Shots(CutDetection):
             "left_out",
             pa.list_(LEFT_OUT),
             "s",
-            "The rest of the video, with the reason `short` (a short shot) or `transition`.",
+            "The rest of the video, with the reason `short` (a short shot), `transition` or "
+            "`missing_frames`.",
         ),
         column("num_shots", pa.int32(), "count", "The number of detected shots."),
         column(
@@ -110,11 +111,16 @@ class Shots(CutDetection):
         last_s = video["span"]["end_s"]
         cuts = merge_cuts(
             Cut(max(cut["start_s"] - self.trim_s, first_s), min(cut["end_s"] + self.trim_s, last_s))
-            for cut in video["cuts"]
+            for cut in video["cuts"] + video["gaps"]
         )
 
-        transitions = [cut for cut in cuts if cut.start_s < cut.end_s]
-        left_out = [cut._asdict() | {"reason": "transition"} for cut in transitions]
+        left_out = []
+        for cut in cuts:
+            if cut.start_s < cut.end_s:
+                has_gap = any(cut.start_s < gap["end_s"] <= cut.end_s for gap in video["gaps"])
+                reason = "missing_frames" if has_gap else "transition"
+                left_out.append(cut._asdict() | {"reason": reason})
+
         clips = []
         long_shots_s = []
         shots = _shots_between(cuts, first_s, last_s)

@@ -140,7 +140,8 @@ class VideoRecipe(Recipe):
     def check_sampling(self) -> None:
         if self.clips.shots is not None:
             raise ConfigError(
-                "`clips.shots` is set, but only complete clips can be sampled: use a table of clips"
+                "`clips.shots` is set, but only complete clips can be sampled: add "
+                "clips.shots=null, which treats each file or span as one clip"
             )
 
     def media_operators(self, group: ScoreGroup) -> tuple[Operator, ...]:

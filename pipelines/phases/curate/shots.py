@@ -144,9 +144,10 @@ class CutsInput:
 
         videos = storage.read_table(self.durations.path(part)).to_pylist()
         for video in videos:
-            video.update(cuts=[], first_frame_s=None)
+            video.update(cuts=[], gaps=[], first_frame_s=None)
             for section in sections_by_video[video["sample_id"]]:  # They are in order of time.
                 video["cuts"] += section["cuts"] or []
+                video["gaps"] += section["gaps"] or []
                 video["error"] = video["error"] or section["error"]
                 if video["first_frame_s"] is None:
                     video["first_frame_s"] = section["first_frame_s"]

@@ -34,6 +34,7 @@ duplicates:                        # Among copies, the best clip that passes the
 
 decide:
   rules:                           # A sample is rejected by the first rule that it fails.
+    # - {name: length, keep: "duration_s BETWEEN 2 AND 20"}    # Use it with `shots: null`.
     - {name: small, keep: "least(width, height) >= 256"}
     - name: still                  # Motion is the mean speed in pixels/s at a short side of 256.
       keep: moving_fraction > 0.003 OR motion > 2

@@ -178,6 +178,7 @@ def split_at(shots: Shots, cuts: list[Cut], start_s: float, end_s: float) -> dic
     video = {
         "span": [{"start_s": start_s, "end_s": end_s}],
         "cuts": [[cut._asdict() for cut in cuts]],
+        "gaps": [[]],
         "first_frame_s": [start_s],
         "error": pa.nulls(1, ERROR_TYPE),
     }
@@ -234,3 +235,6 @@ def test_a_long_pause_between_frames_is_not_the_end(photos: Path, tmp_path: Path
     made = split(Shots(), videos({"root": str(tmp_path), "uri": "slides.mkv"}))
     assert made["duration_s"][0].as_py() == pytest.approx(288)
     assert made["num_shots"][0].as_py() == 4
+    # No clip freezes during a pause, or where frames of a damaged file are missing.
+    np.testing.assert_allclose(spans(made), [(0, 3), (95, 98), (190, 193), (285, 288)], atol=1e-6)
+    assert [span["reason"] for span in made["left_out"][0].as_py()] == ["missing_frames"] * 3

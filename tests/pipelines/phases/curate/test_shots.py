@@ -43,7 +43,7 @@ def clips(folder, source, run=materialize, **settings):
 @pytest.mark.parametrize("section_s", [1.0, 3.7, 7.5])
 def test_sections_do_not_change_the_clips(source, tmp_path, section_s):
     whole = clips(tmp_path / "whole", source)
-    np.testing.assert_allclose(whole, [(0, 4), (4, 7), (8, 11), (11, 30), (30, 34)], atol=0.25)
+    np.testing.assert_allclose(whole, [(0, 4), (4, 7), (8, 11), (11, 15), (30, 34)], atol=0.25)
     assert clips(tmp_path / "shared", source, section_s=section_s) == whole
 
 
@@ -68,5 +68,5 @@ def test_retries_and_new_lengths_decode_no_section_again(source, tmp_path, monke
     [error] = clips(tmp_path, source, section_s=10)
     assert error["type"] == "timeout"
     assert len(clips(tmp_path, source, retry, section_s=10)) == 5
-    assert len(clips(tmp_path, source, section_s=10, max_clip_s=10)) == 6
+    assert len(clips(tmp_path, source, section_s=10, min_clip_s=3.5)) == 3
     assert decoded == [0, 10, 20, 30, 10]
