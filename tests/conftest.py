@@ -24,6 +24,7 @@ from typing import Any
 
 import pyarrow as pa
 import pytest
+from hypothesis import HealthCheck, settings
 
 from nextscale.examples.demo.clips import make_clips
 from nextscale.examples.demo.images import DemoFile
@@ -46,6 +47,15 @@ CAPTIONS = {
     "sklearn/datasets/images/flower.jpg": "A pink dahlia.",
 }
 INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
+
+# A busy machine must not fail a test.
+settings.register_profile(
+    "untimed",
+    settings.default,
+    deadline=None,
+    suppress_health_check=[*settings().suppress_health_check, HealthCheck.too_slow],
+)
+settings.load_profile("untimed")
 
 
 # Images for containers often set this. Hundreds of processes would compile all modules again.

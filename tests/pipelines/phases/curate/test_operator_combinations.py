@@ -26,7 +26,11 @@ IMAGE = (
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # frames have none
 OPERATORS = {
     "image": [*IMAGE, "defects", "generated"],
-    "video": [*(name for name in IMAGE if name not in WITH_CAPTION), "motion"],
+    "video": [
+        # `clip_hash` replaces `perceptual_hash`, and writes the same column.
+        *(name for name in IMAGE if name not in (*WITH_CAPTION, "perceptual_hash")),
+        *("clip_hash", "logo", "subtitles", "moving_area", "motion"),
+    ],
     "pair": [*IMAGE, "pair_changes", "edit_types", "edit_similarity"],
     "text": ["language", "minhash"],
     "web": ["web_text", "web_images"],
