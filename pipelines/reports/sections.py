@@ -167,7 +167,10 @@ def _samples_near_threshold(
     # `wrong_side` excludes rows that pass this threshold but fail another condition of the rule.
     wrong_side = f"v {'<=' if side.above else '>='} {side.at!r}"
     rejected = nearest(f"failure IS NOT NULL AND {wrong_side}")
-    return Edge(number(side.at), nearest("failure IS NULL"), rejected)
+    # Likewise, `right_side` excludes rows that only pass through another branch of an OR.
+    right_side = f"v {'>=' if side.above else '<='} {side.at!r}"
+    kept = nearest(f"failure IS NULL AND {right_side}")
+    return Edge(number(side.at), kept, rejected)
 
 
 def crop_section(

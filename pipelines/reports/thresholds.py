@@ -30,9 +30,9 @@ class Threshold(NamedTuple):
 def thresholds(rule: Rule) -> list[Threshold]:
     """Return the expressions to plot for a valid rule, each with its numeric limits.
 
-    A comparison with a constant gives a limit if every kept row must meet it. Columns that occur
-    only in other conditions, such as inside an OR, follow without limits. A `top` rule has no
-    limit here, because its cut-off depends on the data.
+    Each comparison with a constant gives a limit, also if AND or OR combines it with others.
+    Columns that occur only elsewhere, such as inside a NOT, follow without limits. A `top` rule has
+    no limit here, because its cut-off depends on the data.
     """
     if rule.keep is None:
         return [Threshold(rule.expression, ())]
@@ -49,8 +49,8 @@ def thresholds(rule: Rule) -> list[Threshold]:
     [condition] = statement["node"]["select_list"]
     limits_by_expression: dict[str, set[Side]] = {}
     plotted_columns: set[str] = set()
-    for conjunct in _conjuncts(condition):
-        compared, limits = _limits(conjunct)
+    for term in _terms(condition):
+        compared, limits = _limits(term)
         numeric_limits = []
         for constant, above in limits:
             value = evaluate(constant)
@@ -58,7 +58,7 @@ def thresholds(rule: Rule) -> list[Threshold]:
                 numeric_limits.append(Side(value, above))
         if compared is not None and len(numeric_limits) == len(limits):
             limits_by_expression.setdefault(sql_of(compared), set()).update(numeric_limits)
-            plotted_columns.update(sql_of(column) for column in _columns(conjunct))
+            plotted_columns.update(sql_of(column) for column in _columns(term))
 
     for column in _columns(condition):
         name = sql_of(column)
@@ -70,11 +70,11 @@ def thresholds(rule: Rule) -> list[Threshold]:
     ]
 
 
-def _conjuncts(node: Node) -> Iterator[Node]:
-    """Split a parsed condition at its top-level ANDs, so that ``a AND b`` yields a and b."""
-    if node["type"] == "CONJUNCTION_AND":
+def _terms(node: Node) -> Iterator[Node]:
+    """Split a parsed condition at its ANDs and ORs, so that ``a AND b`` yields a and b."""
+    if node["type"] in ("CONJUNCTION_AND", "CONJUNCTION_OR"):
         for child in node["children"]:
-            yield from _conjuncts(child)
+            yield from _terms(child)
     else:
         yield node
 

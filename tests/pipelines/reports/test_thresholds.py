@@ -22,7 +22,7 @@ def found(keep: str) -> dict[str, list[tuple[float, bool]]]:
         ("least(width, height) >= 2 * 128", {"least(width, height)": [(256, True)]}),
         ("a BETWEEN 1 AND 2", {"a": [(1, True), (2, False)]}),
         ("a > 1 AND (b < 2 AND a < 3)", {"a": [(1, True), (3, False)], "b": [(2, False)]}),
-        ("a > 1 AND (b < 2 OR c > 3)", {"a": [(1, True)], "b": [], "c": []}),
+        ("a > 1 AND (b < 2 OR c > 3)", {"a": [(1, True)], "b": [(2, False)], "c": [(3, True)]}),
         ("NOT a > 1", {"a": []}),
         ("a > b", {"a": [], "b": []}),
         ("a BETWEEN b AND 2", {"a": [], "b": []}),
