@@ -45,6 +45,8 @@ def test_conditions_joined_by_and() -> None:
     assert list(found(keep).items()) == [
         ("a", [(0.5, True)]),
         ("b", [(1, True), (2, False)]),
+        ("c", [(1, False)]),
+        ("d", [(2, True)]),
         ("e", [(0.001, True)]),
-        *((name, []) for name in "cdf"),
+        ("f", []),
     ]
