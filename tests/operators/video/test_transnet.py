@@ -9,13 +9,14 @@ import torch
 from safetensors.torch import save_file
 
 from nextscale.infra.image.arrays import resize
+from nextscale.infra.image.pixels import decode
 from nextscale.operators.video.transnet import (
     load_transnet,
     probabilities,
     transnet_cuts,
     video_probabilities,
 )
-from tests.operators.video.test_shot_cuts import blend, pan
+from tests.operators.video.test_shot_cuts import blend
 
 
 @pytest.fixture(scope="session")
@@ -73,8 +74,13 @@ def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
 
 @pytest.mark.integration
 def test_a_dissolve_belongs_to_neither_shot(assets: Path, photos: Path) -> None:
-    before, after = (pan(photos / name, 48) for name in ("china.jpg", "rocket.jpg"))
-    video = np.concatenate([before[:32], blend(before[32:], after[:16]), after[16:]])
+    def pan(name: str) -> np.ndarray:
+        rgb = decode((photos / name).read_bytes(), 200).rgb
+        return np.array([resize(rgb[20:128, 2 * i : 2 * i + 160], 72, 128) for i in range(48)])
+
+    before = pan("china.jpg")
+    after = pan("rocket.jpg")
+    video = np.concatenate([before[:33], blend(before[33:47], after[1:15]), after[15:]])
     frames = np.array([resize(frame, 27, 48) for frame in video.astype(np.uint8)])
     network = load_transnet(str(assets / "weights/transnetv2_fp16.safetensors"))
     [cut] = transnet_cuts(network, np.arange(80.0), frames, 0.5)
