@@ -10,7 +10,7 @@ import hashlib
 import itertools
 import json
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -35,7 +35,7 @@ DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url
 # Matches the credentials in a URL, and the query string of a signed URL.
 _URL_SECRETS = re.compile(r"(?<=://)[^/?#]*@|\?(?=.*(sig|token|credential|key)\w*=).*", re.I)
 # A key with a URL or an absolute path may contain secrets, or names that `fields` leaves out.
-_PRIVATE_KEY = re.compile(r":/|(^|\s)/")
+PRIVATE_KEY = re.compile(r":/|(^|\s)/")
 _READ_ROWS = 64  # The number of documents that are in memory at a time.
 
 _SIZE = [("width", pa.int32()), ("height", pa.int32())]
@@ -90,6 +90,7 @@ class ExportJob:
     samples: str
     decisions: str
     scores: tuple[str, ...]
+    names: Mapping[str, str]  # The original file names by sample id (see `file_names`).
 
     @property
     def list_name(self) -> str:
@@ -141,7 +142,7 @@ def read_examples(inputs: Inputs, job: ExportJob) -> Iterator[Example]:
             values = sample | _content(settings.example, document["task"], segments)
             values["metadata"] = _select_fields(sample["metadata"], settings.fields)
             # A key with a URL or an absolute path may contain secrets, so it is hashed.
-            if _PRIVATE_KEY.search(sample["key"]):
+            if PRIVATE_KEY.search(sample["key"]):
                 values["key"] = digest(sample["key"])
             # A score is missing if the sample did not pass the gate of its score group.
             row = {name: values.get(name) for name in inputs.schema.names}

@@ -9,7 +9,7 @@ import json
 import logging
 import os
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import Any, Literal, NamedTuple
 
 import pyarrow as pa
@@ -38,6 +38,7 @@ from nextscale.pipelines.export.examples import (
     Settings,
     row_schema,
 )
+from nextscale.pipelines.export.file_names import MAX_NAMED_IMAGES, choose_names, save_names
 from nextscale.pipelines.export.formats import FORMATS, WRITERS
 from nextscale.pipelines.export.shards import (
     EXPORTS,
@@ -63,7 +64,7 @@ from nextscale.pipelines.sources.source import all_modalities
 
 logger = logging.getLogger(__name__)
 
-VERSION = 4  # Increase it whenever the same settings produce different files.
+VERSION = 5  # Increase it whenever the same settings produce different files.
 MAX_TASKS = 1_000  # Each task receives the records of all parts, so the cost grows quadratically.
 _MAX_CHOICES_CHARS = 500  # An error message truncates its list of metadata fields to this length.
 
@@ -172,6 +173,7 @@ def export_dataset(
         export.write_json(MARKER, marker)
         for path in files_to_delete:
             export.remove(path)
+        save_names(export, jobs)
 
         written = set(export.names(LISTS))
         missing_jobs = [job for job in jobs if job.list_name not in written]
@@ -394,6 +396,15 @@ def _plan(
             samples=sample_files[number],
             decisions=decisions.path(part.index),
             scores=tuple(record.path(part.part) for record in score_tables),
+            names={},
         )
         jobs.append(job)
+
+    # In a versioned bucket, a takedown can only recognise old files by the ids in their names.
+    is_image_folder = (settings.format, settings.example) == ("folder", "image")
+    if is_image_folder and export.is_local and documents.num_rows <= MAX_NAMED_IMAGES:
+        jobs = [
+            replace(job, names=names, version=digest(job.version, json.dumps(names)))
+            for job, names in zip(jobs, choose_names(storage, export, jobs), strict=True)
+        ]
     return inputs, jobs

@@ -10,7 +10,7 @@ import pickle
 import tarfile
 import tempfile
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any, BinaryIO, NamedTuple
 
@@ -21,6 +21,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.choices import choice_of
 from nextscale.pipelines.export.examples import Example, Row, Settings
+from nextscale.pipelines.export.file_names import id_name
 from nextscale.pipelines.export.messages import as_page, escape_placeholders, with_placeholders
 from nextscale.pipelines.sources.formats.metadata import SEVERAL, WEIGHTS
 
@@ -49,6 +50,7 @@ class Shard:
     schema: pa.Schema  # The schema of the exported rows.
     number: int
     has_gaps: bool  # Whether a score or the captions may be missing in all rows of the shard.
+    names: Mapping[str, str]  # The original file names by sample id, for the format `folder`.
 
     def stem(self, example: Example) -> str:
         """Return the example's file without extension, or its folder, such as ``data/000003``."""
@@ -174,14 +176,14 @@ def _folder(shard: Shard, examples: Iterable[Example]) -> Iterator[ExportedRow]:
     """
     for example in examples:
         sample_id = example.row["sample_id"]
-        name = f"{shard.number:06d}_{sample_id}"
+        name = id_name(shard.number, sample_id)
         if shard.settings.example == "messages":
             line = _write_messages(shard, example, name)
             written = [(line, line["images"])] * example.repeats
         else:
             written = []
             for repeat in range(example.repeats):
-                repeat_name = f"{name}_{repeat}" if repeat else name
+                repeat_name = f"{name}_{repeat}" if repeat else shard.names.get(sample_id, name)
                 written.append(_write_captioned(shard, example, repeat, repeat_name))
 
         for line, files in written:
@@ -211,6 +213,8 @@ def _write_captioned(
     line = {
         "video_path" if is_clip else "image_path": path,
         "caption": _caption_of(example, repeat),
+        "sample_id": row["sample_id"],
+        "key": row["key"],
     }
 
     # Trainers call the input images of an edit "control images".

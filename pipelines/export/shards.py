@@ -2,6 +2,7 @@
 
     data/000003.tar                   or data/304x208/000003.tar, or a folder of images
     train/000003_<id>.jpg             in the format `folder`, where all shards share the folders
+    train/cat.jpg                     the same, with the original name (see `file_names`)
     _shards/000003-<hash>.parquet     an `ExportedRow` for each row; written last
 
 The hash covers everything that the shard is made from, so only changed shards are written again.
@@ -18,6 +19,7 @@ from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
 from nextscale.pipelines.export.examples import ExportJob, Inputs, Settings, read_examples
+from nextscale.pipelines.export.file_names import load_id_paths
 from nextscale.pipelines.export.formats import WRITERS, ExportedRow, Shard
 from nextscale.pipelines.sources.formats.folder import IMAGES
 
@@ -55,7 +57,9 @@ def write_shards(inputs: Inputs, export: Storage, jobs: Sequence[ExportJob]) -> 
     may_lack_captions = getattr(inputs.phase.operators[0], "allow_no_text", False)
     may_have_null_columns = may_lack_captions or bool(inputs.settings.scores)
     for job in jobs:
-        shard = Shard(export, inputs.settings, inputs.schema, job.number, may_have_null_columns)
+        shard = Shard(
+            export, inputs.settings, inputs.schema, job.number, may_have_null_columns, job.names
+        )
         write_shard = WRITERS[inputs.settings.format]
         entries = write_shard(shard, read_examples(inputs, job))
         listed = pa.Table.from_pylist([entry._asdict() for entry in entries], _ENTRIES)
@@ -117,8 +121,9 @@ def files_except(export: Storage, list_names: Collection[str]) -> list[str]:
     names = export.names(LISTS)
     files = [f"{LISTS}/{name}" for name in names if name not in list_names]
     kept_shards = {shard_of_list(name) for name in names if name in list_names}
+    to_id_path = load_id_paths(export)
     for path, _, _ in export.find():
-        shard = shard_of_file(path)
+        shard = shard_of_file(to_id_path(path))
         is_other_shard = shard is not None and shard not in kept_shards
         if is_other_shard or _SUMMARY.fullmatch(path) or TEMPORARY.search(path):
             files.append(path)
@@ -141,12 +146,13 @@ def edited_files(export: Storage) -> list[str]:
         shard_of_list(name): modified_s[f"{LISTS}/{name}"] for name in export.names(LISTS)
     }
     export_finished_s = modified_s[MARKER] if marker.get("is_complete") else math.inf
+    to_id_path = load_id_paths(export)
 
     def finished_s(path: str) -> float:
         # Unfinished shards and unknown files get infinity, so they never count as newer.
         if _SUMMARY.fullmatch(path):
             return export_finished_s
-        return shard_finished_s.get(shard_of_file(path) or "", math.inf)
+        return shard_finished_s.get(shard_of_file(to_id_path(path)) or "", math.inf)
 
     return [
         path for path in modified_s if path in known_edits or modified_s[path] > finished_s(path)

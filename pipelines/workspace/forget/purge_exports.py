@@ -1,6 +1,6 @@
 """Remove samples from exports, and keep all other samples with the edits that users have made.
 
-Files with a sample's id in their name are deleted. Files with several samples are filtered, and not
+The files that belong to one sample are deleted. Files with several samples are filtered, and not
 written from the workspace again. Every step may be repeated. The lists of the shards change last,
 so an interrupted removal finds the same shards again.
 """
@@ -21,6 +21,7 @@ from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
 from nextscale.pipelines.engine.tasks import parallel_map
+from nextscale.pipelines.export.file_names import NAMES, load_id_paths
 from nextscale.pipelines.export.formats import ROWS_PER_GROUP
 from nextscale.pipelines.export.shards import (
     EXPORTS,
@@ -45,7 +46,7 @@ class ExportPurge:
     export: Storage
     deleted: list[str]  # Files of the samples, and temporary files of killed runs.
     filtered: list[str]  # Tars, Parquet and JSONL files that may also contain other samples.
-    lists: list[str]  # The lists of the shards that contain the samples.
+    lists: list[str]  # The lists of shards, and the table of names, if they contain the samples.
 
     def describe(self) -> str:
         return f"{len(self.deleted):,} files, and their rows in {len(self.filtered):,} shared files"
@@ -77,24 +78,28 @@ def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
     to_delete = []
     to_rewrite = []
     summaries = []
+    to_id_path = load_id_paths(export)
     for path, _, _ in export.find():
-        if not is_export_file(path):
+        id_path = to_id_path(path)
+        if not is_export_file(id_path):
             continue
-        shard = shard_of_file(path)
+        shard = shard_of_file(id_path)
         # A file with an id in its name holds only that sample. A shard's other files hold many
         # samples, and JSONL files outside of shards (summaries) may describe any sample.
-        if TEMPORARY.search(path) or _contains_id(path, sample_ids):
+        if TEMPORARY.search(path) or _contains_id(id_path, sample_ids):
             to_delete.append(path)
         elif shard is None:
             if path.endswith(".jsonl"):
                 summaries.append(path)
-        elif shard not in clean_shards and not _SAMPLE_ID.search(path):
+        elif shard not in clean_shards and not _SAMPLE_ID.search(id_path):
             to_rewrite.append(path)
 
     # Summaries only need rewriting if the export has the samples, or is unfinished and may have
     # them.
     if affected_lists or to_delete or not export.read_json(MARKER).get("is_complete"):
         to_rewrite += summaries
+    if export.exists(NAMES):
+        affected_lists += find_rows(export, [NAMES], {"sample_id": Ids(sample_ids)})
     return ExportPurge(export, to_delete, to_rewrite, affected_lists)
 
 
@@ -125,7 +130,7 @@ def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
     marker = export.read_json(MARKER)
     # A user's edits are recognised by being newer than the shards' sample lists. These lists are
     # about to be rewritten, so the edited paths are first saved in the export's marker file.
-    edited = [path for path in edited_files(export) if not _contains_id(path, sample_ids)]
+    edited = sorted(set(edited_files(export)).difference(purge.deleted))
     export.write_json(MARKER, marker | {"edited": edited})
 
     results = parallel_map(_filter_file, ((export, path, sample_ids) for path in purge.filtered))
@@ -235,7 +240,7 @@ def _update_sizes(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
     export = purge.export
     counts: dict[str, Counter[str]] = defaultdict(Counter)
     # Each list has the samples of one affected shard. `stem` is their tar's path without ".tar".
-    for path in purge.lists:
+    for path in set(purge.lists) - {NAMES}:
         for row in export.read_table(path, ["stem", "sample_id"]).to_pylist():
             folder, _, name = row["stem"].rpartition("/")
             is_kept = row["sample_id"] not in sample_ids

@@ -365,7 +365,7 @@ def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch)
     monkeypatch.setattr("nextscale.pipelines.export.shards.read_examples", remove_leases)
     with pytest.raises(StorageError, match="has lost its lease"):
         export_dataset(images, "folder", output="out")
-    assert {path.name for path in Path("out").rglob("*.*")} == {"_export.json"}
+    assert {path.name for path in Path("out").rglob("*.*")} == {"_export.json", "_names.parquet"}
 
 
 def test_an_output_never_replaces_other_files(images, curate):

@@ -93,7 +93,7 @@ def interrupt_change(patch, number):
 def test_a_missing_file_is_written_again(recipe, format_, capsys):
     export_dataset(recipe, format_, output=OUT)
     before = read_files()
-    missing = max(path for path in before if "000001" in str(path))
+    missing = max(path for path in before if "000001" in str(path) or path.stem == "4")
     missing.unlink()
     export_dataset(recipe, format_, output=OUT)
     assert read_files() == before
@@ -120,7 +120,7 @@ def test_a_sample_that_leaves_only_changes_its_shard(recipe, cause, monkeypatch)
 def test_only_the_sample_is_removed_after_any_interruption(recipe, format_, monkeypatch):
     export_dataset(recipe, format_, output=OUT)
     sample_id = id_of(recipe, "1.png")
-    expected = [item for item in read_items() if sample_id not in item]
+    expected = [item for item in read_items() if sample_id not in item and "train/1." not in item]
     assert "Red number 1." not in str(expected)
     shutil.copytree(OUT, "backup")
     for number in itertools.count():
@@ -140,6 +140,30 @@ def test_only_the_sample_is_removed_after_any_interruption(recipe, format_, monk
         assert sorted(json.loads((OUT / "data/sizes.json").read_text()).values()) == [2, 3]
     if format_ == "infinity":
         assert [path.name for path in OUT.glob("*.jsonl")] == ["1.000_000000005.jsonl"]
+
+
+def test_original_names_stay_unless_they_are_taken(recipe, curate_here):
+    def named_captions():
+        export_dataset(recipe, "folder", output=OUT)
+        return {
+            path.stem: path.read_text() for path in OUT.glob("train/*.txt") if len(path.stem) < 32
+        }
+
+    expected = {str(number): f"Red number {number}." for number in range(6)}
+    assert named_captions() == expected
+
+    (OUT / "train/Notes.txt").write_text("Mine.")
+    Path("photos/more").mkdir()
+    for number, name in enumerate(("1", "notes", "new v1.2")):
+        Image.new("RGB", (64, 64), (0, 50 + 40 * number, 0)).save(f"photos/more/{name}.jpg")
+        Path(f"photos/more/{name}.txt").write_text("Green.")
+    curate_here(recipe)
+    del expected["1"]
+    assert named_captions() == expected | {"Notes": "Mine.", "new v1.2": "Green."}
+    assert len(list(OUT.glob("train/*"))) == 2 * 9 + 1
+
+    export_dataset(recipe, "parquet", output=OUT, yes=True)
+    assert [path.name for path in OUT.glob("train/*")] == ["Notes.txt"]
 
 
 def test_shards_without_a_list_are_filtered_and_damaged_ones_are_named(recipe):
