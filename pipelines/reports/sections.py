@@ -11,11 +11,11 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.snapshot import Arrivals
+from nextscale.pipelines.decisions.thresholds import Side, Threshold, thresholds
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.pages.charts import BarChart, histogram_chart, number
 from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.reports.contact_sheets import THUMBNAIL, Choice, Preview, image_uri, shrink
-from nextscale.pipelines.reports.thresholds import Side, Threshold, thresholds
 
 Show = Callable[[list[Choice]], list[Preview]]
 """A function that reads samples and returns their previews."""

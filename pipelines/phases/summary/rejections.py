@@ -10,6 +10,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines.decisions import snapshot
+from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.decisions.thresholds import thresholds
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pages.html import format_duration
 from nextscale.pipelines.phases.summary.counts import tokens_of
@@ -21,9 +23,8 @@ from nextscale.pipelines.recipes.recipe import Recipe
 
 MAX_MESSAGE = 300  # Quoted error messages are truncated to this many characters.
 MAX_CROP_PARTS = 8  # Every run checks this many document parts, even if it has computed nothing.
-MAX_FOOTAGE_REASONS = 5  # The summary of a video dataset names this many reasons.
+MAX_REASONS = 5  # The summary names this many reasons for rejections.
 _LOSS = re.compile(r"(failed|rejected) (?:later |tokens/\S+ )?(.+)", re.DOTALL)
-_PHOTOGRAPHIC = re.compile(r"\b(aesthetic|border_fraction|clarity)\b")
 _DOWNLOAD = "these files are damaged or not what their names say: download them again"
 _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | {
     "bad_json": "correct this line of the file",
@@ -113,8 +114,8 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     summary = f"{counts['kept']:,} of {num_seen:,} samples kept, documents: {num_documents:,}"
     lines = [f"no sample of {dataset} was kept" if is_empty else f"{dataset}: {summary}"]
     footage = sum_footage(recipe, subset)
-    if footage:
-        lines[0] = "\n  ".join([lines[0], *_footage_lines(footage, subset)])
+    reasons = _footage_lines(footage, subset) if footage else _rule_lines(recipe, steps)
+    lines[0] = "\n  ".join([lines[0], *reasons])
     lines += _missing_documents(recipe, steps)
     if "page_images" in recipe.media_columns:
         lines += _image_losses(recipe, subset)
@@ -136,7 +137,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
         lines.append(f"{num_lost:,} of {num_total:,} {population} of {dataset} {status}: {reason}")
         lines.append(f"  example: {key}{detail}")
         lines.append(f"  fix: {_fix(recipe, status, reason, key)}")
-    return lines + _rule_lines(recipe, counts, num_seen)
+    return lines
 
 
 def _footage_lines(footage: Footage, subset: Subset) -> Iterator[str]:
@@ -147,9 +148,9 @@ def _footage_lines(footage: Footage, subset: Subset) -> Iterator[str]:
 
     total = format_duration(footage.total_s)
     yield f"kept {describe(footage.kept_s)} of {total} of video{_estimated(subset)}"
-    for loss in footage.losses[:MAX_FOOTAGE_REASONS]:
+    for loss in footage.losses[:MAX_REASONS]:
         yield f"{loss.status} {describe(loss.duration_s)}: {loss.reason}"
-    other_s = sum(loss.duration_s for loss in footage.losses[MAX_FOOTAGE_REASONS:])
+    other_s = sum(loss.duration_s for loss in footage.losses[MAX_REASONS:])
     if other_s:
         yield f"lost {describe(other_s)} for other reasons"
     if footage.num_unknown:
@@ -172,31 +173,26 @@ def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:
     return sorted(losses, key=lambda loss: loss.num_lost, reverse=True)
 
 
-def _rule_lines(recipe: Recipe, steps: dict[str, int], num_seen: int) -> list[str]:
-    """Return a breakdown by rule if the rules together reject more than half of the samples.
+def _rule_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
+    """Yield the rules that reject the most samples, each with the change that would keep more."""
+    rules = {rule.name: rule for rule in (*recipe.decide.rules, *recipe.caption_rules)}
+    _, num_seen = steps[0]
+    losses = [loss for loss in _list_losses(steps) if loss.reason in rules]
+    for loss in losses[:MAX_REASONS]:
+        line = f"rejected {loss.num_lost:,} ({loss.num_lost / num_seen:.1%}): {loss.reason}"
+        changes = _looser_limits(rules[loss.reason])
+        yield f"{line}. To keep more, {' or '.join(changes)}" if changes else line
 
-    A hint follows if most rejections come from scores that only suit photographs.
-    """
-    counts = {rule: steps.get(f"rejected {rule.name}", 0) for rule in recipe.decide.rules}
-    num_rejected = sum(counts.values())
-    if num_rejected <= num_seen / 2:
-        return []
 
-    rules = [rule for rule, count in counts.items() if count]
-    rules.sort(key=lambda rule: -counts[rule])
-    lines = []
-    if len(rules) > 1:  # A single rule has already been reported as a major loss.
-        listed = ", ".join(f"{rule.name} {counts[rule] / num_seen:.0%}" for rule in rules)
-        lines.append(f"rules reject {num_rejected / num_seen:.0%} of {recipe.dataset}: {listed}")
-
-    for_photographs = [rule for rule in rules if _PHOTOGRAPHIC.search(rule.expression)]
-    if sum(counts[rule] for rule in for_photographs) > num_rejected / 2:
-        names = " and ".join(f"`{rule.name}`" for rule in for_photographs)
-        lines.append(
-            f"  the scores of {names} are made for photographs: for drawings, diagrams or "
-            "screenshots, lower their limits or remove these rules"
-        )
-    return lines
+def _looser_limits(rule: Rule) -> list[str]:
+    """Return in which direction each limit of a rule must move, so that more samples pass."""
+    if rule.top is not None:
+        return ["raise `top`"]
+    return [
+        f"{'lower' if side.above else 'raise'} its limit {side.at:g}"
+        for threshold in thresholds(rule)
+        for side in threshold.sides
+    ]
 
 
 def _missing_documents(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:

@@ -19,7 +19,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode
 from nextscale.operators.image.borders import border_scores
 from nextscale.pipelines.commands.cli import main
-from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.run import check
 
 COPY = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
@@ -134,18 +133,6 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     assert border_scores(image).border_fraction == 0
     query = "SELECT crop, height FROM scores WHERE crop IS NOT NULL"
     assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
-
-
-@pytest.mark.integration
-def test_the_last_lines_name_the_rules_for_photographs(curate):
-    for number in range(6):
-        drawing = Image.new("RGB", (400, 400), "white")
-        ImageDraw.Draw(drawing).regular_polygon(
-            (200, 200, 60 + 20 * number), 3 + number, 0, None, "black"
-        )
-        save(str(number), drawing)
-    recipe, *_ = curate("images", {"decide.rules.aesthetic.keep": "aesthetic > 5"})
-    assert "are made for photographs" in loss_lines(recipe)[-1]
 
 
 def test_a_prompt_its_reasoning_and_the_image(curate, photo):

@@ -25,6 +25,8 @@ def keep(condition: str) -> Decide:
     ("changes", "expected"),
     [
         ({"decide": keep("width > 9000")}, ["rejected: mine", "change the rule `width > 9000`"]),
+        ({"decide": keep("width > 300")}, ["%): mine. To keep more, lower its limit 300"]),
+        ({"decide": keep("600 > width")}, ["%): mine. To keep more, raise its limit 600"]),
         (
             {"decide": keep("(metadata->>'clip')::DOUBLE > 0.3")},
             ["rejected: mine:missing", "`(metadata->>'clip')::DOUBLE > 0.3` has no value here"],
@@ -93,7 +95,8 @@ def test_the_exit_status_without_kept_samples(
 ) -> None:
     log_kept_samples(curated)
     assert exit_status(curated, allow_empty=False) == 0
-    [line] = capsys.readouterr().err.splitlines()
+    line, *rules = capsys.readouterr().err.splitlines()
+    assert all(rule.startswith("  rejected ") for rule in rules)
     assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", line)
     recipe = replace(curated, decide=keep("width > 9000"))
     curate_here(recipe)

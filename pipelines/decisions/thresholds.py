@@ -1,4 +1,4 @@
-"""Extract the numeric thresholds of a rule from DuckDB's parse tree, to draw them in histograms.
+"""Extract the numeric thresholds of a rule from DuckDB's parse tree, for charts and advice.
 
 For example, ``least(width, height) >= 256 AND clarity > 0.4`` has a threshold at 256 for
 ``least(width, height)``, and one at 0.4 for ``clarity``.

@@ -3,7 +3,7 @@
 import pytest
 
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.reports.thresholds import Threshold, thresholds
+from nextscale.pipelines.decisions.thresholds import Threshold, thresholds
 
 
 def found(keep: str) -> dict[str, list[tuple[float, bool]]]:
