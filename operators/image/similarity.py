@@ -7,9 +7,11 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.schema import column
+from nextscale.operators.columns import append_rows
 from nextscale.operators.models.image_features import ImageFeatures, features_of, require_encoder
 
 MAX_CHARACTERS = 4_000  # Only this much of a caption is scored, which is about 20 pieces.
+_GENERAL_CAPTION = "an image"  # This caption is true for every image.
 
 
 @dataclass(frozen=True)
@@ -19,9 +21,13 @@ class CaptionSimilarity:
     The scale depends on the model. In rules, ``$caption_threshold`` is the measured threshold of
     the encoder. A caption that exceeds the model's context is scored in pieces, and the best one
     counts. Rows without a caption get null.
+
+    A low cosine only shows that a specific caption is wrong, because a general one is not close to
+    any image. ``caption_generality`` or ``text_generality`` is therefore the text's cosine with "an
+    image". With SigLIP 2 base, styles, trigger words and quality tags have more than 0.72.
     """
 
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     needs_device: ClassVar[bool] = True
 
     encoder: ImageFeatures | None = None  # Image-text encoder. Default: the recipe's `encoder`.
@@ -38,12 +44,18 @@ class CaptionSimilarity:
             "caption": "cosine of image and given caption",
             "text": "cosine of image and text",
         }
-        name = f"{self.of}_similarity"
-        return pa.schema([column(name, pa.float32(), "-1..1", meaning[self.of])])
+        return pa.schema(
+            [
+                column(f"{self.of}_similarity", pa.float32(), "-1..1", meaning[self.of]),
+                column(
+                    f"{self.of}_generality", pa.float32(), "-1..1", "how unspecific the text is"
+                ),
+            ]
+        )
 
     def prepare(self) -> None:
         """Raise ConfigError unless there is an encoder for texts."""
-        require_encoder(self.encoder).encode_prompts(["a photo"])
+        require_encoder(self.encoder).encode_prompts([_GENERAL_CAPTION])
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         """Append the cosine between each image's features and its caption's features."""
@@ -59,11 +71,13 @@ class CaptionSimilarity:
                     pieces.append(piece)
                     piece_rows.append(row)
 
-        # A long caption gets the score of its best piece.
-        scores: dict[int, float] = {}
+        # A long caption gets the scores of its most similar piece.
+        [general] = encoder.encode_prompts([_GENERAL_CAPTION])
+        scores: list[list[tuple[float, float]]] = [[] for _ in images]
         for row, text_features in zip(piece_rows, encoder.encode_texts(pieces), strict=True):
-            cosine = float(np.dot(images[row], text_features))  # type: ignore[arg-type]
-            scores[row] = max(scores.get(row, -1.0), cosine)
+            similarity = float(np.dot(images[row], text_features))  # type: ignore[arg-type]
+            scores[row].append((similarity, float(general @ text_features)))
 
-        values = pa.array([scores.get(row) for row in range(len(batch))], pa.float32())
-        return batch.append_column(self.writes.field(0), values)
+        best_scores = [max(piece_scores, default=(None, None)) for piece_scores in scores]
+        rows = [dict(zip(self.writes.names, best, strict=True)) for best in best_scores]
+        return append_rows(batch, self.writes, rows)

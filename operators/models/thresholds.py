@@ -24,7 +24,7 @@ class Thresholds(NamedTuple):
 
 THRESHOLDS = {
     "": Thresholds(topic=0.2, duplicate=0.85, subject=(0.5, 0.85)),  # The bundled models.
-    SIGLIP2: Thresholds(topic=0.6, duplicate=0.925, subject=(0.8, 0.95), caption=0.08),
+    SIGLIP2: Thresholds(topic=0.6, duplicate=0.925, subject=(0.8, 0.95), caption=0.05),
 }
 
 

@@ -48,8 +48,10 @@ captions:
   similarity: {}                   # Scores how well each caption matches its image.
   rules:
     - {name: bad_caption, keep: "len(checks) = 0"}     # Rejects loops, refusals and markup.
-    - name: wrong_caption          # Short captions pass: they may be trigger words such as "ohwx".
-      keep: (engine = 'given' AND length(text) < 20) OR text_similarity > $caption_threshold
+    - name: wrong_caption          # General captions and trigger words such as "ohwx" pass.
+      keep: >-
+        (engine = 'given' AND (length(text) < 20 OR text_generality > 0.72))
+        OR text_similarity > $caption_threshold
   pool: {unit_rows: 16}
 """
 CLIP_CAPTIONER = """
@@ -282,7 +284,7 @@ def adapt_images(
         text = text.replace("{semantic: {}}         # Also finds", "{}                     # Finds")
     if is_offline or captions or (lacks_many and not count.num_usable):
         # The source's captions cannot be scored, or are scored later with the generated ones.
-        text = re.sub(r".*(- similarity|wrong_caption|caption_similarity).*\n", "", text)
+        text = re.sub(r".*- similarity.*\n|.*wrong_caption.*\n( {6}.*\n)+", "", text)
 
     if captions:
         text = re.sub(r"\ncaptions:\n(.+\n)+", CAPTIONER, text)

@@ -56,8 +56,10 @@ decide:
     - {name: similar, keep: "NOT semantic_duplicate"}  # Rejects crops, flips and very close shots.
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # Rejects "image removed".
     - {name: aesthetic, keep: "aesthetic > 3.9"}
-    - name: wrong_caption          # Short captions pass: they may be trigger words such as "ohwx".
-      keep: caption IS NULL OR length(caption) < 20 OR caption_similarity > $caption_threshold
+    - name: wrong_caption          # General captions and trigger words such as "ohwx" pass.
+      keep: >-
+        caption IS NULL OR length(caption) < 20 OR caption_generality > 0.72
+        OR caption_similarity > $caption_threshold
   # balance: {cap: 10000}          # Keeps at most this many images per topic.
 
 captions:

@@ -109,6 +109,6 @@ def test_the_text_that_was_made_is_scored_on_the_same_scale(
         CaptionSimilarity(ImageFeatures(model)),
         CaptionSimilarity(ImageFeatures(model), of="text"),
     )
-    assert after.writes.names == ["text_similarity"]
+    assert after.writes.names == ["text_similarity", "text_generality"]
     scores = before(given)["caption_similarity"].to_pylist()
     assert after(made)["text_similarity"].to_pylist() == scores

@@ -66,7 +66,7 @@ def test_siglip2(siglip2, photos):
     paths = [photos / name for name in ("chelsea.png", "china.jpg", "retina.jpg")]
     assert cosines(encoder, encoder.checkpoint.download(), paths).min() >= 0.999
 
-    assert default_threshold(str(encoder.checkpoint.download()), "caption", "") == 0.08
+    assert default_threshold(str(encoder.checkpoint.download()), "caption", "") == 0.05
 
     caption = "A tabby cat with green eyes."
     filler = "The picture was uploaded on a Tuesday, and it may be used for any purpose. " * 5

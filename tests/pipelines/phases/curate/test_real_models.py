@@ -45,6 +45,19 @@ def test_topics_captions_and_copies(curate, photos, tmp_path):
     assert con.sql('SELECT count(DISTINCT "group") FROM duplicates_semantic').fetchall() == [(3,)]
 
 
+def test_general_captions_trigger_words_and_tags_are_not_wrong(curate, photos, tmp_path):
+    captions = [
+        "in the style of TOK, highly detailed",
+        "no humans, animal focus, whiskers, green eyes, highres",
+        "catalogue image, studio lighting",
+    ]
+    for name, caption in zip(TOPICS, captions, strict=True):
+        shutil.copy(photos / name, "photos")
+        (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
+    sql = "SELECT count(*), min(caption_similarity) < 0.05 FROM results WHERE status = 'kept'"
+    assert curate([], []).sql(sql).fetchall() == [(3, True)]
+
+
 def test_a_local_captioner_and_judge(curate, photos, smolvlm):
     for name in ("chelsea.png", "coffee.png"):
         shutil.copy(photos / name, "photos")
