@@ -1,6 +1,6 @@
 """How well the unchanged starters decide on public files that were labelled by eye.
 
-    python -m benchmarks.quality CHECKOUTS WORK [--split tune|test] [--no-captions]
+    python -m benchmarks.quality CHECKOUTS WORK [--split tune|test] [--only images|videos]
 
 CHECKOUTS has a git clone at OWNER/NAME for each repository that the labels name. WORK is a folder
 for copies of the files, the recipes and their workspaces. The labels were written without seeing
@@ -11,7 +11,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from benchmarks.quality import videos
+from benchmarks.quality import images, videos
 from nextscale.infra.errors import ConfigError
 
 
@@ -22,13 +22,18 @@ def main() -> None:
     parser.add_argument("checkouts", type=Path)
     parser.add_argument("work", type=Path)
     parser.add_argument("--split", choices=("tune", "test"), default="test")
-    parser.add_argument("--no-captions", action="store_true", help="Skip the slow captioner.")
+    parser.add_argument("--only", choices=("images", "videos"))
+    parser.add_argument("--no-captions", action="store_true", help="Do not caption the clips.")
     options = parser.parse_args()
 
     work = options.work.resolve() / options.split
     captions = False if options.no_captions else None
+    results = []
     try:
-        results = videos.measure(options.checkouts, work, options.split, captions=captions)
+        if options.only in (None, "images"):
+            results += images.measure(options.checkouts, work, options.split)
+        if options.only in (None, "videos"):
+            results += videos.measure(options.checkouts, work, options.split, captions=captions)
     except ConfigError as error:
         sys.exit(str(error))
 
