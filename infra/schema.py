@@ -50,6 +50,11 @@ NO_CLIP = "no_clip"
 TOO_FEW_FRAMES = "too_few_frames"
 """The error type of a clip that gets no document. The clip itself is kept and exported."""
 
+OVERRIDE = "override"
+"""The reason of a person's decision, the name of its label, and the engine of its caption."""
+CORRECTED = "corrected_caption"
+"""An optional input column of operators, with the captions that a person has corrected."""
+
 REJECTIONS = (
     FORGOTTEN,
     NO_CLIP,
@@ -176,7 +181,7 @@ DECISIONS = make_schema(
         "reason",
         pa.string(),
         "",
-        "The first rule that the sample fails, `<rule>:missing`, or the stage that failed.",
+        "The first rule that the sample fails, `<rule>:missing`, `override`, or the failed stage.",
     ),
     column("failed_rules", pa.list_(pa.string()), "", "All rules that the sample fails, in order."),
     column("topic", pa.string(), "", "The value by which samples are balanced, such as the topic."),
@@ -371,7 +376,7 @@ CAPTIONS = make_schema(
         "engine",
         pa.string(),
         "",
-        "Where the caption comes from: given, none (no caption), or the model's engine.",
+        "Where the caption comes from: given, override, none (no caption), or the model's engine.",
     ),
     column("model", pa.string(), "", "The name of the captioning model. Null for given captions."),
     column(
@@ -426,6 +431,13 @@ LABELS = make_schema(
     column("sample_id", pa.string(), "", "The id of the sample."),
     column("name", pa.string(), "", "The property that was labelled, such as watermark."),
     column("value", pa.bool_(), "", "The answer that a person gave in `nextscale explore`."),
+    column("caption", pa.string(), "", "The corrected caption, only for the label `override`."),
+)
+
+OVERRIDES = make_schema(
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column("keep", pa.bool_(), "", "Whether a person keeps or drops the sample."),
+    column("caption", pa.string(), "", "The corrected caption, if there is one."),
 )
 
 FILTERS = make_schema(

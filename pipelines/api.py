@@ -25,6 +25,7 @@ from nextscale.infra.sql.queries import literal
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.export.export import Export, export_dataset
+from nextscale.pipelines.phases.curate.overrides import save_overrides
 from nextscale.pipelines.phases.summary.funnel import STALE
 from nextscale.pipelines.phases.summary.result import RunResult
 from nextscale.pipelines.recipes.built_in import recipe_path
@@ -144,6 +145,29 @@ class Dataset:
         """
         with _api_call():
             return Dataset(replace(self.recipe, decide=change_rules(self.recipe.decide, changes)))
+
+    def keep(self, *samples: str) -> None:
+        """Keep these samples from the next `curate` on, whatever the rules decide.
+
+        Each is a ``key`` or ``sample_id`` of `df`. An unknown sample only causes a warning.
+        """
+        with _api_call():
+            save_overrides(self.recipe, samples, keep=True)
+
+    def drop(self, *samples: str) -> None:
+        """Reject the samples with these keys or ids from the next `curate` on."""
+        with _api_call():
+            save_overrides(self.recipe, samples, keep=False)
+
+    def recaption(self, sample: str, caption: str) -> None:
+        """Keep the image, clip or edit with this key or id, and replace its caption."""
+        with _api_call():
+            save_overrides(self.recipe, [sample], keep=True, caption=caption)
+
+    def undo(self, *samples: str) -> None:
+        """Undo `keep`, `drop` and `recaption` for the samples with these keys or ids."""
+        with _api_call():
+            save_overrides(self.recipe, samples, keep=None)
 
     def stats(self, *what_if: str, exact: bool = False) -> str:
         """Return the funnel (the samples that each rule removes) and score distributions as text.

@@ -281,6 +281,8 @@ def _prepare_component(
             for source in recipe.sources
         )
         scored = score_and_decide(recipe, tuple(samples), load_stored).parts
+        # A sample that a person keeps in the dataset does not belong to every component.
+        scored = tuple(replace(part, overrides=None) for part in scored)
         rules = Decide(rules=(Rule(name="where", keep=component.where),))
         name = f"{mixture.name}-{component.name}"
         selection = Decision(name, scored, rules, "component_decisions")

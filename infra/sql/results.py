@@ -7,13 +7,15 @@ later phases. The first error along this data flow determines a sample's final s
 import re
 from collections.abc import Callable, Mapping, Sequence
 
-from nextscale.infra.schema import REJECTIONS, TOO_FEW_FRAMES, WORKSPACE
+from nextscale.infra.schema import OVERRIDE, REJECTIONS, TOO_FEW_FRAMES, WORKSPACE
 from nextscale.infra.sql.queries import literal, quote, scan, scan_without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 
-KINDS = "samples scores decisions frames captions caption_decisions documents tokens".split()
+KINDS = (
+    "samples scores overrides decisions frames captions caption_decisions documents tokens".split()
+)
 """The kinds of tables that the view reads."""
 COLUMNS = frozenset(
     "dataset sample_id source key status reason location table_row caption failed_rules topic "
@@ -171,6 +173,7 @@ def _dataset_sql(
     of all sources. Each later table that exists in ``tables`` adds a join, columns and an error.
     """
     dataset = parse_table(decisions.table).name
+    overrides = tables.get(Tables.OVERRIDES.of(dataset))
     captions = tables.get(Tables.CAPTIONS.of(dataset))
     caption_decisions = tables.get(Tables.CAPTION_DECISIONS.of(dataset))
     documents = tables.get(Tables.DOCUMENTS.of(dataset))
@@ -200,8 +203,14 @@ def _dataset_sql(
         columns.append("frames.num_kept")
 
     caption = "s.caption"
+    override_reason = "NULL"
+    if overrides:
+        joins["o"] = scan(storage, overrides, absolute)
+        caption = "coalesce(o.caption, s.caption)"
+        override_reason = f"if(o.keep, '{OVERRIDE}', NULL)"
+
     if captions:
-        caption = "if(c.engine = 'none', NULL, coalesce(c.text, s.caption))"
+        caption = f"if(c.engine = 'none', NULL, coalesce(c.text, {caption}))"
         joins["c"] = scan(storage, captions, absolute)
         # A missing caption is not an error if the document was built with other text.
         has_valid_document = f"{has_document} AND documents.error IS NULL" if documents else "false"
@@ -229,6 +238,7 @@ def _dataset_sql(
         columns.append("tokens.num_tokens")
 
     failure = f"coalesce({', '.join(errors)})"
+    reason = f"coalesce({reason}, {failure}.stage || ':' || {failure}.type, {override_reason})"
     last_columns = ", ".join([f"{failure}.message AS failed_message", *columns])
     left_joins = "".join(
         f"\nLEFT JOIN {rows} AS {name} USING (sample_id)" for name, rows in joins.items()
@@ -237,7 +247,7 @@ def _dataset_sql(
         f"SELECT {literal(dataset)} AS dataset, d.sample_id, s.source, s.key,\n"
         f"  CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
         f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END AS status,\n"
-        f"  coalesce({reason}, {failure}.stage || ':' || {failure}.type) AS reason, s.location,\n"
+        f"  {reason} AS reason, s.location,\n"
         f"  s.table_row, {caption} AS caption,\n"
         f"  {rules} AS failed_rules, d.topic, {repeats} AS repeats,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"

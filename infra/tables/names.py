@@ -26,6 +26,7 @@ class Tables(StrEnum):
     REFERENCE_IMAGES = auto()
     REFERENCE_TEXTS = auto()  # <dataset>-<column>
     SCORES = auto()  # <source>/<score group>
+    OVERRIDES = auto()
     DUPLICATES = auto()  # <dataset>/<method>
     DECISIONS = auto()
     FRAMES = auto()  # <dataset>-<level>

@@ -43,7 +43,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
-from nextscale.infra.tables.names import PINS
+from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.record_format import FORMAT, check_record_format
 
 LIBRARIES = (
@@ -144,7 +144,9 @@ def lineage(inputs: Iterable[TableRecord]) -> dict[str, str]:
     settings_by_table: dict[str, str] = {}
     for record in inputs:
         settings_by_table.update(record.inputs)
-        settings_by_table[record.table] = record.settings
+        # Overrides are data. The first one must not turn later tables into other variants.
+        if not Tables.OVERRIDES.includes(record.table):
+            settings_by_table[record.table] = record.settings
     return settings_by_table
 
 

@@ -7,9 +7,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import CAPTION_VARIANT
+from nextscale.infra.schema import CAPTION_VARIANT, CORRECTED, OVERRIDE
 from nextscale.infra.tables.accounting import USED
-from nextscale.operators.vlm.caption_style import FilledStyle
+from nextscale.operators.vlm.caption_style import GIVEN, FilledStyle
 from nextscale.operators.vlm.chat_completions import EndpointError, ask_all
 from nextscale.operators.vlm.request import Question, RequestParameters
 from nextscale.operators.vlm.stored_answers import Answer, current_answers
@@ -125,6 +125,17 @@ def clean_answer(text: str) -> str:
     text = _START_OF_REASONING.split(text)[0]
     text = _END_OF_TURN.split(text)[0]  # The model may have continued the conversation.
     return _SPECIAL_TOKEN.sub("", text).strip()
+
+
+def corrected_captions(batch: pa.Table) -> list[dict[str, Any] | None]:
+    """Return the caption columns of each row that a person has corrected, and None for others.
+
+    A corrected caption is final, so it is neither cleaned nor checked.
+    """
+    if CORRECTED not in batch.column_names:
+        return [None] * len(batch)
+    columns = {"style": GIVEN, "engine": OVERRIDE, "checks": []}
+    return [{"text": text, **columns} if text else None for text in batch[CORRECTED].to_pylist()]
 
 
 def to_variant(

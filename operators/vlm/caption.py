@@ -20,6 +20,7 @@ from nextscale.operators.columns import append_rows
 from nextscale.operators.vlm.answers import (
     Failure,
     answer_questions,
+    corrected_captions,
     failure,
     prepare_model,
     to_variant,
@@ -149,7 +150,7 @@ class Caption(RequestParameters):
         answers = answer_questions(self, batch, _list_questions(plans))
 
         styles = {style.name or None: style for style in (_GIVEN_STYLE, *self.all_styles)}
-        rows: list[dict[str, Any]] = [{} for _ in errors]
+        rows = [corrected or {} for corrected in corrected_captions(batch)]
         for row, plan in plans.items():
             if not plan:
                 rows[row] = _NO_CAPTION
@@ -182,7 +183,7 @@ class Caption(RequestParameters):
         The question for the model is None if the caption came with the sample.
 
         A row that lacks an image or a usable style gets an entry in ``errors`` instead. A row that
-        is kept without a caption gets an empty plan.
+        is kept without a caption gets an empty plan, and a row with a corrected caption gets none.
         """
         plans: dict[int, Plan] = {}
         columns = list(self._value_columns)
@@ -190,9 +191,10 @@ class Caption(RequestParameters):
             columns.append(CHOICES)
         rows = batch.select(columns).to_pylist()
         images = [None] * len(batch) if self.engine == "given" else images_of(batch)
+        corrected = corrected_captions(batch)
 
         for row, values in enumerate(rows):
-            if errors[row] is not None:
+            if errors[row] is not None or corrected[row]:
                 continue
             # A good caption that came with the sample ("given") saves asking the model.
             if self.keep_given:

@@ -15,6 +15,7 @@ from nextscale.operators.columns import KeptFrame, append_rows, kept_frames
 from nextscale.operators.vlm.answers import (
     Failure,
     answer_questions,
+    corrected_captions,
     failure,
     prepare_model,
     to_variant,
@@ -190,10 +191,11 @@ class Transitions(RequestParameters):
         plans: dict[int, _Plan] = {}
         rows = batch.select(list(self._value_columns)).to_pylist()
         clips = kept_frames(batch) if self.asks_model else [None] * len(batch)
+        corrected = corrected_captions(batch)
         for row, (values, frames) in enumerate(zip(rows, clips, strict=True)):
             if errors[row] is not None:
                 continue
-            plan = _Plan(given=self._given_caption(values))
+            plan = _Plan(given=corrected[row] or self._given_caption(values))
             if plan.given is None and self.engine == "given":
                 errors[row] = failure("no_caption", "the clip does not have a caption")
                 continue
@@ -248,7 +250,7 @@ class Transitions(RequestParameters):
         if caption is None:
             return summary
         if caption["style"] == GIVEN:
-            return summary | {"style": GIVEN, "engine": GIVEN}
+            return summary | {"style": GIVEN, "engine": caption.get("engine", GIVEN)}
         return summary | self._source(self.caption_style)
 
     def _source(self, style: Style) -> dict[str, str]:

@@ -33,11 +33,12 @@ class ScoredPart:
     duplicates: tuple[TableRecord, ...] = ()  # These tables are partitioned like the dataset.
     captions: TableRecord | None = None  # If this is set, only captioned samples are included.
     kept: TableRecord | None = None  # If this is set, only samples that it keeps are included.
+    overrides: TableRecord | None = None  # This table is partitioned like the dataset.
 
     @property
     def tables(self) -> tuple[TableRecord, ...]:
         """The records of all tables that are joined for this part."""
-        optional = filter(None, (self.captions, self.kept))
+        optional = filter(None, (self.captions, self.kept, self.overrides))
         return (self.place.samples, *self.groups, *self.duplicates, *optional)
 
     @property
@@ -47,7 +48,28 @@ class ScoredPart:
         # number them within the whole dataset (`place.index`).
         indices = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
         indices += [(record, self.place.index) for record in (self.captions, self.kept) if record]
-        return [record.parts[index].version or record.fingerprint for record, index in indices]
+        versions = [record.parts[index].version or record.fingerprint for record, index in indices]
+        return versions + override_versions(self.overrides, self.place.index)
+
+
+def override_versions(overrides: TableRecord | None, index: int) -> list[str]:
+    """Return the version of a part of the overrides, or nothing if the part is empty.
+
+    A dataset's first override therefore does not outdate the other parts.
+    """
+    if overrides is None or not overrides.parts[index].num_rows:
+        return []
+    return [overrides.parts[index].version]
+
+
+def is_overridden_sql(storage: Storage, parts: Sequence[ScoredPart], *, keep: bool) -> str:
+    """Return the SQL condition that a person keeps (or drops) the sample ``sample_id``."""
+    overrides = parts[0].overrides
+    indices = [part.place.index for part in parts if override_versions(overrides, part.place.index)]
+    if overrides is None or not indices:
+        return "false"
+    rows = _scan_sql(storage, overrides, indices)
+    return f"(sample_id IN (SELECT sample_id FROM {rows} WHERE keep = {keep}))"
 
 
 def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()) -> pa.Schema:

@@ -2,6 +2,7 @@
 
 Rules apply in order. A rule with ``top`` keeps the best fraction of the rows that passed all
 earlier rules. NULL fails a rule with the reason `<rule>:missing`. Afterwards, topics are balanced.
+A person's overrides outrank both, but they clear no error and move no cut-off.
 
 The first pass over the parts computes the *cut-offs* ("cuts"), which depend on all rows: the
 quantiles of ``top`` rules, and the topic quotas. The second pass applies them to each part.
@@ -26,7 +27,7 @@ import pyarrow as pa
 import xxhash
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, digest
+from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, OVERRIDE, digest
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -42,6 +43,7 @@ from nextscale.pipelines.decisions.balance import Balance, absent_topics, prepar
 from nextscale.pipelines.decisions.columns import (
     ScoredPart,
     duplicates_in,
+    is_overridden_sql,
     scores_and_topic_sql,
     scores_sql,
 )
@@ -472,7 +474,11 @@ def decisions_sql(
         failures: The result of `prepare_cuts`, whose temporary tables the query also needs.
     """
     base = scores_and_topic_sql(storage, parts)
-    failed = f"list_filter([{', '.join(failures)}]::VARCHAR[], lambda x: x IS NOT NULL)"
+    is_dropped = is_overridden_sql(storage, parts, keep=False)
+    is_rescued = is_overridden_sql(storage, parts, keep=True)
+    reasons = [f"if(_is_dropped, '{OVERRIDE}', NULL)", *failures]
+    base = f"SELECT *, {is_dropped} AS _is_dropped FROM ({base})"
+    failed = f"list_filter([{', '.join(reasons)}]::VARCHAR[], lambda x: x IS NOT NULL)"
     judged = (
         f"SELECT sample_id, error, {config.topic} AS topic, {failed} AS failed_rules FROM ({base})"
     )
@@ -480,19 +486,21 @@ def decisions_sql(
     if config.balance:
         judged = f"SELECT * FROM ({judged}) LEFT JOIN quota USING (topic)"
         # Only passed rows need their random number, which costs an MD5 hash each.
-        passed = "error IS NULL AND len(failed_rules) = 0"
+        passed = f"error IS NULL AND (len(failed_rules) = 0 OR {is_rescued})"
         uses = f"CASE WHEN {passed} THEN {repeats_sql(config.balance)} END"
     # A forgotten sample and a video without a clip have an error, but count as rejected.
     return f"""
         SELECT sample_id,
           CASE WHEN error.type IN ('{FORGOTTEN}', '{NO_CLIP}') THEN 'rejected'
                WHEN error IS NOT NULL THEN 'failed'
+               WHEN is_rescued THEN 'kept'
                WHEN len(failed_rules) > 0 OR uses = 0 THEN 'rejected' ELSE 'kept' END AS status,
           CASE WHEN error.type = '{FORGOTTEN}' THEN error.type
                WHEN error IS NOT NULL THEN error.stage || ':' || error.type
+               WHEN is_rescued THEN NULL
                WHEN len(failed_rules) > 0 THEN failed_rules[1]
                WHEN uses = 0 THEN 'balance:' || topic END AS reason,
           CASE WHEN error IS NOT NULL THEN []::VARCHAR[] ELSE failed_rules END AS failed_rules,
-          topic, if(status = 'kept', uses, 0)::INTEGER AS repeats
-        FROM (SELECT *, {uses} AS uses FROM ({judged}))
+          topic, if(status = 'kept', greatest(uses, 1), 0)::INTEGER AS repeats
+        FROM (SELECT *, {uses} AS uses, {is_rescued} AS is_rescued FROM ({judged}))
     """

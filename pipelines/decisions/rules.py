@@ -15,7 +15,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import FORGOTTEN
+from nextscale.infra.schema import FORGOTTEN, OVERRIDE
 from nextscale.infra.sql.queries import connect_in_memory, literal, quote
 from nextscale.pipelines.decisions.values import value_sql, walk
 
@@ -48,9 +48,10 @@ class Rule:
     by: str | None = None  # SQL expression that ranks rows for `top`. The highest values are kept.
 
     def __post_init__(self) -> None:
-        if not self.name or ":" in self.name or self.name in ("balance", FORGOTTEN):
+        if not self.name or ":" in self.name or self.name in ("balance", FORGOTTEN, OVERRIDE):
             raise ConfigError(
-                f"rule name {self.name!r}: use text without `:`, except `balance` and `forgotten`"
+                f"rule name {self.name!r}: use text without `:`, except `balance`, "
+                "`forgotten` and `override`"
             )
         is_condition = self.keep is not None and self.top is None and self.by is None
         is_quantile = self.keep is None and self.top is not None and self.by is not None

@@ -50,7 +50,7 @@ def thresholds(rule: Rule) -> list[Threshold]:
     limits_by_expression: dict[str, set[Side]] = {}
     plotted_columns: set[str] = set()
     for term in _terms(condition):
-        compared, limits = _limits(term)
+        compared, limits = split_comparison(term)
         numeric_limits = []
         for constant, above in limits:
             value = evaluate(constant)
@@ -79,7 +79,7 @@ def _terms(node: Node) -> Iterator[Node]:
         yield node
 
 
-def _limits(node: Node) -> tuple[Node | None, list[tuple[Node, bool]]]:
+def split_comparison(node: Node) -> tuple[Node | None, list[tuple[Node, bool]]]:
     """Split a parsed comparison into its column expression and its constant limits.
 
     Each limit comes with whether larger values pass, so ``x > 5`` gives ``(x, [(5, True)])``. The

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import CHOICES, digest
+from nextscale.infra.schema import CHOICES, CORRECTED, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
@@ -110,9 +110,8 @@ class PhaseSpec:
     def read_columns(self) -> frozenset[str]:
         """The columns of the input that determine a row's values, besides its key."""
         read = {"error"}
-        if CHOICES in self.input.columns:
-            # Operators do not declare this column, because they also work without it.
-            read.add(CHOICES)
+        # Operators do not declare these columns, because they also work without them.
+        read.update({CHOICES, CORRECTED}.intersection(self.input.columns))
 
         written = {self.key}
         for operator in self.operators:

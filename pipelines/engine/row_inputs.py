@@ -17,7 +17,7 @@ import numpy as np
 import pyarrow as pa
 import xxhash
 
-from nextscale.infra.schema import CHOICES, DOCUMENTS, digest
+from nextscale.infra.schema import CHOICES, CORRECTED, DOCUMENTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.records import TableRecord
@@ -46,18 +46,19 @@ def input_digests(rows: pa.Table, columns: Iterable[str]) -> pa.ChunkedArray:
 def content_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
     """Return a uint64 hash of each row's values in ``columns``, which may contain media.
 
-    A null in `CHOICES` (alternative captions) is left out, so that rows from files without this
-    column keep their digests.
+    A null in `CHOICES` or `CORRECTED` is left out, so that rows from files without these optional
+    columns keep their digests.
     """
     names = sorted(columns)
     if not names:
         return pa.array([0] * len(rows), pa.uint64())
 
     column_values = [_serializable_values(rows[name]) for name in names]
+    optional_indices = [index for index, name in enumerate(names) if name in (CHOICES, CORRECTED)]
     digests = []
     for row in zip(*column_values, strict=True):
-        if CHOICES in names:
-            row = _without_null(row, names.index(CHOICES))
+        for index in reversed(optional_indices):
+            row = _without_null(row, index)
         serialized = json.dumps(row, default=content_digest)  # Bytes are replaced by their digest.
         digests.append(_hash64(serialized.encode()))
     return pa.array(digests, pa.uint64())

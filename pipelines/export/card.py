@@ -229,13 +229,15 @@ def _count_text_authors(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
 
     # "Given" captions come from the source. A clip's caption is always given, because a model only
     # describes the changes between its frames.
-    has_given = "text IS NOT NULL" if recipe.modality.example == "clip" else "engine = 'given'"
+    is_clip = recipe.modality.example == "clip"
+    has_given = "text IS NOT NULL AND engine <> 'override'" if is_clip else "engine = 'given'"
     # `variants` lists a sample's captions, and `is_given` has a flag for each one without failed
     # `checks`. A sample may therefore count as both given and generated.
     [(model, *counts)] = con.execute(f"""
         SELECT max(model),
             count_if(list_has(is_given, true) OR {has_given}),
-            count_if(list_has(is_given, false) OR engine NOT IN ('given', 'none')),
+            count_if(list_has(is_given, false) OR engine NOT IN ('given', 'override', 'none')),
+            count_if(engine = 'override'),
             count_if(coalesce(engine, 'none') = 'none')
         FROM (
             SELECT *, [v.style IS NOT DISTINCT FROM 'given' FOR v IN variants IF len(v.checks) = 0]
@@ -244,7 +246,7 @@ def _count_text_authors(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
         )
     """).fetchall()
 
-    authors = (_GIVEN, f"written by {model or 'a model'}", "no caption")
+    authors = (_GIVEN, f"written by {model or 'a model'}", "corrected by a person", "no caption")
     rows: Rows = [(author, count) for author, count in zip(authors, counts, strict=True) if count]
     if documents is not None and getattr(documents, "has_other_text", False):
         rows.append((f"all texts are filled into the templates {[*documents.text]}", ""))

@@ -256,6 +256,9 @@ class Recipe:
     # Deduplication settings. Duplicates are flagged in columns, by which rules can reject them.
     duplicates: Duplicates | None = None
     decide: Decide = field(default_factory=Decide)  # The rules and balancing that select samples.
+    # A CSV file with the lines `KEY,keep`, `KEY,drop` or `KEY,keep,CAPTION`, which outrank all
+    # rules. A sample id can replace the key.
+    overrides: FilePath | None = None
     # Fraction of the images, videos and texts that is held out for validation packs. Their
     # duplicates, and all samples that use the same files, are excluded from the training packs of
     # this dataset and of mixtures.

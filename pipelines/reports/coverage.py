@@ -88,7 +88,8 @@ def _outcomes_sql(decided: Decided, column: str) -> str:
     """
     kept = is_kept(decided.storage, decided.dataset)
     decisions = (
-        f"SELECT sample_id, len(failed_rules) = 0 AS passed, {kept} AS kept FROM decisions "
+        f"SELECT sample_id, len(failed_rules) = 0 OR status = 'kept' AS passed, "
+        f"{kept} AS kept FROM decisions "
         f"WHERE dataset = {literal(decided.dataset)} AND {IS_SCORED}"
     )
     return (

@@ -6,6 +6,7 @@ from typing import Any, cast
 import duckdb
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import OVERRIDE
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
@@ -132,6 +133,7 @@ def _describe_failed_rules(storage: Storage, record: TableRecord, failed: list[s
     stage, dataset, _ = parse_table(record.table)
     rules = snapshot.rules(storage, dataset, cast(Stage, stage))
     conditions = {rule.name: rule.keep or f"top {rule.top} by {rule.by}" for rule in rules}
+    conditions[OVERRIDE] = "a person has dropped the sample"
 
     descriptions = []
     for reason in failed:

@@ -421,6 +421,11 @@ class Modality(ABC):
     files_sql = "[]"
 
     @property
+    def has_captions(self) -> bool:
+        """Whether documents contain a sample's caption, which a person can therefore correct."""
+        return self.example in ("image", "edit", "clip")
+
+    @property
     def starter(self) -> Path:
         """The path of the recipe template that `nextscale init` fills in."""
         return Path(__file__).parents[1] / "recipes" / "starters" / f"{self.plural}.yaml"

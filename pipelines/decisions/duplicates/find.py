@@ -32,7 +32,13 @@ from nextscale.operators.image.perceptual_hash import (
     local_differences,
 )
 from nextscale.operators.video.clip_hash import change_distances
-from nextscale.pipelines.decisions.columns import ScoredPart, duplicate_columns, scores_sql
+from nextscale.pipelines.decisions.columns import (
+    ScoredPart,
+    duplicate_columns,
+    is_overridden_sql,
+    override_versions,
+    scores_sql,
+)
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.buckets import Search
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
@@ -317,6 +323,10 @@ class DuplicatesPhase(Table):
         config.check(columns)
 
         preferences = (*config.rule_preferences(self.rules), *config.preferences(columns))
+        if self.parts[0].overrides:
+            # If a person drops a representative, the next best copy replaces it. A kept copy gets
+            # no priority, because its original would then be rejected.
+            preferences = ("NOT _is_dropped", *preferences)
         # In a tie, prefer the row that earlier kinds of deduplication (such as exact) have kept. If
         # two kinds kept different rows, a rule that uses both would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
@@ -367,11 +377,13 @@ class DuplicatesPhase(Table):
         input_parts = [table.parts[dataset_part.part] for table in tables]
         input_parts += [earlier_kind.parts[dataset_part.index] for earlier_kind in part.duplicates]
         versions = [input_part.version or input_part.file for input_part in input_parts]
+        versions += override_versions(part.overrides, dataset_part.index)
+        is_dropped = is_overridden_sql(storage, (part,), keep=False)
         return PartInput(
             origin=dataset_part.origin,
             inputs=digest(self.row_spec, *versions),
             num_rows=input_parts[0].num_rows,
-            scores=scores_sql(storage, (part,)),
+            scores=f"SELECT *, {is_dropped} AS _is_dropped FROM ({scores_sql(storage, (part,))})",
             embeddings=embeddings_path,
             earlier_origins=tuple(
                 earlier_origins(moves_of(dataset_part.samples), dataset_part.origin)

@@ -37,7 +37,7 @@ def curate(
 
     parts = dataset_parts(recipe.sources, samples, recipe.samples_per_part)
     frames = run(storage, frame_phase(recipe, parts, curated.decisions))
-    captions = run(storage, transitions.transition_phase(recipe, parts, frames))
+    captions = run(storage, transitions.transition_phase(recipe, parts, frames, curated.overrides))
     decisions = flow.decide_captions(recipe, curated, captions, run)
     return run(storage, transitions.clip_document_phase(recipe, parts, frames, captions, decisions))
 

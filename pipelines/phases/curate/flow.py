@@ -46,6 +46,7 @@ from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate.blocked import blocklist_phase, check_blocklist
 from nextscale.pipelines.phases.curate.downloads import check_downloads, download_phase
 from nextscale.pipelines.phases.curate.inputs import SampleInput, ScoreColumns, StoredInput
+from nextscale.pipelines.phases.curate.overrides import update_overrides
 from nextscale.pipelines.phases.fitted.fitting import check_fitted, check_references, fit_operator
 from nextscale.pipelines.recipes.recipe import Recipe, score_schemas
 from nextscale.pipelines.sources.archives import split_archives
@@ -81,6 +82,7 @@ class Curated(NamedTuple):
     groups: Mapping[str, tuple[TableRecord, ...]]  # Each source's score tables, by source name.
     parts: tuple[ScoredPart, ...]
     decisions: TableRecord
+    overrides: TableRecord | None = None
 
     @property
     def scores(self) -> tuple[TableRecord, ...]:
@@ -144,14 +146,15 @@ def score_and_decide(
         recipe, recipe.sources, samples, run, score_input, blocklist_by_source
     )
 
+    overrides = update_overrides(recipe, samples, run)
+
     # Pair each part of the samples with the score tables that rules may read.
     is_read_by_rules = [is_for_rules(schema.names) for schema in score_schemas(recipe)]
     scored_parts = []
     for part in dataset_parts(recipe.sources, samples):
         scores = _select_tables(scores_by_source[part.source.name], is_read_by_rules)
-        scored_parts.append(
-            ScoredPart(part, _blocklist_tables(blocklist_by_source, part.source) + scores)
-        )
+        groups = _blocklist_tables(blocklist_by_source, part.source) + scores
+        scored_parts.append(ScoredPart(part, groups, overrides=overrides))
     parts = tuple(scored_parts)
 
     if recipe.duplicates is not None:
@@ -168,7 +171,7 @@ def score_and_decide(
             parts = tuple(replace(part, duplicates=(*part.duplicates, record)) for part in parts)
 
     decisions = run(recipe.storage, Decision(recipe.dataset, parts, recipe.decide))
-    return Curated(samples, scores_by_source, parts, decisions)
+    return Curated(samples, scores_by_source, parts, decisions, overrides)
 
 
 def _select_tables(tables: Iterable[TableRecord], mask: Iterable[bool]) -> tuple[TableRecord, ...]:

@@ -191,6 +191,7 @@ def document_phase(
             conditions=variant_conditions(recipe.captions.rules),
             scores=scores,
             has_other_text=section.has_other_text,
+            overrides=curated.overrides,
         ),
         num_parts=len(parts),
         operators=(operator,),
@@ -219,7 +220,9 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     needs_images = has_model or bool(scorers)
     scores = flow.score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
-    kept = GivenChoicesInput(parts, curated.decisions, media=needs_images, scores=scores)
+    kept = GivenChoicesInput(
+        parts, curated.decisions, media=needs_images, scores=scores, overrides=curated.overrides
+    )
     if recipe.duplicates is not None and recipe.duplicates.exact and curated.parts:
         # A kept image inherits the captions of its exact duplicates.
         duplicate_rules = filter(recipe.duplicates.is_used_by, recipe.decide.rules)

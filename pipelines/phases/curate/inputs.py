@@ -18,13 +18,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from nextscale.infra.schema import CAPTIONS, DOCUMENTS, SAMPLES, TOKENS, doc_id, uniform
+from nextscale.infra.schema import CAPTIONS, CORRECTED, DOCUMENTS, SAMPLES, TOKENS, doc_id, uniform
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions.columns import EMBEDDING
+from nextscale.pipelines.decisions.columns import EMBEDDING, override_versions
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
@@ -203,6 +203,20 @@ def read_kept_ids(storage: Storage, decisions: TableRecord, part: int) -> pa.Arr
     return rows.filter(pc.equal(rows["status"], "kept"))["sample_id"].combine_chunks()
 
 
+def correct_captions(
+    storage: Storage, overrides: TableRecord | None, part: int, rows: pa.Table
+) -> pa.Table:
+    """Replace the samples' ``caption`` by a person's corrections, and append them as CORRECTED."""
+    if overrides is None or not overrides.parts[part].num_rows:
+        return rows.append_column(CORRECTED, pa.nulls(len(rows), pa.string()))
+    stored = storage.read_table(overrides.path(part))
+    positions = pc.index_in(rows["sample_id"], stored["sample_id"].combine_chunks())
+    corrected = stored["caption"].take(positions)
+    captions = pc.coalesce(corrected, rows["caption"])
+    rows = rows.set_column(rows.column_names.index("caption"), "caption", captions)
+    return rows.append_column(CORRECTED, corrected)
+
+
 @dataclass(frozen=True)
 class ScoreColumns:
     """Score columns that a later phase reads as text, null for samples without a score."""
@@ -233,11 +247,12 @@ class KeptInput:
     scores: ScoreColumns = field(default_factory=ScoreColumns)
     # Whether documents have text besides the caption, so that a missing caption is not an error.
     has_other_text: bool = False
+    overrides: TableRecord | None = None  # If given, its corrected captions apply.
 
     @property
     def columns(self) -> tuple[str, ...]:
         """The names of the columns that `load` returns."""
-        names = [*SAMPLES.names, FILE_VERSION]
+        names = [*SAMPLES.names, FILE_VERSION, CORRECTED]
         if self.captions is not None:
             names.append("text")
         if self.document is not None:
@@ -265,6 +280,7 @@ class KeptInput:
             scores.parts[dataset_part.part] for scores in self.scores.of(dataset_part.source)
         ]
         versions = [part.version for part in inputs]
+        versions += override_versions(self.overrides, dataset_part.index)
         return InputPart(dataset_part.origin, (*versions, *dataset_part.source.allowed_folders))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
@@ -284,6 +300,7 @@ class KeptInput:
             in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
 
+        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         if self.captions is not None:
             rows = self._with_captions(storage, dataset_part.index, rows)
         for name in self.scores.names:

@@ -12,7 +12,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE, doc_id
+from nextscale.infra.schema import CORRECTED, DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
@@ -63,7 +63,9 @@ def document_phase(recipe: PairRecipe, curated: flow.Curated) -> Phase:
     # `instruction` optionally names a score column whose text replaces the source's caption.
     instruction_columns = (settings.instruction,) if settings.instruction else ()
     scores = flow.score_columns(recipe, curated, instruction_columns)
-    kept = KeptInput(parts, curated.decisions, media=False, scores=scores)
+    kept = KeptInput(
+        parts, curated.decisions, media=False, scores=scores, overrides=curated.overrides
+    )
     return Phase(
         table=Tables.DOCUMENTS.of(recipe.dataset),
         key="doc_id",
@@ -131,9 +133,10 @@ class ConversationInput:
 
         # A version is a hash that changes with a row's input, so that the row is computed again.
         versions = samples[FILE_VERSION].to_numpy()
-        if self.instruction != "caption":  # A generated instruction can change on its own.
-            texts = samples[self.instruction].to_pylist()
-            versions = versions + text_digests(text or "" for text in texts).to_numpy()
+        # A generated or corrected instruction can change on its own.
+        texts = pc.coalesce(samples[CORRECTED], samples[self.instruction])
+        versions = versions + text_digests(text or "" for text in texts.to_pylist()).to_numpy()
+        samples = samples.drop_columns(self.instruction).append_column(self.instruction, texts)
         if starts:  # A document's version is the sum of its turns' versions.
             versions = np.add.reduceat(versions, starts)
 

@@ -12,17 +12,26 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import CAPTIONS, DOCUMENTS, FRAMES, SAMPLES, TOO_FEW_FRAMES, doc_id
+from nextscale.infra.schema import (
+    CAPTIONS,
+    CORRECTED,
+    DOCUMENTS,
+    FRAMES,
+    SAMPLES,
+    TOO_FEW_FRAMES,
+    doc_id,
+)
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.transitions import TRANSITIONS
+from nextscale.pipelines.decisions.columns import override_versions
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
-from nextscale.pipelines.phases.curate.inputs import read_kept_ids
+from nextscale.pipelines.phases.curate.inputs import correct_captions, read_kept_ids
 from nextscale.pipelines.recipes.videos import VideoRecipe
 from nextscale.pipelines.sources.parts import DatasetPart
 
@@ -45,12 +54,13 @@ class FramesInput:
     documents_of: str | None = None  # The dataset's name, if each row becomes a document.
     images: bool = True  # Whether `load` adds the column `candidates` with the frames.
     whole: bool = False  # Whether all slices of a dataset part form one output part.
+    overrides: TableRecord | None = None  # If given, its corrected captions apply.
     is_remote = False  # Frames are in the workspace.
 
     @property
     def columns(self) -> tuple[str, ...]:
         """The names of the columns that `load` returns."""
-        names = [*SAMPLES.names, FILE_VERSION]
+        names = [*SAMPLES.names, FILE_VERSION, CORRECTED]
         if self.captions is not None:
             names += ["text", "transitions"]
         if self.images:
@@ -90,7 +100,9 @@ class FramesInput:
             inputs.append(self.decisions.parts[dataset_part.index])
         # An output part that joins all slices is named after the unsliced part.
         origin = replace(dataset_part, slices=1).origin if self.whole else dataset_part.origin
-        return InputPart(origin, tuple(part.version for part in inputs))
+        versions = [part.version for part in inputs]
+        versions += override_versions(self.overrides, dataset_part.index)
+        return InputPart(origin, tuple(versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return the clips of an output part, with all columns except the frames themselves."""
@@ -99,6 +111,7 @@ class FramesInput:
         dataset_part = self.parts[numbers[0]]
         samples = storage.read_table(dataset_part.samples.path(dataset_part.part))
         rows = pa.concat_tables([self._clips(storage, number, samples) for number in numbers])
+        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
 
         if self.documents_of is None:
             rows = _allow_few_frames(rows)
@@ -165,14 +178,23 @@ def _with_captions(rows: pa.Table, captions: pa.Table) -> pa.Table:
 
 
 def transition_phase(
-    recipe: VideoRecipe, parts: tuple[DatasetPart, ...], frames: TableRecord
+    recipe: VideoRecipe,
+    parts: tuple[DatasetPart, ...],
+    frames: TableRecord,
+    overrides: TableRecord | None = None,
 ) -> Phase:
     """Return the phase that captions each clip and the transitions between its selected frames.
 
-    ``parts`` describes how the table ``frames`` is divided.
+    ``parts`` describes how the table ``frames`` is divided. ``overrides`` has corrected captions.
     """
     section = recipe.transitions
-    clips = FramesInput(parts, frames, images="candidates" in section.operator.reads, whole=True)
+    clips = FramesInput(
+        parts,
+        frames,
+        images="candidates" in section.operator.reads,
+        whole=True,
+        overrides=overrides,
+    )
     return Phase(
         table=Tables.CAPTIONS.of(recipe.dataset),
         key="sample_id",
@@ -181,7 +203,7 @@ def transition_phase(
         num_parts=clips.num_parts,
         operators=(section.operator,),
         pool=section.pool,
-        inputs=(*sample_tables(parts), frames),
+        inputs=(*sample_tables(parts), frames, *filter(None, [overrides])),
     )
 
 

@@ -16,12 +16,21 @@ from nextscale.pipelines.engine.whole_table import write_rows
 
 def load_labels(storage: Storage, dataset: str, name: str) -> dict[str, bool]:
     """Return the answers for the label ``name``, such as "bad", by sample id."""
-    rows = _read_label_table(storage, dataset).filter(pc.field("name") == name)
+    rows = read_labels(storage, dataset, name)
     return dict(zip(rows["sample_id"].to_pylist(), rows["value"].to_pylist(), strict=True))
 
 
+def read_labels(storage: Storage, dataset: str, name: str) -> pa.Table:
+    """Return the rows of the label ``name``."""
+    return _read_label_table(storage, dataset).filter(pc.field("name") == name)
+
+
 def save_labels(
-    storage: Storage, dataset: str, name: str, values: Mapping[str, bool | None]
+    storage: Storage,
+    dataset: str,
+    name: str,
+    values: Mapping[str, bool | None],
+    caption: str | None = None,
 ) -> None:
     """Add, replace or remove labels. The table is locked, so several people can label at once.
 
@@ -30,13 +39,17 @@ def save_labels(
         dataset: The dataset's name.
         name: The label's name, such as "bad".
         values: The answers by sample id. None removes the sample's label.
+        caption: A corrected caption for these samples. With None, earlier corrections stay.
     """
     table = Tables.LABELS.of(dataset)
     with leases.hold(storage, table, row_spec="", wait=lambda _: None, progress=latest_line):
         rows = {row["label_id"]: row for row in _read_label_table(storage, dataset).to_pylist()}
         for id_, value in values.items():
             key = digest(name, id_)
-            rows[key] = {"label_id": key, "sample_id": id_, "name": name, "value": value}
+            row = rows.setdefault(key, {"label_id": key, "sample_id": id_, "name": name})
+            row["value"] = value
+            if caption is not None:
+                row["caption"] = caption.strip()
 
         kept = [row for _, row in sorted(rows.items()) if row["value"] is not None]
         version = digest(repr(kept))

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import duckdb
 import pyarrow as pa
 
-from nextscale.infra.schema import FORGOTTEN, NO_CLIP
+from nextscale.infra.schema import FORGOTTEN, NO_CLIP, OVERRIDE
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
@@ -143,7 +143,7 @@ def steps_of(
         elif status == "kept":
             num_selected += count
 
-    for reason in BEFORE_RULES:
+    for reason in (*BEFORE_RULES, OVERRIDE):
         if reason in rejected:
             steps.append((f"rejected {reason}", rejected[reason]))
     for rule in rules:

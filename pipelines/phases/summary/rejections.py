@@ -17,7 +17,7 @@ from nextscale.pipelines.pages.html import format_duration
 from nextscale.pipelines.phases.summary.counts import tokens_of
 from nextscale.pipelines.phases.summary.crops import STRONG_CROP, strong_crops
 from nextscale.pipelines.phases.summary.footage import Footage, sum_footage
-from nextscale.pipelines.phases.summary.funnel import funnel
+from nextscale.pipelines.phases.summary.funnel import funnel, lost_later
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
 
@@ -47,6 +47,7 @@ _FIXES = dict.fromkeys(("corrupt", "truncated", "unknown_format"), _DOWNLOAD) | 
     "repeated_key": "choose a `key_column` with unique values, or remove this option",
     "no_image": "set `image_column` of the source",
     "outside_source": "if you trust the table, add the folder to `allowed_folders` of the source",
+    "override": "undo these overrides in `nextscale explore`, or in the file of `overrides`",
     "private_address": "set downloads.operator.allow_private, and run `nextscale workspace retry`",
     "timeout": "if the server is slow, raise `timeout_s` or use fewer workers, and run "
     "`nextscale workspace retry`",
@@ -120,6 +121,7 @@ def _loss_lines(recipe: Recipe, subset: Subset) -> list[str]:
     if "page_images" in recipe.media_columns:
         lines += _image_losses(recipe, subset)
     lines += _archive_losses(recipe)
+    lines += _lost_overrides(recipe)
     if num_documents and recipe.modality.with_captioner:
         lines += _missing_texts(recipe, subset)
     lines += _crop_lines(recipe)
@@ -155,6 +157,32 @@ def _footage_lines(footage: Footage, subset: Subset) -> Iterator[str]:
         yield f"lost {describe(other_s)} for other reasons"
     if footage.num_unknown:
         yield f"failed videos of unknown length: {subset.format(footage.num_unknown)}"
+
+
+def _lost_overrides(recipe: Recipe) -> list[str]:
+    """Return a line for each reason why samples are lost although a person keeps them."""
+    storage = recipe.storage
+    overrides = load_record(storage, Tables.OVERRIDES.of(recipe.dataset))
+    if overrides is None or not overrides.num_rows:
+        return []
+
+    # The view `results` would join all tables of a large dataset.
+    decisions = load_existing(storage, Tables.DECISIONS.of(recipe.dataset))
+    lost = (
+        f"FROM {scan(storage, decisions)} WHERE status <> 'kept' "
+        f"UNION ALL BY NAME ({lost_later(storage, recipe.dataset)})"
+    )
+    with catalog.connect(storage, query="samples") as con:
+        losses = con.execute(
+            f"SELECT status, reason, count(*), min(key) FROM ({lost}) "
+            f"SEMI JOIN (FROM {scan(storage, overrides)} WHERE keep) USING (sample_id) "
+            "JOIN samples USING (sample_id) GROUP BY ALL ORDER BY ALL"
+        ).fetchall()
+    return [
+        f"overrides cannot keep {count:,} of their samples: {reason}\n"
+        f"  example: {key}\n  fix: {_fix(recipe, status, reason, key)}"
+        for status, reason, count, key in losses
+    ]
 
 
 def _list_losses(steps: list[tuple[str, int]]) -> list[_Loss]:

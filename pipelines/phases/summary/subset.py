@@ -199,6 +199,7 @@ def _input_tables(storage: Storage, decisions: TableRecord) -> list[TableRecord]
             tables += input_tables(samples, Tables.VIDEOS, find)
             tables += input_tables(samples, Tables.SHOTS, find)
     dataset = parse_table(decisions.table).name
+    tables.append(load_record(storage, Tables.OVERRIDES.of(dataset)))
     tables.append(load_record(storage, Tables.CLUSTERS.of(dataset)))
     return [record for record in tables if record is not None and not has_only_embeddings(record)]
 

@@ -11,6 +11,7 @@ sources:
     path: PATH
 
 # blocklist: {domains: domains.txt, md5: md5.txt}     # It also takes urls, sha256 and pdq.
+# overrides: overrides.csv         # Its lines `cat.jpg,keep` or `dog.jpg,drop` outrank all rules.
 
 encoder:                           # The model is a Hugging Face Hub id or a folder.
   model: google/siglip2-base-patch16-224  # Its 1.5 GB are downloaded once.

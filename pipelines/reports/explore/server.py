@@ -16,6 +16,7 @@ import flask
 from werkzeug.serving import BaseWSGIServer
 
 from nextscale.infra.errors import NextscaleError
+from nextscale.infra.schema import OVERRIDE
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.server import listen
 from nextscale.pipelines.pages.templates import TEMPLATES
@@ -93,10 +94,27 @@ def create_app(explorer: Explorer, token: str) -> flask.Flask:
         )
         if not is_valid:
             return {"error": "expected true, false or null for each sample"}, 400
+        return save(name, values)
 
+    @app.get("/<_>/captions/<sample_id>")
+    def read_caption(_: str, sample_id: str) -> dict[str, str]:
+        with lock:
+            return {"caption": explorer.read_caption(sample_id)}
+
+    @app.post("/<_>/captions/<sample_id>")
+    def correct_caption(_: str, sample_id: str) -> tuple[dict[str, str], int]:
+        """Keep a sample with the posted caption. The body is a JSON string."""
+        caption = flask.request.get_json()
+        if not isinstance(caption, str):
+            return {"error": "expected a caption"}, 400
+        return save(OVERRIDE, {sample_id: True}, caption)
+
+    def save(
+        name: str, values: dict[str, bool | None], caption: str | None = None
+    ) -> tuple[dict[str, str], int]:
         with lock:
             try:
-                explorer.save(name, values)
+                explorer.save(name, values, caption)
             except _ERRORS as error:
                 return {"error": str(error)}, 400
         return {}, 200

@@ -18,6 +18,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import OVERRIDE
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.tables import forgotten, leases
@@ -27,6 +28,11 @@ from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.temporary_folder import temporary_folder
 from nextscale.pipelines.pages.charts import BarChart, Histogram, bar_chart, histogram
+from nextscale.pipelines.phases.curate.overrides import (
+    Override,
+    check_caption,
+    load_override_labels,
+)
 from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.summary.subset import Subset, open_subset
 from nextscale.pipelines.recipes.recipe import Recipe
@@ -41,6 +47,7 @@ from nextscale.pipelines.reports.contact_sheets import (
     read_samples,
 )
 from nextscale.pipelines.reports.explain import explain
+from nextscale.pipelines.reports.explore.review import closest_rule_sql, original_sql
 from nextscale.pipelines.reports.search.samples import columns_of, condition_sql, samples_sql
 from nextscale.pipelines.reports.search.search import Searcher
 
@@ -61,6 +68,8 @@ class GridQuery:
     order: str = ""  # An SQL expression to sort by, ascending. The default order is random.
     label: str = "bad"  # The name of the label that the keyboard sets.
     unlabelled: str = ""  # A flag that hides the samples that already have this label.
+    doubtful: str = ""  # A flag that sorts by the distance from the rules' thresholds.
+    copies: str = ""  # A flag that only shows the samples that were rejected as copies.
     page: int = 0
     exact: str = ""  # A flag that reads all samples of a large dataset instead of its subset.
 
@@ -88,6 +97,8 @@ class Tile(NamedTuple):
     outcome: str  # "kept", or the reason why the sample was not kept.
     label: bool | None
     preview: Preview
+    override: Override | None  # The label `override`, which a run may not have applied yet.
+    original: Preview | None  # The sample as whose copy this sample was rejected.
 
 
 class Filter(NamedTuple):
@@ -127,6 +138,7 @@ class Explorer:
         self.columns = columns_of(self._con, "FROM explored")
         rows = self._default.subset.restrict(self._decided, with_examples=True)
         self._rule_columns = rows.columns(self._con)
+        self._original_sql = original_sql(self._decided)
 
     def _open_database(self, *, exact: bool) -> _Database:
         """Copy samples into a temporary database, which stays open as long as the explorer.
@@ -190,9 +202,13 @@ class Explorer:
         rows = f"FROM explored WHERE {condition_sql(selection.where, self.columns, 'where')}"
         if selection.unlabelled:
             rows += " AND sample_id NOT IN (FROM labelled)"
+        if selection.copies:
+            rows += f" AND {self._original_sql} IS NOT NULL"
 
         if selection.text or selection.like:
             chosen = self._page_by_similarity(rows, selection)
+        elif selection.doubtful:
+            chosen = self._page_by_doubt(rows, selection)
         else:
             chosen = self._page_by_order(rows, selection)
         tiles = self._make_tiles(chosen, labels)
@@ -220,20 +236,38 @@ class Explorer:
     def _make_tiles(self, chosen: list[Choice], labels: Mapping[str, bool]) -> list[Tile]:
         """Return the preview, outcome and label of each chosen sample that the database has."""
         ids = [choice.sample_id for choice in chosen]
-        outcomes = dict(
-            self._con.execute(
-                "SELECT sample_id, coalesce(reason, status) FROM explored "
-                "WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
-                [ids],
-            ).fetchall()
+        outcome_sql = (
+            f"if(reason = '{OVERRIDE}', status || ' by override', coalesce(reason, status))"
         )
+        rows = self._con.execute(
+            f"SELECT sample_id, {outcome_sql}, {self._original_sql} FROM explored "
+            "WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
+            [ids],
+        ).fetchall()
+        outcomes = {id_: outcome for id_, outcome, _ in rows}
+        original_ids = {id_: original for id_, _, original in rows if original}
+
+        shown = chosen + [Choice(id_, "") for id_ in set(original_ids.values()) - set(ids)]
         recipe = self.recipe
         sample_previews = previews(
-            self._con, recipe.sources, recipe.dataset, chosen, recipe.blocklist, play=True
+            self._con, recipe.sources, recipe.dataset, shown, recipe.blocklist, play=True
         )
+        by_id = {
+            choice.sample_id: preview
+            for choice, preview in zip(shown, sample_previews, strict=True)
+        }
+        originals = {id_: by_id[original] for id_, original in original_ids.items()}
+        overrides = load_override_labels(recipe)
         return [
-            Tile(id_, outcomes[id_], labels.get(id_), preview)
-            for id_, preview in zip(ids, sample_previews, strict=True)
+            Tile(
+                id_,
+                outcomes[id_],
+                labels.get(id_),
+                by_id[id_],
+                overrides.get(id_),
+                originals.get(id_),
+            )
+            for id_ in ids
             if id_ in outcomes
         ]
 
@@ -246,7 +280,8 @@ class Explorer:
 
         # The search covers the whole dataset, so restrict it if the page shows only a part.
         allowed_ids = None
-        if selection.where or selection.unlabelled or not self._current.subset.is_exact:
+        is_filtered = selection.where or selection.unlabelled or selection.copies
+        if is_filtered or not self._current.subset.is_exact:
             matching = self._con.sql(f"SELECT sample_id FROM ({rows})").to_arrow_table()
             allowed_ids = matching["sample_id"].combine_chunks()
 
@@ -258,6 +293,18 @@ class Explorer:
             place = "" if match["place"] is None else f" at {match['place']:g}"
             choices.append(Choice(match["sample_id"], f"{match['similarity']:.3f}{place}"))
         return choices
+
+    def _page_by_doubt(self, rows: str, selection: GridQuery) -> list[Choice]:
+        """Return one page of the query ``rows``, starting with the closest decisions of rules."""
+        self._decided.config.check(self._rule_columns)  # Stored rules are not trusted.
+        is_settled = f"status = 'failed' OR reason IS NOT DISTINCT FROM '{OVERRIDE}'"
+        result = self._con.execute(
+            "SELECT sample_id, if(reason IS NULL, _closest.rule, '') "
+            f"FROM (SELECT *, {closest_rule_sql(self._con, self._decided)} AS _closest {rows}) "
+            f"ORDER BY {is_settled}, abs(_closest.margin), {PICK_ORDER} "
+            f"LIMIT {PAGE_SAMPLES} OFFSET {selection.page * PAGE_SAMPLES}"
+        )
+        return [Choice(id_, f"{rule}?" if rule else "") for id_, rule in result.fetchall()]
 
     def _page_by_order(self, rows: str, selection: GridQuery) -> list[Choice]:
         """Return one page of the query ``rows``, sorted by the user's expression or at random."""
@@ -355,13 +402,28 @@ class Explorer:
                 videos += large_videos(row)
         return {"lines": lines, "images": images, "videos": videos}
 
-    def save(self, name: str, values: Mapping[str, bool | None]) -> None:
+    def read_caption(self, sample_id: str) -> str:
+        """Return a sample's whole caption for editing. Previews only have its start."""
+        override = load_override_labels(self.recipe).get(sample_id)
+        if override and override.caption:
+            return override.caption
+        query = "SELECT max(caption) FROM results WHERE dataset = ? AND sample_id = ?"
+        [(caption,)] = self._largest_con.execute(query, [self.recipe.dataset, sample_id]).fetchall()
+        return caption or ""
+
+    def save(
+        self, name: str, values: Mapping[str, bool | None], caption: str | None = None
+    ) -> None:
         """Store a person's answers for the label ``name`` by sample id. None removes a label.
 
+        The label `override` may come with a corrected ``caption``.
+
         Raises:
-            ConfigError: If the name is invalid, or a sample is unknown or has been taken down.
+            ConfigError: If an argument is invalid, or a sample is unknown or has been taken down.
         """
         _check_label_name(name)
+        if caption is not None:
+            check_caption(self.recipe, caption)
         storage = self.recipe.storage
         query = "SELECT sample_id FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))"
         with leases.use_workspace(storage):
@@ -370,7 +432,7 @@ class Explorer:
             unknown = values.keys() - known
             if unknown:
                 raise ConfigError(f"the dataset has no sample {min(unknown)}: start the page again")
-            save_labels(storage, self.recipe.dataset, name, values)
+            save_labels(storage, self.recipe.dataset, name, values, caption)
 
 
 def _bin_conditions(name: str, counted: Histogram) -> list[str]:

@@ -177,7 +177,10 @@ def estimate(recipe: Recipe, rows: int, seed: int = 0) -> tuple[list[PhaseEstima
         total = _scale_limit(decide.balance.total, sample.fraction)
         decide = replace(decide, balance=replace(decide.balance, cap=cap, total=total))
     workspace = f"estimate-{uuid.uuid4().hex[:8]}"
-    sample_recipe = replace(recipe, workspace=recipe.storage.path(workspace), decide=decide)
+    # The file of overrides is left out, because most of its samples are not among the few rows.
+    sample_recipe = replace(
+        recipe, workspace=recipe.storage.path(workspace), decide=decide, overrides=None
+    )
 
     # The temporary workspace needs the VLM answers of earlier estimates, and the takedown list.
     num_answer_files = copy_answers(recipe.storage, sample_recipe.storage, only_estimates=True)

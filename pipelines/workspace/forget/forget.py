@@ -67,7 +67,8 @@ from nextscale.pipelines.workspace.forget.removal import (
 
 MAX_NAMES = 5  # A confirmation prompt lists this many samples, and `--dry-run` lists all.
 NOT_REACHED = (
-    "the sources, the file of --ids, hidden folders, reference images, trained models and their "
+    "the sources, the files of --ids and `overrides`, hidden folders, "
+    "reference images, trained models and their "
     "checkpoints, training images and prompts in the folders tensorboard/, wandb/ and samples/ of "
     "a training or uploaded to Weights & Biases, the weights of learned scores until the next "
     "`curate`, pages outside of the workspace, copies of exports, the caches that trainers "
@@ -276,10 +277,12 @@ def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[s
 def _input_test(recipe: Recipe, ids_file: str | None) -> Callable[[str], bool]:
     """Return a predicate for the full paths of the user's inputs, which a takedown leaves alone.
 
-    The inputs are the sources, the blocklists and the file with the requested ids.
+    The inputs are the sources, the blocklists, and the files with overrides and requested ids.
     """
     source_tests = [is_in_source(source) for source in recipe.sources if not source.is_custom]
     list_paths = [ids_file] if ids_file else []
+    if recipe.overrides:
+        list_paths.append(recipe.overrides)
     if recipe.blocklist:
         list_paths += recipe.blocklist.paths
     list_files = {Storage(path).root for path in list_paths}

@@ -5,18 +5,23 @@ import threading
 import urllib.error
 import urllib.request
 from contextlib import contextmanager
+from pathlib import Path
 from urllib.parse import urlencode
 
 import pytest
 import yaml
 from playwright.sync_api import expect, sync_playwright
 
+import nextscale
+from nextscale.infra.schema import sample_id
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.reports.explore.server import create_server
 from nextscale.pipelines.reports.explore.views import Explorer
 from nextscale.pipelines.reports.report import write_report
 from nextscale.pipelines.run import curate
 from tests.clips import write_clip
+from tests.pipelines.phases.curate.test_choices import packed_texts
+from tests.pipelines.workspace.forget.test_places import add_image, write_recipe
 from tests.scenes import HOSTILE, add_photos, add_shapes, curate_scenes, query
 
 pytestmark = pytest.mark.xdist_group("explore")
@@ -132,6 +137,51 @@ def test_captions_names_and_conditions_are_not_html(page):
     page.click("a.history")
     expect(page.locator("main")).to_contain_text(HOSTILE)
     assert page.locator("img, b").count() == 1
+
+
+@pytest.mark.integration
+def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("data").mkdir()
+    long_caption = " ".join(f"word{number}" for number in range(200))
+    for name in "abcd":
+        add_image(name, None)
+    Path("data/c.txt").write_text(long_caption)
+    shutil.copy("data/d.png", "data/copy.png")
+    rules = [
+        {"name": "a", "keep": "key <> 'a.png'"},
+        {"name": "copy", "keep": "NOT exact_duplicate"},
+    ]
+    dataset = nextscale.open(write_recipe("image", decide={"rules": rules}))
+    dataset.curate()
+
+    def tile(name):
+        return page.locator(f"figure[data-id='{sample_id('s', f'{name}.png')}']")
+
+    corrected = f"kept, edited {HOSTILE}"  # Typing it must not trigger the keys k, d and e.
+    with serve(dataset.recipe) as address:
+        page.goto(address)
+        tile("a").get_by_text("keep").click()
+        for name, key in ("bd", "dd", "dd", "ce"):
+            tile(name).press(key)
+        expect(page.locator("textarea")).to_have_value(long_caption)
+        page.fill("textarea", "")
+        page.keyboard.type(corrected)
+        page.get_by_text("Save and keep").click()
+        expect(page.locator("#status")).to_have_text("Saved.")
+        page.reload()
+        assert tile("c").locator(".caption").inner_text() == corrected
+        assert tile("b").get_attribute("data-keep") == "false"
+        page.check("[name=copies]")
+        show(page, "")
+        assert (total(page), tile("copy").locator("img").count()) == (1, 2)
+        expect(tile("copy")).to_contain_text("original (right): d.png")
+
+    dataset.pack()
+    expected = {"The image a.", corrected, "The image d."}
+    export = Path(dataset.export("folder").path)
+    assert {path.read_text().strip() for path in export.rglob("*.txt")} == expected
+    assert {text for texts in packed_texts("d-256") for text in texts} == expected
 
 
 def count_playing_videos(page):

@@ -1,0 +1,73 @@
+"""SQL for reviewing decisions: how doubtful a decision is, and which sample a copy duplicates.
+
+A rule's *margin* is the distance of a sample's score from the threshold, in standard deviations of
+the score. It is negative if the sample fails. AND takes the smaller margin and OR the larger one,
+so a threshold only counts if crossing it would change the decision (the robustness degree of Donzé
+and Maler, 2010). A condition without a threshold has an infinite margin.
+"""
+
+from functools import partial
+
+import duckdb
+
+from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.pipelines.decisions.columns import duplicates_in
+from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.decisions.values import Node, parse, to_sql, value_sql
+from nextscale.pipelines.engine.table import load_existing
+from nextscale.pipelines.reports.thresholds import split_comparison
+
+_COMBINE = {"CONJUNCTION_AND": "least", "CONJUNCTION_OR": "greatest"}
+
+
+def closest_rule_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
+    """Return SQL for a struct with the smallest ``margin`` of a row, and its ``rule``."""
+    record = load_existing(decided.storage, Tables.DECISIONS.of(decided.dataset))
+    margins = ["{margin: 'inf'::DOUBLE, rule: ''}"]
+    for rule in decided.config.rules:
+        condition = rule.keep
+        if condition is None:
+            last_kept = record.metadata["cuts"]["quantiles"][rule.name]
+            cut_off = float(last_kept[0][0] if last_kept else "inf")
+            condition = f"({rule.by}\n) >= '{cut_off}'::DOUBLE"
+        statement = parse(condition)
+        [node] = statement["node"]["select_list"]
+        margin = _margin_sql(con, node, statement)
+        margins.append(f"{{margin: {margin}, rule: {literal(rule.name)}}}")
+    return f"least({', '.join(margins)})"
+
+
+def _margin_sql(con: duckdb.DuckDBPyConnection, node: Node, statement: Node) -> str:
+    """Return SQL for the margin of a condition, which is a node of the parsed ``statement``."""
+    if node["type"] in _COMBINE:
+        margins = [_margin_sql(con, child, statement) for child in node["children"]]
+        return f"{_COMBINE[node['type']]}({', '.join(margins)})"
+
+    sql_of = partial(to_sql, statement=statement)
+    distances = ["'inf'::DOUBLE"]
+    compared, limits = split_comparison(node)
+    if compared is not None:
+        score = f"try_cast({value_sql(sql_of(compared))} AS DOUBLE)"
+        query = f"SELECT stddev_pop({score}) FROM explored WHERE isfinite({score})"
+        [(deviation,)] = con.execute(query).fetchall()
+        if deviation:
+            distances += [
+                f"abs({score} - try_cast({sql_of(limit)} AS DOUBLE)) / {deviation}"
+                for limit, _ in limits
+            ]
+    # `least` ignores NULL, so a missing score fails by an infinite margin.
+    return f"if({value_sql(sql_of(node))}, 1, -1) * least({', '.join(distances)})"
+
+
+def original_sql(decided: Decided) -> str:
+    """Return SQL for the id of the sample as whose copy a row was rejected, or else NULL."""
+    originals = ["NULL::VARCHAR"]
+    # Later kinds of duplicates have larger groups, whose representatives are more likely kept.
+    for record in reversed(decided.parts[0].duplicates):
+        group = quote(f"{parse_table(record.table).group}_group")
+        for rule in decided.config.rules:
+            if "representative" in duplicates_in(record, [rule.expression]):
+                is_copy = f"reason = {literal(rule.name)} AND {group} <> sample_id"
+                originals.append(f"if({is_copy}, {group}, NULL)")
+    return f"coalesce({', '.join(originals)})"
