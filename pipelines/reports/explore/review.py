@@ -52,10 +52,11 @@ def _margin_sql(con: duckdb.DuckDBPyConnection, node: Node, statement: Node) -> 
         query = f"SELECT stddev_pop({score}) FROM explored WHERE isfinite({score})"
         [(deviation,)] = con.execute(query).fetchall()
         if deviation:
-            distances += [
-                f"abs({score} - try_cast({sql_of(limit)} AS DOUBLE)) / {deviation}"
-                for limit, _ in limits
-            ]
+            for constant, _ in limits:
+                limit = f"try_cast({sql_of(constant)} AS DOUBLE)"
+                # Without this cap, a few huge images would bring all others close to a size limit.
+                unit = f"least({deviation}, nullif(abs({limit}) / 2, 0))"
+                distances.append(f"abs({score} - {limit}) / {unit}")
     # `least` ignores NULL, so a missing score fails by an infinite margin.
     return f"if({value_sql(sql_of(node))}, 1, -1) * least({', '.join(distances)})"
 

@@ -94,7 +94,7 @@ class Tile(NamedTuple):
     """A sample in the grid."""
 
     sample_id: str
-    outcome: str  # "kept", or the reason why the sample was not kept.
+    outcome: str  # The status and its reason, such as "rejected: blurred".
     label: bool | None
     preview: Preview
     override: Override | None  # The label `override`, which a run may not have applied yet.
@@ -236,11 +236,8 @@ class Explorer:
     def _make_tiles(self, chosen: list[Choice], labels: Mapping[str, bool]) -> list[Tile]:
         """Return the preview, outcome and label of each chosen sample that the database has."""
         ids = [choice.sample_id for choice in chosen]
-        outcome_sql = (
-            f"if(reason = '{OVERRIDE}', status || ' by override', coalesce(reason, status))"
-        )
         rows = self._con.execute(
-            f"SELECT sample_id, {outcome_sql}, {self._original_sql} FROM explored "
+            f"SELECT sample_id, concat_ws(': ', status, reason), {self._original_sql} FROM explored "
             "WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
             [ids],
         ).fetchall()

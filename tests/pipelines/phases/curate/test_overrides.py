@@ -181,7 +181,7 @@ def test_each_modality_until_a_takedown(modality, request, monkeypatch):
     assert query(dataset.recipe, "SELECT sample_ids FROM documents") == [([first.sample_id],)]
     with closing(Explorer(dataset.recipe)) as explorer:
         tiles = explorer.grid(GridQuery(doubtful="1"))["tiles"]
-    assert {tile.outcome for tile in tiles[-2:]} == {"kept by override", "rejected by override"}
+    assert {tile.outcome for tile in tiles[-2:]} == {"kept: override", "rejected: override"}
 
     if modality in ("image", "video", "pair"):
         dataset.recaption(first.key, CAPTION)
