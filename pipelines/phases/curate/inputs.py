@@ -244,10 +244,10 @@ class KeptInput:
     # includes its task, so changing the fraction only affects the documents that switch.
     inversion: float = 0.0
     inversion_seed: int = 0
+    overrides: TableRecord | None = None  # If given, its corrected captions apply.
     scores: ScoreColumns = field(default_factory=ScoreColumns)
     # Whether documents have text besides the caption, so that a missing caption is not an error.
     has_other_text: bool = False
-    overrides: TableRecord | None = None  # If given, its corrected captions apply.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -300,9 +300,9 @@ class KeptInput:
             in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
 
-        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         if self.captions is not None:
             rows = self._with_captions(storage, dataset_part.index, rows)
+        rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         for name in self.scores.names:
             values = self._read_score(storage, dataset_part, name, rows["sample_id"])
             rows = rows.append_column(name, values)

@@ -237,8 +237,8 @@ class Explorer:
         """Return the preview, outcome and label of each chosen sample that the database has."""
         ids = [choice.sample_id for choice in chosen]
         rows = self._con.execute(
-            f"SELECT sample_id, concat_ws(': ', status, reason), {self._original_sql} FROM explored "
-            "WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
+            f"SELECT sample_id, concat_ws(': ', status, reason), {self._original_sql} "
+            "FROM explored WHERE sample_id IN (SELECT unnest(?::VARCHAR[]))",
             [ids],
         ).fetchall()
         outcomes = {id_: outcome for id_, outcome, _ in rows}

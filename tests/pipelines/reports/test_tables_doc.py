@@ -20,6 +20,7 @@ from nextscale.infra.tables.records import Part, TableRecord, load_record, save_
 from nextscale.operators.video.shots import Shots
 from nextscale.operators.video.video_duration import VideoDuration
 from nextscale.operators.web.download_images import DOWNLOAD
+from nextscale.pipelines.api import Dataset
 from nextscale.pipelines.decisions.columns import score_schema
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
@@ -37,6 +38,8 @@ def con(
     write_frames: Callable[[Recipe, Sequence[str]], TableRecord],
 ) -> duckdb.DuckDBPyConnection:
     """All tables that a workspace can contain."""
+    dataset = Dataset(curated)
+    dataset.keep(*dataset.df("status = 'kept'", limit=1).key)
     judged = Captions(rules=(Rule(name="written", keep="len(text) > 0"),))
     curate_here(replace(curated, duplicates=Duplicates(), captions=judged))
     curate_here(replace(curated, dataset="all", decide=Decide()))

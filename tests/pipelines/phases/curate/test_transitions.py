@@ -221,6 +221,7 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
             assert row.pop("candidates") == frame["candidates"]
             assert row.pop("error") == frame["error"]
             assert row.pop(FILE_VERSION) == 0  # the frames were not computed by a phase
+            assert row.pop("corrected_caption") is None
             assert row == {k: v for k, v in samples[row["sample_id"]].items() if k != "error"}
         # Any subset of the rows, such as a batch or a retry, gets the same frames.
         some = pa.array([0, len(rows) // 2, len(rows) - 1])
