@@ -1,11 +1,13 @@
-"""Find clusters and caption words that the rules remove far more often than other samples."""
+"""Find image types, clusters and caption words that the rules remove more often than others."""
 
+from collections import Counter
 from typing import NamedTuple
 
 import duckdb
 
 from nextscale.infra.sql.queries import literal
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.phases.summary.counts import REASON
 from nextscale.pipelines.phases.summary.funnel import IS_SCORED, is_kept
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER
 
@@ -13,6 +15,7 @@ MIN_SAMPLES = 10  # Rarer clusters and words never get a warning.
 MAX_RELATIVE_PASS_RATE = 0.2  # A warning appears below this fraction of the dataset's pass rate.
 MAX_CLUSTERS = 100
 MAX_WARNINGS = 30
+_MAX_TYPES = 100  # A custom operator may write any values to `image_type`.
 _MAX_CAPTIONS = 200_000  # Words are counted in a random sample of this many captions.
 
 
@@ -24,6 +27,39 @@ class Coverage(NamedTuple):
     seen: int
     passed: int  # Samples that pass all rules.
     kept: int  # Samples that end up in the dataset.
+
+
+class TypeLosses(NamedTuple):
+    """The rejections among the images of one type. Failed samples are not counted."""
+
+    image_type: str
+    seen: int
+    reasons: dict[str, int]  # The number of rejected images by reason, the most frequent first.
+
+    @property
+    def rejected(self) -> int:
+        return sum(self.reasons.values())
+
+
+def losses_by_type(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[TypeLosses]:
+    """Count what rules and balancing reject of each `image_type`, the most frequent type first."""
+    if "image_type" not in decided.columns(con).names:
+        return []
+
+    # `REASON` merges the reasons "balance:TOPIC" of all topics.
+    decisions = (
+        f"SELECT sample_id, if(status = 'rejected', rtrim({REASON}, ':'), NULL) AS rejection "
+        f"FROM decisions WHERE dataset = {literal(decided.dataset)} AND {IS_SCORED}"
+    )
+    rows = con.execute(
+        "SELECT image_type::VARCHAR, count(*) AS seen, histogram(d.rejection) "
+        f"FROM ({decided.scores}) JOIN ({decisions}) AS d USING (sample_id) "
+        f"WHERE image_type IS NOT NULL GROUP BY 1 ORDER BY seen DESC, 1 LIMIT {_MAX_TYPES}"
+    ).fetchall()
+    return [
+        TypeLosses(image_type, seen, dict(Counter(reasons).most_common()))
+        for image_type, seen, reasons in rows
+    ]
 
 
 def cluster_coverage(con: duckdb.DuckDBPyConnection, decided: Decided) -> list[Coverage]:

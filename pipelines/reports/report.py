@@ -202,6 +202,7 @@ def _sections(
             _duplicate_section(examples, subset, record, show) for record in duplicates.values()
         ],
         "failures": _failure_examples(examples, subset.examples, with_examples),
+        "image_types": coverage.losses_by_type(con, decided),
         "clusters": top_clusters[: coverage.MAX_CLUSTERS],
         "lost_clusters": coverage.almost_removed(con, decided, clusters),
         "lost_words": coverage.almost_removed(con, decided, coverage.word_coverage(con, decided)),
