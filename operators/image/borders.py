@@ -33,6 +33,7 @@ _JPEG_BLOCK = 16  # JPEG ringing reaches this many pixels if the chroma is subsa
 _MAX_STEP = 64  # Larger colour steps are clipped to this value.
 _LARGE_STEP = 0.75  # A step is large if it reaches this fraction of the largest one.
 _MIN_STRAIGHT = 0.7  # Fraction of the content's side along which a bar must end in a step.
+_MIN_FRAME_SIDES = 2  # A frame needs this many straight sides. Dark content may hide the others.
 _MISSING_GREY = 128  # Decoders fill the missing part of a truncated JPEG with this grey.
 _MAX_NOISE = 0.5  # Maximum standard deviation of that fill. Camera noise exceeds it.
 _MIN_CONTENT = 0.85  # Fraction of the columns in which content must follow that fill.
@@ -67,8 +68,8 @@ class Borders:
     bars, one such step is enough. The grey part of an image whose download was interrupted counts
     as a border, too. Natural images without borders have 0, even with a clear sky or a studio wall,
     and an image of one colour has 1. The error is about 1% of the area for a JPEG quality of 30 or
-    more. Bars below 2% of a side may be missed, and a rectangle on a plain background counts as a
-    framed image.
+    more. Bars below 2% of a side may be missed. An object on a plain background only counts as a
+    framed image if several of its sides are straight.
 
     ``background_fraction`` is the fraction of pixels within 8 levels of the most frequent colour
     along the sides, in patches of at least 3 x 3 pixels. Natural images have 0 to 0.3, or up to 0.6
@@ -85,7 +86,7 @@ class Borders:
         column("background_fraction", pa.float32(), "0..1", "area of the plain background"),
         column("background_luma", pa.float32(), "0..255", "luma of the background colour"),
     )
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         images = zip(images_of(batch), thumbnails_of(batch), strict=True)
@@ -244,6 +245,10 @@ def _measure_bars(region: Pixels, block: int) -> tuple[int, int, int, int]:
         _straight_bar_width(side, rows, span, block) or _truncation_width(side, rows, span, block)
         for side, rows, span in zip(sides, flat_rows, spans, strict=True)
     ]
+
+    # An object on a plain background may have one straight side, such as the hem of a shirt.
+    if all(flat_rows) and np.count_nonzero(bars) < _MIN_FRAME_SIDES:
+        return 0, 0, 0, 0
 
     # A dark scene can hide the end of one of two equal bars. Then copy the opposite bar's width.
     for index, opposite in ((0, 1), (1, 0), (2, 3), (3, 2)):

@@ -1,17 +1,22 @@
-"""Zero-shot detection of watermarks and collages.
+"""Detection of watermarks and collages from an encoder's features.
 
 The difference between the text features of "a watermarked image" and "a photo" is a direction in
 the encoder's space that does not depend on the subject. An image's score is the sigmoid of its
 features' projection onto this direction.
+
+Paintings and screenshots also lie in this direction. A second watermark score therefore uses a
+direction that was fitted to images of all types (see operators/weights/README.md).
 """
 
 from dataclasses import dataclass
 from functools import cached_property
-from typing import ClassVar
+from typing import ClassVar, NamedTuple
 
 import numpy as np
 import pyarrow as pa
+from safetensors.numpy import load_file
 
+from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import drop_outdated
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.models.image_features import (
@@ -21,6 +26,8 @@ from nextscale.operators.models.image_features import (
     require_encoder,
     to_lists,
 )
+from nextscale.operators.models.model_files import TILED_WATERMARK
+from nextscale.operators.models.thresholds import SIGLIP2, published_name
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 # Pairs of prompts with and without the property. They were chosen on some of the photographs in
@@ -39,14 +46,26 @@ _PROMPTS = {
 }
 
 
+class _Weights(NamedTuple):
+    """The weights of the scores for one encoder."""
+
+    directions: Matrix  # The mean difference between positive and negative prompts, [scores, d].
+    regression: dict[str, Matrix] | None  # `weight` [1, d] and `bias` [1] of `tiled_watermark`.
+
+
 @dataclass(frozen=True)
 class Overlays:
-    """Write ``watermark`` and ``collage``, by comparing the encoder's features with prompts.
+    """Write ``watermark``, ``collage`` and ``tiled_watermark`` from the encoder's features.
 
-    The scores need no labels, and cost nothing if another operator uses the encoder. They are not
-    probabilities, and each encoder has its own scale. With SigLIP 2 base, an image probably has a
-    watermark above 0.75, and is a collage above 0.3. Small signatures and date stamps are invisible
-    at the encoder's resolution, so use `signature` to find them.
+    The scores cost nothing if another operator uses the encoder. They are not probabilities. Small
+    signatures and date stamps are invisible at the encoder's resolution, so use `signature` too.
+
+    ``watermark`` and ``collage`` compare the image with prompts, and only suit photographs. Each
+    encoder has its own scale. With SigLIP 2 base, a photograph probably has a watermark above 0.75,
+    and is a collage above 0.3.
+
+    ``tiled_watermark`` is above 0.45 if translucent text is repeated across an image of any type.
+    Its bundled weights only fit SigLIP 2 base. With other encoders, it equals ``watermark``.
 
     Raises ConfigError (from ``prepare``) without an encoder for texts.
     """
@@ -54,8 +73,9 @@ class Overlays:
     writes: ClassVar[pa.Schema] = make_schema(
         column("watermark", pa.float32(), "0..1", "how much it looks like a watermarked image"),
         column("collage", pa.float32(), "0..1", "how much it looks like several images in one"),
+        column("tiled_watermark", pa.float32(), "0..1", "repeated watermark, on any type of image"),
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
     is_detector: ClassVar[bool] = True
 
     encoder: ImageFeatures | None = None  # Image-text encoder. Default: the recipe's `encoder`.
@@ -64,26 +84,40 @@ class Overlays:
     def reads(self) -> tuple[str, ...]:
         return (self.encoder.column if self.encoder else "image", "error")
 
+    @property
+    def identity(self) -> str:
+        """The hash of the bundled weights."""
+        return hash_file(TILED_WATERMARK)
+
     def prepare(self) -> None:
         """Encode the prompts, so that workers do not load the text encoder."""
-        drop_outdated(self, "_directions", require_encoder(self.encoder).identity)
-        _ = self._directions
+        drop_outdated(self, "_weights", require_encoder(self.encoder).identity)
+        _ = self._weights
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        """Project each image's features onto each score's text direction, and apply a sigmoid."""
+        """Project each image's features onto each score's direction."""
         rows = features_of(batch, require_encoder(self.encoder))
         features, has_features = to_matrix(to_lists(rows, pa.float32()))
-        logits = LOGIT_SCALE * products(features, self._directions)
-        scores_per_column = 1 / (1 + np.exp(-logits.T))
-        for field, scores in zip(self.writes, scores_per_column, strict=True):
+        directions, regression = self._weights
+        logits = LOGIT_SCALE * products(features, directions)
+        watermark, collage = 1 / (1 + np.exp(-logits.T))
+
+        tiled = watermark
+        if regression is not None:
+            predictions = products(features, regression["weight"]) + regression["bias"]
+            tiled = predictions[:, 0].clip(0, 1)
+
+        for field, scores in zip(self.writes, (watermark, collage, tiled), strict=True):
             batch = batch.append_column(field, with_nulls(scores, has_features, field.type))
         return batch
 
     @cached_property
-    def _directions(self) -> Matrix:
-        """The mean difference between positive and negative prompt features, [scores, d]."""
+    def _weights(self) -> _Weights:
+        encoder = require_encoder(self.encoder)
         # Each pair has a prompt with the property, followed by a prompt without it.
-        prompts = np.array([_PROMPTS[name] for name in self.writes.names])  # [scores, pairs, 2]
-        features = require_encoder(self.encoder).encode_prompts(prompts.ravel().tolist())
+        prompts = np.array(list(_PROMPTS.values()))  # [scores, pairs, 2]
+        features = encoder.encode_prompts(prompts.ravel().tolist())
         means = features.reshape(*prompts.shape, -1).mean(axis=1)
-        return np.asarray(means[:, 0] - means[:, 1])
+        is_siglip2 = published_name(encoder.model) == SIGLIP2
+        regression = load_file(TILED_WATERMARK) if is_siglip2 else None
+        return _Weights(means[:, 0] - means[:, 1], regression)

@@ -32,6 +32,14 @@ THRESHOLDS = {
 WEIGHTS = {"612923381c76ec5a9bed335d1c48827e3f2e506ac31b044b63b2031fadee6a0b": SIGLIP2}
 
 
+def published_name(model: str) -> str:
+    """Return an encoder's name without a revision. A folder of known weights gives their hub id."""
+    weights = Path(model, "model.safetensors")
+    if model and weights.is_file():
+        model = WEIGHTS.get(hash_file(weights), model)
+    return without_revision(model)
+
+
 def default_threshold(model: str, name: str, setting: str) -> Any:
     """Return a measured threshold for an encoder.
 
@@ -43,12 +51,7 @@ def default_threshold(model: str, name: str, setting: str) -> Any:
     Raises:
         ConfigError: The threshold was not measured for this encoder.
     """
-    # If a local folder contains known published weights, use the thresholds of their hub id.
-    weights = Path(model, "model.safetensors")
-    if model and weights.is_file():
-        model = WEIGHTS.get(hash_file(weights), model)
-
-    thresholds = THRESHOLDS.get(without_revision(model), Thresholds())
+    thresholds = THRESHOLDS.get(published_name(model), Thresholds())
     value = getattr(thresholds, name)
     if value is None:
         raise ConfigError(

@@ -27,6 +27,7 @@ scores:                            # Each group has its own table. Adding one re
       - aesthetics
       - signature                  # Reads text at the top and bottom edges.
       - topics                     # This and the following operators share one encoder pass.
+      - image_type                 # Is photo, product, painting, illustration, pixel_art or text.
       - overlays                   # Detects watermarks and collages.
       - similarity                 # Scores how well the caption matches the image.
       - image_embedding            # Enables semantic deduplication, search and learned scores.
@@ -49,14 +50,15 @@ decide:
         (metadata ->> 'original_height')::INT) >= 256
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: blurred, keep: "clarity > 0.3"}
-    - {name: watermark, keep: "watermark < 0.75"}      # This limit and the next suit SigLIP 2.
-    - {name: collage, keep: "collage < 0.3"}
-    - {name: signature, keep: "signature < 0.7"}       # Also rejects addresses and date stamps.
-    - {name: frame, keep: "border_fraction < 0.02"}
+    - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
+    - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
+    - {name: collage, keep: "collage < 0.3 OR image_type != 'photo'"}
+    - {name: signature, keep: "signature < 0.7 OR image_type != 'photo'"}  # Includes date stamps.
+    - {name: frame, keep: "border_fraction < 0.02 OR image_type != 'photo'"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
     - {name: similar, keep: "NOT semantic_duplicate"}  # Rejects crops, flips and very close shots.
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # Rejects "image removed".
-    - {name: aesthetic, keep: "aesthetic > 3.9"}
+    - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}
     - name: wrong_caption          # General captions and trigger words such as "ohwx" pass.
       keep: >-
         caption IS NULL OR length(caption) < 20 OR caption_generality > 0.72

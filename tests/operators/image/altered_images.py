@@ -6,8 +6,10 @@ from PIL import Image, ImageDraw, ImageFont, ImageOps
 AGENCIES = ("PhotoVault", "stockmarket.net", "PREVIEW", "© Pixelbank", "sample", "fotoagentur")
 
 
-def tile_watermark(image: Image.Image, rng: np.random.Generator) -> Image.Image:
-    """Repeat a translucent word all over the image, as stock agencies do."""
+def tile_watermark(
+    image: Image.Image, rng: np.random.Generator, colour: str = "white"
+) -> Image.Image:
+    """Repeat a translucent word all over the image. A white page needs another ``colour``."""
     size = round(min(image.size) * rng.uniform(0.05, 0.1))
     font, text = ImageFont.load_default(size), str(rng.choice(AGENCIES))
     side = 2 * max(image.size)
@@ -20,7 +22,7 @@ def tile_watermark(image: Image.Image, rng: np.random.Generator) -> Image.Image:
     mask = mask.rotate(rng.choice([0, 30, 45, -30]), Image.Resampling.BILINEAR)
     left, top = (side - image.width) // 2, (side - image.height) // 2
     mask = mask.crop((left, top, left + image.width, top + image.height))
-    return Image.composite(Image.new("RGB", image.size, "white"), image, mask)
+    return Image.composite(Image.new("RGB", image.size, colour), image, mask)
 
 
 def sign(image: Image.Image, text: str, corner: str = "rb") -> Image.Image:

@@ -11,9 +11,11 @@ from PIL import Image
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.image_type import ImageType
 from nextscale.operators.image.overlays import Overlays
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.operators.weights.make_watermark import fit_weights
 from tests.operators.image.altered_images import make_collage, tile_watermark
 
 
@@ -31,10 +33,23 @@ def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, pho
     result = scores(siglip2, [*clean, *marked, make_collage(clean, rng)])
     assert (result["watermark"].to_numpy()[:7] >= 0.75).tolist() == [False] * 4 + [True] * 3
     assert (result["collage"].to_numpy() >= 0.3).tolist() == [False] * 7 + [True]
+    assert np.flatnonzero(result["tiled_watermark"].to_numpy() >= 0.45).tolist() == [4, 5, 6]
+
+
+def test_other_encoders_do_not_use_the_bundled_weights(model: str) -> None:
+    [row] = scores(model, [Image.new("RGB", (64, 64), "red")]).to_pylist()
+    assert 0 <= row["tiled_watermark"] == row["watermark"]
+
+
+def test_fitted_weights_predict_the_labels() -> None:
+    clean = np.random.default_rng(0).normal((3, 1), (0.01, 1), (200, 2))
+    weights = fit_weights(clean, clean[:100] + np.array([2, 0]))
+    assert weights["weight"][0] == pytest.approx([0.5, 0], abs=0.01)
+    assert weights["bias"] == pytest.approx([-1.5], abs=0.01)
 
 
 def test_rows_without_an_image_have_no_scores(siglip2: str) -> None:
-    assert scores(siglip2, [None]).to_pylist() == [{"watermark": None, "collage": None}]
+    assert scores(siglip2, [None]).to_pylist() == [dict.fromkeys(Overlays.writes.names)]
     assert len(scores(siglip2, [])) == 0
 
 
@@ -43,7 +58,7 @@ def test_an_encoder_is_required() -> None:
         Overlays().prepare()
 
 
-@pytest.mark.parametrize("class_", [Overlays, partial(Topics, floor=0.5)])
+@pytest.mark.parametrize("class_", [Overlays, ImageType, partial(Topics, floor=0.5)])
 def test_prompts_are_encoded_again_with_new_weights(class_, monkeypatch) -> None:
     used_weights = []
 

@@ -21,7 +21,7 @@ __all__ = ["model", "save_clip"]
 
 IMAGE = (
     "perceptual_hash clarity borders colour aesthetics topics image_embedding similarity "
-    "overlays signature image_classifier text_in_image text_rendering judge"
+    "image_type overlays signature image_classifier text_in_image text_rendering judge"
 ).split()
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # frames have none
 OPERATORS = {
@@ -56,6 +56,7 @@ def parameters(model, tmp_path_factory):
         yield {
             **{name: {"batch_rows": 1} for name in ("aesthetics", "topics", "image_embedding")},
             "similarity": {"encoder": {"model": model}},
+            "image_type": {"encoder": {"model": model}},
             "overlays": {"encoder": {"model": model}},
             "edit_similarity": {"encoder": {"model": model}},
             "image_classifier": {"model": str(folder), "columns": {"unsafe": "unsafe"}},
