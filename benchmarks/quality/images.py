@@ -112,7 +112,10 @@ def measure_planted(dataset: nextscale.Dataset, images: Sequence[Labelled]) -> l
     for type_ in GENERAL_CAPTIONS:
         of_type = [image for image in good if image.type == type_]
         for image in of_type[:PLANTED_PER_TYPE]:
-            name = save_altered(image, "tiled", tile_watermark(read(image), rng))
+            original = read(image)
+            # White text would be invisible on a white page or background.
+            colour = "grey" if np.median(original) > 200 else "white"
+            name = save_altered(image, "tiled", tile_watermark(original, rng, colour))
             marked.setdefault(type_, []).append(name)
             unrelated = [other for other in good if other.repository != image.repository]
             caption = unrelated[rng.integers(len(unrelated))].caption
@@ -129,7 +132,7 @@ def measure_planted(dataset: nextscale.Dataset, images: Sequence[Labelled]) -> l
     for type_, names in marked.items():
         rejected = [reasons[name] - {"copy", "wrong_caption"} for name in names]
         results.append(count(f"tiled watermarks rejected: {type_}", rejected, "at least 90%"))
-    found = ["copy" in reasons[original] | reasons[copy] for original, copy in pairs]
+    found = ["copy" in reasons[first] | reasons[second] for first, second in pairs]
     results.append(count("cropped or mirrored copies found", found, "at least 90%"))
     wrong = ["wrong_caption" in reasons[name] for name in swapped]
     results.append(count("swapped captions rejected", wrong, "at least 90%"))

@@ -1,4 +1,4 @@
-"""Detection of watermarks and collages from an encoder's features.
+"""Detection of watermarks, collages and camera shake from an encoder's features.
 
 The difference between the text features of "a watermarked image" and "a photo" is a direction in
 the encoder's space that does not depend on the subject. An image's score is the sigmoid of its
@@ -31,7 +31,7 @@ from nextscale.operators.models.thresholds import SIGLIP2, published_name
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
 
 # Pairs of prompts with and without the property. They were chosen on some of the photographs in
-# benchmarks/starter_labels.csv.
+# benchmarks/starter_labels.csv and benchmarks/quality/images.csv.
 _PROMPTS = {
     "watermark": (
         ("a watermarked image", "a photo"),
@@ -42,6 +42,11 @@ _PROMPTS = {
         ("a collage of several photos", "a photo"),
         ("a grid of several pictures", "a photograph"),
         ("a split image with multiple panels", "a picture of something"),
+    ),
+    "camera_shake": (
+        ("a blurry photo with camera shake", "a sharp photo"),
+        ("a motion blurred photo", "a photo"),
+        ("a shaky, blurry photo", "a clear, crisp photo"),
     ),
 }
 
@@ -55,7 +60,7 @@ class _Weights(NamedTuple):
 
 @dataclass(frozen=True)
 class Overlays:
-    """Write ``watermark``, ``collage`` and ``tiled_watermark`` from the encoder's features.
+    """Write ``watermark``, ``collage``, ``camera_shake`` and ``tiled_watermark``.
 
     The scores cost nothing if another operator uses the encoder. They are not probabilities. Small
     signatures and date stamps are invisible at the encoder's resolution, so use `signature` too.
@@ -63,6 +68,9 @@ class Overlays:
     ``watermark`` and ``collage`` compare the image with prompts, and only suit photographs. Each
     encoder has its own scale. With SigLIP 2 base, a photograph probably has a watermark above 0.75,
     and is a collage above 0.3.
+
+    ``camera_shake`` also uses prompts. It finds doubled edges, which `clarity` takes for detail. A
+    photograph is probably shaken if this score exceeds its ``clarity`` by 0.18.
 
     ``tiled_watermark`` is above 0.45 if translucent text is repeated across an image of any type.
     Its bundled weights only fit SigLIP 2 base. With other encoders, it equals ``watermark``.
@@ -73,6 +81,7 @@ class Overlays:
     writes: ClassVar[pa.Schema] = make_schema(
         column("watermark", pa.float32(), "0..1", "how much it looks like a watermarked image"),
         column("collage", pa.float32(), "0..1", "how much it looks like several images in one"),
+        column("camera_shake", pa.float32(), "0..1", "how much it looks like a shaken photograph"),
         column("tiled_watermark", pa.float32(), "0..1", "repeated watermark, on any type of image"),
     )
     version: ClassVar[int] = 2
@@ -100,14 +109,14 @@ class Overlays:
         features, has_features = to_matrix(to_lists(rows, pa.float32()))
         directions, regression = self._weights
         logits = LOGIT_SCALE * products(features, directions)
-        watermark, collage = 1 / (1 + np.exp(-logits.T))
+        watermark, collage, shake = 1 / (1 + np.exp(-logits.T))
 
         tiled = watermark
         if regression is not None:
             predictions = products(features, regression["weight"]) + regression["bias"]
             tiled = predictions[:, 0].clip(0, 1)
 
-        for field, scores in zip(self.writes, (watermark, collage, tiled), strict=True):
+        for field, scores in zip(self.writes, (watermark, collage, shake, tiled), strict=True):
             batch = batch.append_column(field, with_nulls(scores, has_features, field.type))
         return batch
 

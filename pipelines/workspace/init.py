@@ -63,7 +63,7 @@ SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsa
 # The lines and comments of the image starter that only apply with a downloaded encoder.
 NEEDS_ENCODER = (
     r".*(- overlays|- image_embedding|name: (watermark|collage|similar),).*\n| +# This and the .*"
-    r"|.*(- image_type|name: tiled_watermark,).*\n| OR image_type != 'photo'"
+    r"|.*(- image_type|name: (tiled_watermark|shaken),).*\n| OR image_type != 'photo'"
 )
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.

@@ -28,7 +28,7 @@ scores:                            # Each group has its own table. Adding one re
       - signature                  # Reads text at the top and bottom edges.
       - topics                     # This and the following operators share one encoder pass.
       - image_type                 # Is photo, product, painting, illustration, pixel_art or text.
-      - overlays                   # Detects watermarks and collages.
+      - overlays                   # Detects watermarks, collages and camera shake.
       - similarity                 # Scores how well the caption matches the image.
       - image_embedding            # Enables semantic deduplication, search and learned scores.
     pool: {unit_rows: 64}          # The workers use all GPUs, or else all cores.
@@ -50,6 +50,7 @@ decide:
         (metadata ->> 'original_height')::INT) >= 256
     # - {name: unsafe, keep: "nsfw < 0.5"}     # This rule needs the score group `safety`.
     - {name: blurred, keep: "clarity > 0.3"}
+    - {name: shaken, keep: "camera_shake - clarity < 0.18 OR image_type != 'photo'"}
     - {name: tiled_watermark, keep: "tiled_watermark < 0.45"}  # The limits suit SigLIP 2.
     - {name: watermark, keep: "watermark < 0.75 OR image_type != 'photo'"}
     - {name: collage, keep: "collage < 0.3 OR image_type != 'photo'"}

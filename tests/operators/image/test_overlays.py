@@ -11,6 +11,7 @@ from PIL import Image
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
+from nextscale.operators.image.clarity import clarity
 from nextscale.operators.image.image_type import ImageType
 from nextscale.operators.image.overlays import Overlays
 from nextscale.operators.image.topics import Topics
@@ -34,6 +35,18 @@ def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, pho
     assert (result["watermark"].to_numpy()[:7] >= 0.75).tolist() == [False] * 4 + [True] * 3
     assert (result["collage"].to_numpy() >= 0.3).tolist() == [False] * 7 + [True]
     assert np.flatnonzero(result["tiled_watermark"].to_numpy() >= 0.45).tolist() == [4, 5, 6]
+
+
+def test_doubled_edges_are_shake_although_they_are_sharp(siglip2: str, photos: Path) -> None:
+    sharp = decode((photos / "china.jpg").read_bytes(), 512).rgb
+    # The camera rests at both ends of its path.
+    shifts = [0] * 6 + [*range(14)] + [14] * 6
+    exposures = [np.roll(sharp, (shift // 2, shift), axis=(0, 1)) for shift in shifts]
+    shaken = np.mean(exposures, axis=0).astype(np.uint8)
+    result = scores(siglip2, [Image.fromarray(sharp), Image.fromarray(shaken)])
+    of_sharp, of_shaken = result["camera_shake"].to_pylist()
+    assert clarity(shaken) > 0.3
+    assert of_sharp - clarity(sharp) < 0.18 < of_shaken - clarity(shaken)
 
 
 def test_other_encoders_do_not_use_the_bundled_weights(model: str) -> None:
