@@ -312,6 +312,13 @@ DUPLICATES = make_schema(
         "count",
         "The number of distinct captions in the group. Having no caption counts as one.",
     ),
+    column(
+        "inherited_caption",
+        pa.string(),
+        "",
+        "For a representative image without a caption, the caption of its best copy that has one.",
+    ),
+    column("inherited_from", pa.string(), "", "The sample_id of the copy with this caption."),
 )
 
 # `operators.video.flow.motion_statistics` documents these columns.

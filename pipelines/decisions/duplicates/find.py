@@ -66,7 +66,7 @@ KEYS: dict[Kind, str] = {
     "perceptual": "phash",
     "semantic": "sample_id",
 }
-VERSION = 3  # Increase it when the algorithm changes, so that tables are recomputed.
+VERSION = 4  # Increase it when the algorithm changes, so that tables are recomputed.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -147,6 +147,15 @@ class Duplicates:
         names = {column.name for column in duplicate_columns(self.kinds)}
         return any(word in names for word in re.findall(r"\w+", rule.expression.lower()))
 
+    def inheriting_kinds(self, rules: Sequence[Rule]) -> tuple[Kind, ...]:
+        """Return the kinds whose kept image inherits a caption, because a rule rejects its copies.
+
+        Semantic duplicates are different images. Of equal files, a captioned file is kept anyway.
+        """
+        expressions = " ".join(rule.expression.lower() for rule in rules)
+        kinds = (kind for kind in self.kinds if kind not in ("exact", "semantic"))
+        return tuple(kind for kind in kinds if f"{kind}_duplicate" in expressions)
+
     def rule_preferences(self, rules: Sequence[Rule]) -> tuple[str, ...]:
         """Return SQL expressions that rank a group's rows by how well they meet the other rules.
 
@@ -194,6 +203,7 @@ class DuplicatesPhase(Table):
     config: Duplicates
     embeddings: tuple[TableRecord, ...] = ()  # Semantic deduplication has one table per source.
     rules: tuple[Rule, ...] = ()  # The dataset's filter rules, which affect the row to keep.
+    inherits_captions: bool = False  # Whether a kept row without a caption gets one from a copy.
 
     @property
     def table(self) -> str:
@@ -214,8 +224,24 @@ class DuplicatesPhase(Table):
             "gate": self.config.gate,
             "prefer": (*self.config.rule_preferences(self.rules), *self.config.prefer),
             "near": getattr(self.config, self.kind),
+            "inherit": self._inheritable_caption,
             "version": VERSION,
         }
+
+    @property
+    def _inheritable_caption(self) -> str:
+        """SQL for a row's caption: "" if it has none, and null if no copy may inherit it."""
+        if not self.inherits_captions:
+            return "NULL::VARCHAR"
+        # A caption that a rule rejects must not return with another copy of its image.
+        conditions = ["true"]
+        for rule in self.rules:
+            if rule.keep and "caption" in rule.keep and not self.config.is_used_by(rule):
+                conditions.append(f"{value_sql(rule.keep)} IS NOT false")
+        return (
+            "CASE WHEN coalesce(trim(caption), '') = '' THEN '' "
+            f"WHEN {' AND '.join(conditions)} THEN caption END"
+        )
 
     @cached_property
     def row_spec(self) -> str:
@@ -333,6 +359,7 @@ class DuplicatesPhase(Table):
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
         # Tasks fetch these columns for candidate duplicates, to rank them and count their captions.
         details = ["hash(caption) AS caption"]
+        details.append(f"{self._inheritable_caption} AS inheritable_caption")
         for number, preference in enumerate(preferences):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
 

@@ -162,10 +162,18 @@ def score_and_decide(
         embeddings: tuple[TableRecord, ...] = ()
         for records in scores_by_source.values():
             embeddings += _select_tables(records, has_embeddings)
+        rules = recipe.decide.rules
+        inheriting = recipe.duplicates.inheriting_kinds(rules) if recipe.media == "image" else ()
         # Each kind of deduplication adds its table to the parts, for later kinds and the rules.
         for kind in recipe.duplicates.kinds:
             table = DuplicatesPhase(
-                recipe.dataset, kind, parts, recipe.duplicates, embeddings, recipe.decide.rules
+                recipe.dataset,
+                kind,
+                parts,
+                recipe.duplicates,
+                embeddings,
+                rules,
+                inherits_captions=kind in inheriting,
             )
             record = run(recipe.storage, table)
             parts = tuple(replace(part, duplicates=(*part.duplicates, record)) for part in parts)

@@ -230,6 +230,10 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
         exact_table = curated.parts[0].duplicates[recipe.duplicates.kinds.index("exact")]
         rule_names = frozenset(rule.name for rule in duplicate_rules)
         kept = replace(kept, duplicates=exact_table, duplicate_rules=rule_names)
+    if recipe.duplicates is not None and curated.parts:
+        tables = dict(zip(recipe.duplicates.kinds, curated.parts[0].duplicates, strict=True))
+        kinds = recipe.duplicates.inheriting_kinds(recipe.decide.rules)
+        kept = replace(kept, copies=tuple(tables[kind] for kind in kinds))
 
     probe = (recipe.probe,) if needs_images else ()
     return Phase(
@@ -240,7 +244,7 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
         num_parts=len(parts),
         operators=(*probe, caption, *scorers),
         pool=section.pool,
-        inputs=(*curated.samples, *scores.groups, curated.decisions),
+        inputs=(*curated.samples, *scores.groups, *kept.copies, curated.decisions),
         prepare=partial(_fetch_answers, section.vllm) if caption.engine == "vllm" else None,
     )
 

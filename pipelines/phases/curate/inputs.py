@@ -197,6 +197,14 @@ def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
     return rows.append_column(FILE_VERSION, row_versions(storage, samples, part))
 
 
+def _inherit_captions(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
+    """Set the ``caption`` of the samples that inherit one in a part of a table of duplicates."""
+    heirs = storage.read_table(path, ["sample_id", "inherited_caption"]).drop_null()
+    positions = pc.index_in(rows["sample_id"], heirs["sample_id"].combine_chunks())
+    captions = pc.coalesce(heirs["inherited_caption"].take(positions), rows["caption"])
+    return rows.set_column(rows.column_names.index("caption"), "caption", captions)
+
+
 def read_kept_ids(storage: Storage, decisions: TableRecord, part: int) -> pa.Array:
     """Return the ids of the samples that one part of a table of decisions keeps."""
     rows = storage.read_table(decisions.path(part), ["sample_id", "status"])
@@ -248,6 +256,8 @@ class KeptInput:
     scores: ScoreColumns = field(default_factory=ScoreColumns)
     # Whether documents have text besides the caption, so that a missing caption is not an error.
     has_other_text: bool = False
+    # Tables of duplicates, whose `inherited_caption` replaces a missing `caption`.
+    copies: tuple[TableRecord, ...] = ()
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -279,6 +289,7 @@ class KeptInput:
         inputs += [
             scores.parts[dataset_part.part] for scores in self.scores.of(dataset_part.source)
         ]
+        inputs += [record.parts[dataset_part.index] for record in self.copies]
         versions = [part.version for part in inputs]
         versions += override_versions(self.overrides, dataset_part.index)
         return InputPart(dataset_part.origin, (*versions, *dataset_part.source.allowed_folders))
@@ -300,6 +311,8 @@ class KeptInput:
             in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
 
+        for record in reversed(self.copies):  # The first kind has the closest copies, and wins.
+            rows = _inherit_captions(storage, record.path(dataset_part.index), rows)
         if self.captions is not None:
             rows = self._with_captions(storage, dataset_part.index, rows)
         rows = correct_captions(storage, self.overrides, dataset_part.index, rows)

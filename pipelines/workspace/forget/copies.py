@@ -91,6 +91,17 @@ def add_identical_samples(
     return Content(hashes, frozenset(other_ids - select_values(con, "FROM removed")))
 
 
+def find_caption_heirs(con: duckdb.DuckDBPyConnection, storage: Storage) -> frozenset[str]:
+    """Return the ids of other copies that have inherited a removed sample's caption.
+
+    Earlier versions are searched too, because packs and exports may still contain their captions.
+    """
+    removed = select_values(con, "FROM removed")
+    files = own_parquet_files(storage, Tables.DUPLICATES)
+    rows = read_matches(storage, files, {"inherited_from": Ids(removed)}, ["sample_id"])
+    return frozenset(row["sample_id"] for row in rows) - removed
+
+
 def find_near_duplicates(con: duckdb.DuckDBPyConnection, views: set[str]) -> frozenset[str]:
     """Return the ids of other samples that deduplication has grouped with the removed ones.
 

@@ -26,6 +26,7 @@ from nextscale.pipelines.workspace.forget.copies import (
     Content,
     add_identical_samples,
     add_samples,
+    find_caption_heirs,
     find_inputs_of_edits,
     find_near_duplicates,
     select_values,
@@ -138,6 +139,12 @@ def select_samples(
         near_duplicates = find_near_duplicates(con, views)
         if with_copies and near_duplicates:
             add_samples(con, near_duplicates)
+            content = add_identical_samples(con, storage, views)
+
+        # These copies show the same image with the same text, so they count as identical.
+        heirs = find_caption_heirs(con, storage)
+        if heirs:
+            add_samples(con, heirs)
             content = add_identical_samples(con, storage, views)
 
         footage = remove_footage(con) if "videos" in views else frozenset()
