@@ -32,6 +32,7 @@ GENERAL_CAPTIONS = {
     "text": "an image with text in it",
 }
 FAULT_TARGETS = {"watermark": "at least 80%", "shaken": "at least 75%", "frame": "", "collage": ""}
+COPY_RULES = {"copy", "crop"}
 PLANTED_PER_TYPE = 10
 
 
@@ -94,7 +95,7 @@ def measure_real(dataset: nextscale.Dataset, images: Sequence[Labelled]) -> list
     for type_ in GENERAL_CAPTIONS:
         lost = [good[image] for image in good if image.type == type_]
         results.append(count(f"good images lost: {type_}", lost, "at most 10%"))
-    as_copies = ["copy" in good[image] for image in good if image.subject]
+    as_copies = [COPY_RULES & good[image] for image in good if image.subject]
     results.append(count("shots, charts and variants lost as copies", as_copies, "none"))
     for label, target in FAULT_TARGETS.items():
         rejected = [reasons[image.file.name] for image in images if image.label == label]
@@ -130,9 +131,9 @@ def measure_planted(dataset: nextscale.Dataset, images: Sequence[Labelled]) -> l
     reasons = curate(dataset)
     results = []
     for type_, names in marked.items():
-        rejected = [reasons[name] - {"copy", "wrong_caption"} for name in names]
+        rejected = [reasons[name] - COPY_RULES - {"wrong_caption"} for name in names]
         results.append(count(f"tiled watermarks rejected: {type_}", rejected, "at least 90%"))
-    found = ["copy" in reasons[first] | reasons[second] for first, second in pairs]
+    found = [COPY_RULES & (reasons[first] | reasons[second]) for first, second in pairs]
     results.append(count("cropped or mirrored copies found", found, "at least 90%"))
     wrong = ["wrong_caption" in reasons[name] for name in swapped]
     results.append(count("swapped captions rejected", wrong, "at least 90%"))

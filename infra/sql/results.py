@@ -22,7 +22,14 @@ COLUMNS = frozenset(
     "repeats failed_stage failed_type failed_message num_kept doc_id num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
-NOT_SCORES = ("embedding", "embeddings", "tiny_thumbnail", "frame_changes", "minhash")
+NOT_SCORES = (
+    "embedding",
+    "embeddings",
+    "tiny_thumbnail",
+    "smooth_thumbnail",
+    "frame_changes",
+    "minhash",
+)
 """Large columns of score groups, which only serve to compare samples."""
 
 FindTable = Callable[[str, str], TableRecord | None]

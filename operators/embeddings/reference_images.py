@@ -39,7 +39,7 @@ class ReferenceImages:
         column("reference", pa.string(), "", "the reference that the sample matches, or null"),
         column("reference_by", pa.string(), "", "first matching method: file, hash or embedding"),
     )
-    version: ClassVar[int] = 1
+    version: ClassVar[int] = 2
 
     # The reference images: files, folders or glob patterns with images, archives, or tables that
     # contain or name images.

@@ -27,6 +27,9 @@ from nextscale.infra.schema import column, make_schema
 _SIDE = 32
 _MAX_GAIN = 1.4  # Changes of contrast are compensated up to this factor.
 _EDGE_FRACTION = 0.05  # Extra tolerance at edges, as a fraction of the local range of the luma.
+_MIN_BACKGROUND = 0.4  # Images share a background if this fraction of their pixels is equal.
+_FULL_RANGE = 128  # Differences count more in a thumbnail whose luma has a smaller range.
+_MAX_WEIGHT = 1.5
 _FREQUENCIES = np.arange(1, 9)
 _BASIS = np.cos(np.pi / _SIDE * np.outer(_FREQUENCIES, np.arange(_SIDE) + 0.5))
 
@@ -73,7 +76,8 @@ def tiny_thumbnail(rgb: Pixels) -> bytes:
 def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:
     """Compare one tiny thumbnail with several others, to confirm that they are duplicates.
 
-    Changes of brightness and moderate changes of contrast are ignored.
+    Changes of brightness and moderate changes of contrast are ignored, unless they leave the
+    background unchanged: a black and a grey shirt on white are different images.
 
     Returns:
         For each of ``others``, the largest difference of any pixel, on a scale of 255. Re-encoded
@@ -85,12 +89,19 @@ def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32
     # Resizing shifts edges by a fraction of a pixel, so edges may differ more.
     edges = cv2.morphologyEx(luma[0].reshape(_SIDE, _SIDE), cv2.MORPH_GRADIENT, np.ones((3, 3)))
 
+    direct_differences = np.abs(luma[0] - luma[1:])
+    has_same_background = (direct_differences <= 1).mean(axis=1) >= _MIN_BACKGROUND
+    # Thin lines and small print are faint in a thumbnail, and so are their differences.
+    weight = np.clip(_FULL_RANGE / (np.ptp(luma[0]) + 1), 1, _MAX_WEIGHT)
+
     # Match each thumbnail's brightness and contrast to the first one.
     luma -= luma.mean(axis=1, keepdims=True)
     contrast = luma.std(axis=1, keepdims=True) + 1e-3
     gain = np.clip(contrast[0] / contrast[1:], 1 / _MAX_GAIN, _MAX_GAIN)
 
-    luma_differences = np.abs(luma[0] - gain * luma[1:]) - _EDGE_FRACTION * edges.ravel()
+    luma_differences = np.abs(luma[0] - gain * luma[1:])
+    luma_differences[has_same_background] = weight * direct_differences[has_same_background]
+    luma_differences -= _EDGE_FRACTION * edges.ravel()
     chroma_differences = np.abs(chroma[0] - chroma[1:])
     return np.maximum(luma_differences.max(axis=1), chroma_differences.max(axis=1))
 

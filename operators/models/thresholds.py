@@ -18,13 +18,17 @@ class Thresholds(NamedTuple):
 
     topic: float | None = None  # Below this `topic_score`, the topic is `other`.
     duplicate: float | None = None  # Minimum cosine between the embeddings of two duplicates.
+    candidate: float | None = None  # Minimum cosine between an image and a possible crop of it.
     subject: tuple[float, float] | None = None  # Range of embedding cosines for `find-subjects`.
     caption: float | None = None  # Above this `caption_similarity`, a caption matches its image.
 
 
 THRESHOLDS = {
-    "": Thresholds(topic=0.2, duplicate=0.85, subject=(0.5, 0.85)),  # The bundled models.
-    SIGLIP2: Thresholds(topic=0.6, duplicate=0.925, subject=(0.8, 0.95), caption=0.05),
+    # The empty name stands for the bundled models.
+    "": Thresholds(topic=0.2, duplicate=0.85, candidate=0.85, subject=(0.5, 0.85)),
+    SIGLIP2: Thresholds(
+        topic=0.6, duplicate=0.925, candidate=0.85, subject=(0.8, 0.95), caption=0.05
+    ),
 }
 
 

@@ -44,7 +44,7 @@ BY_TRAINING = {
 BY_WORD = {
     "models": "aesthetics topics similarity image_embedding inner_embeddings image_classifier "
     "image_type overlays edit_similarity image_features encoder transformers transnetv2",
-    "semantic": "semantic clusters learned",
+    "semantic": "cropped semantic clusters learned",
     "ocr": "text_in_image signature subtitles",
     "vlm": "openai base_url",
     "text": "language web_text",
@@ -67,7 +67,7 @@ LAST_STEP = {
     "run": "train",
 }
 _NAMING_KEYS = ("operators", "operator", "use", "engine", "media", "detector", "method", "path")
-_SECTIONS = ("encoder", "semantic", "downloads", "base_url", "pdq")
+_SECTIONS = ("encoder", "cropped", "semantic", "downloads", "base_url", "pdq")
 _NOT_CURATED = ("tokenizer", "tokenize", "pack", "train", "evaluate")
 
 

@@ -375,12 +375,14 @@ class Recipe:
 
         if self.duplicates is None:
             return
-        semantic = self.duplicates.semantic
-        if semantic and not semantic.threshold:
-            setting = "duplicates.semantic.threshold"
-            threshold = default_threshold(self.model_of("embedding"), "duplicate", setting)
-            duplicates = replace(self.duplicates, semantic=replace(semantic, threshold=threshold))
-            object.__setattr__(self, "duplicates", duplicates)
+        searches: dict[str, Any] = {}
+        for kind, search in self.duplicates.embedding_kinds.items():
+            if not search.threshold:
+                name = "candidate" if kind == "cropped" else "duplicate"
+                setting = f"duplicates.{kind}.threshold"
+                threshold = default_threshold(self.model_of("embedding"), name, setting)
+                searches[kind] = replace(search, threshold=threshold)
+        object.__setattr__(self, "duplicates", replace(self.duplicates, **searches))
 
     def _use_tokenizer(self) -> None:
         """Pass the tokenizer to `tokenize.operator`, and check that it supports the resolutions."""

@@ -62,8 +62,9 @@ CLIP_CAPTIONER = """
 SAFETY = re.compile(r"  # - name: safety.*\n(?:  #   .*\n)+|    # - \{name: unsafe.*\n")
 # The lines and comments of the image starter that only apply with a downloaded encoder.
 NEEDS_ENCODER = (
-    r".*(- overlays|- image_embedding|name: (watermark|collage|similar),).*\n| +# This and the .*"
-    r"|.*(- image_type|name: (tiled_watermark|shaken),).*\n| OR image_type != 'photo'"
+    r".*- (image_type|overlays|image_embedding).*\n"
+    r"|.*name: (shaken|tiled_watermark|watermark|collage|crop|similar),.*\n"
+    r"| +# This and the .*| OR image_type != 'photo'"
 )
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
@@ -282,7 +283,7 @@ def adapt_images(
 
     if is_offline:
         text = re.sub(NEEDS_ENCODER, "", text)
-        text = text.replace("{semantic: {}}         # Also finds", "{}                     # Finds")
+        text = text.replace("{cropped: {}}          # Also finds", "{}                     # Finds")
     if is_offline or captions or (lacks_many and not count.num_usable):
         # The source's captions cannot be scored, or are scored later with the generated ones.
         text = re.sub(r".*- similarity.*\n|.*wrong_caption.*\n( {6}.*\n)+", "", text)

@@ -148,6 +148,15 @@ class EmbeddingSearch(Search):
         set id. A large set is clustered again, so that not all of its pairs are compared.
         """
         pairs = [NO_PAIRS]
+        for rows, vectors, is_stored in self._clusters_of_sets(keys, linked_sets):
+            is_query = np.ones(len(rows), np.bool_)
+            pairs.append(rows[self._compare(vectors, is_query, is_stored)])
+        return np.concatenate(pairs, axis=1)
+
+    def _clusters_of_sets(
+        self, keys: pa.Array, linked_sets: Integers
+    ) -> Iterator[tuple[Integers, Vectors, Mask]]:
+        """Yield each cluster's key indices, their unit vectors, and which of them it stores."""
         for set_rows in _group_indices(linked_sets):
             vectors = _normalize(keys.take(set_rows))
             nearest = np.zeros((len(set_rows), 1), np.int64)
@@ -160,11 +169,7 @@ class EmbeddingSearch(Search):
             vector_indices, ranks = np.nonzero(nearest >= 0)
             for cluster_entries in _group_indices(nearest[vector_indices, ranks]):
                 members = vector_indices[cluster_entries]
-                is_query = np.ones(len(cluster_entries), np.bool_)
-                is_stored = ranks[cluster_entries] == 0
-                member_pairs = self._compare(vectors[members], is_query, is_stored)
-                pairs.append(set_rows[members[member_pairs]])
-        return np.concatenate(pairs, axis=1)
+                yield set_rows[members], vectors[members], ranks[cluster_entries] == 0
 
     @_one_thread()
     def _find_clusters(self, vectors: Vectors, centroids: Vectors) -> Integers:
@@ -186,8 +191,8 @@ class EmbeddingSearch(Search):
         """
         pairs = [NO_PAIRS]
         counts = np.zeros(len(vectors), np.int64)  # The matches of each query so far.
-        for stored in _blocks(np.flatnonzero(is_stored)):
-            for queries in _blocks(np.flatnonzero(is_query & (counts < MAX_PAIRS))):
+        for stored in index_blocks(np.flatnonzero(is_stored)):
+            for queries in index_blocks(np.flatnonzero(is_query & (counts < MAX_PAIRS))):
                 rows, columns = np.nonzero(vectors[queries] @ vectors[stored].T >= self.threshold)
                 block = np.stack([queries[rows], stored[columns]])
                 block = block[:, block[0] != block[1]]
@@ -273,6 +278,6 @@ def _group_indices(values: Integers) -> list[Integers]:
     return np.split(order, ends[:-1])
 
 
-def _blocks(rows: Integers) -> Iterator[Integers]:
+def index_blocks(rows: Integers) -> Iterator[Integers]:
     """Yield the indices in chunks of `BLOCK_ROWS`, to bound the size of similarity matrices."""
     return (rows[start : start + BLOCK_ROWS] for start in range(0, len(rows), BLOCK_ROWS))

@@ -2,8 +2,9 @@
 
 Each kind is a phase that writes the table ``duplicates/<dataset>/<kind>``: the group of each row,
 and one row per group as its representative. Rules can reject the other rows by the columns
-``exact_duplicate``, ``near_text_duplicate``, ``perceptual_duplicate`` and ``semantic_duplicate``.
-``exact_group_size``, ``exact_group_captions`` and so on count the rows and captions of the group.
+``exact_duplicate``, ``near_text_duplicate``, ``perceptual_duplicate``, ``cropped_duplicate`` and
+``semantic_duplicate``. ``exact_group_size``, ``exact_group_captions`` and so on count the rows and
+captions of the group.
 """
 
 import json
@@ -41,6 +42,11 @@ from nextscale.pipelines.decisions.columns import (
 )
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.buckets import Search
+from nextscale.pipelines.decisions.duplicates.crops import (
+    CandidateSearch,
+    Cropped,
+    crop_differences,
+)
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
 from nextscale.pipelines.decisions.duplicates.groups import PREFERENCE, ThumbnailCheck
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
@@ -55,15 +61,17 @@ from nextscale.pipelines.engine.table import Table, stored
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.whole_table import WholeTable
 
-Kind = Literal["exact", "near_text", "perceptual", "semantic"]
+Kind = Literal["exact", "near_text", "perceptual", "cropped", "semantic"]
 
-# By default, a group keeps a captioned row, and then the largest, most aesthetic or longest one.
-PREFER = ("if(caption <> '', 1, 0)", "width * height", "aesthetic", "num_chars")
-# The column that each kind compares. Semantic deduplication replaces the id by the embedding.
+# By default, a group keeps the image with the most detail. Without this score or in a tie, it keeps
+# a captioned row, and then the largest, most aesthetic or longest one.
+PREFER = ("detail", "if(caption <> '', 1, 0)", "width * height", "aesthetic", "num_chars")
+# The column that each kind compares. The kinds that search embeddings replace the id by them.
 KEYS: dict[Kind, str] = {
     "exact": "sha256",
     "near_text": "minhash",
     "perceptual": "phash",
+    "cropped": "sample_id",
     "semantic": "sample_id",
 }
 VERSION = 4  # Increase it when the algorithm changes, so that tables are recomputed.
@@ -114,7 +122,9 @@ class Duplicates:
     near_text: NearText | None = None  # Find nearly equal texts with MinHash. Off with null.
     # Find images that look the same by their perceptual hashes. Off with null.
     perceptual: Perceptual | None = field(default_factory=Perceptual)
-    semantic: Semantic | None = None  # Find images with similar embeddings. Off with null.
+    cropped: Cropped | None = None  # Find cropped and mirrored copies of images. Off with null.
+    # Find images with similar embeddings (SemDeDup), also if they are not copies. Off with null.
+    semantic: Semantic | None = None
     # Approximate memory of each deduplication task in GB. It determines how many rows a task reads.
     memory_gb: float = 4.0
 
@@ -126,6 +136,12 @@ class Duplicates:
         """The enabled kinds of deduplication."""
         return tuple(kind for kind in KEYS if getattr(self, kind))
 
+    @property
+    def embedding_kinds(self) -> dict[str, Semantic]:
+        """The settings of the enabled kinds that search embeddings."""
+        settings = {"cropped": self.cropped, "semantic": self.semantic}
+        return {kind: search for kind, search in settings.items() if search}
+
     def check(self, columns: pa.Schema) -> None:
         """Check that gate, preferences and kinds fit the score columns. Raises ConfigError."""
         # The SQL expressions are wrapped in temporary rules, so that `check_rule` validates them.
@@ -133,7 +149,12 @@ class Duplicates:
             check_rule(Rule(name="duplicates.gate", keep=self.gate), columns)
         for expression in self.preferences(columns):
             check_rule(Rule(name="duplicates.prefer", top=1, by=expression), columns)
-        if self.semantic is not None:
+        if self.cropped and "smooth_thumbnail" not in columns.names:
+            raise ConfigError(
+                "duplicates.cropped compares `smooth_thumbnail`, which no operator writes: add "
+                "`detail` to a score group of images, or set `cropped: null`"
+            )
+        if self.embedding_kinds:
             embeddings.import_faiss()  # Fail early if faiss is not installed.
         for name in self.kinds:
             if KEYS[name] not in columns.names:
@@ -212,7 +233,7 @@ class DuplicatesPhase(Table):
     @property
     def inputs(self) -> tuple[TableRecord, ...]:
         scores = {record.table: record for part in self.parts for record in part.tables}
-        if self.kind == "semantic":
+        if self.kind in self.config.embedding_kinds:
             return (*scores.values(), *self.embeddings)
         return tuple(scores.values())
 
@@ -314,11 +335,12 @@ class DuplicatesPhase(Table):
 
     @property
     def _num_clusters(self) -> int:
-        """The number of k-means clusters for semantic deduplication, or 1 for other kinds."""
-        if self.kind != "semantic" or self.config.semantic is None:
+        """The number of k-means clusters for a search of embeddings, or 1 for other kinds."""
+        settings = self.config.embedding_kinds.get(self.kind)
+        if settings is None:
             return 1
         num_rows = sum(record.num_rows - record.num_failed for record in self.embeddings)
-        return self.config.semantic.count_clusters(num_rows)
+        return settings.count_clusters(num_rows)
 
     def _write_centroids(self, storage: Storage, name: str) -> str:
         """Cluster the embeddings for the update ``name``, and return the centroid file's path."""
@@ -369,11 +391,17 @@ class DuplicatesPhase(Table):
             search = SignatureSearch(config.near_text)
         elif self.kind == "semantic" and config.semantic:
             search = EmbeddingSearch(config.semantic, storage, state.centroids)
+        elif self.kind == "cropped" and config.cropped:
+            search = CandidateSearch(config.cropped, storage, state.centroids)
+            limit = config.cropped.max_difference
+            thumbnail_check = ThumbnailCheck(
+                "smooth_thumbnail", crop_differences, limit, is_expensive=True
+            )
         elif self.kind == "perceptual" and config.perceptual:
             search = HashSearch(config.perceptual.radius)
             thumbnail_check = config.perceptual.choose_check(columns)
-            if thumbnail_check:
-                details.append(thumbnail_check.column)
+        if thumbnail_check:
+            details.append(thumbnail_check.column)
         return Job(
             storage,
             search,
@@ -391,7 +419,7 @@ class DuplicatesPhase(Table):
         dataset_part = part.place
         tables = [dataset_part.samples, *part.groups]
         embeddings_path = ""
-        if self.kind == "semantic":
+        if self.kind in self.config.embedding_kinds:
             tables += [
                 record
                 for record in self.embeddings

@@ -26,12 +26,14 @@ PREFERENCE = "preference_"  # The name prefix of the columns that rank rows.
 
 @dataclass(frozen=True)
 class ThumbnailCheck:
-    """How the thumbnails of images or clips confirm that rows with similar hashes are copies."""
+    """How the thumbnails of images or clips confirm that rows with similar keys are copies."""
 
     column: str  # The score column with the thumbnails.
     # This function compares one thumbnail with several others.
     distances: Callable[[bytes, Sequence[bytes]], NDArray[np.float32]]
     max_distance: float  # The largest distance between two copies.
+    # Whether a comparison is so expensive that only the pairs of the search are compared.
+    is_expensive: bool = False
 
 
 def form_groups(
@@ -71,11 +73,13 @@ def form_groups(
     # A group is identified by the row index of its representative.
     if check is None:
         best_keys = choose_representatives(pairs, len(first_rows))
+    elif check.is_expensive:
+        best_keys = confirm_pairs(pairs, rows[check.column].take(first_rows), check)
     else:
         # Form larger candidate groups, which `split_by_thumbnails` then splits in place.
         best_keys = follow_chains(pairs, len(first_rows))
     groups = first_rows[best_keys[key_numbers]]
-    if check is not None:
+    if check is not None and not check.is_expensive:
         split_by_thumbnails(groups, rows[check.column].combine_chunks(), check)
 
     # To count each group's distinct captions, select one row per pair of group and caption.
@@ -132,6 +136,24 @@ def choose_representatives(pairs: Integers, count: int) -> Integers:
             if representative_of[better] == better and representative_of[worse] == worse:
                 representative_of[worse] = better
     return np.array(representative_of, np.int64)
+
+
+def confirm_pairs(pairs: Integers, thumbnails: pa.ChunkedArray, check: ThumbnailCheck) -> Integers:
+    """Assign each key to the first representative of its candidates that the thumbnails confirm.
+
+    Keys are numbered from best to worst. ``pairs`` [2, pairs] has ascending keys in row 0, and
+    their better candidates in row 1. Returns the representative of each key [keys].
+    """
+    representative_of = np.arange(len(thumbnails))
+    keys, starts = np.unique(pairs[0], return_index=True)
+    for key, candidates in zip(keys, np.split(pairs[1], starts)[1:], strict=True):
+        thumbnail = thumbnails[key].as_py()
+        for representative in dict.fromkeys(representative_of[candidates]):
+            other = thumbnails[representative].as_py()
+            if thumbnail and other and check.distances(thumbnail, [other])[0] <= check.max_distance:
+                representative_of[key] = representative
+                break
+    return representative_of
 
 
 def follow_chains(pairs: Integers, count: int) -> Integers:

@@ -363,13 +363,10 @@ def _check_operators(recipe: Recipe) -> None:
             if isinstance(operator, Topics):
                 check_topics(recipe.decide.balance, (*operator.names, OTHER))
 
-    if (
-        recipe.duplicates is not None
-        and recipe.duplicates.semantic
-        and "embedding" not in writer_by_column
-    ):
+    kinds = list(recipe.duplicates.embedding_kinds) if recipe.duplicates else []
+    if kinds and "embedding" not in writer_by_column:
         raise ConfigError(
-            "duplicates.semantic compares embeddings: add `image_embedding` to a score group"
+            f"duplicates.{kinds[0]} compares embeddings: add `image_embedding` to a score group"
         )
 
 

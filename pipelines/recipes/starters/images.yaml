@@ -20,7 +20,7 @@ probe: {crop_bars: true}           # Remove the bars of letterboxed and padded i
 
 scores:                            # Each group has its own table. Adding one recomputes no other.
   - name: heuristics               # This group needs no models, and scores every image.
-    operators: [perceptual_hash, clarity, borders, colour]
+    operators: [perceptual_hash, detail, clarity, borders, colour]
   - name: models
     gate: least(width, height) >= 256          # Only images that pass this SQL test are scored.
     operators:                     # Add your own: {use: my_module:MyOperator}.
@@ -30,7 +30,7 @@ scores:                            # Each group has its own table. Adding one re
       - image_type                 # Is photo, product, painting, illustration, pixel_art or text.
       - overlays                   # Detects watermarks, collages and camera shake.
       - similarity                 # Scores how well the caption matches the image.
-      - image_embedding            # Enables semantic deduplication, search and learned scores.
+      - image_embedding            # Enables finding crops, search and learned scores.
     pool: {unit_rows: 64}          # The workers use all GPUs, or else all cores.
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: least(width, height) >= 256
@@ -39,8 +39,8 @@ scores:                            # Each group has its own table. Adding one re
   #       model: Freepik/nsfw_image_detector
   #       columns: {nsfw: [medium, high]}
 
-# Among duplicates, the best image that passes the other rules stays.
-duplicates: {semantic: {}}         # Also finds exact and perceptual copies.
+# Among duplicates, the most detailed image that passes the other rules stays.
+duplicates: {cropped: {}}          # Also finds exact and perceptual copies.
 
 decide:
   rules:                           # Rules apply in order. A new threshold takes seconds and no GPU.
@@ -57,7 +57,8 @@ decide:
     - {name: signature, keep: "signature < 0.7 OR image_type != 'photo'"}  # Includes date stamps.
     - {name: frame, keep: "border_fraction < 0.02 OR image_type != 'photo'"}
     - {name: copy, keep: "NOT (exact_duplicate OR perceptual_duplicate)"}
-    - {name: similar, keep: "NOT semantic_duplicate"}  # Rejects crops, flips and very close shots.
+    - {name: crop, keep: "NOT cropped_duplicate"}      # Rejects cropped and mirrored copies.
+    # - {name: similar, keep: "NOT semantic_duplicate"}  # SemDeDup. Add `semantic: {}` above.
     # - {name: placeholder, keep: "perceptual_group_captions < 20"}     # Rejects "image removed".
     - {name: aesthetic, keep: "aesthetic > 3.9 OR image_type != 'photo'"}
     - name: wrong_caption          # General captions and trigger words such as "ohwx" pass.

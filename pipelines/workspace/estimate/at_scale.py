@@ -32,6 +32,7 @@ GLOBAL_STEPS = {  # The keys are deduplication methods and kinds of tables.
     "exact": StepCost(7, 20e6),
     "perceptual": StepCost(16, 82e6, power=1.3),
     "near_text": StepCost(20, 260e6),
+    "cropped": StepCost(280, 1600e6, power=1.5),  # This omits the comparisons of thumbnails.
     "semantic": StepCost(280, 1600e6, power=1.5),  # This assumes embeddings of 768 dimensions.
     Tables.DECISIONS: StepCost(15),  # This includes the counts and the subset for reports.
     Tables.CAPTION_DECISIONS: StepCost(4),

@@ -306,7 +306,7 @@ def test_settings_are_checked():
     Duplicates(gate="width > 3", prefer=("width", "height - width")).check(make_schema(*names))
     # The default preferences skip scores that do not exist.
     assert Duplicates().preferences(make_schema(*names)) == ("width * height",)
-    assert Duplicates().preferences(make_schema(*names, "aesthetic")) == Duplicates().prefer[1:3]
+    assert Duplicates().preferences(make_schema(*names, "aesthetic")) == Duplicates().prefer[2:4]
     texts = TextDuplicates()
     texts.check(make_schema("sample_id", "sha256"))
     assert texts.preferences(make_schema("sample_id", "sha256")) == ()

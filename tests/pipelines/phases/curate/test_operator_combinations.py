@@ -25,7 +25,7 @@ IMAGE = (
 ).split()
 WITH_CAPTION = ("similarity", "text_rendering", "judge")  # frames have none
 OPERATORS = {
-    "image": [*IMAGE, "defects", "generated"],
+    "image": [*IMAGE, "defects", "detail", "generated"],
     "video": [
         # `clip_hash` replaces `perceptual_hash`, and writes the same column.
         *(name for name in IMAGE if name not in (*WITH_CAPTION, "perceptual_hash")),

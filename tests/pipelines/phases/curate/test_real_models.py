@@ -42,7 +42,7 @@ def test_topics_captions_and_copies(curate, photos, tmp_path):
     ]
     sql = "SELECT key FROM results WHERE list_contains(failed_rules, 'wrong_caption')"
     assert con.sql(sql).fetchall() == [("coffee.png",)]
-    assert con.sql('SELECT count(DISTINCT "group") FROM duplicates_semantic').fetchall() == [(3,)]
+    assert con.sql('SELECT count(DISTINCT "group") FROM duplicates_cropped').fetchall() == [(3,)]
 
 
 def test_general_captions_trigger_words_and_tags_are_not_wrong(curate, photos, tmp_path):

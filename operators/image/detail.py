@@ -1,0 +1,120 @@
+"""What deduplication needs to recognise altered copies of an image, and to keep the best copy.
+
+The number of pixels does not identify the original, because copies are often enlarged. Enlarging
+lowers the frequencies of the edges by the same factor, so size times frequency stays the same.
+"""
+
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Any, ClassVar
+
+import numpy as np
+import pyarrow as pa
+from numpy.typing import NDArray
+
+from nextscale.infra.image.pixels import Pixels, decode, images_of
+from nextscale.infra.lazy_modules import cv2
+from nextscale.infra.schema import column, make_schema
+from nextscale.operators.columns import append_rows, compute_rows
+
+_LUMA_SIDE = 64
+_CHROMA_SIDE = 16
+_LINES = 128  # About this many rows and columns are measured.
+_NOISE_ENERGY = 9  # Rounding and mild compression cause squared second differences up to this.
+# With 0.5, an ideal enlargement would tie with its original. This value prefers the original.
+_SHARPNESS_POWER = 0.75
+_HALVING_STEP = 85  # This mean quantization step (JPEG quality 34) halves the detail.
+_JPEG_START = b"\xff\xd8"
+
+
+@dataclass(frozen=True)
+class Detail:
+    """Write ``detail``, which ranks the copies of one image, and a thumbnail that confirms crops.
+
+    ``detail`` is the number of pixels, weighted by the sharpness of the edges at full resolution.
+    Cropping, downscaling and heavy compression lower it, and smooth enlarging hardly changes it.
+    Added noise, sharpening and enlarging without interpolation raise it.
+    """
+
+    reads: ClassVar[tuple[str, ...]] = ("bytes", "image", "width", "height", "error")
+    writes: ClassVar[pa.Schema] = make_schema(
+        column("detail", pa.float32(), "pixels", "pixels weighted by sharpness; ranks copies"),
+        column(
+            "smooth_thumbnail", pa.binary(), "", "64 x 64 luma and 16 x 16 chroma; confirms crops"
+        ),
+    )
+    version: ClassVar[int] = 1
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        errors = batch["error"].to_pylist()
+        files = batch.select(["bytes", "width", "height"])
+        images = images_of(batch)
+
+        def score(row: int) -> dict[str, Any]:
+            [file] = files.slice(row, 1).to_pylist()
+            rgb = images[row]
+            assert rgb is not None
+            return {
+                "detail": file["width"] * file["height"] * _detail_per_pixel(file, rgb),
+                "smooth_thumbnail": smooth_thumbnail(rgb),
+            }
+
+        rows = compute_rows(errors, "detail", range(len(batch)), score)
+        return append_rows(batch, self.writes, rows, errors)
+
+
+def _detail_per_pixel(file: dict[str, Any], rgb: Pixels) -> float:
+    """Return the weight of a file's pixels. It is decoded again if `Probe` downscaled ``rgb``."""
+    from nextscale.infra.image.pillow_settings import decoding, open_image  # This imports Pillow.
+
+    is_downscaled = len(rgb) < file["height"]
+    grey = None
+    quantization_step = 0.0
+    if file["bytes"].startswith(_JPEG_START):
+        # Pillow may fail although `Probe` accepted the file after a repair.
+        with decoding, suppress(OSError, ValueError, SyntaxError):
+            image = open_image(file["bytes"])
+            quantization_step = float(np.mean(getattr(image, "quantization", {}).get(0, 0)))
+            if is_downscaled:
+                image.draft("L", None)  # Skipping the colours is faster.
+                grey = np.asarray(image.convert("L"))
+    if grey is None:
+        if is_downscaled:
+            rgb = decode(file["bytes"], max_pixels=sys.maxsize).rgb  # `Probe` has checked the size.
+        grey = np.asarray(cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY), np.uint8)
+
+    # The blocks and ringing of heavy compression would otherwise count as sharp edges.
+    compression = 1 + (quantization_step / _HALVING_STEP) ** 3
+    return _sharpness(grey) * _sharpness(grey.T) / compression
+
+
+def _sharpness(grey: Pixels) -> float:
+    """Return the detail per pixel along the rows of an image [h, w], about 1 for a sharp photo."""
+    stride = (len(grey) // _LINES) | 1  # An odd stride visits all rows of the JPEG blocks.
+    slopes = np.diff(grey[::stride].astype(np.float32))
+    curvature_energy = np.maximum(np.diff(slopes) ** 2 - _NOISE_ENERGY, 0).sum()
+    slope_energy = np.square(slopes).sum()
+    # This ratio grows with the squared frequency. It is 1 for a plain image, so its size decides.
+    return float(((curvature_energy + 1) / (slope_energy + 1)) ** _SHARPNESS_POWER)
+
+
+def smooth_thumbnail(rgb: Pixels) -> bytes:
+    """Return the luma [64, 64] and then the chroma [2, 16, 16] of an image [h, w, 3], as uint8.
+
+    Unlike `tiny_thumbnail`, it is anti-aliased, so thin lines look the same after a crop has
+    shifted them. Otherwise, a chart would differ from its crop as much as from another chart.
+    """
+    small = cv2.resize(rgb, (3 * _LUMA_SIDE, 3 * _LUMA_SIDE), interpolation=cv2.INTER_AREA)
+    planes = cv2.split(cv2.cvtColor(small, cv2.COLOR_RGB2YCrCb))
+    data = b""
+    for plane, side in zip(planes, (_LUMA_SIDE, _CHROMA_SIDE, _CHROMA_SIDE), strict=True):
+        blurred = cv2.GaussianBlur(plane, (0, 0), 0.4 * len(plane) / side)
+        data += cv2.resize(blurred, (side, side), interpolation=cv2.INTER_AREA).tobytes()
+    return data
+
+
+def split_thumbnail(data: bytes) -> list[NDArray[np.float32]]:
+    """Return the planes of a `smooth_thumbnail`: luma [64, 64], and two of chroma [16, 16]."""
+    luma, chroma = np.split(np.frombuffer(data, np.uint8).astype(np.float32), [_LUMA_SIDE**2])
+    return [luma.reshape(_LUMA_SIDE, -1), *chroma.reshape(2, _CHROMA_SIDE, -1)]

@@ -1,0 +1,46 @@
+"""An original has more detail than its worse copies, whatever their size."""
+
+import io
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from PIL import Image
+
+from nextscale.infra.schema import ERROR
+from nextscale.operators.image.detail import Detail
+from nextscale.operators.image.probe import Probe
+from tests.image_copies import draw_chart, random_crop, scale, to_jpeg
+
+
+def details(files, short_side=512):
+    batch = pa.table({"bytes": files, "error": pa.nulls(len(files), ERROR.type)})
+    return Detail()(Probe(short_side=short_side)(batch))["detail"].to_pylist()
+
+
+@pytest.mark.parametrize("name", ["astronaut.png", "chelsea.png", "coffee.png", "bars", "line"])
+def test_the_original_has_the_most_detail(photos, name):
+    image = Image.open(photos / name) if name.endswith(".png") else draw_chart(name, 0)
+    crop = random_crop(image, np.random.default_rng(0))
+    copies = [
+        to_jpeg(scale(image.reduce(3), 3.3)),
+        to_jpeg(scale(image.reduce(2), 4)),
+        to_jpeg(scale(image, 1.05), 6),
+        to_jpeg(scale(image, 2), 15),
+        to_jpeg(scale(image, 0.7)),
+        to_jpeg(crop),
+        to_jpeg(crop.resize(image.size)),
+    ]
+    assert np.argmax(details([*copies, to_jpeg(image, 85)])) == len(copies)
+
+
+def test_detail_is_measured_at_full_size(photos):
+    path = photos / "coffee.png"
+    files = [path.read_bytes(), to_jpeg(Image.open(path))]
+    assert details(files, short_side=64) == pytest.approx(details(files), rel=0.02)
+
+
+def test_a_single_pixel_and_a_damaged_file():
+    file = io.BytesIO()
+    Image.new("RGB", (1, 1)).save(file, "PNG")
+    assert details([b"not an image", file.getvalue()]) == [None, 1]
