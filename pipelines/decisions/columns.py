@@ -62,14 +62,14 @@ def override_versions(overrides: TableRecord | None, index: int) -> list[str]:
     return [overrides.parts[index].version]
 
 
-def is_overridden_sql(storage: Storage, parts: Sequence[ScoredPart], *, keep: bool) -> str:
-    """Return the SQL condition that a person keeps (or drops) the sample ``sample_id``."""
+def is_overridden_sql(storage: Storage, parts: Sequence[ScoredPart], condition: str) -> str:
+    """Return SQL for whether the sample ``sample_id`` has an override that meets a condition."""
     overrides = parts[0].overrides
     indices = [part.place.index for part in parts if override_versions(overrides, part.place.index)]
     if overrides is None or not indices:
         return "false"
     rows = _scan_sql(storage, overrides, indices)
-    return f"(sample_id IN (SELECT sample_id FROM {rows} WHERE keep = {keep}))"
+    return f"(sample_id IN (SELECT sample_id FROM {rows} WHERE {condition}))"
 
 
 def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()) -> pa.Schema:

@@ -474,8 +474,8 @@ def decisions_sql(
         failures: The result of `prepare_cuts`, whose temporary tables the query also needs.
     """
     base = scores_and_topic_sql(storage, parts)
-    is_dropped = is_overridden_sql(storage, parts, keep=False)
-    is_rescued = is_overridden_sql(storage, parts, keep=True)
+    is_dropped = is_overridden_sql(storage, parts, "NOT keep")
+    is_rescued = is_overridden_sql(storage, parts, "keep")
     reasons = [f"if(_is_dropped, '{OVERRIDE}', NULL)", *failures]
     base = f"SELECT *, {is_dropped} AS _is_dropped FROM ({base})"
     failed = f"list_filter([{', '.join(reasons)}]::VARCHAR[], lambda x: x IS NOT NULL)"

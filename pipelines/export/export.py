@@ -38,11 +38,10 @@ from nextscale.pipelines.export.examples import (
     Settings,
     row_schema,
 )
-from nextscale.pipelines.export.file_names import MAX_NAMED_IMAGES, choose_names, save_names
+from nextscale.pipelines.export.file_names import LISTS, MAX_NAMED_IMAGES, choose_names, save_names
 from nextscale.pipelines.export.formats import FORMATS, WRITERS
 from nextscale.pipelines.export.shards import (
     EXPORTS,
-    LISTS,
     MARKER,
     edited_files,
     files_except,

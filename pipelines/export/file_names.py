@@ -5,6 +5,7 @@ table `NAMES` therefore maps each original name to these two values. It is writt
 """
 
 import re
+import unicodedata
 from collections import Counter
 from collections.abc import Callable, Sequence
 from pathlib import PurePosixPath
@@ -16,6 +17,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.export.examples import PRIVATE_KEY, ExportJob
 from nextscale.pipelines.sources.formats.folder import IMAGES
 
+LISTS = "_shards"  # This folder has the list of each finished shard (see `shards`).
 NAMES = "_names.parquet"
 MAX_NAMED_IMAGES = 100_000  # The driver holds all names, so larger exports only use ids.
 
@@ -34,17 +36,21 @@ def choose_names(
     A name is left out if two images have it, or if the user has added a file with it to ``export``.
     """
     names_per_job = [_original_names(storage, job) for job in jobs]
-    # Case is ignored, as by the file systems of macOS and Windows.
-    counts = Counter(name.casefold() for names in names_per_job for name in names.values())
+    counts = Counter(_fold(name) for names in names_per_job for name in names.values())
     to_id_path = load_id_paths(export)
     for path, _, _ in export.find():
         match = _SAMPLE_FILE.fullmatch(path)
         if match and to_id_path(path) == path:
-            counts[match[2].casefold()] += 1
+            counts[_fold(match[2])] += 1
     return [
-        {sample_id: name for sample_id, name in names.items() if counts[name.casefold()] == 1}
+        {sample_id: name for sample_id, name in names.items() if counts[_fold(name)] == 1}
         for names in names_per_job
     ]
+
+
+def _fold(name: str) -> str:
+    """Return a text that is equal for names that macOS or Windows treat as one file."""
+    return unicodedata.normalize("NFC", name).casefold()
 
 
 def _original_names(storage: Storage, job: ExportJob) -> dict[str, str]:
@@ -85,13 +91,27 @@ def load_id_paths(export: Storage) -> Callable[[str], str]:
     It returns all other paths of the export unchanged.
     """
     rows = export.read_table(NAMES).to_pylist() if export.exists(NAMES) else []
-    id_names = {row["name"]: id_name(row["shard"], row["sample_id"]) for row in rows}
+    rows_by_name = {row["name"]: row for row in rows}
+    files_by_shard = _listed_files(export) if rows else {}
 
     def to_id_path(path: str) -> str:
         match = _SAMPLE_FILE.fullmatch(path)
-        if match is None:
+        if match is None or match[2] not in rows_by_name:
             return path
         split, name, suffix = match.groups()
-        return f"{split}/{id_names.get(name, name)}.{suffix}"
+        row = rows_by_name[name]
+        # A user may add cat.png next to our cat.jpg. Only an unfinished shard claims both.
+        if row["shard"] in files_by_shard and path not in files_by_shard[row["shard"]]:
+            return path
+        return f"{split}/{id_name(row['shard'], row['sample_id'])}.{suffix}"
 
     return to_id_path
+
+
+def _listed_files(export: Storage) -> dict[int, set[str]]:
+    """Return the paths that each finished shard has written, by the shard's number."""
+    files_by_shard = {}
+    for name in export.names(LISTS):
+        files = export.read_table(f"{LISTS}/{name}", ["files"])["files"]
+        files_by_shard[int(name.partition("-")[0])] = set(pc.list_flatten(files).to_pylist())
+    return files_by_shard

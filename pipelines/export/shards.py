@@ -19,12 +19,11 @@ from nextscale.infra.errors import ConfigError, StorageError
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import TEMPORARY, Storage, client_errors
 from nextscale.pipelines.export.examples import ExportJob, Inputs, Settings, read_examples
-from nextscale.pipelines.export.file_names import load_id_paths
+from nextscale.pipelines.export.file_names import LISTS, load_id_paths
 from nextscale.pipelines.export.formats import WRITERS, ExportedRow, Shard
 from nextscale.pipelines.sources.formats.folder import IMAGES
 
 EXPORTS = "exports"
-LISTS = "_shards"
 MARKER = "_export.json"  # It identifies a folder as our export, and is written first and last.
 _ELSEWHERE = f"{EXPORTS}/_elsewhere"  # It has a note for each export that was given an `output`.
 

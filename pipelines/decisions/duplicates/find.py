@@ -254,13 +254,14 @@ class DuplicatesPhase(Table):
         """SQL for a row's caption: "" if it has none, and null if no copy may inherit it."""
         if not self.inherits_captions:
             return "NULL::VARCHAR"
-        # A caption that a rule rejects must not return with another copy of its image.
+        # A caption that a rule or a person rejects must not return with another copy of its image.
         conditions = ["true"]
         for rule in self.rules:
             if rule.keep and "caption" in rule.keep and not self.config.is_used_by(rule):
                 conditions.append(f"{value_sql(rule.keep)} IS NOT false")
         return (
-            "CASE WHEN coalesce(trim(caption), '') = '' THEN '' "
+            "CASE WHEN _is_dropped OR _is_corrected THEN NULL "
+            "WHEN coalesce(trim(caption), '') = '' THEN '' "
             f"WHEN {' AND '.join(conditions)} THEN caption END"
         )
 
@@ -433,12 +434,14 @@ class DuplicatesPhase(Table):
         input_parts += [earlier_kind.parts[dataset_part.index] for earlier_kind in part.duplicates]
         versions = [input_part.version or input_part.file for input_part in input_parts]
         versions += override_versions(part.overrides, dataset_part.index)
-        is_dropped = is_overridden_sql(storage, (part,), keep=False)
+        is_dropped = is_overridden_sql(storage, (part,), "NOT keep")
+        is_corrected = is_overridden_sql(storage, (part,), "caption IS NOT NULL")
+        overrides = f"{is_dropped} AS _is_dropped, {is_corrected} AS _is_corrected"
         return PartInput(
             origin=dataset_part.origin,
             inputs=digest(self.row_spec, *versions),
             num_rows=input_parts[0].num_rows,
-            scores=f"SELECT *, {is_dropped} AS _is_dropped FROM ({scores_sql(storage, (part,))})",
+            scores=f"SELECT *, {overrides} FROM ({scores_sql(storage, (part,))})",
             embeddings=embeddings_path,
             earlier_origins=tuple(
                 earlier_origins(moves_of(dataset_part.samples), dataset_part.origin)

@@ -209,18 +209,20 @@ def _rule_lines(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:
     for loss in losses[:MAX_REASONS]:
         line = f"rejected {loss.num_lost:,} ({loss.num_lost / num_seen:.1%}): {loss.reason}"
         changes = _looser_limits(rules[loss.reason])
-        yield f"{line}. To keep more, {' or '.join(changes)}" if changes else line
+        yield f"{line}. To keep more, {', or '.join(changes)}" if changes else line
 
 
 def _looser_limits(rule: Rule) -> list[str]:
     """Return in which direction each limit of a rule must move, so that more samples pass."""
     if rule.top is not None:
         return ["raise `top`"]
-    return [
-        f"{'lower' if side.above else 'raise'} its limit {side.at:g}"
-        for threshold in thresholds(rule)
-        for side in threshold.sides
-    ]
+    limited = [threshold for threshold in thresholds(rule) if threshold.sides]
+    changes = []
+    for threshold in limited:
+        for side in threshold.sides:
+            change = f"{'lower' if side.above else 'raise'} its limit {side.at:g}"
+            changes.append(f"{change} for {threshold.expression}" if len(limited) > 1 else change)
+    return changes
 
 
 def _missing_documents(recipe: Recipe, steps: list[tuple[str, int]]) -> Iterator[str]:

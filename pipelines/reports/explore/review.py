@@ -14,9 +14,9 @@ from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.pipelines.decisions.columns import duplicates_in
 from nextscale.pipelines.decisions.snapshot import Decided
+from nextscale.pipelines.decisions.thresholds import split_comparison
 from nextscale.pipelines.decisions.values import Node, parse, to_sql, value_sql
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.decisions.thresholds import split_comparison
 
 _COMBINE = {"CONJUNCTION_AND": "least", "CONJUNCTION_OR": "greatest"}
 

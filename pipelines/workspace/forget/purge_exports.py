@@ -21,11 +21,10 @@ from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.export.file_names import NAMES, load_id_paths
+from nextscale.pipelines.export.file_names import LISTS, NAMES, load_id_paths
 from nextscale.pipelines.export.formats import ROWS_PER_GROUP
 from nextscale.pipelines.export.shards import (
     EXPORTS,
-    LISTS,
     MARKER,
     edited_files,
     exports_elsewhere,

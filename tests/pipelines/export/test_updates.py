@@ -162,8 +162,9 @@ def test_original_names_stay_unless_they_are_taken(recipe, curate_here):
     assert named_captions() == expected | {"Notes": "Mine.", "new v1.2": "Green."}
     assert len(list(OUT.glob("train/*"))) == 2 * 9 + 1
 
+    (OUT / "train/0.json").write_text("{}")
     export_dataset(recipe, "parquet", output=OUT, yes=True)
-    assert [path.name for path in OUT.glob("train/*")] == ["Notes.txt"]
+    assert {path.name for path in OUT.glob("train/*")} == {"Notes.txt", "0.json"}
 
 
 def test_shards_without_a_list_are_filtered_and_damaged_ones_are_named(recipe):

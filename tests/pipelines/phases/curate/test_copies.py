@@ -146,3 +146,16 @@ def test_a_missing_operator_is_named(used, missing):
     changes = {"scores.all.operators": ["perceptual_hash", used]}
     with pytest.raises(ConfigError, match=f"duplicates.cropped compares .* add `{missing}`"):
         check(nextscale.load_recipe("images.yaml", changes))
+
+
+@pytest.mark.parametrize("line", ["small.jpg,drop", "small.jpg,keep,A corrected caption."])
+def test_a_caption_that_a_person_has_rejected_is_not_inherited(line, curate_here):
+    cat = Image.fromarray(data.chelsea())
+    save("large", cat)
+    save("small", cat.reduce(2), CUP, folder="other")
+    Path("images.yaml").write_text(BUNDLED_MODEL + "overrides: overrides.csv")
+    recipe = nextscale.load_recipe("images.yaml")
+    for overrides, is_inherited in (("", True), (line, False)):
+        Path("overrides.csv").write_text(overrides)
+        curate_here(recipe)
+        assert (CUP in str(texts_of(recipe))) == is_inherited
