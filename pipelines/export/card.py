@@ -16,8 +16,8 @@ from nextscale.infra.tables.records import load_record
 from nextscale.operators.operator import encoder_of, name_of
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.export.examples import ALL_FIELDS, Inputs, Settings
+from nextscale.pipelines.export.file_names import LISTS
 from nextscale.pipelines.export.formats import IMAGE, SPLIT_FOLDERS, file_columns
-from nextscale.pipelines.export.shards import LISTS
 from nextscale.pipelines.export.summaries import Counts, count_split
 from nextscale.pipelines.phases.summary.funnel import NOT_SAMPLES
 from nextscale.pipelines.recipes.recipe import Recipe
