@@ -157,7 +157,12 @@ def test_operators_share_their_encoder(photos, model):
     encoder, dataset = ImageFeatures(model), Batches()
     rows = nextscale.score_images(dataset, [CaptionSimilarity(encoder), ImageEmbedding(encoder)])
     assert dataset.operators.count(encoder) == 1
-    assert rows.column_names[-3:] == ["caption_similarity", "embedding", "error"]
+    assert rows.column_names[-4:] == [
+        "caption_similarity",
+        "caption_generality",
+        "embedding",
+        "error",
+    ]
 
 
 @pytest.mark.usefixtures("ray_session")

@@ -163,7 +163,8 @@ def score_and_decide(
         for records in scores_by_source.values():
             embeddings += _select_tables(records, has_embeddings)
         rules = recipe.decide.rules
-        inheriting = recipe.duplicates.inheriting_kinds(rules) if recipe.media == "image" else ()
+        is_captioned_image = recipe.modality.example == "image"
+        inheriting = recipe.duplicates.inheriting_kinds(rules) if is_captioned_image else ()
         # Each kind of deduplication adds its table to the parts, for later kinds and the rules.
         for kind in recipe.duplicates.kinds:
             table = DuplicatesPhase(

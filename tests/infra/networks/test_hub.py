@@ -69,7 +69,7 @@ def test_an_encoder_with_a_revision(hub, model):
     encoder = ImageFeatures(f"{SIGLIP2}@v1")
     assert encoder.identity == f"{SIGLIP2}@{commit}"
     assert canonical(encoder) == canonical(ImageFeatures(SIGLIP2, revision=commit))
-    assert default_threshold(encoder.model, "caption", "") == 0.08
+    assert default_threshold(encoder.model, "caption", "") == 0.05
 
 
 def test_a_commit_needs_neither_the_hub_nor_pytorch():

@@ -189,7 +189,7 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
     assert "bytes" not in given.input.columns
     assert [type(operator).__name__ for operator in given.operators] == ["Caption"]
     assert "bytes" in scored.input.columns
-    assert scored.schema.names[-3:] == ["text_similarity", "text_generality", "error"]
+    assert scored.schema.names[-2:] == ["text_similarity", "error"]
 
 
 @pytest.mark.integration
