@@ -91,7 +91,7 @@ def test_a_second_run_computes_nothing(recipe, capsys):
     before = contents(recipe.storage)
     run(recipe)
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  ")]
-    *tables, checkpoints = lines
+    *tables, checkpoints = (line for line in lines if not line.startswith("  rejected "))
     assert tables
     assert all("up to date" in line for line in tables)
     assert "checkpoints" in checkpoints

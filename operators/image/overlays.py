@@ -69,7 +69,7 @@ class Overlays:
     encoder has its own scale. With SigLIP 2 base, a photograph probably has a watermark above 0.75,
     and is a collage above 0.3.
 
-    ``camera_shake`` also uses prompts. It finds doubled edges, which `clarity` takes for detail. A
+    ``camera_shake`` also uses prompts. It finds streaks, which `clarity` takes for detail. A
     photograph is probably shaken if this score exceeds its ``clarity`` by 0.18.
 
     ``tiled_watermark`` is above 0.45 if translucent text is repeated across an image of any type.

@@ -194,13 +194,13 @@ def test_the_example_notebook(tmp_path):
         return next(cell for cell in cells if code in cell.source).outputs[-1].data[kind]
 
     rejected = Page(shown("status != 'kept'")).text
-    for reason, key in (("small", "page.png"), ("copy", "rocket")):
+    for reason, key in (("small", "page.png"), ("copy", "rocket"), ("shaken", "clock_motion")):
         assert re.search(rf"rejected: {reason}\s+{key}", rejected)
     assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
     dataset = nextscale.open(tmp_path / "photos.yaml")
     kept, ugly = dataset.df("status = 'kept'"), dataset.df("reason = 'aesthetic'")
-    assert kept["aesthetic"].min() > 4.7 >= ugly["aesthetic"].max() > 4.3
-    assert "clock_motion.png" in {*ugly["key"]}
+    assert kept["aesthetic"].min() > 5 >= ugly["aesthetic"].max() > 4.3
+    assert "camera.png" in {*ugly["key"]}
     [exported] = tmp_path.glob("workspace/photos/exports/*/data")
     assert pq.read_table(exported).num_rows == len(kept) >= 4
     assert f" {len(kept)} documents" in shown("open_packs", "text/plain")

@@ -1,6 +1,7 @@
 """Watermarks and collages, with the published SigLIP 2 and the thresholds of the starter."""
 
 from functools import partial
+from importlib.resources import files
 from pathlib import Path
 
 import numpy as np
@@ -37,12 +38,9 @@ def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, pho
     assert np.flatnonzero(result["tiled_watermark"].to_numpy() >= 0.45).tolist() == [4, 5, 6]
 
 
-def test_doubled_edges_are_shake_although_they_are_sharp(siglip2: str, photos: Path) -> None:
-    sharp = decode((photos / "china.jpg").read_bytes(), 512).rgb
-    # The camera rests at both ends of its path.
-    shifts = [0] * 6 + [*range(14)] + [14] * 6
-    exposures = [np.roll(sharp, (shift // 2, shift), axis=(0, 1)) for shift in shifts]
-    shaken = np.mean(exposures, axis=0).astype(np.uint8)
+def test_a_moved_camera_that_passes_the_rule_for_blur(siglip2: str, photos: Path) -> None:
+    paths = (photos / "china.jpg", files("skimage") / "data/clock_motion.png")
+    sharp, shaken = (decode(path.read_bytes(), 512).rgb for path in paths)
     result = scores(siglip2, [Image.fromarray(sharp), Image.fromarray(shaken)])
     of_sharp, of_shaken = result["camera_shake"].to_pylist()
     assert clarity(shaken) > 0.3

@@ -441,7 +441,9 @@ def test_formats_that_do_not_fit_are_refused(edits):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("format_", ["webdataset", "folder"])
-def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_):
+def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_, monkeypatch):
+    # Only local exports keep the original file names.
+    monkeypatch.setattr("nextscale.pipelines.export.export.MAX_NAMED_IMAGES", 0)
     places = [Storage(export_dataset(images, format_, output=o).path) for o in ("out", f"{s3}/x")]
     local, remote = (
         {path: place.read(path) for path, _, _ in place.find() if not path.startswith("_shards")}
