@@ -5,6 +5,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql.queries import literal, quote
+from nextscale.infra.sql.results import NOT_SCORES
 from nextscale.pipelines.decisions.columns import NOT_FOR_RULES
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.snapshot import Decided
@@ -18,7 +19,7 @@ def samples_sql(con: duckdb.DuckDBPyConnection, decided: Decided) -> str:
 
     ``con`` must have the workspace's views.
     """
-    hidden = {*NOT_FOR_RULES, *RESULT_COLUMNS, "tiny_thumbnail", "frame_changes", "minhash"}
+    hidden = {*NOT_FOR_RULES, *RESULT_COLUMNS, *NOT_SCORES}
     names = [quote(name) for name in decided.columns(con).names if name not in hidden]
     results = (
         f"SELECT sample_id, {', '.join(RESULT_COLUMNS)} "
