@@ -20,6 +20,11 @@ class Frame:
     error: Mapping[str, str] | None = None
 
 
+def decoded_images(frames: Sequence[Frame] | None) -> list[Pixels]:
+    """Return the pixels of the frames that could be decoded. A failed clip (None) has none."""
+    return [frame.rgb for frame in frames or () if frame.rgb is not None]
+
+
 def to_frames(clips: Sequence[Sequence[Frame] | None]) -> pa.ListArray:
     """Convert the frames of clips to an Arrow array of lists of `schema.FRAME_TYPE`."""
     all_frames: list[Frame] = []

@@ -16,7 +16,7 @@ from numpy.typing import NDArray
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
-from nextscale.infra.video.frames import frames_of
+from nextscale.infra.video.frames import decoded_images, frames_of
 from nextscale.operators.columns import append_rows
 from nextscale.operators.image.perceptual_hash import perceptual_hash
 
@@ -51,7 +51,7 @@ class ClipHash:
     def __call__(self, batch: pa.Table) -> pa.Table:
         rows = []
         for clip in frames_of(batch):
-            images = [frame.rgb for frame in clip or () if frame.rgb is not None]
+            images = decoded_images(clip)
             rows.append(_hash_frames(images) if images else {})
         return append_rows(batch, self.writes, rows)
 

@@ -17,7 +17,7 @@ from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import FRAMES
 from nextscale.infra.sequence.schedules import Size
-from nextscale.infra.video.frames import Frame, frames_of
+from nextscale.infra.video.frames import Frame, decoded_images, frames_of
 from nextscale.operators.columns import append_rows, compute_rows
 from nextscale.operators.image.level_image import MAX_CROPPED, LevelImage
 from nextscale.operators.video.flow.motion_classes import MotionRule, MotionVerdict
@@ -129,7 +129,7 @@ class FrameSelection:
         Raises DecodeError if the clip has no frames, or if they do not fit the resolution.
         """
         frames = frames or []
-        images = [frame.rgb for frame in frames if frame.rgb is not None]
+        images = decoded_images(frames)
         if not images:
             raise DecodeError(
                 "too_few_frames",

@@ -17,7 +17,7 @@ from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
-from nextscale.infra.video.frames import frames_of
+from nextscale.infra.video.frames import decoded_images, frames_of
 
 _AREA = 640 * 360  # Frames are resized to this number of pixels, to which all lengths refer.
 _MARGIN = 6  # The remains of black bars are fixed too, so the outermost pixels are ignored.
@@ -47,7 +47,7 @@ class Logo:
     def __call__(self, batch: pa.Table) -> pa.Table:
         scores = []
         for clip in frames_of(batch):
-            images = [frame.rgb for frame in clip or () if frame.rgb is not None]
+            images = decoded_images(clip)
             scores.append(logo_score(images) if images else None)
         return batch.append_column(self.writes.field("logo"), pa.array(scores, pa.float32()))
 

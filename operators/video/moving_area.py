@@ -17,7 +17,7 @@ from nextscale.infra.image.arrays import resize
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
-from nextscale.infra.video.frames import frames_of
+from nextscale.infra.video.frames import decoded_images, frames_of
 
 # These values were chosen on the split `tune` of benchmarks/quality/videos.csv.
 _SHORT_SIDE = 128
@@ -51,7 +51,7 @@ class MovingArea:
     def __call__(self, batch: pa.Table) -> pa.Table:
         fractions = []
         for clip in frames_of(batch):
-            images = [frame.rgb for frame in clip or () if frame.rgb is not None]
+            images = decoded_images(clip)
             fractions.append(_moving_fraction(images) if len(images) > 1 else None)
         return batch.append_column(self.writes.field(0), pa.array(fractions, pa.float32()))
 
