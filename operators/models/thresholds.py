@@ -24,7 +24,7 @@ class Thresholds(NamedTuple):
 
 
 THRESHOLDS = {
-    # The empty name stands for the bundled models.
+    # The empty name selects the bundled models.
     "": Thresholds(topic=0.2, duplicate=0.85, candidate=0.85, subject=(0.5, 0.85)),
     SIGLIP2: Thresholds(
         topic=0.6, duplicate=0.925, candidate=0.85, subject=(0.8, 0.95), caption=0.05

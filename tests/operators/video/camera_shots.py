@@ -37,7 +37,7 @@ def add_text(image, text, centre=(256, 258), size=20):
 
 
 def score_clip(operator, images, partners=None):
-    """Return an operator's columns for a clip. None stands for an image that was not decoded."""
+    """Return an operator's columns for a clip. None is an image that was not decoded."""
     frames = [
         Frame(i, image and np.asarray(image), i + 0.125, partners and np.asarray(partners[i]))
         for i, image in enumerate(images)
