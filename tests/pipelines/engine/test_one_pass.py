@@ -6,6 +6,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from itertools import count
 from pathlib import Path
+from unittest.mock import Mock
 
 import numpy as np
 import pyarrow as pa
@@ -17,6 +18,7 @@ import nextscale
 from nextscale.infra.image import decoding
 from nextscale.infra.image.pixels import images_of
 from nextscale.infra.tables.records import run_of
+from nextscale.operators.image import signature
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.pipelines.engine.pool import Pool
@@ -300,11 +302,14 @@ def test_each_network_of_the_starter_sees_an_image_once(photos, counts, monkeypa
 
     count_passes(ImageFeatures)
     count_passes(Aesthetics)
+    read_edges = Mock(wraps=signature.read_edges)
+    monkeypatch.setattr(signature, "read_edges", read_edges)
     with this_process():
         nextscale.run(recipe, until="curate")
     reasons = nextscale.connect(recipe).sql("SELECT reason FROM results ORDER BY key").fetchall()
     assert reasons == [(None,), ("blurred",), ("small",)]
     assert passes == {ImageFeatures: 1, Aesthetics: 1}
+    assert read_edges.call_count == 1
     assert counts == ({1: 2, 2: 1, 3: 1}, {1: 2, 2: 1, 3: 1})
 
 
