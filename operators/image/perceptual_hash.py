@@ -54,7 +54,6 @@ class PerceptualHash:
         ),
     )
     version: ClassVar[int] = 4
-    enough_pixels: ClassVar[int] = 8 * _SIDE  # See `ImageRecipe.media_operators`.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         hashes = [None if rgb is None else perceptual_hash(rgb) for rgb in thumbnails_of(batch)]

@@ -182,7 +182,7 @@ class ImageRecipe(Recipe):
 
 def image_operators(probe: Probe, operators: Sequence[Operator]) -> tuple[Operator, ...]:
     """Return the operators, preceded by the probe that decodes images and by their encoders."""
-    # Each score group decodes the images again, at the smallest size that suits its operators.
+    # A score group gets the images at the smallest size that suits its operators.
     needed_side = max(
         getattr(operator, "enough_pixels", probe.short_side) for operator in operators
     )
