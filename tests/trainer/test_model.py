@@ -10,6 +10,8 @@ import torch
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.pipelines.phases.train.train import train_config
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
@@ -72,16 +74,31 @@ def test_a_document_gives_the_same_logits_alone_and_packed(model):
         torch.testing.assert_close(alone, packed[document == index], atol=1e-4, rtol=1e-4)
 
 
-def test_the_model_of_transformers_in_the_documentation_returns_the_same_hidden_states():
+@pytest.mark.parametrize(
+    "shape",
+    [
+        "demo",
+        "demo_captions",
+        "demo_model",
+        ModelConfig(head_dim=128, rope_theta=1e6),  # The recipes train_* start from Qwen2.5-VL.
+        ModelConfig(attention_bias=False, qk_norm=True),  # Qwen3
+        ModelConfig(attention_bias=False, rope_divisors=(1.0,) * 8 + (8.0,) * 8),  # Llama 3
+    ],
+)
+def test_the_model_of_transformers_in_the_documentation_returns_the_same_hidden_states(shape):
     pytest.importorskip("transformers")
     page = (Path(__file__).parents[2] / "docs/guides/read-packs.md").read_text(encoding="utf-8")
     [code] = [part.split("```")[0] for part in page.split("```python\n") if "def convert" in part]
     names = {}
     exec(code, names)  # our own documentation
-    model = Decoder(ModelConfig(attention_bias=False, qk_norm=True), VOCABULARY, code_dim=6)
+    if isinstance(shape, str):
+        shape = train_config(load_recipe(shape)).model
+    model = Decoder(shape, VOCABULARY, code_dim=6, text_ids=range(13))
     tensors = _tensors(model, _documents())
-    with torch.inference_mode():
-        found = names["hidden_states"](names["convert"](model).eval(), model, tensors)
+    with torch.no_grad():
+        for parameter in model.parameters():  # Biases and norms must differ from their defaults.
+            parameter.add_(0.02 * torch.randn_like(parameter))
+        found = names["hidden_states"](names["convert"](model), model, tensors)
         torch.testing.assert_close(found, model.hidden(tensors), atol=1e-4, rtol=1e-4)
 
 
