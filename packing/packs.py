@@ -38,6 +38,7 @@ from nextscale.packing.index import (
     parse_shard_list,
 )
 from nextscale.packing.members import Document, DocumentRecord, create_documents, decode_members
+from nextscale.packing.provenance import PROVENANCE, Provenance
 from nextscale.packing.shards import (
     MAX_PACK_BYTES,
     SHARD_NAME,
@@ -152,6 +153,18 @@ class Packs:
         folder, file = self._find(i)
         row = file.rows.slice(i - file.first, 1)
         return dict(_with_folder(folder, row).to_pylist()[0])
+
+    def read_provenance(self) -> list[Provenance]:
+        """Return the origin of each folder, or [] unless all have recorded it. Raises PackError."""
+        paths = [f"{folder}{PROVENANCE}" for folder in self.folders]
+        try:
+            return [json.loads(_read(self.storage, path)) for path in paths]
+        except FileNotFoundError:
+            return []
+        except ValueError as error:
+            raise PackError(
+                f"a {PROVENANCE} in {self.storage.root} is damaged ({error}): restore or delete it"
+            ) from None
 
     def total(self, name: str) -> Any:
         """Return the sum of a column of `index` over all packs, such as ``num_tokens``."""

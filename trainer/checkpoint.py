@@ -46,6 +46,7 @@ from nextscale.trainer.config import LoopConfig
 from nextscale.trainer.engine import build_engine
 from nextscale.trainer.export import stored_weights
 from nextscale.trainer.model import Decoder
+from nextscale.trainer.model_card import write_model_card
 from nextscale.trainer.partitions import read_master, read_weight, write_weight
 
 logger = logging.getLogger(__name__)
@@ -135,6 +136,8 @@ def save_engine(
 
     def write_files(temporary: Path) -> None:
         engine.save_checkpoint(str(temporary), _TAG, save_latest=False)
+        if ranks.is_first:
+            write_model_card(temporary, state)
         if latents is not None and ranks.is_first:
             codebook.write(temporary / CODEBOOK, latents, state["settings"]["tokenizer"])
 

@@ -46,6 +46,7 @@ from nextscale.packing.packs import CODEBOOK
 from nextscale.trainer import codebook
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder, Weights
+from nextscale.trainer.model_card import write_model_card
 
 CONFIG = "config.json"
 INHERITED_METADATA = ("level", "schedules", "bitwise", "chat")
@@ -199,6 +200,7 @@ def _write_model(
     if latent_codebook is not None:
         codebook.write(folder / CODEBOOK, latent_codebook, metadata.tokenizer_id)
     _save(weights, folder, dtype)
+    write_model_card(folder, state)
     unfinished_marker.write_text(json.dumps(asdict(metadata), indent=2) + "\n", encoding="utf-8")
     os.replace(unfinished_marker, folder / CONFIG)
 

@@ -23,6 +23,7 @@ from nextscale.infra.schema import QWEN_VOCABULARY_ID, vocabulary_id
 from nextscale.infra.store.folders import Location, is_url
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import PackMetadata
+from nextscale.packing.provenance import PROVENANCE
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import (
     is_exported,
@@ -32,6 +33,7 @@ from nextscale.trainer.export import (
     stored_tensors,
 )
 from nextscale.trainer.model import NEW_PARTS, Decoder, Weights
+from nextscale.trainer.model_card import Training, read_trainings
 
 # Prefixes of the language model in checkpoints of Qwen2.5 and Qwen2.5-VL.
 _PREFIX = re.compile(r"^(?:model\.language_model\.|language_model\.model\.|model\.)")
@@ -68,7 +70,7 @@ def with_initial_shape(config: TrainConfig, checkpoint: Location | None = None) 
         fields = {name: value for name, value in stored.items() if name != "code_dim"}
         initial = build(ModelConfig, fields)
     else:
-        folder = _find_model(config.initialise_from).download(_CONFIG, also=())
+        folder = _find_model(config.initialise_from).download(_CONFIG, also=(PROVENANCE,))
         if is_exported(folder):
             initial = replace(read_model_metadata(folder).model, init_std=config.model.init_std)
         else:
@@ -124,6 +126,13 @@ def initial_weights(model: Decoder, config: TrainConfig, packs: PackMetadata) ->
 
     tables = {name: partial(read_all_rows, name) for name in _TABLES}
     return {**weights, **tables}
+
+
+def initial_trainings(name: str) -> list[Training]:
+    """Return the trainings of the model ``initialise_from``, for the card of the new model."""
+    model = _find_model(name)
+    folder = model.download(_CONFIG, also=(PROVENANCE,))
+    return read_trainings(folder, model.identity if model.commit else name)
 
 
 def _find_model(name: str) -> Checkpoint:

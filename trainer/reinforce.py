@@ -17,6 +17,7 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
+from nextscale.infra.cards import public_name
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import digest
@@ -58,6 +59,7 @@ from nextscale.trainer.export import (
     read_model_metadata,
 )
 from nextscale.trainer.model import Decoder
+from nextscale.trainer.model_card import read_trainings, record_training
 from nextscale.trainer.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.trainer.sampling import Prompt, Sampling, image_documents, sample_images
 
@@ -150,6 +152,7 @@ def reinforce(
     get_rewards: GetRewards,
     on_step: Callable[[ReinforceLog, int], None] | None = None,
     to_samples: ToSamples | None = None,
+    origins: Mapping[str, str] | None = None,
 ) -> Location:
     """Start or resume reinforcement learning, and return the folder of the exported model.
 
@@ -162,6 +165,7 @@ def reinforce(
         on_step: Called on the first rank with each log entry and the total number of steps.
         to_samples: Decodes a group's images for the log. It is called for the first prompts, before
             the first step and at every checkpoint.
+        origins: Where the prompts and rewards come from, as rows for the model's card.
 
     Raises:
         ConfigError: The model or the checkpoint does not fit, or the rewards train nothing.
@@ -178,6 +182,15 @@ def reinforce(
     with process_group() as ranks, open_output(config.output, config, ranks) as log:
         config = for_device(config, ranks.device)
         engine, reference, untrained_scales_model, state = _prepare(config, schedule, ranks)
+        details = {
+            "initial weights": public_name(config.model),
+            "prompts": len(prompts),
+            "reward": " + ".join(f"{weight:g} x {name}" for name, weight in weights.items()),
+            **(origins or {}),
+            "images per prompt": config.group_size,
+            "trained scales": f"the first {config.trained_scales}",
+        }
+        record_training(state, "Reinforcement learning (GRPO)", config, details)
         run = _ReinforceRun(
             config=config,
             ranks=ranks,
@@ -303,6 +316,7 @@ def _prepare(
     checkpoint = newest_checkpoint(config.output)
     state: dict[str, Any] = {"is_trained": False, "step": 0, "settings": settings}
     state |= {key: getattr(metadata, key) for key in ("text_ids", *INHERITED_METADATA)}
+    state["earlier_trainings"] = read_trainings(folder, config.model)
     if checkpoint:
         state = read_state(checkpoint, settings)
     state["lost_steps"] = 0  # This counts consecutive steps in which every group lacks a reward.

@@ -24,6 +24,7 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.cards import public_name
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
@@ -58,8 +59,9 @@ from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.memory import layers_to_recompute
 from nextscale.trainer.model import Decoder
+from nextscale.trainer.model_card import record_training
 from nextscale.trainer.pinned_packs import list_versions, pin_or_warn, refuse_replaced_packs
-from nextscale.trainer.pretrained import initial_weights, with_initial_shape
+from nextscale.trainer.pretrained import initial_trainings, initial_weights, with_initial_shape
 
 logger = logging.getLogger(__name__)
 
@@ -381,6 +383,9 @@ def prepare_run(
         }
     elif config.initialise_from is not None:
         weights |= initial_weights(model, config, metadata)
+        state["earlier_trainings"] = initial_trainings(config.initialise_from)
+    details = {"initial weights": public_name(config.initialise_from or "random")}
+    record_training(state, "Training on packs", config, details, packs.read_provenance())
 
     # This may take hours for large packs, so it comes after all fast checks.
     if config.verify_packs and not checkpoint:

@@ -1,13 +1,13 @@
 """The dataset card of an export: its features, sources, captions, rules, models and licences."""
 
-import itertools
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import duckdb
 import pyarrow as pa
 import yaml
 
+from nextscale.infra.cards import CARD, join_sections, markdown_table, public_name
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
@@ -19,9 +19,13 @@ from nextscale.pipelines.export.examples import ALL_FIELDS, Inputs, Settings
 from nextscale.pipelines.export.file_names import LISTS
 from nextscale.pipelines.export.formats import IMAGE, SPLIT_FOLDERS, file_columns
 from nextscale.pipelines.export.summaries import Counts, count_split
+from nextscale.pipelines.phases.summary.card_facts import (
+    METADATA_FIELDS,
+    describe_rule,
+    licence_sql,
+)
 from nextscale.pipelines.phases.summary.funnel import NOT_SAMPLES
 from nextscale.pipelines.recipes.recipe import Recipe
-from nextscale.pipelines.sources.look_up import LICENCE_KEYS
 
 MAX_ROWS = 50  # The card lists at most this many licences and domains.
 _FILES = {"webdataset": "**/*.tar", "parquet": "**/*.parquet", "imagefolder": "**"}
@@ -31,12 +35,6 @@ _EXAMPLES = {  # The Hugging Face task and the plural noun for each kind of exam
     "clip": ("text-to-video", "clips"),
     "messages": ("image-text-to-text", "documents with messages"),
 }
-_SPELLINGS = (str.lower, str.upper, str.title)
-# If a source is itself an export, the original fields are nested under the key `metadata`.
-_FIELDS = (
-    "coalesce(try_cast(try_cast(metadata AS JSON) ->> '$.metadata' AS JSON), "
-    "try_cast(metadata AS JSON))"
-)
 _GIVEN = "given by the source"
 _DTYPES = {"halffloat": "float16", "float": "float32", "double": "float64"}
 _HOST = r"(?i)^https?://(?:[^/?#@]*@)?(?:www\.)?([^/?#:]+)"
@@ -65,10 +63,10 @@ def write_card(
     num_validation = count_split(counts, "validation")
     _, plural = _EXAMPLES[settings.example]
 
-    rules = []
-    for rule in (*recipe.decide.rules, *recipe.caption_rules):
-        condition = f"`{rule.keep}`" if rule.keep else f"the best {rule.top:.0%} by `{rule.by}`"
-        rules.append((rule.name, condition))
+    rules = [
+        (rule.name, describe_rule(rule.keep, rule.top, rule.by))
+        for rule in (*recipe.decide.rules, *recipe.caption_rules)
+    ]
     models = [
         (name_of(operator), _model(encoder_of(operator) or operator))
         for operator in recipe.listed_operators
@@ -89,15 +87,14 @@ def write_card(
         f"# {recipe.dataset}",
         f"{num_train:,} {plural} for training, including repeats, and {num_validation:,} for "
         f"validation, selected with nextscale. {_describe(recipe, settings)}",
-        _markdown_table("Sources", ("source", "licence", "samples"), licences),
-        _markdown_table("Main domains", ("domain", "samples"), domains),
-        _markdown_table("Texts", ("origin", "samples"), texts),
-        _markdown_table("Selection", ("step", "samples"), steps),
-        _markdown_table("Rules", ("rule", "keeps"), rules),
-        _markdown_table("Scores and models", ("operator", "downloaded model"), models),
+        markdown_table("Sources", ("source", "licence", "samples"), licences),
+        markdown_table("Main domains", ("domain", "samples"), domains),
+        markdown_table("Texts", ("origin", "samples"), texts),
+        markdown_table("Selection", ("step", "samples"), steps),
+        markdown_table("Rules", ("rule", "keeps"), rules),
+        markdown_table("Scores and models", ("operator", "downloaded model"), models),
     ]
-    card = "\n\n".join(section for section in sections if section)
-    export.write("README.md", f"{card}\n".encode())
+    export.write(CARD, f"{join_sections(sections)}\n".encode())
 
 
 def _header(settings: Settings, schema: pa.Schema, counts: Counts) -> dict[str, Any]:
@@ -173,6 +170,7 @@ def _model(operator: object) -> str:
     revision = getattr(operator, "revision", "")
     if not name:
         return ""
+    name = public_name(str(name))
     return f"{name} ({revision})" if revision else name
 
 
@@ -185,7 +183,8 @@ def _create_exported(con: duckdb.DuckDBPyConnection, recipe: Recipe, export: Sto
         has_downloads = "downloads" in con.sql(f"FROM {rows}").columns
         urls = "[d.url FOR d IN downloads IF d.status = 'ok']" if has_downloads else "[]"
         selects.append(
-            f"SELECT sample_id, source, {_FIELDS} AS fields, {urls}::VARCHAR[] AS urls FROM {rows}"
+            f"SELECT sample_id, source, {METADATA_FIELDS} AS fields, {urls}::VARCHAR[] AS urls "
+            f"FROM {rows}"
         )
 
     # The connection may only read the workspace, so the export's ids are copied into it.
@@ -199,11 +198,8 @@ def _create_exported(con: duckdb.DuckDBPyConnection, recipe: Recipe, export: Sto
 
 def _count_licences(con: duckdb.DuckDBPyConnection) -> Rows:
     """Count the exported samples by source and by the licence that their metadata states."""
-    names = (*LICENCE_KEYS, "licensename")
-    keys = [spell(name) for name, spell in itertools.product(names, _SPELLINGS)]
-    values = ", ".join(f"fields ->> '$.{key}'" for key in keys)
     return con.execute(
-        f"SELECT source, left(coalesce({values}, 'not stated'), 200), count(*) AS n "
+        f"SELECT source, {licence_sql('fields')}, count(*) AS n "
         f"FROM exported GROUP BY ALL ORDER BY n DESC, 1, 2 LIMIT {MAX_ROWS}"
     ).fetchall()
 
@@ -251,22 +247,3 @@ def _count_text_authors(con: duckdb.DuckDBPyConnection, recipe: Recipe) -> Rows:
     if documents is not None and getattr(documents, "has_other_text", False):
         rows.append((f"all texts are filled into the templates {[*documents.text]}", ""))
     return rows
-
-
-def _markdown_table(title: str, names: tuple[str, ...], rows: Iterable[Sequence[object]]) -> str:
-    """Return a Markdown section with a title and a table, or "" if there are no rows."""
-    lines = [_markdown_row(row) for row in rows]
-    if not lines:
-        return ""
-    separator = "|---" * len(names) + "|"
-    return "\n".join([f"## {title}\n", _markdown_row(names), separator, *lines])
-
-
-def _markdown_row(values: Sequence[object]) -> str:
-    """Format one row of a Markdown table, whose cells must not contain pipes or line breaks."""
-    cells = []
-    for value in values:
-        text = f"{value:,}" if isinstance(value, int) else str(value)
-        escaped = text.replace("|", "\\|")
-        cells.append(" ".join(escaped.split()))
-    return "| " + " | ".join(cells) + " |"

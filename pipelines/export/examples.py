@@ -18,6 +18,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
+from nextscale.infra.cards import URL_SECRETS
 from nextscale.infra.errors import StorageError
 from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.store.storage import Storage
@@ -33,8 +34,6 @@ from nextscale.pipelines.sources.source import Source
 ALL_FIELDS = ("all",)
 # These metadata fields are needed to credit authors. Other fields may reveal names or locations.
 DEFAULT_FIELDS = (*LICENCE_KEYS, "licensename", "licenseurl", *CREDIT_KEYS, "url")
-# Matches the credentials in a URL, and the query string of a signed URL.
-_URL_SECRETS = re.compile(r"(?<=://)[^/?#]*@|\?(?=.*(sig|token|credential|key)\w*=).*", re.I)
 # A key with a URL or an absolute path may contain secrets, or names that `fields` leaves out.
 PRIVATE_KEY = re.compile(r":/|(^|\s)/")
 _READ_ROWS = 64  # The number of documents that are in memory at a time.
@@ -337,5 +336,5 @@ def _select_fields(metadata: str | None, fields: tuple[str, ...]) -> str:
         values = {name: value for name, value in values.items() if name.lower() in fields}
         for name in values.keys() & {"url", "URL"}:
             if values[name]:
-                values[name] = _URL_SECRETS.sub("", str(values[name]))
+                values[name] = URL_SECRETS.sub("", str(values[name]))
     return json.dumps(values, ensure_ascii=False)

@@ -105,6 +105,41 @@ def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, mod
         run(replace(config, steps=2))
 
 
+def test_a_card_lists_all_trainings_of_the_weights(config, run_config, tmp_path):
+    tuned = reinforce(replace(config, steps=1), PROMPTS, SCHEDULE, {"few": 2.0}, few)
+    stage = run_config(tmp_path / "last", steps=1, zero_stage=0, initialise_from=str(tuned))
+    origin = {
+        "name": "cats",
+        "version": "v-1",
+        "recipe": "a.yaml",
+        "nextscale": "1",
+        "num_packs": 6,
+    }
+    for table in ("components", "sources", "rules", "tokenizers", "operators", "tables"):
+        origin[table] = []
+    origin["licences"] = [{"source": "zoo", "licence": "CC0", "samples": 7}]
+    Path(stage.packs, "provenance.json").write_text(json.dumps(origin))
+    train(stage)
+
+    # The resumed run has seen the removed samples, and no longer needs its initial model.
+    Path(stage.packs, "provenance.json").write_text(json.dumps(origin | {"licences": []}))
+    shutil.rmtree(tuned)
+    checkpoint = train(replace(stage, steps=2)).checkpoint
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/README.md").write_text("Ours.\n")
+    export(checkpoint, tmp_path / "model")
+
+    card = (checkpoint / "README.md").read_text()
+    assert (tmp_path / "model/README.md").read_text() == f"Ours.\n{card}"
+    _, first, second, third = card.split("\n## ")
+    assert "| initial weights | random |" in first
+    assert "was not recorded" in first
+    assert "| reward | 2 x few |" in second
+    assert "| steps | 2 |" in third
+    assert "| zoo | CC0 | 7 |" in third
+    assert str(tmp_path) not in card
+
+
 def test_samples_that_fail_do_not_end_a_run(config):
     def fail(_):
         raise torch.OutOfMemoryError

@@ -165,7 +165,12 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
     runs = []
     for number, folder in enumerate((f"{s3}/model", str(tmp_path / "model"))):
         export(checkpoint, folder)
-        assert Storage(folder).names() == ["config.json", "model.safetensors"]
+        assert Storage(folder).names() == [
+            "README.md",
+            "config.json",
+            "model.safetensors",
+            "provenance.json",
+        ]
         with pytest.raises(ConfigError, match="already contains a model"):
             export(checkpoint, folder)
         runs += [

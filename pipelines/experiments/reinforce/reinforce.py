@@ -11,6 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 import torch
 
+from nextscale.infra.cards import public_name
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.folders import Location
 from nextscale.infra.training.trackers import Sample, sample_tag
@@ -94,6 +95,11 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
     weight_by_reward = check_rewards(recipe.rewards, prompts.raw.kinds)
     progress = Progress(f"reinforce {recipe.output}", recipe.steps, "steps")
 
+    origins = {"prompts from": ", ".join(public_name(path) for path in paths)}
+    for source in recipe.rewards:
+        # The address of a server is private, and is of no use to readers of the card.
+        origins[f"{', '.join(source.weights)} rated by"] = source.function or "a reward server"
+
     def get_rewards(groups: Sequence[ImageGroup]) -> list[Rewards]:
         """Decode the groups of images, and merge each group's rewards from all sources."""
         decoded = [prompts.decode_group(group) for group in groups]
@@ -115,6 +121,7 @@ def train_on_rewards(recipe: ReinforceRecipe) -> Location:
             get_rewards,
             show_progress,
             prompts.to_samples,
+            origins,
         )
     except FloatingPointError as error:
         raise ConfigError(str(error)) from None

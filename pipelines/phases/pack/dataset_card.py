@@ -1,4 +1,4 @@
-"""Write a dataset card, so that Hugging Face's ``load_dataset`` finds the shards.
+"""Write the card of packs, which states their origin and lists the shards for Hugging Face.
 
 Without it, ``load_dataset`` returns the rows of the index. The card also makes the folder a dataset
 on the Hub. Users may add a licence and a description.
@@ -10,17 +10,21 @@ from typing import Any
 
 import yaml
 
+from nextscale.infra.cards import CARD, replace_generated
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import TableRecord
 from nextscale.packing.members import INPUT, LAYOUT, TARGET, TEXT, code_dtype
+from nextscale.packing.provenance import PROVENANCE, describe_packs
+from nextscale.pipelines.phases.pack.provenance import load_provenance
 
-CARD = "README.md"
-
-_TEXT = """
-# Packs
-
-Each row is a pack of documents with text ids and visual codes. `layout.json` lists their segments.
-"""
+_INTRODUCTION = (
+    "# Tokenized training data\n\n"
+    "Each row is a pack: one training sequence of documents with text ids and visual codes. "
+    "Its `layout.json` lists their segments. Read the packs with `nextscale.open_packs(FOLDER)`. "
+    f"`{PROVENANCE}`, next to the shards, has the facts of this card for programs."
+)
+SHARDS = "shard-*.tar"
 
 _SEGMENT = {
     "kind": "string",
@@ -38,8 +42,15 @@ _DOCUMENT = {
 }
 
 
+def write_table_card(storage: Storage, record: TableRecord) -> None:
+    """Write the card of a pack table, which covers all of its folders."""
+    folders = [part.file.rpartition("/")[0] for part in record.parts]
+    shards = [f"{folder}/{SHARDS}" for folder in folders]
+    write_card(storage, record.table, shards, record.metadata["num_codes"])
+
+
 def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: int) -> None:
-    """Write the dataset card of a folder, or update its header and keep the user's additions.
+    """Write the dataset card of a folder, or update it and keep the user's additions.
 
     Args:
         storage: The storage that contains the folder.
@@ -61,9 +72,10 @@ def write_card(storage: Storage, folder: str, shards: Sequence[str], num_codes: 
             f"{storage.path(path)} has an invalid header: correct or delete it"
         ) from None
 
-    text = old_card or _TEXT
-    if header:
-        text = old_card[header.end() :]
+    shard_folders = [f"{folder}/{pattern}".rpartition("/")[0] for pattern in shards]
+    origin = describe_packs(load_provenance(storage, shard_folders))
+    old_text = old_card[header.end() :] if header else old_card
+    text = replace_generated(old_text, f"{_INTRODUCTION}\n\n{origin}")
     new_card = f"---\n{yaml.safe_dump(fields, sort_keys=False)}---\n{text}"
     if new_card != old_card:
         storage.write(path, new_card.encode())

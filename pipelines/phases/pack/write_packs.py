@@ -26,7 +26,7 @@ from nextscale.packing.packs import CODEBOOK, METADATA, PackMetadata
 from nextscale.packing.shards import PACKS_PER_SHARD
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table
-from nextscale.pipelines.phases.pack.dataset_card import write_card
+from nextscale.pipelines.phases.pack.dataset_card import SHARDS, write_card, write_table_card
 from nextscale.pipelines.phases.pack.noise_variants import SHARED, TOKENIZER_METADATA
 from nextscale.pipelines.phases.pack.packed_versions import (
     find_outdated,
@@ -34,6 +34,7 @@ from nextscale.pipelines.phases.pack.packed_versions import (
     write_versions,
 )
 from nextscale.pipelines.phases.pack.plan import plan_packs, selected_folder
+from nextscale.pipelines.phases.pack.provenance import write_provenance
 from nextscale.pipelines.phases.pack.purge_packs import remove_outdated
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
@@ -51,7 +52,7 @@ class PackTable(PackPhase, Table):
         # the codebook from the first.
         folder = old.path(-1).rpartition("/")[0]
         storage.remove(f"{folder}/_plan")  # The last run may have been killed before its cleanup.
-        _write_card(storage, old)
+        write_table_card(storage, old)
 
         first_folder = old.path(0).rpartition("/")[0]
         codebook = f"{first_folder}/{CODEBOOK}"
@@ -90,7 +91,7 @@ class PackTable(PackPhase, Table):
             store_complete(storage, record, self.components[0])
         record = records.finish(storage, record, self.spec, self.inputs, started)
         storage.remove(f"{prepared.folder}/_plan")
-        _write_card(storage, record)
+        write_table_card(storage, record)
 
         rejected = plan.get("rejected")
         if rejected:
@@ -204,7 +205,8 @@ class PackTable(PackPhase, Table):
             cost_unit=self.coefficients.unit,
         )
         storage.write(f"{self.folder}/{METADATA}", metadata.to_json())
-        write_card(storage, self.folder, ["shard-*.tar"], metadata.num_codes)
+        write_provenance(storage, self, plan)
+        write_card(storage, self.folder, [SHARDS], metadata.num_codes)
         return metadata
 
     def _write_codebook(self, path: str) -> None:
@@ -218,13 +220,6 @@ class PackTable(PackPhase, Table):
                 f"  note: {self.table} has no codebook, because its tokenizer is {expected}, not "
                 f"{given}: set `tokenizer` as in the datasets, and run the command again"
             )
-
-
-def _write_card(storage: Storage, record: TableRecord) -> None:
-    """Write the table's Hugging Face dataset card, which lists the shards of all its folders."""
-    folders = [part.file.rpartition("/")[0] for part in record.parts]
-    shards = [f"{folder}/shard-*.tar" for folder in folders]
-    write_card(storage, record.table, shards, record.metadata["num_codes"])
 
 
 def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:

@@ -7,13 +7,14 @@ import numpy as np
 import pytest
 import yaml
 
+from nextscale.infra.cards import CARD
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document, decode_documents
 from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
-from nextscale.pipelines.phases.pack.dataset_card import CARD, write_card
+from nextscale.pipelines.phases.pack.dataset_card import write_card
 from tests.schedules import first_scales
 
 SHARDS = ["v-1/shard-*.tar", "v-2/shard-*.tar"]
