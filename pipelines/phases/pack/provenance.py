@@ -235,12 +235,12 @@ def _count_licences(
                 ANTI JOIN removed USING (doc_id)
                 WHERE repeat = 0
             ), stated AS (
-                SELECT source, {METADATA_FIELDS} AS fields, {licence_sql("fields")} AS licence
-                FROM packed LEFT JOIN {samples} USING (sample_id)
+                SELECT source, {licence_sql(METADATA_FIELDS)} AS licence, count(*) AS n
+                FROM packed LEFT JOIN {samples} USING (sample_id) GROUP BY ALL
             )
             SELECT coalesce(source, 'no longer in a source'),
                 if(regexp_full_match(licence, '{_STANDARD_LICENCE}'), licence, '{OTHER_LICENCE}'),
-                count(*)
+                sum(n)
             FROM stated GROUP BY ALL ORDER BY ALL
         """).fetchall()
     return [dict(zip(("source", "licence", "samples"), row, strict=True)) for row in rows]

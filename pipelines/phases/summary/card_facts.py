@@ -18,11 +18,11 @@ _SQL_STRING = re.compile(r"(?P<arrow>->>?\s*)?'(?P<text>(?:[^']|'')*)'")
 
 
 def licence_sql(fields: str) -> str:
-    """Return SQL for the licence that the JSON column ``fields`` (`METADATA_FIELDS`) states."""
+    """Return SQL for the licence that the JSON value ``fields`` (`METADATA_FIELDS`) states."""
     names = (*LICENCE_KEYS, "licensename")
     keys = [spell(name) for name, spell in itertools.product(names, _SPELLINGS)]
-    values = ", ".join(f"{fields} ->> '$.{key}'" for key in keys)
-    licence = f"coalesce({values}, 'not stated')"
+    paths = [f"$.{key}" for key in keys]  # With a list of paths, DuckDB parses the JSON only once.
+    licence = f"coalesce(list_any_value(json_extract_string({fields}, {paths})), 'not stated')"
     # A link to a licence loses its credentials and its query, which may be a signature.
     return rf"left(regexp_replace({licence}, '://(?:[^/\s]*@)?([^?\s]*)\S*', '://\1', 'g'), 200)"
 
