@@ -33,8 +33,8 @@ def describe_packs(folders: Sequence[Provenance]) -> str:
         samples[row["source"], row["licence"]] += row["samples"]
     licences = [(*names, count) for names, count in sorted(samples.items())]
     licence_note = (
-        "This table counts each sample in these packs once. The licences are taken from the "
-        "metadata of the samples, and were not verified."
+        "Samples are counted when they are packed, also if they are removed or replaced later. The "
+        "licences are taken from the metadata of the samples, and were not verified."
     )
     if any(licence == OTHER_LICENCE for _, licence in samples):
         licence_note += f' Any unusual wording is counted as "{OTHER_LICENCE}".'

@@ -7,10 +7,8 @@ identify a sample, and only include selected settings, because others may contai
 
 import json
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
-
-import pyarrow as pa
 
 from nextscale import __version__
 from nextscale.infra.cards import public_name
@@ -68,17 +66,9 @@ def write_provenance(storage: Storage, packs: PackPhase, plan: Mapping[str, Any]
         "operators": list(_list_operators(configs)),
         "tables": [_describe_table(record) for record in inputs],
     }
-    _save(storage, packs.folder, provenance)
-
-
-def recount_licences(storage: Storage, folder: str, removed: Collection[str]) -> None:
-    """Update the provenance of a folder of packs that loses the doc_ids in ``removed``."""
-    for provenance in load_provenance(storage, [folder]):
-        tables = (Tables.SAMPLES.of(row["source"]) for row in provenance["sources"])
-        samples = (load_record(storage, table) for table in tables)
-        files = [path for record in samples if record for path in record.paths()]
-        provenance["licences"] = _count_licences(storage, folder, files, removed)
-        _save(storage, folder, provenance)
+    # Unlike `write_json`, this keeps the order of the keys, which are the card's columns.
+    text = json.dumps(provenance, indent=1)
+    storage.write(f"{packs.folder}/{PROVENANCE}", f"{text}\n".encode())
 
 
 def load_provenance(storage: Storage, folders: Sequence[str]) -> list[Provenance]:
@@ -87,11 +77,6 @@ def load_provenance(storage: Storage, folders: Sequence[str]) -> list[Provenance
         return [storage.read_json(f"{folder}/{PROVENANCE}") for folder in folders]
     except FileNotFoundError:
         return []
-
-
-def _save(storage: Storage, folder: str, provenance: Provenance) -> None:
-    """Write a folder's provenance. Keys keep their order, because they are the card's columns."""
-    storage.write(f"{folder}/{PROVENANCE}", f"{json.dumps(provenance, indent=1)}\n".encode())
 
 
 def _load_inputs(storage: Storage, packs: PackPhase) -> list[TableRecord]:
@@ -216,23 +201,19 @@ def _packed_sample_files(
     return [path for path, block in block_by_path.items() if block in blocks]
 
 
-def _count_licences(
-    storage: Storage, folder: str, sample_files: Sequence[str], removed: Collection[str] = ()
-) -> list[Row]:
-    """Count a folder's packed samples by source and licence, without the ``removed`` doc_ids."""
+def _count_licences(storage: Storage, folder: str, sample_files: Sequence[str]) -> list[Row]:
+    """Count a folder's packed samples by source and licence."""
     if not sample_files:
         return []
     versions = scan_files(storage, own_parquet_files(storage, f"{folder}/{VERSIONS}"))
     plan = scan_files(storage, own_parquet_files(storage, f"{folder}/plan"))
     samples = scan_files(storage, sample_files, by_name=True)
     with catalog.connect(storage, views=False) as con:
-        con.register("removed", pa.table({"doc_id": pa.array(removed, pa.string())}))
         # Only a document's first repeat counts, because later ones may be appended to the packs.
         rows = con.execute(f"""
             WITH packed AS (
                 SELECT DISTINCT unnest(sample_ids) AS sample_id FROM {versions}
                 SEMI JOIN (SELECT doc_id FROM {plan} WHERE pack IS NOT NULL) USING (doc_id)
-                ANTI JOIN removed USING (doc_id)
                 WHERE repeat = 0
             ), stated AS (
                 SELECT source, {licence_sql(METADATA_FIELDS)} AS licence, count(*) AS n

@@ -5,13 +5,11 @@ Only the affected shards are rewritten. All packs keep their numbers, so trainin
 
 import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import asdict, replace
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.own_files import own_files, own_parquet_files
 from nextscale.infra.tables.records import TableRecord, load_record, load_versions, run_of
@@ -23,9 +21,7 @@ from nextscale.packing.shards import shard_name, split_members, split_shard_name
 from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.phases.pack.dataset_card import SHARDS, write_card, write_table_card
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
-from nextscale.pipelines.phases.pack.provenance import recount_licences
 
 FirstRepeats = Mapping[str, int]
 """The number of the first repeat to remove, by doc_id. All later repeats are removed, too."""
@@ -132,7 +128,6 @@ def _remove_repeats(
                 _, run = load_run(storage, table)
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _rewrite_shards(storage, folder, packs, documents, coefficients)
-            _update_card(storage, folder, documents)
         # These subfolders list the packed documents. They change last, because a retry needs them
         # to find the documents.
         for listing in ("plan", VERSIONS):
@@ -143,17 +138,6 @@ def _remove_repeats(
         # With this flag, `verify` accepts that the packs no longer match their tokens.
         metadata = record.metadata | {"purged": True}
         storage.write_json(f"{table}/_table.json", asdict(replace(record, metadata=metadata)))
-        with suppress(ConfigError):  # A user's mistake in the card must not stop a takedown.
-            write_table_card(storage, record)
-
-
-def _update_card(storage: Storage, folder: str, documents: FirstRepeats) -> None:
-    """Take the documents that lose all repeats out of the counts in a folder's card."""
-    removed = [doc_id for doc_id, first_repeat in documents.items() if first_repeat == 0]
-    recount_licences(storage, folder, removed)
-    num_codes = storage.read_json(f"{folder}/{METADATA}")["num_codes"]
-    with suppress(ConfigError):  # A user's mistake in the card must not stop a takedown.
-        write_card(storage, folder, [SHARDS], num_codes)
 
 
 def _rewrite_shards(
