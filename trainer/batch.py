@@ -16,6 +16,7 @@ from torch import Tensor
 
 from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence
 from nextscale.infra.sequence.schedules import Schedule
+from nextscale.infra.tables.traces import TracedDocument
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
 from nextscale.trainer.rope import positions_3d
@@ -53,6 +54,8 @@ class PackTensors:
     loss_document: Tensor  # [T_l] Index of each target's document in the pack.
     images: tuple[ImageSpan, ...]
     labels: tuple[Label, ...] = ()  # The task and source of each document. This may be empty.
+    number: int = 0  # The pack's number, for the trace.
+    documents: tuple[TracedDocument, ...] = ()  # Only the trace needs them.
 
     @property
     def num_tokens(self) -> int:

@@ -100,6 +100,8 @@ class StepTotals:
         # The columns are text, then each scale, and then each label.
         self.sums = torch.zeros(5, _BINS + len(shared_labels), dtype=torch.float64, device=device)
         self.by_label: dict[Label, NDArray[np.float64]] = {}
+        # Each pack of this rank has a tensor [documents, 2] with sums of weight and weight x loss.
+        self.by_document: list[Tensor] = []
 
     def add(self, pack: PackTensors, result: TokenLoss) -> None:
         """Add the losses of a pack to the sums for their scales, and for their task and source."""
@@ -112,6 +114,11 @@ class StepTotals:
         )
         self.num_tokens += pack.num_tokens
         self.sums.index_add_(1, pack.target_scale, rows)
+
+        document_sums = rows.new_zeros(2, len(pack.documents))
+        if pack.documents:
+            document_sums.index_add_(1, pack.loss_document, rows[1:3])
+        self.by_document.append(document_sums.T)
 
         # It also adds them to the column of its label (task and source). New labels get new
         # columns.
@@ -152,7 +159,12 @@ class StepTotals:
                 scalars.append(value.to(self.sums).view(1))
             else:
                 scalars.append(self.sums.new_full([1], value))
-        totals = ranks.all_reduce_sum(torch.cat([*scalars, shared_sums.flatten()])).cpu()
+        totals = ranks.all_reduce_sum(torch.cat([*scalars, shared_sums.flatten()]))
+
+        # The sums of this rank's documents are not reduced, but share the copy to the host.
+        tensors = [totals, *(sums.flatten() for sums in self.by_document)]
+        totals, *by_document = torch.cat(tensors).cpu().split([len(part) for part in tensors])
+        self.by_document = [sums.view(-1, 2) for sums in by_document]
 
         num_tokens, num_new_labels, *summed_numbers = totals[: len(scalars)].tolist()
         self.sums = totals[len(scalars) :].view(-1, num_shared_columns)

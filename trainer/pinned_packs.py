@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.folders import Location
-from nextscale.infra.store.storage import client_errors
+from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import pins
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import Packs
@@ -18,18 +18,25 @@ from nextscale.packing.packs import Packs
 logger = logging.getLogger(__name__)
 
 
-def pin_or_warn(packs: Packs, output: str) -> None:
+def find_workspace(packs: Packs) -> Storage | None:
+    """Return the workspace that contains the packs, if there is one."""
+    location = pins.find_table(_list_folders(packs)[0])
+    return location[0] if location else None
+
+
+def pin_or_warn(packs: Packs, output: str) -> str | None:
     """Protect the packs from garbage collection, so that the run in ``output`` can resume.
 
-    A read-only workspace only causes a warning.
+    Returns the path of the pin, if one was written. A read-only workspace only causes a warning.
     """
     try:
-        pins.pin_packs(_list_folders(packs), output)
+        return pins.pin_packs(_list_folders(packs), output)
     except client_errors(packs.storage.root) as error:
         logger.warning(
             f"warning: cannot pin {packs.storage.root} ({error}), so these packs may be deleted "
             "after they are replaced: allow writing to the table, or train on a copy"
         )
+        return None
 
 
 def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: Location) -> None:

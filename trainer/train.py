@@ -30,6 +30,7 @@ from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.store.folders import Location, locate
+from nextscale.infra.tables.traces import TracedDocument
 from nextscale.infra.training.checkpoint import checkpoint_name, newest_checkpoint, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import LOG, TrainingLog
@@ -60,8 +61,9 @@ from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.memory import layers_to_recompute
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.model_card import record_training
-from nextscale.trainer.pinned_packs import list_versions, pin_or_warn, refuse_replaced_packs
+from nextscale.trainer.pinned_packs import list_versions, refuse_replaced_packs
 from nextscale.trainer.pretrained import initial_trainings, initial_weights, with_initial_shape
+from nextscale.trainer.trace import Tracer
 
 logger = logging.getLogger(__name__)
 
@@ -116,7 +118,7 @@ def train(
         on_checkpoint: Called on the first rank with each regular checkpoint. It returns samples for
             the log.
         pins_packs: Whether the workspace must keep this version of the packs, so that the run can
-            resume after they are replaced (`infra.tables.pins`).
+            resume after they are replaced (`infra.tables.pins`). Only such a run has a trace.
 
     Raises:
         ConfigError: The packs, the codebook and the checkpoint do not match.
@@ -140,12 +142,12 @@ def train(
         torch.set_num_threads(config.num_threads)
     with process_group() as ranks:
         check_shards(packs, ranks)
-        with open_output(config.output, config, ranks) as log:
+        with open_output(config.output, config, ranks) as log, Tracer(ranks) as tracer:
             run = prepare_run(config, packs, stored_codebook, ranks, print_line)
-            if pins_packs and ranks.is_first:
-                pin_or_warn(packs, config.output)
+            if pins_packs:
+                tracer.start(packs, config, run.state["step"])
             resumed_from = run.state["step"]
-            last = _run_steps(run, log, on_step, on_checkpoint)
+            last = _run_steps(run, log, tracer, on_step, on_checkpoint)
             run.engine.destroy()
     return TrainResult(
         steps=run.state["step"],
@@ -163,7 +165,11 @@ def _last_checkpoint(run: TrainingRun) -> Location:
 
 
 def _run_steps(
-    run: TrainingRun, log: TrainingLog, on_step: OnStep | None, on_checkpoint: OnCheckpoint | None
+    run: TrainingRun,
+    log: TrainingLog,
+    tracer: Tracer,
+    on_step: OnStep | None,
+    on_checkpoint: OnCheckpoint | None,
 ) -> StepLog | None:
     """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
     config = run.config
@@ -214,6 +220,7 @@ def _run_steps(
                 mfu=flops / (peak_flops * duration_s) if flops else None,
                 validation=_validate(run) if run.validation_packs and is_checkpoint_step else None,
             )
+            tracer.record(entry, state["epoch"], batch.packs, totals)
             if not math.isfinite(entry.loss + norm):  # Stop before a checkpoint is written.
                 raise FloatingPointError(
                     f"step {entry.step} has loss {entry.loss} and gradient norm {norm}: resume "
@@ -222,6 +229,8 @@ def _run_steps(
                 )
 
             must_stop = num_signals > 0 or num_failed_reads > 0
+            if must_stop or is_checkpoint_step:
+                tracer.wait()  # A run that resumes from the checkpoint does not repeat this step.
             log_and_checkpoint(entry, must_stop)
             if num_signals:
                 raise KeyboardInterrupt
@@ -475,7 +484,12 @@ def _to_tensors(vocabulary: Vocabulary, config: TrainConfig, pack: Pack) -> Pack
     # A takedown may have removed all documents, but the model needs at least one position.
     placeholder = (Text(np.zeros(1, np.int32), loss=False),)
     sequence = layout(pack.segments or [placeholder], vocabulary)
-    return pack_tensors(sequence, config.model, config.scale_alpha, labels, config.answer_weight)
+    tensors = pack_tensors(sequence, config.model, config.scale_alpha, labels, config.answer_weight)
+    documents = tuple(
+        TracedDocument(record.doc_id, record.repeat, without_text=bool(record.dropped))
+        for record in pack.records
+    )
+    return replace(tensors, number=pack.index, documents=documents)
 
 
 def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any]:

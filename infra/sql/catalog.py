@@ -15,12 +15,13 @@ from functools import cache
 import duckdb
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sql import training
 from nextscale.infra.sql.footage import footage_sql
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import link_current_parts
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import TRACES, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 
 # A view combines all tables of one kind, and adds this column with each table's name. "" means that
@@ -46,8 +47,9 @@ _KINDS_BY_VIEW = {
     "runs": ("runs",),
     "results": KINDS,
     "footage": _FOOTAGE_KINDS,
+    **dict.fromkeys(training.COLUMNS, (TRACES,)),
 }
-_ALL_KINDS = frozenset(_NAME_COLUMNS) | {"runs"}
+_ALL_KINDS = frozenset(_NAME_COLUMNS) | {"runs", TRACES}
 # With `read_json_auto`, DuckDB 2.0 keeps 32 MB of memory for each file, and fails at 60 runs.
 _RUN_COLUMNS = {
     "VARCHAR": "user host recipe dataset table fingerprint row_spec device_class git_commit python "
@@ -280,6 +282,8 @@ def make_views(
 
     if "runs" in kinds and storage.names("runs"):
         views.append(View("runs", _runs_sql(storage, at_s, absolute=absolute)))
+    if TRACES in kinds and at_s is None:  # Traces have no earlier versions.
+        views += training.training_views(storage, absolute=absolute)
     return views
 
 

@@ -74,6 +74,10 @@ def parse_table(table: str) -> TableName:
 
 PINS = "_pins"
 """The folder in a table of packs with the versions that were trained on (see `pins`)."""
+OUTDATED = "outdated"
+"""The folder in pinned packs that lists the documents which a later run has removed from them."""
+TRACES = "traces"
+"""The folder of a workspace with the steps of its training runs (see `traces`)."""
 SHARD_LIST_FILE = "shards.parquet"
 """The file with the first level of a large pack index (see `packing.index`)."""
 SHARD_INDEXES = "index"

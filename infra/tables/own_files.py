@@ -23,6 +23,7 @@ _NAMES = (
     r"(all|[^/]+-[0-9]{5,6}(-[0-9]+of[0-9]+)?)-[0-9a-f]{12}\.(parquet|rows)",
     r"(all|new)-[0-9a-f]{32}\.parquet",  # Stored answers of a model.
     r"[0-9a-f]{12}\.faiss",
+    r"[0-9a-f]{12}/_(run\.json|rank-[0-9-]+\.(jsonl|parquet))",  # The trace of a training run.
     r"_counts\.json|_subset-[0-9a-f]{12}\.tar",
 )
 _OWN = re.compile(rf"/({'|'.join(_NAMES)})$")

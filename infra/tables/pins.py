@@ -11,7 +11,7 @@ from dataclasses import asdict, replace
 
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import PINS, Tables
+from nextscale.infra.tables.names import OUTDATED, PINS, Tables
 from nextscale.infra.tables.records import load_versions
 
 
@@ -31,7 +31,7 @@ def run_name(storage: Storage, output: str) -> str:
     return Storage(output).root.removeprefix(f"{storage.root}/")
 
 
-def pin_packs(folders: Sequence[str], output: str) -> None:
+def pin_packs(folders: Sequence[str], output: str) -> str | None:
     """Protect the packs that a training run reads from garbage collection.
 
     This writes a pin: a copy of the table's record, whose files are kept until the user releases
@@ -40,10 +40,13 @@ def pin_packs(folders: Sequence[str], output: str) -> None:
     Args:
         folders: The full paths of the packs' version folders (``packs/<name>/v-…``), in order.
         output: The output folder of the training run, which gives the pin its name.
+
+    Returns:
+        The path of the pin in the workspace, or None if the packs are ignored.
     """
     location = find_table(folders[0])
     if location is None:
-        return
+        return None
 
     storage, table = location
     run = run_name(storage, output)
@@ -55,10 +58,10 @@ def pin_packs(folders: Sequence[str], output: str) -> None:
         # The path of each part starts with its version folder.
         if [part.file.partition("/")[0] for part in parts] == folder_names:
             pin = replace(record, parts=parts, metadata=record.metadata | {"run": run})
-            storage.write_json(
-                f"{table}/{PINS}/{digest(run, *folder_names)[:12]}.json", asdict(pin)
-            )
-            return
+            path = f"{table}/{PINS}/{digest(run, *folder_names)[:12]}.json"
+            storage.write_json(path, asdict(pin))
+            return path
+    return None
 
 
 def list_pins(storage: Storage, table: str) -> dict[str, str]:
@@ -70,3 +73,15 @@ def list_pins(storage: Storage, table: str) -> dict[str, str]:
         return {}
     paths = (f"{table}/{PINS}/{name}" for name in storage.names(f"{table}/{PINS}"))
     return {path: storage.read_json(path)["metadata"]["run"] for path in paths}
+
+
+def list_plan_files(storage: Storage, pin: str) -> list[str]:
+    """Return the files with the plan of pinned packs, including their outdated documents."""
+    record = storage.read_json(pin)
+    files = []
+    for part in record["parts"]:
+        version = f"{record['table']}/{part['file'].partition('/')[0]}"
+        for folder in (f"{version}/plan", f"{version}/{OUTDATED}/plan"):
+            names = storage.names(folder)
+            files += [f"{folder}/{name}" for name in names if name.endswith(".parquet")]
+    return files
