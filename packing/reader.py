@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 import numpy as np
+import pyarrow as pa
 
 from nextscale.infra.errors import PackError
 from nextscale.infra.store.storage import Storage
@@ -217,6 +218,24 @@ class PackStream(IterableDataset[Pack]):
         """Yield the numbers of this rank's packs in the current or next pass, lazily."""
         start = self._find_start()
         return self._numbers_at(start, range(start.micro_step, len(self)))
+
+    def list_steps(self, first_step: int = 1) -> pa.Table:
+        """Return the packs of all ranks in the current or next pass, without reading them.
+
+        The columns are ``step``, ``epoch``, ``rank`` and ``pack``, as in the view `training_packs`.
+        ``first_step`` is the number that your loop gives to the first step of this pass.
+        """
+        start = self._find_start()
+        offsets = np.arange(self.num_steps * self.packs_per_step)
+        positions = start.packs_consumed + offsets
+        return pa.table(
+            {
+                "step": first_step + offsets // self.packs_per_step,
+                "epoch": np.full(len(offsets), start.epoch),
+                "rank": offsets % self.num_ranks,
+                "pack": packs_at(positions, start.epoch_size, start.epoch, self.seed),
+            }
+        )
 
     def _numbers_at(self, start: _Position, micro_steps: range) -> Iterator[int]:
         """Yield the pack number that this rank reads in each micro-step, counted from ``start``."""

@@ -13,7 +13,6 @@ from nextscale.infra.tables.pins import run_name
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Packs
 from nextscale.trainer.batch import PackTensors
-from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.pinned_packs import find_workspace, pin_or_warn
 
@@ -37,7 +36,7 @@ class Tracer:
             self._submit(lambda: self._trace.compact())
             self.wait()
 
-    def start(self, packs: Packs, config: TrainConfig, step: int) -> None:
+    def start(self, packs: Packs, output: str, step: int) -> None:
         """Pin the packs, and remove the rows after ``step``, from which the run resumes.
 
         Packs outside of a workspace get no trace.
@@ -46,8 +45,8 @@ class Tracer:
         if storage is None:
             return
         ranks = self._ranks
-        run = run_name(storage, config.output)
-        pin = pin_or_warn(packs, config.output) if ranks.is_first else None
+        run = run_name(storage, output)
+        pin = pin_or_warn(packs, output) if ranks.is_first else None
 
         def rewind() -> None:
             self._trace = traces.RankTrace(storage, run, ranks.rank)
@@ -57,7 +56,7 @@ class Tracer:
                 if rank >= ranks.size and rank % ranks.size == ranks.rank:
                     traces.RankTrace(storage, run, rank).rewind(step)
             if pin:
-                traces.save_run(storage, traces.TracedRun(run, pin, config.seed))
+                traces.save_run(storage, traces.TracedRun(run, pin))
 
         self._storage = storage
         self._submit(rewind)

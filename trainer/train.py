@@ -145,7 +145,7 @@ def train(
         with open_output(config.output, config, ranks) as log, Tracer(ranks) as tracer:
             run = prepare_run(config, packs, stored_codebook, ranks, print_line)
             if pins_packs:
-                tracer.start(packs, config, run.state["step"])
+                tracer.start(packs, config.output, run.state["step"])
             resumed_from = run.state["step"]
             last = _run_steps(run, log, tracer, on_step, on_checkpoint)
             run.engine.destroy()

@@ -34,6 +34,7 @@ from nextscale.infra.schema import (
     column,
     unit_and_meaning,
 )
+from nextscale.infra.sql import training
 from nextscale.operators.operator import NamedOperator
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.operators.video.shots import Shots
@@ -101,6 +102,13 @@ DOWNLOADS = [
     *(SAMPLES.field(name) for name in ("source", "sample_id", "key")),
     *(column(f.name, f.type, *DOWNLOAD_COLUMNS[f.name]) for f in DOWNLOAD),
 ]
+
+TRAINING_VIEWS = {
+    "training_runs": "One row per run of `nextscale train`, until its packs are released.",
+    "training_steps": "One row per step, without those that a resumed run has discarded.",
+    "training_packs": "One row per pack that a step has read.",
+    "training_documents": "One row per document, or piece of one, that a step has read.",
+}
 
 TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ("videos", "videos/<source>/", "One row per video that is cut into clips.", SAMPLES),
@@ -202,6 +210,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
         "One row per packed or rejected copy of a document or of a part of one.",
         PLAN,
     ),
+    *((name, "traces/", text, training.COLUMNS[name]) for name, text in TRAINING_VIEWS.items()),
 )
 
 

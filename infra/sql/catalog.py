@@ -23,6 +23,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import link_current_parts
 from nextscale.infra.tables.names import TRACES, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
+from nextscale.infra.tables.traces import list_runs
 
 # A view combines all tables of one kind, and adds this column with each table's name. "" means that
 # the rows already contain the name.
@@ -410,6 +411,8 @@ def write_catalog(storage: Storage) -> str:
     if is_relative:
         lines.append("-- If you move the workspace, change the next line or run its recipe again.")
         lines.append(f"SET file_search_path = {literal(storage.root)};")
+        if list_runs(storage):
+            lines.append(training.SEARCH_MOVED_WORKSPACE)
     elif not storage.is_local:
         lines.append("-- Needs DuckDB's httpfs: INSTALL httpfs;")
     lines += [view.statement for view in make_views(storage, absolute=not is_relative)]

@@ -9,7 +9,7 @@ from nextscale.infra.schema import column
 from nextscale.infra.sql.queries import View, literal, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import traces
-from nextscale.infra.tables.names import parse_table
+from nextscale.infra.tables.names import TRACES, parse_table
 from nextscale.infra.tables.pins import list_plan_files
 
 _RUN = column(
@@ -34,7 +34,6 @@ COLUMNS = {
         _RUN,
         column("pack_set", pa.string(), "", "Name of the packs."),
         column("pin", pa.string(), "", "File in the workspace that opens the run's packs."),
-        column("seed", pa.int64(), "", "Seed of the run."),
         column("num_steps", pa.int64(), "count", "Number of recorded steps."),
     ],
     "training_steps": [*_STEP, *traces.METRICS],
@@ -51,6 +50,10 @@ COLUMNS = {
     ],
 }
 """The columns of each view."""
+SEARCH_MOVED_WORKSPACE = f"""\
+SET VARIABLE has_moved = NOT EXISTS (FROM glob('{TRACES}/*/_run.json'));
+SET file_search_path = if(getvariable('has_moved'), '', current_setting('file_search_path'));"""
+"""DuckDB only expands a glob in the current folder if the search path is empty."""
 
 
 def training_views(storage: Storage, *, absolute: bool) -> list[View]:
@@ -78,7 +81,7 @@ def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> 
     return {
         "training_runs": f"""
   SELECT {literal(run.name)} AS training_run, {literal(parse_table(run.pin).name)} AS pack_set,
-    {literal(run.pin)} AS pin, {run.seed} AS seed, count(metrics) AS num_steps
+    {literal(run.pin)} AS pin, count(metrics) AS num_steps
   FROM {packs}""",
         "training_steps": f"SELECT *, metrics.* FROM {packs} WHERE metrics IS NOT NULL",
         "training_packs": f"""

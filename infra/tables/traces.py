@@ -17,6 +17,7 @@ import json
 import re
 from collections import Counter
 from collections.abc import Iterable, Sequence, Set
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -26,6 +27,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.schema import column, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import TRACES
+from nextscale.infra.tables.own_files import own_files
 
 JOURNAL_STEPS = 100  # A journal is moved into a segment after this many steps.
 SEGMENT_DOCUMENTS = 1 << 20  # A segment is rewritten with further steps until it has this many.
@@ -109,7 +111,6 @@ class TracedRun(NamedTuple):
 
     name: str  # See `pins.run_name`.
     pin: str  # The path of the record of the packs that it has last read.
-    seed: int
 
 
 def trace_folder(run: str) -> str:
@@ -127,6 +128,13 @@ def list_runs(storage: Storage) -> list[TracedRun]:
     paths = (f"{TRACES}/{name}/{_RUN}" for name in storage.names(TRACES))
     runs = (TracedRun(**storage.read_json(path)) for path in paths if storage.exists(path))
     return sorted(run for run in runs if storage.exists(run.pin))
+
+
+def remove_trace(storage: Storage, run: str) -> None:
+    """Delete the trace of a run, beginning with the file that adds it to the views."""
+    storage.remove(f"{trace_folder(run)}/{_RUN}")
+    for path in own_files(storage, trace_folder(run)):
+        storage.remove(path)
 
 
 def list_ranks(storage: Storage, run: str) -> list[int]:
@@ -149,7 +157,7 @@ class RankTrace:
     def rewind(self, step: int) -> None:
         """Create the files, or remove their rows after ``step``. Call this before `append`."""
         if not self._storage.exists(self._segment(0)):
-            self._write_segment(0, TRACE.empty_table())
+            self.write_segment(0, TRACE.empty_table())
         if not self._storage.exists(self._journal):
             self._storage.write(self._journal, b"")
         self.compact()
@@ -163,7 +171,7 @@ class RankTrace:
             self._storage.remove(path)
             self._last_segment -= 1
         if len(kept) < len(rows):
-            self._write_segment(self._last_segment, kept)
+            self.write_segment(self._last_segment, kept)
 
     def append(self, rows: Sequence[Row]) -> None:
         """Store the packs of one step."""
@@ -187,7 +195,7 @@ class RankTrace:
                 self._last_segment += 1
                 stored = TRACE.empty_table()
             rows = pa.concat_tables([stored, pa.Table.from_pylist(new_rows, TRACE)])
-            self._write_segment(self._last_segment, rows)
+            self.write_segment(self._last_segment, rows)
         self._storage.write(self._journal, b"")
 
     def remove_documents(self, removed: Set[tuple[int, int]]) -> None:
@@ -210,21 +218,25 @@ class RankTrace:
             is_affected = pc.field("pack").isin(packs)
             cleared = [clear(row) for row in rows.filter(is_affected).to_pylist()]
             tables = [rows.filter(~is_affected), pa.Table.from_pylist(cleared, TRACE)]
-            self._write_segment(number, pa.concat_tables(tables).sort_by("step"))
+            self.write_segment(number, pa.concat_tables(tables).sort_by("step"))
 
     def _segment(self, number: int) -> str:
         return f"{self._prefix}-{number:06d}.parquet"
 
     def _read_journal(self) -> list[Row]:
         """Return the rows of the journal, without a last line that a kill has cut off."""
-        *lines, _ = self._storage.read(self._journal).split(b"\n")
-        return [json.loads(line) for line in lines]
+        rows = []
+        for line in self._storage.read(self._journal).splitlines():
+            with suppress(ValueError):
+                rows.append(json.loads(line))
+        return rows
 
-    def _write_segment(self, number: int, rows: pa.Table) -> None:
-        self._storage.write(self._segment(number), encode_segment(rows))
+    def write_segment(self, number: int, rows: pa.Table) -> None:
+        """Create or replace a segment. The rows must be sorted by step."""
+        self._storage.write(self._segment(number), _encode_segment(rows))
 
 
-def encode_segment(rows: pa.Table) -> bytes:
+def _encode_segment(rows: pa.Table) -> bytes:
     """Return rows of `TRACE` as a Parquet file in which a query for a step skips most rows."""
     buffer = io.BytesIO()
     pq.write_table(

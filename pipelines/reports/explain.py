@@ -12,15 +12,17 @@ from nextscale.infra.sql.queries import quote, scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.traces import list_runs
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.decisions.decide import Stage
 
 MAX_CHARACTERS = 200  # Longer values are truncated.
+MAX_STEPS = 10  # Number of steps that are listed for each training run.
 MAX_MATCHES = 5  # Number of samples that the error for an ambiguous name lists.
 
 
 def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
-    """Yield lines with a sample's result, its row in each table of the data flow, and its packs.
+    """Yield lines with a sample's result, its rows in all tables, its packs and training steps.
 
     Args:
         storage: The workspace.
@@ -71,6 +73,28 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
                         row["group"] += f" {representative_key}"
                 yield f"\n{record.table}"
                 yield from _describe_row(row)
+    if documents and list_runs(storage):
+        yield from _describe_training(storage, documents)
+
+
+def _describe_training(storage: Storage, documents: set[str]) -> Iterator[str]:
+    """Yield lines with the first steps in which each run has trained on the documents."""
+    query = (
+        "SELECT training_run, count(*), max(step), "
+        f"min((step, epoch, pack, loss, without_text), {MAX_STEPS}) FROM training_documents "
+        "WHERE doc_id IN (SELECT unnest(?::VARCHAR[])) GROUP BY ALL ORDER BY training_run"
+    )
+    with catalog.connect(storage, query=query) as con:
+        runs = con.execute(query, [sorted(documents)]).fetchall()
+
+    for run, num_uses, last_step, uses in runs:
+        yield f"\ntraining run {run}"
+        for step, epoch, pack, loss, without_text in uses:
+            outcome = "no targets" if loss is None else f"loss {loss:.4g}"
+            note = ", without its prompt" if without_text else ""
+            yield f"  step {step:<19} epoch {epoch}, pack {pack}, {outcome}{note}"
+        if num_uses > len(uses):
+            yield f"  and {num_uses - len(uses):,} more times, up to step {last_step}"
 
 
 def _describe_row(row: dict[str, Any]) -> Iterator[str]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import leases
+from nextscale.infra.tables import leases, traces
 from nextscale.infra.tables.pins import list_pins, run_name
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import (
@@ -79,9 +79,11 @@ def _collect(
     for table in tables:
         run_by_pin.update(list_pins(storage, table))
     released = _select_pins(storage, run_by_pin, release)
-    if not is_dry_run:
+    if released and not is_dry_run:
         for path in released:
+            traces.remove_trace(storage, run_by_pin[path])  # A trace needs the plan of its packs.
             storage.remove(path)
+        catalog.write_catalog(storage)
 
     unused = {table: list(unused_files(storage, table, days, now_s, released)) for table in tables}
     unused["media"] = list(unused_media(storage, days, now_s))

@@ -1,6 +1,7 @@
 """The log entry of a step: losses by modality, scale, task and source."""
 
 from collections import Counter
+from dataclasses import replace
 from unittest.mock import patch
 
 import numpy as np
@@ -9,6 +10,7 @@ import torch
 from torch import distributed
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.tables.traces import TracedDocument
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.trainer import log
 from nextscale.trainer.batch import pack_tensors
@@ -99,6 +101,7 @@ def _labelled_totals(labels, shared_labels, device="cpu"):
     """Return the totals of a document for each label, whose loss is the length of its source."""
     documents = [[Text(np.arange(3))] for _ in labels]
     pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 1.0, labels)
+    pack = replace(pack, documents=(TracedDocument("id", 0, False),) * len(labels))
     cost = torch.tensor([float(len(source)) for _, source in labels])[pack.loss_document]
     totals, cost = log.StepTotals(torch.device(device), shared_labels), cost.to(device)
     totals.add(pack.to(torch.device(device)), TokenLoss(cost.sum(), cost, cost > 1))
@@ -113,6 +116,7 @@ def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
         assert transfers.num_waits == 0
         assert totals.reduce(Ranks(0, 1, torch.device("cuda")), norm, True) == [1.5, 1]
         assert totals.losses()["sources"]["aaa"] == log.GroupMetrics(10, 3.0, 1.0)
+        assert totals.by_document[0].tolist() == [[2, 2 * len(name)] for _, name in labels * 5]
     assert transfers.num_waits == 1
     assert transfers.bytes_to_host < 2000
 

@@ -6,12 +6,15 @@ Only the affected shards are rewritten. All packs keep their numbers, so trainin
 import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
+from itertools import product
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import OUTDATED
 from nextscale.infra.tables.own_files import own_files, own_parquet_files
+from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import TableRecord, load_record, load_versions, run_of
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.index import replace_shards
@@ -23,6 +26,7 @@ from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
+_LISTINGS = ("plan", VERSIONS)  # These subfolders list the packed documents.
 FirstRepeats = Mapping[str, int]
 """The number of the first repeat to remove, by doc_id. All later repeats are removed, too."""
 _Edit = Callable[[pa.Table, pa.Array], pa.Table]  # It receives rows and a mask of those to remove.
@@ -82,7 +86,7 @@ def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
 
 
 def purge_packs(
-    storage: Storage, table: str, folders: Iterable[str], documents: frozenset[str]
+    storage: Storage, table: str, folders: Sequence[str], documents: frozenset[str]
 ) -> None:
     """Remove all repeats of some documents from packs, for a takedown.
 
@@ -92,7 +96,10 @@ def purge_packs(
         folders: The table's folders to remove them from (see `pack_folders`).
         documents: The doc_ids to remove.
     """
-    _remove_repeats(storage, table, folders, dict.fromkeys(documents, 0))
+    all_repeats = dict.fromkeys(documents, 0)
+    _remove_repeats(storage, table, folders, all_repeats)
+    for folder, listing in product(folders, _LISTINGS):
+        _edit_listing(storage, f"{folder}/{OUTDATED}/{listing}", all_repeats, _drop_repeats)
 
 
 def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeats) -> None:
@@ -107,7 +114,29 @@ def remove_outdated(storage: Storage, packs: TableRecord, documents: FirstRepeat
     # interrupted, the next run then still finds them, even if the user has undone the change.
     for folder in folders:
         _edit_listing(storage, f"{folder}/{VERSIONS}", documents, _clear_versions)
+    if list_pins(storage, packs.table):
+        for folder, listing in product(folders, _LISTINGS):
+            _save_outdated(storage, folder, listing, documents)
     _remove_repeats(storage, packs.table, folders, documents)
+
+
+def _save_outdated(storage: Storage, folder: str, listing: str, documents: FirstRepeats) -> None:
+    """Copy the documents' rows of a listing to `OUTDATED`, for the runs that have trained on them.
+
+    Their views, and takedowns, can then still find the documents.
+    """
+    wanted = {"doc_id": Ids(frozenset(documents))}
+    for path in find_rows(storage, own_parquet_files(storage, f"{folder}/{listing}"), wanted):
+        rows = storage.read_table(path)
+        rows = rows.filter(_mask_repeats(rows, documents))
+        target = f"{folder}/{OUTDATED}{path.removeprefix(folder)}"
+        if storage.exists(target):
+            saved = storage.read_table(target)
+            # An interrupted removal may have saved the same rows.
+            known = set(_list_repeats(saved))
+            is_new = pa.array([pair not in known for pair in _list_repeats(rows)], pa.bool_())
+            rows = pa.concat_tables([saved, rows.filter(is_new)])
+        storage.write_rows(target, rows)
 
 
 def _remove_repeats(
@@ -128,9 +157,8 @@ def _remove_repeats(
                 _, run = load_run(storage, table)
             coefficients = build_described(Coefficients, run["config"]["coefficients"])
             _rewrite_shards(storage, folder, packs, documents, coefficients)
-        # These subfolders list the packed documents. They change last, because a retry needs them
-        # to find the documents.
-        for listing in ("plan", VERSIONS):
+        # The listings change last, because a retry needs them to find the documents.
+        for listing in _LISTINGS:
             _edit_listing(storage, f"{folder}/{listing}", documents, _drop_repeats)
 
     record = load_record(storage, table)
@@ -202,10 +230,18 @@ def _edit_listing(storage: Storage, folder: str, documents: FirstRepeats, edit: 
 def _edit_file(storage: Storage, path: str, documents: FirstRepeats, edit: _Edit) -> None:
     """Rewrite a Parquet file as ``edit(rows, is_removed)``, if it lists a repeat to remove."""
     rows = storage.read_table(path)
-    repeats = zip(rows["doc_id"].to_pylist(), rows["repeat"].to_pylist(), strict=True)
-    is_removed = [_is_removed(documents, doc_id, repeat) for doc_id, repeat in repeats]
+    is_removed = _mask_repeats(rows, documents)
     if any(is_removed):
         storage.write_rows(path, edit(rows, pa.array(is_removed)).combine_chunks())
+
+
+def _list_repeats(rows: pa.Table) -> Iterator[tuple[str, int]]:
+    return zip(rows["doc_id"].to_pylist(), rows["repeat"].to_pylist(), strict=True)
+
+
+def _mask_repeats(rows: pa.Table, documents: FirstRepeats) -> list[bool]:
+    """Return for each row of a listing whether it is a repeat to remove."""
+    return [_is_removed(documents, doc_id, repeat) for doc_id, repeat in _list_repeats(rows)]
 
 
 def _drop_repeats(rows: pa.Table, is_removed: pa.Array) -> pa.Table:

@@ -8,11 +8,13 @@ After the dataset is packed again, ``train.packs`` can name the pin to resume th
 import logging
 import os
 import uuid
+from contextlib import suppress
+from importlib.util import find_spec
 from typing import TYPE_CHECKING
 
 from nextscale.infra.config import Overrides, build, load
 from nextscale.infra.errors import ConfigError, PackError
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import PINS, Tables
 from nextscale.infra.tables.pins import list_pins
@@ -189,6 +191,8 @@ def _train(
     progress = Progress(name, config.steps, "steps")
 
     def show_progress(entry: StepLog, steps: int) -> None:
+        if not progress.done:
+            _add_run_to_catalog(config)
         progress.total = steps
         progress.note = f"  loss {entry.loss:.4f}"
         progress.add(entry.step - progress.done)
@@ -210,6 +214,20 @@ def _train(
     else:
         progress.close(f"{result.last.tokens_per_s:,.0f} tokens/s at the end")
     logger.info(f"  the checkpoints and logs are in {config.output}")
+
+
+def _add_run_to_catalog(config: "TrainConfig") -> None:
+    """Update ``catalog.sql`` in the workspace of the packs, if DuckDB is installed."""
+    from nextscale.packing.packs import open_packs
+    from nextscale.trainer.pinned_packs import find_workspace
+
+    storage = find_workspace(open_packs(config.packs))
+    if storage and find_spec("duckdb"):
+        from nextscale.infra.sql.catalog import write_catalog
+
+        # The trainer has already warned about a read-only workspace.
+        with suppress(*client_errors(storage.root)):
+            write_catalog(storage)
 
 
 def train_state(recipe: "Recipe", packs: TableRecord) -> State:

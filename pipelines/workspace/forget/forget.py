@@ -57,6 +57,7 @@ from nextscale.pipelines.workspace.forget.purge_tables import (
     id_columns,
     purge_table,
 )
+from nextscale.pipelines.workspace.forget.purge_traces import describe_trained_runs, purge_traces
 from nextscale.pipelines.workspace.forget.purge_versions import purge_request, purge_versions
 from nextscale.pipelines.workspace.forget.removal import (
     Removal,
@@ -332,6 +333,7 @@ def describe_removal(storage: Storage, removal: Removal, places: Places) -> Iter
         if amounts:
             yield f"  {table:<30} {', '.join(amounts)}"
 
+    yield from describe_trained_runs(storage, removal.documents)
     num_answers = sum(len(rows) for rows in places.answers.values())
     if num_answers:
         yield f"  {ANSWERS:<30} {num_answers:,} stored answers"
@@ -396,6 +398,7 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
         replaced_files |= purge_table(storage, table, removal, affected)
     for path in places.others:  # These files cannot be filtered by id (see `_derived_files`).
         storage.remove(path)
+    purge_traces(storage, removal.documents)
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         purge_packs(storage, table, pack_folders(storage, table), removal.documents)
     index.purge_indexes(storage, replaced_files)

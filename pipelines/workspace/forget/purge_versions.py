@@ -19,7 +19,7 @@ from nextscale.infra.store.object_versions import (
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import is_current_file
 from nextscale.infra.tables.forgotten import PENDING
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import TRACES, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.operators.vlm.stored_answers import ANSWERS
 from nextscale.pipelines.export.formats import WRITERS
@@ -28,7 +28,7 @@ from nextscale.pipelines.pages.html import GENERATOR, START_BYTES
 from nextscale.pipelines.reports.search import index
 
 NUM_NAMED = 3  # An error message lists this many object versions.
-_FOLDERS = {*Tables, "media", ANSWERS, SUMMARIES, index.FOLDER}
+_FOLDERS = {*Tables, "media", ANSWERS, SUMMARIES, TRACES, index.FOLDER}
 _IN_EXPORT = re.compile(rf"{EXPORTS}/[^/]+-(?:{'|'.join(WRITERS)})/(.+)")
 _LEASE = re.compile(rf"{LEASES}/[^/]+/([0-9a-f]{{12}}|lease)\.json")  # A run leaves thousands.
 

@@ -113,6 +113,8 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
     for name, _, _, schema in TABLES:
         if name in ("held_out", "evaluations", "trainings", "comparisons"):
             continue  # they need models, and are tested with `evaluate` and `compare`
+        if name.startswith("training_"):
+            continue  # see test_trace.py
         if name == "component_decisions":
             continue  # it needs a mixture, and is tested in tests/pipelines/test_mix.py
         if name.startswith(("clusters", "labels", "filters")):
