@@ -106,7 +106,10 @@ def measure_search(folder: str, num_documents: int) -> None:
     if not traces.list_runs(storage):
         write_trace(storage, write_plan(storage, num_documents))
     size = sum(size for _, size, _ in storage.find(traces.trace_folder("run")))
-    step = num_documents // (PER_PACK * NUM_RANKS * 3)
+    with catalog.connect(storage) as con:  # Choose the step whose packs are furthest apart.
+        [(step,)] = con.sql(
+            "SELECT step FROM training_packs GROUP BY step ORDER BY min(pack) - max(pack) LIMIT 1"
+        ).fetchall()
     sql = f"SELECT doc_id, loss FROM training_documents WHERE step = {step}"
 
     def search(con: duckdb.DuckDBPyConnection) -> None:

@@ -90,13 +90,15 @@ def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> 
   FROM {packs}""",
         # Among rows with the same hash, the n-th in the trace is the n-th in the plan. Filters
         # only reach the files if their columns are in the window's partition.
+        # `xor` keeps `pack` the only join key. With two keys, DuckDB 2.0 reads the whole plan
+        # between a step's lowest and highest pack.
         "training_documents": f"""
   SELECT training_run, step, trace.epoch, rank, trace.pack, position, doc_id, repeat, piece,
     [{datasets}][component + 1] AS dataset, trace.without_text,
     loss::DOUBLE AS loss, loss_weight::DOUBLE AS loss_weight
-  FROM {plan} AS plan
+  FROM (SELECT *, {traces.HASH_SQL} AS planned_hash FROM {plan}) AS plan
   JOIN (SELECT *, unnest(documents, recursive := true) FROM {packs}) AS trace
-    ON plan.pack = trace.pack AND {traces.HASH_SQL} = hash
+    ON plan.pack = trace.pack AND xor(planned_hash, hash) = 0
   QUALIFY occurrence = row_number() OVER (
     PARTITION BY training_run, step, trace.epoch, trace.pack, hash, occurrence
     ORDER BY position)""",

@@ -46,7 +46,7 @@ METRICS = [
 _DOCUMENT = pa.struct(
     {
         "hash": pa.uint32(),
-        "occurrence": pa.int32(),
+        "occurrence": pa.int32(),  # Counts the equal hashes in a pack, from 1.
         "without_text": pa.bool_(),
         "loss": pa.float32(),
         "loss_weight": pa.float32(),
@@ -245,6 +245,7 @@ def _encode_segment(rows: pa.Table) -> bytes:
         row_group_size=_ROW_GROUP_PACKS,
         compression="zstd",
         use_dictionary=False,  # Hashes and losses rarely repeat.
+        column_encoding=dict.fromkeys(("step", "pack"), "DELTA_BINARY_PACKED"),
         write_statistics=["step", "epoch", "rank", "pack"],
         store_schema=False,
     )

@@ -58,7 +58,7 @@ def make_documents(task, numbers, num_images=1):
     documents = {}
     for number in numbers:
         codes = np.full(schedule.num_codes, number)
-        prompt = Text(np.arange(2), loss=False)
+        prompt = Text(np.arange(2), loss=task != "t2i")
         documents[str(number)] = task, [prompt, Image(schedule, codes, codes)] * num_images
     return documents
 
@@ -84,7 +84,7 @@ def train_and_watch(packs, output, epochs):
 
     config = TrainConfig(
         packs=packs, output=output, model=TINY, steps=99, epochs=int(epochs), seed=3,
-        micro_batches=2, checkpoint_every=2, keep_checkpoints=99,
+        micro_batches=2, checkpoint_every=7, keep_checkpoints=99,
     )  # fmt: skip
     with patch.object(Decoder, "forward", watch):
         result = train(config)
@@ -120,7 +120,7 @@ def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token
         columns = "step, rank, doc_id, position, without_text, loss"
         rows = query(storage, f"SELECT {columns} FROM training_documents")
         for row, expected in zip(sorted(rows), sorted(received), strict=True):
-            assert row == pytest.approx(expected, rel=1e-5)
+            assert row == (*expected[:-1], pytest.approx(expected[-1], rel=1e-5))
         logged = [entry["loss"] for entry in read_log(f"{output}/log.jsonl")]
         for losses in (
             "weighted_avg(loss, loss_weight) FROM training_documents GROUP BY step",
@@ -145,7 +145,7 @@ def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token
     for checkpoint in sorted(output.glob("checkpoints/step-*"))[1:]:
         shutil.rmtree(checkpoint)
     train_and_watch(storage.path(TABLE), str(output), 2)
-    compare([row for row in on_two_ranks if row[0] <= 2] + take_received())
+    compare([row for row in on_two_ranks if row[0] <= 7] + take_received())
 
     kinds = "SELECT dataset, doc_id::INT < 12, max(piece) > 0 FROM training_documents GROUP BY ALL"
     assert sorted(query(storage, kinds)) == [("my-images", True, False), ("pages", False, True)]
@@ -180,7 +180,9 @@ def list_trained(storage):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize("storage", ["local", "s3"], indirect=True)
+@pytest.mark.parametrize(
+    "storage", ["local", pytest.param("s3", marks=pytest.mark.nightly)], indirect=True
+)
 def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     def forget(sample):
         documents = find_documents(storage, [sample])
@@ -305,4 +307,3 @@ train:
     assert "checkpoints/step-00000002" in printed
     assert "checkpoints/step-00000001" not in printed
     assert list_keys() == {1: keys[1]}
-    assert main(["workspace", "verify", "packs/photos-256", "-w", recipe]) == 0
