@@ -5,6 +5,8 @@
 The plans and losses are synthetic. A folder keeps them for the next run. Times are CPU times.
 """
 
+import os
+import subprocess
 import sys
 import tempfile
 import time
@@ -38,13 +40,18 @@ METRICS = [field.name for field in traces.METRICS]
 
 
 def cpu_ms(function: Callable[[], object], repeats: int = 9) -> float:
-    """Return the median CPU time of a call."""
+    """Return the median CPU time of a call, with its child processes."""
     times = []
     for _ in range(repeats):
-        start = time.process_time()
+        start = _cpu_s()
         function()
-        times.append(time.process_time() - start)
+        times.append(_cpu_s() - start)
     return 1000 * median(times)
+
+
+def _cpu_s() -> float:
+    times = os.times()
+    return time.process_time() + times.children_user + times.children_system
 
 
 def write_plan(storage: Storage, num_documents: int) -> np.ndarray:
@@ -115,11 +122,15 @@ def measure_search(folder: str, num_documents: int) -> None:
     def search(con: duckdb.DuckDBPyConnection) -> None:
         assert len(con.execute(sql).fetchall()) == PER_PACK * NUM_RANKS
 
+    catalog.write_catalog(storage)
+    command = [sys.executable, "-m", "nextscale", "sql", sql, "-w", storage.root]
+    command_ms = cpu_ms(partial(subprocess.check_output, command), repeats=5)
     connect = partial(catalog.connect, storage, query=sql)
     print(
         f"{num_documents:>10,} documents: {size / num_documents:.1f} bytes each, a step in "
         f"{cpu_ms(partial(search, connect())):.0f} ms, "
-        f"or {cpu_ms(lambda: search(connect())):.0f} ms with opening the workspace"
+        f"{cpu_ms(lambda: search(connect())):.0f} ms with opening the workspace, "
+        f"{command_ms:.0f} ms as a command"
     )
 
 
