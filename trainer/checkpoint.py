@@ -78,17 +78,17 @@ def finish_steps(
 
     Yields:
         Two functions. ``has_signal()`` returns whether this process has received SIGTERM.
-        ``finish(entry, stops)`` logs a step, and writes a checkpoint if one is due or ``stops`` is
-        true. All ranks must pass the same ``stops``.
+        ``finish(entry, must_save)`` logs a step, and writes a checkpoint if one is due or
+        ``must_save`` is true. All ranks must pass the same ``must_save``.
     """
     log.start(state["step"])
     with watch_sigterm() as has_signal:
 
-        def finish(entry: Any, stops: bool) -> None:
+        def finish(entry: Any, must_save: bool) -> None:
             log.write(asdict(entry), entry.curves())
             if on_step and ranks.is_first:
                 on_step(entry, steps)
-            if stops or entry.step % config.checkpoint_every == 0 or entry.step == steps:
+            if must_save or entry.step % config.checkpoint_every == 0 or entry.step == steps:
                 save_engine(config, engine, state, ranks, log)
 
         yield has_signal, finish

@@ -4,6 +4,7 @@
 """
 
 import math
+import re
 from dataclasses import dataclass, field
 from typing import ClassVar, Literal
 
@@ -102,8 +103,8 @@ class LoopConfig:
     warmup_steps: int = 0  # Number of steps over which the learning rate rises linearly.
     # Learning-rate schedule after the warm-up: "constant", or a "cosine" decay to 0.
     decay: Literal["constant", "cosine"] = "constant"
-    # To resume a run with a different learning-rate schedule, set this to the step of its newest
-    # checkpoint. Otherwise, a changed schedule is an error.
+    # To resume a run with a different learning-rate schedule, set this to the step from which it
+    # resumes. Otherwise, a changed schedule is an error.
     reschedule_at: int | None = None
     # The optimizer. "muon" uses Muon for the layers' matrices, scaled to the update size of AdamW
     # (arXiv 2502.16982), and AdamW for all other weights. Muon is for small models only, because
@@ -208,6 +209,12 @@ class TrainConfig(LoopConfig):
     # Whether to shrink the embeddings and the output head to the text ids that occur in the packs.
     restrict_text_vocabulary: bool = False
     epochs: int = 1  # Maximum number of passes over the packs.
+    # Step of an earlier checkpoint to resume from, for example before a loss spike. This deletes
+    # the later checkpoints and log entries. A restart with the same settings does not rewind again.
+    rewind_to: int | None = None
+    # Steps whose packs are left out, as numbers or inclusive ranges: [212, 230-260]. All other
+    # steps keep their numbers, packs and learning rates.
+    skip_steps: tuple[int | str, ...] = ()
     # Whether to compile the layers with torch.compile. "auto" compiles them on a GPU, except with
     # ZeRO-3.
     compile: bool | Literal["auto"] = "auto"
@@ -223,7 +230,8 @@ class TrainConfig(LoopConfig):
 
     def __post_init__(self) -> None:
         super().__post_init__()
-        check_range(self, ("epochs", "code_dim"), 1)
+        check_range(self, ("epochs", "code_dim", "rewind_to"), 1)
+        self.skipped_steps()  # This raises for an invalid entry.
         check_range(self, ("reader_workers",), 0)
         check_positive(self, "peak_tflops", "answer_weight")
         if self.restrict_text_vocabulary and self.initialise_from is not None:
@@ -235,6 +243,20 @@ class TrainConfig(LoopConfig):
             raise ValueError("peak_tflops is set: remove it, because MFU needs model.head `shared`")
         if self.compile is True and self.zero_stage == 3:
             raise ValueError("compile is true: use it with zero_stage 0 to 2, or remove it")
+
+    def skipped_steps(self) -> set[int]:
+        """Return all steps that ``skip_steps`` names. Raises ValueError for an invalid entry."""
+        skipped: set[int] = set()
+        for entry in self.skip_steps:
+            match = re.fullmatch(r"(\d+)(?:-(\d+))?", str(entry))
+            steps = range(int(match[1]), int(match[2] or match[1]) + 1) if match else range(0)
+            if not steps or steps[0] < 1 or steps[-1] >= self.steps:
+                raise ValueError(
+                    f"skip_steps contains {entry}: use steps from 1 to {self.steps - 1}, or ranges "
+                    "of them as FIRST-LAST"
+                )
+            skipped.update(steps)
+        return skipped
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -24,14 +24,14 @@ from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.config import TrainConfig
 
 ToTensors = Callable[[Pack], PackTensors]
-_POSITION = ("packs_consumed", "epoch", "epoch_start", "epoch_size")
+_POSITION = ("step", "packs_consumed", "epoch", "epoch_start", "epoch_size")
 
 
 class Batch(NamedTuple):
     """The packs of one rank for one step."""
 
     packs: list[PackTensors]
-    position: dict[str, int]  # The reading position after this step, for the run's state.
+    position: dict[str, int]  # This step and the reading position after it, for the run's state.
     error: str  # Why a pack is missing, or "" if all were read.
 
 
@@ -41,7 +41,8 @@ def read_batches(
     """Yield this rank's packs for each step, epoch after epoch, without an end.
 
     The last packs of an epoch are skipped if they do not fill a step, and count as consumed. Packs
-    that were appended before a resume are read at the end of the current epoch.
+    that were appended before a resume are read at the end of the current epoch. The packs of
+    ``config.skip_steps`` also count as consumed, and these steps yield nothing.
 
     Args:
         config: The settings with the seed, the micro-batches and the number of reader workers.
@@ -55,10 +56,20 @@ def read_batches(
         # Otherwise, a worker may free an old process group before `protect_loader_worker` runs.
         gc.collect()
 
+    skipped_steps = config.skipped_steps()
     while True:
         stream = open_stream(config, packs, ranks, position)
-        loaded = _start_loader(stream, config.reader_workers, partial(_convert, to_tensors))
+        loaded: Iterator[Any] | None = None
         for _ in range(stream.num_steps):
+            position["step"] += 1
+            if position["step"] in skipped_steps:
+                position["packs_consumed"] += stream.packs_per_step
+                loaded = None  # A new loader starts after the skipped packs.
+                continue
+            if loaded is None:
+                rest = open_stream(config, packs, ranks, position)
+                loaded = _start_loader(rest, config.reader_workers, partial(_convert, to_tensors))
+
             position["packs_consumed"] += stream.packs_per_step
             tensors = []
             error = ""

@@ -52,6 +52,8 @@ class StepLog:
     data_s: float  # The part of `duration_s` that the first rank spent waiting for packs.
     mfu: float | None  # Model FLOPs, without recomputation, as a fraction of all ranks' peak.
     packs_consumed: int
+    packs_per_step: int  # The size of this step, over all ranks.
+    num_packs: int  # The size of the pack set, which grows if packs are appended.
     # The fields from `loss` to `sources` for the validation packs, if the step has a checkpoint.
     validation: dict[str, Any] | None = None
 

@@ -12,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.folders import Location
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import pins
+from nextscale.infra.tables.records import load_versions
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import Packs
 
@@ -81,6 +82,21 @@ def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: L
                 f"`packs` of the training to {storage.path(path)} to resume, or choose another "
                 "output"
             )
+
+
+def find_pin(packs: Packs, num_packs: int) -> str | None:
+    """Return the full path of a pin that opens only the first ``num_packs``, if there is one."""
+    location = pins.find_table(_list_folders(packs)[0])
+    if location is None:
+        return None
+
+    storage, table = location
+    records = load_versions(storage, table)
+    for path in pins.list_pins(storage, table):
+        has_same_start = records[path].parts[0].file.startswith(f"{list_versions(packs)[0]}/")
+        if has_same_start and records[path].num_rows == num_packs:
+            return storage.path(path)
+    return None
 
 
 def list_versions(packs: Packs) -> list[str]:

@@ -1,7 +1,7 @@
 """The training loop of the decoder, over packs in the order of `packing.epochs`.
 
-A run resumes from the newest checkpoint in its output folder. On the CPU, a resumed run computes
-the same weights as an uninterrupted run, bit for bit.
+A run resumes from the newest checkpoint in its output folder, or an earlier one (`trainer.rewind`).
+On the CPU, a resumed run computes the same weights as an uninterrupted run, bit for bit.
 
 These rules keep the ranks from hanging or waiting:
 
@@ -31,10 +31,10 @@ from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.store.folders import Location, locate
 from nextscale.infra.tables.traces import TracedDocument
-from nextscale.infra.training.checkpoint import checkpoint_name, newest_checkpoint, read_state
+from nextscale.infra.training.checkpoint import checkpoint_name, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import LOG, TrainingLog
-from nextscale.infra.training.remote import open_output
+from nextscale.infra.training.remote import open_output, remove_later_checkpoints
 from nextscale.infra.training.trackers import Sample
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
@@ -63,6 +63,7 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.model_card import record_training
 from nextscale.trainer.pinned_packs import list_versions, refuse_replaced_packs
 from nextscale.trainer.pretrained import initial_trainings, initial_weights, with_initial_shape
+from nextscale.trainer.rewind import check_skipped_steps, choose_checkpoint, store_rewind
 from nextscale.trainer.trace import Tracer
 
 logger = logging.getLogger(__name__)
@@ -144,6 +145,8 @@ def train(
         check_shards(packs, ranks)
         with open_output(config.output, config, ranks) as log, Tracer(ranks) as tracer:
             run = prepare_run(config, packs, stored_codebook, ranks, print_line)
+            if config.rewind_to is not None:
+                remove_later_checkpoints(config.output, run.state["step"], ranks, log)
             if pins_packs:
                 tracer.start(packs, config.output, run.state["step"])
             resumed_from = run.state["step"]
@@ -187,8 +190,9 @@ def _run_steps(
             run.ranks.watch("a step")
             start = time.perf_counter()
             batch = next_batch
+            # If `due_step` is skipped, the next trained step writes its checkpoint.
+            due_step = (state["step"] // config.checkpoint_every + 1) * config.checkpoint_every
             state.update(batch.position)
-            state["step"] += 1
             rate = config.learning_rate_at(state["step"], run.steps)
             totals, local_norm = _step(run, batch.packs, rate)
 
@@ -207,12 +211,12 @@ def _run_steps(
             )
 
             duration_s = time.perf_counter() - start
-            is_checkpoint_step = (
-                state["step"] % config.checkpoint_every == 0 or state["step"] == run.steps
-            )
+            is_checkpoint_step = state["step"] >= min(due_step, run.steps)
             entry = totals.log(
                 step=state["step"],
                 packs_consumed=state["packs_consumed"],
+                packs_per_step=state["packs_per_step"],
+                num_packs=state["num_packs"],
                 duration_s=duration_s,
                 data_s=data_s,
                 gradient_norm=norm,
@@ -225,13 +229,13 @@ def _run_steps(
                 raise FloatingPointError(
                     f"step {entry.step} has loss {entry.loss} and gradient norm {norm}: resume "
                     "from the last checkpoint with a lower learning_rate, and its step as "
-                    "reschedule_at"
+                    f"reschedule_at, or add {entry.step} to skip_steps"
                 )
 
             must_stop = num_signals > 0 or num_failed_reads > 0
             if must_stop or is_checkpoint_step:
                 tracer.wait()  # A run that resumes from the checkpoint does not repeat this step.
-            log_and_checkpoint(entry, must_stop)
+            log_and_checkpoint(entry, must_stop or is_checkpoint_step)
             if num_signals:
                 raise KeyboardInterrupt
             if num_failed_reads:
@@ -340,7 +344,7 @@ def prepare_run(
     ranks: Ranks,
     print_line: PrintLine | None = None,
 ) -> TrainingRun:
-    """Set up the model and the engine for a new run, or from the newest checkpoint.
+    """Set up the model and the engine for a new run, or from a checkpoint.
 
     All ranks must call this.
 
@@ -359,7 +363,7 @@ def prepare_run(
     validation_packs = _open_validation_packs(config, metadata)
     if validation_packs:
         check_shards(validation_packs, ranks)
-    checkpoint = newest_checkpoint(config.output)
+    checkpoint = choose_checkpoint(config)
     config = for_device(with_initial_shape(config, checkpoint), ranks.device)
 
     # The visual embeddings start from these vectors. A codebook may have separate ones for this.
@@ -371,6 +375,10 @@ def prepare_run(
     state = _load_state(config, packs, ranks, checkpoint, code_dim)
     steps = _num_steps(config, packs, ranks, state)
     packs_per_step = ranks.size * config.micro_batches
+    with ranks.raise_on_all_ranks():
+        if ranks.is_first:  # The log of a long run is too large for all ranks to read.
+            check_skipped_steps(config, checkpoint, state, steps, packs_per_step)
+    store_rewind(config, state)
     store_and_check_schedule(config, steps, state)
     if ranks.is_first and print_line:
         for note in _notes(config, packs, state, steps, packs_per_step):
@@ -412,9 +420,9 @@ def prepare_run(
 
 
 def _load_state(
-    config: TrainConfig, packs: Packs, ranks: Ranks, newest: Location | None, code_dim: int
+    config: TrainConfig, packs: Packs, ranks: Ranks, checkpoint: Location | None, code_dim: int
 ) -> dict[str, Any]:
-    """Return the state of the newest checkpoint, or of a new run.
+    """Return the state of a checkpoint, or of a new run.
 
     Raises ConfigError if the checkpoint belongs to other packs or settings.
     """
@@ -425,7 +433,7 @@ def _load_state(
         "num_packs": packs.num_packs,
         "pack_versions": list_versions(packs),
     }
-    if newest is None:
+    if checkpoint is None:
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         inherited = {name: getattr(packs.metadata, name) for name in INHERITED_METADATA}
         return {
@@ -441,13 +449,13 @@ def _load_state(
             **inherited,
         }
 
-    refuse_replaced_packs(packs, shards, newest)
-    state = read_state(newest, settings)
+    refuse_replaced_packs(packs, shards, checkpoint)
+    state = read_state(checkpoint, settings)
     # A shard from which documents were removed has the hash "", and is accepted.
     if any(shards.get(name) not in (old_hash, "") for name, old_hash in state["shards"].items()):
         raise ConfigError(
-            f"checkpoint {newest} was trained on other packs than {config.packs}: restore them, or "
-            "choose another output"
+            f"checkpoint {checkpoint} was trained on other packs than {config.packs}: restore "
+            "them, or choose another output"
         )
 
     # A model with a restricted vocabulary has no rows for new text ids in appended packs.
@@ -457,8 +465,8 @@ def _load_state(
         appended_ids = find_text_ids(packs, ranks, first=state["num_packs"])
         if not set(appended_ids).issubset(known_ids):
             raise ConfigError(
-                f"the new packs contain text ids that checkpoint {newest} does not have: set "
-                "restrict_text_vocabulary to false, and train again"
+                f"the new packs contain text ids that checkpoint {checkpoint} does not have: "
+                "set restrict_text_vocabulary to false, and train again"
             )
     return state | pack_state
 
@@ -545,6 +553,11 @@ def _notes(
         yield (
             f"restrict_text_vocabulary: the model has only the {len(state['text_ids']):,} of "
             f"{packs.metadata.text_vocab_size:,} text ids that occur in the packs"
+        )
+    if config.rewind_to not in (None, state["step"]):
+        yield (
+            f"rewind_to: the run has already gone back to step {config.rewind_to}, and resumes "
+            f"from step {state['step']}. To go back again, delete the later checkpoints"
         )
     # A resumed run only reports a changed step size. The later notes are for new runs.
     if state["step"]:

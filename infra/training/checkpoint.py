@@ -145,7 +145,7 @@ def save_checkpoint(
                     os.fsync(file.fileno())  # Otherwise, a power failure could leave empty files.
         temporary.rename(final)
         for old in list_checkpoints(folder)[:-keep]:
-            shutil.rmtree(old)
+            remove_checkpoint(old)
     ranks.barrier()
 
 
@@ -172,6 +172,30 @@ def newest_checkpoint(output: Location) -> Location | None:
     """Return the last complete checkpoint of the run in ``output``, if it has one."""
     folder = locate(output, "checkpoints")
     return max(list_checkpoints(folder), default=None)  # type: ignore[type-var]
+
+
+def checkpoints_by_step(output: Location) -> dict[int, Location]:
+    """Return the complete checkpoints of the run in ``output`` by their steps, oldest first."""
+    folder = locate(output, "checkpoints")
+    checkpoints: dict[int, Location] = {}
+    for checkpoint in list_checkpoints(folder):  # type: ignore[type-var]
+        step = os.path.basename(checkpoint).removeprefix("step-")
+        if step.isdecimal():  # A user's copy may have a name such as step-00000100-best.
+            checkpoints[int(step)] = checkpoint
+    return checkpoints
+
+
+def remove_checkpoint(checkpoint: Location) -> None:
+    """Delete a checkpoint. If this is interrupted, the next checkpoint removes the rest."""
+    if isinstance(checkpoint, Path):
+        shutil.rmtree(checkpoint.rename(checkpoint.with_name(f".{checkpoint.name}.writing")))
+        return
+
+    folder, name = os.path.split(checkpoint)
+    storage = Storage(folder)
+    # Without its state file, a partly deleted checkpoint does not look complete.
+    storage.remove(f"{name}/{STATE}")
+    storage.remove(name)
 
 
 def read_state(checkpoint: Location, settings: Mapping[str, Any] | None = None) -> dict[str, Any]:

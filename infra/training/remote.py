@@ -26,8 +26,10 @@ from nextscale.infra.tables import leases
 from nextscale.infra.training.checkpoint import (
     STATE,
     checkpoint_name,
+    checkpoints_by_step,
     list_checkpoints,
     lock_folder,
+    remove_checkpoint,
 )
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import LOG, LogSettings, TrainingLog
@@ -176,9 +178,22 @@ def upload_checkpoint(
             log.upload()  # Check the lease again, because it may expire during a long upload.
             storage.write(f"{name}/{STATE}", json.dumps(state).encode() + b"\n")
             for old in [*complete, name][:-keep]:
-                # Without its state file, a partly deleted checkpoint does not look complete.
-                storage.remove(f"{old}/{STATE}")
-                storage.remove(old)
+                remove_checkpoint(storage.path(old))
+
+
+def remove_later_checkpoints(output: str, step: int, ranks: Ranks, log: TrainingLog) -> None:
+    """Delete a local or remote run's checkpoints after ``step``. All ranks must call this.
+
+    The oldest is deleted first. After an interruption, the newest checkpoint is then unchanged, so
+    the same command makes the same choice of where to resume.
+    """
+    with _raise_together(ranks):
+        checkpoints = checkpoints_by_step(output) if ranks.is_first else {}
+        for other_step, checkpoint in checkpoints.items():
+            if other_step > step:
+                log.upload()  # This raises if the run has lost its lease on the output.
+                logger.info(f"resuming from step {step}: deleting {checkpoint}")
+                remove_checkpoint(checkpoint)
 
 
 @contextmanager

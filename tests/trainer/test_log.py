@@ -44,6 +44,8 @@ def _log(totals, ranks=ALONE):
     return totals.log(
         step=1,
         packs_consumed=2,
+        packs_per_step=2,
+        num_packs=6,
         duration_s=0.5,
         data_s=0.1,
         gradient_norm=1.5,

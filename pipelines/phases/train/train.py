@@ -241,12 +241,14 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
         return State(name, "missing", "never run")
 
     steps = read_log(output.path(LOG))
-    # `packs_consumed` is a running total, so its first value is the number of packs per step.
-    packs_per_step = steps[0]["packs_consumed"] if steps else config.micro_batches
+    last_step = steps[-1]["step"] if steps else 0  # Skipped steps have no entries.
+    packs_per_step = (
+        steps[0]["packs_consumed"] // steps[0]["step"] if steps else config.micro_batches
+    )
     steps_per_epoch = packs.num_rows // packs_per_step
     total = min(config.steps, config.epochs * steps_per_epoch)
-    progress = f"{len(steps):,} of {total:,} steps"
-    return State(name, "done" if len(steps) >= total else "partial", progress)
+    progress = f"{last_step:,} of {total:,} steps"
+    return State(name, "done" if last_step >= total else "partial", progress)
 
 
 def losses(recipe: "Recipe", packs: TableRecord) -> list[str]:

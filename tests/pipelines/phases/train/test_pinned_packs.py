@@ -99,6 +99,19 @@ def test_a_read_only_workspace_only_warns(storage, pack, monkeypatch, caplog):
     assert "cannot pin" in caplog.text
 
 
+def test_appended_packs_do_not_move_a_skipped_step(storage, pack, tmp_path):
+    pack("abcd")
+    config = TrainConfig(packs=storage.path(TABLE), output=str(tmp_path / "run"), steps=4)
+    config = replace(config, model=TINY, epochs=9, checkpoint_every=2)
+    train(config)
+    [pin] = list_pins(storage, TABLE)
+    pack("abcdef", append=True)
+    config = replace(config, rewind_to=2, skip_steps=(3,))
+    with pytest.raises(ConfigError, match=f"packs were appended .* to {storage.path(pin)}$"):
+        train(config)
+    assert train(replace(config, packs=storage.path(pin))).resumed_from == 2
+
+
 def test_a_checkpoint_resumes_on_its_replaced_packs(storage, pack, tmp_path):
     pack("abcd")
     output = str(tmp_path / "run")
