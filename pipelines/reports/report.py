@@ -51,6 +51,7 @@ from nextscale.pipelines.reports.aligned_edits import alignment_section
 from nextscale.pipelines.reports.contact_sheets import PICK_ORDER, Choice, Preview, previews
 from nextscale.pipelines.reports.filmstrip import write_filmstrip
 from nextscale.pipelines.reports.sections import RuleSection, Show, TokenSection
+from nextscale.pipelines.reports.training_losses import training_sections
 
 SHEET_PREVIEWS = 24
 EDGE_PREVIEWS = 6  # Number of examples on each side of a threshold.
@@ -121,6 +122,9 @@ def write_report(recipe: Recipe, path: str | None = None, exact: bool = False) -
         process = stack.enter_context(VideoProcess())
         values = _sections(con, examples, subset, recipe, decided, process)
 
+    values["training"] = training_sections(
+        storage, recipe.dataset, partial(_show_any, recipe), exact=exact
+    )
     link = quote(filmstrip) if has_frames else None
     page = html.render(TEMPLATES, "report.html", filmstrip=link, **values)
     if has_frames:
@@ -158,11 +162,6 @@ def _sections(
             examples, recipe.sources, dataset, choices, recipe.blocklist, play=play, process=process
         )
 
-    def show_any(choices: list[Choice]) -> list[Preview]:
-        """Return previews of samples that may be outside the subset."""
-        with catalog.connect(storage, query="samples captions scores") as all_rows:
-            return previews(all_rows, recipe.sources, dataset, choices, recipe.blocklist)
-
     duplicates: dict[str, TableRecord] = {}
     for part in decided.parts:
         duplicates |= {record.table: record for record in part.duplicates}
@@ -184,7 +183,7 @@ def _sections(
     crops = None
     if documents:
         max_parts = 0 if subset.is_exact else MAX_CROP_PARTS  # 0 reads all parts.
-        crops = sections.crop_section(storage, documents, show_any, max_parts)
+        crops = sections.crop_section(storage, documents, partial(_show_any, recipe), max_parts)
 
     clusters = coverage.cluster_coverage(con, decided)
     # Subclusters have labels such as "3.1".
@@ -218,6 +217,12 @@ def _sections(
         "tokens": tokens,
         "packs": _pack_sections(storage, dataset),
     }
+
+
+def _show_any(recipe: Recipe, choices: list[Choice]) -> list[Preview]:
+    """Return previews of samples that may be outside the random subset."""
+    with catalog.connect(recipe.storage, query="samples captions scores overrides") as con:
+        return previews(con, recipe.sources, recipe.dataset, choices, recipe.blocklist)
 
 
 def _with_exact_rule_counts(
