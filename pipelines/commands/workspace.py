@@ -16,6 +16,7 @@ from nextscale.pipelines.commands.options import (
     exit_status,
     load,
     option,
+    output,
     print_lines,
     print_next,
     run_confirmed,
@@ -192,14 +193,18 @@ def diff(
             metavar="TIME",
         ),
     ] = "1d",
+    output: Annotated[
+        str | None, output("Write all changed rows to this CSV, JSON, Markdown or Parquet file.")
+    ] = None,
 ) -> None:
     """Show which decisions and captions have changed since a time."""
     from nextscale.pipelines.recipes.locate import open_workspace
-    from nextscale.pipelines.reports.diff import diff, parse_time
+    from nextscale.pipelines.reports.diff import diff
+    from nextscale.pipelines.reports.sql import parse_time
 
     storage = open_workspace(workspace or recipe)
     since_unix_s = parse_time(since, time.time())
-    print_lines(list(diff(storage, since_unix_s)))
+    print_lines(list(diff(storage, since_unix_s, output)))
 
 
 def audit(

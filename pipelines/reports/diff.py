@@ -1,113 +1,119 @@
 """``nextscale workspace diff``: how decisions and captions have changed since a time."""
 
 from collections.abc import Iterator
-from datetime import datetime
+from pathlib import Path
 
 import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan
+from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import (
-    TableRecord,
-    load_record,
-    oldest_replaced_record,
-    record_at,
-)
+from nextscale.infra.tables.records import TableRecord, oldest_replaced_record, record_at
+from nextscale.pipelines.reports.sql import SUFFIXES, save_rows
 
 MAX_ROWS = 5  # Number of examples for each kind of change.
+_OUTCOME = "status || coalesce(' ' || reason, '')"
 # The SQL value that is compared between two versions, for each kind of table.
 VALUES = {
-    "decisions": "status || coalesce(' ' || reason, '')",
+    "decisions": _OUTCOME,
     "captions": "coalesce(text, error.type)",
+    "caption_decisions": _OUTCOME,
 }
+_CHANGES = """
+    CREATE TEMP TABLE changes (
+        "table" VARCHAR, dataset VARCHAR, sample_id VARCHAR, source VARCHAR, key VARCHAR,
+        change VARCHAR, old VARCHAR, new VARCHAR)
+"""
 
 
-def parse_time(text: str, now_s: float, option: str = "--since") -> float:
-    """Convert an age, such as "7d" or "12h", or an ISO 8601 time to a Unix time in seconds.
+def diff(storage: Storage, since_s: float, output: str | None = None) -> Iterator[str]:
+    """Yield lines that describe how decisions and captions have changed since a Unix time.
 
-    An age counts back from ``now_s``. Invalid text raises a ConfigError that names ``option``.
+    ``output`` is a file for all changed rows, whose extension determines the format.
+
+    Raises:
+        ConfigError: A table's version at that time has been removed, or ``output`` is invalid.
     """
-    hours_per_unit = {"h": 1, "d": 24}.get(text[-1:])
-    try:
-        if hours_per_unit is not None:
-            return now_s - float(text[:-1]) * hours_per_unit * 3600
-        return datetime.fromisoformat(text).timestamp()
-    except ValueError:
-        raise ConfigError(
-            f"{option} is {text!r}: write 7d, 12h, or a time such as 2026-12-01T08:00"
-        ) from None
+    if output and Path(output).suffix not in SUFFIXES:
+        raise ConfigError(f"--output {output}: use a name that ends in {', '.join(SUFFIXES)}")
+    earlier = {record.table: record for record in catalog.records(storage, set(VALUES), since_s)}
+    current = catalog.records(storage, set(VALUES))
 
-
-def diff(storage: Storage, since_s: float) -> Iterator[str]:
-    """Yield lines that describe how decisions and captions have changed since a Unix time."""
     with catalog.connect(storage, views=False) as con:
-        samples = [
-            record for record in catalog.records(storage) if Tables.SAMPLES.includes(record.table)
-        ]
-        for table in catalog.table_paths(storage):
-            kind = parse_table(table).kind
-            new = load_record(storage, table)
-            is_comparable = kind in VALUES
-            if not is_comparable or new is None:
-                continue
-
-            old = record_at(storage, table, since_s)
+        con.execute(_CHANGES)
+        for new in current:
+            old = earlier.get(new.table)
             if old is None:
-                old = oldest_replaced_record(storage, table)
-                if old is not None:
-                    yield f"{table}: created since, compared with its first version"
-            yield from _compare_versions(con, storage, samples, old, new)
+                old = oldest_replaced_record(storage, new.table)
+                compared = ", compared with its oldest stored version" if old else ""
+                yield f"{new.table}: created since{compared}"
+            _add_changes(con, storage, old, new)
+        _add_keys(con, storage, since_s)
+
+        for new in current:
+            yield from _describe_changes(con, new.table)
+        if output:
+            rows = con.sql('FROM changes ORDER BY "table", source, key, sample_id')
+            save_rows(rows, output, SUFFIXES[Path(output).suffix])
+            yield f"All changed rows are in {output}"
 
 
-def _compare_versions(
-    con: duckdb.DuckDBPyConnection,
-    storage: Storage,
-    samples: list[TableRecord],
-    old: TableRecord | None,
-    new: TableRecord,
-) -> Iterator[str]:
-    """Yield counts and examples of the rows that differ between two versions of a table.
+def _add_changes(
+    con: duckdb.DuckDBPyConnection, storage: Storage, old: TableRecord | None, new: TableRecord
+) -> None:
+    """Insert the rows that differ between two versions of a table into ``changes``."""
+    kind, dataset, _ = parse_table(new.table)
 
-    The ``samples`` tables provide readable keys for the examples.
-    """
-    if old is None:
-        yield f"{new.table}: created since, {new.num_rows:,} rows"
-        return
+    def values_in(record: TableRecord | None) -> str:
+        if record is None or not record.parts:
+            return "SELECT '' AS sample_id, '' AS value WHERE false"
+        return f"SELECT sample_id, {VALUES[kind]} AS value FROM {scan(storage, record)}"
 
-    value = VALUES[parse_table(new.table).kind]
-    old_rows = f"SELECT sample_id, {value} AS value FROM {scan(storage, old)}"
-    new_rows = f"SELECT sample_id, {value} AS value FROM {scan(storage, new)}"
-    keys = " UNION ALL ".join(
-        f"SELECT sample_id, key FROM {scan(storage, record)}" for record in samples
-    )
     con.execute(f"""
-        CREATE OR REPLACE TEMP TABLE changes AS
-        SELECT
+        INSERT INTO changes BY NAME
+        SELECT {literal(new.table)} AS "table", {literal(dataset)} AS dataset, sample_id,
             CASE WHEN a.sample_id IS NULL THEN 'added'
                 WHEN b.sample_id IS NULL THEN 'removed' ELSE 'changed' END AS change,
-            coalesce(key, sample_id) AS name, a.value AS old, b.value AS new
-        FROM ({old_rows}) AS a
-        FULL JOIN ({new_rows}) AS b USING (sample_id)
-        LEFT JOIN ({keys}) USING (sample_id)
+            a.value AS old, b.value AS new
+        FROM ({values_in(old)}) AS a FULL JOIN ({values_in(new)}) AS b USING (sample_id)
         WHERE a.sample_id IS NULL OR b.sample_id IS NULL OR a.value IS DISTINCT FROM b.value
     """)
 
-    counts = dict(con.execute("SELECT change, count(*) FROM changes GROUP BY change").fetchall())
+
+def _add_keys(con: duckdb.DuckDBPyConnection, storage: Storage, since_s: float) -> None:
+    """Fill in the missing sources and keys of ``changes``."""
+    for current in catalog.records(storage, {Tables.SAMPLES}):
+        # Only the earlier version has the samples that have left their source.
+        table = current.table
+        earlier = record_at(storage, table, since_s) or oldest_replaced_record(storage, table)
+        for samples in (current, earlier):
+            if samples is not None and samples.parts:
+                con.execute(f"""
+                    UPDATE changes SET source = s.source, key = s.key
+                    FROM {scan(storage, samples)} AS s
+                    WHERE changes.sample_id = s.sample_id AND changes.key IS NULL
+                """)
+
+
+def _describe_changes(con: duckdb.DuckDBPyConnection, table: str) -> Iterator[str]:
+    """Yield counts and examples of one table's rows in ``changes``."""
+    changes = f'FROM changes WHERE "table" = {literal(table)}'
+    counts = dict(con.execute(f"SELECT change, count(*) {changes} GROUP BY change").fetchall())
     summary = ", ".join(
         f"{counts.get(change, 0):,} {change}" for change in ("added", "removed", "changed")
     )
-    yield f"{new.table}: {summary}"
+    yield f"{table}: {summary}"
 
     for change in sorted(counts):
         rows = con.execute(
-            "SELECT name, old, new FROM changes WHERE change = ? ORDER BY name LIMIT ?",
-            [change, MAX_ROWS],
+            f"SELECT coalesce(key, sample_id), old, new {changes} AND change = ? "
+            f"ORDER BY ALL LIMIT {MAX_ROWS}",
+            [change],
         ).fetchall()
         for name, before, after in rows:
             values = " -> ".join(str(value)[:60] for value in (before, after) if value is not None)
             yield f"  {change:<8} {name}: {values}"
         if counts[change] > MAX_ROWS:
-            yield f"  {change:<8} … and {counts[change] - MAX_ROWS:,} more"
+            yield f"  {change:<8} … and {counts[change] - MAX_ROWS:,} more (-o FILE writes all)"

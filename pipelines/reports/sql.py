@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import nullcontext
+from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO
 
@@ -14,7 +15,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.reports.diff import parse_time
 
 SUFFIXES = {
     ".csv": "csv",
@@ -28,6 +28,22 @@ NUMBERS = frozenset(
     "boolean tinyint smallint integer bigint hugeint utinyint usmallint uinteger ubigint "
     "float double decimal".split()
 )
+
+
+def parse_time(text: str, now_s: float, option: str = "--since") -> float:
+    """Convert an age, such as "7d" or "12h", or an ISO 8601 time to a Unix time in seconds.
+
+    An age counts back from ``now_s``. Invalid text raises a ConfigError that names ``option``.
+    """
+    hours_per_unit = {"h": 1, "d": 24}.get(text[-1:])
+    try:
+        if hours_per_unit is not None:
+            return now_s - float(text[:-1]) * hours_per_unit * 3600
+        return datetime.fromisoformat(text).timestamp()
+    except ValueError:
+        raise ConfigError(
+            f"{option} is {text!r}: write 7d, 12h, or a time such as 2026-12-01T08:00"
+        ) from None
 
 
 def run_query(
@@ -80,10 +96,16 @@ def run_query(
         if format_ == "table":
             result.show(max_width=200)
             return
-        with open(output, "wb") if output else nullcontext(sys.stdout.buffer) as file:
-            write_rows(result, file, format_)
+        save_rows(result, output, format_)
     except duckdb.Error as error:
         raise ConfigError(explain_query_error(error)) from None
+
+
+def save_rows(rows: duckdb.DuckDBPyRelation, output: str | None, format_: str) -> None:
+    """Write rows to a file, or else to the standard output. Raise ConfigError if this fails."""
+    try:
+        with open(output, "wb") if output else nullcontext(sys.stdout.buffer) as file:
+            write_rows(rows, file, format_)
     except OSError as error:
         raise ConfigError(f"--output {output}: {error.strerror}") from None
 

@@ -1,10 +1,12 @@
 """`nextscale workspace diff` compares two versions of the decisions and captions."""
 
+import csv
 import time
 from dataclasses import replace
 from datetime import datetime
 
 import pytest
+from PIL import Image
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
@@ -13,7 +15,8 @@ from nextscale.infra.tables.records import load_record, record_at
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
-from nextscale.pipelines.reports.diff import diff, parse_time
+from nextscale.pipelines.reports.diff import diff
+from nextscale.pipelines.reports.sql import parse_time
 
 
 def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
@@ -31,9 +34,8 @@ def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     assert "  changed  below_level.webp: kept -> rejected wide" in lines
     # Before the table existed, its first version counts.
     lines = list(diff(curated.storage, before_s - 365 * 24 * 3600))
-    assert lines[lines.index(decisions) - 1] == (
-        "decisions/mixed: created since, compared with its first version"
-    )
+    assert "decisions/mixed: created since, compared with its oldest stored version" in lines
+    assert decisions in lines
     # The same versions in SQL, also after the first rules are restored.
     curate_here(curated)
     query = "SELECT count(*) FROM results WHERE dataset = 'mixed' AND reason = 'wide'"
@@ -48,9 +50,37 @@ def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
         curated.storage.remove(f"decisions/mixed/_versions/{name}")
     assert main([*sql, datetime.fromtimestamp(changed_s).isoformat()]) == 2
     assert "the version of decisions/mixed at 20" in capsys.readouterr().err
+    since = ["workspace", "diff", "-w", curated.workspace, "--since"]
+    assert main([*since, datetime.fromtimestamp(changed_s).isoformat()]) == 2
+    assert "the version of decisions/mixed at 20" in capsys.readouterr().err
     # All tables were created in the last year.
-    assert main(["workspace", "diff", "-w", curated.workspace, "--since", "365d"]) == 0
-    assert "decisions/mixed: created since, " in capsys.readouterr().out
+    assert main([*since, "365d"]) == 0
+    assert "decisions/mixed: created since\n" in capsys.readouterr().out
+
+
+def test_all_changed_rows_are_written(recipe, curate_here, tmp_path):
+    folder = tmp_path / "images"
+    folder.mkdir()
+    for number in range(9):
+        Image.new("RGB", (20 + number, 20)).save(folder / f"{number}.png")
+        (folder / f"{number}.txt").write_text("black")
+    source = replace(recipe.sources[0], path=str(folder))
+    recipe = replace(recipe, sources=(source,), decide=Decide())
+    curate_here(recipe)
+    since = datetime.now().isoformat()
+    (folder / "8.png").rename(folder / "9.png")
+    curate_here(replace(recipe, decide=Decide(rules=(Rule(name="wide", keep="width > 26"),))))
+
+    command = ["workspace", "diff", "-w", recipe.workspace, "--since", since, "-o"]
+    assert main([*command, str(tmp_path / "changes.txt")]) == 2
+    assert main([*command, str(tmp_path / "changes.csv")]) == 0
+    with (tmp_path / "changes.csv").open() as file:
+        rows = [row for row in csv.DictReader(file) if row["table"] == "decisions/mixed"]
+    assert [(row["key"], row["change"], row["old"], row["new"]) for row in rows] == [
+        *((f"{number}.png", "changed", "kept", "rejected wide") for number in range(7)),
+        ("8.png", "removed", "kept", ""),
+        ("9.png", "added", "", "kept"),
+    ]
 
 
 def test_the_first_version_is_found_on_a_slow_store(curated, curate_here, monkeypatch):
