@@ -35,6 +35,7 @@ from nextscale.infra.schema import (
     unit_and_meaning,
 )
 from nextscale.infra.sql import training
+from nextscale.infra.sql.view_columns import RENAMED, WIDENED
 from nextscale.operators.operator import NamedOperator
 from nextscale.operators.video.flow.motion_statistics import STATISTICS
 from nextscale.operators.video.shots import Shots
@@ -144,7 +145,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     (
         "frames",
         "frames/<dataset>-<level>/",
-        "One row per kept clip. `dataset` is `<dataset>-<level>`.",
+        "One row per kept clip.",
         FRAMES,
     ),
     ("candidates", "frames/<dataset>-<level>/", "One row per candidate frame.", CANDIDATES),
@@ -164,7 +165,8 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     (
         "held_out",
         "held_out/<dataset>/",
-        "The samples that `hold_out` keeps from training. A mixture has `held_out/mixture-<name>`.",
+        "The samples that `hold_out` keeps from training. The rows of `held_out/mixture-<name>` "
+        "have their name in `mixture`, and no `dataset`.",
         HELD_OUT,
     ),
     (
@@ -189,7 +191,7 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     (
         "tokens",
         "tokens/<dataset>-<level>/",
-        "One row per document. `dataset` is `<dataset>-<level>`.",
+        "One row per document.",
         TOKENS,
     ),
     (
@@ -219,17 +221,34 @@ def document() -> str:
     tables = [
         f"## {name}\n\n`{path}` {meaning}\n\n"
         "| column | type | unit | meaning |\n|---|---|---|---|\n"
-        + "".join(f"| {_cells(field)} |\n" for field in schema)
+        + "".join(f"| {_cells(field)} |\n" for field in view_fields(name, schema))
         for name, path, meaning, schema in TABLES
     ]
     text = TEXT.replace("<!-- tables -->\n", "\n".join(tables))
     return text.replace("<!-- operators -->\n", "".join(_operator_rows()))
 
 
+def view_fields(view: str, stored: Iterable[pa.Field]) -> Iterator[pa.Field]:
+    """Yield the stored columns with the names and types that they have in a view."""
+    kind = "tokens" if view == "token_noise_variants" else view.partition("_<")[0]
+    for field in stored:
+        name = RENAMED.get(kind, {}).get(field.name, field.name)
+        type_ = pa.int64() if field.name in WIDENED.get(kind, ()) else field.type
+        unit, meaning = unit_and_meaning(field)
+        if name != field.name:
+            meaning += f" (stored as `{field.name}`)"
+        yield column(name, type_, unit, meaning)
+
+
+def needs_parameters(operator: type) -> bool:
+    """Return whether an operator has a parameter without a default."""
+    return any(f.default is MISSING and f.default_factory is MISSING for f in fields(operator))
+
+
 def _operator_rows() -> Iterator[str]:
     for name in OPERATORS.names():
         class_ = OPERATORS.find(name)
-        if any(f.default is MISSING and f.default_factory is MISSING for f in fields(class_)):
+        if needs_parameters(class_):
             summary = (inspect.getdoc(class_) or "").partition("\n\n")[0]
             text = " ".join(summary.replace("``", "`").split())
             yield f"| {name} | depends on its parameters |  |  | {text} |\n"

@@ -19,22 +19,13 @@ from nextscale.infra.sql import training
 from nextscale.infra.sql.footage import footage_sql
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
+from nextscale.infra.sql.view_columns import name_columns, split_level, stored_columns
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import link_current_parts
 from nextscale.infra.tables.names import TRACES, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record, record_at, runs_of
 from nextscale.infra.tables.traces import list_runs
 
-# A view combines all tables of one kind, and adds this column with each table's name. "" means that
-# the rows already contain the name.
-_NAME_COLUMNS: dict[str, str] = {kind.value: "dataset" for kind in Tables} | {
-    **dict.fromkeys((Tables.ARCHIVES, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES), ""),
-    **dict.fromkeys((Tables.DURATIONS, Tables.CUTS, Tables.SHOTS, Tables.SCORES), "source"),
-    **dict.fromkeys((Tables.TRAININGS, Tables.COMPARISONS), "experiment"),
-    Tables.COMPONENT_DECISIONS: "component",
-    Tables.PACKS: "pack_set",
-    Tables.EVALUATIONS: "model",
-}
 # These tables have the path <kind>/<name>/<group>, and each group gets its own view.
 _BY_GROUP = ("filters", "scores", "duplicates")
 _FOOTAGE_KINDS = (*KINDS, "videos", "shots")
@@ -50,7 +41,7 @@ _KINDS_BY_VIEW = {
     "footage": _FOOTAGE_KINDS,
     **dict.fromkeys(training.COLUMNS, (TRACES,)),
 }
-_ALL_KINDS = frozenset(_NAME_COLUMNS) | {"runs", TRACES}
+_ALL_KINDS = frozenset(kind.value for kind in Tables) | {"runs", TRACES}
 # With `read_json_auto`, DuckDB 2.0 keeps 32 MB of memory for each file, and fails at 60 runs.
 _RUN_COLUMNS = {
     "VARCHAR": "user host recipe dataset table fingerprint row_spec device_class git_commit python "
@@ -63,7 +54,6 @@ _RUN_COLUMNS = {
     "VARCHAR[]": "inputs",
     "JSON": "config versions pool session",
 }
-_TOKENS_NAME = re.compile(r"(.+-[0-9]+)(?:-r([0-9]+))?")
 
 
 def connect(
@@ -225,7 +215,7 @@ def make_views(
     for record in records(storage, kinds, at_s, dataset):
         kind, name, group = parse_table(record.table)
         if kind == "tokens":
-            _, noise_variant = tokens_name(name)
+            _, _, noise_variant = split_level(name)
             if noise_variant:  # It has the same documents, which must not be counted twice.
                 kind = "token_noise_variants"
         if record.parts:
@@ -233,22 +223,18 @@ def make_views(
             if group:
                 groups.setdefault((kind, group), []).append(record)
 
-    def union(records: Iterable[TableRecord], name_column: str) -> str:
-        """Return a query over all these tables, with each table's name in ``name_column``."""
+    def union(records: Iterable[TableRecord]) -> str:
+        """Return a query over all these tables, with columns for each table's name."""
         selects = []
         for record in records:
-            name = literal(parse_table(record.table).name)
-            columns = f"{name} AS {name_column}, *" if name_column else "*"
-            if record.metadata.get("downloads"):
-                columns = "* EXCLUDE (downloads)"  # Downloads have their own view.
+            # Downloads have their own view.
+            without = "downloads" if record.metadata.get("downloads") else ""
+            stored = stored_columns(parse_table(record.table).kind, without)
+            columns = ", ".join([*name_columns(record.table), stored])
             selects.append(f"SELECT {columns} FROM {scan(storage, record, absolute)}")
         return "\nUNION ALL BY NAME\n".join(selects)
 
-    views = [
-        View(kind, union(tables[kind], column))
-        for kind, column in _NAME_COLUMNS.items()
-        if kind in tables and kind not in _BY_GROUP
-    ]
+    views = [View(kind, union(tables[kind])) for kind in tables if kind not in _BY_GROUP]
     if "frames" in tables:
         views.append(View("candidates", _CANDIDATES))
     downloaded = [
@@ -256,12 +242,9 @@ def make_views(
     ]
     if downloaded:
         views.append(View("downloads", _downloads_sql(storage, downloaded, absolute=absolute)))
-    if "token_noise_variants" in tables:
-        sql = _noise_variants_sql(storage, tables["token_noise_variants"], absolute=absolute)
-        views.append(View("token_noise_variants", sql))
 
     for (kind, group), group_tables in sorted(groups.items()):
-        views.append(View(f"{kind}_{group}", union(group_tables, _NAME_COLUMNS[kind])))
+        views.append(View(f"{kind}_{group}", union(group_tables)))
     score_groups = sorted(
         group
         for (kind, group), records in groups.items()
@@ -275,7 +258,8 @@ def make_views(
 
     if "packs" in tables:
         plans = [
-            f"SELECT {literal(parse_table(record.table).name)} AS pack_set, * "
+            f"SELECT {literal(parse_table(record.table).name)} AS pack_set, "
+            f"{stored_columns('pack_plan')} "
             f"FROM {scan_files(storage, record.metadata['plan'], absolute)}"
             for record in tables["packs"]
         ]
@@ -319,17 +303,8 @@ def _downloads_sql(storage: Storage, samples: list[TableRecord], *, absolute: bo
         f"FROM {scan(storage, record, absolute)}"
         for record in samples
     )
-    return f"SELECT * EXCLUDE (fields), unnest(fields) FROM ({rows})"
-
-
-def _noise_variants_sql(storage: Storage, tokens: list[TableRecord], *, absolute: bool) -> str:
-    """Return a query over tokens tables, with the dataset and noise variant of each as columns."""
-    selects = []
-    for record in tokens:
-        name, variant = tokens_name(parse_table(record.table).name)
-        columns = f"{literal(name)} AS dataset, {variant} AS noise_variant, *"
-        selects.append(f"SELECT {columns} FROM {scan(storage, record, absolute)}")
-    return "\nUNION ALL BY NAME\n".join(selects)
+    flat_rows = f"SELECT * EXCLUDE (fields), unnest(fields) FROM ({rows})"
+    return f"SELECT {stored_columns('downloads')} FROM ({flat_rows})"
 
 
 def _runs_sql(storage: Storage, at_s: float | None, *, absolute: bool) -> str:
@@ -349,7 +324,7 @@ def _runs_sql(storage: Storage, at_s: float | None, *, absolute: bool) -> str:
     started = "make_timestamp((started_unix_s * 1e6)::BIGINT) AS started"
     ended = "make_timestamp(((started_unix_s + duration_s) * 1e6)::BIGINT) AS ended"
     until = "" if at_s is None else f" WHERE started_unix_s + duration_s <= {at_s}"
-    return f"SELECT {started}, {ended}, * FROM {rows}{until}"
+    return f"SELECT {started}, {ended}, {stored_columns('runs')} FROM {rows}{until}"
 
 
 def _kinds_in(query: str) -> frozenset[str]:
@@ -357,19 +332,10 @@ def _kinds_in(query: str) -> frozenset[str]:
     kinds: set[str] = set()
     for word in re.findall(r"\w+", query.lower()):
         # A view such as scores_<group> starts with its kind.
-        kind = word if word in _NAME_COLUMNS else word.partition("_")[0]
+        kind = word if word in _ALL_KINDS else word.partition("_")[0]
         kinds.update(_KINDS_BY_VIEW.get(word, (kind,)))
     named_kinds = _ALL_KINDS & kinds
     return named_kinds or _ALL_KINDS
-
-
-def tokens_name(name: str) -> tuple[str, int]:
-    """Split the name of a tokens table, ``<dataset>-<level>[-r<noise variant>]``.
-
-    Returns ``<dataset>-<level>`` and the noise variant, which is 0 for the main table.
-    """
-    match = _TOKENS_NAME.fullmatch(name)
-    return (match[1], int(match[2] or 0)) if match else (name, 0)
 
 
 def _joined_scores(groups: list[str]) -> str:
@@ -390,9 +356,9 @@ def _joined_scores(groups: list[str]) -> str:
 
 # One row per candidate frame, without its image. All fields of the struct become columns.
 _CANDIDATES = (
-    "SELECT * EXCLUDE (image) FROM (\n"
-    "  SELECT dataset, sample_id, number - 1 AS candidate, unnest(fields)\n"
-    "  FROM (SELECT dataset, sample_id, generate_subscripts(candidates, 1) AS number, "
+    f"SELECT {stored_columns('candidates', without='image')} FROM (\n"
+    "  SELECT dataset, level, sample_id, number - 1 AS candidate, unnest(fields)\n"
+    "  FROM (SELECT dataset, level, sample_id, generate_subscripts(candidates, 1) AS number, "
     "unnest(candidates) AS fields FROM frames))"
 )
 

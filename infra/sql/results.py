@@ -1,4 +1,4 @@
-"""The view `results`: status, location, caption and scores of every sample of every dataset.
+"""The view `results`: status, location, caption, metadata and scores of every sample.
 
 For each dataset, the view joins the decisions with the samples, their scores and the tables of all
 later phases. The first error along this data flow determines a sample's final status. Limits of
@@ -19,8 +19,9 @@ KINDS = (
 ).split()
 """The kinds of tables that the view reads."""
 COLUMNS = frozenset(
-    "dataset sample_id source key status reason location table_row caption failed_rules topic "
-    "repeats failed_stage failed_type failed_message not_packed num_kept doc_id num_tokens".split()
+    "dataset sample_id source key status reason location table_row caption metadata failed_rules "
+    "topic repeats failed_stage failed_type failed_message not_packed num_kept doc_id "
+    "num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
 NOT_SCORES = (
@@ -133,7 +134,7 @@ def _source_sql(
 
     return (
         f"SELECT s.sample_id, s.source, s.key, {_location_sql(storage, samples)} AS location,\n"
-        f"  s.table_row, s.caption, coalesce({', '.join(errors)}) AS error"
+        f"  s.table_row, s.caption, s.metadata, coalesce({', '.join(errors)}) AS error"
         f"{''.join(scores.values())}\n"
         f"FROM {scan(storage, samples, absolute)} AS s{joins}"
     )
@@ -269,11 +270,11 @@ def _dataset_sql(
         f"  CASE WHEN {is_rejection(failure)} THEN 'rejected'\n"
         f"    WHEN {failure} IS NOT NULL THEN 'failed' ELSE {status} END AS status,\n"
         f"  {reason} AS reason, s.location,\n"
-        f"  s.table_row, {caption} AS caption,\n"
+        f"  s.table_row, {caption} AS caption, s.metadata,\n"
         f"  {rules} AS failed_rules, d.topic, {repeats} AS repeats,\n"
         f"  {failure}.stage AS failed_stage, {failure}.type AS failed_type,\n"
         f"  {last_columns},\n"
-        "  s.* EXCLUDE (sample_id, source, key, location, table_row, caption, error)\n"
+        "  s.* EXCLUDE (sample_id, source, key, location, table_row, caption, metadata, error)\n"
         f"FROM {scan(storage, decisions, absolute)} AS d JOIN ({scored}) AS s USING (sample_id)"
         f"{left_joins}"
     )

@@ -33,7 +33,7 @@ class Tables(StrEnum):
     CAPTIONS = auto()
     CAPTION_DECISIONS = auto()
     COMPONENT_DECISIONS = auto()  # <component of a mixture>
-    HELD_OUT = auto()
+    HELD_OUT = auto()  # <dataset> or mixture-<mixture>
     DOCUMENTS = auto()
     FEATURES = auto()  # <dataset>-<level>
     TOKENS = auto()  # <dataset>-<level>[-r<noise variant>]
@@ -55,6 +55,8 @@ class Tables(StrEnum):
         return table.removeprefix(f"{self}/")
 
 
+MIXTURE_PREFIX = "mixture-"
+"""The start of the name of a mixture's table in ``held_out``."""
 TOKENIZING = (Tables.FEATURES, Tables.TOKENS)
 """The kinds of tables that the step `tokenize` computes."""
 

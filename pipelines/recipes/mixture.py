@@ -10,7 +10,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath
 from nextscale.infra.schema import TASKS
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables
 from nextscale.packing.cost_model import TRAINED
 from nextscale.pipelines.recipes.built_in import BUILT_IN
 from nextscale.pipelines.recipes.kinds import find_recipe
@@ -101,7 +101,7 @@ class Mixture(PackOptions):
     @property
     def held_out_table(self) -> str:
         """The table of the samples that any dataset holds out, and of their relatives."""
-        return Tables.HELD_OUT.of(f"mixture-{self.name}")
+        return Tables.HELD_OUT.of(MIXTURE_PREFIX + self.name)
 
 
 def load_dataset_recipe(mixture: Mixture, path: Path) -> Recipe:

@@ -11,6 +11,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
 from nextscale.infra.schema import PACK_LIMITS, REJECTIONS
 from nextscale.infra.sql import catalog
+from nextscale.infra.sql.view_columns import split_level
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord, run_of
@@ -167,13 +168,14 @@ def _choose_dropped_clips(
     con: duckdb.DuckDBPyConnection, dataset: str, record: TableRecord
 ) -> list[str]:
     """Return a few clip ids for each reason why clips were dropped before frame selection."""
+    _, level, _ = split_level(parse_table(record.table).name)
     rows = con.execute(
         "SELECT sample_id FROM results "
-        "ANTI JOIN (SELECT sample_id FROM frames WHERE dataset = $table) USING (sample_id) "
+        "ANTI JOIN (FROM frames WHERE level = $level) USING (dataset, sample_id) "
         "WHERE dataset = $dataset AND status <> 'kept' QUALIFY row_number() OVER "
         f"(PARTITION BY reason ORDER BY {PICK_ORDER}) <= {MAX_PER_REASON} "
         f"ORDER BY status DESC, reason, {PICK_ORDER} LIMIT {MAX_DROPPED_CLIPS}",
-        {"table": parse_table(record.table).name, "dataset": dataset},
+        {"level": level, "dataset": dataset},
     ).fetchall()
     return [sample_id for (sample_id,) in rows]
 

@@ -39,7 +39,7 @@ def look_up(con: duckdb.DuckDBPyConnection, dataset: str, ids: Sequence[str]) ->
         join = "LEFT JOIN captions AS c ON c.sample_id = s.sample_id AND c.dataset = $dataset"
     if "overrides" in views:  # Edits have no table of captions.
         parameters["dataset"] = dataset
-        text = f"coalesce(o.caption, {text})"
+        text = f"coalesce(o.corrected_caption, {text})"
         join += " LEFT JOIN overrides AS o ON o.sample_id = s.sample_id AND o.dataset = $dataset"
 
     error = "s.error"

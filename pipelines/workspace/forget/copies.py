@@ -110,8 +110,10 @@ def find_near_duplicates(con: duckdb.DuckDBPyConnection, views: set[str]) -> fro
     ids: set[str] = set()
     for view in views:
         if view.startswith("duplicates_"):
-            groups = f'SELECT "group" FROM {quote(view)} SEMI JOIN removed USING (sample_id)'
-            members = f'SELECT sample_id FROM {quote(view)} WHERE "group" IN ({groups})'
+            groups = (
+                f"SELECT duplicate_group FROM {quote(view)} SEMI JOIN removed USING (sample_id)"
+            )
+            members = f"SELECT sample_id FROM {quote(view)} WHERE duplicate_group IN ({groups})"
             ids |= select_values(con, f"{members} EXCEPT FROM removed")
     return frozenset(ids)
 

@@ -221,7 +221,9 @@ def _add_earlier_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> No
 def _select_by_condition(con: duckdb.DuckDBPyConnection, where: str, *, has_scores: bool) -> None:
     """Add the samples that match an SQL condition to ``removed``. Bad SQL raises ConfigError."""
     insert = "INSERT INTO removed SELECT sample_id FROM ({}) WHERE ({})"
-    scores = "LEFT JOIN (SELECT * EXCLUDE (source, key, caption) FROM scores) USING (sample_id)"
+    # The condition has the same names for scores as a rule.
+    columns = "* EXCLUDE (source, key, caption) RENAME (score_topic AS topic)"
+    scores = f"LEFT JOIN (SELECT {columns} FROM scores) USING (sample_id)"
     try:
         # Try without the scores first, because DuckDB would join them even if they are unused.
         try:

@@ -55,7 +55,7 @@ def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
     documents = [
         {"doc_id": f"d{n}", "sample_ids": [f"s{n}"], "num_tokens": 900 + n} for n in (0, 4)
     ]
-    sums = "SELECT dataset, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
+    sums = "SELECT dataset, level, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
     results = "SELECT key, status, num_tokens FROM results ORDER BY ALL"
     for name in ("d-256", "d-2-r1-512"):  # a dataset may be named like a noise_variant
         put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
@@ -63,7 +63,7 @@ def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
         before = rows(con, sums), rows(con, results)
         with pytest.raises(duckdb.CatalogException):
             con.execute("SELECT * FROM token_noise_variants")
-    assert before[0] == [("d-2-r1-512", 2, 1_804), ("d-256", 2, 1_804)]
+    assert before[0] == [("d", 256, 2, 1_804), ("d-2-r1", 512, 2, 1_804)]
     for name in ("d-256-r1", "d-256-r12"):
         put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
     with catalog.connect(storage) as con:
@@ -71,9 +71,7 @@ def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
         found = rows(
             con, "SELECT dataset, noise_variant, doc_id FROM token_noise_variants ORDER BY ALL"
         )
-    assert found == [
-        ("d-256", noise_variant, doc) for noise_variant in (1, 12) for doc in ("d0", "d4")
-    ]
+    assert found == [("d", noise_variant, doc) for noise_variant in (1, 12) for doc in ("d0", "d4")]
 
 
 def test_candidates_are_rows_without_images(storage: Storage) -> None:
@@ -87,12 +85,12 @@ def test_candidates_are_rows_without_images(storage: Storage) -> None:
     con = catalog.connect(storage)
     found = con.execute("SELECT * FROM candidates ORDER BY sample_id, candidate").fetchall()
     names = [name for name, *_ in con.description or ()]
-    assert names[:5] == ["dataset", "sample_id", "candidate", "timestamp_s", "class"]
+    assert names[:6] == ["dataset", "level", "sample_id", "candidate", "timestamp_s", "class"]
     assert "image" not in names
-    assert [row[:5] for row in found] == [
-        ("d-256", "s0", 0, 0.0, "object"),
-        ("d-256", "s0", 1, 2.0, "static"),
-        ("d-256", "s3", 0, 7.5, "cut"),
+    assert [row[:6] for row in found] == [
+        ("d", 256, "s0", 0, 0.0, "object"),
+        ("d", 256, "s0", 1, 2.0, "static"),
+        ("d", 256, "s3", 0, 7.5, "cut"),
     ]
     assert rows(con, "SELECT count(*), count(error) FROM frames") == [(4, 1)]
 
@@ -110,7 +108,7 @@ def test_frames_with_different_statistics_are_joined(tmp_path: Path) -> None:
         catalog.connect(storage),
         "SELECT dataset, class, shake, tilt FROM candidates ORDER BY dataset",
     )
-    assert found == [("new-256", "object", None, 0.5), ("old-256", "object", 0.5, None)]
+    assert found == [("new", "object", None, 0.5), ("old", "object", 0.5, None)]
 
 
 def test_videos_and_shots_have_views(storage: Storage) -> None:

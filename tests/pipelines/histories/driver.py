@@ -209,26 +209,24 @@ class Driver:
         own = f"WHERE dataset = '{DATASET}'"
         queries = {kind: f"FROM {view} {own}" for kind, view in duplicates.items()}
         queries["results"] = f"FROM results {own}"
-        queries["samples"] = "SELECT sample_id, metadata FROM samples"
         if load_record(self.storage, f"held_out/{DATASET}"):
             queries["held_out"] = f"FROM held_out {own}"
         with catalog.connect(self.storage, threads=1, query=" ".join(queries.values())) as con:
             views = {
                 name: con.sql(query).to_arrow_table().to_pylist() for name, query in queries.items()
             }
-        metadata = {row["sample_id"]: row["metadata"] for row in views["samples"]}
         roles = {row["sample_id"]: row["role"] for row in views.get("held_out", ())}
         labels = load_labels(self.storage, DATASET, "good")
         groups = {row["sample_id"]: {} for row in views["results"]}
         for kind in duplicates:
             for row in views[kind]:
                 assert row["sample_id"] in groups, f"{kind} duplicates: unknown sample {row}"
-                groups[row["sample_id"]][kind] = (row["group"], row["group_size"])
+                groups[row["sample_id"]][kind] = (row["duplicate_group"], row["group_size"])
 
         samples = []
         for result in views["results"]:
             id_ = result["sample_id"]
-            fields = json.loads(metadata.get(id_) or "{}")
+            fields = json.loads(result["metadata"] or "{}")
             caption = fields.get("note") or result["caption"]
             file = re.search(r"file-\d+", result["location"] or "")
             sample = Sample(

@@ -189,7 +189,7 @@ def test_noise_variants_are_counted_once(curated: ImageRecipe) -> None:
     with catalog.connect(curated.storage) as con:
         [(num_equal,)] = con.sql(
             "SELECT count(*) FROM tokens AS t JOIN token_noise_variants AS r USING (doc_id) "
-            "WHERE t.segments = r.segments AND t.task = 't2i'"
+            "WHERE t.token_segments = r.token_segments AND t.task = 't2i'"
         ).fetchall()
     assert num_equal == 0
 

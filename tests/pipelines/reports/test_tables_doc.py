@@ -13,8 +13,18 @@ from docs.tools.tables_doc import (
     QUERIES,
     TABLES,
     document,
+    view_fields,
 )
-from nextscale.infra.schema import FEATURES
+from nextscale.infra.schema import (
+    CLUSTERS,
+    COMPARISONS,
+    DECISIONS,
+    EVALUATIONS,
+    FEATURES,
+    FILTERS,
+    HELD_OUT,
+    TRAININGS,
+)
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record, save_record
@@ -29,6 +39,7 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.phases.curate.shots import CUTS
 from nextscale.pipelines.recipes.images import Captions
 from nextscale.pipelines.recipes.recipe import Recipe
+from tests.infra.shared_columns import assert_shared_columns_are_documented
 
 
 @pytest.fixture
@@ -83,17 +94,28 @@ def write_downloads(storage: Storage, samples: TableRecord) -> None:
 
 def write_small_tables(storage: Storage) -> None:
     spans = [{"start_s": 0.0, "end_s": 4.5}, {"start_s": 4.5, "end_s": 9.0}]
-    row = {"section_id": "a-0", "sample_id": "a", "spans": spans, "num_shots": 2}
+    row = {"sample_id": "a", "spans": spans, "num_shots": 2}
     schemas = {
         "durations/some": score_schema((VideoDuration(),)),
         "cuts/some": CUTS,
         "features/mixed-256": FEATURES,
         "shots/some": score_schema((Shots(),)),
+        "clusters/mixed": CLUSTERS,
+        "filters/mixed/good": FILTERS,
+        "held_out/mixed": HELD_OUT,
+        "held_out/mixture-all": HELD_OUT,
+        "component_decisions/all-photos": DECISIONS,
+        "reference_texts/mixed-quote": pa.schema([("name", pa.string())]),
+        "evaluations/tiny": EVALUATIONS,
+        "trainings/trial": TRAININGS,
+        "comparisons/trial": COMPARISONS,
     }
     file = "v-1/part-00000.parquet"
     for table, schema in schemas.items():
         key = schema.names[0]
-        storage.write_part(f"{table}/{file}", pa.Table.from_pylist([row], schema), schema, key)
+        storage.write_part(
+            f"{table}/{file}", pa.Table.from_pylist([row | {key: "a"}], schema), schema, key
+        )
         save_record(storage, TableRecord(table, "f", "s", key, (Part(file, 1),)))
 
 
@@ -109,24 +131,43 @@ def test_queries_answer(con: duckdb.DuckDBPyConnection) -> None:
 
 
 def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConnection) -> None:
-    labels = {"dataset", "pack_set"}
+    table_names = {"dataset", "level", "mixture", "pack_set", "component", "model", "experiment"}
     for name, _, _, schema in TABLES:
-        if name in ("held_out", "evaluations", "trainings", "comparisons"):
-            continue  # they need models, and are tested with `evaluate` and `compare`
         if name.startswith("training_"):
-            continue  # see test_trace.py
-        if name == "component_decisions":
-            continue  # it needs a mixture, and is tested in tests/pipelines/test_mix.py
-        if name.startswith(("clusters", "labels", "filters")):
-            continue  # they need embeddings, and are tested in tests/pipelines/phases/fitted
-        view = name.replace("<kind>", "exact")
-        assert (
-            set(con.sql(f"SELECT * FROM {view}").columns) - labels
-            == {field.name for field in schema} - labels
-        )
+            continue  # They need a training, and are tested in test_trace.py.
+        view = name.replace("<kind>", "exact").replace("<name>", "good")
+        documented = {field.name for field in view_fields(name, schema)}
+        assert set(con.sql(f"FROM {view}").columns) - table_names == documented
     for view in ("results", "runs"):
         text = document().partition(f"\n## {view}\n")[2].partition("\n## ")[0]
         columns = re.findall(r"^\| ([\w, ]+) \|", text, re.MULTILINE)[1:]
         listed = [name for cell in columns for name in cell.split(", ")]
         listed += [*con.sql("FROM scores").columns, "score_topic"] if view == "results" else []
         assert set(con.sql(f"SELECT * FROM {view}").columns) <= set(listed)
+
+
+def test_a_column_name_has_one_meaning_and_type(con: duckdb.DuckDBPyConnection) -> None:
+    assert_shared_columns_are_documented(con)
+
+
+def test_views_join_by_their_shared_columns(con: duckdb.DuckDBPyConnection) -> None:
+    views = con.sql("SELECT table_name FROM duckdb_columns() WHERE column_name = 'dataset'")
+    for (view,) in views.fetchall():
+        unknown = f"SELECT dataset FROM {view} WHERE dataset NOT IN ('mixed', 'all', '')"
+        assert con.sql(unknown).fetchall() == [], view
+
+    # Each row of the first views has exactly one partner in the second view.
+    joins = [
+        ("tokens token_noise_variants", "documents", "dataset, doc_id"),
+        ("token_noise_variants", "tokens", "dataset, level, doc_id"),
+        ("decisions captions caption_decisions overrides labels", "results", "dataset, sample_id"),
+        ("duplicates_exact frames candidates", "results", "dataset, sample_id"),
+        ("candidates", "frames", "dataset, level, sample_id"),
+        ("results", "scores_heuristics", "source, sample_id"),
+        ("pack_plan", "results", "doc_id"),
+        ("pack_plan", "packs", "pack_set, pack"),
+    ]
+    for names, other, columns in joins:
+        for view in names.split():
+            joined = con.sql(f"FROM {view} JOIN {other} USING ({columns})")
+            assert len(joined) == len(con.sql(f"FROM {view}")) > 0, (view, other)

@@ -17,7 +17,6 @@ from safetensors.torch import load_file, save_file
 import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.examples.demo.model import export_model
-from nextscale.infra.schema import EVALUATIONS, HELD_OUT
 from nextscale.pipelines.commands.cli import main
 from tests.event_files import image_steps
 
@@ -155,8 +154,6 @@ def test_evaluate_writes_measures_with_intervals(recipe, overrides, folder):
         results["nearest_training_cosine/images/real"][0]
         > results["nearest_training_cosine/images/generated"][2]
     )
-    for view, schema in ("held_out", HELD_OUT), ("evaluations", EVALUATIONS):
-        assert nextscale.connect(recipe).sql(f"FROM {view}").columns[1:] == schema.names
     assert recipe.storage.read("evaluation-tiny.html").count(b"<img") >= 2 * 20
 
 

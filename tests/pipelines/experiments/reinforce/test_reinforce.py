@@ -180,7 +180,7 @@ def test_edits_reach_the_model_and_the_rewards(
     for phase in token_phases(tokenized, documents):
         materialize(edits.storage, phase)
     with catalog.connect(edits.storage) as con:
-        [(stored,)] = con.execute("SELECT segments FROM tokens").fetchall()
+        [(stored,)] = con.execute("SELECT token_segments FROM tokens").fetchall()
     image, instruction, output, _ = stored  # the last one ends the document
     segments, schedule = EncodedPrompts(Prompts([table], 64), PromptEncoder(model), 64, False)[0]
     assert segments[0].input_codes.tolist() == image["input_codes"]

@@ -34,7 +34,10 @@ def test_topics_captions_and_copies(curate, photos, tmp_path):
         shutil.copy(photos / name, "photos")
         (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
     con = curate([], [])
-    sql = "SELECT key, topic, topic_human > 0.6, caption_similarity > 0.08 FROM scores ORDER BY key"
+    sql = (
+        "SELECT key, score_topic, topic_human > 0.6, caption_similarity > 0.08 "
+        "FROM scores ORDER BY key"
+    )
     assert con.sql(sql).fetchall() == [
         ("astronaut.png", "human", True, True),
         ("chelsea.png", "animal", False, False),
@@ -42,7 +45,8 @@ def test_topics_captions_and_copies(curate, photos, tmp_path):
     ]
     sql = "SELECT key FROM results WHERE list_contains(failed_rules, 'wrong_caption')"
     assert con.sql(sql).fetchall() == [("coffee.png",)]
-    assert con.sql('SELECT count(DISTINCT "group") FROM duplicates_cropped').fetchall() == [(3,)]
+    sql = "SELECT count(DISTINCT duplicate_group) FROM duplicates_cropped"
+    assert con.sql(sql).fetchall() == [(3,)]
 
 
 def test_general_captions_trigger_words_and_tags_are_not_wrong(curate, photos, tmp_path):

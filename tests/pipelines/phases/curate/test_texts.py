@@ -171,8 +171,8 @@ def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_pa
     words = text.load()
     with catalog.connect(storage) as con:
         rows = con.execute(
-            "SELECT table_row, segments FROM tokens JOIN samples ON sample_id = sample_ids[1] "
-            "WHERE tokens.error IS NULL"
+            "SELECT table_row, token_segments FROM tokens "
+            "JOIN samples ON sample_id = sample_ids[1] WHERE tokens.error IS NULL"
         ).fetchall()
     predicted = {
         key: words.decode([id_ for s in segments if s["loss"] for id_ in s["text_ids"]])

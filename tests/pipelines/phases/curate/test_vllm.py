@@ -106,7 +106,7 @@ def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path:
     materialize(recipe.storage, phase)
     con = catalog.connect(recipe.storage)
     rows = con.execute(
-        "SELECT style, text, checks, num_tokens, num_prompt_tokens, latency_s, error.type, "
+        "SELECT style, text, checks, num_answer_tokens, num_prompt_tokens, latency_s, error.type, "
         "variants FROM captions"
     ).fetchall()
     answered = [row for row in rows if row[-2] is None]

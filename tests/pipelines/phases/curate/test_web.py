@@ -202,7 +202,7 @@ def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None
     ]
     with catalog.connect(recipe.storage) as con:
         kinds = con.execute(
-            "SELECT [s.kind FOR s IN segments], num_loss FROM tokens "
+            "SELECT [s.kind FOR s IN token_segments], num_loss FROM tokens "
             "JOIN samples ON sample_id = sample_ids[1] WHERE table_row = 'pages.jsonl#0'"
         ).fetchall()
     [(kinds_of, num_loss)] = kinds

@@ -62,7 +62,7 @@ def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
     add_photos(photos)
     embedding = {"name": "a", "operators": ["image_embedding"]}
     encoder = {"model": siglip2, "batch_rows": 3}  # nine images need no padding
-    sql = "SELECT topic, topic_score, topic_food FROM scores_meaning ORDER BY sample_id"
+    sql = "SELECT score_topic, topic_score, topic_food FROM scores_meaning ORDER BY sample_id"
     stored = curate_scenes(encoder=encoder, scores=[embedding, group("topics")])
     from_stored = query(stored, sql)
     direct = curate_scenes(encoder=encoder, scores=[group("topics")])
@@ -80,7 +80,7 @@ def test_clusters_keep_their_numbers_until_they_are_fitted_again():
     first, fitted = dict(query(recipe, sql)), query(recipe, "FROM clusters")
     assert len({*first.values()}) == 12
     assert len({path.partition(".")[0] for path in first.values()}) == 3
-    for cluster, name in query(recipe, "SELECT cluster, name FROM clusters WHERE level = 2"):
+    for cluster, name in query(recipe, "SELECT cluster, name FROM clusters WHERE depth = 2"):
         captions = query(recipe, f"SELECT caption FROM scores WHERE cluster = '{cluster}'")
         assert all(str(captions).count(word) >= 2 for word in (name or "").split(", ") if word)
 
@@ -90,7 +90,7 @@ def test_clusters_keep_their_numbers_until_they_are_fitted_again():
     grown = dict(query(curate_scenes(group(clusters)), sql))
     assert (len(grown), grown | first, query(recipe, "FROM clusters")) == (90, grown, fitted)
     curate_scenes(group(clusters | {"seed": 1}))
-    assert query(recipe, "SELECT sum(num_fitted) FROM clusters WHERE level = 1") == [(90,)]
+    assert query(recipe, "SELECT sum(num_fitted) FROM clusters WHERE depth = 1") == [(90,)]
 
 
 def test_equal_caps_from_the_top_down():

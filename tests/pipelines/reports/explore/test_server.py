@@ -120,7 +120,8 @@ def test_keys_write_labels(page, recipe):
         page.keyboard.press(key)
     expect(page.locator("#status")).to_have_text("Saved.")
     expected = dict.fromkeys(ids[1:2] + ids[3:], False) | {ids[0]: True}
-    assert dict(query(recipe, "SELECT sample_id, value FROM labels WHERE name = 'bad'")) == expected
+    labels = query(recipe, "SELECT sample_id, label FROM labels WHERE property = 'bad'")
+    assert dict(labels) == expected
     page.reload()
     assert page.locator("figure[data-label=true]").get_attribute("data-id") == ids[0]
     page.check("[name=unlabelled]")
