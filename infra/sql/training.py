@@ -36,7 +36,7 @@ COLUMNS = {
         column("pin", pa.string(), "", "File in the workspace that opens the run's packs."),
         column("num_steps", pa.int64(), "count", "Number of recorded steps."),
     ],
-    "training_steps": [*_STEP, *traces.METRICS],
+    "training_steps": [*_STEP, *(field.with_type(pa.float64()) for field in traces.METRICS)],
     "training_packs": [*_PACK, *_LOSS],
     "training_documents": [
         *_PACK,
@@ -77,13 +77,14 @@ def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> 
     # A tokens table is named `<dataset>-<level>`.
     names = (parse_table(component["tables"][0]).name for component in components)
     datasets = ", ".join(literal(name.rpartition("-")[0]) for name in names)
+    metrics = ", ".join(f"metrics.{field.name}::DOUBLE AS {field.name}" for field in traces.METRICS)
 
     return {
         "training_runs": f"""
   SELECT {literal(run.name)} AS training_run, {literal(parse_table(run.pin).name)} AS pack_set,
     {literal(run.pin)} AS pin, count(metrics) AS num_steps
   FROM {packs}""",
-        "training_steps": f"SELECT *, metrics.* FROM {packs} WHERE metrics IS NOT NULL",
+        "training_steps": f"SELECT *, {metrics} FROM {packs} WHERE metrics IS NOT NULL",
         "training_packs": f"""
   SELECT *, coalesce(list_sum([d.loss_weight FOR d IN documents]), 0) AS loss_weight,
     list_sum([d.loss::DOUBLE * d.loss_weight FOR d IN documents]) / loss_weight AS loss
