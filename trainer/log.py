@@ -165,7 +165,8 @@ class StepTotals:
 
         # The sums of this rank's documents are not reduced, but share the copy to the host.
         tensors = [totals, *(sums.flatten() for sums in self.by_document)]
-        totals, *by_document = torch.cat(tensors).cpu().split([len(part) for part in tensors])
+        on_host = torch.cat(tensors).cpu()
+        totals, *by_document = torch.split(on_host, [len(part) for part in tensors])
         self.by_document = [sums.view(-1, 2) for sums in by_document]
 
         num_tokens, num_new_labels, *summed_numbers = totals[: len(scalars)].tolist()

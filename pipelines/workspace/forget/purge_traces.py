@@ -52,9 +52,10 @@ def describe_trained_runs(storage: Storage, documents: frozenset[str]) -> Iterat
 def _list_checkpoints(output: str, first_step: int) -> Iterator[str]:
     """Yield the paths of a run's checkpoints from ``first_step`` on, without importing PyTorch."""
     folder = Storage(f"{output}/checkpoints")
+    errors: tuple[type[BaseException], ...] = (ConfigError, *client_errors(output))
     try:
         names = folder.names()
-    except (ConfigError, *client_errors(output)):  # Another store must not prevent a takedown.
+    except errors:  # Another store must not prevent a takedown.
         return
     for name in names:
         step = name.removeprefix("step-")
