@@ -4,7 +4,8 @@ Ranks do not communicate for this. A thread writes each step while the next one 
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 
 from nextscale.infra.store.storage import Storage, client_errors
@@ -18,13 +19,19 @@ from nextscale.trainer.pinned_packs import find_workspace, pin_or_warn
 
 logger = logging.getLogger(__name__)
 
+RETRY_STEPS = 100  # A failing store may take long to answer, so it is not tried in every step.
+MAX_PENDING_STEPS = 1000  # While the store fails, older steps are dropped from memory.
+
 
 class Tracer:
-    """Writes a rank's trace. It does nothing before `start`, and after the store has failed."""
+    """Writes a rank's trace. It does nothing before `start`, and only warns if the store fails."""
 
     def __init__(self, ranks: Ranks) -> None:
         self._ranks = ranks
         self._storage: Storage | None = None
+        self._trace: traces.RankTrace | None = None
+        self._pending = deque[list[traces.Row]](maxlen=MAX_PENDING_STEPS)
+        self._is_failing = False
         self._thread = ThreadPoolExecutor(max_workers=1)
         self._writing: Future[None] | None = None
 
@@ -33,34 +40,20 @@ class Tracer:
 
     def __exit__(self, *_: object) -> None:
         with self._thread:
-            self._submit(lambda: self._trace.compact())
-            self.wait()
+            self._wait()
+            self._write_pending(must_compact=True)
 
     def start(self, packs: Packs, output: str, step: int) -> None:
         """Pin the packs, and remove the rows after ``step``, from which the run resumes.
 
         Packs outside of a workspace get no trace.
         """
-        storage = find_workspace(packs)
-        if storage is None:
-            return
-        ranks = self._ranks
-        run = run_name(storage, output)
-        pin = pin_or_warn(packs, output) if ranks.is_first else None
-
-        def rewind() -> None:
-            self._trace = traces.RankTrace(storage, run, ranks.rank)
-            self._trace.rewind(step)
-            # The run may have had more ranks, whose files the present ones divide among them.
-            for rank in traces.list_ranks(storage, run):
-                if rank >= ranks.size and rank % ranks.size == ranks.rank:
-                    traces.RankTrace(storage, run, rank).rewind(step)
-            if pin:
-                traces.save_run(storage, traces.TracedRun(run, pin))
-
-        self._storage = storage
-        self._submit(rewind)
-        self.wait()
+        self._storage = find_workspace(packs)
+        self._packs = packs
+        self._output = output
+        self._stored_step = step
+        self._pin = pin_or_warn(packs, output) if self._ranks.is_first else None
+        self._write_pending()
 
     def record(
         self, entry: StepLog, epoch: int, packs: Sequence[PackTensors], totals: StepTotals
@@ -76,25 +69,59 @@ class Tracer:
             if self._ranks.is_first:
                 names = (field.name for field in traces.METRICS)
                 rows[0]["metrics"] = {name: getattr(entry, name) for name in names}
-            self._trace.append(rows)
+            self._pending.append(rows)
+            if not self._is_failing or entry.step % RETRY_STEPS == 0:
+                self._write_pending()
 
-        self._submit(append)
+        self._wait()  # A kill then loses at most one step.
+        if self._storage is not None:
+            self._writing = self._thread.submit(append)
 
-    def wait(self) -> None:
-        """Wait for the last write. A failure of the store only causes a warning."""
-        if self._storage is None or self._writing is None:
+    def flush(self) -> None:
+        """Wait for the last write, and retry the steps that the store has not accepted."""
+        self._wait()
+        self._write_pending()
+
+    def _wait(self) -> None:
+        if self._writing is not None:
+            self._writing.result()
+
+    def _write_pending(self, *, must_compact: bool = False) -> None:
+        """Store the pending steps. If the store fails, keep them and warn once."""
+        storage = self._storage
+        if storage is None:
             return
         try:
-            self._writing.result()
-        except client_errors(self._storage.root) as error:
-            logger.warning(
-                f"warning: rank {self._ranks.rank} cannot write to {self._storage.root} ({error}), "
-                "so the training views lack its further steps: allow writing, and resume the run"
-            )
-            self._storage = None
+            if self._trace is None or self._is_failing:
+                self._trace = self._open_trace(storage)
+            while self._pending:
+                self._trace.append(self._pending[0])
+                self._stored_step = self._pending.popleft()[0]["step"]
+            if must_compact:
+                self._trace.compact()
+            self._is_failing = False
+        except client_errors(storage.root) as error:
+            if not self._is_failing:
+                logger.warning(
+                    f"warning: rank {self._ranks.rank} cannot write to {storage.root} ({error}), "
+                    f"so the training views lack its steps after {self._stored_step}. It adds the "
+                    f"last {MAX_PENDING_STEPS:,} steps when it can write again"
+                )
+            self._is_failing = True
 
-    def _submit(self, write: Callable[[], None]) -> None:
-        """Start a write after the last one has ended, so that a kill loses at most one step."""
-        self.wait()
-        if self._storage is not None:
-            self._writing = self._thread.submit(write)
+    def _open_trace(self, storage: Storage) -> traces.RankTrace:
+        """Return the rank's trace, without the rows of discarded or partly written steps."""
+        ranks = self._ranks
+        run = run_name(storage, self._output)
+        trace = traces.RankTrace(storage, run, ranks.rank)
+        trace.rewind(self._stored_step)
+        # The run may have had more ranks, whose files the present ones divide among them.
+        for rank in traces.list_ranks(storage, run):
+            if rank >= ranks.size and rank % ranks.size == ranks.rank:
+                traces.RankTrace(storage, run, rank).rewind(self._stored_step)
+
+        if ranks.is_first and self._is_failing:
+            self._pin = self._pin or pin_or_warn(self._packs, self._output)
+        if self._pin:
+            traces.save_run(storage, traces.TracedRun(run, self._pin))
+        return trace

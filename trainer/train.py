@@ -234,7 +234,7 @@ def _run_steps(
 
             must_stop = num_signals > 0 or num_failed_reads > 0
             if must_stop or is_checkpoint_step:
-                tracer.wait()  # A run that resumes from the checkpoint does not repeat this step.
+                tracer.flush()  # A run that resumes from the checkpoint does not repeat this step.
             log_and_checkpoint(entry, must_stop or is_checkpoint_step)
             if num_signals:
                 raise KeyboardInterrupt
