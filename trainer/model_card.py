@@ -72,6 +72,9 @@ def write_model_card(folder: Path, state: Mapping[str, Any]) -> None:
     if "training" not in state:  # An older version has written the checkpoint.
         return
     progress = {"steps": state["step"]}
+    num_skipped = sum(step <= state["step"] for step in state.get("skipped_steps", ()))
+    if num_skipped:
+        progress["of which skipped, with their packs"] = num_skipped
     if "packs_consumed" in state:
         progress["packs read, over all epochs"] = state["packs_consumed"]
     current = state["training"] | {"settings": progress | state["training"]["settings"]}

@@ -170,8 +170,8 @@ def list_checkpoints(folder: _Folder) -> list[_Folder]:
 
 def newest_checkpoint(output: Location) -> Location | None:
     """Return the last complete checkpoint of the run in ``output``, if it has one."""
-    folder = locate(output, "checkpoints")
-    return max(list_checkpoints(folder), default=None)  # type: ignore[type-var]
+    checkpoints = checkpoints_by_step(output)
+    return checkpoints[max(checkpoints)] if checkpoints else None
 
 
 def checkpoints_by_step(output: Location) -> dict[int, Location]:
