@@ -61,10 +61,12 @@ def write_plan(storage: Storage, num_documents: int) -> np.ndarray:
         rows = duckdb.sql(f"""
             SELECT range AS row, md5(range::VARCHAR) AS doc_id, 0 AS repeat,
                 range // {PER_PACK} AS pack, range % {PER_PACK} AS position,
-                {traces.HASH_SQL} AS hash
+                {traces.HASH_SQL} AS hash, [doc_id] AS sample_ids
             FROM range({first}, {min(first + PLAN_PART_ROWS, num_documents)})
         """).to_arrow_table()
         hashes.append(rows["hash"].to_numpy())
+        versions = rows.select(["doc_id", "repeat", "sample_ids"]).sort_by("doc_id")
+        storage.write_rows(f"packs/all/v-0/versions/{first:09d}.parquet", versions)
         for name in set(PLAN.names) - set(rows.column_names):
             rows = rows.append_column(name, pa.array(np.zeros(len(rows), np.int8)))
         storage.write_part(f"packs/all/v-0/plan/part-{first:09d}.parquet", rows, PLAN, "row")
@@ -115,7 +117,8 @@ def measure_search(folder: str, num_documents: int) -> None:
     size = sum(size for _, size, _ in storage.find(traces.trace_folder("run")))
     with catalog.connect(storage) as con:  # Choose the step whose packs are furthest apart.
         [(step,)] = con.sql(
-            "SELECT step FROM training_packs GROUP BY step ORDER BY min(pack) - max(pack) LIMIT 1"
+            "SELECT step FROM training_packs GROUP BY step "
+            "ORDER BY min(pinned_pack) - max(pinned_pack) LIMIT 1"
         ).fetchall()
     sql = f"SELECT doc_id, loss FROM training_documents WHERE step = {step}"
 

@@ -222,7 +222,7 @@ class PackStream(IterableDataset[Pack]):
     def list_steps(self, first_step: int = 1) -> pa.Table:
         """Return the packs of all ranks in the current or next pass, without reading them.
 
-        The columns are ``step``, ``epoch``, ``rank`` and ``pack``, as in the view `training_packs`.
+        The columns are ``step``, ``epoch``, ``rank`` and ``pack``.
         ``first_step`` is the number that your loop gives to the first step of this pass.
         """
         start = self._find_start()

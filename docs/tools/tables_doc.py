@@ -109,6 +109,7 @@ TRAINING_VIEWS = {
     "training_steps": "One row per step, without those that a resumed run has discarded.",
     "training_packs": "One row per pack that a step has read.",
     "training_documents": "One row per document, or piece of one, that a step has read.",
+    "training_samples": "`training_documents` with a row for each sample of a document.",
 }
 
 TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (

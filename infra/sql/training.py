@@ -7,10 +7,11 @@ import pyarrow as pa
 
 from nextscale.infra.schema import column
 from nextscale.infra.sql.queries import View, literal, scan_files
+from nextscale.infra.sql.view_columns import split_level
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import traces
 from nextscale.infra.tables.names import TRACES, parse_table
-from nextscale.infra.tables.pins import list_plan_files
+from nextscale.infra.tables.pins import list_pinned_files
 
 _RUN = column(
     "training_run", pa.string(), "", "The run's output, relative to the workspace if it is inside."
@@ -23,11 +24,22 @@ _STEP = [
 _PACK = [
     *_STEP,
     column("rank", pa.int32(), "", "The process that has read the pack."),
-    column("pack", pa.int64(), "", "Number of the pack, in the version that the run has read."),
+    # With the name `pack`, a join with the current packs would silently be wrong after a rebuild.
+    column("pinned_pack", pa.int64(), "", "Number of the pack in the run's `pin`."),
 ]
 _LOSS = [
     column("loss", pa.float64(), "nats", "Weighted mean over its targets. Null without targets."),
     column("loss_weight", pa.float64(), "", "Sum of its targets' weights, for `weighted_avg`."),
+]
+_DOCUMENT = [
+    *_PACK,
+    column("position", pa.int32(), "", "Index of the document in its pack, before removals."),
+    column("dataset", pa.string(), "", "The document's dataset, as in `results`."),
+    column("doc_id", pa.string(), "", "Id of the document."),
+    column("repeat", pa.int32(), "", "Which copy of the document in the packs this is."),
+    column("piece", pa.int32(), "", "Piece number, from 0, if the document is cut."),
+    column("without_text", pa.bool_(), "", "Whether its prompt was dropped in this step."),
+    *_LOSS,
 ]
 COLUMNS = {
     "training_runs": [
@@ -38,16 +50,8 @@ COLUMNS = {
     ],
     "training_steps": [*_STEP, *(field.with_type(pa.float64()) for field in traces.METRICS)],
     "training_packs": [*_PACK, *_LOSS],
-    "training_documents": [
-        *_PACK,
-        column("position", pa.int32(), "", "Index of the document in its pack, before removals."),
-        column("dataset", pa.string(), "", "The document's dataset, as in `results`."),
-        column("doc_id", pa.string(), "", "Id of the document."),
-        column("repeat", pa.int32(), "", "Which copy of the document in the packs this is."),
-        column("piece", pa.int32(), "", "Piece number, from 0, if the document is cut."),
-        column("without_text", pa.bool_(), "", "Whether its prompt was dropped in this step."),
-        *_LOSS,
-    ],
+    "training_documents": _DOCUMENT,
+    "training_samples": [*_DOCUMENT, column("sample_id", pa.string(), "", "Id of the sample.")],
 }
 """The columns of each view."""
 SEARCH_MOVED_WORKSPACE = f"""\
@@ -72,21 +76,22 @@ def training_views(storage: Storage, *, absolute: bool) -> list[View]:
 def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> dict[str, str]:
     """Return a query for each view, with the rows of one run and possibly further columns."""
     packs = f"({_trace_sql(storage, run.name, absolute=absolute)})"
-    plan = scan_files(storage, list_plan_files(storage, run.pin), absolute)
+    plan = scan_files(storage, list_pinned_files(storage, run.pin, "plan"), absolute)
+    versions = scan_files(storage, list_pinned_files(storage, run.pin, "versions"), absolute)
     components = storage.read_json(run.pin)["metadata"]["components"]
-    # A tokens table is named `<dataset>-<level>`.
     names = (parse_table(component["tables"][0]).name for component in components)
-    datasets = ", ".join(literal(name.rpartition("-")[0]) for name in names)
+    datasets = ", ".join(literal(split_level(name)[0]) for name in names)
     metrics = ", ".join(f"metrics.{field.name}::DOUBLE AS {field.name}" for field in traces.METRICS)
 
-    return {
+    queries = {
         "training_runs": f"""
   SELECT {literal(run.name)} AS training_run, {literal(parse_table(run.pin).name)} AS pack_set,
     {literal(run.pin)} AS pin, count(metrics) AS num_steps
   FROM {packs}""",
         "training_steps": f"SELECT *, {metrics} FROM {packs} WHERE metrics IS NOT NULL",
         "training_packs": f"""
-  SELECT *, coalesce(list_sum([d.loss_weight FOR d IN documents]), 0) AS loss_weight,
+  SELECT *, pack AS pinned_pack,
+    coalesce(list_sum([d.loss_weight FOR d IN documents]), 0) AS loss_weight,
     list_sum([d.loss::DOUBLE * d.loss_weight FOR d IN documents]) / loss_weight AS loss
   FROM {packs}""",
         # Among rows with the same hash, the n-th in the trace is the n-th in the plan. Filters
@@ -94,8 +99,8 @@ def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> 
         # `xor` keeps `pack` the only join key. With two keys, DuckDB 2.0 reads the whole plan
         # between a step's lowest and highest pack.
         "training_documents": f"""
-  SELECT training_run, step, trace.epoch, rank, trace.pack, position, doc_id, repeat, piece,
-    [{datasets}][component + 1] AS dataset, trace.without_text,
+  SELECT training_run, step, trace.epoch, rank, trace.pack AS pinned_pack, position, doc_id,
+    repeat, piece, [{datasets}][component + 1] AS dataset, trace.without_text,
     loss::DOUBLE AS loss, loss_weight::DOUBLE AS loss_weight
   FROM (SELECT *, {traces.HASH_SQL} AS planned_hash FROM {plan}) AS plan
   JOIN (SELECT *, unnest(documents, recursive := true) FROM {packs}) AS trace
@@ -104,6 +109,12 @@ def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> 
     PARTITION BY training_run, step, trace.epoch, trace.pack, hash, occurrence
     ORDER BY position)""",
     }
+    # The packs list a document again for each component, and after each change.
+    queries["training_samples"] = f"""
+  SELECT *, unnest(sample_ids) AS sample_id FROM (
+    SELECT DISTINCT * FROM ({queries["training_documents"]})
+    JOIN (SELECT doc_id, sample_ids FROM {versions} WHERE repeat = 0) USING (doc_id))"""
+    return queries
 
 
 def _trace_sql(storage: Storage, run: str, *, absolute: bool) -> str:

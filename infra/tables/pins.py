@@ -75,13 +75,13 @@ def list_pins(storage: Storage, table: str) -> dict[str, str]:
     return {path: storage.read_json(path)["metadata"]["run"] for path in paths}
 
 
-def list_plan_files(storage: Storage, pin: str) -> list[str]:
-    """Return the files with the plan of pinned packs, including their outdated documents."""
+def list_pinned_files(storage: Storage, pin: str, listing: str) -> list[str]:
+    """Return the files in ``plan`` or ``versions`` of pinned packs, with outdated documents."""
     record = storage.read_json(pin)
     files = []
     for part in record["parts"]:
         version = f"{record['table']}/{part['file'].partition('/')[0]}"
-        for folder in (f"{version}/plan", f"{version}/{OUTDATED}/plan"):
+        for folder in (f"{version}/{listing}", f"{version}/{OUTDATED}/{listing}"):
             names = storage.names(folder)
             files += [f"{folder}/{name}" for name in names if name.endswith(".parquet")]
     return files

@@ -175,18 +175,19 @@ class RankTrace:
 
     def append(self, rows: Sequence[Row]) -> None:
         """Store the packs of one step."""
+        # Compacting first leaves a row in the journal, which `is_unfinished` relies on.
+        if rows[0]["step"] % JOURNAL_STEPS == 0:
+            self.compact()
         if self._storage.is_local:
             with open(self._storage.path(self._journal), "ab") as file:
                 file.write(_encode_lines(rows))
         else:  # An object store cannot append.
             earlier = self._storage.read(self._journal)
             self._storage.write(self._journal, earlier + _encode_lines(rows))
-        if rows[0]["step"] % JOURNAL_STEPS == 0:
-            self.compact()
 
     def compact(self) -> None:
         """Move the rows of the journal into the last segment, or into a new one if that is full."""
-        journal = self._read_journal()
+        journal = _decode_lines(self._storage.read(self._journal))
         if journal:
             stored = self._storage.read_table(self._segment(self._last_segment))
             last_step = pc.max(stored["step"]).as_py() or 0
@@ -206,9 +207,11 @@ class RankTrace:
             kept = [doc for doc in row["documents"] if (row["pack"], doc["hash"]) not in removed]
             return row | {"documents": kept}
 
-        journal = self._read_journal()
-        if any(row["pack"] in packs for row in journal):
-            self._storage.write(self._journal, _encode_lines(map(clear, journal)))
+        journal = self._storage.read(self._journal)
+        # This also drops a line that a kill has cut off, which may contain one of the documents.
+        lines = _encode_lines(map(clear, _decode_lines(journal)))
+        if lines != journal:
+            self._storage.write(self._journal, lines)
 
         for number in range(self._last_segment + 1):
             path = self._segment(number)
@@ -220,16 +223,12 @@ class RankTrace:
             tables = [rows.filter(~is_affected), pa.Table.from_pylist(cleared, TRACE)]
             self.write_segment(number, pa.concat_tables(tables).sort_by("step"))
 
+    def is_unfinished(self) -> bool:
+        """Return whether the journal has rows, as it has during a run or after a kill."""
+        return bool(self._storage.read(self._journal))
+
     def _segment(self, number: int) -> str:
         return f"{self._prefix}-{number:06d}.parquet"
-
-    def _read_journal(self) -> list[Row]:
-        """Return the rows of the journal, without a last line that a kill has cut off."""
-        rows = []
-        for line in self._storage.read(self._journal).splitlines():
-            with suppress(ValueError):
-                rows.append(json.loads(line))
-        return rows
 
     def write_segment(self, number: int, rows: pa.Table) -> None:
         """Create or replace a segment. The rows must be sorted by step."""
@@ -250,6 +249,15 @@ def _encode_segment(rows: pa.Table) -> bytes:
         store_schema=False,
     )
     return buffer.getvalue()
+
+
+def _decode_lines(journal: bytes) -> list[Row]:
+    """Return the rows of a journal, without a last line that a kill has cut off."""
+    rows = []
+    for line in journal.splitlines():
+        with suppress(ValueError):
+            rows.append(json.loads(line))
+    return rows
 
 
 def _encode_lines(rows: Iterable[Row]) -> bytes:

@@ -73,19 +73,19 @@ def explain(storage: Storage, sample: str, dataset: str = "") -> Iterator[str]:
                         row["group"] += f" {representative_key}"
                 yield f"\n{record.table}"
                 yield from _describe_row(row)
-    if documents and list_runs(storage):
-        yield from _describe_training(storage, documents)
+    if list_runs(storage):
+        yield from _describe_training(storage, sample_id)
 
 
-def _describe_training(storage: Storage, documents: set[str]) -> Iterator[str]:
-    """Yield lines with the first steps in which each run has trained on the documents."""
+def _describe_training(storage: Storage, sample_id: str) -> Iterator[str]:
+    """Yield lines with the first steps in which each run has trained on a sample."""
     query = (
         "SELECT training_run, count(*), max(step), "
-        f"min((step, epoch, pack, loss, without_text), {MAX_STEPS}) FROM training_documents "
-        "WHERE doc_id IN (SELECT unnest(?::VARCHAR[])) GROUP BY ALL ORDER BY training_run"
+        f"min((step, epoch, pinned_pack, loss, without_text), {MAX_STEPS}) FROM training_samples "
+        "WHERE sample_id = ? GROUP BY ALL ORDER BY training_run"
     )
     with catalog.connect(storage, query=query) as con:
-        runs = con.execute(query, [sorted(documents)]).fetchall()
+        runs = con.execute(query, [sample_id]).fetchall()
 
     for run, num_uses, last_step, uses in runs:
         yield f"\ntraining run {run}"

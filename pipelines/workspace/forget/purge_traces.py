@@ -4,6 +4,7 @@ Both need the plans of the packs, so they come before `purge_packs`.
 """
 
 import os
+import re
 from collections.abc import Iterator
 
 from nextscale.infra.errors import ConfigError
@@ -11,14 +12,14 @@ from nextscale.infra.sql import catalog
 from nextscale.infra.store.folders import is_url
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import traces
-from nextscale.infra.tables.pins import list_plan_files
+from nextscale.infra.tables.pins import list_pinned_files
 from nextscale.pipelines.engine.id_search import Ids, read_matches
 
 
 def purge_traces(storage: Storage, documents: frozenset[str]) -> None:
     """Delete the hashes and losses of the documents with these ids from all traces."""
     for run in traces.list_runs(storage):
-        plan = list_plan_files(storage, run.pin)
+        plan = list_pinned_files(storage, run.pin, "plan")
         rows = read_matches(storage, plan, {"doc_id": Ids(documents)}, ["pack", "doc_id", "repeat"])
         removed = {
             (row["pack"], traces.hash_document(row["doc_id"], row["repeat"]))
@@ -47,6 +48,12 @@ def describe_trained_runs(storage: Storage, documents: frozenset[str]) -> Iterat
         output = run if is_url(run) or os.path.isabs(run) else storage.path(run)
         for checkpoint in _list_checkpoints(output, first_step):
             yield f"    {checkpoint}"
+        if traces.RankTrace(storage, run, rank=0).is_unfinished():
+            yield (
+                "    note: this run is still training, or was killed. Stop a training before "
+                f"`forget`, or its trace may lose {traces.JOURNAL_STEPS} steps, or keep the "
+                "samples' losses under short hashes that no view resolves"
+            )
 
 
 def _list_checkpoints(output: str, first_step: int) -> Iterator[str]:
@@ -58,6 +65,6 @@ def _list_checkpoints(output: str, first_step: int) -> Iterator[str]:
     except errors:  # Another store must not prevent a takedown.
         return
     for name in names:
-        step = name.removeprefix("step-")
-        if step.isdigit() and int(step) >= first_step:
+        step = re.match(r"step-([0-9]+)", name)  # This includes copies such as step-00000100-best.
+        if step and int(step[1]) >= first_step:
             yield folder.path(name)

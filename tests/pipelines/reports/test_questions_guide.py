@@ -183,12 +183,11 @@ def test_questions_about_tokens(ask, folder):
 
 
 def test_questions_about_training(ask, folder, steps):
-    kept = {id_: photo for id_, photo in BY_DOC_ID.items() if photo.key != "later.png"}
-    keys = {id_: photo.key for id_, photo in kept.items()}
+    names = {id_: (sample_id(p.source, p.key), p.key) for id_, p in BY_DOC_ID.items()}
     _, seventh = steps[6]
     assert len(seventh) > 1
     assert [(id_, key, loss) for _, id_, key, _, loss in ask("step 7")] == [
-        (id_, keys.get(id_), pytest.approx(loss, rel=1e-5)) for id_, loss in seventh.items()
+        (*names[id_], pytest.approx(loss, rel=1e-5)) for id_, loss in seventh.items()
     ]
 
     ratios = defaultdict(list)
@@ -197,13 +196,13 @@ def test_questions_about_training(ask, folder, steps):
             ratios[id_].append(loss / step_loss)
     means = sorted(((np.mean(values), id_) for id_, values in ratios.items()), reverse=True)
     assert [row[1:] for row in ask("highest loss")] == [
-        (id_, keys.get(id_), pytest.approx(mean, rel=1e-5)) for mean, id_ in means
+        (*names[id_], pytest.approx(mean, rel=1e-5)) for mean, id_ in means
     ]
 
     uses = defaultdict(list)
     for _, losses in steps[:5]:
         for id_ in losses:
-            uses[kept[id_].source if id_ in kept else None].append(id_)
+            uses[BY_DOC_ID[id_].source].append(id_)
     assert {row[1:] for row in ask("trained this model")} == {
         ("d-128", "d", source, len(set(ids)), len(ids)) for source, ids in uses.items()
     }

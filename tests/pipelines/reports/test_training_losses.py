@@ -20,7 +20,7 @@ WORDS = "the quick brown fox jumps over a lazy dog and runs into its green fores
 
 
 @pytest.mark.integration
-def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch):
+def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     sources = {"clean": [WORDS] * 21}
     sources["shuffled"] = [random.Random(seed).sample(WORDS, len(WORDS)) for seed in range(3)]
@@ -75,6 +75,8 @@ def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch):
     assert {source for entry in resumed[20:] for source in entry["sources"]} == {"clean"}
     steps = query("SELECT DISTINCT step FROM training_documents WHERE step > 20 ORDER BY step")
     assert steps == [(step,) for step in range(24, 31)]
+    assert main(["explain", ranking[0][2], "-w", "texts.yaml"]) == 0  # It is dropped by now.
+    assert f"training run {section.run}" in capsys.readouterr().out
 
     monkeypatch.setattr(training_losses, "MAX_PACKS", 5)
     assert summarize().first_step == 26

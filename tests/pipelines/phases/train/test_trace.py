@@ -27,7 +27,7 @@ from nextscale.pipelines.phases.pack.purge_packs import pack_folders, purge_pack
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.workspace.forget.documents import find_documents
-from nextscale.pipelines.workspace.forget.purge_traces import purge_traces
+from nextscale.pipelines.workspace.forget.purge_traces import describe_trained_runs, purge_traces
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pinned_packs import pin_or_warn
@@ -121,6 +121,7 @@ def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token
         rows = query(storage, f"SELECT {columns} FROM training_documents")
         for row, expected in zip(sorted(rows), sorted(received), strict=True):
             assert row == (*expected[:-1], pytest.approx(expected[-1], rel=1e-5))
+        assert sorted(query(storage, f"SELECT {columns} FROM training_samples")) == sorted(rows)
         logged = [entry["loss"] for entry in read_log(f"{output}/log.jsonl")]
         for losses in (
             "weighted_avg(loss, loss_weight) FROM training_documents GROUP BY step",
@@ -139,7 +140,9 @@ def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token
         open_packs(storage.path(TABLE)), num_ranks=2, micro_steps=2, epoch=1, seed=3
     )
     listed = stream.list_steps(first_step=stream.num_steps + 1).to_pylist()
-    recorded = query(storage, "SELECT step, epoch, rank, pack FROM training_packs WHERE epoch = 1")
+    recorded = query(
+        storage, "SELECT step, epoch, rank, pinned_pack FROM training_packs WHERE epoch = 1"
+    )
     assert sorted(recorded) == sorted(tuple(row.values()) for row in listed)
 
     for checkpoint in sorted(output.glob("checkpoints/step-*"))[1:]:
@@ -175,6 +178,7 @@ def list_trained(storage):
     """Return the documents of each step, and check that each has its own weight."""
     sql = "SELECT string_agg(doc_id, '' ORDER BY doc_id), bool_and(loss_weight = doc_id::INT)"
     rows = query(storage, f"{sql} FROM training_documents GROUP BY step ORDER BY step")
+    assert rows == query(storage, f"{sql} FROM training_samples GROUP BY step ORDER BY step")
     assert all(has_own_weight for _, has_own_weight in rows)
     return [digits for digits, _ in rows]
 
@@ -201,6 +205,8 @@ def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     gc = ["workspace", "gc", "-w", storage.root, "--days", "0"]
     assert main(gc) == 0
     assert list_trained(storage) == ["1234", "6", "6", "12"]
+    with pytest.raises(duckdb.BinderException):  # The rebuilt packs have other numbers.
+        query(storage, "FROM training_packs JOIN pack_plan USING (pack)")
 
     forget("4")
     forget("6")
@@ -223,6 +229,25 @@ def test_a_failing_store_does_not_end_the_run(storage, pack, tmp_path, caplog):
     with patch.object(traces.RankTrace, "append", side_effect=OSError("full")):
         assert train(config).steps == 3
     assert caplog.text.count("training views lack") == 1
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("method", ["rewind", "append"])
+def test_a_transient_error_loses_no_step(storage, pack, tmp_path, monkeypatch, method):
+    pack("12")
+    write = getattr(traces.RankTrace, method)
+    errors = [OSError("timeout")] * 2
+
+    def write_and_fail(*args):
+        write(*args)
+        if errors:
+            raise errors.pop()
+
+    monkeypatch.setattr(traces.RankTrace, method, write_and_fail)
+    monkeypatch.setattr("nextscale.trainer.trace.RETRY_STEPS", 2)
+    output = str(tmp_path / "run")
+    train(TrainConfig(packs=storage.path(TABLE), output=output, model=TINY, steps=5, epochs=5))
+    assert list_trained(storage) == ["12"] * 5
 
 
 def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
@@ -263,7 +288,10 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
     resume(4, until=5)
     assert_steps(5)
 
+    assert "still training" in "".join(describe_trained_runs(storage, frozenset("1")))
+    journal.write_bytes(journal.read_bytes()[:-9])
     purge_traces(storage, frozenset("1"))
+    assert str(documents[0]["hash"]) not in journal.read_text()
     assert_steps(0)
     resume(0, until=4)
     monkeypatch.chdir(Path(storage.root).rename(tmp_path / "moved"))
@@ -306,4 +334,5 @@ train:
     printed = capsys.readouterr().out
     assert "checkpoints/step-00000002" in printed
     assert "checkpoints/step-00000001" not in printed
+    assert "still training" not in printed
     assert list_keys() == {1: keys[1]}
