@@ -121,9 +121,10 @@ def measure_search(folder: str, num_documents: int) -> None:
             "ORDER BY min(pinned_pack) - max(pinned_pack) LIMIT 1"
         ).fetchall()
     sql = f"SELECT doc_id, loss FROM training_documents WHERE step = {step}"
+    samples_sql = f"SELECT sample_id FROM training_samples WHERE step = {step}"
 
-    def search(con: duckdb.DuckDBPyConnection) -> None:
-        assert len(con.execute(sql).fetchall()) == PER_PACK * NUM_RANKS
+    def search(con: duckdb.DuckDBPyConnection, query: str = sql) -> None:
+        assert len(con.execute(query).fetchall()) == PER_PACK * NUM_RANKS
 
     catalog.write_catalog(storage)
     command = [sys.executable, "-m", "nextscale", "sql", sql, "-w", storage.root]
@@ -133,7 +134,8 @@ def measure_search(folder: str, num_documents: int) -> None:
         f"{num_documents:>10,} documents: {size / num_documents:.1f} bytes each, a step in "
         f"{cpu_ms(partial(search, connect())):.0f} ms, "
         f"{cpu_ms(lambda: search(connect())):.0f} ms with opening the workspace, "
-        f"{command_ms:.0f} ms as a command"
+        f"{command_ms:.0f} ms as a command, "
+        f"its samples in {cpu_ms(partial(search, connect(), samples_sql), repeats=3):.0f} ms"
     )
 
 
