@@ -10,6 +10,7 @@ selects the same codes on every device, unless rounding changes their probabilit
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import Self
 
 import numpy as np
 import torch
@@ -32,6 +33,8 @@ Prompt = Sequence[Segment]
 """The start of a document."""
 Generators = Sequence[torch.Generator]
 """One CPU generator per prompt. Each prompt owns equally many consecutive rows of the logits."""
+PerScale = float | tuple[float, ...]
+"""One value for all scales, or one for each. The last value also applies to all later scales."""
 
 # Codes are drawn from about this many values at a time, such as 4,096 cells x 16,384 logits.
 MAX_VALUES = 1 << 26
@@ -41,8 +44,9 @@ MAX_VALUES = 1 << 26
 class Sampling:
     """Settings of the sampler."""
 
-    # Sampling temperature for image codes. 0 always picks the most likely code.
-    temperature: float = 0.6
+    # Sampling temperature for image codes. 0 always picks the most likely code. A list gives one
+    # value per scale. Null is [1.5, 1.5, 0.6] for the tokenizer `latent`, and 0.6 for the others.
+    temperature: PerScale | None = None
     # Sampling temperature for text. 0 always picks the most likely token.
     text_temperature: float = 0.0
     top_k: int = 0  # Sample only from this many most likely codes or text tokens. 0 means no limit.
@@ -50,27 +54,46 @@ class Sampling:
     # fraction (nucleus sampling).
     top_p: float = 1.0
     # Strength of classifier-free guidance for images. 1 turns it off, which halves the cost. A list
-    # gives one value per scale, and its last value also applies to all later scales.
-    guidance: float | tuple[float, ...] = 3.0
+    # gives one value per scale, and its last value also applies to all later scales. Null is [1, 3]
+    # for the tokenizer `latent`, and 3 for the others.
+    guidance: PerScale | None = None
     max_tokens: int = 256  # Maximum number of tokens in each generated text.
     seed: int = 0  # Random seed for the first prompt. Each further prompt uses the next integer.
 
     def __post_init__(self) -> None:
-        check_range(self, ("temperature", "text_temperature", "top_k"), 0)
+        check_range(self, ("text_temperature", "top_k"), 0)
         check_range(self, ("max_tokens",), 1)
         if not 0 < self.top_p <= 1:
             raise ConfigError(f"top_p is {self.top_p}: use a fraction in (0, 1]")
-        values = np.atleast_1d(self.guidance)
-        if not (len(values) and np.isfinite(values).all() and values.min() >= 0):
-            raise ConfigError(f"guidance is {self.guidance}: use numbers of at least 0")
+        for name, setting in ("temperature", self.temperature), ("guidance", self.guidance):
+            if setting is None:
+                continue
+            values = np.atleast_1d(setting)
+            if not (len(values) and np.isfinite(values).all() and values.min() >= 0):
+                raise ConfigError(f"{name} is {setting}: use numbers of at least 0")
 
-    def guidance_at(self, scale: int) -> float:
-        """Return the guidance strength at a scale (from 0). The last value covers later scales."""
-        return float(np.atleast_1d(self.guidance).take(scale, mode="clip"))
+    def with_defaults(self, model: Decoder) -> Self:
+        """Fill in ``temperature`` and ``guidance`` for the model's codes, where they are unset."""
+        defaults = DEFAULTS if model.vision.latents is None else LATENT_DEFAULTS
+        temperature = defaults.temperature if self.temperature is None else self.temperature
+        guidance = defaults.guidance if self.guidance is None else self.guidance
+        return replace(self, temperature=temperature, guidance=guidance)
 
     def generators(self, num_prompts: int) -> list[torch.Generator]:
         """Return a generator for each prompt, so that its result does not depend on the others."""
         return [torch.Generator().manual_seed(self.seed + i) for i in range(num_prompts)]
+
+
+DEFAULTS = Sampling(temperature=0.6, guidance=3.0)
+# The first scales of `latent` set brightness and outline. Guidance overexposes the first one, and
+# a low temperature there makes the images of a prompt alike (benchmarks/garments.py).
+LATENT_DEFAULTS = Sampling(temperature=(1.5, 1.5, 0.6), guidance=(1.0, 3.0))
+
+
+def _value_at(setting: PerScale | None, scale: int) -> float:
+    """Return the temperature or guidance at a scale (from 0), after `Sampling.with_defaults`."""
+    assert setting is not None
+    return float(np.atleast_1d(setting).take(scale, mode="clip"))
 
 
 @torch.inference_mode()
@@ -96,6 +119,7 @@ def sample_images(
             the prompt and all codes, so that they do not depend on the model's weights.
         generators: One random generator per prompt. By default, they come from ``sampling.seed``.
     """
+    sampling = sampling.with_defaults(model)
     code_bounds = (0, *schedule.code_ends)
     codes = np.zeros((len(prompts), schedule.num_codes), np.int64)
     generators = generators or sampling.generators(len(prompts))
@@ -108,7 +132,7 @@ def sample_images(
     for scale in range(schedule.num_scales):
         start = code_bounds[scale]
         end = code_bounds[scale + 1]
-        guidance = sampling.guidance_at(scale)
+        guidance = _value_at(sampling.guidance, scale)
         # A decoder that takes over starts two KV caches: a conditional and an unconditional one.
         if scale in decoders:
             decoder = decoders[scale]
@@ -142,6 +166,7 @@ def _draw_scale(
     ``states`` contains the hidden states [B, n, hidden] for the full prompts. For classifier-free
     guidance, a second element contains the states for the prompts without their text.
     """
+    sampling = replace(sampling, temperature=_value_at(sampling.temperature, scale))
     num_images, num_cells, _ = states[0].shape
     latents = model.vision.latents
     values_per_image = num_cells * model.vocabulary.code_rows
@@ -165,7 +190,7 @@ def _draw_scale(
         logits = predict(states[0][images])
         if len(states) > 1:
             unguided = predict(states[1][images])
-            logits.sub_(unguided).mul_(sampling.guidance_at(scale)).add_(unguided)
+            logits.sub_(unguided).mul_(_value_at(sampling.guidance, scale)).add_(unguided)
         drawn.append(draw_codes(logits, sampling, generators[images]))
     return torch.cat(drawn).view(num_images, num_cells)
 
@@ -248,6 +273,7 @@ def image_documents(
 
 def draw(logits: Tensor, sampling: Sampling, generators: Generators) -> Tensor:
     """Sample an index per row of ``logits`` [n, choices], with temperature, top-k and top-p."""
+    assert isinstance(sampling.temperature, float | int)  # The caller has selected the scale.
     if sampling.temperature == 0:
         return logits.argmax(dim=-1)
 

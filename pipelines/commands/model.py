@@ -65,7 +65,11 @@ Aspect = Annotated[
     ),
 ]
 Temperature = Annotated[
-    float | None, option("Sampling temperature for image codes (default: 0.6).")
+    str | None,
+    option(
+        "Sampling temperature for image codes. A list sets it for each scale, from coarse to fine "
+        "(default: 1.5,1.5,0.6 for the tokenizer `latent`, otherwise 0.6)."
+    ),
 ]
 TopK = Annotated[
     int | None,
@@ -82,7 +86,8 @@ Guidance = Annotated[
     str | None,
     option(
         "Strength of classifier-free guidance, where 1 turns it off. A list such as 1,1,3 sets it "
-        "for each scale, from coarse to fine (default: 3.0)."
+        "for each scale, from coarse to fine "
+        "(default: 1,3 for the tokenizer `latent`, otherwise 3)."
     ),
 ]
 Seed = Annotated[
@@ -99,9 +104,10 @@ def _generation_settings(values: dict[str, Any]) -> "Generation":
     from nextscale.pipelines.phases.train.trained_model import Generation
 
     given = {field.name: values.get(field.name) for field in fields(Generation)}
-    if given["guidance"] is not None:
-        strengths = numbers(given["guidance"], float, "--guidance")
-        given["guidance"] = strengths if len(strengths) > 1 else strengths[0]
+    for name in ("temperature", "guidance"):
+        if given[name] is not None:
+            per_scale = numbers(given[name], float, f"--{name}")
+            given[name] = per_scale if len(per_scale) > 1 else per_scale[0]
     return Generation(**{name: value for name, value in given.items() if value is not None})
 
 

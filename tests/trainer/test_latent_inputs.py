@@ -47,6 +47,23 @@ def test_sampling_has_the_probabilities_of_training(cached_logits):
     torch.testing.assert_close(sampled, expected, atol=1e-2, rtol=1e-3)
 
 
+@pytest.mark.parametrize(
+    ("is_latent", "temperature", "guidance"), [(True, (1.5, 1.5, 0.6), (1, 3)), (False, 0.6, 3)]
+)
+def test_defaults_follow_the_codes_and_temperatures_the_scales(is_latent, temperature, guidance):
+    torch.manual_seed(0)
+    latents = LatentCodebook.from_calibration(CALIBRATION) if is_latent else None
+    model = Decoder(replace(TINY, init_std=0.3), Vocabulary(2**32, 9, True), 16, latents=latents)
+    schedule = PAPER.nearest(1, 1, 64)
+
+    def sample(**settings):
+        return sample_images(model, [[Text(np.arange(3))]], schedule, Sampling(**settings))[0]
+
+    assert np.array_equal(sample(), sample(temperature=temperature, guidance=guidance))
+    is_greedy = sample(temperature=(0, 0, 100)) == sample(temperature=0)
+    assert np.flatnonzero(is_greedy).tolist() == list(range(schedule.code_ends[1]))
+
+
 def test_codes_are_drawn_with_the_probabilities_of_the_loss():
     vectors = torch.tensor([[[2.0, 0], [0, 1.5], [1, 0], [0.5, 0]]])
     parameters = bit_parameters(torch.tensor([[0.2, -0.3, 1, 0, 0.5, -1]]), vectors)

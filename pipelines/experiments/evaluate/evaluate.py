@@ -123,6 +123,7 @@ def evaluate(
             )
 
     measures = ImageMeasures(recipe, str(model.device))
+    settings = settings.with_defaults(model.network)
     settings = replace(settings, level=settings.level or validation.metadata["level"])
     table = Tables.EVALUATIONS.of(name)
     spec = {

@@ -238,7 +238,8 @@ class TrainedModel(PromptEncoder):
         return images
 
     def complete(self, settings: Generation) -> Generation:
-        """Fill in ``level`` and ``chat`` with the values from training, where they are unset."""
+        """Fill in the unset settings, whose defaults depend on the model and its training."""
+        settings = settings.with_defaults(self.network)
         chat = self.metadata.chat if settings.chat is None else settings.chat
         return replace(settings, level=settings.level or self.metadata.level, chat=chat)
 

@@ -181,12 +181,17 @@ def test_choices_and_defaults_are_those_of_the_library():
     from nextscale.pipelines.phases.train.trained_model import Generation, Mode
     from nextscale.pipelines.reports.simulate.scenario import Scenario
     from nextscale.pipelines.run import Step
+    from nextscale.trainer.sampling import DEFAULTS, LATENT_DEFAULTS
 
     assert (build.Step, model.Mode) == (Step, Mode)
     assert (get_args(build.Format), get_args(model.Benchmark)) == ((*WRITERS,), (*PROMPT_FILES,))
     commands: Any = create_commands().commands
     helps = {option.name: option.help for option in commands["model"].commands["sample"].params}
-    for name in ("temperature", "guidance", "batch_size", "max_tokens", "max_images", "seed"):
+    for name in ("temperature", "guidance"):
+        latent = ",".join(f"{value:g}" for value in getattr(LATENT_DEFAULTS, name))
+        assert f"(default: {latent} for" in helps[name]
+        assert f"otherwise {getattr(DEFAULTS, name):g})" in helps[name]
+    for name in ("batch_size", "max_tokens", "max_images", "seed"):
         assert f"(default: {getattr(Generation, name)})" in helps[name]
     for option in commands["packs"].commands["simulate"].params[2:-1]:
         value = getattr(Scenario, option.name.replace("ratio", "ratios"))

@@ -1,0 +1,180 @@
+"""What the model of `make demo-model` learns from real images with the tokenizer `latent`.
+
+    python -m benchmarks.garments draw FOLDER DATA [key=value ...]
+    python -m benchmarks.garments faults FOLDER DATA [key=value ...]
+
+DATA contains the files of Fashion-MNIST (Debian: dataset-fashion-mnist). The model trains on 1,000
+of its product photographs at level 64. FOLDER gets the images and the workspace.
+
+`draw` samples 200 images with the default settings, and writes `samples.png`, whose first two rows
+are real. It fails unless 80% have the right class, with 0.8 of the real images' variety.
+
+`faults` replaces 5% of the images by noise, and gives another 5% a wrong caption. It reports how
+well the stored losses find them. Give it a folder of its own.
+"""
+
+import gzip
+import sys
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import NDArray
+from PIL import Image
+from sklearn.decomposition import PCA
+from sklearn.metrics import pairwise_distances, roc_auc_score
+from sklearn.pipeline import make_pipeline
+from sklearn.svm import SVC
+
+import nextscale
+from nextscale.examples.demo.model import export_model
+from nextscale.infra.image.pixels import Pixels
+from nextscale.pipelines.recipes.recipe import Recipe
+
+Bytes = NDArray[np.uint8]
+
+CAPTIONS = [
+    "a t-shirt",
+    "trousers",
+    "a pullover",
+    "a dress",
+    "a coat",
+    "a sandal",
+    "a shirt",
+    "a sneaker",
+    "a bag",
+    "an ankle boot",
+]
+NUM_CLASSES = len(CAPTIONS)
+SIDE = 28  # The photographs have this height and width in pixels.
+LEVEL = 64
+NUM_TRAINED = 1000  # The model trains on the first photographs.
+NUM_JUDGED = 10_000  # The classifier is fitted to the last photographs.
+NUM_FAULTS = 50  # Each kind of fault affects this many photographs.
+SAMPLES_PER_CLASS = 20
+WHITE = 0.95 * 255  # Brighter pixels count as white.
+
+# The loss falls during training, so each loss is divided by the mean loss of nearby steps.
+RATIOS = """
+SELECT key, step, without_text, loss / avg(loss) OVER nearby AS ratio
+FROM training_documents JOIN results USING (dataset, doc_id)
+WHERE loss_weight > 0
+WINDOW nearby AS (
+  PARTITION BY training_run, without_text
+  ORDER BY step RANGE BETWEEN step // 20 PRECEDING AND step // 20 FOLLOWING)
+"""
+RANKINGS = {
+    "relative loss": "avg(ratio)",
+    "with minus without caption": (
+        "avg(ratio) FILTER (NOT without_text) - avg(ratio) FILTER (without_text)"
+    ),
+}
+
+
+def read_garments(data: Path) -> tuple[Bytes, Bytes]:
+    """Return the grey photographs [N, 784] and their classes [N]."""
+    images = gzip.decompress((data / "train-images-idx3-ubyte.gz").read_bytes())
+    labels = gzip.decompress((data / "train-labels-idx1-ubyte.gz").read_bytes())
+    pixels = np.frombuffer(images, np.uint8, offset=16).reshape(-1, SIDE * SIDE)
+    return pixels, np.frombuffer(labels, np.uint8, offset=8)
+
+
+def enlarge(pixels: Bytes) -> Pixels:
+    """Convert a photograph [784] to the model's format [64, 64, 3]."""
+    image = Image.fromarray(pixels.reshape(SIDE, SIDE))
+    return np.asarray(image.resize((LEVEL, LEVEL), Image.Resampling.BICUBIC).convert("RGB"))
+
+
+def shrink(image: Pixels) -> Bytes:
+    """Convert a sample [64, 64, 3] to the format of the photographs [784]."""
+    grey = Image.fromarray(image).convert("L")
+    return np.asarray(grey.resize((SIDE, SIDE), Image.Resampling.LANCZOS)).ravel()
+
+
+def train(folder: Path, pixels: Bytes, labels: Bytes, overrides: list[str]) -> Recipe:
+    """Write the missing images, and train on them unless the run is finished."""
+    (folder / "images").mkdir(parents=True, exist_ok=True)
+    for number in range(NUM_TRAINED):
+        path = folder / f"images/{number}.png"
+        if not path.exists():
+            path.with_suffix(".txt").write_text(CAPTIONS[labels[number]])
+            Image.fromarray(enlarge(pixels[number])).save(path)
+
+    changes = [
+        f"workspace={folder}/workspace",
+        f"sources.shapes.path={folder}/images",
+        "tokenizer=latent",
+        f"documents.level={LEVEL}",
+        f"tokenize.operator.level={LEVEL}",
+        "documents.inversion=0",
+        "hold_out=0",
+        "train.prompts=[]",
+        "train.steps=1500",
+        "train.epochs=1000",
+    ]
+    recipe = nextscale.load_recipe("demo_model", [*changes, *overrides])
+    nextscale.run(recipe, num_cpus=1)
+    return recipe
+
+
+def measure_spread(pixels: Bytes, labels: NDArray[np.integer]) -> float:
+    """Return the mean Euclidean distance between images [N, 784] of the same class."""
+    classes = [pixels[labels == label] / 255 for label in range(NUM_CLASSES)]
+    return float(np.mean([pairwise_distances(images).mean() for images in classes]))
+
+
+def measure_samples(folder: Path, data: Path, overrides: list[str]) -> None:
+    """Compare the model's samples with photographs that it has not seen."""
+    pixels, labels = read_garments(data)
+    model = nextscale.TrainedModel(export_model(train(folder, pixels, labels, overrides)))
+    wanted = np.tile(np.arange(NUM_CLASSES), SAMPLES_PER_CLASS)
+    samples = model.draw([CAPTIONS[label] for label in wanted])
+    drawn = np.stack([shrink(sample) for sample in samples])
+
+    real = np.empty_like(drawn)
+    for label in range(NUM_CLASSES):
+        unseen = pixels[NUM_TRAINED:][labels[NUM_TRAINED:] == label]
+        real[wanted == label] = unseen[:SAMPLES_PER_CLASS]
+
+    shown = [enlarge(image) for image in real[: 2 * NUM_CLASSES]] + samples[: 6 * NUM_CLASSES]
+    rows = [np.hstack(shown[i : i + NUM_CLASSES]) for i in range(0, len(shown), NUM_CLASSES)]
+    Image.fromarray(np.vstack(rows)).save(folder / "samples.png")
+
+    judge = make_pipeline(PCA(60, random_state=0), SVC(C=10))
+    judge.fit(pixels[-NUM_JUDGED:] / 255, labels[-NUM_JUDGED:])
+    accuracy = judge.score(drawn / 255, wanted)
+    variety = measure_spread(drawn, wanted) / measure_spread(real, wanted)
+    print(f"right class   {accuracy:.1%} (real: {judge.score(real / 255, wanted):.1%})")
+    print(f"variety       {variety:.3f} (real: 1)")
+    print(f"white pixels  {np.mean(drawn > WHITE):.1%} (real: {np.mean(real > WHITE):.1%})")
+    if accuracy < 0.8 or variety < 0.8:
+        sys.exit("The samples need 80% of right classes, and a variety of 0.8.")
+
+
+def measure_faults(folder: Path, data: Path, overrides: list[str]) -> None:
+    """Print how well each ranking separates each kind of fault from the intact photographs."""
+    pixels, labels = (array[:NUM_TRAINED].copy() for array in read_garments(data))
+    rng = np.random.default_rng(0)
+    noisy, mislabelled, intact = np.split(
+        rng.permutation(NUM_TRAINED), [NUM_FAULTS, 2 * NUM_FAULTS]
+    )
+    pixels[noisy] = rng.integers(256, size=(NUM_FAULTS, SIDE * SIDE))
+    shifts = rng.integers(1, NUM_CLASSES, NUM_FAULTS)
+    labels[mislabelled] = (labels[mislabelled] + shifts) % NUM_CLASSES
+    catalog = nextscale.connect(train(folder, pixels, labels, overrides))
+
+    for ranking, expression in RANKINGS.items():
+        # A document that has never lost its caption has no difference, which counts as 0.
+        query = f"SELECT key, coalesce({expression}, 0) FROM ({RATIOS}) GROUP BY key"
+        score_by_key = dict(catalog.sql(query).fetchall())
+        scores = np.array([score_by_key[f"{number}.png"] for number in range(NUM_TRAINED)])
+        highest = np.argsort(-scores)[:NUM_FAULTS]
+        for fault, faulty in ("noise", noisy), ("wrong caption", mislabelled):
+            compared = np.concatenate([faulty, intact])
+            auc = roc_auc_score(np.isin(compared, faulty), scores[compared])
+            num_found = np.isin(highest, faulty).sum()
+            print(f"{ranking}, {fault}: AUC {auc:.3f}, {num_found} of the highest {NUM_FAULTS}")
+
+
+if __name__ == "__main__":
+    TASKS = {"draw": measure_samples, "faults": measure_faults}
+    TASKS[sys.argv[1]](Path(sys.argv[2]).resolve(), Path(sys.argv[3]), sys.argv[4:])
