@@ -139,7 +139,7 @@ def _select_steps(recipe: Recipe, until: Step | None) -> tuple[Step, ...]:
         if step == "curate" or getattr(recipe, step) is not None:
             continue
         if until is not None:
-            raise ConfigError(f"the recipe does not have a `{step}` section: add it")
+            recipe.require_section(step)
         return steps[:index]
     return steps
 

@@ -269,7 +269,10 @@ def run(
     print(f"The tables are in {result.workspace}")
     if result.packs:
         print(f"The packs are in {result.packs}: read them with nextscale.open_packs")
-    if result.packs and until == "pack" and dataset.train is not None:
+    if result.packs and dataset.train is None:
+        print("To train a model on them, first uncomment or add the recipe's `train` section.")
+        print_next("train", recipe, overrides=overrides)
+    elif result.packs and until == "pack":
         print_next("train", recipe, overrides=overrides)
     elif until == "tokenize" and dataset.pack is not None:
         print_next("pack", recipe, overrides=overrides)

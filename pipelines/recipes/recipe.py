@@ -468,6 +468,20 @@ class Recipe:
             plurals = " or ".join(find_modality(name).plural for name in supported)
             raise ConfigError(f"{feature} needs a recipe of {plurals}, not of media `{self.media}`")
 
+    def require_section(self, section: Literal["tokenize", "pack", "train"]) -> None:
+        """Raise ConfigError, with a section that works, if the recipe does not have ``section``."""
+        if getattr(self, section) is not None:
+            return
+        advice = f"add `{section}: {{}}`"
+        if section == "train":
+            advice = (
+                "uncomment it at the end of a recipe from `nextscale init`, "
+                "or add `train: {steps: 1000, epochs: 100}`"
+            )
+        raise ConfigError(
+            f"the recipe of `{self.dataset}` does not have a `{section}` section: {advice}"
+        )
+
     def check_sampling(self) -> None:
         """Raise ConfigError if ``nextscale estimate`` cannot draw samples from the sources."""
 

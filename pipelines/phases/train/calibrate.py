@@ -112,10 +112,10 @@ def read_config(packs: str, recipe: str | None, overrides: Sequence[str] = ()) -
     if check_kind(recipe, "dataset", "decoder_training") == "decoder_training":
         return replace(load(TrainConfig, recipe_path(recipe), overrides), **given)
 
-    section = load_recipe(recipe, overrides).train
-    if section is None:
-        raise ConfigError(f"recipe {recipe} does not have a `train` section: add it")
-    return build(TrainConfig, {**section, **given}, "train")
+    dataset = load_recipe(recipe, overrides)
+    dataset.require_section("train")
+    assert dataset.train is not None
+    return build(TrainConfig, {**dataset.train, **given}, "train")
 
 
 def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) -> Calibration:

@@ -51,9 +51,8 @@ def train_decoder(name: str, overrides: Overrides = ()) -> str:
     from nextscale.pipelines.recipes.load import load_recipe  # This needs the extra `query`.
 
     recipe = load_recipe(name, overrides)
-    for section in ("tokenize", "train"):
-        if getattr(recipe, section) is None:
-            raise ConfigError(f"recipe {name} does not have a `{section}` section: add it")
+    recipe.require_section("tokenize")
+    recipe.require_section("train")
 
     advice = f"run `nextscale pack {name}` first"
     packs = load_existing(recipe.storage, Tables.PACKS.of(recipe.tokens_name), advice)

@@ -22,3 +22,16 @@ decide:
 documents: {loss_on: all}          # With `responses`, the questions get no loss.
 tokenize: {}
 pack: {packing: {tokens_per_pack: 20480}}
+
+# To train a tiny model on the packs, uncomment this section and run: nextscale train RECIPE
+# train:
+#   steps: 800
+#   epochs: 100                    # The run ends at `steps` or `epochs`, whichever comes first.
+#   optimizer: muon                # For a large model, use `adamw` and a lower learning rate.
+#   learning_rate: 8e-3
+#   warmup_steps: 30
+#   decay: cosine
+#   zero_stage: 0
+#   restrict_text_vocabulary: true # The model only has the text tokens that occur in the packs.
+#   model: {hidden_size: 64, intermediate_size: 128, num_layers: 2, num_heads: 2, num_kv_heads: 2,
+#           qk_norm: true, init_std: 0.06}

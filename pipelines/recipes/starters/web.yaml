@@ -40,3 +40,17 @@ documents: {level: 256}
 tokenizer: {use: latent}           # Uses a published autoencoder (0.3 GB, downloaded once).
 tokenize: {operator: {level: 256}}
 pack: {packing: {tokens_per_pack: 20480}, split_at_images: true}
+
+# To train a tiny model on the packs, uncomment this section and run: nextscale train RECIPE
+# train:
+#   steps: 800
+#   epochs: 100                    # The run ends at `steps` or `epochs`, whichever comes first.
+#   optimizer: muon                # For a large model, use `adamw` and a lower learning rate.
+#   learning_rate: 8e-3
+#   warmup_steps: 30
+#   decay: cosine
+#   scale_alpha: 0                 # All image codes have the same weight in the loss.
+#   zero_stage: 0
+#   restrict_text_vocabulary: true # The model only has the text tokens that occur in the packs.
+#   model: {hidden_size: 64, intermediate_size: 128, num_layers: 2, num_heads: 2, num_kv_heads: 2,
+#           qk_norm: true, image_inputs: accumulated, head: codebook, init_std: 0.06}

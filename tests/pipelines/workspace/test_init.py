@@ -10,11 +10,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from nextscale.infra import config
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.run import check
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from nextscale.trainer.config import TrainConfig
+
+STARTERS = Path(__file__).parents[3] / "pipelines/recipes/starters"
 
 
 def write_tar(folder, name):
@@ -72,6 +76,35 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     recipe = load_recipe("my images.yaml")
     assert recipe.documents.allow_no_text
     assert check(recipe).listings["mine"]
+
+
+def uncomment_training(text):
+    before, key, section = text.partition("\n# train:")
+    return before + (key + section).replace("\n# ", "\n")
+
+
+@pytest.mark.parametrize("starter", sorted(STARTERS.glob("*.yaml")), ids=lambda path: path.stem)
+def test_each_starter_has_a_valid_section_for_training(starter, tmp_path):
+    path = tmp_path / starter.name
+    path.write_text(uncomment_training(starter.read_text()))
+    section = config.read(path)["train"]
+    config.build(TrainConfig, section | {"packs": "packs", "output": "run"}, "train")
+
+
+@pytest.mark.integration
+def test_the_advice_leads_from_packs_to_a_model(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    Path("texts.jsonl").write_text(json.dumps({"text": "A cat sits on the warm roof."}))
+    assert main(["init", "texts", "texts.jsonl"]) == 0
+    assert main(["pack", "texts.yaml", "decide.rules=[]"]) == 0
+    assert "Next: nextscale train texts.yaml" in capsys.readouterr().err
+    assert main(["train", "texts.yaml"]) != 0
+    assert "`train` section: uncomment it" in capsys.readouterr().err
+
+    recipe = Path("texts.yaml")
+    recipe.write_text(uncomment_training(recipe.read_text()))
+    assert main(["train", "texts.yaml", "train.steps=31"]) == 0
+    assert "Next: nextscale model export" in capsys.readouterr().err
 
 
 def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):
