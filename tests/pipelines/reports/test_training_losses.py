@@ -60,7 +60,9 @@ def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, cap
     mean = total / sum(step["num_targets"] for step in logged)
     assert section.sources[0][:3] == ("shuffled", 3, pytest.approx(mean))
 
-    spikes, samples, ranking = map(query, re.findall(r"(?s)```sql\n(.*?)```", GUIDE.read_text()))
+    queries = re.findall(r"(?s)```sql\n(.*?)```", GUIDE.read_text())
+    spikes, samples, ranking, wrong_captions = map(query, queries)
+    assert not wrong_captions  # These documents have no images.
     assert "shuffled" in log[spikes[0][1] - 1]["sources"]
     assert {row[1] for row in samples} == set(log[6]["sources"])
     assert section.previews[:3] == [(row[2], f"{row[4]:.2f}") for row in ranking[:3]]
