@@ -36,8 +36,9 @@ def compress(case: Case) -> Case:
     file = io.BytesIO()
     with av.open(file, "w", "mp4") as video:
         options = {"crf": str(quality), "preset": "veryfast"}
-        stream = video.add_stream("libx264", rate=8, options=options)
-        stream.width, stream.height, stream.pix_fmt = width, height, "yuv420p"
+        stream = video.add_stream(
+            "libx264", rate=8, options=options, width=width, height=height, pix_fmt="yuv420p"
+        )
         for rgb in (case.before, case.before, case.now, case.after):
             pixels = np.ascontiguousarray(rgb[:height, :width])
             video.mux(stream.encode(av.VideoFrame.from_ndarray(pixels, "rgb24")))

@@ -158,8 +158,7 @@ def enlarge(source: Path, target: Path, seconds: float) -> None:
     import av
 
     with av.open(str(source)) as reader, av.open(str(target), "w") as writer:
-        stream = writer.add_stream("libx264", rate=24)
-        stream.width, stream.height, stream.pix_fmt = 1920, 1080, "yuv420p"
+        stream = writer.add_stream("libx264", rate=24, width=1920, height=1080, pix_fmt="yuv420p")
         stream.codec_context.options = {"preset": "superfast"}
         for i, frame in enumerate(reader.decode(video=0)):
             if i >= 24 * seconds:

@@ -61,8 +61,10 @@ def write_clip(
         made = []
         for _ in range(streams):
             stream = container.add_stream(codec, rate=rate or 25)
-            stream.width, stream.height = size if rotation % 180 == 0 else size[::-1]
-            stream.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
+            stream.codec_context.width, stream.codec_context.height = (
+                size if rotation % 180 == 0 else size[::-1]
+            )
+            stream.codec_context.pix_fmt = "yuvj420p" if codec == "mjpeg" else "yuv420p"
             stream.time_base = stream.codec_context.time_base = tick
             stream.codec_context.gop_size = gop
             stream.codec_context.thread_count = 1
@@ -99,7 +101,7 @@ def write_images(path: Path, images: Sequence[np.ndarray]) -> Path:
 
     with av.open(str(path), "w") as container:
         stream = container.add_stream("libx264", 25, {"preset": "veryfast", "crf": "10"})
-        stream.height, stream.width = images[0].shape[:2]
+        stream.codec_context.height, stream.codec_context.width = images[0].shape[:2]
         for rgb in images:
             container.mux(stream.encode(av.VideoFrame.from_ndarray(rgb, format="rgb24")))
         container.mux(stream.encode(None))

@@ -114,7 +114,9 @@ def encode_frames(folder: PublicFile) -> bytes:
     with av.open(buffer, "w", format="mp4") as container:
         stream = container.add_stream("h264", rate=FOLDER_FPS, options={"preset": "veryfast"})
         files = [file for file in folder.children() if file.path.endswith((".jpg", ".jpeg"))]
-        stream.width, stream.height = Image.open(io.BytesIO(files[0].read())).size
+        stream.codec_context.width, stream.codec_context.height = Image.open(
+            io.BytesIO(files[0].read())
+        ).size
         for file in files:
             rgb = np.array(Image.open(io.BytesIO(file.read())).convert("RGB"))
             container.mux(stream.encode(av.VideoFrame.from_ndarray(rgb, format="rgb24")))

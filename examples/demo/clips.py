@@ -243,9 +243,9 @@ def encode_clip(painter: Painter, duration_s: float) -> bytes:
         first = painter(0.0)
         options = {"preset": "veryfast", "qp": str(QP), "threads": "1"}
         stream = container.add_stream("libx264", rate=FPS, options=options)
-        stream.width = first.width
-        stream.height = first.height
-        stream.pix_fmt = "yuv420p"
+        stream.codec_context.width = first.width
+        stream.codec_context.height = first.height
+        stream.codec_context.pix_fmt = "yuv420p"
         stream.codec_context.thread_count = 1
         for number in range(round(duration_s * FPS)):
             image = np.asarray(painter(number / FPS))

@@ -40,7 +40,7 @@ def add_audio(
     channels = min(2, first.layout.nb_channels)
     layout = "mono" if channels == 1 else "stereo"
     audio = output.add_stream("aac", _SAMPLE_RATE, {"flags": "+bitexact"}, layout=layout)
-    audio.bit_rate = _BIT_RATE * channels
+    audio.codec_context.bit_rate = _BIT_RATE * channels
     audio.time_base = Fraction(1, _SAMPLE_RATE)
     aligned = _align(first, frames, layout, duration_s)
 

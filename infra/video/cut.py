@@ -92,7 +92,7 @@ def cut_clip(
 
             for packet in packets:
                 output.mux(packet)
-            return video.width, video.height
+            return video.codec_context.width, video.codec_context.height
 
 
 def _find_timing(stream: VideoStream, span: tuple[float, float]) -> _Timing:

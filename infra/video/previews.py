@@ -109,7 +109,7 @@ def _encode_mp4(images: Sequence[Pixels]) -> bytes:
     buffer = io.BytesIO()
     with av.open(buffer, "w", "mp4") as output:
         video: Any = output.add_stream("libx264", FRAME_RATE, _X264)
-        video.height, video.width = images[0].shape[:2]
+        video.codec_context.height, video.codec_context.width = images[0].shape[:2]
         for rgb in images:
             frame = av.VideoFrame.from_ndarray(rgb, format="rgb24")
             output.mux(video.encode(frame.reformat(format="yuv420p", threads=1)))

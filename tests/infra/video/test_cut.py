@@ -35,7 +35,7 @@ def read(path: Path) -> list[np.ndarray]:
     with av.open(str(path)) as container:
         [stream] = container.streams.video
         decoded = list(container.decode(stream))
-        assert (stream.codec_context.name, stream.format.name) == ("h264", "yuv420p")
+        assert (stream.codec_context.name, stream.codec_context.pix_fmt) == ("h264", "yuv420p")
         assert (decoded[0].pts, decoded[0].rotation, stream.frames) == (0, 0, len(decoded))
         assert stream.sample_aspect_ratio in (None, 1)
     frames = [frame.to_ndarray(format="rgb24") for frame in decoded]

@@ -17,8 +17,9 @@ SPEED = 24  # pixels per field
 def write_bar(path: Path, is_marked: bool, speed: int) -> VideoFile:
     """Write frames of two fields with a moving bar, above a resting pattern of lines."""
     with av.open(str(path), "w") as container:
-        stream = container.add_stream("mpeg2video", rate=25)
-        stream.width, stream.height, stream.pix_fmt = 320, 192, "yuv420p"
+        stream = container.add_stream(
+            "mpeg2video", rate=25, width=320, height=192, pix_fmt="yuv420p"
+        )
         flags = {"flags": "+ilme+ildct"} if is_marked else {}
         stream.codec_context.options = {"qmin": "2", "qmax": "2"} | flags
         for number in range(5):

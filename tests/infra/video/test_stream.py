@@ -93,8 +93,7 @@ def test_hdr_becomes_sdr(tmp_path: Path) -> None:
         row[:192] = np.repeat(values.round(), 64)
         plane.update(np.tile(row, 64).tobytes())
     with av.open(str(tmp_path / "hdr.mkv"), "w") as container:
-        stream = container.add_stream("ffv1", rate=25)
-        stream.width, stream.height, stream.pix_fmt = 192, 64, "yuv444p10le"
+        stream = container.add_stream("ffv1", rate=25, width=192, height=64, pix_fmt="yuv444p10le")
         context = stream.codec_context
         context.color_primaries, context.color_trc, context.colorspace = 9, 16, 9
         context.color_range = 1
@@ -114,10 +113,12 @@ def test_the_default_or_largest_stream_is_selected(tmp_path: Path) -> None:
         codecs = ("mjpeg", "libx264", "libx264")
         streams = [container.add_stream(codec, rate=25) for codec in codecs]
         for stream, size in zip(streams, (64, 32, 96), strict=True):
-            stream.width = stream.height = size
-            stream.pix_fmt = "yuvj420p" if size == 64 else "yuv420p"
+            stream.codec_context.width = stream.codec_context.height = size
+            stream.codec_context.pix_fmt = "yuvj420p" if size == 64 else "yuv420p"
         for stream, count in zip(streams, (1, 9, 9), strict=True):
-            grey = np.full((stream.height, stream.width, 3), 99, np.uint8)
+            grey = np.full(
+                (stream.codec_context.height, stream.codec_context.width, 3), 99, np.uint8
+            )
             for _ in range(count):
                 container.mux(stream.encode(av.VideoFrame.from_ndarray(grey, format="rgb24")))
             container.mux(stream.encode(None))

@@ -40,8 +40,7 @@ def video(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     names = ("china.jpg", "coffee.png", "rocket.jpg", "chelsea.png", "flower.jpg")
     path = tmp_path_factory.mktemp("video") / "video.mp4"
     with av.open(str(path), "w") as container:
-        stream = container.add_stream("h264", rate=FPS)
-        stream.width, stream.height, stream.pix_fmt = 128, 72, "yuv420p"
+        stream = container.add_stream("h264", rate=FPS, width=128, height=72, pix_fmt="yuv420p")
         stream.codec_context.time_base = Fraction(1, FPS)
         for name, duration_s in zip(names, (3, 1, 12, 2, 8), strict=True):
             rgb = decode((photos / name).read_bytes(), 144, 10**8).rgb

@@ -105,7 +105,7 @@ def write_shots(path: Path, lengths: tuple[int, ...]) -> np.ndarray:
             frames[-1][50:140, 4 * number : 4 * number + 90] = scene[:90, -90:]
     with av.open(str(path), "w") as container:
         stream = container.add_stream("libx264", 12, {"crf": "12", "sc_threshold": "0"})
-        stream.width, stream.height = 320, 256
+        stream.codec_context.width, stream.codec_context.height = 320, 256
         for frame in frames:
             padded = np.pad(frame, ((32, 32), (0, 0), (0, 0)))
             container.mux(stream.encode(av.VideoFrame.from_ndarray(padded, format="rgb24")))

@@ -23,7 +23,7 @@ def data(tmp_path, monkeypatch):
 def write_clip(name, images, crf=20):
     with av.open(f"data/{name}.mp4", "w") as video:
         stream = video.add_stream("libx264", 8, {"crf": str(crf), "preset": "veryfast"})
-        stream.width, stream.height = images[0].size
+        stream.codec_context.width, stream.codec_context.height = images[0].size
         for image in images:
             video.mux(stream.encode(av.VideoFrame.from_image(image)))
         video.mux(stream.encode())

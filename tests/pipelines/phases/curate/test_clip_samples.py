@@ -36,8 +36,7 @@ def write_video(path: Path, lengths_s: tuple[int, ...], num_streams: int = 1) ->
     with av.open(str(path), "w") as container:
         streams = []
         for _ in range(num_streams):
-            stream = container.add_stream("h264", rate=FPS)
-            stream.width, stream.height, stream.pix_fmt = 64, 48, "yuv420p"
+            stream = container.add_stream("h264", rate=FPS, width=64, height=48, pix_fmt="yuv420p")
             stream.codec_context.time_base = Fraction(1, FPS)
             streams.append(stream)
         for shift, stream in enumerate(streams):
