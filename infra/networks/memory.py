@@ -6,6 +6,7 @@ path would keep running old weights under the fingerprint of the new ones.
 
 import ctypes
 import os
+import resource
 import sys
 from collections.abc import Callable
 from functools import lru_cache, update_wrapper
@@ -111,6 +112,15 @@ def local_memory_bytes() -> int:
     size = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     limit = MEMORY_LIMIT.read_text(encoding="utf-8").strip() if MEMORY_LIMIT.exists() else ""
     return min(size, int(limit)) if limit.isdigit() else size
+
+
+def peak_memory_bytes() -> int:
+    """Return the largest resident memory that this process has had."""
+    status = Path("/proc/self/status")
+    if status.exists():  # On Linux, `getrusage` includes the peak of the parent process.
+        return 1024 * int(status.read_bytes().partition(b"VmHWM:")[2].split()[0])
+    unit_bytes = 1 if sys.platform == "darwin" else 1024
+    return unit_bytes * resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
 
 
 def max_batch_rows() -> int:

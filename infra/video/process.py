@@ -3,7 +3,6 @@
 Python cannot interrupt a library in C, and a segmentation fault ends the whole process.
 """
 
-import ctypes
 import os
 import pickle
 import resource
@@ -13,23 +12,25 @@ import sys
 import threading
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from functools import lru_cache
 from multiprocessing.connection import Connection, Pipe
 from typing import Any, Self, TypeVar
 
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.store.outages import outage_listeners
 
 R = TypeVar("R")
 
-ADDRESS_SPACE = 6 << 30  # The kernel limits the child's virtual memory to this many bytes.
+ADDRESS_SPACE = 6 << 30  # Linux limits the child's virtual memory to this many bytes.
 MAX_RESIDENT = 1 << 30  # A child that has used more bytes is replaced before the next call.
 START_S = 120.0  # The child imports NumPy, OpenCV and pyarrow, possibly from a cold disk.
-_PR_SET_PDEATHSIG = 1  # This option of Linux's prctl signals a process when its parent dies.
+# The watchdog kills its process group when its input closes, which happens when the parent dies.
+# A thread in the child could not do this while a hanging decoder holds the GIL.
+_WATCHDOG = ("/bin/sh", "-c", "read line; kill -s KILL 0")
 _WAITING = "waiting for the store"
-_MAIN = (
-    "import sys; from nextscale.infra.video.process import serve; serve(*map(int, sys.argv[1:]))"
-)
+_MAIN = "import sys; from nextscale.infra.video.process import serve; serve(int(sys.argv[1]))"
 # Thread pools reserve address space per core, and each core already has a worker.
 _ONE_THREAD = dict.fromkeys(
     ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "OPENCV_FOR_THREADS_NUM"), "1"
@@ -39,8 +40,7 @@ _ONE_THREAD = dict.fromkeys(
 class VideoProcess:
     """Runs functions in a child process, one at a time. The first call starts the child.
 
-    The child ends with its parent, and with the thread that started it. A `VideoProcess` cannot be
-    pickled.
+    The child ends with its parent, even after SIGKILL. A `VideoProcess` cannot be pickled.
     """
 
     def __init__(self) -> None:
@@ -105,19 +105,22 @@ class VideoProcess:
         self.close()
         python_path = os.pathsep.join(folder for folder in sys.path if folder)
         environment = os.environ | _ONE_THREAD | {"PYTHONPATH": python_path}
+        # The new process group does not receive Ctrl-C, which the parent handles.
+        watchdog = subprocess.Popen(_WATCHDOG, stdin=subprocess.PIPE, process_group=0)
         connection, child_connection = Pipe()
         with child_connection:
             # `multiprocessing.Process` would import the main module of a Ray worker.
             child = subprocess.Popen(
-                [sys.executable, "-c", _MAIN, str(os.getpid()), str(child_connection.fileno())],
+                [sys.executable, "-c", _MAIN, str(child_connection.fileno())],
                 stdin=subprocess.DEVNULL,
                 stdout=2,  # The child prints to our stderr.
                 env=environment,
                 pass_fds=[child_connection.fileno()],
+                process_group=watchdog.pid,
             )
         self._child = child
         self._connection = connection
-        self._kill_child = weakref.finalize(self, _kill, child, connection)
+        self._kill_child = weakref.finalize(self, _kill, child, watchdog, connection)
 
         try:
             if connection.poll(START_S):
@@ -147,9 +150,13 @@ def _receive(connection: Connection, limit_s: float) -> Any:
     raise DecodeError("timeout", f"not finished within {limit_s:g} s")
 
 
-def _kill(child: subprocess.Popen[bytes], connection: Connection) -> None:
+def _kill(
+    child: subprocess.Popen[bytes], watchdog: subprocess.Popen[bytes], connection: Connection
+) -> None:
     child.kill()
     child.wait()
+    watchdog.kill()
+    watchdog.communicate()  # This also closes its input.
     connection.close()
 
 
@@ -159,17 +166,13 @@ def _exit_reason(status: int) -> str:
     return f"the decoder ended with status {status}"
 
 
-def serve(parent: int, descriptor: int) -> None:
+def serve(descriptor: int) -> None:
     """Run the child's main loop, which executes calls until the parent closes the connection.
 
-    ``parent`` is the parent's process id, and ``descriptor`` is the connection's file descriptor.
+    ``descriptor`` is the connection's file descriptor.
     """
-    # Ask Linux to kill this process when its parent dies.
-    ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
-    if os.getppid() != parent:
-        return  # The parent died before prctl took effect.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
-    resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE, ADDRESS_SPACE))
+    with suppress(ValueError):  # macOS refuses this limit, as does Linux if a lower one is set.
+        resource.setrlimit(resource.RLIMIT_AS, (ADDRESS_SPACE, ADDRESS_SPACE))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
     connection = Connection(descriptor)
@@ -193,11 +196,4 @@ def _run(call: bytes) -> bytes:
         result = function(*args)
     except Exception as error:  # noqa: BLE001 - the parent raises it
         failure = error
-    return pickle.dumps((result, failure, _max_resident()), protocol=pickle.HIGHEST_PROTOCOL)
-
-
-def _max_resident() -> int:
-    """Return this process's peak memory in bytes. `getrusage` would include the parent's."""
-    with open("/proc/self/status", encoding="ascii") as status:
-        [peak] = [line.split()[1] for line in status if line.startswith("VmHWM:")]
-    return int(peak) * 1024
+    return pickle.dumps((result, failure, peak_memory_bytes()), protocol=pickle.HIGHEST_PROTOCOL)

@@ -1,6 +1,5 @@
 """Hostile files end as DecodeErrors or as true frames; parts of files are read as files."""
 
-import os
 import random
 from collections.abc import Callable
 from pathlib import Path
@@ -10,6 +9,7 @@ import pytest
 from PIL import Image
 
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.decode import probe, read_frames, small_frames
 from nextscale.infra.video.file import VideoFile, _Window
@@ -251,15 +251,10 @@ def test_memory_is_bounded_by_the_returned_frames(tmp_path: Path) -> None:
     file = VideoFile(str(tmp_path), "clip.mp4")
     with VideoProcess() as process:
         process.call(read_frames, file, [0.0], 96)  # loads the libraries
-        before = most_resident(process)
+        before = process.call(peak_memory_bytes)
         frames = process.call(read_frames, file, [0.2, 5.0, 11.5], 384, 0.125, 96)
         assert [number_of(one.rgb) for one in frames if one.rgb is not None] == [5, 125, 287]
-        assert most_resident(process) - before < 60_000_000
-
-
-def most_resident(process: VideoProcess) -> int:
-    status = Path(f"/proc/{process.call(os.getpid)}/status").read_text()
-    return int(status.partition("VmHWM:")[2].split()[0]) * 1024
+        assert process.call(peak_memory_bytes) - before < 60_000_000
 
 
 def test_ranges_of_bytes_are_seekable(tmp_path: Path) -> None:

@@ -10,9 +10,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import numpy as np
+import psutil
 import pytest
 
 from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.video.process import MAX_RESIDENT, VideoProcess, worker_process
 
 
@@ -113,10 +115,14 @@ def test_errors_are_raised_unchanged(process: VideoProcess) -> None:
     assert process.call(pid) == child
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the address space")
 def test_memory_is_bounded(process: VideoProcess) -> None:
     with pytest.raises(DecodeError) as caught:
         process.call(take, 1 << 40)
     assert caught.value.type == "out_of_memory"
+
+
+def test_a_child_that_has_grown_is_replaced(process: VideoProcess) -> None:
     child = process.call(pid)
     process.call(take, MAX_RESIDENT // 4)
     assert process.call(pid) == child
@@ -148,17 +154,52 @@ def test_the_child_dies_with_its_parent(tmp_path: Path, task: str) -> None:
     try:
         wait_for(lambda: pid_file.exists() and pid_file.read_text().isdigit(), 60)
         time.sleep(0.2)
+        children = [child.pid for child in psutil.Process(parent.pid).children()]
     finally:
         parent.kill()
         parent.wait()
-    wait_for(lambda: has_ended(int(pid_file.read_text())), 5)
+    assert int(pid_file.read_text()) in children
+    wait_for(lambda: all(map(has_ended, children)), 5)
+
+
+WITHOUT_LINUX = """
+import builtins, ctypes, io, os, resource
+
+def hide_proc(function):
+    def call(path, *args, **options):
+        return function("/missing" if str(path).startswith("/proc/") else path, *args, **options)
+    return call
+
+def refuse_address_limit(kind, limits):
+    if kind == resource.RLIMIT_AS:
+        raise ValueError("current limit exceeds maximum limit")
+
+builtins.open = hide_proc(builtins.open)
+io.open = hide_proc(io.open)
+os.stat = hide_proc(os.stat)
+resource.setrlimit = refuse_address_limit
+ctypes.CDLL.prctl = None
+"""
+
+
+def test_the_child_needs_no_features_of_linux(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This imitates macOS, which has no `prctl`, no /proc, and no limit on the address space."""
+    (tmp_path / "sitecustomize.py").write_text(WITHOUT_LINUX)
+    monkeypatch.syspath_prepend(tmp_path)
+    with VideoProcess() as process:
+        assert not process.call(os.path.exists, "/proc/self")
+        assert 10e6 < process.call(peak_memory_bytes) < psutil.virtual_memory().total
 
 
 def test_closing_kills_the_child() -> None:
     with VideoProcess() as one:
         child = one.call(pid)
+        watchdog = os.getpgid(child)
         assert not has_ended(child)
     assert has_ended(child)
+    assert has_ended(watchdog)
     assert one.call(pid) != child  # and it can be used again
     one.close()
     one.close()
@@ -173,10 +214,9 @@ def test_garbage_collection_kills_the_child() -> None:
 
 def has_ended(process_id: int) -> bool:
     try:
-        stat = Path(f"/proc/{process_id}/stat").read_text()
-    except (FileNotFoundError, ProcessLookupError):
+        return psutil.Process(process_id).status() == psutil.STATUS_ZOMBIE
+    except psutil.NoSuchProcess:
         return True
-    return stat.rpartition(")")[2].split()[0] in "ZX"  # whoever inherited it has yet to look
 
 
 def wait_for(condition: object, limit_s: float) -> None:

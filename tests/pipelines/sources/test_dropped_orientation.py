@@ -82,15 +82,14 @@ def test_a_huge_file_needs_no_memory(tmp_path):
     with (tmp_path / "huge.jpg").open("wb") as file:
         file.truncate(1 << 30)
     code = f"""
-from pathlib import Path
+from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.pipelines.sources.media_files import read_files
 from nextscale.pipelines.sources.source import Source
 data, errors = [None] * 2, [None] * 2
 files = [(0, "huge.jpg", 0, 1 << 30), (1, "huge.jpg", 0, None)]
 read_files(Source(name="s", kind="folder", path={str(tmp_path)!r}), files, data, errors)
 assert data == [None] * 2 and [error["type"] for error in errors] == ["too_large"] * 2, errors
-# `getrusage` would return the memory of the process that has started this one.
-print(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0])
+print(peak_memory_bytes() // 1024)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert int(done.stdout) < 450_000  # kB

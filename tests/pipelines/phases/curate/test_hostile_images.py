@@ -314,6 +314,7 @@ _ALONE = """
 import sys
 from pathlib import Path
 import pyarrow as pa
+from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.infra.schema import ERROR_TYPE
 from nextscale.pipelines.recipes.images import ImageRecipe, default_scores
 from nextscale.pipelines.sources.source import Source
@@ -326,6 +327,5 @@ for path in sorted(Path(sys.argv[1]).rglob("*")):
         batch = pa.table({"bytes": data, "error": pa.nulls(1, ERROR_TYPE)})
         for operator in operators:
             batch = operator(batch)
-# ru_maxrss would include the peak of the parent process.
-print(int(Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]) // 1024)
+print(peak_memory_bytes() >> 20)
 """
