@@ -21,8 +21,9 @@ help:  ## list the targets
 
 setup: $(READY)  ## make .venv with everything, at the versions of constraints.txt
 
+SYSTEM_PROBLEM = $(shell $(PYTHON) -I infra/system_check.py 2>/dev/null || echo '$(PYTHON) is missing or too old: install Python 3.11 to 3.14, or name it with `make setup PYTHON=...`')
 $(BIN)/pip:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { echo "make: $(PYTHON) is not Python 3.11 or newer: install it, or run make PYTHON=..."; exit 1; }
+	$(if $(SYSTEM_PROBLEM),$(error $(SYSTEM_PROBLEM)))
 	$(PYTHON) -m venv .venv
 
 .venv/.curate: pyproject.toml constraints.txt | $(BIN)/pip

@@ -27,6 +27,9 @@ __all__ = [name for name in _names if name != "open"]
 
 
 def __getattr__(name: str) -> object:
+    from nextscale.infra.installation import reject_windows
+
+    reject_windows()
     from nextscale.infra.user_errors import explain_errors
 
     with explain_errors():  # If a package is missing, the error names the extra to install.

@@ -29,3 +29,18 @@ jobs:
       - run: sudo apt-get update && sudo apt-get install -y prometheus
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'nightly' || '' }}
+
+  macos:
+    if: github.event_name != 'schedule'
+    runs-on: macos-15
+    timeout-minutes: 90
+    # This job has never run. Remove this line once it passes, so that a failure blocks releases.
+    continue-on-error: true
+    steps:
+      - uses: actions/checkout@v5
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.13"
+          cache: pip
+          cache-dependency-path: constraints.txt
+      - run: make test TEST_OPTIONS="-n 2 --dist loadgroup"

@@ -20,6 +20,7 @@ from typer.core import TyperCommand, TyperGroup
 
 from nextscale import __version__
 from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.installation import reject_windows
 from nextscale.pipelines.commands import build, edits, look, model, packs, workspace
 from nextscale.pipelines.commands.extras import require_for_command
 from nextscale.pipelines.commands.recipe_argument import default_recipe, reject_folder
@@ -55,6 +56,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     name = " ".join(["nextscale", *_command_words(root, list(words))])
     show_messages()
     try:
+        reject_windows()
         # `root.main` would handle interrupts and closed pipes in its own way.
         with _interrupt_at_sigterm(), root.make_context("nextscale", arguments) as ctx:
             return root.invoke(ctx) or 0

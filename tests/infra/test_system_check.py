@@ -1,0 +1,113 @@
+"""The pins resolve on all supported systems, and `make setup` refuses the others in one line."""
+
+import ast
+import os
+import platform
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from nextscale.infra import system_check
+from nextscale.infra.system_check import MIN_GLIBC, MIN_MACOS, PYTHON_VERSIONS
+
+ROOT = Path(__file__).parents[2]
+MANYLINUX = f"manylinux_{MIN_GLIBC.replace('.', '_')}"
+PLATFORMS = (f"x86_64-{MANYLINUX}", f"aarch64-{MANYLINUX}", "aarch64-apple-darwin")
+
+
+def resolve_pins(python: str, target: str) -> subprocess.CompletedProcess[str]:
+    """Resolve what `make setup` installs. All but two packages must have a wheel."""
+    arguments = (
+        "pip compile pyproject.toml --extra all --extra dev --extra docs -c constraints.txt "
+        "--only-binary :all: --no-binary deepspeed --no-binary pdqhash "
+        f"--python-version {python} --python-platform {target}"
+    )
+    command = [sys.executable, "-m", "uv", *arguments.split(), "--python", sys.executable]
+    variables = os.environ | {"MACOSX_DEPLOYMENT_TARGET": MIN_MACOS}
+    return subprocess.run(command, cwd=ROOT, env=variables, capture_output=True, text=True)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("target", PLATFORMS)
+@pytest.mark.parametrize("python", PYTHON_VERSIONS)
+def test_the_pins_resolve(python, target):
+    """The first release of each version is the strictest. Debian 12, for example, has 3.11.2."""
+    result = resolve_pins(f"{python}.0", target)
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.integration
+def test_the_pins_do_not_resolve_on_an_intel_mac():
+    assert "No solution" in resolve_pins("3.12", "x86_64-apple-darwin").stderr
+
+
+@pytest.mark.parametrize(
+    ("system", "machine", "version", "fix"),
+    [
+        ("Linux", "x86_64", "2.28", ""),
+        ("Linux", "aarch64", "2.41", ""),
+        ("Darwin", "arm64", "14.0", ""),
+        ("Darwin", "arm64", "26.1.2", ""),
+        ("Darwin", "arm64", "13.7.1", "update to macOS 14"),
+        ("Darwin", "x86_64", "15.1", "use a Linux container"),
+        ("Linux", "x86_64", "2.17", "use a container"),
+        ("Linux", "x86_64", "", "use a container"),
+        ("Linux", "ppc64le", "2.36", "use Linux on x86_64"),
+        ("FreeBSD", "amd64", "", "use Linux"),
+        ("Windows", "AMD64", "", "wsl --install"),
+        ("MSYS_NT-10.0", "x86_64", "", "wsl --install"),
+    ],
+)
+def test_systems(monkeypatch, system, machine, version, fix):
+    monkeypatch.setattr(platform, "system", lambda: system)
+    monkeypatch.setattr(platform, "machine", lambda: machine)
+    monkeypatch.setattr(platform, "mac_ver", lambda: (version, (), machine))
+    monkeypatch.setattr(platform, "libc_ver", lambda: ("glibc" if version else "", version))
+    problem = system_check.find_system_problem()
+    assert bool(problem) == bool(fix)
+    assert fix in problem
+
+
+@pytest.mark.parametrize("minor", ["9", "10", "15"])
+def test_other_versions_of_python_are_refused(monkeypatch, minor):
+    monkeypatch.setattr(platform, "python_version_tuple", lambda: ("3", minor, "0"))
+    assert f"is Python 3.{minor}: install one of" in system_check.find_python_problem()
+
+
+def test_old_versions_of_python_can_parse_the_check():
+    ast.parse(Path(system_check.__file__).read_text(), feature_version=(3, 6))
+
+
+def test_this_machine_is_accepted():
+    assert subprocess.check_output([sys.executable, "-I", system_check.__file__]) == b"\n"
+
+
+@pytest.mark.parametrize(
+    ("target", "setting", "expected"),
+    [
+        ("setup", {"CXX": "no-compiler"}, "C++ compiler `no-compiler` is missing"),
+        ("demo", {"CC": "false"}, "C compiler `false` is missing or does not work"),
+        ("test", {"PYTHON": "no-python"}, "no-python is missing"),
+    ],
+)
+def test_make_prints_one_line_and_writes_nothing(tmp_path, target, setting, expected):
+    (tmp_path / "infra").mkdir()
+    for name in ("Makefile", "pyproject.toml", "constraints.txt", "infra/system_check.py"):
+        shutil.copy(ROOT / name, tmp_path / name)
+    files = set(tmp_path.rglob("*"))
+    variables = {"PATH": os.environ["PATH"], "PYTHON": sys.executable} | setting
+    result = subprocess.run(
+        ["make", target], cwd=tmp_path, env=variables, capture_output=True, text=True
+    )
+    [line] = (result.stdout + result.stderr).splitlines()
+    assert result.returncode == 2
+    assert expected in line
+    assert set(tmp_path.rglob("*")) == files
+
+
+@pytest.mark.parametrize("name", ["README.md", "docs/index.md", "docs/installation.md", "Makefile"])
+def test_the_supported_versions_are_documented(name):
+    assert f"Python {PYTHON_VERSIONS[0]} to {PYTHON_VERSIONS[-1]}" in (ROOT / name).read_text()
