@@ -16,6 +16,7 @@ from nextscale.infra.errors import (
     StoreUnavailableError,
     WorkerError,
 )
+from nextscale.infra.installation import install_command
 from nextscale.infra.store.storage import client_errors
 
 # The extras of pyproject.toml, each with the modules that it installs.
@@ -88,12 +89,12 @@ def _missing_extra_error(*packages: str) -> MissingExtraError:
     included: set[str] = set()
     for extra in extras:
         included.update(_with_included(extra)[1:])
-    names = ",".join(extra for extra in extras if extra not in included)
+    names = [extra for extra in extras if extra not in included]
 
     subject = f"{packages[0]} is"
     if len(packages) > 1:
         subject = f"{packages[0]} and {len(packages) - 1} more of the needed packages are"
-    return MissingExtraError(f"{subject} not installed: pip install 'nextscale[{names}]'")
+    return MissingExtraError(f"{subject} not installed: {install_command(*names)}")
 
 
 @contextmanager

@@ -29,6 +29,7 @@ from nextscale.examples.demo.photographs import (
     read_photographs,
 )
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.schema import digest
 
 VERSION = 1
@@ -200,7 +201,7 @@ def fingerprint(version: int, packages: Iterable[str]) -> str:
         try:
             versions.append(importlib.metadata.version(package))
         except importlib.metadata.PackageNotFoundError:
-            message = f"the demo's files need {package}: pip install 'nextscale[demo]'"
+            message = f"the demo's files need {package}: {install_command('demo')}"
             raise ConfigError(message) from None
     return digest(str(version), PHOTOGRAPHS.read_text(encoding="utf-8"), *versions)
 

@@ -13,6 +13,7 @@ import yaml
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 
 Box = tuple[int, int, int, int]
 """Left, top, right, bottom, in pixels of the original."""
@@ -48,7 +49,7 @@ class Photograph:
         if path is None or not path.is_file():
             raise ConfigError(
                 f"the demo's image {self.file} is not in the installed {self.package}: "
-                "pip install 'nextscale[demo]'"
+                f"{install_command('demo')}"
             )
         return path.read_bytes()
 

@@ -20,6 +20,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 
 Sample = NDArray[np.uint8] | str
 """An image [height, width, 3] or a text."""
@@ -129,7 +130,7 @@ def check_wandb(project: str) -> None:
     except ModuleNotFoundError:
         raise ConfigError(
             f"wandb_project is {project}, but wandb is not installed: "
-            "pip install 'nextscale[wandb]', or remove wandb_project"
+            f"{install_command('wandb')}, or remove wandb_project"
         ) from None
 
     try:

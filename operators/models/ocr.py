@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import Any
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import cache_models
 
@@ -28,7 +29,7 @@ def _find_models_folder() -> Path:
     """Return the folder of rapidocr's models. Raises ConfigError if it is not installed."""
     for package in ("rapidocr", "onnxruntime"):
         if importlib.util.find_spec(package) is None:
-            raise ConfigError(f"{package} is not installed: pip install 'nextscale[ocr]'")
+            raise ConfigError(f"{package} is not installed: {install_command('ocr')}")
 
     spec = importlib.util.find_spec("rapidocr")
     assert spec is not None
@@ -36,7 +37,7 @@ def _find_models_folder() -> Path:
     models = Path(spec.origin).parent / "models"
     for name in (_DETECTOR, _RECOGNIZER):
         if not (models / name).is_file():
-            raise ConfigError(f"{models / name} is missing: reinstall 'nextscale[ocr]'")
+            raise ConfigError(f"{models / name} is missing: reinstall the package rapidocr")
     return models
 
 

@@ -13,6 +13,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.schema import column, digest, make_schema
 from nextscale.operators.columns import append_rows
 from nextscale.operators.text.text_probe import Turn, read_texts
@@ -21,9 +22,7 @@ UNKNOWN = "und"
 
 # All languages score below 0.015 if a text contains no n-gram of the model.
 _MIN_SCORE = 0.02
-_NOT_INSTALLED = (
-    "py3langid is not installed: pip install 'nextscale[text]', or set `language` to null"
-)
+_NOT_INSTALLED = f"py3langid is not installed: {install_command('text')}, or set `language` to null"
 
 
 @dataclass(frozen=True)

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.event_loop import run_coroutine
+from nextscale.infra.installation import install_command
 from nextscale.operators.vlm.concurrency import AdaptiveLimit
 from nextscale.operators.vlm.stored_answers import Answer
 
@@ -286,7 +287,7 @@ def _client(endpoint: Endpoint) -> "AsyncOpenAI":
         from openai import AsyncOpenAI
     except ImportError:
         raise ConfigError(
-            "caption engine `openai` needs the package openai: pip install 'nextscale[vlm]'"
+            f"caption engine `openai` needs the package openai: {install_command('vlm')}"
         ) from None
     return AsyncOpenAI(
         base_url=endpoint.base_url,

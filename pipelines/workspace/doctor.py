@@ -14,6 +14,7 @@ from pathlib import Path
 from tempfile import gettempdir
 
 from nextscale.infra.errors import ConfigError, NextscaleError
+from nextscale.infra.installation import install_command
 from nextscale.infra.networks.memory import local_memory_bytes
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import require_exclusive_create
@@ -82,7 +83,7 @@ def check_extras() -> str:
     installed = ", ".join(extra for extra in names if extra not in missing) or "none"
     if not missing:
         return installed
-    return f"{installed}. For the others: pip install 'nextscale[{','.join(missing)}]'"
+    return f"{installed}. For the others: {install_command(*missing)}"
 
 
 def _has(distribution: str) -> bool:

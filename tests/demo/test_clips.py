@@ -199,7 +199,7 @@ def test_other_peoples_files_are_never_removed(tmp_path: Path) -> None:
 
 def test_a_missing_carrier_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(clips, "CARRIER", "scikit-nothing")
-    with pytest.raises(ConfigError, match=r"need scikit-nothing: pip install 'nextscale\[demo\]'"):
+    with pytest.raises(ConfigError, match=r"need scikit-nothing: .*pip install .*\[demo\]'"):
         write_demo_clips(tmp_path / "clips")
     with pytest.raises(ConfigError, match="is not in the installed scikit-nothing"):
         clips.read_bunny()

@@ -170,6 +170,6 @@ def test_other_peoples_files_are_never_removed(tmp_path: Path, marker: str | Non
 
 def test_a_missing_package_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(demo_source, "PACKAGES", {"scikit-nothing": ("sknothing", "")})
-    with pytest.raises(ConfigError, match=r"need scikit-nothing: pip install 'nextscale\[demo\]'"):
+    with pytest.raises(ConfigError, match=r"need scikit-nothing: .*pip install .*\[demo\]'"):
         write_demo_source(tmp_path / "photographs")
     assert not (tmp_path / "photographs").exists()

@@ -21,6 +21,7 @@ from numpy.typing import NDArray
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.decisions.duplicates.buckets import (
@@ -77,7 +78,7 @@ def import_faiss() -> Any:
         import faiss
     except ImportError:
         raise ConfigError(
-            "semantic duplicates need faiss: pip install 'nextscale[semantic]'"
+            f"semantic duplicates need faiss: {install_command('semantic')}"
         ) from None
     return faiss
 

@@ -165,7 +165,7 @@ def test_a_missing_login_or_package_stops_a_run_before_it_starts(
     TrainingLog(tmp_path, Settings("photos"), ALONE)
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "wandb", None)
-        with pytest.raises(ConfigError, match=r"not installed: pip install 'nextscale\[wandb\]'"):
+        with pytest.raises(ConfigError, match=r"not installed: .*pip install .*\[wandb\]'"):
             TrainingLog(tmp_path, Settings("photos"), ALONE)
         TrainingLog(tmp_path, Settings(), ALONE)
     assert not list(tmp_path.iterdir())

@@ -17,6 +17,7 @@ import pytest
 import yaml
 from fsspec import AbstractFileSystem
 
+from nextscale.infra.installation import install_command
 from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Account, Prices, charge_to
@@ -158,7 +159,7 @@ def test_a_missing_package_is_reported_with_its_extra():
         arguments = [sys.executable, "-c", code.format(package), command, "demo"]
         run_ = subprocess.run(arguments, capture_output=True, text=True)
         [message] = run_.stderr.splitlines()
-        assert f"{package} is not installed: pip install 'nextscale[{extra}]'" in message
+        assert f"{package} is not installed: {install_command(extra)}" in message
 
 
 def test_the_extras_contain_the_packages_that_messages_name():

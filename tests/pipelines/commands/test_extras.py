@@ -95,7 +95,7 @@ def command_names() -> list[str]:
 
 def advised(message: str) -> list[str]:
     [line] = message.splitlines()
-    return re.findall(r"pip install 'nextscale\[(.*)\]'$", line)[0].split(",")
+    return re.findall(r"pip install .*\[(.*)\]'$", line)[0].split(",")
 
 
 @pytest.mark.integration

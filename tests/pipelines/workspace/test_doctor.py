@@ -7,6 +7,7 @@ import pytest
 from huggingface_hub import constants
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.networks import memory
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.commands.cli import main
@@ -36,7 +37,7 @@ def test_an_extra_is_missing_with_the_extras_that_it_includes(monkeypatch):
     monkeypatch.setattr(doctor, "_has", lambda name: name != "torchvision")
     installed, _, advice = doctor.check_extras().partition(". ")
     assert installed.startswith("query, curate, train")
-    assert advice.endswith("pip install 'nextscale[models,tokenize]'")
+    assert advice.endswith(install_command("models", "tokenize"))
 
 
 def test_a_gpu_that_pytorch_cannot_use(tmp_path, monkeypatch):

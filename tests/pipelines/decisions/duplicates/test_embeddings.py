@@ -88,5 +88,5 @@ def test_invalid_settings(monkeypatch):
     with pytest.raises(ConfigError, match="unknown key `treshold`: did you mean `threshold`"):
         build(Semantic, {"treshold": 0.9})
     monkeypatch.setitem(sys.modules, "faiss", None)
-    with pytest.raises(ConfigError, match=r"need faiss: pip install 'nextscale\[semantic\]'"):
+    with pytest.raises(ConfigError, match=r"need faiss: .*pip install .*\[semantic\]'"):
         import_faiss()

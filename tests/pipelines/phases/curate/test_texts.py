@@ -12,6 +12,7 @@ import pytest
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -295,5 +296,5 @@ def test_mistakes_are_reported_before_any_work(
         raise PackageNotFoundError(name)
 
     monkeypatch.setattr("importlib.metadata.version", missing)
-    assert "Language: py3langid is not installed: pip install" in error_of()
+    assert f"Language: py3langid is not installed: {install_command('text')}" in error_of()
     assert not (workspace / "samples").exists()

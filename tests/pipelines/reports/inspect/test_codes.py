@@ -177,7 +177,7 @@ def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.Mon
     assert 10 * np.log10(255**2 / np.array(errors)) == pytest.approx(shown, abs=1)  # as JPEGs
     monkeypatch.setitem(sys.modules, "tiktoken", None)
     page = Path(write_report(coded)).read_text(encoding="utf-8")
-    assert "nextscale[tokenize]" in page
+    assert "[tokenize]" in page
     assert 'alt="reconstruction"' not in page
 
 
