@@ -14,21 +14,29 @@ if TYPE_CHECKING:
     import torch
 
 
-def check_device(name: str) -> None:
+def check_device(name: str, *, allow_mps: bool = False) -> None:
     """Raise ConfigError if ``name`` is not a valid device name. The device need not exist here."""
-    if not re.fullmatch(r"auto|cpu|cuda(:\d+)?", name):
-        raise ConfigError(f"device is {name!r}: use cpu, cuda, cuda:N or auto")
+    if name == "mps" and not allow_mps:
+        raise ConfigError("device is 'mps': use cpu, because only curation supports Apple's GPU")
+    if not re.fullmatch(r"auto|cpu|mps|cuda(:\d+)?", name):
+        choices = "cpu, cuda, cuda:N, mps" if allow_mps else "cpu, cuda, cuda:N"
+        raise ConfigError(f"device is {name!r}: use {choices} or auto")
 
 
-def choose_device(name: str = "auto") -> "torch.device":
+def choose_device(name: str = "auto", *, allow_mps: bool = False) -> "torch.device":
     """Return the device of this process. Raises ConfigError if it does not exist.
 
     `auto` is a GPU if the process can use one. If a launcher has started several processes, each
-    uses the GPU of its local rank.
+    uses the GPU of its local rank. With ``allow_mps``, the name may be `mps` for Apple's GPU.
+    `auto` never chooses it, because it is untested.
     """
     import torch
 
-    check_device(name)
+    check_device(name, allow_mps=allow_mps)
+    if name == "mps":
+        if not torch.backends.mps.is_available():
+            raise ConfigError("device is 'mps', but PyTorch finds no Apple GPU: use auto")
+        return torch.device("mps")
     if name == "cpu" or (name == "auto" and not torch.cuda.is_available()):
         return torch.device("cpu")
 
@@ -50,6 +58,8 @@ def choose_dtype(precision: str, device: str) -> "torch.dtype":
 
     if precision != "auto":
         use_bf16 = precision == "bf16"
+    elif device == "mps":
+        use_bf16 = False  # The first Apple GPUs only emulate it.
     elif device == "cpu":
         use_bf16 = bool(torch.cpu.get_capabilities().get("avx512_bf16"))
     else:

@@ -52,7 +52,8 @@ class ImageClassifier:
     columns: dict[str, str | tuple[str, ...]]
     revision: str | None = None  # Hub revision of the model, as in `model: HUB_ID@REVISION`.
     batch_rows: int | None = None  # Images per forward pass. Default: 4 on a CPU and 32 on a GPU.
-    device: str = "auto"  # Device of the model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    # Device of the model: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
+    device: str = "auto"
 
     def __post_init__(self) -> None:
         if not self.model:

@@ -112,7 +112,7 @@ class Topics:
     templates: tuple[str, ...] = ("a photo of {}.", "an image showing {}.")
     # Images per forward pass of the bundled model. Default: 4 on a CPU and 32 on a GPU.
     batch_rows: int | None = None
-    # Device of the bundled model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    # Device of the bundled model: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
 
     def __post_init__(self) -> None:

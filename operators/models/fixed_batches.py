@@ -54,7 +54,7 @@ def run_fixed(
         inputs: One array per row, all of the same shape. Rows with None are skipped.
         load: Returns the network for a device. It is only called if there are rows to compute.
         batch_rows: Rows per forward pass, or None to use ``default_rows``.
-        device: "cpu", "cuda", "cuda:N" or "auto".
+        device: "cpu", "cuda", "cuda:N", "mps" or "auto".
         default_rows: The default batch sizes on a CPU and on a GPU. A GPU needs more rows to hide
             the overhead of launching kernels.
         is_thread_safe: Whether the network keeps no state, so that batches may run in parallel.
@@ -69,7 +69,7 @@ def run_fixed(
 
     import torch
 
-    device = str(choose_device(device))
+    device = str(choose_device(device, allow_mps=True))
     if not batch_rows:
         cpu_rows, gpu_rows = default_rows
         batch_rows = cpu_rows if device == "cpu" else gpu_rows

@@ -65,7 +65,8 @@ class ImageFeatures:
     # Images per forward pass, ideally a divisor of the pool's `batch_rows`. Default: 2 on a CPU and
     # 32 on a GPU.
     batch_rows: int | None = None
-    device: str = "auto"  # Device of the model: cpu, cuda, cuda:N, or auto (a GPU if available).
+    # Device of the model: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
+    device: str = "auto"
     # Precision of the model. `auto` selects bf16 on GPUs and on CPUs with bf16 instructions, where
     # it is much faster.
     precision: Literal["auto", "fp32", "bf16"] = "auto"
@@ -73,7 +74,7 @@ class ImageFeatures:
     def __post_init__(self) -> None:
         if not self.model:
             raise ConfigError(f"`model` is empty: set a folder, or a hub id such as {SIGLIP2}")
-        check_device(self.device)
+        check_device(self.device, allow_mps=True)
         # Remove open_clip's prefixes for hub ids and folders.
         if self.model.startswith(("hf-hub:", "local-dir:")):
             object.__setattr__(self, "model", self.model.partition(":")[2])

@@ -54,7 +54,7 @@ class CutDetection:
     # The weights of transnetv2: a Hugging Face Hub id, a folder, or a .safetensors or .pth file.
     weights: PathOrName = ""
     limit_s: float = 120.0  # The time limit, in seconds, for decoding 20 seconds of a video.
-    # The device for transnetv2: cpu, cuda or cuda:N. `auto` uses a GPU if the worker has one.
+    # The device for transnetv2: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
 
     def __post_init__(self) -> None:
@@ -164,7 +164,7 @@ class SectionCuts(CutDetection):
             return shot_cuts.find_cuts(decoded.times, decoded.frames, threshold)
         from nextscale.operators.video import transnet
 
-        device = str(choose_device(self.device))
+        device = str(choose_device(self.device, allow_mps=True))
         weights = transnet.load_transnet(str(self._find_weights()), device)
         return transnet.transnet_cuts(weights, decoded.times, decoded.frames, threshold)
 

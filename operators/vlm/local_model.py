@@ -169,7 +169,9 @@ def load_model(parameters: RequestParameters, device: str | None = None) -> Loca
     if a processor option is unknown.
     """
     folder = parameters.checkpoint.download()
-    network, processor = _load(folder, str(choose_device(device or parameters.device)))
+    network, processor = _load(
+        folder, str(choose_device(device or parameters.device, allow_mps=True))
+    )
 
     known = processor.image_processor.to_dict()
     unknown = [name for name in parameters.processor_options if name not in known]

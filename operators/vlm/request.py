@@ -68,7 +68,7 @@ class RequestParameters(Endpoint):
     # Options of the model's image processor, for the engine `transformers`. By default, images are
     # not split into tiles.
     processor_options: dict[str, Any] = field(default_factory=dict, hash=False)
-    # Device for the engine `transformers`: cpu, cuda, cuda:N, or auto (a GPU if available).
+    # Device for `transformers`: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
     batch_rows: int = 8  # Maximum number of questions that `transformers` answers at once.
 

@@ -69,7 +69,7 @@ class Flow:
     updates: int = 8
     # The number of frame pairs per forward pass of RAFT. Null means 1 on a CPU and 16 on a GPU.
     batch_pairs: int | None = None
-    # The device for RAFT: cpu, cuda or cuda:N. `auto` uses a GPU if the worker has one.
+    # The device for RAFT: cpu, cuda, cuda:N, mps (untested), or auto to prefer cuda.
     device: str = "auto"
     # The floating-point precision of RAFT on a GPU.
     precision: Literal["fp32", "bf16", "fp16"] = "fp32"
@@ -98,7 +98,7 @@ class Flow:
     @property
     def is_raft_on_cpu(self) -> bool:
         """Whether this process would run RAFT on a CPU, where DIS is 30 times as fast."""
-        return self.is_raft and choose_device(self.device).type == "cpu"
+        return self.is_raft and choose_device(self.device, allow_mps=True).type == "cpu"
 
     @property
     def identity(self) -> str:
