@@ -69,6 +69,11 @@ def require_extras(*extras: str) -> None:
     require_packages(*packages)
 
 
+def has_extra(extra: str) -> bool:
+    """Return whether the packages that an extra adds are installed."""
+    return all(_is_installed(package) for package in EXTRAS[extra].split())
+
+
 def _is_installed(package: str) -> bool:
     if package in sys.modules:
         return sys.modules[package] is not None

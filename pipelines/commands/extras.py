@@ -115,11 +115,8 @@ def _init_extras(modality: str, *, is_offline: bool) -> set[str]:
         extras |= {"video", "ocr"}
     elif modality in ("texts", "web"):
         extras.add("text")
-    elif modality == "images":
-        extras.add("ocr")
-        if not is_offline:
-            extras.add("semantic")
-    if modality != "texts" and not is_offline:
+    # The starter for images is adapted to the extras that are installed.
+    if modality not in ("texts", "images") and not is_offline:
         extras.add("models")
     return extras
 

@@ -15,7 +15,9 @@ from typing import NamedTuple
 import yaml
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import HubOfflineError, find_checkpoint
+from nextscale.infra.user_errors import has_extra, require_extras
 from nextscale.operators.image.blurred_boxes import FACES
 from nextscale.pipelines.phases.curate.downloads import find_url
 from nextscale.pipelines.recipes.load import load_recipe
@@ -60,6 +62,14 @@ NEEDS_ENCODER = (
     r"|.*name: (shaken|tiled_watermark|watermark|collage|crop|similar),.*\n"
     r"| +# This and the .*| OR image_type != 'photo'"
 )
+ENCODER = r"encoder:.*\n.*\n\n"
+# The lines of the image starter that need an extra, in addition to those of `NEEDS_ENCODER`.
+NEEDS_EXTRA = {
+    "models": rf"{ENCODER}|.*- (aesthetics|topics).*\n|.*name: aesthetic,.*\n|.*# balance:.*\n",
+    "ocr": r".*- signature.*\n|.*name: signature,.*\n",
+    "semantic": r".*name: crop,.*\n",
+}
+EMPTY_SCORE_GROUP = r"  - name: .*\n    gate: .*\n    operators: +#.*\n    pool: .*\n"
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
 # The number of clips is unknown before the videos are cut, so their size is limited too. At
@@ -114,6 +124,8 @@ def create_recipe(
     notes = list(layout.notes)
     if modality.plural != media:
         notes.append(f"{path} has tables of texts with images: using `init {modality.plural}`")
+    if captions or (modality.is_crawled and not offline):
+        require_extras("models")
 
     text = modality.starter.read_text(encoding="utf-8")
     text = _fill_placeholders(text, kind, path, output, default_name=media)
@@ -133,6 +145,9 @@ def create_recipe(
             text, modality, count, captions=captions, is_offline=offline
         )
         notes += caption_notes
+    if CAPTIONS in text:
+        text, extra_notes = _adapt_to_extras(text, is_offline=offline)
+        notes += extra_notes
     text = use_bundled_models(text) if offline else pin_models(text)
 
     if needs_downloads:
@@ -294,15 +309,17 @@ def adapt_images(
     Returns:
         The new text, and a note on what happens to the images without a caption.
     """
+    can_download_models = has_extra("models") and not is_offline
     lacks_many = count.num_missing > MAX_LEFT_OUT * count.num_samples
     if captions is None:
         is_small = count.is_complete and count.num_missing <= MAX_WRITTEN
-        captions = lacks_many and is_small and not is_offline
+        captions = lacks_many and is_small and can_download_models
 
-    if is_offline:
+    if not can_download_models:
         text = re.sub(NEEDS_ENCODER, "", text)
+    if not can_download_models or not has_extra("semantic"):
         text = text.replace("{cropped: {}}          # Also finds", "{}                     # Finds")
-    if is_offline or captions or (lacks_many and not count.num_usable):
+    if not can_download_models or captions or (lacks_many and not count.num_usable):
         # The source's captions cannot be scored, or are scored later with the generated ones.
         text = re.sub(r".*- similarity.*\n|.*wrong_caption.*\n( {6}.*\n)+", "", text)
 
@@ -321,6 +338,30 @@ def adapt_images(
     text = re.sub(r"\n  (rules: \[\{name: bad_caption.*)", r"\n  # \1", text)
     text = _add_documents_option(text, "allow_no_text: true")
     return text, f"the others are kept without text. For a model to write theirs, {option}"
+
+
+def _adapt_to_extras(text: str, *, is_offline: bool) -> tuple[str, list[str]]:
+    """Remove the operators and rules of the image recipe whose extras are not installed.
+
+    Returns the new YAML text, and a warning if anything was removed.
+    """
+    # For each extra, this names the images that the recipe only rejects with it.
+    rejected = {"models": "low aesthetic scores", "ocr": "signatures"}
+    if not is_offline:
+        rejected["models"] += ", watermarks, collages, wrong captions"
+        rejected["semantic"] = "cropped copies"
+    missing = [extra for extra in rejected if not has_extra(extra)]
+    if not missing:
+        return text, []
+
+    for extra in missing:
+        text = re.sub(NEEDS_EXTRA[extra], "", text)
+    warning = (
+        "warning: extras are missing, so the recipe has no rules against "
+        f"{', '.join(rejected[extra] for extra in missing)}. To add them, delete the recipe, "
+        f"and repeat `init` after: {install_command(*missing)}"
+    )
+    return re.sub(EMPTY_SCORE_GROUP, "", text), [warning]
 
 
 def _adapt_videos(
@@ -344,7 +385,7 @@ def _adapt_videos(
 
 def use_bundled_models(text: str) -> str:
     """Edit a recipe's YAML text so that it needs no download for its encoder and tokenizer."""
-    text = re.sub(r"encoder:.*\n.*\n\n", "", text)
+    text = re.sub(ENCODER, "", text)
     bundled = "tokenizer: {use: nextscale}        # This is only for demos. Train with `latent`."
     return re.sub(r"tokenizer: \{use: latent.*", bundled, text)
 
@@ -376,8 +417,11 @@ def enable_safety(text: str, *, is_offline: bool) -> tuple[str, str]:
     def uncomment(lines: re.Match[str]) -> str:
         return re.sub(r"(?m)^( +)# ", r"\1", lines[0])
 
-    problem = "--offline has no model for it"
-    if not is_offline:
+    if is_offline:
+        problem = "--offline has no model for it"
+    elif not has_extra("models"):
+        problem = "the extra `models` is not installed"
+    else:
         safety_lines = "".join(SAFETY.findall(text))
         [model] = re.findall(r"# +model: (\S+)", safety_lines)
         try:

@@ -23,6 +23,7 @@ from nextscale.pipelines.commands.extras import BY_COMMAND, LAST_STEP, command_e
 from nextscale.pipelines.recipes.built_in import BUILT_IN
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
+from nextscale.pipelines.workspace import init
 
 PROJECT = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())["project"]
 ALWAYS_PRESENT = ("nextscale", "psutil", "colorama")  # Ray contains copies of the last two
@@ -150,6 +151,43 @@ def test_one_installation_is_enough(photos, tmp_path, command, expected):
 def test_the_extras_follow_the_recipe(name, recipe, overrides, expected):
     extras = command_extras(name, {"recipe": recipe, "overrides": overrides})
     assert extras == set(expected.split())
+
+
+@pytest.mark.integration
+def test_images_are_curated_with_the_extra_curate_alone(photos, tmp_path):
+    (tmp_path / "photos").mkdir()
+    for name in ("rocket.jpg", "copy.jpg"):
+        shutil.copy(photos / "rocket.jpg", tmp_path / "photos" / name)
+    commands = (
+        "init images photos",
+        "curate images.yaml",
+        "report images.yaml",
+        "export images.yaml",
+    )
+    done = run_with(["curate"], *map(str.split, commands), cwd=tmp_path)
+    assert done.returncode == 0, done.stderr
+    assert "1 of 2 samples kept" in done.stdout + done.stderr
+    [warning] = re.findall("warning: extras.*", done.stdout)
+    assert advised(warning) == ["models", "ocr", "semantic"]
+
+
+@pytest.mark.parametrize("offline", [False, True])
+@pytest.mark.parametrize("missing", ["models", "ocr", "semantic", "models ocr semantic"])
+def test_the_image_starter_only_needs_installed_extras(
+    photos, tmp_path, monkeypatch, missing, offline
+):
+    monkeypatch.setattr(init, "has_extra", lambda extra: extra not in missing.split())
+    # The Hub is not asked, so the rules are checked against the columns of the bundled models only.
+    monkeypatch.setattr(init, "pin_models", lambda text: text)
+    if not offline and "models" not in missing:
+        monkeypatch.setattr(init, "check", lambda *_, **__: None)
+    shutil.copy(photos / "rocket.jpg", tmp_path)
+    recipe = init.create_recipe("images", str(tmp_path), tmp_path / "a.yaml", offline=offline)
+    assert not [note for note in recipe.notes if note.startswith("First, change")]
+    needed = command_extras("curate", {"recipe": str(recipe.path)})
+    assert needed.isdisjoint(missing.split())
+    assert needed >= {"models", "ocr"} - set(missing.split())
+    assert ("cropped_duplicate" in recipe.path.read_text()) == ("semantic" in needed)
 
 
 def test_a_mixture_needs_the_extras_of_its_datasets():
