@@ -31,17 +31,24 @@ def resolve_pins(python: str, target: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.integration
+def test_the_pins_resolve_on_debian_12():
+    result = resolve_pins("3.11.2", PLATFORMS[0])
+    assert result.returncode == 0, result.stderr
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("target", PLATFORMS)
 @pytest.mark.parametrize("python", PYTHON_VERSIONS)
 def test_the_pins_resolve(python, target):
-    """The first release of each version is the strictest. Debian 12, for example, has 3.11.2."""
+    """Some packages exclude early patch releases of Python, so this uses the first."""
     result = resolve_pins(f"{python}.0", target)
     assert result.returncode == 0, result.stderr
 
 
-@pytest.mark.integration
-def test_the_pins_do_not_resolve_on_an_intel_mac():
-    assert "No solution" in resolve_pins("3.12", "x86_64-apple-darwin").stderr
+@pytest.mark.nightly
+@pytest.mark.parametrize("target", ["x86_64-apple-darwin", "x86_64-unknown-linux-musl"])
+def test_the_pins_do_not_resolve_on_refused_systems(target):
+    assert "No solution" in resolve_pins("3.12", target).stderr
 
 
 @pytest.mark.parametrize(
