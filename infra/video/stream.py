@@ -92,11 +92,16 @@ def open_container(file: VideoFile) -> Any:
     """Open a file with PyAV, which may not open any other file."""
     import av
 
+    # PyAV 18 needs this option for tags that are not UTF-8. PyAV 19 has removed it.
+    options: dict[str, Any] = {}
+    if av.__version__.startswith("18."):
+        options["metadata_errors"] = "replace"
+
     path = file.local_path()
     return av.open(
         file.open() if path is None else f"file:{path}",
         container_options={"format_whitelist": FORMATS, "protocol_whitelist": "file"},
-        metadata_errors="replace",
+        **options,
     )
 
 
@@ -173,20 +178,20 @@ def geometry(stream: VideoStream, frame: "av.VideoFrame") -> Geometry:
 
 def _turns(frame: "av.VideoFrame") -> tuple[int, bool]:
     """Return the counterclockwise quarter turns of the display matrix, and whether it mirrors."""
-    data: Any
-    for data in frame.side_data:
-        if data.type.name == "DISPLAYMATRIX":
-            matrix = np.frombuffer(bytes(data), np.int32).tolist()  # It is 3 x 3, row by row.
-            a, b = matrix[0:2]
-            c, d = matrix[3:5]
-            # The upper left 2 x 2 block rotates. A negative determinant means that it also mirrors.
-            flipped = a * d - b * c < 0
-            if flipped:  # Undo the mirroring, so that only the rotation remains.
-                a = -a
-                b = -b
-            degrees = np.degrees(np.arctan2(-b, a))
-            return round(float(degrees) / 90) % 4, flipped
-    return 0, False
+    data: Any = frame.side_data.get("DISPLAYMATRIX")
+    if data is None:
+        return 0, False
+
+    matrix = np.frombuffer(bytes(data), np.int32).tolist()  # It is 3 x 3, row by row.
+    a, b = matrix[0:2]
+    c, d = matrix[3:5]
+    # The upper left 2 x 2 block rotates. A negative determinant means that it also mirrors.
+    flipped = a * d - b * c < 0
+    if flipped:  # Undo the mirroring, so that only the rotation remains.
+        a = -a
+        b = -b
+    degrees = np.degrees(np.arctan2(-b, a))
+    return round(float(degrees) / 90) % 4, flipped
 
 
 def is_hdr(frame: "av.VideoFrame") -> bool:

@@ -37,7 +37,7 @@ def read(path: Path) -> list[np.ndarray]:
         decoded = list(container.decode(stream))
         assert (stream.codec_context.name, stream.codec_context.pix_fmt) == ("h264", "yuv420p")
         assert (decoded[0].pts, decoded[0].rotation, stream.frames) == (0, 0, len(decoded))
-        assert stream.sample_aspect_ratio in (None, 1)
+        assert stream.sample_aspect_ratio in (None, 0, 1)  # In PyAV 19, an unset ratio is 0.
     frames = [frame.to_ndarray(format="rgb24") for frame in decoded]
     capture = cv2.VideoCapture(str(path))
     for frame in frames:

@@ -257,6 +257,15 @@ def test_memory_is_bounded_by_the_returned_frames(tmp_path: Path) -> None:
         assert process.call(peak_memory_bytes) - before < 60_000_000
 
 
+def test_tags_need_not_be_utf8(tmp_path: Path) -> None:
+    path = tmp_path / "clip.mp4"
+    write_clip(path, [0, 40, 80])
+    data = path.read_bytes()
+    assert b"VideoHandler" in data
+    path.write_bytes(data.replace(b"VideoHandler", b"Vid\xe9oHandler").replace(b"Lavf", b"L\xe4vf"))
+    assert len(read_frames(VideoFile(str(tmp_path), path.name), [0.0], 96)) == 1
+
+
 def test_ranges_of_bytes_are_seekable(tmp_path: Path) -> None:
     data = random.Random(3).randbytes(1000)
     (tmp_path / "whole").write_bytes(data)
