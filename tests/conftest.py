@@ -25,6 +25,7 @@ from typing import Any
 import pyarrow as pa
 import pytest
 from hypothesis import HealthCheck, settings
+from threadpoolctl import threadpool_limits
 
 from nextscale.examples.demo.clips import make_clips
 from nextscale.examples.demo.images import DemoFile
@@ -77,7 +78,8 @@ in_process.UNIT_S = 1e12
 _current_fixtures: list[str] = []
 
 if "PYTEST_XDIST_WORKER" in os.environ:
-    os.environ.setdefault("OMP_NUM_THREADS", "1")  # each process has one core
+    os.environ.setdefault("OMP_NUM_THREADS", "1")  # Each process has one core.
+    threadpool_limits(1, "blas")  # NumPy has already read this variable.
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -7,8 +7,11 @@ starts Ray tasks in another way must also pass the fences (see `infra.store.fenc
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from functools import cache
 from itertools import chain
 from typing import Any, TypeVar
+
+from threadpoolctl import ThreadpoolController
 
 from nextscale.infra.store.fence import call_fenced, current_fences
 from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
@@ -32,9 +35,18 @@ def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -
             yield from _map_on_ray(work, chain([values], remaining))
             return
         started_s = time.monotonic()
-        result = work(*values)
+        # On a busy machine, BLAS threads wait for each other. Small products then take seven times
+        # as much CPU time.
+        with _thread_pools().limit(limits=1, user_api="blas"):
+            result = work(*values)
         elapsed_s += time.monotonic() - started_s
         yield result
+
+
+@cache
+def _thread_pools() -> ThreadpoolController:
+    """Return the thread pools of the loaded libraries, which take milliseconds to find."""
+    return ThreadpoolController()
 
 
 def _map_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -> Iterator[T]:

@@ -240,3 +240,15 @@ def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos,
     tuned = {"batch_rows": 2, "device": "cpu"}
     tokenize = {"operator": {"level": 64, **tuned}, "pool": {"unit_rows": 3}}
     assert run({"use": "aesthetics", **tuned}, tokenize) == ([], runs)
+
+
+@pytest.mark.skipif(sys.platform == "darwin", reason="Apple's BLAS has no thread pool")
+def test_a_task_has_one_blas_thread_as_on_ray():
+    def count_threads():
+        [pool] = [pool for pool in threadpool_info() if "numpy" in pool["filepath"]]
+        return pool["num_threads"]
+
+    with threadpool_limits(2, "blas"), lazy_session():
+        before = threadpool_info()
+        assert list(parallel_map(count_threads, [()])) == [1]
+        assert threadpool_info() == before
