@@ -26,7 +26,7 @@ from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
 from nextscale.pipelines.phases.pack.held_out import HeldOutTable, Split, load_split
 from nextscale.pipelines.phases.pack.spec import PackComponent
-from nextscale.pipelines.phases.tokenize import token_phases
+from nextscale.pipelines.phases.tokenize import token_phases, update_tokens
 from nextscale.pipelines.recipes.load import build_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import curate
@@ -263,9 +263,15 @@ def _tokenize(
     """
     # This stores the tokenizer's calibration in the workspace, if it still needs one.
     calibrate_tokenizer(recipe, documents)
+    phases = token_phases(recipe, documents)
+    # `row_spec` is a hash of the settings with which a table's rows are computed.
+    if all(tokens.row_spec != phases[0].row_spec for _, tokens in tokenized):
+        tables = update_tokens(recipe, documents)  # This encodes once for all noise variants.
+        tokenized.extend((documents, tokens) for tokens in tables)
+        return tables
+
     tables = []
-    for phase in token_phases(recipe, documents):
-        # `row_spec` is a hash of the settings with which a table's rows are computed.
+    for phase in phases:
         reusable = tuple(
             (known_documents, known_tokens)
             for known_documents, known_tokens in tokenized
