@@ -27,14 +27,15 @@ from ray.data import DataContext
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import LOST_CLUSTER, ConfigError
-from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
+from nextscale.infra.global_settings import STORE_WAIT, STORE_WAIT_S
+from nextscale.infra.store.providers import store_variables
 from nextscale.infra.tables.leases import release_all
 
 logger = logging.getLogger(__name__)
 
 PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
-# Workers on other nodes need the variables with these prefixes for the store and the model hub.
-CREDENTIALS = ("AWS_", "FSSPEC_", "HF_TOKEN", "HF_ENDPOINT", S3_WAIT)
+# Workers on other nodes need the variables with these prefixes for the model hub.
+HUB_VARIABLES = ("HF_TOKEN", "HF_ENDPOINT")
 # Keep the large buffers of images in the process. By default, glibc returns them to the kernel, and
 # page faults take a tenth of the decoding time.
 ALLOCATOR = {
@@ -50,9 +51,9 @@ KEEPALIVE = {
     "RAY_grpc_client_keepalive_time_ms": "20000",
     "RAY_grpc_client_keepalive_timeout_ms": "30000",
 }
-# All processes of a session get these variables. With `S3_WAIT` set, workers also wait for a store
-# that has never answered them.
-ENVIRONMENT = ALLOCATOR | OPENCV | KEEPALIVE | {S3_WAIT: str(S3_WAIT_S)}
+# All processes of a session get these variables. With `STORE_WAIT` set, workers also wait for a
+# store that has never answered them.
+ENVIRONMENT = ALLOCATOR | OPENCV | KEEPALIVE | {STORE_WAIT: str(STORE_WAIT_S)}
 # Hide the GPUs from workers that have not reserved one.
 ENVIRONMENT["RAY_ACCEL_ENV_VAR_OVERRIDE_ON_ZERO"] = "1"
 CONNECT_TIMEOUT_S = 10
@@ -215,11 +216,11 @@ def _join(address: str, secrets: tuple[str, ...], modules: tuple[ModuleType, ...
     Raises ConfigError if the cluster cannot be joined.
     """
     job_environment = json.loads(os.environ.get(RAY_JOB, "{}")).get("runtime_env") or {}
-    environment = ENVIRONMENT | _hub_token()
+    environment = ENVIRONMENT | _hub_token() | store_variables()
     environment |= {
         name: value
         for name, value in os.environ.items()
-        if name.startswith(CREDENTIALS) or name in secrets
+        if name.startswith(HUB_VARIABLES) or name in secrets
     }
 
     _check_owner(address)

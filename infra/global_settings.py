@@ -8,9 +8,9 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, ExitStack
 
-# This environment variable sets how many seconds S3 clients retry a request during an outage.
-S3_WAIT = "NEXTSCALE_S3_WAIT_S"
-S3_WAIT_S = 60.0  # The default value of the variable.
+# This environment variable sets how many seconds a request is retried during a store's outage.
+STORE_WAIT = "NEXTSCALE_STORE_WAIT_S"
+STORE_WAIT_S = 60.0  # The default value of the variable.
 
 
 class SharedSettings:

@@ -133,7 +133,7 @@ def explain_errors() -> Iterator[None]:
     except getattr(sys.modules.get("duckdb"), "Error", ()) as error:  # Avoid importing DuckDB.
         if "KeyboardInterrupt" in str(error):  # DuckDB 2.0 wraps Ctrl-C while it reads a store.
             raise KeyboardInterrupt from None
-        # DuckDB 2.0 keeps only the text of an error that our S3 client raises.
+        # DuckDB 2.0 keeps only the text of an error that a store's client raises.
         fault = re.search(r"StoreUnavailableError: (.+)", str(error))
         if fault:
             raise StoreUnavailableError(fault[1]) from error
@@ -144,7 +144,7 @@ def explain_errors() -> Iterator[None]:
         is_file_error = isinstance(cause, OSError) and not isinstance(cause, ACCESS_ERRORS)
         if is_file_error and cause.errno not in DISK_ERRORS:
             raise
-        advice = "check the path, permissions, free space and, for S3, the AWS_* variables"
+        advice = "check the path, permissions, free space and the store's credentials"
         raise StorageError(f"{_message_without_ray_advice(cause)}: {advice}") from error
 
 

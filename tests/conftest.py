@@ -249,7 +249,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
     open, but tests without this fixture do not see it, and compute in their own process.
     """
     from nextscale.infra import cluster
-    from nextscale.infra.global_settings import S3_WAIT
+    from nextscale.infra.global_settings import STORE_WAIT
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("RAY_OVERRIDE_RESOURCES", '{"GPU": 2}')
@@ -259,7 +259,7 @@ def ray_session(s3_server: str) -> Iterator[None]:
         patch.setattr(session, "is_ray_open", lambda: "ray_session" in _current_fixtures)
         with cluster.session(num_cpus=4):
             patch.delenv("RAY_OVERRIDE_RESOURCES")
-            patch.delenv(S3_WAIT)  # for tests of stores that do not answer
+            patch.delenv(STORE_WAIT)  # for tests of stores that do not answer
             yield
 
 

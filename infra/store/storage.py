@@ -1,12 +1,13 @@
-"""Read and write files in local folders and ``s3://`` buckets. Writes are atomic.
+"""Read and write files in local folders and object stores. Writes are atomic.
 
 All access uses the same fsspec client, also from pyarrow and DuckDB. Its endpoint and credentials
-come from the ``AWS_*`` variables. Before a file changes, `fence` checks that the run still holds
+come from environment variables. Before a file changes, `fence` checks that the run still holds
 its lease. Tables are written with `Storage.write_part`, which makes their bytes reproducible.
 """
 
 import errno
 import hashlib
+import importlib
 import io
 import json
 import os
@@ -30,6 +31,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailableError
 from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
+from nextscale.infra.store.providers import S3, provider_of
 
 # Each request to an object store is slow, so ranges with small gaps are fetched together.
 MAX_GAP_BYTES = 64 << 10
@@ -69,12 +71,10 @@ class Storage:
         if "://" in self.root and scheme in ("file", "local"):
             raise ConfigError(f"`{self.root}`: write local paths without `{scheme}://`")
 
+        provider = provider_of(self.root)
         try:
-            if scheme == "s3":
-                from nextscale.infra.store.s3 import S3Client
-
-                # Listings are not cached, because other workers write at the same time.
-                return S3Client(use_listings_cache=False)
+            if provider:
+                return importlib.import_module(provider.module).connect(scheme)
             client = fsspec.get_filesystem_class(scheme)
             if self.is_local:
                 return client()
@@ -129,9 +129,13 @@ class Storage:
             raise ConfigError(f"cannot access `{self.root}`, because {error}") from None
         except client_errors(self.root) as error:
             reason = " ".join(str(error).split())
+            provider = provider_of(self.root)
+            access = (
+                f"permissions and {provider.credentials}" if provider else "and its permissions"
+            )
             raise ConfigError(
                 f"cannot access `{self.root}` ({type(error).__name__}: {reason}): check the path, "
-                "permissions and, for S3, the AWS_* variables"
+                f"{access}"
             ) from None
 
     def exists(self, relative: str = "") -> bool:
@@ -145,8 +149,8 @@ class Storage:
 
         In an object store, each request reads ``ahead_bytes`` more than needed, for later reads.
         """
-        # Only the S3 client can seek with a block size of 0.
-        block_size = ahead_bytes if self.root.startswith("s3://") else max(ahead_bytes, 1 << 10)
+        # Only our own clients can seek with a block size of 0.
+        block_size = ahead_bytes if provider_of(self.root) else max(ahead_bytes, 1 << 10)
         options = {} if self.is_local else {"block_size": block_size, "cache_type": "readahead"}
         return self.fs.open(self.path(relative), "rb", **options)
 
@@ -159,11 +163,11 @@ class Storage:
             relative: The path of the file below the root.
             offset: The first byte to read.
             length: The number of bytes. 0 reads to the end.
-            timeout_s: The time limit for S3. None waits for all retries of the client.
+            timeout_s: The time limit for an object store. None waits for all retries.
 
         Raises:
             FileNotFoundError: The file does not exist.
-            TimeoutError: S3 has not answered within ``timeout_s``.
+            TimeoutError: The store has not answered within ``timeout_s``.
         """
         end = offset + length if length else None
         limit = {"timeout": timeout_s} if self.fs.async_impl and timeout_s else {}
@@ -283,24 +287,18 @@ class Storage:
     def rewrite(self, relative: str, data: bytes, confirm: Callable[[], None]) -> None:
         """Replace a small file after calling ``confirm``, which may raise to prevent the write.
 
-        On S3, a request may be retried for minutes after the confirmation. The write is therefore
-        conditional (``If-Match``), and raises OSError if the file has changed meanwhile. Other
-        stores do not detect such a change.
+        A request to an object store may be retried for minutes after the confirmation. The write is
+        therefore conditional, and raises OSError if the file has changed meanwhile. A local folder
+        does not detect such a change.
         """
-        if not self.root.startswith("s3://"):
+        if not provider_of(self.root):
             confirm()
             self.write(relative, data)
             return
 
-        version = self.fs.info(self.path(relative))["ETag"]
+        info = self.fs.info(self.path(relative))
         confirm()
-        try:
-            self.fs.pipe_file(self._fenced_path(relative), data, IfMatch=version)
-        except OSError as error:
-            # Some stores do not support conditional writes.
-            if http_status(error) != HTTPStatus.NOT_IMPLEMENTED:
-                raise
-            self.write(relative, data)
+        self.fs.replace_if_unchanged(self._fenced_path(relative), data, info)
 
     def read_json(self, relative: str) -> Any:
         # With a length, S3's client does not request the size of the file first.
@@ -462,7 +460,7 @@ def http_status(error: OSError) -> int | None:
 
 def client_errors(root: str) -> tuple[type[Exception], ...]:
     """Return the exception types by which the client for ``root`` reports I/O failures."""
-    if not root.startswith("s3://"):
+    if provider_of(root) is not S3:
         return (OSError,)
     try:
         from aiohttp import ClientError

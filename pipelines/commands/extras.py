@@ -4,13 +4,14 @@ Importing the recipe classes already needs extras, so this module only looks for
 parsed YAML. A modality with optional packages must therefore be listed here.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.providers import provider_of
 from nextscale.pipelines.recipes.built_in import is_recipe, recipe_path
 
 BY_COMMAND = {  # Commands that are not listed need the extra `curate`.
@@ -103,9 +104,13 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
 
     locations = list(values.values())
     locations += [tree.get(key) for key in ("workspace", "output", "packs")]
-    if any(str(location).startswith("s3://") for location in locations):
-        extras.add("s3")
-    return extras
+    return extras | _store_extras(locations)
+
+
+def _store_extras(values: Iterable[object]) -> set[str]:
+    """Return the pip extras for the values that are URLs of object stores."""
+    providers = [provider_of(str(value)) for value in values]
+    return {provider.extra for provider in providers if provider}
 
 
 def _init_extras(modality: str, *, is_offline: bool) -> set[str]:
@@ -133,8 +138,7 @@ def recipe_extras(tree: Mapping[str, Any], until: str, path: Path) -> set[str]:
     # Keywords imply extras. For example, the operator `aesthetics` needs the extra `models`.
     keywords = set(_find_keywords(curation))
     extras = {extra for extra, names in BY_WORD.items() if keywords & set(names.split())}
-    if any(word.startswith("s3://") for word in keywords):
-        extras.add("s3")
+    extras |= _store_extras(keywords)
     # Unless one of these OpenCV methods is chosen, optical flow uses the neural network RAFT.
     if "video" in keywords and not keywords & {"dis", "farneback"}:
         extras.add("models")

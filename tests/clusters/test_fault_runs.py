@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from nextscale.infra.global_settings import S3_WAIT, S3_WAIT_S
+from nextscale.infra.global_settings import STORE_WAIT, STORE_WAIT_S
 from nextscale.infra.store.storage import Storage
 from tests.clusters.hosts import NAMES, Hosts
 from tests.clusters.runs import HASHES, POOL, Command, contents, write_recipe
@@ -59,7 +59,10 @@ class FaultRun:
 
     def start_driver(self) -> None:
         # Without the variable, a driver that starts during the outage reports a wrong address.
-        variables = self.proxy.variables | {"RAY_AUTH_MODE": "disabled", S3_WAIT: str(S3_WAIT_S)}
+        variables = self.proxy.variables | {
+            "RAY_AUTH_MODE": "disabled",
+            STORE_WAIT: str(STORE_WAIT_S),
+        }
         self.drivers.append(Command(self.folder, self.line, self.hosts.on("n1"), **variables))
 
     def wait_for_files(self, count: int) -> None:

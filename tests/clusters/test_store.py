@@ -75,7 +75,7 @@ def test_an_outage_does_not_count_as_time_of_a_decoder(bucket, proxy, monkeypatc
 @pytest.mark.nightly
 def test_a_store_that_stays_away(curate, proxy, workspace):
     proxy.rule = outage_in_a_query(10_000)
-    last = curate(NEXTSCALE_S3_WAIT_S="3").finish(2)
+    last = curate(NEXTSCALE_STORE_WAIT_S="3").finish(2)
     assert "has failed for 3 s (503" in last
     assert last.endswith("run the same command again")
     proxy.rule = lambda *_: None
@@ -177,7 +177,7 @@ def test_a_store_that_ignores_conditions(curate, proxy, workspace):
     "fault", ["InternalError", pytest.param("reset", marks=pytest.mark.nightly)]
 )
 def test_a_failing_store_does_not_look_empty(behind_proxy, proxy, monkeypatch, fault):
-    monkeypatch.setenv("NEXTSCALE_S3_WAIT_S", "1")
+    monkeypatch.setenv("NEXTSCALE_STORE_WAIT_S", "1")
     behind_proxy.write("a/b", b"1")
     proxy.rule = lambda *_: fault
     for look in (behind_proxy.exists, behind_proxy.is_file, behind_proxy.names, behind_proxy.find):
