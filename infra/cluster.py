@@ -27,7 +27,7 @@ from ray.data import DataContext
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import LOST_CLUSTER, ConfigError
-from nextscale.infra.global_settings import STORE_WAIT, STORE_WAIT_S
+from nextscale.infra.global_settings import RAY_JOB, STORE_WAIT, STORE_WAIT_S
 from nextscale.infra.store.providers import store_variables
 from nextscale.infra.tables.leases import release_all
 
@@ -81,7 +81,6 @@ DATA_SETTINGS = {
     "raise_original_map_exception": True,  # Otherwise, a worker's exception arrives only as text.
 }
 DATA_LOGGERS = ("ray.data", "ray.data._internal.execution.streaming_executor")
-RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets this variable for its driver.
 _UNLIMITED_WORKERS = 1 << 20
 
 _wait_s = 0.0  # How long phases wait for nodes. It is 0 unless a cluster was joined.

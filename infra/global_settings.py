@@ -11,6 +11,7 @@ from contextlib import AbstractContextManager, ExitStack
 # This environment variable sets how many seconds a request is retried during a store's outage.
 STORE_WAIT = "NEXTSCALE_STORE_WAIT_S"
 STORE_WAIT_S = 60.0  # The default value of the variable.
+RAY_JOB = "RAY_JOB_CONFIG_JSON_ENV_VAR"  # `ray job submit` sets this variable for its driver.
 
 
 class SharedSettings:

@@ -33,6 +33,8 @@ EXTRAS = {
     "download": "aiohttp protego cachetools",
     "pdq": "pdqhash",
     "s3": "s3fs",
+    "gcs": "gcsfs",
+    "azure": "adlfs",
     "wandb": "wandb",
     "vlm": "openai",
     "ocr": "rapidocr onnxruntime",

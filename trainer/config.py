@@ -11,6 +11,7 @@ from typing import ClassVar, Literal
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.sequence.layout import Vocabulary
+from nextscale.infra.store.providers import provider_of
 from nextscale.packing.cost import ModelShape
 
 
@@ -93,7 +94,7 @@ class ModelConfig:
 class LoopConfig:
     """Settings of the loop and the optimizer, for both training and reinforcement learning."""
 
-    # Local folder or s3:// prefix for the logs and checkpoints. If it contains a run, that run is
+    # Local folder or bucket URL for the logs and checkpoints. If it contains a run, that run is
     # resumed.
     output: FilePath
     steps: int  # Maximum number of training steps in the whole run.
@@ -152,8 +153,10 @@ class LoopConfig:
             raise ValueError(
                 f"warmup_steps is {self.warmup_steps}: use less than the steps, {self.steps}"
             )
-        if "://" in self.output and not self.output.startswith("s3://"):
-            raise ValueError(f"output is {self.output}: use a local (or mounted) folder, or s3://")
+        if "://" in self.output and not provider_of(self.output):
+            raise ValueError(
+                f"output is {self.output}: use a local (or mounted) folder, s3://, gs:// or az://"
+            )
         if not all(0 <= beta < 1 for beta in self.betas):
             raise ValueError(f"betas are {self.betas}: use numbers in [0, 1)")
 

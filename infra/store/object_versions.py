@@ -5,6 +5,7 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from nextscale.infra.store.fence import check_fences
+from nextscale.infra.store.providers import S3, provider_of
 from nextscale.infra.store.storage import Storage, http_status
 
 MAX_DELETES_PER_REQUEST = 1000  # This limit is set by S3.
@@ -18,12 +19,22 @@ class Version(NamedTuple):
     size_bytes: int
 
 
+def describe_kept_versions(storage: Storage) -> str:
+    """Return a warning if this module cannot delete the store's versions, and otherwise ""."""
+    if storage.is_local or provider_of(storage.root) is S3:
+        return ""
+    return (
+        f"`forget` cannot delete what versioning or soft delete keeps of {storage.root}: turn "
+        "both off, and delete the earlier versions yourself or let them expire"
+    )
+
+
 def earlier_versions(storage: Storage, start: str = "") -> Iterator[Version]:
     """Yield the non-current versions of all files whose relative path begins with ``start``.
 
     Raises PermissionError if they cannot be listed.
     """
-    if not storage.root.startswith("s3://"):
+    if provider_of(storage.root) is not S3:
         return
 
     bucket, prefix = _bucket_and_prefix(storage)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from nextscale.infra.errors import StoreUnavailableError
-from nextscale.infra.global_settings import STORE_WAIT, STORE_WAIT_S
+from nextscale.infra.global_settings import RAY_JOB, STORE_WAIT, STORE_WAIT_S
 from nextscale.infra.store.providers import Provider
 
 # Wait only briefly for an address that has never answered, because it is probably wrong. The same
@@ -17,6 +17,8 @@ SHORT_WAIT_S = 2.0
 FIRST_DELAY_S = 0.005
 MAX_DELAY_S = 3.0
 OVERLOADED = (408, 429, 500, 502, 503, 504)
+# Nobody watches a job of Slurm or Ray, so it also waits for an address that has never answered.
+BATCH_JOB_VARIABLES = ("SLURM_JOB_ID", RAY_JOB)
 
 outage_listeners: list[Callable[[], None]] = []
 """These functions are called before each retry, so that timeouts can exclude the waiting time."""
@@ -49,7 +51,8 @@ class Retries:
         """
         if not self.num_failures:
             self.failing_since_s = time.monotonic()
-        default_s = STORE_WAIT_S if self.host in _reached_hosts else SHORT_WAIT_S
+        is_batch_job = any(name in os.environ for name in BATCH_JOB_VARIABLES)
+        default_s = STORE_WAIT_S if is_batch_job or self.host in _reached_hosts else SHORT_WAIT_S
         wait_s = float(os.environ.get(STORE_WAIT, default_s))
         limit_s = min(wait_s, SHORT_WAIT_S) if self.host in _unavailable_hosts else wait_s
         if time.monotonic() - self.failing_since_s >= limit_s:

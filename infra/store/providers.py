@@ -5,10 +5,16 @@ the method ``replace_if_unchanged``, and raise StoreUnavailableError if a fault 
 one file (see `outages` and `refusals`).
 """
 
+import json
 import os
+from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 
 from nextscale.infra.global_settings import STORE_WAIT
+
+GOOGLE_KEY_FILE = "GOOGLE_APPLICATION_CREDENTIALS"
+GOOGLE_KEY = "NEXTSCALE_GOOGLE_KEY"  # This variable has the file's content, for other machines.
 
 
 @dataclass(frozen=True)
@@ -31,7 +37,29 @@ S3 = Provider(
     credentials="the AWS_* variables",
     address="AWS_ENDPOINT_URL",
 )
-PROVIDERS = (S3,)
+GCS = Provider(
+    schemes=("gs", "gcs"),
+    extra="gcs",
+    module="nextscale.infra.store.gcs",
+    variable_prefixes=(
+        GOOGLE_KEY_FILE,
+        GOOGLE_KEY,
+        "GOOGLE_CLOUD_",
+        "GCSFS_",
+        "STORAGE_EMULATOR_HOST",
+    ),
+    credentials=GOOGLE_KEY_FILE,
+    address="the network",
+)
+AZURE = Provider(
+    schemes=("az", "abfs", "abfss"),
+    extra="azure",
+    module="nextscale.infra.store.azure_blobs",
+    variable_prefixes=("AZURE_STORAGE_", "AZURE_CLIENT_", "AZURE_TENANT_", "AZURE_AUTHORITY_"),
+    credentials="AZURE_STORAGE_CONNECTION_STRING or the other AZURE_STORAGE_* variables",
+    address="the account in the AZURE_STORAGE_* variables",
+)
+PROVIDERS = (S3, GCS, AZURE)
 
 
 def provider_of(location: str) -> Provider | None:
@@ -48,4 +76,11 @@ def store_variables() -> dict[str, str]:
     prefixes: tuple[str, ...] = ("FSSPEC_", STORE_WAIT)
     for provider in PROVIDERS:
         prefixes += provider.variable_prefixes
-    return {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+    variables = {name: value for name, value in os.environ.items() if name.startswith(prefixes)}
+
+    # An invalid file is reported by the client, and only if the run uses Google's store.
+    with suppress(KeyError, OSError, ValueError):
+        key = json.loads(Path(variables[GOOGLE_KEY_FILE]).read_text())
+        if key["type"] in ("service_account", "authorized_user"):  # Others refer to more files.
+            variables.setdefault(GOOGLE_KEY, json.dumps(key))
+    return variables

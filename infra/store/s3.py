@@ -23,11 +23,11 @@ from nextscale.infra.store.refusals import (
 )
 from nextscale.infra.store.storage import http_status
 
-# These error codes mean invalid credentials (a HEAD request only gets "400"). s3fs raises
+# These error codes mean invalid credentials (a HEAD request only gets the status). s3fs raises
 # PermissionError for them, which would fail all remaining rows.
 REFUSALS = (
-    "400 ExpiredToken InvalidAccessKeyId InvalidToken RequestTimeTooSkewed SignatureDoesNotMatch "
-    "TokenRefreshRequired"
+    "400 401 ExpiredToken InvalidAccessKeyId InvalidToken RequestTimeTooSkewed "
+    "SignatureDoesNotMatch TokenRefreshRequired"
 ).split()
 
 

@@ -28,6 +28,7 @@ from pathlib import Path
 from nextscale.infra.errors import ConfigError, LeaseLostError, WorkspaceBusyError
 from nextscale.infra.schema import digest
 from nextscale.infra.store import fence
+from nextscale.infra.store.providers import provider_of
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.record_format import check_workspace_format
@@ -186,6 +187,16 @@ def _confirm(storage: Storage, path: str, token: str) -> None:
         )
 
 
+def check_lease_support(storage: Storage) -> None:
+    """Raise ConfigError for the other schemes of fsspec, which cannot create a file exclusively."""
+    if not storage.is_local and not provider_of(storage.root):
+        _ = storage.fs  # An invalid scheme gets a more precise message.
+        raise ConfigError(
+            f"`{storage.root}` does not support the leases that a workspace needs: set `workspace` "
+            "to a folder, s3://, gs:// or az://"
+        )
+
+
 def require_exclusive_create(storage: Storage, path: str, content: bytes) -> None:
     """Raise ConfigError unless the store refuses to create a file that already exists.
 
@@ -207,6 +218,7 @@ def _hold_fenced(storage: Storage, table: str, row_spec: str) -> Iterator[Callab
     The arguments and the yielded function are as in `hold`. The fence makes writes raise
     LeaseLostError once the lease is lost.
     """
+    check_lease_support(storage)
     check_workspace_format(storage)
     with hold(storage, table, row_spec, _report_removal) as confirm:
         write_fence = fence.Fence(storage.root, _path(table, row_spec), uuid.uuid4().hex, confirm)

@@ -16,8 +16,9 @@ from tempfile import gettempdir
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.memory import local_memory_bytes
+from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.leases import require_exclusive_create
+from nextscale.infra.tables.leases import check_lease_support, require_exclusive_create
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.locate import workspace_path
@@ -188,13 +189,16 @@ def check_hub() -> str:
 def check_store(storage: Storage) -> str:
     """Check that the workspace is writable, and has the exclusive file creation that locks need."""
     name = f".doctor-{uuid.uuid4().hex}"
+    check_lease_support(storage)
     storage.check(writable=True)
     storage.create(name, b"")
     try:
         require_exclusive_create(storage, name, b"")
     finally:
         storage.remove(name)
-    return f"{storage.root} is writable, and supports leases"
+    result = f"{storage.root} is writable, and supports leases"
+    warning = describe_kept_versions(storage)
+    return f"{result}. {warning}" if warning else result
 
 
 def check_recipe(name: str) -> str:

@@ -26,6 +26,7 @@ from tests.clusters.servers import free_ports, is_listening, require, wait_until
 KEY, SECRET, REGION = "testing", "testing-secret", "us-east-1"
 STATUS = {"SlowDown": 503, "InternalError": 500, "AccessDenied": 403, "ExpiredToken": 400}
 STATUS["NotImplemented"] = 501
+STATUS["InvalidToken"] = 401
 # A reset comes before the server sees the request, and a lost answer after it.
 PASSING = ("SlowDown", "InternalError", "reset", "lost answer", "half body")
 
@@ -69,12 +70,13 @@ class Proxy(ThreadingHTTPServer):
 
     request_queue_size = 1024
 
-    def __init__(self, address: str = "127.0.0.1") -> None:
+    def __init__(self, address: str = "127.0.0.1", upstream: str = "") -> None:
         super().__init__((address, 0), _Handler)
         self.rule: Rule = lambda *_: None
         self.counts: Counter[str | None] = Counter()  # of faults; None for the other requests
-        self.upstream = os.environ["AWS_ENDPOINT_URL"].removeprefix("http://")
-        self.variables = {"AWS_ENDPOINT_URL": f"http://{address}:{self.server_port}"}
+        self.upstream = (upstream or os.environ["AWS_ENDPOINT_URL"]).removeprefix("http://")
+        self.url = f"http://{address}:{self.server_port}"
+        self.variables = {"AWS_ENDPOINT_URL": self.url}
         threading.Thread(target=self.serve_forever, daemon=True).start()
 
     def __exit__(self, *_: object) -> None:
@@ -109,7 +111,9 @@ class _Handler(BaseHTTPRequestHandler):
             upstream.close()
         if fault == "lost answer":
             return self.reset()
-        kept = {"Content-Length": str(len(data))} | dict(response.getheaders())
+        kept = dict(response.getheaders())
+        if "Content-Length" not in response.headers:
+            kept["Content-Length"] = str(len(data))
         kept.pop("Transfer-Encoding", None)
         if fault == "half body" and len(data) > 1:
             self.answer(response.status, kept, data[: len(data) // 2])

@@ -26,7 +26,7 @@ def test_a_recipe_section_becomes_a_config():
         ({"learning_rate": -1.0}, "learning_rate is -1.0: use a positive"),
         ({"scale_alpha": -0.5}, "scale_alpha is -0.5: use at least 0"),
         ({"betas": [0.9, 1.0]}, r"betas are \(0.9, 1.0\)"),
-        ({"output": "gs://bucket/run"}, "output is gs://bucket/run: use a local"),
+        ({"output": "sftp://bucket/run"}, "output is sftp://bucket/run: use a local"),
         ({"num_threads": 0}, "num_threads is 0"),
         ({"learning_rate": float("nan")}, "learning_rate` is nan: use a number"),
         ({"weight_decay": float("inf")}, "weight_decay is inf"),

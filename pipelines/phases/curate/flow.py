@@ -21,7 +21,9 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import ALL_IMAGES, SAMPLES
+from nextscale.infra.store.providers import provider_of
 from nextscale.infra.tables import forgotten
+from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.record_format import check_workspace_format
 from nextscale.infra.tables.records import Part, TableRecord
@@ -485,6 +487,11 @@ def check_workspace(
     check_weights(tuple(all_operators))
     check_references(score_operators)
 
+    check_lease_support(recipe.storage)
+    for source in recipe.sources:
+        # Wrong credentials must not leave an empty workspace behind.
+        if not source.is_custom and provider_of(source.storage.root):
+            source.storage.check()
     recipe.storage.check(writable=True)
     check_workspace_format(recipe.storage)
 

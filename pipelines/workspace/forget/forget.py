@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.sql import catalog
+from nextscale.infra.store.object_versions import describe_kept_versions
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import forgotten, leases
 from nextscale.infra.tables.names import Tables, parse_table
@@ -233,6 +234,9 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     places = find_places(storage, removal)
     for line in describe_removal(storage, removal, places):
         print(line)
+    exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
+    for warning in filter(None, map(describe_kept_versions, [storage, *exports])):
+        print(f"warning: {warning}")
     if request.dry_run:
         return True
 
@@ -248,7 +252,6 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
             replace(removal, remains=frozenset(files_with_samples)).save(storage)
             return False
 
-    exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
     num_versions = purge_versions(storage, exports, _input_test(recipe, request.ids))
     if num_versions:
         print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")

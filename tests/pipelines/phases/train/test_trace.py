@@ -32,19 +32,25 @@ from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pinned_packs import pin_or_warn
 from nextscale.trainer.train import train
+from tests.clusters.clouds import cloud_bucket
 from tests.processes import run_code
 from tests.schedules import SQUARE_ROW, first_scales
 from tests.trainer.conftest import TINY
 
 TABLE = "packs/all"
 COST = Coefficients(1, 0, 0)
+OBJECT_STORES = [pytest.param(scheme, marks=pytest.mark.nightly) for scheme in ("s3", "gs", "az")]
 
 
 @pytest.fixture
 def storage(request, tmp_path, monkeypatch):
     monkeypatch.setattr(PackTable, "_write_codebook", lambda *_: None)
-    is_remote = getattr(request, "param", "") == "s3"
-    return Storage(f"{request.getfixturevalue('s3') if is_remote else tmp_path}/workspace")
+    scheme = getattr(request, "param", "local")
+    if scheme in ("gs", "az"):
+        with cloud_bucket(scheme, tmp_path) as bucket:
+            yield Storage(f"{bucket}/workspace")
+    else:
+        yield Storage(f"{request.getfixturevalue('s3') if scheme == 's3' else tmp_path}/workspace")
 
 
 def query(storage, sql):
@@ -184,9 +190,7 @@ def list_trained(storage):
 
 
 @pytest.mark.integration
-@pytest.mark.parametrize(
-    "storage", ["local", pytest.param("s3", marks=pytest.mark.nightly)], indirect=True
-)
+@pytest.mark.parametrize("storage", ["local", *OBJECT_STORES], indirect=True)
 def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     def forget(sample):
         documents = find_documents(storage, [sample])

@@ -1,0 +1,254 @@
+"""A folder, S3, Google's store and Azure's store keep the same contract."""
+
+import os
+import random
+import subprocess
+import sys
+import time
+import uuid
+
+import pytest
+
+from nextscale.infra.errors import StoreUnavailableError
+from nextscale.infra.global_settings import STORE_WAIT
+from nextscale.infra.store import cloud, outages, refusals
+from nextscale.infra.store.folders import download_files, upload_files
+from nextscale.infra.store.providers import provider_of
+from nextscale.infra.store.s3 import S3Client
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import leases
+from nextscale.pipelines.commands.cli import main
+from tests.clusters.clouds import azure_variables, azurite, google_emulator, google_variables
+from tests.clusters.runs import Command, count_rows, slow_scores, write_recipe
+from tests.clusters.store import PASSING, Proxy, new_bucket
+from tests.lease_race import count_holders
+
+pytestmark = [pytest.mark.integration, pytest.mark.nightly]
+on_object_stores = pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
+on_all_stores = pytest.mark.parametrize("scheme", ["folder", "s3", "gs", "az"])
+
+
+@pytest.fixture(scope="module")
+def s3_url(store):
+    return os.environ["AWS_ENDPOINT_URL"]
+
+
+@pytest.fixture(scope="module")
+def gs_url(tmp_path_factory):
+    with google_emulator(tmp_path_factory.mktemp("google")) as url:
+        yield url
+
+
+@pytest.fixture(scope="module")
+def az_url(tmp_path_factory):
+    with azurite(tmp_path_factory.mktemp("azurite")) as url:
+        yield url
+
+
+@pytest.fixture
+def proxy(scheme, request, tmp_path, monkeypatch):
+    """The proxy through which all clients reach the store."""
+    with Proxy(upstream=request.getfixturevalue(f"{scheme}_url")) as proxy:
+        variables = proxy.variables | azure_variables(proxy.url)
+        if scheme == "gs":
+            variables = google_variables(proxy.url, tmp_path)
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        monkeypatch.setattr(refusals, "NEIGHBOUR_PAUSE_S", 0.01)
+        S3Client.clear_instance_cache()
+        cloud.CloudClient.clear_instance_cache()
+        yield proxy
+
+
+@pytest.fixture
+def bucket(scheme, request, tmp_path):
+    if scheme == "folder":
+        return Storage(str(tmp_path / "store"))
+    request.getfixturevalue("proxy")
+    return new_bucket() if scheme == "s3" else Storage(f"{scheme}://data/{uuid.uuid4().hex}")
+
+
+@pytest.fixture
+def run(bucket, tmp_path, monkeypatch, capsys):
+    """Runs a command on a recipe with 4 images, checks its exit status, and returns its output."""
+    write_recipe(tmp_path, bucket, 4)
+    monkeypatch.chdir(tmp_path)
+
+    def run_command(command, *options, status=0):
+        actual_status = main([*command.split(), "recipe.yaml", *options])
+        output = "".join(capsys.readouterr())
+        assert actual_status == status, output
+        return output
+
+    return run_command
+
+
+def list_paths(storage, *arguments, **options):
+    return [path for path, *_ in storage.find(*arguments, **options)]
+
+
+@on_all_stores
+def test_listings_copies_and_removal(bucket, monkeypatch):
+    monkeypatch.setattr(cloud, "PAGE_ENTRIES", 2)
+    paths = ["a/1", "a/2 #ü?x=%41+", "a/3", "a/b/4", "ab"]
+    for path in paths:
+        bucket.write(path, path.encode())
+    assert [bucket.read(path).decode() for path in list_paths(bucket)] == paths
+    assert list_paths(bucket, "a", is_deep=False) == paths[:3]
+    assert bucket.names() == ["a", "ab"]
+    assert bucket.names("none") == bucket.find("none") == []
+    assert [bucket.exists(path) for path in ("a", "ab", "abc")] == [True, True, False]
+    assert [bucket.is_file(path) for path in ("a", "ab", "abc")] == [False, True, False]
+    assert [time_s for *_, time_s in bucket.ages()] == pytest.approx([time.time()] * 5, abs=900)
+
+    bucket.copy(paths[1], "copy")
+    for path in ("a", "none"):
+        bucket.remove(path)
+    assert list_paths(bucket) == ["ab", "copy"]
+    assert bucket.read("copy").decode() == paths[1]
+
+
+@on_all_stores
+def test_ranges(bucket):
+    bucket.write("digits", b"0123456789")
+    bucket.write("empty", b"")
+    assert bucket.read("empty") == b""
+    assert bucket.read("digits", 2, 3) == b"234"
+    assert bucket.read("digits", 7) == b"789"
+    with bucket.open("digits") as file:
+        file.seek(-2, os.SEEK_END)
+        assert file.read() == b"89"
+    paths = [bucket.path(name) for name in ("digits", "empty", "none")]
+    *contents, missing = bucket.read_ranges(paths, [8, 0, 0], [20, 5, 5])
+    assert contents == [b"89", b""]
+    assert isinstance(missing, FileNotFoundError)
+
+
+@on_all_stores
+def test_changes_of_another_process_are_seen(bucket):
+    bucket.write("old", b"1")
+    before = bucket.find()
+    assert bucket.names() == ["old"]
+    assert not bucket.exists("new")
+    code = f"""from nextscale.infra.store.storage import Storage
+for name in ("new", "old"):
+    Storage({bucket.root!r}).write(name, b"2")"""
+    assert subprocess.run([sys.executable, "-c", code], capture_output=True).stderr == b""
+    assert bucket.names() == ["new", "old"]
+    assert bucket.exists("new")
+    assert before[0] not in bucket.find()
+
+
+@on_all_stores
+def test_leases_exclude_each_other(bucket, monkeypatch):
+    monkeypatch.setattr(leases, "POLL_S", 0.2)
+    assert count_holders(bucket, num_rounds=1) == [1] * 6
+
+
+@on_object_stores
+def test_a_late_rewrite_changes_nothing(bucket):
+    bucket.create("lease", b"1")
+    bucket.rewrite("lease", b"2", lambda: None)
+    assert bucket.read("lease") == b"2"
+    with pytest.raises(OSError) as raised:
+        bucket.rewrite("lease", b"late", lambda: bucket.write("lease", b"3"))
+    assert raised.type is not StoreUnavailableError
+    assert bucket.read("lease") == b"3"
+    with pytest.raises(OSError):
+        bucket.rewrite("lease", b"late", lambda: bucket.remove("lease"))
+    assert not bucket.exists("lease")
+
+
+@on_object_stores
+def test_files_in_chunks_survive_passing_faults(bucket, proxy, tmp_path, monkeypatch):
+    monkeypatch.setattr(cloud, "CHUNK_BYTES", 256 << 10)
+    data = random.Random(0).randbytes(600 << 10)
+    (tmp_path / "weights").write_bytes(data)
+    faults = iter([None, None, "SlowDown", None, "reset"])
+    proxy.rule = lambda *_: next(faults, None)
+    upload_files(tmp_path, bucket, ["weights"])
+    faults = iter(PASSING)
+    assert bucket.read("weights", length=len(data)) == data
+    download_files(bucket, tmp_path / "copy")
+    assert (tmp_path / "copy/weights").read_bytes() == data
+
+
+@on_object_stores
+@pytest.mark.parametrize("fault", ["SlowDown", "reset", "InvalidToken"])
+def test_every_operation_reports_an_unavailable_store(bucket, proxy, monkeypatch, fault):
+    monkeypatch.setenv(STORE_WAIT, "0.01")
+    bucket.write("a", b"1")
+    proxy.rule = lambda *_: fault
+    operations = [bucket.exists, bucket.is_file, bucket.names, bucket.find, bucket.open]
+    operations += [bucket.read, bucket.remove, lambda path: bucket.create(path, b"")]
+    operations.append(lambda path: bucket.read_ranges([bucket.path(path)], [0], [1]))
+    for operation in operations:
+        with pytest.raises(StoreUnavailableError):
+            operation("a")
+
+
+@on_object_stores
+@pytest.mark.parametrize("variable", ["SLURM_JOB_ID", "RAY_JOB_CONFIG_JSON_ENV_VAR"])
+def test_a_batch_job_waits_for_its_first_answer(bucket, proxy, monkeypatch, variable):
+    monkeypatch.setattr(outages, "SHORT_WAIT_S", 0)
+    monkeypatch.setattr(outages, "_reached_hosts", set())
+    monkeypatch.setenv(variable, "{}")
+    faults = iter(["reset"] * 4)
+    proxy.rule = lambda *_: next(faults, None)
+    bucket.check()
+    assert proxy.counts["reset"] == 4
+
+
+@on_object_stores
+def test_only_a_single_forbidden_file_fails_a_row(run, proxy, workspace, monkeypatch):
+    monkeypatch.setenv(STORE_WAIT, "0.2")
+    for fault in ("SlowDown", "AccessDenied", "InvalidToken"):
+        proxy.rule = lambda _, path, fault=fault: fault if ".jpg" in path else None
+        assert "run the same command again" in run("curate", status=2)
+    proxy.rule = lambda _, path: "AccessDenied" if "photo0003.jpg" in path else None
+    run("curate")
+    assert count_rows(workspace)[0] == 3
+
+
+@on_all_stores
+def test_commands(run, workspace, scheme):
+    count = "SELECT 'kept=' || count(*) FROM results WHERE status = 'kept' AND caption LIKE 'col%'"
+    run("curate")
+    assert count_rows(workspace) == (4, 0)
+    assert "kept=4" in run("sql", count)
+    for command in ("status", "export", "workspace gc"):
+        run(command)
+    output = run("forget", "--where", "key LIKE '%0003%'", "--verify")
+    assert ("soft delete" in output.partition("removed:")[0]) == (scheme in ("gs", "az"))
+    assert "kept=3" in run("sql", count)
+
+
+@on_object_stores
+def test_wrong_credentials_get_one_line(bucket, workspace, proxy, tmp_path):
+    write_recipe(tmp_path, bucket, 1)
+    variables = {"AWS_SECRET_ACCESS_KEY": "wrong"} | azure_variables(proxy.url, key="AAAA")
+    variables |= google_variables(proxy.url, tmp_path, account="deleted@example.invalid")
+    for options in ("", "workspace=local"):
+        command = Command(tmp_path, f"curate recipe.yaml {options}", **variables)
+        assert provider_of(bucket.root).credentials in command.finish(2)
+        assert len(command.log.read_text().splitlines()) == 1, command.log.read_text()
+    assert not workspace.find()
+    assert not (tmp_path / "local").exists()
+
+
+def test_ray_workers_get_the_credentials(gs_url, az_url, hosts, tmp_path, monkeypatch):
+    """The worker's host has neither the driver's variables nor its file with Google's key."""
+    hosts.start_ray("n1")
+    hosts.start_ray("n2", hidden=[tmp_path])
+    with Proxy(hosts.gateway, gs_url) as google, Proxy(hosts.gateway, az_url) as azure:
+        variables = google_variables(google.url, tmp_path) | azure_variables(azure.url)
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        cloud.CloudClient.clear_instance_cache()
+        workspace = Storage("az://data/ray")
+        scores = [slow_scores(tmp_path, hosts.folder)]
+        write_recipe(tmp_path, Storage("gs://data/ray"), 4, workspace=workspace.root, scores=scores)
+        line = f"curate recipe.yaml --ray {hosts.ray}"
+        Command(tmp_path, line, hosts.on("n1"), RAY_AUTH_MODE="disabled").finish()
+        assert count_rows(workspace) == (4, 0)
+    assert (hosts.folder / "computes-n2").exists()
