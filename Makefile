@@ -9,6 +9,7 @@ PROGRESS := { grep --line-buffered -oE 'Downloading.*[MG]B\)|^Installing collect
 SHELL := bash
 # The S3 server of tests/clusters, where CONTRIBUTING.md installs it
 export PATH := $(PATH):$(CURDIR)/.venv/seaweedfs/bin
+export PATH := $(PATH):$(CURDIR)/.venv/azurite/node_modules/.bin:$(CURDIR)/.venv/gcs-emulator/bin
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
@@ -71,6 +72,15 @@ test-integration: setup  ## tests with real components: Ray, servers, published 
 test-nightly: setup  ## long trainings, real timeouts, repetitions, the demos' data and Megatron-Energon
 	$(INSTALL) --quiet megatron-energon
 	$(BIN)/pytest $(TEST_OPTIONS) -m nightly tests/$(PACKAGE)
+
+# The emulators of Azure's and Google's stores, for tests/clusters/clouds.py
+test-nightly: .venv/azurite/.ready .venv/gcs-emulator/.ready
+.venv/azurite/.ready:
+	npm install --prefix $(@D) --no-audit --no-fund --ignore-scripts azurite@3.37.0
+	@touch $@
+.venv/gcs-emulator/.ready: | $(BIN)/pip
+	$(INSTALL) --quiet --target $(@D) gcp-storage-emulator==2026.7.19
+	@touch $@
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"

@@ -1,4 +1,4 @@
-"""The requests to Azure Blob Storage. adlfs finds the credentials, and Azure's SDK sends them."""
+"""The requests to Azure Blob Storage. They use Azure's SDK, for which adlfs finds the login."""
 
 import asyncio
 import logging

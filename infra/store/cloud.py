@@ -8,8 +8,8 @@ import asyncio
 import errno
 import io
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
 from http import HTTPStatus
 from typing import Any, BinaryIO, Protocol, TypeVar
 
@@ -150,7 +150,7 @@ class CloudClient(AsyncFileSystem):
 
     async def _list_entries(
         self, path: str, *, is_deep: bool, page_entries: int
-    ) -> AsyncIterator[Entry]:
+    ) -> AsyncGenerator[Entry, None]:
         """Yield the entries below a folder, each with its path as ``name``."""
         bucket, key = self._locate(path)
         name = self._strip_protocol(path).partition("/")[0]
@@ -192,7 +192,8 @@ class CloudClient(AsyncFileSystem):
         if key:
             with suppress(FileNotFoundError):
                 return await self._send_read(path, bucket.stat, key) | {"name": name}
-        first_entry = await anext(self._list_entries(path, is_deep=True, page_entries=1), None)
+        async with aclosing(self._list_entries(path, is_deep=True, page_entries=1)) as listing:
+            first_entry = await anext(listing, None)
         if key and first_entry is None:
             raise FileNotFoundError(path)
         return {"name": name, "type": "directory", "size": 0}

@@ -1,5 +1,6 @@
 """The requests to Google Cloud Storage. gcsfs finds the credentials, and encodes the requests."""
 
+import asyncio
 import json
 import os
 from contextlib import suppress
@@ -8,7 +9,6 @@ from http import HTTPStatus
 from typing import Any
 
 from aiohttp import ClientError
-from fsspec.asyn import sync
 from gcsfs.core import GCSFileSystem, initiate_upload, simple_upload, upload_chunk
 from gcsfs.retry import GenerationMismatchError, HttpError, NonRetryableError
 from google.auth.exceptions import GoogleAuthError, TransportError
@@ -16,6 +16,8 @@ from google.auth.exceptions import GoogleAuthError, TransportError
 from nextscale.infra.store.cloud import NO_ANSWER, CloudClient, Entry, summarize_error
 from nextscale.infra.store.providers import GCS, GOOGLE_KEY, GOOGLE_KEY_FILE
 from nextscale.infra.store.refusals import credentials_error
+
+CLOSE_TIMEOUT_S = 0.5
 
 
 def connect(scheme: str) -> CloudClient:
@@ -30,8 +32,9 @@ class _Driver(GCSFileSystem):
     @staticmethod
     def close_session(loop: Any, session: Any, asynchronous: bool = False) -> None:
         """Wait for the session to close. gcsfs 2026.12 prints "Task was destroyed" at exit."""
-        with suppress(TimeoutError, RuntimeError):
-            sync(loop, session.close, timeout=1)
+        closing = asyncio.run_coroutine_threadsafe(session.close(), loop)
+        with suppress(TimeoutError):  # The garbage collector may call this in the loop's thread.
+            closing.result(CLOSE_TIMEOUT_S)
 
 
 class GoogleBucket:

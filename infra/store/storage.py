@@ -28,10 +28,15 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailableError
+from nextscale.infra.errors import (
+    ConfigError,
+    LeaseLostError,
+    MissingExtraError,
+    StoreUnavailableError,
+)
 from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
-from nextscale.infra.store.providers import S3, provider_of
+from nextscale.infra.store.providers import S3, Provider, provider_of
 
 # Each request to an object store is slow, so ranges with small gaps are fetched together.
 MAX_GAP_BYTES = 64 << 10
@@ -39,13 +44,6 @@ MAX_FETCH_BYTES = 16 << 20
 MAX_JSON_BYTES = 1 << 40
 TEMPORARY = re.compile(r"\.tmp-[0-9a-f]{32}$")  # The suffix of a file that is being written.
 _ESCAPED_BYTE = re.compile(rb"\\x([89a-f][0-9a-f])")  # `find` escapes non-UTF-8 bytes like this.
-# The package to install for each URL scheme of fsspec.
-CLIENTS = {
-    "s3": "'nextscale[s3]'",
-    "hf": "huggingface_hub",
-    **dict.fromkeys(("gs", "gcs"), "gcsfs"),
-    **dict.fromkeys(("az", "abfs", "abfss"), "adlfs"),
-}
 # Errors that concern one file. All others are faults of the store.
 FILE_ERRORS = (FileNotFoundError, IsADirectoryError, NotADirectoryError, PermissionError)
 # The clients of S3, Google, Azure, Hugging Face and others report a file's version under these
@@ -81,8 +79,7 @@ class Storage:
             # The URL may contain options, such as the host in sftp://host/folder.
             return client(**client._get_kwargs_from_urls(self.root))
         except ImportError as error:
-            package = CLIENTS.get(scheme)
-            advice = f"pip install {package}" if package else " ".join(str(error).split())
+            advice = _explain_missing_driver(provider, error)
             raise ConfigError(f"`{self.root}` needs the {scheme} client: {advice}") from None
         except ValueError as error:
             raise ConfigError(f"`{self.root}`: {error}") from None
@@ -432,6 +429,18 @@ class Storage:
         data = encode_part(table, schema, key, relative, is_unique=is_unique)
         self.write(relative, data)
         return content_digest(data)
+
+
+def _explain_missing_driver(provider: Provider | None, error: ImportError) -> str:
+    """Return the advice to install the provider's extra, or else the message of the import."""
+    from nextscale.infra.user_errors import require_extras  # That module imports this one.
+
+    if provider:
+        try:
+            require_extras(provider.extra)
+        except MissingExtraError as missing:
+            return str(missing)
+    return " ".join(str(error).split())
 
 
 def version_of(info: dict[str, Any]) -> str:

@@ -48,7 +48,7 @@ Overrides = Annotated[
 Workspace = Annotated[
     str | None,
     option(
-        "The workspace folder or s3:// prefix to use, instead of taking it from a recipe.",
+        "The workspace folder or bucket URL to use, instead of taking it from a recipe.",
         "--workspace",
         "-w",
         metavar="PATH",

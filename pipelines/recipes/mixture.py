@@ -71,7 +71,7 @@ class Mixture(PackOptions):
     """The recipe of ``packs/<name>``, a mixture of the datasets of one workspace."""
 
     name: str  # Name of the mixture and of its table of packs.
-    workspace: FilePath  # Folder or s3:// prefix with the tables of all components.
+    workspace: FilePath  # Folder or bucket URL with the tables of all components.
     components: tuple[MixtureComponent, ...]  # The datasets to mix, each with a weight.
     # Total number of tokens to pack. With null, it is the most that the components' `share` and
     # `max_epochs` allow.

@@ -252,7 +252,7 @@ class Recipe:
     samples_per_part: ClassVar[int] = 2_048
 
     dataset: str  # Name of the dataset, which is part of the names of its tables.
-    workspace: FilePath  # Folder or s3:// prefix to which all tables are written.
+    workspace: FilePath  # Folder or URL (s3://, gs://, az://) to which all tables are written.
     sources: tuple[Source, ...]  # The folders, buckets or tables with the raw data.
     downloads: Downloads | None = None  # Downloads the images that sources refer to by URL.
     # Lists of images that must never be downloaded, stored or shown.

@@ -230,6 +230,6 @@ def _require_file(storage: Storage, name: str) -> None:
     """Raise ConfigError if this cluster node cannot see a file that the driver has written."""
     if not storage.exists(name):
         raise ConfigError(
-            f"the files of {storage.root} are not visible: set `workspace` to an s3:// prefix or "
+            f"the files of {storage.root} are not visible: set `workspace` to an object store or "
             "a shared file system"
         )

@@ -121,12 +121,6 @@ def test_other_stores_of_fsspec(tmp_path, workspace, index, fetched):
     assert fetched(source, index(workspace, source)) == {"a.jsonl.gz#0": LINE}
 
 
-@pytest.mark.parametrize(("scheme", "package"), [("gs", "gcsfs"), ("az", "adlfs")])
-def test_a_missing_client_is_named(scheme, package):
-    with pytest.raises(ConfigError, match=f"pip install {package}$"):
-        uris(f"{scheme}://bucket/data")
-
-
 def test_arrays_are_read_next_to_lines(put):
     files = {"a.json": b"[" + LINE + b"]", "b.jsonl": LINE, "info.json": b'{"rows": 2}'}
     assert uris(put(files)) == ["a.json", "b.jsonl"]

@@ -1,0 +1,73 @@
+"""Mistakes with stores that need no server. tests/clusters has the contract of all stores."""
+
+import json
+import os
+import sys
+
+import pytest
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.store.cloud import CloudClient
+from nextscale.infra.store.providers import provider_of, store_variables
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.commands.cli import main
+
+
+@pytest.fixture
+def refusal(tmp_path, monkeypatch, capsys):
+    """Runs `curate`, which must fail without writing, and returns its only line of output."""
+    monkeypatch.chdir(tmp_path)
+    CloudClient.clear_instance_cache()
+
+    def curate(workspace="workspace", path="photos"):
+        source = {"name": "a", "kind": "folder", "path": path}
+        recipe = {"dataset": "a", "workspace": workspace, "sources": [source]}
+        recipe["scores"] = [{"name": "hashes", "operators": ["perceptual_hash"]}]
+        (tmp_path / "recipe.yaml").write_text(json.dumps(recipe))
+        assert main(["curate", "recipe.yaml"]) == 2
+        assert os.listdir() == ["recipe.yaml"]
+        [line] = "".join(capsys.readouterr()).splitlines()
+        return line
+
+    return curate
+
+
+@pytest.mark.parametrize(
+    ("url", "driver", "extra"),
+    [("s3://a/b", "s3fs", "s3"), ("gs://a/b", "gcsfs", "gcs"), ("az://a/b", "adlfs", "azure")],
+)
+def test_a_missing_driver_names_its_extra(refusal, monkeypatch, url, driver, extra):
+    monkeypatch.setitem(sys.modules, driver, None)
+    monkeypatch.setitem(sys.modules, provider_of(url).module, None)
+    assert f"[{extra}]" in refusal(workspace=url)
+    assert f"[{extra}]" in refusal(path=url)
+    with pytest.raises(ConfigError, match=rf"pip install .*\[{extra}\]"):
+        Storage(url).check()
+
+
+@pytest.mark.parametrize(
+    ("url", "variable"),
+    [
+        ("gs://a/b", "GOOGLE_APPLICATION_CREDENTIALS"),
+        ("az://a/b", "AZURE_STORAGE_CONNECTION_STRING"),
+    ],
+)
+def test_malformed_credentials_name_their_variable(refusal, monkeypatch, url, variable):
+    monkeypatch.setenv(variable, "nonsense")
+    assert variable in refusal(workspace=url)
+    assert variable in refusal(path=url)
+
+
+def test_a_workspace_without_leases_is_refused(refusal):
+    assert "does not support the leases" in refusal(workspace="memory://no-leases")
+    assert not Storage("memory://no-leases").find()
+
+
+def test_workers_get_only_the_secrets_of_stores(tmp_path, monkeypatch):
+    key = '{"type": "service_account"}'
+    (tmp_path / "key.json").write_text(key)
+    needed = {"AWS_REGION": "a", "AZURE_STORAGE_SAS_TOKEN": "b"}
+    needed["GOOGLE_APPLICATION_CREDENTIALS"] = str(tmp_path / "key.json")
+    others = {"AZURE_OPENAI_API_KEY": "c", "GOOGLE_API_KEY": "d"}
+    monkeypatch.setattr(os, "environ", needed | others)
+    assert store_variables() == needed | {"NEXTSCALE_GOOGLE_KEY": key}
