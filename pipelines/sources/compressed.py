@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Any, BinaryIO, cast
 
-from nextscale.infra.errors import StorageError
+from nextscale.infra.errors import StorageError, StoreUnavailableError
 from nextscale.infra.store.storage import Storage, version_of
 
 if sys.version_info >= (3, 14):
@@ -313,6 +313,8 @@ class SourceStorage(Storage):
                 with _OPEN_FILES_LOCK:
                     file = _open_stream(self, uri, member, versions[uri])
                     contents[path, start, end] = _read_range(file, start, end - start)
+            except StoreUnavailableError:  # Callers take a returned error for the fault of a file.
+                raise
             except OSError as error:
                 contents[path, start, end] = error
         return [contents[range_] for range_ in ranges]

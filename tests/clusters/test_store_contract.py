@@ -18,6 +18,7 @@ from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases
 from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.sources.compressed import SourceStorage
 from tests.clusters.clouds import azure_variables, azurite, google_emulator, google_variables
 from tests.clusters.runs import Command, count_rows, slow_scores, write_recipe
 from tests.clusters.store import PASSING, Proxy, new_bucket
@@ -182,6 +183,8 @@ def test_every_operation_reports_an_unavailable_store(bucket, proxy, monkeypatch
     operations = [bucket.exists, bucket.is_file, bucket.names, bucket.find, bucket.open]
     operations += [bucket.read, bucket.remove, lambda path: bucket.create(path, b"")]
     operations.append(lambda path: bucket.read_ranges([bucket.path(path)], [0], [1]))
+    source = SourceStorage(bucket.root)
+    operations.append(lambda path: source.read_ranges([source.path(f"{path}.jsonl.gz")], [0], [1]))
     for operation in operations:
         with pytest.raises(StoreUnavailableError):
             operation("a")
