@@ -31,12 +31,12 @@ import pyarrow.parquet as pq
 from nextscale.infra.errors import (
     ConfigError,
     LeaseLostError,
-    MissingExtraError,
     StoreUnavailableError,
 )
+from nextscale.infra.installation import install_command
 from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
-from nextscale.infra.store.providers import S3, Provider, provider_of
+from nextscale.infra.store.providers import S3, provider_of
 
 # Each request to an object store is slow, so ranges with small gaps are fetched together.
 MAX_GAP_BYTES = 64 << 10
@@ -79,7 +79,7 @@ class Storage:
             # The URL may contain options, such as the host in sftp://host/folder.
             return client(**client._get_kwargs_from_urls(self.root))
         except ImportError as error:
-            advice = _explain_missing_driver(provider, error)
+            advice = install_command(provider.extra) if provider else " ".join(str(error).split())
             raise ConfigError(f"`{self.root}` needs the {scheme} client: {advice}") from None
         except ValueError as error:
             raise ConfigError(f"`{self.root}`: {error}") from None
@@ -429,18 +429,6 @@ class Storage:
         data = encode_part(table, schema, key, relative, is_unique=is_unique)
         self.write(relative, data)
         return content_digest(data)
-
-
-def _explain_missing_driver(provider: Provider | None, error: ImportError) -> str:
-    """Return the advice to install the provider's extra, or else the message of the import."""
-    from nextscale.infra.user_errors import require_extras  # That module imports this one.
-
-    if provider:
-        try:
-            require_extras(provider.extra)
-        except MissingExtraError as missing:
-            return str(missing)
-    return " ".join(str(error).split())
 
 
 def version_of(info: dict[str, Any]) -> str:
