@@ -82,6 +82,11 @@ test-nightly: .venv/azurite/.ready .venv/gcs-emulator/.ready
 	$(INSTALL) --quiet --target $(@D) gcp-storage-emulator==2026.7.19
 	@touch $@
 
+export PATH := $(PATH):$(CURDIR)/.venv/kubernetes/bin
+test-nightly: .venv/kubernetes
+.venv/kubernetes:
+	micromamba create --quiet -y -p "$(CURDIR)/$@" -c conda-forge kubernetes-server=1.34 kubernetes-client=1.34 etcd openssl
+
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
 	-$(BIN)/python -m benchmarks.gpu_stages real

@@ -31,6 +31,10 @@ jobs:
 
   image:
     needs: wheel
+    strategy:
+      fail-fast: false
+      matrix:
+        variant: ["", vllm]
     runs-on: ubuntu-latest
     permissions:
       contents: read
@@ -40,10 +44,11 @@ jobs:
       - name: Build, try and push the image
         env:
           TOKEN: ${{ github.token }}
+          VARIANT: ${{ matrix.variant }}
         run: |
           registry="ghcr.io"
-          image="$registry/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
-          docker build --file infra/deploy/Dockerfile --tag "$image" .
+          image="$registry/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}${VARIANT:+-$VARIANT}"
+          docker build --file infra/deploy/Dockerfile --build-arg VARIANT --tag "$image" .
           docker run --rm "$image" --version
           docker login "$registry" --username "$GITHUB_ACTOR" --password-stdin <<< "$TOKEN"
           docker push "$image"

@@ -1,23 +1,29 @@
-# The image of every node of a Ray cluster: docker build -f infra/deploy/Dockerfile -t nextscale .
+# The image of every node of a Ray cluster, and its variant for `engine: vllm`:
+#   docker build -f infra/deploy/Dockerfile -t nextscale:0.1.0 .
+#   docker build -f infra/deploy/Dockerfile -t nextscale:0.1.0-vllm --build-arg VARIANT=vllm .
 FROM python:3.11-slim AS build
 
 WORKDIR /source
-COPY pyproject.toml README.md LICENSE __init__.py __init__.pyi __main__.py py.typed ./
-COPY infra infra
-COPY operators operators
-COPY tokenize_offline tokenize_offline
-COPY packing packing
-COPY trainer trainer
-COPY pipelines pipelines
-RUN pip wheel --no-deps --wheel-dir /wheel .
+COPY . .
+RUN pip wheel --no-deps --wheel-dir dist .
 
 FROM python:3.11-slim
 
 # KubeRay's probes call wget. Triton and DeepSpeed compile their kernels when they first run.
 RUN apt-get update && apt-get install -y --no-install-recommends wget g++ && rm -rf /var/lib/apt/lists/*
+
+# uv installs the dependencies without our code, so that a change of the code keeps their layer.
+WORKDIR /dependencies
+COPY pyproject.toml constraints*.txt ./
+RUN pip install --no-cache-dir --constraint constraints.txt uv
+# A variant is a further extra with its own constraints.
+ARG VARIANT=""
 # KubeRay and the metrics need the dashboard's agent of ray[default].
-RUN --mount=from=build,source=/wheel,target=/wheel --mount=source=constraints.txt,target=/constraints.txt \
-    pip install --no-cache-dir --constraint /constraints.txt "$(echo /wheel/*.whl)[all]" 'ray[default]'
+RUN uv pip install --system --no-cache --compile-bytecode \
+    --constraint "constraints${VARIANT:+-$VARIANT}.txt" --requirement pyproject.toml \
+    --extra all ${VARIANT:+--extra $VARIANT} 'ray[default]'
+
+RUN --mount=from=build,source=/source/dist,target=/wheel pip install --no-cache-dir --no-deps /wheel/*.whl
 
 # A number, so that Kubernetes can check `runAsNonRoot`.
 RUN useradd --create-home --uid 1000 nextscale

@@ -2,6 +2,7 @@
 
 import gzip
 import os
+import re
 import subprocess
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import jsonschema
 import pytest
 import yaml
 
+from nextscale import __version__
 from nextscale.pipelines.recipes.load import load_recipe
 
 DEPLOY = Path(__file__).parents[2] / "infra/deploy"
@@ -67,6 +69,13 @@ def test_kustomize_finds_the_job():
     [base] = _load("../kubernetes-gpu/kustomization.yaml")["resources"]
     assert (folder / base).resolve() not in folder.parents
     assert (folder / base / "kustomization.yaml").is_file()
+
+
+def test_images_have_the_version_of_the_package():
+    guide = DEPLOY.parents[1] / "docs/guides/cluster.md"
+    files = [*DEPLOY.glob("kubernetes*/*.yaml"), DEPLOY / "Dockerfile", guide]
+    text = "".join(file.read_text() for file in files)
+    assert set(re.findall(r"(?:nextscale:|newTag: )([\w.]+)", text)) == {__version__}
 
 
 def test_the_recipe_of_the_job_is_valid():

@@ -8,9 +8,16 @@
     rayStartParams: {}
     template:
       spec:
+        # The other pods lack this toleration, so that they cannot keep an idle GPU node running.
+        tolerations: [{key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}]
         containers:
           - name: ray-worker
-            image: nextscale:latest
+            image: nextscale:0.1.0
+            securityContext:
+              runAsNonRoot: true
+              allowPrivilegeEscalation: false
+              capabilities: {drop: [ALL]}
+              seccompProfile: {type: RuntimeDefault}
             envFrom: [{secretRef: {name: nextscale-s3}}]
             resources:
               requests: {cpu: "32", memory: 256Gi}

@@ -10,18 +10,32 @@ spec:
   backoffLimit: 2                     # a new cluster continues where the last one was
   shutdownAfterJobFinishes: true
   ttlSecondsAfterFinished: 3600       # time to read the logs
+  # The Pod Security Standard `restricted` would refuse KubeRay's default for this pod.
+  submitterPodTemplate:
+    spec:
+      restartPolicy: Never
+      containers:
+        - name: ray-job-submitter
+          image: nextscale:0.1.0
+          securityContext: &restricted
+            runAsNonRoot: true
+            allowPrivilegeEscalation: false
+            capabilities: {drop: [ALL]}
+            seccompProfile: {type: RuntimeDefault}
+          resources: {requests: {cpu: 500m, memory: 200Mi}, limits: {cpu: "1", memory: 1Gi}}
   rayClusterSpec:
     rayVersion: "2.61.0"
     authOptions: {mode: token}        # sets RAY_AUTH_MODE and RAY_AUTH_TOKEN in the pods
     enableInTreeAutoscaling: true
-    autoscalerOptions: {idleTimeoutSeconds: 300}
+    autoscalerOptions: {idleTimeoutSeconds: 300, securityContext: *restricted}
     headGroupSpec:
       rayStartParams: {num-cpus: "0"}  # only for the driver, which needs memory
       template:
         spec:
           containers:
             - name: ray-head
-              image: nextscale:latest
+              image: nextscale:0.1.0
+              securityContext: *restricted
               envFrom: [{secretRef: {name: nextscale-s3}}]
               resources: {requests: {cpu: "4", memory: 16Gi}, limits: {memory: 16Gi}}
               volumeMounts: [{name: recipe, mountPath: /recipe}]
@@ -36,6 +50,7 @@ spec:
           spec:
             containers:
               - name: ray-worker
-                image: nextscale:latest
+                image: nextscale:0.1.0
+                securityContext: *restricted
                 envFrom: [{secretRef: {name: nextscale-s3}}]
                 resources: {requests: {cpu: "32", memory: 128Gi}, limits: {memory: 128Gi}}
