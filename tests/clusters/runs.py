@@ -39,12 +39,17 @@ def pause():
 """
 
 
-def write_recipe(folder: Path, bucket: Storage, num_images: int = 12, **settings: object) -> None:
-    """Write images with captions to the bucket, and recipe.yaml with its workspace ``ws`` there."""
+def write_photos(bucket: Storage, num_images: int) -> None:
+    """Write images with captions to the folder ``source`` of the bucket."""
     for number in range(num_images):
         pixels = np.random.default_rng(number).integers(0, 255, (8, 8, 3), np.uint8)
         bucket.write(f"source/photo{number:04d}.jpg", encode_jpeg(cv2.resize(pixels, (128, 128))))
         bucket.write(f"source/photo{number:04d}.txt", f"colours number {number}".encode())
+
+
+def write_recipe(folder: Path, bucket: Storage, num_images: int = 12, **settings: object) -> None:
+    """Write images with captions to the bucket, and recipe.yaml with its workspace ``ws`` there."""
+    write_photos(bucket, num_images)
     recipe = {
         "dataset": "photos",
         "workspace": bucket.path("ws"),
