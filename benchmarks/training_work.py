@@ -35,7 +35,7 @@ from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import prepare_model
 from nextscale.trainer.log import StepTotals
 from nextscale.trainer.loss import TokenLoss, fused_linear_cross_entropy
-from nextscale.trainer.memory import layers_to_recompute
+from nextscale.trainer.memory import plan_memory
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import text_weights
 from tests.device_work import PEAK_FLOPS, Kernel, Work, count_work
@@ -59,12 +59,12 @@ def paper_recipe(size: str, **changes) -> TrainConfig:
     return replace(recipe, model=MODELS[size], precision="bf16", **changes)
 
 
-def full_pack(level: int):
-    """Return images with captions of 100 tokens, as many as fit into 20,480 positions."""
+def full_pack(level: int, max_tokens: int = 20_480):
+    """Return images with captions of 100 tokens, as many as fit into ``max_tokens`` positions."""
     schedule = PAPER.nearest(1, 1, level)
     codes = np.zeros(schedule.num_codes, np.int64)
     document = [Text(np.zeros(100, np.int64)), Image(schedule, codes, codes)]
-    return layout([document] * (20_480 // (101 + schedule.num_codes)), VOCABULARY)
+    return layout([document] * (max_tokens // (101 + schedule.num_codes)), VOCABULARY)
 
 
 def count_loss(size: str) -> Work:
@@ -97,7 +97,7 @@ def count_step(config: TrainConfig, num_ranks: int, level: int = 256) -> Step:
         prepare_model(model, weights, config, META)
         state = [torch.empty(per_rank, device=META)]  # master weights
         if config.recompute == "auto":
-            model.num_recomputed = layers_to_recompute(engine, pack, has_moments=False)
+            model.num_recomputed = plan_memory(engine, pack, has_moments=False).num_recomputed
         state.append(torch.empty(3 * per_rank + 10**9, device=META))  # moments, gradients, buckets
         for parameter in model.parameters():  # ZeRO-2 frees each gradient
             parameter.register_post_accumulate_grad_hook(lambda p: setattr(p, "grad", None))

@@ -192,6 +192,7 @@ def count_work() -> Iterator[Work]:
     backend = aot_autograd(
         fw_compiler=counter.fuse, partition_fn=min_cut_rematerialization_partition
     )
+    compile_counted = partial(torch.compile, backend=backend, dynamic=True)
     memory = {
         "get_device_properties": lambda _=None: properties,
         "mem_get_info": lambda _: (MEMORY_BYTES - _CONTEXT_BYTES, MEMORY_BYTES),
@@ -205,7 +206,7 @@ def count_work() -> Iterator[Work]:
         patch.setattr(F, "linear", torch._C._nn.linear)
         patch.setattr(nn.RMSNorm, "forward", normalise)
         patch.setattr(torch, "autocast", cast)
-        patch.setattr(torch, "compile", partial(torch.compile, backend=backend))
+        patch.setattr(torch, "compile", lambda function, **_: compile_counted(function))
         patch.setattr(torch.cuda, "is_bf16_supported", lambda **_: True)
         for name, function in memory.items():
             patch.setattr(torch.cuda, name, function)

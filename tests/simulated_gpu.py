@@ -1,19 +1,21 @@
 """A GPU for machines without one: it computes on the CPU, and enforces the rules of devices.
 
 PyTorch's fake and meta tensors have no values, so that they end at the first `item` or `numpy`.
-Here, tensors are real, and their storage is marked as being on the GPU.
+Here, tensors are real, and their storage is marked as being on the GPU. This checks values.
+`tests.null_gpu` checks what is missing here: compilation, memory, and waits for copies to the GPU.
 """
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 import torch
 from torch import Tensor
 from torch.nn import functional as F
-from torch.nn.attention import flex_attention
+from torch.nn.attention.flex_attention import BlockMask
 from torch.overrides import TorchFunctionMode
 from torch.utils._pytree import tree_leaves
 
@@ -116,13 +118,22 @@ class Rules(TorchFunctionMode):
         return self.move(converted, to_gpu)
 
 
-def dense_mask(rule, _batches, _heads, num_queries, num_keys, device, **_):
-    queries, keys = (torch.arange(count, device=device) for count in (num_queries, num_keys))
-    return rule(None, None, queries[:, None], keys[None])
+def expand_blocks(counts, indices, size):
+    """Return [T, T], which pairs are in the blocks that a BlockMask lists."""
+    is_listed = torch.arange(indices.shape[-1], device=indices.device) < counts[0, 0, :, None]
+    blocks = torch.zeros_like(is_listed).scatter(1, indices[0, 0].long(), is_listed)
+    return blocks.repeat_interleave(size, dim=0).repeat_interleave(size, dim=1)
 
 
 def dense_attention(query, key, value, block_mask, enable_gqa):
-    return F.scaled_dot_product_attention(query, key, value, block_mask, enable_gqa=enable_gqa)
+    """Attend to the same pairs as FlexAttention, which has no backward pass on the CPU."""
+    size, _ = block_mask.BLOCK_SIZE
+    is_partial = expand_blocks(block_mask.kv_num_blocks, block_mask.kv_indices, size)
+    is_full = expand_blocks(block_mask.full_kv_num_blocks, block_mask.full_kv_indices, size)
+    positions = torch.arange(query.shape[2], device=query.device)
+    is_visible = block_mask.mask_mod(None, None, positions[:, None], positions[None])
+    mask = is_full | (is_partial & is_visible)
+    return F.scaled_dot_product_attention(query, key, value, mask, enable_gqa=enable_gqa)
 
 
 @contextmanager
@@ -138,6 +149,8 @@ def simulate_gpu(memory_bytes: int = 80 << 30) -> Iterator[Transfers]:
     with pytest.MonkeyPatch.context() as patch, Rules() as rules:
         for name, answer in answers.items():
             patch.setattr(torch.cuda, name, lambda *_, answer=answer, **__: answer)
-        patch.setattr(flex_attention, "create_block_mask", dense_mask)
+        # Transposing the mask needs `vmap`, whose tensors have no storage that could be marked.
+        untransposed = partial(BlockMask.from_kv_blocks, compute_q_blocks=False)
+        patch.setattr(BlockMask, "from_kv_blocks", untransposed)
         patch.setattr(attention, "_flex_attention", lambda: dense_attention)
         yield rules.transfers

@@ -1,6 +1,7 @@
 """Everything that uses a GPU gives the results of the CPU.
 
 Without a GPU, the tests use `tests.simulated_gpu`. `make test-gpu` runs them on a real one.
+`tests.null_gpu` also runs them, but only up to the comparison, because it computes no values.
 """
 
 import copy
@@ -14,8 +15,10 @@ import pytest
 import torch
 import transformers
 
+from benchmarks.cuda_training import record_waits
 from benchmarks.training_work import MODELS, VOCABULARY, full_pack
 from nextscale.infra.image.pixels import encode_jpeg, images_of, resize_crop
+from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import nearest_row
@@ -44,6 +47,7 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 from nextscale.trainer.train import train
 from tests.gpu_table import report
+from tests.null_gpu.launch import CURRENT_CARD
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
 from tests.trainer.conftest import log_of, run_config  # noqa: F401
@@ -51,10 +55,27 @@ from tests.trainer.test_sampling_work import PROMPTS, make_model
 
 IS_REAL = torch.cuda.is_available()
 SQUARE = nearest_row(1, 1)
+needs_values = pytest.mark.skipif(bool(CURRENT_CARD), reason="cannot run without values")
+# PyTorch's compiler reads this attribute.
+pytestmark = pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")
+
+
+@pytest.fixture(autouse=True)
+def prepare_cuda(monkeypatch):
+    if IS_REAL:  # The many models of these tests would reach the limit of compiled variants.
+        torch.compiler.reset()
+    if CURRENT_CARD:  # cuDNN does not start on a null GPU, and operators would enable it again.
+        torch.backends.cuda.enable_cudnn_sdp(False)
+        torch.backends.cudnn.enabled = False
+        monkeypatch.setattr(torch._C, "_set_cudnn_enabled", lambda _: None)
 
 
 def on_both(compute):
     """Return ``compute(device)`` for the CPU and the GPU. With a real one, report its speed."""
+    if CURRENT_CARD:
+        compute("cuda")
+        pytest.skip("ran without an error, but has no values to compare")
+
     results, seconds = [], []
     for device in ("cpu", "cuda"):
         with nullcontext() if IS_REAL or device == "cpu" else simulate_gpu():
@@ -122,7 +143,7 @@ def test_open_clip(batch, save_clip, tmp_path):  # noqa: F811
     np.testing.assert_allclose(*on_both(similarity), atol=0.03)
 
 
-@pytest.mark.parametrize("family", ["Siglip", "Siglip2", "CLIP"])
+@pytest.mark.parametrize("family", ["Siglip", pytest.param("Siglip2", marks=needs_values), "CLIP"])
 def test_encoders_of_transformers(batch, family, tmp_path):
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
     towers = dict.fromkeys(("vision_config", "text_config"), sizes | {"num_hidden_layers": 1})
@@ -166,6 +187,7 @@ def test_transnet(assets):
 
 
 @pytest.mark.integration
+@needs_values
 def test_a_local_captioner(batch, tmp_path):
     save_tiny_qwen(tmp_path)
 
@@ -216,7 +238,8 @@ def model(request):
 
 def move(model, device):
     """Return a copy in the type that is used on the device."""
-    return copy.deepcopy(model).to(device, torch.bfloat16 if device == "cuda" else torch.float32)
+    dtype = choose_dtype("auto" if device == "cuda" else "fp32", device)
+    return copy.deepcopy(model).to(device, dtype)
 
 
 def small_pack(model):
@@ -245,15 +268,35 @@ def test_a_training_step(model):
     assert (gpu_gradient - gradient).norm() < 0.05 * gradient.norm()
 
 
-@pytest.mark.skipif(IS_REAL, reason="only the simulation counts")
-def test_both_passes_and_the_log_do_not_wait_for_the_device(model):
-    pack = small_pack(model)
-    with simulate_gpu() as transfers:
-        network, totals = move(model, "cuda"), StepTotals(torch.device("cuda"), [])
-        result = network(on_device := pack.to(torch.device("cuda")))
-        result.loss.backward()
-        totals.add(on_device, result)
-    assert transfers == Transfers(0, 0)
+def test_padding_of_packs_and_narrow_heads_keeps_the_hidden_states():
+    torch.manual_seed(0)
+    config = ModelConfig(64, 64, 1, 2, 1, head_dim=6, init_std=0.2)
+    network = Decoder(config, Vocabulary(16, 20), 8)
+    pack = small_pack(network)
+
+    @torch.no_grad()
+    def hidden(device):
+        return copy.deepcopy(network).to(device).hidden(pack.to(torch.device(device))).cpu()
+
+    torch.testing.assert_close(*on_both(hidden), atol=1e-3, rtol=0)
+
+
+@pytest.mark.skipif(not IS_REAL, reason="tests/null_gpu runs this with CUDA")
+@pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
+def test_both_passes_and_the_log_do_not_wait_for_the_device(head):
+    network = move(make_model(head), "cuda")
+    pack = small_pack(network)
+    totals = StepTotals(torch.device("cuda"), [])
+    for _ in range(2):  # The first pass compiles.
+        with record_waits() as waits:
+            on_device = pack.to(torch.device("cuda"))
+            result = network(on_device)
+            result.loss.backward()
+            totals.add(on_device, result)
+    assert waits == []
+    with record_waits() as waits:
+        torch.tensor(1.0, device="cuda")
+    assert len(waits) == 1
 
 
 @pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
@@ -284,7 +327,7 @@ def test_the_loss_with_a_padded_head():
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's compiler looks
+@needs_values
 @pytest.mark.parametrize("zero_stage", [2, 3])
 def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
     run_config,  # noqa: F811
@@ -293,7 +336,10 @@ def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
     zero_stage,
 ):
     """DeepSpeed cannot use the simulation, so that this runs on the CPU without a real GPU."""
-    first = run_config(tmp_path, precision="bf16", zero_stage=zero_stage, micro_batches=6, steps=3)
+    precision = "auto" if IS_REAL else "bf16"
+    first = run_config(
+        tmp_path, precision=precision, zero_stage=zero_stage, micro_batches=6, steps=3
+    )
     export(train(first).checkpoint, tmp_path / "model")
     whole = replace(first, initialise_from=str(tmp_path / "model"), output=str(tmp_path / "whole"))
     parts = replace(whole, output=str(tmp_path / "parts"))
@@ -314,10 +360,9 @@ def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
 
 
 @pytest.mark.skipif(not IS_REAL, reason="tests/trainer/test_memory.py counts this on `meta`")
-@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")
 def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
     model = Decoder(replace(MODELS["1.5B"], num_layers=4), VOCABULARY, 40).to(
-        "cuda", torch.bfloat16
+        "cuda", choose_dtype("auto", "cuda")
     )
     model.compile_layers()
     pack, allocated = pack_tensors(full_pack(256), model.config, 0.9).to(torch.device("cuda")), {}

@@ -17,6 +17,8 @@ from torch.nn import functional as F
 Mask = Any  # A FlexAttention BlockMask, or a list with the `Rows` of each document.
 
 _QUERIES_PER_BLOCK = 256  # Smaller blocks waste less work on masked pairs.
+_FLEX_BLOCK = 128  # FlexAttention skips masked pairs in square blocks of this size.
+_FLEX_MIN_HEAD_DIM = 16
 
 
 class Rows(NamedTuple):
@@ -29,6 +31,16 @@ class Rows(NamedTuple):
     causal: bool = False  # Whether every query attends to itself and the keys before it.
 
 
+def count_padding(length: int, device: torch.device) -> int:
+    """Return how many positions must follow a pack of this length in the inputs of `attend`.
+
+    A GPU gets at least two whole blocks, because a single block would be compiled separately.
+    """
+    if device.type != "cuda":
+        return 0
+    return max(-length % _FLEX_BLOCK, 2 * _FLEX_BLOCK - length)
+
+
 def build_mask(key_start: Tensor, key_end: Tensor) -> Mask:
     """Return the attention mask of a pack, in the form that `attend` needs on its device.
 
@@ -39,16 +51,42 @@ def build_mask(key_start: Tensor, key_end: Tensor) -> Mask:
     length = len(key_start)
     device = key_start.device
     if device.type == "cuda":
-        from torch.nn.attention.flex_attention import create_block_mask  # This import is slow.
-
-        visible = interval_rule(key_start, key_end)
-        # The two Nones broadcast over batch and heads. Without _compile, this needs T x T memory.
-        return create_block_mask(visible, None, None, length, length, device, _compile=True)
+        # Each position of the padding attends only to itself.
+        padding = torch.arange(length, length + count_padding(length, device), device=device)
+        return build_block_mask(torch.cat([key_start, padding]), torch.cat([key_end, padding + 1]))
 
     # All queries of a document have the same first key, so a change starts a new document.
     document_starts = (key_start[1:] != key_start[:-1]).nonzero().flatten() + 1
     bounds = [0, *document_starts.tolist(), length]
     return [_split_queries(key_end[start:stop] - start) for start, stop in pairwise(bounds)]
+
+
+def build_block_mask(key_start: Tensor, key_end: Tensor) -> Mask:
+    """Return FlexAttention's mask for intervals [T], where T is a multiple of its block size.
+
+    PyTorch's `create_block_mask` tests all T x T pairs, and must be compiled to fit into memory.
+    """
+    from torch.nn.attention.flex_attention import BlockMask  # This import is slow.
+
+    min_start, max_start = key_start.view(-1, _FLEX_BLOCK).aminmax(dim=1, keepdim=True)
+    min_end, max_end = key_end.view(-1, _FLEX_BLOCK).aminmax(dim=1, keepdim=True)
+    block_start = torch.arange(0, len(key_start), _FLEX_BLOCK, device=key_start.device)
+    block_end = block_start + _FLEX_BLOCK
+    # Both are [query blocks, key blocks]. Only partial blocks evaluate the rule for each pair.
+    is_full = (max_start <= block_start) & (block_end <= min_end)
+    is_partial = (min_start < block_end) & (block_start < max_end) & ~is_full
+    return BlockMask.from_kv_blocks(
+        *_list_blocks(is_partial),
+        *_list_blocks(is_full),
+        BLOCK_SIZE=_FLEX_BLOCK,
+        mask_mod=interval_rule(key_start, key_end),
+    )
+
+
+def _list_blocks(is_selected: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the number of selected blocks in each row, and indices that start with them."""
+    flags = is_selected.int()[None, None]  # The new axes broadcast over batch and heads.
+    return flags.sum(dim=-1).int(), flags.argsort(dim=-1, descending=True, stable=True).int()
 
 
 def _split_queries(key_end: Tensor) -> list[Rows]:
@@ -91,10 +129,7 @@ def attend(query: Tensor, key: Tensor, value: Tensor, mask: Mask) -> Tensor:
     """
     # A GPU has a FlexAttention block mask. A CPU has a list of query blocks for each document.
     if not isinstance(mask, list):
-        flex_attention = _flex_attention()
-        return flex_attention(
-            query[None], key[None], value[None], block_mask=mask, enable_gqa=True
-        )[0]
+        return _attend_on_gpu(query, key, value, mask)
 
     # Split instead of slicing, because the gradient of each slice would be as long as the pack.
     lengths = [blocks[-1].stop for blocks in mask]
@@ -114,6 +149,20 @@ def attend(query: Tensor, key: Tensor, value: Tensor, mask: Mask) -> Tensor:
             )
             outputs.append(attended[0])
     return torch.cat(outputs, dim=1)
+
+
+def _attend_on_gpu(query: Tensor, key: Tensor, value: Tensor, mask: Mask) -> Tensor:
+    """Run FlexAttention, and pad heads that are too narrow for it with zeros."""
+    head_dim = query.shape[-1]
+    if head_dim < _FLEX_MIN_HEAD_DIM:
+        # The scores will be divided by the square root of the padded width.
+        query = query * (_FLEX_MIN_HEAD_DIM / head_dim) ** 0.5
+        padding = (0, _FLEX_MIN_HEAD_DIM - head_dim)
+        query, key, value = (F.pad(heads, padding) for heads in (query, key, value))
+        return _attend_on_gpu(query, key, value, mask)[..., :head_dim]
+
+    flex_attention = _flex_attention()
+    return flex_attention(query[None], key[None], value[None], block_mask=mask, enable_gqa=True)[0]
 
 
 @lru_cache(maxsize=1)

@@ -214,6 +214,8 @@ def start_engine(
             _load_engine(folder, engine)
             if universal:
                 _load_frozen(folder, engine)
+        except torch.OutOfMemoryError:
+            raise  # This is a RuntimeError, but the checkpoint is intact.
         except (OSError, RuntimeError, EOFError, pickle.UnpicklingError) as error:
             raise damaged_checkpoint(checkpoint, error) from None
 

@@ -125,8 +125,8 @@ class LoopConfig:
     # DeepSpeed ZeRO stage. In bf16, stages 0 and 1 are raised to 2, which accumulates gradients in
     # fp32.
     zero_stage: Literal[0, 1, 2, 3] = 2
-    # Precision of the forward and backward passes. "auto" is bf16 on a GPU, and fp32 on a CPU.
-    # Master weights and the optimizer always use fp32.
+    # Precision of the forward and backward passes. "auto" is bf16 on a GPU that supports it, and
+    # fp32 otherwise. Master weights and the optimizer always use fp32.
     precision: Literal["auto", "bf16", "fp32"] = "auto"
     # Number of steps between checkpoints. The last step always writes one.
     checkpoint_every: int = 100

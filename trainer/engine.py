@@ -17,6 +17,8 @@ from typing import Any, TypeVar
 import torch
 from torch import Tensor, nn
 
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.networks.devices import choose_dtype
 from nextscale.infra.training.distributed import Ranks, join_ranks
 from nextscale.trainer.config import LoopConfig, TrainConfig
 from nextscale.trainer.model import NEW_PARTS, Decoder, Weights
@@ -72,8 +74,18 @@ def _local_rank() -> Iterator[None]:
 
 
 def for_device(config: _Config, device: torch.device) -> _Config:
-    """Resolve the precision "auto" for a device, and raise the ZeRO stage to 2 or more for bf16."""
-    if config.precision == "fp32" or (config.precision == "auto" and device.type != "cuda"):
+    """Resolve the precision "auto" for a device, and raise the ZeRO stage to 2 or more for bf16.
+
+    Raises ConfigError for bf16 on a GPU that does not support it.
+    """
+    is_gpu = device.type == "cuda"
+    is_bf16_gpu = is_gpu and choose_dtype("auto", str(device)) == torch.bfloat16
+    if config.precision == "bf16" and is_gpu and not is_bf16_gpu:
+        raise ConfigError(
+            f"precision is bf16, which {torch.cuda.get_device_name(device)} does not support: "
+            "set it to auto or fp32"
+        )
+    if config.precision == "fp32" or (config.precision == "auto" and not is_bf16_gpu):
         return replace(config, precision="fp32")
     # Stages 0 and 1 accumulate gradients in bf16, whose error grows with each micro-batch.
     return replace(config, precision="bf16", zero_stage=3 if config.zero_stage == 3 else 2)

@@ -1,8 +1,8 @@
 """The decoder: a transformer over text and multi-scale visual codes (paper section 2.2).
 
 It uses grouped-query attention, SwiGLU, RMSNorm and multi-scale 3D RoPE. Parameters are named as in
-Llama and Qwen, so that their text weights load by name. A pack is a single sequence without
-padding, so tensors are [T, hidden] without a batch axis.
+Llama and Qwen, so that their text weights load by name. A pack is a single sequence, so
+tensors are [T, hidden] without a batch axis.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -116,9 +116,18 @@ class DecoderLayer(nn.Module):
         """
         products = [torch.ops.aten.mm.default, torch.ops.aten.addmm.default]
         selective = partial(create_selective_checkpoint_contexts, products)
-        for name in ("before", "after"):
-            part = partial(_checkpoint, getattr(self, name), context_fn=selective)
-            setattr(self, name, torch.compile(part, dynamic=True))
+
+        # PyTorch limits the compiled variants of each function, and all partials count as one.
+        def before(x: Tensor, rotation: Rotation) -> Any:
+            return _checkpoint(DecoderLayer.before, self, x, rotation, context_fn=selective)
+
+        def after(x: Tensor, attended: Tensor) -> Any:
+            return _checkpoint(DecoderLayer.after, self, x, attended, context_fn=selective)
+
+        # Inductor only uses this fusion for long packs, and would compile again for short ones.
+        options: dict[str, Any] = {"triton.mix_order_reduction": False}
+        for part in (before, after):
+            setattr(self, part.__name__, torch.compile(part, dynamic=True, options=options))
 
 
 class VisionInputs(nn.Module):
@@ -343,7 +352,10 @@ class Decoder(nn.Module):
         """Run the transformer on a pack, and return the final hidden states [T, hidden]."""
         mask = attention.build_mask(pack.key_start, pack.key_end)
         masked = partial(attention.attend, mask=mask)
-        return self.run(self.embed(pack), pack.positions, [masked] * len(self.layers))
+        padding = (0, 0, 0, attention.count_padding(pack.num_tokens, pack.positions.device))
+        x = F.pad(self.embed(pack), padding)
+        hidden = self.run(x, F.pad(pack.positions, padding), [masked] * len(self.layers))
+        return hidden[: pack.num_tokens]
 
     def run(self, x: Tensor, positions: Tensor, attends: Sequence[Attend]) -> Tensor:
         """Apply all layers and the final norm.

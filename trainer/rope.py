@@ -80,8 +80,10 @@ def rotary(positions: Tensor, config: ModelConfig) -> tuple[Tensor, Tensor]:
     head_dim = config.head_dim
     # The frequencies are not a module buffer, because casting the model to bf16 would round them.
     exponent = torch.arange(0, head_dim, 2, dtype=torch.float32, device=device) / head_dim
-    divisors = torch.tensor(config.rope_divisors or 1.0, device=device)
-    coordinates = positions.float()[:, frequency_axes(head_dim)]
+    # A blocking copy would wait for all earlier work on the device.
+    divisors = torch.tensor(config.rope_divisors or 1.0).to(device, non_blocking=True)
+    axes = torch.tensor(frequency_axes(head_dim)).to(device, non_blocking=True)
+    coordinates = positions.float()[:, axes]
     angle = coordinates / config.rope_theta**exponent / divisors
     angle = torch.cat([angle, angle], dim=-1)
     return angle.cos(), angle.sin()

@@ -58,7 +58,7 @@ from nextscale.trainer.export import INHERITED_METADATA
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids, identify_shards
 from nextscale.trainer.loader import open_stream, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
-from nextscale.trainer.memory import layers_to_recompute
+from nextscale.trainer.memory import explain_out_of_memory, plan_memory
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.model_card import record_training
 from nextscale.trainer.pinned_packs import list_versions, refuse_replaced_packs
@@ -150,7 +150,9 @@ def train(
             if pins_packs:
                 tracer.start(packs, config.output, run.state["step"])
             resumed_from = run.state["step"]
-            last = _run_steps(run, log, tracer, on_step, on_checkpoint)
+            _, max_tokens = packs.longest()
+            with explain_out_of_memory(run.engine.module, run.config, ranks, max_tokens):
+                last = _run_steps(run, log, tracer, on_step, on_checkpoint)
             run.engine.destroy()
     return TrainResult(
         steps=run.state["step"],
@@ -410,12 +412,14 @@ def prepare_run(
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # This reads and checks every pack.
 
-    prepare_model(model, weights, config, ranks.device)
-    engine = start_engine(model, config, ranks, checkpoint, state)
     to_tensors = partial(_to_tensors, metadata.vocabulary, config)
-    run = TrainingRun(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
-    if state["step"] < steps:
-        _fit_into_memory(run, print_line)
+    _, max_tokens = packs.longest()
+    with explain_out_of_memory(model, config, ranks, max_tokens):
+        prepare_model(model, weights, config, ranks.device)
+        engine = start_engine(model, config, ranks, checkpoint, state)
+        run = TrainingRun(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
+        if state["step"] < steps:
+            _fit_into_memory(run, print_line)
     return run
 
 
@@ -585,24 +589,20 @@ def _notes(
 def _fit_into_memory(run: TrainingRun, print_line: PrintLine | None) -> None:
     """Try the longest pack, and limit automatic activation checkpointing to what it requires.
 
-    All ranks must call this. Raises ConfigError if the pack does not fit into memory.
+    All ranks must call this. Raises torch.OutOfMemoryError if the pack does not fit.
     """
     config = run.config
     ranks = run.ranks
     model = run.engine.module
     pack_number, _ = run.packs.longest()
     pack = run.to_tensors(read_pack(run.packs, pack_number)).to(ranks.device)
-    try:
-        num_layers_needed = layers_to_recompute(run.engine, pack, has_moments=run.state["step"] > 0)
-    except torch.OutOfMemoryError:
-        remedy = "raise zero_stage" if model.num_recomputed else "set `recompute`"
-        raise ConfigError(
-            f"the longest pack, {pack_number} with {pack.num_tokens:,} tokens, does not fit into "
-            f"the memory of the device: {remedy}, or lower tokens_per_pack"
-        ) from None
+    will_compile = model.is_compiled or ranks.device.type == "cuda"
+    if will_compile and ranks.is_first and print_line:
+        print_line("compiling the model, which may take a few minutes the first time")
+    plan = plan_memory(run.engine, pack, has_moments=run.state["step"] > 0)
 
     if config.recompute == "auto":
         # All ranks must agree, because ZeRO-3 gathers the weights of a recomputed layer again.
-        model.num_recomputed = ranks.all_reduce_max(num_layers_needed)
+        model.num_recomputed = ranks.all_reduce_max(plan.num_recomputed)
         if model.num_recomputed and ranks.is_first and print_line:
             print_line(f"recompute: {model.num_recomputed} of {len(model.layers)} layers")

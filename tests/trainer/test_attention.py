@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.trainer.attention import attend, build_mask, interval_rule
+from nextscale.trainer.attention import attend, build_block_mask, build_mask, interval_rule
 from tests.schedules import first_scales
 
 
@@ -105,3 +105,19 @@ def test_flex_attention_gets_the_same_mask():
     length = sequence.num_tokens
     mask = create_mask(interval_rule(start, end), 1, 1, length, length, device="cpu")
     assert np.array_equal(mask[0, 0].numpy(), sequence.dense_mask())
+
+
+@pytest.mark.parametrize("text_length", [1, 127, 128, 500])
+def test_the_block_mask_equals_the_result_of_testing_all_pairs(text_length):
+    from torch.nn.attention.flex_attention import create_block_mask
+
+    documents = [[text(text_length)], [text(9), image(10)], [image(10, "condition"), text(70)]]
+    sequence, _, _ = intervals(*documents)
+    _, start, end = intervals(*documents, [text(256 - sequence.num_tokens % 128)])
+    mask = build_block_mask(start, end)
+    expected = create_block_mask(mask.mask_mod, None, None, len(start), len(start), "cpu")
+    assert mask.seq_lengths == expected.seq_lengths
+    assert expected.full_kv_num_blocks.any()
+    for blocks in ("kv", "full_kv", "q", "full_q"):
+        for name in (f"{blocks}_num_blocks", f"{blocks}_indices"):
+            torch.testing.assert_close(getattr(mask, name), getattr(expected, name))

@@ -114,10 +114,18 @@ def test_a_device_too_small_for_the_longest_pack_is_reported_before_the_first_st
         return forward(self, pack)
 
     monkeypatch.setattr(Decoder, "forward", small)
-    longest = sizes.index(max(sizes))
-    with pytest.raises(ConfigError, match=f"the longest pack, {longest} with {max(sizes)} tokens"):
+    with pytest.raises(ConfigError, match=f"packs of {max(sizes)} tokens does not fit"):
         train(config)
     assert not (Path(config.output) / "log.jsonl").exists()
+
+
+def test_a_lack_of_memory_in_a_step_gets_advice(config, monkeypatch):
+    def fail(_):
+        raise torch.OutOfMemoryError
+
+    monkeypatch.setattr("nextscale.trainer.train.finish_pass", fail)
+    with pytest.raises(ConfigError, match="lower tokens_per_pack"):
+        train(config)
 
 
 @pytest.fixture(scope="module")

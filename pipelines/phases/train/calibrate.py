@@ -11,7 +11,6 @@ same time, so that the fixed cost of a step includes their communication.
 import os
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from dataclasses import replace
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -141,7 +140,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         set_learning_rate,
     )
     from nextscale.trainer.intact import find_text_ids
-    from nextscale.trainer.memory import layers_to_recompute
+    from nextscale.trainer.memory import explain_out_of_memory, plan_memory
     from nextscale.trainer.model import Decoder
     from nextscale.trainer.pretrained import with_initial_shape
 
@@ -160,18 +159,18 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
         with torch.device("meta"):
             model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
-        prepare_model(model, weights={}, config=config, device=device)  # Initialises randomly.
-        engine = build_engine(model, replace(config, micro_batches=1), device)
+        longest = max(tensors, key=lambda pack: pack.num_tokens)
+        with explain_out_of_memory(model, config, ranks, longest.num_tokens):
+            prepare_model(model, weights={}, config=config, device=device)  # Initialises randomly.
+            engine = build_engine(model, replace(config, micro_batches=1), device)
 
-        # Use activation checkpointing in as many layers as the longest sequence needs.
-        if config.recompute == "auto":
-            longest = max(tensors, key=lambda pack: pack.num_tokens)
-            with _explain_out_of_memory(longest):
-                num_layers = layers_to_recompute(engine, longest.to(device), has_moments=False)
-            model.num_recomputed = ranks.all_reduce_max(num_layers)
+            # Use activation checkpointing in as many layers as the longest sequence needs.
+            if config.recompute == "auto":
+                plan = plan_memory(engine, longest.to(device), has_moments=False)
+                model.num_recomputed = ranks.all_reduce_max(plan.num_recomputed)
 
-        set_learning_rate(engine, 0.0)  # Every step then has the same weights.
-        passes_s, update_s = _time_steps(engine, tensors, repeats, device)
+            set_learning_rate(engine, 0.0)  # Every step then has the same weights.
+            passes_s, update_s = _time_steps(engine, tensors, repeats, device)
         engine.destroy()
 
     tokens, targets, pairs = np.array([sequence.counts for sequence in sequences]).T
@@ -275,30 +274,15 @@ def _time_steps(
             torch.distributed.barrier()
             start = now()
             pack = tensors[number].to(device)
-            with _explain_out_of_memory(pack):
-                engine.backward(engine(pack).loss / pack.num_tokens)
-                backward_end = now()
-                finish_pass(engine)
+            engine.backward(engine(pack).loss / pack.num_tokens)
+            backward_end = now()
+            finish_pass(engine)
             updates_s[round_index, number] = now() - backward_end
             passes_s[round_index, number] = backward_end - start
         order = rng.permutation(len(tensors))
     median_passes_s = np.median(passes_s[WARM_UP_ROUNDS:], axis=0)
     median_update_s = float(np.median(updates_s[WARM_UP_ROUNDS:]))
     return median_passes_s, median_update_s
-
-
-@contextmanager
-def _explain_out_of_memory(pack: "PackTensors") -> Iterator[None]:
-    """Convert an out-of-memory error of the device to a ConfigError with advice."""
-    import torch
-
-    try:
-        yield
-    except torch.OutOfMemoryError:
-        raise ConfigError(
-            f"a pack of {pack.num_tokens:,} tokens does not fit into the memory of the device: "
-            "raise train.zero_stage, set train.recompute, or use a smaller model"
-        ) from None
 
 
 def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str]:
