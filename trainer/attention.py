@@ -6,7 +6,7 @@ pairs. All layers share the mask of a pack.
 """
 
 from collections.abc import Callable
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -171,4 +171,8 @@ def _flex_attention() -> Callable[..., Tensor]:
     from torch.nn.attention.flex_attention import flex_attention
 
     # Shapes are dynamic, because packs differ in length and compiling takes longer than many steps.
-    return torch.compile(flex_attention, dynamic=True)
+    compiled = torch.compile(flex_attention, dynamic=True)
+    if torch.cuda.get_device_capability() >= (8, 0):
+        return compiled
+    # With heads of width 128, the default tiles exceed the shared memory of a T4.
+    return partial(compiled, kernel_options={"fwd_BLOCK_M": 16, "fwd_BLOCK_N": 16})

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.nightly
     [
         ("H100", "null_gpu/training.py", "six_graphs or predicted_memory"),
         ("RTX4090", "null_gpu/training.py", "advice"),
-        ("T4", "null_gpu/training.py", "narrow_heads or without_bf16"),
+        ("T4", "null_gpu/training.py", "narrow_heads or wide_heads or without_bf16"),
         ("H100", "test_gpu.py", ""),
         ("T4", "test_gpu.py", "networks or classifier or test_the_tokenizer or sampler"),
     ],

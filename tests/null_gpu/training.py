@@ -4,6 +4,7 @@ import re
 from dataclasses import replace
 
 import pytest
+import torch
 
 from benchmarks.cuda_training import (
     CUDA,
@@ -13,6 +14,7 @@ from benchmarks.cuda_training import (
 )
 from benchmarks.training_work import MODELS, paper_recipe
 from nextscale.infra.errors import ConfigError
+from nextscale.trainer.attention import attend, build_mask
 from nextscale.trainer.engine import for_device
 from nextscale.trainer.train import train
 from tests.trainer.conftest import run_config  # noqa: F401
@@ -65,3 +67,10 @@ def test_a_card_without_bf16_uses_fp32():
     assert for_device(replace(config, precision="auto"), CUDA).precision == "fp32"
     with pytest.raises(ConfigError, match="Null GPU does not support: set it to auto"):
         for_device(config, CUDA)
+
+
+def test_wide_heads_fit_into_shared_memory():
+    positions = torch.arange(1024, device=CUDA)
+    mask = build_mask(positions, positions + 1)
+    heads = [torch.empty(n, 1024, 128, device=CUDA, requires_grad=True) for n in (12, 2, 2)]
+    attend(*heads, mask).sum().backward()
