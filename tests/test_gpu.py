@@ -365,7 +365,9 @@ def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
         "cuda", choose_dtype("auto", "cuda")
     )
     model.compile_layers()
-    pack, allocated = pack_tensors(full_pack(256), model.config, 0.9).to(torch.device("cuda")), {}
+    sequence = full_pack(256, max_tokens=8192)  # This also fits into 15 GB in fp32.
+    pack = pack_tensors(sequence, model.config, 0.9).to(torch.device("cuda"))
+    allocated = {}
     for model.num_recomputed in (4, 4, 0):  # the first pass compiles
         loss = model(pack).loss
         allocated[model.num_recomputed] = torch.cuda.memory_allocated()
