@@ -37,6 +37,7 @@ EXTRAS = {
     "azure": "adlfs",
     "wandb": "wandb",
     "vlm": "openai",
+    "vllm": "vllm",
     "ocr": "rapidocr onnxruntime",
     "text": "py3langid",
 }

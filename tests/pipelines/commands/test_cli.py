@@ -164,7 +164,7 @@ def test_a_missing_package_is_reported_with_its_extra():
 
 def test_the_extras_contain_the_packages_that_messages_name():
     project = tomllib.loads((Path(__file__).parents[3] / "pyproject.toml").read_text())
-    distributions = packages_distributions()
+    distributions = {**packages_distributions(), "vllm": ["vllm"]}  # It has its own environment.
     for extra, packages in EXTRAS.items():
         requirements = project["project"]["optional-dependencies"][extra]
         names = {re.split(r"[<>=\[]", requirement)[0] for requirement in requirements}

@@ -1,0 +1,18 @@
+"""The extra `vllm` can be installed next to all others."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("pins", [[], ["--constraint", "constraints-vllm.txt"]])
+def test_the_extra_resolves(pins):
+    command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", *pins]
+    command += "--extra all --extra vllm --python-platform x86_64-manylinux_2_36".split()
+    command += ["--python-version", "3.11", "--python", sys.executable]
+    result = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, text=True)
+    assert result.returncode == 0, result.stderr
+    assert "\nvllm==" in result.stdout
