@@ -14,6 +14,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import images_of
+from nextscale.infra.networks.hub import without_revision
 from nextscale.infra.recipe_paths import as_written
 from nextscale.infra.schema import CAPTIONS, CHOICES
 from nextscale.operators.columns import append_rows
@@ -94,8 +95,27 @@ class Caption(RequestParameters):
             raise ConfigError("`styles` need the engine openai, transformers or vllm")
         if self.engine_kwargs and self.engine != "vllm":
             raise ConfigError("`engine_kwargs` need the engine vllm")
+        if self.engine == "vllm" and len(self._revisions) > 1:
+            raise ConfigError(
+                f"the model has the revisions {' and '.join(self._revisions)}: set only one of "
+                "`model: NAME@REVISION`, `revision` and `engine_kwargs.revision`"
+            )
         check_styles(self.styles, self.per_image)
         self.check_model()
+
+    @property
+    def _revisions(self) -> list[str]:
+        """The model's revisions from all settings that can name one."""
+        in_name = self.model.removeprefix(without_revision(self.model)).removeprefix("@")
+        revisions = (in_name, self.revision, self.engine_kwargs.get("revision"))
+        return [str(revision) for revision in revisions if revision]
+
+    @property
+    def vllm_arguments(self) -> dict[str, Any]:
+        """The engine arguments for vLLM, including the model's revision."""
+        if self.engine == "vllm" and self._revisions:
+            return self.engine_kwargs | {"revision": self._revisions[0]}
+        return self.engine_kwargs
 
     @property
     def identity(self) -> str:
@@ -103,7 +123,7 @@ class Caption(RequestParameters):
         if self.engine == "transformers":
             return self.checkpoint.identity
         settings = {
-            name: value for name, value in self.engine_kwargs.items() if name not in SPEED_SETTINGS
+            name: value for name, value in self.vllm_arguments.items() if name not in SPEED_SETTINGS
         }
         return json.dumps(settings, sort_keys=True)
 

@@ -63,7 +63,7 @@ class RequestParameters(Endpoint):
     # Further fields of each request, such as {top_p: 0.9}. For the engine `transformers`, use the
     # fields of its GenerationConfig.
     extra_body: dict[str, Any] = field(default_factory=dict, hash=False)
-    # Hub revision of the model for the engine `transformers`, as in `model: HUB_ID@REVISION`.
+    # Hub revision of the model for `transformers` and `vllm`, as in `model: HUB_ID@REVISION`.
     revision: str | None = None
     # Options of the model's image processor, for the engine `transformers`. By default, images are
     # not split into tiles.

@@ -40,7 +40,7 @@ class Vllm:
     engines: int = 1  # Number of vLLM engines. Each loads its own replica of the model.
     batch_rows: int = 32  # Number of requests per batch.
     batches: int = 8  # Number of batches that one engine processes concurrently.
-    cpu_workers: int = 1  # Number of processes for each of the three CPU stages before the engine.
+    cpu_workers: int = 1  # Number of processes that load the images and build the requests.
     accelerator_type: str | None = None  # The GPU type that engines require, as Ray names it.
 
     def __post_init__(self) -> None:

@@ -7,7 +7,7 @@ phase runs, and `Caption` finds them there like cached API responses. An interru
 repeats the batches in progress. Answers are keyed by the sample and a hash of the request, so that
 changing rules, styles or checks only sends the new questions.
 
-vLLM is optional: pip install 'ray[llm]'.
+The engines need the extra `vllm`.
 """
 
 import json
@@ -17,6 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import fields
 from functools import partial
+from textwrap import shorten
 from typing import Any
 
 import pyarrow as pa
@@ -24,6 +25,7 @@ import pyarrow.compute as pc
 import ray
 
 from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import make_schema
 from nextscale.infra.store.fence import call_fenced
 from nextscale.infra.store.storage import Storage
@@ -33,15 +35,20 @@ from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers
 from nextscale.pipelines.engine.budget import budget_left
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.progress import MAX_SILENCE_S, clock, repeat
 from nextscale.pipelines.engine.reuse import Job, make_job
 from nextscale.pipelines.engine.table import stored
-from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus, require_vllm, vllm_processor
+from nextscale.pipelines.phases.curate.vllm_engine import (
+    START_FAILURE,
+    engine_gpus,
+    require_vllm,
+    vllm_processor,
+)
 from nextscale.pipelines.recipes.images import Vllm
 
 logger = logging.getLogger(__name__)
 
-WAVE_PARTS = 16  # One Ray dataset processes this many parts of the table.
-REPORT_EVERY_S = 10.0
+BUDGET_INTERVAL_S = 10.0
 
 
 def answer_with_vllm(
@@ -86,46 +93,69 @@ def fetch_answers(
         num_gpus: The number of GPUs that the processor uses, for cost accounting.
 
     Raises:
-        ConfigError: If the budget is used up.
+        ConfigError: If the budget is used up, or an engine does not start.
     """
     job = make_job(storage, phase, retry)
     outdated = [
         part for part in range(phase.num_parts) if retry is not None or job.current(part) is None
     ]
+    if not outdated:
+        return
     budget_left(storage)  # This raises if the budget is used up.
 
-    last_report_s = time.monotonic()
+    # All parts are in one dataset, because each dataset starts its own engines.
+    summaries = processor(_question_dataset(job, outdated, workers)).map_batches(
+        # Workers store the answers, but only while this run holds its lock on the table.
+        partial(call_fenced, job.fences, keep_answers),
+        fn_args=(storage,),
+        batch_size=None,
+        batch_format="pyarrow",
+    )
+    started_s = time.monotonic()
+    booked_s = started_s
     num_kept = 0
     num_failed = 0
     first_error = ""
-    for first in range(0, len(outdated), WAVE_PARTS):
-        questions = _question_dataset(job, outdated[first : first + WAVE_PARTS], workers)
-        summaries = processor(questions).map_batches(
-            # Workers store the answers, but only while this run holds its lock on the table.
-            partial(call_fenced, job.fences, keep_answers),
-            fn_args=(storage,),
-            batch_size=None,
-            batch_format="pyarrow",
-        )
-        for summary in summaries.iter_rows():
+
+    def log_progress() -> None:
+        state = "starting vLLM, which can take minutes"
+        if num_kept or num_failed:
+            state = f"{num_kept:,} answers so far, {num_failed:,} without"
+        elapsed = clock(time.monotonic() - started_s)
+        logger.info(f"  {phase.table:<28} {state}  (running for {elapsed})")
+
+    with repeat(log_progress, MAX_SILENCE_S):
+        for summary in _run_dataset(summaries):
             num_kept += summary["kept"]
             num_failed += summary["failed"]
             USED["vlm_tokens"] += summary["vlm_tokens"]
             first_error = first_error or summary["message"]
 
             now_s = time.monotonic()
-            # Periodically book the GPU time, stop if the budget is used up, and log progress.
-            if now_s - last_report_s > REPORT_EVERY_S:
-                USED["gpu_s"] += (now_s - last_report_s) * num_gpus
-                last_report_s = now_s
+            # Periodically book the GPU time, and stop if the budget is used up.
+            if now_s - booked_s > BUDGET_INTERVAL_S:
+                USED["gpu_s"] += (now_s - booked_s) * num_gpus
+                booked_s = now_s
                 budget_left(storage)
-                logger.info(
-                    f"  {phase.table:<28} {num_kept:,} answers so far, {num_failed:,} without"
-                )
 
-    USED["gpu_s"] += (time.monotonic() - last_report_s) * num_gpus
+    USED["gpu_s"] += (time.monotonic() - booked_s) * num_gpus
     result = f"{num_kept:,} new answers, {num_failed:,} without {first_error}".rstrip()
     logger.info(f"  {phase.table:<28} {result}")
+
+
+def _run_dataset(dataset: Any) -> Iterator[dict[str, Any]]:
+    """Yield the rows of a Ray dataset. Raises ConfigError if an engine does not start."""
+    try:
+        yield from dataset.iter_rows()
+    except ray.exceptions.ActorDiedError as error:
+        # Ray only passes on the text of an error in an actor's constructor.
+        _, is_start_failure, reason = str(error).rpartition(START_FAILURE)
+        if not is_start_failure:
+            raise
+        raise ConfigError(
+            f"captions.operator: {START_FAILURE}{shorten(reason, 400).rstrip('.')}. Check `model` "
+            "and `engine_kwargs`: `vllm serve` with the same settings prints the details"
+        ) from None
 
 
 def _question_dataset(job: Job, parts: list[int], workers: int) -> Any:
@@ -190,7 +220,6 @@ class Questions:
                 "folder": answers.folder,
                 "sample_id": ids[row],
                 "key": key,
-                "max_tokens": question.parameters["max_tokens"],
                 "request": json.dumps(question.body()),
             }
             for row, key, question in self.caption.questions(batch)
@@ -203,7 +232,6 @@ QUESTIONS = make_schema(
     ("folder", pa.string()),
     ("sample_id", pa.string()),
     ("key", pa.string()),
-    ("max_tokens", pa.int32()),
     ("request", pa.large_string()),  # The JSON body of a chat completion, including the image.
 )
 

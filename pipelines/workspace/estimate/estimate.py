@@ -39,7 +39,7 @@ from nextscale.pipelines.engine.sizing import size_pool
 from nextscale.pipelines.engine.table import Table
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.endpoints import vllm_engines
-from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus
+from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus, phase_cpus
 from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.pipelines.phases.tokenize import update_tokens
@@ -68,7 +68,6 @@ SLOW_ROWS = 64  # The default size if tokenizing one row takes seconds.
 BATCHES = 8  # Each phase divides the sample into at least this many batches.
 MIN_BATCHES_PER_WORKER = 4
 GPU_ROWS_PER_S = 1_000  # Without a GPU to measure, the cores per GPU refer to this round speed.
-VLLM_CPU_STAGES = 3  # The stages before a vLLM engine, each of which has `cpu_workers` processes.
 Units = tuple[tuple[float, str], ...]
 """The size and the suffix of each unit of measurement, the largest first."""
 
@@ -477,8 +476,7 @@ def _add_times(
         # Requests overlap, so their summed latency (`answer_s`) is divided by the concurrency.
         concurrency = min(vllm.batch_rows * vllm.batches, max(1, rows.sum() / vllm.engines))
         engine_s = estimate.answer_s / concurrency
-        num_cpus = VLLM_CPU_STAGES * vllm.cpu_workers + 1
-        cpu_s = cpu_s + engine_s / vllm.engines * num_cpus
+        cpu_s = cpu_s + engine_s / vllm.engines * phase_cpus(caption, vllm)
         gpu_s = gpu_s + engine_s * engine_gpus(caption)
     return replace(estimate, cpu_s=cpu_s, gpu_s=gpu_s)
 

@@ -1,14 +1,16 @@
 """Answers through `ray.data.llm`: configuration, processors, resume and failures.
 
-vLLM needs GPUs, so that its engine is replaced. All other stages are Ray's own.
+The engine is replaced here. The nightly tests in tests/inference use the real one.
 """
 
 import base64
 import io
+import json
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import MagicMock
 
 import pyarrow as pa
 import pytest
@@ -67,17 +69,15 @@ def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path:
     caption = Caption(engine="vllm", model=str(model), styles=STYLES, per_image=2)
     phase = make_phase(recipe, materialize, caption)
     processor = vllm_processor(caption, VLLM)
-    stages = ["PrepareMultimodalStage", "ChatTemplateStage", "TokenizeStage", "vLLMEngineStage"]
-    assert processor.list_stage_names() == stages
+    assert processor.list_stage_names() == ["vLLMEngineStage"]
     engine = processor.stages["vLLMEngineStage"].fn_constructor_kwargs
     assert engine["model"] == str(model)
-    assert engine["should_continue_on_error"]
     assert engine["engine_kwargs"]["limit_mm_per_prompt"] == {"image": 1}
 
     log = tmp_path / "requests"
 
     class Engine(StatefulStageUDF):
-        """Reads and writes the columns of vLLM's stage, and fails for square images."""
+        """Reads and writes the columns of `ChatEngine`, and fails for square images."""
 
         def __init__(self, data_column: str, expected_input_keys: list[str], **rest: Any) -> None:
             super().__init__(data_column, expected_input_keys)
@@ -86,20 +86,21 @@ def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path:
             with log.open("a") as file:
                 file.write("request\n" * len(batch))
             for row in batch:
-                image, text = row["messages"][0]["content"]
+                request = json.loads(row["request"])
+                image, text = request["messages"][0]["content"]
                 data = base64.b64decode(image["image_url"]["url"].partition(",")[2])
                 width, height = Image.open(io.BytesIO(data)).size
-                max_tokens = row["sampling_params"]["max_tokens"]
+                max_tokens = request["max_tokens"]
                 yield {
                     self.IDX_IN_BATCH_COLUMN: row[self.IDX_IN_BATCH_COLUMN],
-                    "generated_text": f"{text['text']} It is {width} x {height}.",
-                    "num_generated_tokens": 20,
-                    "num_input_tokens": 300,
-                    "time_taken_llm": 0.25,
+                    "text": f"{text['text']} It is {width} x {height}.",
+                    "num_tokens": 20,
+                    "finish_reason": "length" if max_tokens == 20 else "stop",
+                    "num_prompt_tokens": 300,
+                    "latency_s": 0.25,
                     "__inference_error__": "" if width != height else f"no squares: {max_tokens}",
                 }
 
-    # The other stages load vLLM or the model's files, and the engine needs a GPU.
     processor.stages.clear()
     processor.stages["Engine"] = StatefulStage(fn=Engine)
     fetch_answers(recipe.storage, phase, processor)
@@ -204,6 +205,17 @@ def test_only_matching_failed_rows_start_the_engine(
     changed = replace(phase, row_filter="others")
     answer_with_vllm(VLLM, recipe.storage, changed, Retry(stage="load"))
     assert len(started) == 5
+
+
+def test_engines_start_once_for_all_parts(
+    recipe: ImageRecipe, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    phase = MagicMock(num_parts=1_000, table="captions/photos")
+    monkeypatch.setattr(vllm_module, "make_job", MagicMock())
+    monkeypatch.setattr(vllm_module, "_question_dataset", lambda job, parts, workers: parts)
+    processor = MagicMock()
+    fetch_answers(recipe.storage, phase, processor, retry=Retry())
+    processor.assert_called_once_with(list(range(1_000)))
 
 
 def test_failures_are_counted_and_not_stored(tmp_path: Path) -> None:

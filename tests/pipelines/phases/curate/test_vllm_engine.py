@@ -1,14 +1,14 @@
 """The configuration of the vLLM engine, and its checks before the start."""
 
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from nextscale.infra.config import build
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, MissingExtraError
 from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.phases.curate.vllm_engine import check_vllm, engine_config
 from nextscale.pipelines.recipes.images import Vllm
@@ -36,19 +36,31 @@ def test_the_configuration_is_that_of_ray() -> None:
     }
     assert (config.concurrency, config.batch_size, config.max_concurrent_batches) == (3, 16, 8)
     assert config.accelerator_type == "H100"
-    assert config.should_continue_on_error
-    stage = {"enabled": True, "concurrency": 4, "num_cpus": 1.0}
-    assert config.prepare_multimodal_stage == stage
-    assert config.tokenize_stage == config.chat_template_stage == {**stage, "num_cpus": 0.5}
-    assert not config.detokenize_stage
     assert caption.engine_kwargs == {"tensor_parallel_size": 2, "max_model_len": 8192}  # untouched
+
+
+@pytest.mark.parametrize(
+    "settings", [{"model": "lab/m@v2"}, {"revision": "v2"}, {"engine_kwargs": {"revision": "v2"}}]
+)
+def test_a_revision_reaches_the_engine_and_the_keys_of_answers(settings: dict[str, Any]) -> None:
+    latest = Caption(engine="vllm", model="lab/m")
+    caption = replace(latest, **settings)
+    config = engine_config(caption, VLLM)
+    assert (config.model_source, config.engine_kwargs["revision"]) == ("lab/m", "v2")
+    [style] = caption.all_styles
+    assert caption.prompt_hash(style) != latest.prompt_hash(style)
+
+
+def test_two_revisions_are_refused() -> None:
+    with pytest.raises(ConfigError, match="revisions v1 and v2: set only one"):
+        Caption(engine="vllm", model="lab/m@v1", revision="v2")
 
 
 def test_vllm_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="engines is 0: use at least 1"):
         build(Vllm, {"engines": 0})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(ConfigError, match=r"pip install 'ray\[llm\]'"):
+    with pytest.raises(MissingExtraError, match=r"\[vllm\]"):
         check_vllm(Caption(engine="vllm", model="m"), VLLM)
 
 
