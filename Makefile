@@ -69,6 +69,21 @@ test: setup  ## the fast tests, or those of one package: make test PACKAGE=packi
 test-integration: setup  ## tests with real components: Ray, servers, published models and the wheel
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'integration and not nightly' tests/$(PACKAGE)
 
+# vLLM for tests on a CPU. This environment sees .venv, and adds the pins that differ, without GPU kernels.
+GPU_PACKAGES := torch|triton|nvidia|cuda|nccl|nixl|flashinfer|tilelang|tokenspeed|humming|quack|z3|pynv
+.venv/vllm/.ready: constraints-vllm.txt $(READY)
+	$(BIN)/python -m venv --clear --without-pip $(@D)
+	$(BIN)/pip freeze --exclude-editable | tr _ - | grep -vixFf - $< | grep -vE '^($(GPU_PACKAGES))' > $(@D)/requirements.txt
+	$(BIN)/pip --python $(@D) install --quiet --no-deps --no-compile --requirement $(@D)/requirements.txt
+	packages=$$(cd .venv && echo lib/*/site-packages); echo "import site; site.addsitedir('$(CURDIR)/.venv/$$packages')" > $(@D)/$$packages/main.pth
+	@touch $@
+
+.venv/llama/.ready: | $(READY)
+	micromamba create --yes --quiet --prefix $(CURDIR)/$(@D) --channel conda-forge 'llama.cpp=9222=cpu*'
+	$(INSTALL) --quiet gguf
+	@touch $@
+
+test-nightly: .venv/vllm/.ready .venv/llama/.ready
 test-nightly: setup  ## long trainings, real timeouts, repetitions, the demos' data and Megatron-Energon
 	$(INSTALL) --quiet megatron-energon
 	$(BIN)/pytest $(TEST_OPTIONS) -m nightly tests/$(PACKAGE)

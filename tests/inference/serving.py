@@ -1,0 +1,61 @@
+"""Start real inference servers on this machine, and write recipes that ask them."""
+
+import json
+import shutil
+import subprocess
+import sys
+import urllib.request
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from nextscale.tests.clusters.servers import free_ports, unavailable, wait_until
+
+
+def installed_program(component: str, name: str) -> Path:
+    """Return a program that the Makefile has installed into .venv/COMPONENT, or skip the test."""
+    program = Path(sys.prefix, component, "bin", name)
+    if not program.exists():
+        unavailable(f"needs {component}: make test-nightly installs it")
+    return program
+
+
+@contextmanager
+def serve(command: list[Any], environment: dict[str, str] | None = None) -> Iterator[str]:
+    """Run a server, and yield its `base_url` once it has loaded its model."""
+    [port] = free_ports(1)
+    address = f"http://127.0.0.1:{port}"
+
+    def is_ready() -> bool:
+        assert server.poll() is None, "the server has stopped"
+        try:
+            urllib.request.urlopen(f"{address}/health", timeout=10).close()
+        except OSError:
+            return False
+        return True
+
+    command = [*command, "--host", "127.0.0.1", "--port", str(port)]
+    with subprocess.Popen(command, env=environment) as server:
+        try:
+            wait_until(is_ready, timeout_s=800)
+            yield f"{address}/v1"
+        finally:
+            server.terminate()
+
+
+def write_recipe(folder: Path, photos: Path, **sections: Any) -> str:
+    """Write a recipe for the photographs cat.png and cup.png, and return its path."""
+    (folder / "images").mkdir(parents=True)
+    for name, original in (("cat", "chelsea"), ("cup", "coffee")):
+        shutil.copy(photos / f"{original}.png", folder / f"images/{name}.png")
+    recipe = {
+        "dataset": "photos",
+        "workspace": "workspace",
+        "sources": [{"name": "photos", "kind": "folder", "path": "images"}],
+        "scores": [],
+        "documents": {"level": 64},
+    }
+    path = folder / "recipe.yaml"
+    path.write_text(json.dumps(recipe | sections))
+    return str(path)

@@ -1,0 +1,50 @@
+"""Captions and both kinds of judges from the real server of llama.cpp."""
+
+from collections.abc import Iterator
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+
+import nextscale
+from nextscale.infra.networks.hub import find_checkpoint
+from nextscale.tests.inference.serving import installed_program, serve, write_recipe
+
+pytestmark = pytest.mark.nightly
+
+
+@pytest.fixture
+def base_url(smolvlm: str) -> Iterator[str]:
+    program = installed_program("llama", "llama-server")
+    # The package gguf is installed together with the server.
+    from nextscale.tests.inference.smolvlm_gguf import convert_smolvlm
+
+    with TemporaryDirectory() as folder:  # pytest would keep these files, which have 1 GB.
+        text = Path(folder, "text.gguf")
+        vision = Path(folder, "vision.gguf")
+        convert_smolvlm(find_checkpoint(smolvlm).download(), text, vision)
+        command = [program, "--model", text, "--mmproj", vision, "--alias", smolvlm]
+        command += "--ctx-size 2048 --parallel 1 --threads 1 --no-warmup".split()
+        command += "--flash-attn off --cache-type-k f32 --cache-type-v f32".split()
+        with serve(command) as url:
+            yield url
+
+
+def test_captions_and_judges(base_url, smolvlm, photos, tmp_path):
+    model = {"engine": "openai", "model": smolvlm, "base_url": base_url}
+    judge = model | {"use": "judge", "max_tokens": 120, "reasons": "none"}
+    with_schema = judge | {"prompt": "animal (1 to 5): Does it show an animal?"}
+    with_logprobs = judge | {"prompt": "kind (cat | cup): What is this?", "logprobs": True}
+    scores = [
+        {"name": "rating", "operators": [with_schema]},
+        {"name": "choice", "operators": [with_logprobs]},
+    ]
+    captions = {"operator": model | {"max_tokens": 40}}
+    dataset = nextscale.open(write_recipe(tmp_path, photos, scores=scores, captions=captions))
+    dataset.curate()
+
+    rows = dataset.df().sort_values("location").to_dict("records")
+    for subject, row in zip(("cat", "cup"), rows, strict=True):
+        assert subject in row["caption"]
+        assert row["kind"] == subject
+        assert 1 <= row["animal"] <= 5  # This small model follows the schema, but rates badly.
