@@ -50,7 +50,7 @@ from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import session
 
 show_messages()
-with session.lazy_session(num_cpus=2):
+with session.lazy_session(num_cpus=3):
     for recipe in sys.argv[1:]:
         try:
             nextscale.open(recipe).curate()

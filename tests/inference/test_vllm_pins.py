@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize("pins", [[], ["--constraint", "constraints-vllm.txt"]])
 def test_the_extra_resolves(pins):
     command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", *pins]

@@ -78,12 +78,8 @@ def engine_gpus(caption: Caption) -> int:
 
 
 def phase_cpus(caption: Caption, vllm: Vllm) -> int:
-    """Return how many CPUs Ray reserves while the engines run."""
-    num_cpus = vllm.cpu_workers + 1  # One CPU stores the answers.
-    gpus = engine_gpus(caption)
-    if gpus > 1:  # Such an engine has a worker with one CPU for each GPU.
-        num_cpus += vllm.engines * gpus
-    return num_cpus
+    """Return the number of CPUs: one for each worker and each GPU, and one to store answers."""
+    return vllm.cpu_workers + vllm.engines * engine_gpus(caption) + 1
 
 
 def require_vllm(caption: Caption, vllm: Vllm) -> None:
