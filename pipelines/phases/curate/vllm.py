@@ -38,12 +38,7 @@ from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, clock, repeat
 from nextscale.pipelines.engine.reuse import Job, make_job
 from nextscale.pipelines.engine.table import stored
-from nextscale.pipelines.phases.curate.vllm_engine import (
-    START_FAILURE,
-    engine_gpus,
-    require_vllm,
-    vllm_processor,
-)
+from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus, require_vllm, vllm_processor
 from nextscale.pipelines.recipes.images import Vllm
 
 logger = logging.getLogger(__name__)
@@ -148,6 +143,9 @@ def _run_dataset(dataset: Any) -> Iterator[dict[str, Any]]:
     try:
         yield from dataset.iter_rows()
     except ray.exceptions.ActorDiedError as error:
+        # The import is late because it loads PyTorch and vLLM.
+        from nextscale.pipelines.phases.curate.vllm_chat import START_FAILURE
+
         # Ray only passes on the text of an error in an actor's constructor.
         _, is_start_failure, reason = str(error).rpartition(START_FAILURE)
         if not is_start_failure:

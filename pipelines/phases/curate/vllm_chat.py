@@ -17,7 +17,8 @@ from ray.llm._internal.batch.stages.vllm_engine_stage import vLLMEngineStageUDF
 
 from nextscale.operators.vlm.chat_completions import answer_in
 from nextscale.operators.vlm.stored_answers import Answer
-from nextscale.pipelines.phases.curate.vllm_engine import START_FAILURE
+
+START_FAILURE = "vLLM did not start: "  # The driver recognizes this error by its text.
 
 
 class ChatEngine(vLLMEngineStageUDF):

@@ -20,8 +20,6 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.engine.session import start_ray
 from nextscale.pipelines.recipes.images import Vllm
 
-START_FAILURE = "vLLM did not start: "  # The driver recognizes this error by its text.
-
 
 def check_vllm(caption: Caption, vllm: Vllm) -> None:
     """Raise MissingExtraError without vLLM, and ConfigError if its settings are invalid."""
