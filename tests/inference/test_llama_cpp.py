@@ -32,8 +32,8 @@ def base_url(smolvlm: str) -> Iterator[str]:
 
 def test_captions_and_judges(base_url, smolvlm, photos, tmp_path):
     model = {"engine": "openai", "model": smolvlm, "base_url": base_url}
-    judge = model | {"use": "judge", "max_tokens": 120, "reasons": "none"}
-    with_schema = judge | {"prompt": "animal (1 to 5): Does it show an animal?"}
+    judge = model | {"use": "judge", "max_tokens": 120}
+    with_schema = judge | {"prompt": "animal (1 to 5): Does it show an animal?", "reasons": "why"}
     with_logprobs = judge | {"prompt": "kind (cat | cup): What is this?", "logprobs": True}
     scores = [
         {"name": "rating", "operators": [with_schema]},
