@@ -171,7 +171,7 @@ def _flex_attention() -> Callable[..., Tensor]:
     from torch.nn.attention.flex_attention import flex_attention
 
     # Shapes are dynamic, because packs differ in length and compiling takes longer than many steps.
-    compiled = torch.compile(flex_attention, dynamic=True)
+    compiled: Callable[..., Tensor] = torch.compile(flex_attention, dynamic=True)
     if torch.cuda.get_device_capability() >= (8, 0):
         return compiled
     # With heads of width 128, the default tiles exceed the shared memory of a T4.

@@ -106,7 +106,7 @@ def _generation_settings(values: dict[str, Any]) -> "Generation":
     given = {field.name: values.get(field.name) for field in fields(Generation)}
     for name in ("temperature", "guidance"):
         if given[name] is not None:
-            per_scale = numbers(given[name], float, f"--{name}")
+            per_scale = numbers(values[name], float, f"--{name}")
             given[name] = per_scale if len(per_scale) > 1 else per_scale[0]
     return Generation(**{name: value for name, value in given.items() if value is not None})
 
