@@ -7,8 +7,8 @@ CPU_TORCH ?= https://download.pytorch.org/whl/cpu
 # Of pip's hundreds of lines, show the large downloads and the start of its slow last step.
 PROGRESS := { grep --line-buffered -oE 'Downloading.*[MG]B\)|^Installing collected packages' || true; }
 SHELL := bash
-# The S3 server of tests/clusters, where CONTRIBUTING.md installs it
-export PATH := $(PATH):$(CURDIR)/.venv/seaweedfs/bin
+# The tests find their S3 server and Kubernetes here.
+export PATH := $(PATH):$(CURDIR)/.venv/seaweedfs/bin:$(CURDIR)/.venv/kubernetes/bin
 export PATH := $(PATH):$(CURDIR)/.venv/azurite/node_modules/.bin:$(CURDIR)/.venv/gcs-emulator/bin
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
@@ -83,24 +83,23 @@ GPU_PACKAGES := torch|triton|nvidia|cuda|nccl|nixl|flashinfer|tilelang|tokenspee
 	$(INSTALL) --quiet gguf
 	@touch $@
 
-test-nightly: .venv/vllm/.ready .venv/llama/.ready
-test-nightly: setup  ## long trainings, real timeouts, repetitions, the demos' data and Megatron-Energon
-	$(INSTALL) --quiet megatron-energon
-	$(BIN)/pytest $(TEST_OPTIONS) -m nightly tests/$(PACKAGE)
-
 # The emulators of Azure's and Google's stores, for tests/clusters/clouds.py
-test-nightly: .venv/azurite/.ready .venv/gcs-emulator/.ready
 .venv/azurite/.ready:
 	npm install --prefix $(@D) --no-audit --no-fund --ignore-scripts azurite@3.37.0
 	@touch $@
+
 .venv/gcs-emulator/.ready: | $(BIN)/pip
 	$(INSTALL) --quiet --target $(@D) gcp-storage-emulator==2026.7.19
 	@touch $@
 
-export PATH := $(PATH):$(CURDIR)/.venv/kubernetes/bin
-test-nightly: .venv/kubernetes
-.venv/kubernetes:
-	micromamba create --quiet -y -p "$(CURDIR)/$@" -c conda-forge kubernetes-server=1.34 kubernetes-client=1.34 etcd openssl
+.venv/kubernetes/.ready:
+	micromamba create --quiet -y -p "$(CURDIR)/$(@D)" -c conda-forge kubernetes-server=1.34 kubernetes-client=1.34 etcd openssl
+	@touch $@
+
+COMPONENTS := vllm llama azurite gcs-emulator kubernetes
+test-nightly: setup $(COMPONENTS:%=.venv/%/.ready)  ## long tests, and heavy components that it installs with micromamba and npm
+	$(INSTALL) --quiet megatron-energon
+	$(BIN)/pytest $(TEST_OPTIONS) -m nightly tests/$(PACKAGE)
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue
 	$(BIN)/python -c "import sys, torch; torch.cuda.is_available() or sys.exit('make: PyTorch finds no GPU: make test uses a simulated one')"
