@@ -82,9 +82,11 @@ def check_extras() -> str:
     names = [extra for extra in packages_by_extra if extra not in ("all", "dev", "docs")]
     missing = [extra for extra in names if not is_complete(extra)]
     installed = ", ".join(extra for extra in names if extra not in missing) or "none"
-    if not missing:
+    # vLLM needs NVIDIA GPUs, and would replace PyTorch with an older version.
+    advised = [extra for extra in missing if extra != "vllm"]
+    if not advised:
         return installed
-    return f"{installed}. For the others: {install_command(*missing)}"
+    return f"{installed}. For the others: {install_command(*advised)}"
 
 
 def _has(distribution: str) -> bool:
