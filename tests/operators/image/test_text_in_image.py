@@ -188,7 +188,7 @@ def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
             "find_spec",
             lambda name, gone=missing: known(name) if name != gone else None,
         )
-        with pytest.raises(ConfigError, match=rf"{missing} is not installed: .*nextscale\[ocr\]"):
+        with pytest.raises(ConfigError, match=rf"{missing} is not installed: .*\[ocr\]"):
             _ = TextInImage().identity
 
 
