@@ -46,6 +46,9 @@ class GoogleBucket:
             if os.environ.get(GOOGLE_KEY):
                 options["token"] = json.loads(os.environ[GOOGLE_KEY])
             elif os.environ.get(GOOGLE_KEY_FILE):
+                if not os.path.exists(os.environ[GOOGLE_KEY_FILE]):
+                    # Google's message repeats the value, which may be the key instead of its path.
+                    raise FileNotFoundError("the variable is not the path of an existing key file")
                 # By default, gcsfs would continue anonymously if the file is invalid.
                 options["token"] = "google_default"
             self._driver = _Driver(**options)

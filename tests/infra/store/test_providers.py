@@ -58,6 +58,11 @@ def test_malformed_credentials_name_their_variable(refusal, monkeypatch, url, va
     assert variable in refusal(path=url)
 
 
+def test_a_key_in_place_of_its_path_is_not_printed(refusal, monkeypatch):
+    monkeypatch.setenv("GOOGLE_APPLICATION_CREDENTIALS", '{"private_key": "top-secret"}')
+    assert "top-secret" not in refusal(workspace="gs://a/b")
+
+
 def test_a_workspace_without_leases_is_refused(refusal):
     assert "does not support the leases" in refusal(workspace="memory://no-leases")
     assert not Storage("memory://no-leases").find()
