@@ -28,11 +28,7 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 
-from nextscale.infra.errors import (
-    ConfigError,
-    LeaseLostError,
-    StoreUnavailableError,
-)
+from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailableError
 from nextscale.infra.installation import install_command
 from nextscale.infra.store.fence import check_fences
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
@@ -70,6 +66,8 @@ class Storage:
             raise ConfigError(f"`{self.root}`: write local paths without `{scheme}://`")
 
         provider = provider_of(self.root)
+        if provider and self.root.startswith(f"{scheme}:///"):
+            raise ConfigError(f"`{self.root}` has no bucket: write {scheme}://BUCKET/FOLDER")
         try:
             if provider:
                 return importlib.import_module(provider.module).connect(scheme)

@@ -63,6 +63,11 @@ def test_a_key_in_place_of_its_path_is_not_printed(refusal, monkeypatch):
     assert "top-secret" not in refusal(workspace="gs://a/b")
 
 
+@pytest.mark.parametrize("scheme", ["s3", "gs", "az"])
+def test_a_url_without_a_bucket_is_refused(refusal, scheme):
+    assert "has no bucket" in refusal(workspace=f"{scheme}:///folder")
+
+
 def test_a_workspace_without_leases_is_refused(refusal):
     assert "does not support the leases" in refusal(workspace="memory://no-leases")
     assert not Storage("memory://no-leases").find()
