@@ -24,7 +24,7 @@ ADMIT = "create --namespace restricted --dry-run=server --validate=strict --outp
 @pytest.fixture(scope="module")
 def kubectl(tmp_path_factory):
     """A function that runs kubectl against a new server, which has the namespace `restricted`."""
-    require("kube-apiserver", "make .venv/kubernetes")
+    require("kube-apiserver", "make .venv/kubernetes/.ready")
     folder = tmp_path_factory.mktemp("kubernetes")
     api_port, etcd_port, peer_port = free_ports(3)
     token = secrets.token_hex()
