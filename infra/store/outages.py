@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from nextscale.infra.errors import StoreUnavailableError
+from nextscale.infra.errors import ConfigError, StoreUnavailableError
 from nextscale.infra.global_settings import RAY_JOB, STORE_WAIT, STORE_WAIT_S
 from nextscale.infra.store.providers import Provider
 
@@ -53,7 +53,7 @@ class Retries:
             self.failing_since_s = time.monotonic()
         is_batch_job = any(name in os.environ for name in BATCH_JOB_VARIABLES)
         default_s = STORE_WAIT_S if is_batch_job or self.host in _reached_hosts else SHORT_WAIT_S
-        wait_s = float(os.environ.get(STORE_WAIT, default_s))
+        wait_s = read_wait_s(default_s)
         limit_s = min(wait_s, SHORT_WAIT_S) if self.host in _unavailable_hosts else wait_s
         if time.monotonic() - self.failing_since_s >= limit_s:
             _unavailable_hosts.add(self.host)
@@ -67,3 +67,12 @@ class Retries:
         delay_s = min(FIRST_DELAY_S * 3.0 ** min(self.num_failures, 10), MAX_DELAY_S)
         self.num_failures += 1
         return delay_s * _jitter.uniform(0.5, 1.0)
+
+
+def read_wait_s(default_s: float = STORE_WAIT_S) -> float:
+    """Return the seconds to wait for a store. Raises ConfigError if `STORE_WAIT` is invalid."""
+    value = os.environ.get(STORE_WAIT, default_s)
+    try:
+        return float(value)
+    except ValueError:
+        raise ConfigError(f"{STORE_WAIT} is `{value}`: set it to seconds, such as 600") from None

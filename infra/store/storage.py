@@ -31,6 +31,7 @@ import pyarrow.parquet as pq
 from nextscale.infra.errors import ConfigError, LeaseLostError, StoreUnavailableError
 from nextscale.infra.installation import install_command
 from nextscale.infra.store.fence import check_fences
+from nextscale.infra.store.outages import read_wait_s
 from nextscale.infra.store.part_files import encode, encode_part, has_media, without_media
 from nextscale.infra.store.providers import S3, provider_of
 
@@ -68,6 +69,8 @@ class Storage:
         provider = provider_of(self.root)
         if provider and self.root.startswith(f"{scheme}:///"):
             raise ConfigError(f"`{self.root}` has no bucket: write {scheme}://BUCKET/FOLDER")
+        if provider:
+            read_wait_s()  # A mistake must not only show at the first outage.
         try:
             if provider:
                 return importlib.import_module(provider.module).connect(scheme)

@@ -81,3 +81,8 @@ def test_workers_get_only_the_secrets_of_stores(tmp_path, monkeypatch):
     others = {"AZURE_OPENAI_API_KEY": "c", "GOOGLE_API_KEY": "d"}
     monkeypatch.setattr(os, "environ", needed | others)
     assert store_variables() == needed | {"NEXTSCALE_GOOGLE_KEY": key}
+
+
+def test_a_wait_with_a_unit_is_refused_before_any_request(refusal, monkeypatch):
+    monkeypatch.setenv("NEXTSCALE_STORE_WAIT_S", "10m")
+    assert "NEXTSCALE_STORE_WAIT_S is `10m`" in refusal(workspace="s3://a/b")
