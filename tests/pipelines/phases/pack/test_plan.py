@@ -79,7 +79,8 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
     assert sum(name.startswith("part-") for name in names) > 2
     assert sum(name.startswith("shard-") for name in names) > 5
     numbered = ("part-", "shard-", "00-part.", "01-part.")  # The last two contain versions.
-    assert len(names) == sum(name.startswith(numbered) for name in names) + 4
+    others = sorted(name for name in names if not name.startswith(numbered))
+    assert others == ["README.md", "_table.json", "index.parquet", "packs.json", "provenance.json"]
 
     killed, packs = packs_in("killed")
     job, script = tmp_path / "job", tmp_path / "run.py"
