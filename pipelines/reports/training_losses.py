@@ -11,6 +11,7 @@ import duckdb
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import traces
 from nextscale.pipelines.reports.contact_sheets import Choice, Preview
 from nextscale.pipelines.reports.sections import Show
 
@@ -66,6 +67,9 @@ def training_sections(
         show: Creates the previews of samples.
         exact: Whether to read all runs and steps, instead of `MAX_RUNS` and `MAX_PACKS`.
     """
+    if not traces.list_runs(storage):
+        return []  # The report of a large dataset then only reads its summary.
+
     views = "training_packs training_documents documents decisions"
     with catalog.connect(storage, query=views, dataset=dataset) as con:
         existing = con.execute("SELECT view_name FROM duckdb_views()").fetchall()
