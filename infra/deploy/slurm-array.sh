@@ -16,8 +16,15 @@ silence_s=120 # after which workers replace a head
 # The tasks share a secret, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
 
+# Slurm sends SIGTERM to all processes at once. If the head's object store ends first, Ray 2.61 ends
+# the command without any cleanup. So the head blocks this signal, and is killed after the command.
+block_sigterm=("$bin/python" -c '
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.execvp(sys.argv[1], sys.argv[1:])')
+
 start_ray() {
-  "$bin/ray" start "$@" --block >>"$log" 2>&1 &
+  "$@" --block >>"$log" 2>&1 &
   ray=$!
   disown
 }
@@ -32,7 +39,7 @@ run_head() {
   local address status=0
   address=$(hostname):$port
   RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
-  start_ray --head --port "$port" --include-dashboard false
+  start_ray "${block_sigterm[@]}" "$bin/ray" start --head --port "$port" --include-dashboard false
   until answers "$address"; do
     kill -0 "$ray" 2>/dev/null || { echo "Ray did not start: see $log" >&2; exit 2; }
     sleep 1
@@ -55,7 +62,7 @@ run_worker() {
   while [ -d "$head" ] && [ ! -e "$head/ended" ]; do
     if read -r address RAY_AUTH_TOKEN 2>/dev/null <"$head/address" && answers "$address"; then
       heard_s=$SECONDS
-      kill -0 "${ray:-none}" 2>/dev/null || start_ray --address "$address"
+      kill -0 "${ray:-none}" 2>/dev/null || start_ray "$bin/ray" start --address "$address"
     elif ((SECONDS - heard_s > silence_s)); then
       touch "$head/ended"
     fi

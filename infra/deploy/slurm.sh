@@ -8,8 +8,7 @@
 set -euo pipefail
 
 bin=$PWD/.venv/bin
-# Not `head`, which closes the pipe early: the job would end because of `pipefail`.
-head=$(scontrol show hostnames "$SLURM_JOB_NODELIST" | sed -n 1p)
+head=$SLURMD_NODENAME
 address=$head:6379
 # Nodes of one job share a secret of their own, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN
@@ -17,13 +16,26 @@ RAY_AUTH_TOKEN=$(head -c 32 /dev/urandom | od -An -tx1 | tr -d ' \n')
 
 # Slurm ends a job when this shell ends. After SIGTERM, the command must first release its leases.
 trap 'echo "the job was cancelled or preempted before the command has started" >&2; exit 130' TERM
-trap 'kill $(jobs -p) 2>/dev/null || true' EXIT
 log=$PWD/ray-$SLURM_JOB_ID.log # so that the job's output ends with the last line of the command
+
+# Slurm sends SIGTERM to all processes at once. If the head's object store ends first, Ray 2.61 ends
+# the command without any cleanup. So the head blocks this signal, and is killed after the command.
+block_sigterm=("$bin/python" -c '
+import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.execvp(sys.argv[1], sys.argv[1:])')
 
 # Ray gives up if a node does not start within 30 s, for example because the file system is busy.
 repeat='until "$@"; do sleep 5; done'
-srun --nodes 1 --ntasks 1 --nodelist "$head" bash -c "$repeat" _ \
+"${block_sigterm[@]}" bash -c "$repeat" _ \
   "$bin/ray" start --head --port 6379 --include-dashboard false --block >>"$log" 2>&1 &
+head_loop=$!
+disown
+stop_ray() {
+  kill -KILL "$head_loop" $(pgrep -P "$head_loop") 2>/dev/null || true
+  kill $(jobs -p) 2>/dev/null || true
+}
+trap stop_ray EXIT
 if [ "$SLURM_JOB_NUM_NODES" -gt 1 ]; then
   srun --nodes $((SLURM_JOB_NUM_NODES - 1)) --ntasks $((SLURM_JOB_NUM_NODES - 1)) --exclude "$head" \
     bash -c "$repeat" _ "$bin/ray" start --address "$address" --block >>"$log" 2>&1 &

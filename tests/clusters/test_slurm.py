@@ -1,5 +1,6 @@
 """Our scripts on a real Slurm, whose jobs are cancelled and requeued."""
 
+import psutil
 import pytest
 
 from tests.clusters.runs import count_rows, slow_scores, write_recipe
@@ -36,6 +37,25 @@ def resume(hosts):
         (hosts.folder / f"pause-{node}").unlink()
 
 
+def signal_the_head_first(hosts):
+    """Send SIGTERM to the head's raylet, which must outlive the command, and return the process.
+
+    Slurm signals the processes of a job in any order. Ray 2.61 silently exits a driver that uses
+    the object store of a raylet that has ended.
+    """
+    [raylet] = [
+        process
+        for process in psutil.process_iter(["name", "cmdline"])
+        if process.info["name"] == "raylet"
+        and "--head" in process.info["cmdline"]
+        and str(hosts.folder) in " ".join(process.info["cmdline"])
+    ]
+    raylet.terminate()
+    with pytest.raises(psutil.TimeoutExpired):
+        raylet.wait(timeout=3)
+    return raylet
+
+
 def last_line(output):
     lines = [line for line in output.splitlines() if not line.startswith("slurmstepd")]
     return lines[-1]
@@ -45,10 +65,12 @@ def last_line(output):
 def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspace):
     job = slurm.submit("--nodes 2", "slurm.sh", "curate recipe.yaml")
     wait_for_both_nodes(slurm, hosts)
+    raylet = signal_the_head_first(hosts)
     slurm.run(f"scontrol requeuehold {job}")  # sends the signals of `scancel`
     wait_until(lambda: slurm.states()[job] not in ("RUNNING", "COMPLETING"))
     assert last_line(slurm.output(job)).startswith(INTERRUPTED), slurm.output(job)
     assert not workspace.find("leases")
+    raylet.wait(timeout=60)
 
     resume(hosts)
     slurm.run(f"scontrol release {job}")
@@ -62,9 +84,11 @@ def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspac
     job = slurm.submit("--array 1-2", "slurm-array.sh", "curate recipe.yaml")
     wait_for_both_nodes(slurm, hosts)
     worker, head = sorted(slurm.states(), key=lambda task: "joined" in slurm.output(task))
+    raylet = signal_the_head_first(hosts)
     slurm.run(f"scancel {head}")
     wait_until(lambda: slurm.states()[head] not in ACTIVE)
     assert last_line(slurm.output(head)).startswith(INTERRUPTED), slurm.output(head)
+    raylet.wait(timeout=60)
 
     resume(hosts)
     wait_until(lambda: slurm.states()[worker] not in ACTIVE)
