@@ -24,6 +24,7 @@ import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.loaded_code import source_of
+from nextscale.infra.networks.devices import check_device, choose_device
 from nextscale.infra.plugins import Plugin, is_built_in, load, wrap_error
 from nextscale.infra.schema import column, digest
 from nextscale.operators.models.image_features import ImageFeatures
@@ -119,6 +120,7 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
                     prepare(value)
 
         try:
+            _check_device_of(operator)
             if hasattr(operator, "prepare"):
                 operator.prepare()
         except ConfigError as error:
@@ -127,6 +129,15 @@ def prepare_operators(operators: Iterable[Operator]) -> None:
     for operator in operators:
         written_columns.update(operator.writes.names)
         prepare(operator)
+
+
+def _check_device_of(operator: Any) -> None:
+    """Raise ConfigError if a built-in operator names an unknown device or a missing Apple GPU."""
+    is_built_in = type(operator).__module__.startswith("nextscale.operators.")
+    if is_built_in and hasattr(operator, "device"):
+        check_device(operator.device, allow_mps=True)
+        if operator.device == "mps":  # In contrast, a CUDA device may exist only on other nodes.
+            choose_device("mps", allow_mps=True)
 
 
 def use_encoder(operator: T, encoder: ImageFeatures | None) -> T:

@@ -6,7 +6,9 @@ import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.devices import choose_device, choose_dtype
+from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.models.fixed_batches import run_fixed
+from nextscale.operators.operator import prepare_operators
 
 
 def test_mps_is_only_chosen_on_request(monkeypatch):
@@ -22,3 +24,14 @@ def test_operators_report_a_missing_apple_gpu(monkeypatch):
     monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
     with pytest.raises(ConfigError, match="finds no Apple GPU: use auto"):
         run_fixed([np.zeros(3)], lambda _: torch.nn.Identity(), device="mps")
+
+
+@pytest.mark.parametrize("device", ["mps", "gpu"])
+def test_a_wrong_device_is_reported_before_any_work(monkeypatch, device):
+    monkeypatch.setattr(torch.backends.mps, "is_available", lambda: False)
+    with pytest.raises(ConfigError, match=f"operator Aesthetics: device is '{device}'"):
+        prepare_operators([Aesthetics(device=device)])
+
+
+def test_the_driver_does_not_need_the_gpu_of_its_workers():
+    prepare_operators([Aesthetics(device="cuda:7")])
