@@ -19,6 +19,8 @@ def install_command(*extras: str) -> str:
     names = ",".join(extras)
     is_clone = (PACKAGE_FOLDER / "pyproject.toml").exists()
     target = ["-e", f"{PACKAGE_FOLDER}[{names}]"] if is_clone else [f"nextscale[{names}]"]
+    if is_clone and "vllm" in extras:  # It replaces PyTorch and others by older versions.
+        target += ["--constraint", str(PACKAGE_FOLDER / "constraints-vllm.txt")]
     return shlex.join([sys.executable, "-m", "pip", "install", *target])
 
 

@@ -60,7 +60,7 @@ def test_vllm_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(ConfigError, match="engines is 0: use at least 1"):
         build(Vllm, {"engines": 0})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
-    with pytest.raises(MissingExtraError, match=r"\[vllm\]"):
+    with pytest.raises(MissingExtraError, match=r"\[vllm\].* --constraint .*constraints-vllm.txt"):
         check_vllm(Caption(engine="vllm", model="m"), VLLM)
 
 
