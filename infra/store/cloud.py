@@ -231,10 +231,15 @@ class CloudClient(AsyncFileSystem):
         return data
 
     async def _get_file(self, path: str, local_path: str, **_: Any) -> None:
-        size = await self._size(path)
-        with open(local_path, "wb") as file:
-            for start in range(0, size, CHUNK_BYTES):
-                file.write(await self._cat_file(path, start, start + CHUNK_BYTES))
+        """Download a file in chunks, and start again if it was replaced between two of them."""
+        while True:
+            before = await self._info(path)
+            with open(local_path, "wb") as file:
+                for start in range(0, before["size"], CHUNK_BYTES):
+                    file.write(await self._cat_file(path, start, start + CHUNK_BYTES))
+            after = await self._info(path)
+            if after["etag"] == before["etag"]:
+                return
 
     async def _pipe_file(self, path: str, data: bytes, mode: str = "overwrite", **_: Any) -> None:
         if mode == "create":

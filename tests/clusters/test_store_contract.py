@@ -174,6 +174,24 @@ def test_files_in_chunks_survive_passing_faults(bucket, proxy, tmp_path, monkeyp
     assert (tmp_path / "copy/weights").read_bytes() == data
 
 
+@pytest.mark.parametrize("scheme", ["gs", "az"])
+def test_a_download_does_not_mix_two_versions(bucket, tmp_path, monkeypatch):
+    monkeypatch.setattr(cloud, "CHUNK_BYTES", 4)
+    read_chunk = cloud.CloudClient._cat_file
+    newer_versions = [b"new"]
+
+    async def read_and_replace(client, path, start, end):
+        chunk = await read_chunk(client, path, start, end)
+        if newer_versions:
+            await client._pipe_file(path, newer_versions.pop())
+        return chunk
+
+    bucket.fs.pipe_file(bucket.path("weights"), b"old data", mode="create")
+    monkeypatch.setattr(cloud.CloudClient, "_cat_file", read_and_replace)
+    download_files(bucket, tmp_path / "copy")
+    assert (tmp_path / "copy/weights").read_bytes() == b"new"
+
+
 @on_object_stores
 @pytest.mark.parametrize("fault", ["SlowDown", "reset", "InvalidToken"])
 def test_every_operation_reports_an_unavailable_store(bucket, proxy, monkeypatch, fault):
