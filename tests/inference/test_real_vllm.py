@@ -45,7 +45,7 @@ ENGINE = CAPTION | {"engine": "vllm", "revision": REVISION, "engine_kwargs": ENG
 CURATE = """
 import sys
 import nextscale
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import NextscaleError
 from nextscale.pipelines.commands.cli import show_messages
 from nextscale.pipelines.engine import session
 
@@ -54,7 +54,7 @@ with session.lazy_session(num_cpus=3):
     for recipe in sys.argv[1:]:
         try:
             nextscale.open(recipe).curate()
-        except ConfigError as error:
+        except NextscaleError as error:
             print("refused:", error)
 """
 
@@ -156,3 +156,13 @@ def test_mistakes_are_reported_in_one_line(environment, photos, tmp_path):
     for message, refusal in zip(mistakes, refusals, strict=True):
         assert message in refusal
     assert "Traceback" not in output
+
+
+def test_a_dead_engine_is_replaced_twice(environment, photos, tmp_path):
+    failed_engines = tmp_path / "failed"
+    failed_engines.mkdir()
+    recipe = write_recipe(tmp_path / "engine", photos, captions={"operator": ENGINE})
+    output = curate_with_engine(environment | {"FAILED_ENGINES": str(failed_engines)}, recipe)
+    assert "refused: captions.operator: vLLM keeps dying" in output
+    assert "Traceback" not in output
+    assert len(list(failed_engines.iterdir())) == 3

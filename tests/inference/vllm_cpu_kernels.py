@@ -4,9 +4,14 @@ That wheel has all Python code for CPUs, but not their kernels. These substitute
 decode greedily. A request has a *row* in the current batch, and a *slot* in the engine's state.
 """
 
+import os
+from pathlib import Path
+
 import torch
 
 from nextscale.infra.arithmetic import ceil_div
+
+IMAGE_TOKEN = 49190  # This is SmolVLM's id. The requests of vLLM's warm-up do not contain it.
 
 
 def register():
@@ -41,6 +46,9 @@ def copy_prompt_tokens(ids, _next_ids, slots, starts, history, _prompt_lengths, 
     for _, slot, start, end in spans(slots, starts):
         remaining = history[slot, num_computed[slot] :]
         ids[start:end] = remaining[: end - start]
+    if "FAILED_ENGINES" in os.environ and IMAGE_TOKEN in ids:
+        Path(os.environ["FAILED_ENGINES"], str(os.getpid())).touch()
+        raise torch.OutOfMemoryError("the test has asked for this error")
 
 
 def fill_positions(slots, starts, num_computed, positions, lengths):

@@ -25,7 +25,7 @@ import pyarrow.compute as pc
 import ray
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.errors import ConfigError
+from nextscale.infra.errors import ConfigError, WorkerError
 from nextscale.infra.schema import make_schema
 from nextscale.infra.store.fence import call_fenced
 from nextscale.infra.store.storage import Storage
@@ -89,6 +89,7 @@ def fetch_answers(
 
     Raises:
         ConfigError: If the budget is used up, or an engine does not start.
+        WorkerError: If the engines keep dying.
     """
     job = make_job(storage, phase, retry)
     outdated = [
@@ -139,17 +140,20 @@ def fetch_answers(
 
 
 def _run_dataset(dataset: Any) -> Iterator[dict[str, Any]]:
-    """Yield the rows of a Ray dataset. Raises ConfigError if an engine does not start."""
+    """Yield the rows of a Ray dataset, and report engines that do not start or keep dying."""
     try:
         yield from dataset.iter_rows()
-    except ray.exceptions.ActorDiedError as error:
+    except ray.exceptions.RayActorError as error:
         # The import is late because it loads PyTorch and vLLM.
         from nextscale.pipelines.phases.curate.vllm_chat import START_FAILURE
 
         # Ray only passes on the text of an error in an actor's constructor.
         _, is_start_failure, reason = str(error).rpartition(START_FAILURE)
         if not is_start_failure:
-            raise
+            raise WorkerError(
+                "captions.operator: vLLM keeps dying, usually for lack of GPU memory: lower "
+                "`max_num_seqs` or `gpu_memory_utilization` in `engine_kwargs`"
+            ) from error
         raise ConfigError(
             f"captions.operator: {START_FAILURE}{shorten(reason, 400).rstrip('.')}. Check `model` "
             "and `engine_kwargs`: `vllm serve` with the same settings prints the details"

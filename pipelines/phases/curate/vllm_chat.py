@@ -32,7 +32,7 @@ class ChatEngine(vLLMEngineStageUDF):
             raise RuntimeError(f"{START_FAILURE}{error}") from error
         self.handler = _chat_handler(self.llm.engine, self.model)
 
-    async def udf(self, batch: list[dict[str, Any]]) -> AsyncIterator[dict[str, Any]]:  # type: ignore[override]
+    async def udf(self, batch: list[dict[str, Any]]) -> AsyncIterator[dict[str, Any]]:  # type: ignore[override, misc]
         """Answer the requests of a batch concurrently."""
         for row in await asyncio.gather(*map(self._answer_row, batch)):
             yield row

@@ -20,6 +20,8 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.pipelines.engine.session import start_ray
 from nextscale.pipelines.recipes.images import Vllm
 
+MAX_BATCH_RETRIES = 2  # Each retry waits for a new engine, which takes minutes to start.
+
 
 def check_vllm(caption: Caption, vllm: Vllm) -> None:
     """Raise MissingExtraError without vLLM, and ConfigError if its settings are invalid."""
@@ -119,7 +121,10 @@ def vllm_processor(caption: Caption, vllm: Vllm) -> Any:
         from nextscale.pipelines.phases.curate.vllm_chat import ChatEngine
 
         processor = llm.build_processor(config)
-    processor.get_stage_by_name("vLLMEngineStage").fn = ChatEngine
+    stage = processor.get_stage_by_name("vLLMEngineStage")
+    stage.fn = ChatEngine
+    # By default, Ray would repeat a batch forever, even if it ends every engine.
+    stage.map_batches_kwargs["max_task_retries"] = MAX_BATCH_RETRIES
     return processor
 
 
