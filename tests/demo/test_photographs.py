@@ -89,5 +89,5 @@ def test_a_crops_caption_names_what_lies_in_it() -> None:
 
 def test_a_missing_file_is_told() -> None:
     photograph = Photograph(file="hill.png", package="scikit-image", **PLAIN)
-    with pytest.raises(ConfigError, match=r"hill\.png is not in the installed scikit-image: pip"):
+    with pytest.raises(ConfigError, match=r"hill\.png is not in .*scikit-image: .*pip install"):
         photograph.read()
