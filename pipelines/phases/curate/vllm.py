@@ -17,7 +17,6 @@ from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import fields
 from functools import partial
-from textwrap import shorten
 from typing import Any
 
 import pyarrow as pa
@@ -143,21 +142,17 @@ def _run_dataset(dataset: Any) -> Iterator[dict[str, Any]]:
     """Yield the rows of a Ray dataset, and report engines that do not start or keep dying."""
     try:
         yield from dataset.iter_rows()
+    except ray.exceptions.RayTaskError as error:
+        if isinstance(error.cause, ConfigError):  # Ray Data appends its own text after the line.
+            raise ConfigError(str(error.cause).partition("\n")[0]) from None
+        raise
     except ray.exceptions.RayActorError as error:
-        # The import is late because it loads PyTorch and vLLM.
-        from nextscale.pipelines.phases.curate.vllm_chat import START_FAILURE
-
-        # Ray only passes on the text of an error in an actor's constructor.
-        _, is_start_failure, reason = str(error).rpartition(START_FAILURE)
-        if not is_start_failure:
-            raise WorkerError(
-                "captions.operator: vLLM keeps dying, usually for lack of GPU memory: lower "
-                "`max_num_seqs` or `gpu_memory_utilization` in `engine_kwargs`"
-            ) from error
-        raise ConfigError(
-            f"captions.operator: {START_FAILURE}{shorten(reason, 400).rstrip('.')}. Check `model` "
-            "and `engine_kwargs`: `vllm serve` with the same settings prints the details"
-        ) from None
+        if error.actor_init_failed:  # `ChatEngine` has not expected this error.
+            raise
+        raise WorkerError(
+            "captions.operator: vLLM keeps dying, and Ray's logs state why: if nodes were lost, run "
+            "the command again, and if memory ran out, lower `engine_kwargs.max_num_seqs`"
+        ) from error
 
 
 def _question_dataset(job: Job, parts: list[int], workers: int) -> Any:

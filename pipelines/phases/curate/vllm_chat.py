@@ -11,14 +11,14 @@ import os
 import time
 from collections.abc import AsyncIterator
 from dataclasses import asdict, replace
+from textwrap import shorten
 from typing import Any
 
 from ray.llm._internal.batch.stages.vllm_engine_stage import vLLMEngineStageUDF
 
+from nextscale.infra.errors import ConfigError
 from nextscale.operators.vlm.chat_completions import answer_in
 from nextscale.operators.vlm.stored_answers import Answer
-
-START_FAILURE = "vLLM did not start: "  # The driver recognizes this error by its text.
 
 
 class ChatEngine(vLLMEngineStageUDF):
@@ -26,14 +26,22 @@ class ChatEngine(vLLMEngineStageUDF):
 
     def __init__(self, **settings: Any) -> None:
         settings["expected_input_keys"] = ["request"]
+        self.start_failure = ""
         try:
             super().__init__(**settings)
         except (ValueError, OSError, RuntimeError) as error:
-            raise RuntimeError(f"{START_FAILURE}{error}") from error
-        self.handler = _chat_handler(self.llm.engine, self.model)
+            # The first batch reports this, because Ray prints the tracebacks of a constructor.
+            self.start_failure = shorten(f"{type(error).__name__}: {error}", 400).rstrip(".")
+        else:
+            self.handler = _chat_handler(self.llm.engine, self.model)
 
     async def udf(self, batch: list[dict[str, Any]]) -> AsyncIterator[dict[str, Any]]:  # type: ignore[override, misc]
-        """Answer the requests of a batch concurrently."""
+        """Answer the requests of a batch concurrently. Raises ConfigError without an engine."""
+        if self.start_failure:
+            raise ConfigError(
+                f"captions.operator: vLLM did not start: {self.start_failure}. Check `model` and "
+                "`engine_kwargs`: `vllm serve` with the same settings prints the details\n"
+            )
         for row in await asyncio.gather(*map(self._answer_row, batch)):
             yield row
 
