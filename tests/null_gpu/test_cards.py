@@ -20,6 +20,6 @@ pytestmark = pytest.mark.nightly
 )
 def test_cuda_code(card, file, selection):
     if not can_build():
-        unavailable("needs gcc and PyTorch for CUDA 13")
+        unavailable("needs gcc and PyTorch for CUDA 13: remove .venv, and `make setup CPU_TORCH=`")
     options = ["-k", selection, "-p", "no:logging"]  # The compiler logs thousands of lines.
     assert run_python(card, "-m", "pytest", f"tests/{file}", *options) == 0
