@@ -81,7 +81,7 @@ def find_compiler_problem() -> str:
         if result.returncode:
             return (
                 f"the {language.upper()} compiler `{compiler}` is missing or does not work: "
-                f"set {variable} to another one, or {_advise_build_tools()}"
+                f"name another one with `export {variable}=...`, or {_advise_build_tools()}"
             )
     return ""
 
