@@ -8,7 +8,7 @@
 set -euo pipefail
 
 bin=$PWD/.venv/bin
-head=$SLURMD_NODENAME
+head=${SLURMD_NODENAME:?submit this script with sbatch}
 address=$head:6379
 # Nodes of one job share a secret of their own, so that nobody else can join.
 export RAY_AUTH_MODE=token RAY_AUTH_TOKEN

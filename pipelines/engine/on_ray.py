@@ -19,6 +19,7 @@ reference by its value in every call.
 import logging
 import math
 import pickle
+import signal
 import time
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Iterator
@@ -376,6 +377,8 @@ def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
 
     The cache keeps the models loaded between tasks, and releases the worker of the previous phase.
     """
+    # Our Slurm scripts block this signal on the head, but an operator's subprocesses may need it.
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
     fetched_job, board, phase_id, driver_code_versions = ray.get(job)
     # The workers of a notebook's session may have imported a module before it was edited.
     require_versions(driver_code_versions)

@@ -28,9 +28,10 @@ def slow(batch):
     return batch.append_column("one", pa.array([1] * len(batch), pa.int32()))
 """
 HELPERS = """
-import pathlib, socket, time
+import pathlib, signal, socket, time
 
 def pause():
+    assert signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
     signals, host = pathlib.Path({signals!r}), socket.gethostname()
     (signals / f"computes-{{host}}").touch()
     while (signals / f"pause-{{host}}").exists():
