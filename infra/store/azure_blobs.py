@@ -65,7 +65,8 @@ class AzureContainer:
 
     async def read(self, key: str, start: int, end: int | None) -> bytes:
         length = None if end is None else end - start
-        download = await self._container.download_blob(key, start, length)
+        # Sizes and ranges refer to the stored bytes, even with `Content-Encoding: gzip`.
+        download = await self._container.download_blob(key, start, length, decompress=False)
         return await download.readall()
 
     async def write(self, key: str, data: bytes, expected_etag: str | None) -> None:

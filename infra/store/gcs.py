@@ -52,6 +52,9 @@ class GoogleBucket:
                 # By default, gcsfs would continue anonymously if the file is invalid.
                 options["token"] = "google_default"
             self._driver = _Driver(**options)
+            # Sizes and ranges refer to the stored bytes, even with `Content-Encoding: gzip`.
+            raw_session = self._driver.session_kwargs | {"auto_decompress": False}
+            self._raw_driver = _Driver(**options, session_kwargs=raw_session)
         except (GoogleAuthError, ValueError, KeyError, OSError) as error:
             raise credentials_error(GCS, summarize_error(error)) from None
         self._name = name
@@ -93,7 +96,7 @@ class GoogleBucket:
         return entries, page.get("nextPageToken")
 
     async def read(self, key: str, start: int, end: int | None) -> bytes:
-        return await self._driver._cat_file(f"{self._name}/{key}", start or None, end)
+        return await self._raw_driver._cat_file(f"{self._name}/{key}", start or None, end)
 
     async def write(self, key: str, data: bytes, expected_etag: str | None) -> None:
         generation = None if expected_etag is None else int(expected_etag)

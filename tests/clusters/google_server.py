@@ -42,6 +42,15 @@ def upload(request, response, storage):
     return objects.insert(request, response, storage)
 
 
+def download(request, response, storage):
+    files = storage.objects.get(request.params["bucket_name"], {})
+    encoding = files.get(request.params["object_id"], {}).get("contentEncoding")
+    if encoding:  # Google sends the stored bytes to a client that accepts their encoding.
+        assert encoding in request.get_header("Accept-Encoding", "")
+        response["Content-Encoding"] = encoding
+    return objects.download(request, response, storage)
+
+
 def list_page(request, response, storage):
     query = {name: value for name, [value] in request.query.items()}
     bucket = request.params["bucket_name"]
@@ -63,7 +72,7 @@ def require_login(handler):
     return handle
 
 
-replacements = {objects.insert: upload, objects.ls: list_page}
+replacements = {objects.insert: upload, objects.download: download, objects.ls: list_page}
 for _, handlers in server.HANDLERS:
     for method, handler in handlers.items():
         handlers[method] = require_login(replacements.get(handler, handler))

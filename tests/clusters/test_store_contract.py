@@ -1,5 +1,6 @@
 """A folder, S3, Google's store and Azure's store keep the same contract."""
 
+import gzip
 import os
 import random
 import subprocess
@@ -8,6 +9,7 @@ import time
 import uuid
 
 import pytest
+from azure.storage.blob import BlobClient, ContentSettings
 
 from nextscale.infra.errors import StoreUnavailableError
 from nextscale.infra.global_settings import STORE_WAIT
@@ -172,6 +174,28 @@ def test_files_in_chunks_survive_passing_faults(bucket, proxy, tmp_path, monkeyp
     assert bucket.read("weights", length=len(data)) == data
     download_files(bucket, tmp_path / "copy")
     assert (tmp_path / "copy/weights").read_bytes() == data
+
+
+def azure_blob(bucket, name):
+    container, _, key = bucket.path(name).removeprefix("az://").partition("/")
+    connection = os.environ["AZURE_STORAGE_CONNECTION_STRING"]
+    return BlobClient.from_connection_string(connection, container, key)
+
+
+@on_object_stores
+def test_a_file_with_a_content_encoding_is_read_as_stored(scheme, bucket):
+    data = gzip.compress(b"a line\n" * 1000)
+    path = bucket.path("a.gz")
+    if scheme == "az":
+        with azure_blob(bucket, "a.gz") as blob:
+            blob.upload_blob(data, content_settings=ContentSettings(content_encoding="gzip"))
+    elif scheme == "gs":
+        driver = bucket.fs._locate(path)[0]._driver
+        driver.pipe_file(path, data, fixed_key_metadata={"content_encoding": "gzip"})
+    else:
+        bucket.fs.pipe_file(path, data, ContentEncoding="gzip")
+    assert bucket.fs.cat_file(path, 5, 20) == data[5:20]
+    assert bucket.read("a.gz") == data
 
 
 @pytest.mark.parametrize("scheme", ["gs", "az"])
