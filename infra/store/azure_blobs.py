@@ -11,6 +11,7 @@ from aiohttp import ClientError
 from azure.core import MatchConditions
 from azure.core.exceptions import AzureError, ClientAuthenticationError
 
+from nextscale.infra.errors import ConfigError
 from nextscale.infra.store import cloud
 from nextscale.infra.store.cloud import ABSENT, NO_ANSWER, CloudClient, Entry, summarize_error
 from nextscale.infra.store.providers import AZURE
@@ -97,7 +98,16 @@ class AzureContainer:
             raise ConnectionError(f"the copy of {key} has the status {status}")
 
     async def delete(self, key: str) -> None:
-        await self._container.delete_blob(key)
+        try:
+            await self._container.delete_blob(key)
+        except AzureError as error:
+            if getattr(error, "error_code", None) != "SnapshotsPresent":
+                raise
+            # Snapshots are someone's backup, so only the user may decide to delete them.
+            raise ConfigError(
+                f"Azure cannot delete `{key}`, because it has snapshots: delete the snapshots of "
+                "all files in its workspace, and run the command again"
+            ) from None
 
 
 def _to_entry(blob: Any) -> Entry:

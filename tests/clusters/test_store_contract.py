@@ -297,3 +297,18 @@ def test_ray_workers_get_the_credentials(gs_url, az_url, hosts, tmp_path, monkey
         Command(tmp_path, line, hosts.on("n1"), RAY_AUTH_MODE="disabled").finish()
         assert count_rows(workspace) == (4, 0)
     assert (hosts.folder / "computes-n2").exists()
+
+
+@pytest.mark.parametrize("scheme", ["az"])
+def test_a_takedown_names_snapshots_and_resumes_without_them(bucket, run):
+    run("curate")
+    names = [name for name, _, _ in bucket.find("ws")]
+    for name in names:
+        with azure_blob(bucket, name) as blob:
+            blob.create_snapshot()
+    request = ("--where", "key LIKE 'photo0000%'", "--verify")
+    assert "delete the snapshots" in run("forget", *request, status=2)
+    for name in names:
+        with azure_blob(bucket, name) as blob:
+            blob.delete_blob(delete_snapshots="only")
+    assert "verified" in run("forget", *request)
