@@ -128,6 +128,11 @@ class Storage:
         except client_errors(self.root) as error:
             reason = " ".join(str(error).split())
             provider = provider_of(self.root)
+            if provider and isinstance(error, FileNotFoundError):
+                raise ConfigError(
+                    f"cannot access `{self.root}`, because its bucket does not exist: correct the "
+                    "name, or create the bucket"
+                ) from None
             access = (
                 f"permissions and {provider.credentials}" if provider else "and its permissions"
             )

@@ -54,13 +54,15 @@ def download(request, response, storage):
 def list_page(request, response, storage):
     query = {name: value for name, [value] in request.query.items()}
     bucket = request.params["bucket_name"]
+    if not storage.get_bucket(bucket):
+        return refuse(request, response, HTTPStatus.NOT_FOUND)
     files, folders = storage.get_file_list(bucket, query.get("prefix"), query.get("delimiter"))
     start = int(query.get("pageToken", 0))
     end = start + int(query["maxResults"])
     page = {"items": files[start:end], "prefixes": folders[start:end]}
     if end < max(len(files), len(folders)):
         page["nextPageToken"] = str(end)
-    response.json(page)
+    return response.json(page)
 
 
 def require_login(handler):

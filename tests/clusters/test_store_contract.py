@@ -312,3 +312,12 @@ def test_a_takedown_names_snapshots_and_resumes_without_them(bucket, run):
         with azure_blob(bucket, name) as blob:
             blob.delete_blob(delete_snapshots="only")
     assert "verified" in run("forget", *request)
+
+
+@pytest.mark.parametrize("scheme", ["gs", "az"])
+def test_a_missing_bucket_or_workspace_is_named(scheme, run, tmp_path):
+    missing = f"workspace={scheme}://missing/ws"
+    assert "its bucket does not exist" in run("curate", missing, status=2)
+    for workspace in (missing, "workspace=typo"):
+        assert "does not exist" in run("forget", workspace, "--where", "true", status=2)
+    assert not (tmp_path / "typo").exists()

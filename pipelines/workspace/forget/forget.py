@@ -38,6 +38,7 @@ from nextscale.pipelines.phases.pack.purge_packs import (
     unfinished_files,
 )
 from nextscale.pipelines.phases.summary.subset import stored_subsets
+from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
@@ -130,6 +131,7 @@ def forget_samples(
     """
     if request.with_copies and request.keep_copies:
         raise ConfigError("--with-copies and --keep-copies contradict each other: remove one")
+    open_workspace(recipe.storage.root)  # Otherwise, the lock would create a mistyped workspace.
     with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
         if request.dry_run:
             return _remove(recipe, request)
