@@ -129,9 +129,10 @@ def _folders_to_search(source: Source) -> Iterator[tuple[str, bool]]:
     for place in source.places:
         if not source.storage.exists(place.folder):
             path = source.storage.path(place.folder)
+            hint = "" if "://" in path else ", which is relative to the recipe"
             raise ConfigError(
-                f"source `{source.name}`: {path} does not exist: check `path`, which is relative "
-                f"to the recipe{suggest_similar_path(path)}"
+                f"source `{source.name}`: {path} does not exist: check `path`{hint}"
+                f"{suggest_similar_path(path)}"
             )
         # Even a single table needs its subfolders if they may contain archives with its images.
         is_deep = source.names_images or not place.is_file
