@@ -194,7 +194,7 @@ def test_a_file_with_a_content_encoding_is_read_as_stored(scheme, bucket):
         driver.pipe_file(path, data, fixed_key_metadata={"content_encoding": "gzip"})
     else:
         bucket.fs.pipe_file(path, data, ContentEncoding="gzip")
-    assert bucket.fs.cat_file(path, 5, 20) == data[5:20]
+    assert bucket.fs.cat_file(path, start=5, end=20) == data[5:20]
     assert bucket.read("a.gz") == data
 
 
@@ -311,7 +311,7 @@ def test_a_takedown_names_snapshots_and_resumes_without_them(bucket, run):
     for name in names:
         with azure_blob(bucket, name) as blob:
             blob.delete_blob(delete_snapshots="only")
-    assert "verified" in run("forget", *request)
+    assert "removed: no file of the workspace contains" in run("forget", *request)
 
 
 @pytest.mark.parametrize("scheme", ["gs", "az"])

@@ -150,8 +150,8 @@ def _run_dataset(dataset: Any) -> Iterator[dict[str, Any]]:
         if error.actor_init_failed:  # `ChatEngine` has not expected this error.
             raise
         raise WorkerError(
-            "captions.operator: vLLM keeps dying, and Ray's logs state why: if nodes were lost, run "
-            "the command again, and if memory ran out, lower `engine_kwargs.max_num_seqs`"
+            "captions.operator: vLLM keeps dying, and Ray's logs state why: if nodes were lost, "
+            "run the command again, and if memory ran out, lower `engine_kwargs.max_num_seqs`"
         ) from error
 
 
