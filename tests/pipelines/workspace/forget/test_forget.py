@@ -476,9 +476,18 @@ def test_an_interrupted_removal(recipe_file, update, monkeypatch):
 
 
 @pytest.mark.integration
-def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
+def test_a_missing_or_empty_workspace_is_refused(recipe_file, capsys, tmp_path):
+    workspace = tmp_path / "workspace"
+    assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
+    assert f"{workspace} does not exist" in capsys.readouterr().err
+    assert not workspace.exists()
+
+    workspace.mkdir()
     assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
     assert "does not contain any samples" in capsys.readouterr().err
+
+
+def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
     update()
     (tmp_path / "ids.txt").write_text("ben/copy.png\nnobody.jpg\n")
     for arguments, message in (
