@@ -487,6 +487,7 @@ def test_a_missing_or_empty_workspace_is_refused(recipe_file, capsys, tmp_path):
     assert "does not contain any samples" in capsys.readouterr().err
 
 
+@pytest.mark.integration
 def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
     update()
     (tmp_path / "ids.txt").write_text("ben/copy.png\nnobody.jpg\n")
