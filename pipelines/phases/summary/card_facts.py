@@ -3,8 +3,7 @@
 import itertools
 import re
 
-from nextscale.infra.cards import URL_SECRETS
-from nextscale.pipelines.sources.look_up import CREDIT_KEYS, LICENCE_KEYS
+from nextscale.pipelines.sources.look_up import LICENCE_KEYS
 
 # If a source is itself an export, the original fields are nested under the key `metadata`.
 METADATA_FIELDS = (
@@ -12,9 +11,27 @@ METADATA_FIELDS = (
     "try_cast(metadata AS JSON))"
 )
 _SPELLINGS = (str.lower, str.upper, str.title)
-_IDENTIFIERS = ("key", "id", "uri", "url", r"\w*hash", *CREDIT_KEYS)
-_NAMES_SAMPLES = re.compile(rf"(\b|_)({'|'.join(_IDENTIFIERS)})\b", re.I)
-_SQL_STRING = re.compile(r"(?P<arrow>->>?\s*)?'(?P<text>(?:[^']|'')*)'")
+HIDDEN = "'<hidden>'"
+CATEGORIES = frozenset(
+    "source topic image_type language format kind edit_type edit_category style engine".split()
+)
+"""The values of these columns are categories, which cannot identify a person or a sample."""
+# These tokens may contain private data. Quoted names only match so that their quotes are skipped.
+_SQL_TOKEN = re.compile(
+    r"""(?P<name>"[^"]*")"""
+    r"|(?P<comment>--[^\n]*|/\*.*\*/)"
+    r"|(?P<string>\b[eE]'(?:[^'\\]|\\.|'')*'|'(?:[^']|'')*'|\$(?P<tag>\w*)\$.*?\$(?P=tag)\$)"
+    r"|(?P<number>(?<![\w.])\d[\d_]{3,}(?![\w.]))",
+    re.DOTALL,
+)
+_PLAIN_WORDS = re.compile(r"'(\$\.)?[\w. -]{0,40}'")
+# The following patterns match the SQL before a token.
+_FIELD_NAME = re.compile(r"->>?\s*$")
+_CATEGORY = re.compile(
+    rf"(?<![\w.])({'|'.join(CATEGORIES)})\s*(==?|!=|<>|(NOT\s+)?IN\s*\((\s*'[^']*'\s*,)*)\s*$",
+    re.IGNORECASE,
+)
+_EQUALITY = re.compile(r"((?<![<>])=|<>|DISTINCT FROM|(\bIN\s*\(|\[)[\d\s,]*)\s*$", re.IGNORECASE)
 
 
 def licence_sql(fields: str) -> str:
@@ -33,12 +50,20 @@ def describe_rule(keep: str | None, top: float | None, by: str | None) -> str:
 
 
 def quote_sql(sql: str) -> str:
-    """Return SQL as Markdown. If it refers to keys, URLs or authors, its strings are hidden."""
-    names_samples = bool(_NAMES_SAMPLES.search(sql))
+    """Return SQL as Markdown, without anything that could name a person or a sample.
 
-    def redact(string: re.Match[str]) -> str:
-        if string["arrow"]:  # This string is the name of a JSON field.
-            return string[0]
-        return "'<hidden>'" if names_samples else f"'{URL_SECRETS.sub('', string['text'])}'"
+    Comments are removed. Strings are hidden unless they name a JSON field or one of `CATEGORIES`.
+    Long numbers are hidden if they are tested for equality, as ids are.
+    """
 
-    return f"`{_SQL_STRING.sub(redact, sql)}`"
+    def redact(token: re.Match[str]) -> str:
+        before = sql[: token.start()]
+        if token["comment"]:
+            return ""
+        if token["number"]:
+            return HIDDEN if _EQUALITY.search(before) else token[0]
+        is_category = _FIELD_NAME.search(before) or _CATEGORY.search(before)
+        is_harmless = token[0] == "''" or (is_category and _PLAIN_WORDS.fullmatch(token[0]))
+        return token[0] if token["name"] or is_harmless else HIDDEN
+
+    return f"`{_SQL_TOKEN.sub(redact, sql).strip()}`"

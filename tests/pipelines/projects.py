@@ -1,0 +1,74 @@
+"""Run commands on several small datasets that share the folder ``workspace``."""
+
+import io
+import json
+from contextlib import redirect_stderr, redirect_stdout
+from pathlib import Path
+
+import numpy as np
+from PIL import Image
+
+import nextscale
+from nextscale.pipelines.commands.cli import main
+
+HASHES = {"name": "hashes", "operators": ["perceptual_hash"]}
+COPY_RULE = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
+TINY_MODEL = {"hidden_size": 16, "intermediate_size": 32, "num_layers": 1}
+TINY_MODEL |= {"num_heads": 2, "num_kv_heads": 1, "head_dim": 8}
+
+
+def save_recipe(name, kind="folder", source=None, **sections):
+    """Write the recipe ``<name>.yaml``, whose source is the folder ``name``."""
+    sources = [{"name": name, "kind": kind, "path": name} | (source or {})]
+    tree = {"dataset": name, "workspace": "workspace", "sources": sources}
+    if sections.get("media", "image") in ("image", "pair"):
+        tree["scores"] = [HASHES]
+    if sections.get("media") != "text":
+        tree["documents"] = {"level": 64}
+    Path(f"{name}.yaml").write_text(json.dumps(tree | sections))
+    return f"{name}.yaml"
+
+
+def save_image(path, seed, side=64, caption=None):
+    """Write smooth random colours. Images with one seed and different sides are near-duplicates."""
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    cells = np.random.default_rng(seed).integers(30, 225, (6, 6, 3), np.uint8)
+    image = Image.fromarray(cells).resize((256, 256), Image.Resampling.BICUBIC)
+    image.resize((side, side)).save(path)
+    if caption:
+        Path(path).with_suffix(".txt").write_text(caption)
+
+
+def save_rows(path, rows):
+    Path(path).parent.mkdir(parents=True, exist_ok=True)
+    Path(path).write_text("".join(json.dumps(row) + "\n" for row in rows))
+
+
+def conversation(images, answer):
+    turns = {"user": "<image>" * len(images) + "Describe this.", "assistant": answer}
+    return {"images": images, "messages": [{"role": k, "content": v} for k, v in turns.items()]}
+
+
+def command(*arguments, status=0):
+    """Run a command, check its exit status, and return all that it has printed."""
+    output = io.StringIO()
+    with redirect_stdout(output), redirect_stderr(output):
+        actual = main([str(argument) for argument in arguments])
+    assert actual == status, output.getvalue()
+    return output.getvalue()
+
+
+def select(sql, workspace="workspace"):
+    """Return the sorted values of a query with one column, or else its sorted rows."""
+    with nextscale.connect(workspace) as con:
+        rows = con.sql(sql).fetchall()
+    return sorted(row[0] if len(row) == 1 else row for row in rows)
+
+
+def exported_texts(folder="export", split="train"):
+    return sorted(path.read_text() for path in Path(folder, split).glob("*.txt"))
+
+
+def export(recipe, folder="export"):
+    command("curate", recipe)
+    command("export", recipe, "--format", "folder", "--output", folder)
