@@ -207,6 +207,7 @@ def _draw_scores(rows: pa.Table, part: int, draw: np.random.Generator) -> pa.Tab
     error = {"stage": "decode", "type": "corrupt", "message": "synthetic"}
     values = {
         "sha256": [hash_ * 2 for hash_ in hashes],
+        "content_hashes": [[(hash_ * 2, None, None)] for hash_ in hashes],
         "phash": [int(hash_[:16], 16) for hash_ in hashes],
         "width": draw.integers(200, 2000, count),
         "height": draw.integers(200, 2000, count),

@@ -106,7 +106,7 @@ def write_trace(storage: Storage, hashes: np.ndarray) -> None:
         per_segment = traces.SEGMENT_DOCUMENTS // PER_PACK
         for number, first in enumerate(range(0, len(rows), per_segment)):
             trace.write_segment(number, rows.slice(first, per_segment))
-    traces.save_run(storage, traces.TracedRun("run", PIN))
+    traces.save_run(storage, traces.TracedRun("run", PIN, "id", ["all"]))
 
 
 def measure_search(folder: str, num_documents: int) -> None:

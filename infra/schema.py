@@ -6,6 +6,7 @@ generated from all these schemas.
 
 import hashlib
 from pathlib import Path
+from typing import NamedTuple
 
 import pyarrow as pa
 
@@ -136,7 +137,12 @@ SAMPLES = make_schema(
         "",
         "The current position in a source table, as `file#row` or `file#byte`.",
     ),
-    column("content_hash", pa.string(), "", "A hash of the content that was read during indexing."),
+    column(
+        "content_hash",
+        pa.string(),
+        "",
+        "A hash of the content, if indexing has read it. For a clip, it covers the whole video.",
+    ),
     column(
         "uri",
         pa.string(),
@@ -167,6 +173,50 @@ SAMPLES = make_schema(
     column("caption", pa.string(), "", "The caption or instruction from the source, if any."),
     column("metadata", pa.string(), "JSON", "All other metadata of the sample."),
     ERROR,
+)
+
+
+class Content(NamedTuple):
+    """A file, a text or a whole sample, or the seconds [start_s, end_s) of a video."""
+
+    content_hash: str
+    start_s: float | None = None  # None means the start of the video.
+    end_s: float | None = None  # None means the end of the video.
+
+
+CONTENT_HASHES = column(
+    "content_hashes",
+    pa.list_(
+        pa.struct({"content_hash": pa.string(), "start_s": pa.float64(), "end_s": pa.float64()})
+    ),
+    "",
+    "The hash of the whole sample, and then of each file if it has several (see `contents`).",
+)
+"""A list of `Content` in the first table of scores, which every source has."""
+
+SIGNATURES = (
+    "embedding",
+    "embeddings",
+    "tiny_thumbnail",
+    "smooth_thumbnail",
+    "frame_changes",
+    "pair_thumbnails",
+    "minhash",
+)
+"""The large columns of score groups, by which similar samples are found."""
+
+CONTENTS = make_schema(
+    column("source", pa.string(), "", "The name of the source in the recipe."),
+    column("sample_id", pa.string(), "", "The id of the sample."),
+    column(
+        "content_hash",
+        pa.string(),
+        "",
+        "The SHA-256 of an image file or of a text, or a hash of a video or of a whole sample.",
+    ),
+    SAMPLES.field("start_s"),
+    SAMPLES.field("end_s"),
+    column("is_whole", pa.bool_(), "", "False for one image of an edit, page or conversation."),
 )
 
 DECISIONS = make_schema(
@@ -313,13 +363,12 @@ DUPLICATES = make_schema(
         "count",
         "The number of distinct captions in the group. Having no caption counts as one.",
     ),
-    column(
-        "inherited_caption",
-        pa.string(),
-        "",
-        "For a representative image without a caption, the caption of its best copy that has one.",
-    ),
-    column("inherited_from", pa.string(), "", "The sample_id of the copy with this caption."),
+)
+
+INHERITED_CAPTIONS = make_schema(
+    column("sample_id", pa.string(), "", "The id of a kept image."),
+    column("captions", pa.list_(pa.string()), "", "The captions that it gets from its copies."),
+    column("inherited_from", pa.list_(pa.string()), "", "The id of the copy with each caption."),
 )
 
 # `operators.video.flow.motion_statistics` documents these columns.
@@ -589,6 +638,11 @@ def digest(*parts: str) -> str:
         hasher.update(len(encoded).to_bytes(8, "little"))
         hasher.update(encoded)
     return hasher.hexdigest()
+
+
+def hash_file(data: bytes) -> str:
+    """Return the content hash of an image file, which is the same in all modalities."""
+    return hashlib.sha256(data).hexdigest()
 
 
 def sample_id(source: str, key: str, occurrence: int = 0) -> str:

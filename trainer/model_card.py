@@ -6,6 +6,7 @@ Exports store both in ``provenance.json``, and a run that starts from an export 
 
 import json
 import re
+import uuid
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,11 +19,12 @@ from nextscale.infra.cards import (
     replace_generated,
 )
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.tables.traces import Origin
 from nextscale.packing.provenance import PROVENANCE, Provenance, describe_packs
 from nextscale.trainer.config import LoopConfig
 
 Training = dict[str, Any]
-"""A ``method`` with its ``settings``, and the provenance of its ``packs`` if it has any."""
+"""A ``method`` with its ``run_id``, its ``settings`` and the provenance of any ``packs``."""
 _SETTINGS = ("optimizer", "learning_rate", "warmup_steps", "decay", "precision", "seed")
 
 
@@ -59,7 +61,8 @@ def record_training(
     """
     settings = {name.replace("_", " "): getattr(config, name) for name in _SETTINGS}
     settings["trained parameters"] = config.trainable
-    training: Training = {"method": method, "settings": {**details, **settings}}
+    run_id = state.get("training", {}).get("run_id") or uuid.uuid4().hex
+    training: Training = {"method": method, "run_id": run_id, "settings": {**details, **settings}}
     if packs is not None:
         # Earlier entries stay unchanged, because the model may have seen samples that were removed.
         earlier = state.get("training", {}).get("packs", [])
@@ -67,11 +70,20 @@ def record_training(
     state["training"] = training
 
 
+def list_origins(state: Mapping[str, Any]) -> list[Origin]:
+    """Return the trainings on packs that a run's initial model has had, given the run's state."""
+    return [
+        Origin(training["run_id"], training["settings"]["steps"])
+        for training in state.get("earlier_trainings", ())
+        if "run_id" in training and "packs" in training
+    ]
+
+
 def write_model_card(folder: Path, state: Mapping[str, Any]) -> None:
     """Write README.md and provenance.json, given the state of a checkpoint."""
     if "training" not in state:  # An older version has written the checkpoint.
         return
-    progress = {"steps": state["step"]}
+    progress = {"run id": state["training"].get("run_id", "unknown"), "steps": state["step"]}
     num_skipped = sum(step <= state["step"] for step in state.get("skipped_steps", ()))
     if num_skipped:
         progress["of which skipped, with their packs"] = num_skipped

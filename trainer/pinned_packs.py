@@ -12,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.folders import Location
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import pins
+from nextscale.infra.tables.names import PINS, VALIDATION_SUFFIX
 from nextscale.infra.tables.records import load_versions
 from nextscale.infra.training.checkpoint import read_state
 from nextscale.packing.packs import Packs
@@ -38,6 +39,25 @@ def pin_or_warn(packs: Packs, output: str) -> str | None:
             "after they are replaced: allow writing to the table, or train on a copy"
         )
         return None
+
+
+def choose_validation_packs(packs: str, validation_packs: str) -> str | None:
+    """Return the validation packs for a run, given its settings ``packs`` and ``validation_packs``.
+
+    If ``packs`` is a pin, the table of its validation packs stands for their pinned version. The
+    result is None, with a warning, if the pinned packs had none.
+    """
+    pin = Storage(packs).root
+    table, is_pin, _ = pin.rpartition(f"/{PINS}/")
+    if not is_pin or Storage(validation_packs).root != table + VALIDATION_SUFFIX:
+        return validation_packs
+    if Storage(pins.validation_path(pin)).is_file():
+        return pins.validation_path(pin)
+    logger.warning(
+        f"warning: {packs} had no validation packs, and may contain documents of the current ones, "
+        "so this run is not validated"
+    )
+    return None
 
 
 def refuse_replaced_packs(packs: Packs, shards: Mapping[str, str], checkpoint: Location) -> None:

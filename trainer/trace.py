@@ -5,8 +5,9 @@ Ranks do not communicate for this. A thread writes each step while the next one 
 
 import logging
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
 
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables import traces
@@ -15,6 +16,7 @@ from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Packs
 from nextscale.trainer.batch import PackTensors
 from nextscale.trainer.log import StepLog, StepTotals
+from nextscale.trainer.model_card import list_origins
 from nextscale.trainer.pinned_packs import find_workspace, pin_or_warn
 
 logger = logging.getLogger(__name__)
@@ -43,15 +45,17 @@ class Tracer:
             self._wait()
             self._write_pending(must_compact=True)
 
-    def start(self, packs: Packs, output: str, step: int) -> None:
-        """Pin the packs, and remove the rows after ``step``, from which the run resumes.
+    def start(self, packs: Packs, output: str, state: Mapping[str, Any]) -> None:
+        """Pin the packs, and remove the rows after the step of ``state``, where the run resumes.
 
         Packs outside of a workspace get no trace.
         """
         self._storage = find_workspace(packs)
         self._packs = packs
         self._output = output
-        self._stored_step = step
+        self._run_id = state["training"]["run_id"]
+        self._origins = list_origins(state)
+        self._stored_step = state["step"]
         self._pin = pin_or_warn(packs, output) if self._ranks.is_first else None
         self._write_pending()
 
@@ -123,5 +127,8 @@ class Tracer:
         if ranks.is_first and self._is_failing:
             self._pin = self._pin or pin_or_warn(self._packs, self._output)
         if self._pin:
-            traces.save_run(storage, traces.TracedRun(run, self._pin))
+            components = storage.read_json(self._pin)["metadata"]["components"]
+            datasets = [component["dataset"] for component in components]
+            traced = traces.TracedRun(run, self._pin, self._run_id, datasets, self._origins)
+            traces.save_run(storage, traced)
         return trace

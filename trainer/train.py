@@ -61,7 +61,11 @@ from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.memory import explain_out_of_memory, plan_memory
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.model_card import record_training
-from nextscale.trainer.pinned_packs import list_versions, refuse_replaced_packs
+from nextscale.trainer.pinned_packs import (
+    choose_validation_packs,
+    list_versions,
+    refuse_replaced_packs,
+)
 from nextscale.trainer.pretrained import initial_trainings, initial_weights, with_initial_shape
 from nextscale.trainer.rewind import check_skipped_steps, choose_checkpoint, store_rewind
 from nextscale.trainer.trace import Tracer
@@ -148,7 +152,7 @@ def train(
             if config.rewind_to is not None:
                 remove_later_checkpoints(config.output, run.state["step"], ranks, log)
             if pins_packs:
-                tracer.start(packs, config.output, run.state["step"])
+                tracer.start(packs, config.output, run.state)
             resumed_from = run.state["step"]
             _, max_tokens = packs.longest()
             with explain_out_of_memory(run.engine.module, run.config, ranks, max_tokens):
@@ -477,9 +481,12 @@ def _load_state(
 
 def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs | None:
     """Open the validation packs, if any, and check that they use the training packs' tokenizers."""
-    if config.validation_packs is None:
+    path = config.validation_packs and choose_validation_packs(
+        config.packs, config.validation_packs
+    )
+    if not path:
         return None
-    packs = open_packs(config.validation_packs)
+    packs = open_packs(path)
     for name in ("tokenizer_id", "vocabulary_id"):
         validation_id = getattr(packs.metadata, name)
         training_id = getattr(expected, name)

@@ -119,7 +119,6 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
     columns = {"key": keys.take(linked), "linked_set": linked_sets, "was_kept": linked < 0}
     columns |= dict.fromkeys(("row", "sample_id", "caption"), linked)
     rows = pa.table(columns)
-    rows = rows.append_column("inheritable_caption", pa.nulls(len(rows), pa.string()))
     groups, _ = form_groups(rows, search)
     return len(rows), {row["row"] for row in groups.to_pylist() if not row["representative"]}
 

@@ -18,6 +18,7 @@ from nextscale.infra.schema import (
     CAPTIONS,
     CLUSTERS,
     COMPARISONS,
+    CONTENTS,
     DECISIONS,
     DOCUMENTS,
     DUPLICATES,
@@ -26,6 +27,7 @@ from nextscale.infra.schema import (
     FILTERS,
     FRAMES,
     HELD_OUT,
+    INHERITED_CAPTIONS,
     LABELS,
     OVERRIDES,
     SAMPLES,
@@ -98,6 +100,7 @@ DOWNLOAD_COLUMNS = {
     "uri": ("", "file in the workspace, with the prefix `workspace:`"),
     "offset": ("bytes", "start of the image in `uri`"),
     "length": ("bytes", "length of the image"),
+    "content_hash": ("", "SHA-256 of the image"),
 }
 DOWNLOADS = [
     *(SAMPLES.field(name) for name in ("source", "sample_id", "key")),
@@ -137,12 +140,24 @@ TABLES: tuple[tuple[str, str, str, Iterable[pa.Field]], ...] = (
     ("samples", "samples/<source>/", "One row per sample of a source.", SAMPLES),
     ("downloads", "samples/<source>/", "One row per image with a URL.", DOWNLOADS),
     (
+        "contents",
+        "samples/<source>/, scores/<source>/",
+        "One row for each sample and each file, text or footage that it contains.",
+        CONTENTS,
+    ),
+    (
         "duplicates_<kind>",
         "duplicates/<dataset>/<kind>/",
         "Groups of one kind, such as `exact` or `near_text`. One row per compared sample.",
         DUPLICATES,
     ),
     ("decisions", "decisions/<dataset>/", "One row per sample.", DECISIONS),
+    (
+        "inherited_captions",
+        "inherited_captions/<dataset>/",
+        "One row per kept image that gets captions from its copies.",
+        INHERITED_CAPTIONS,
+    ),
     (
         "frames",
         "frames/<dataset>-<level>/",

@@ -16,6 +16,7 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import training
+from nextscale.infra.sql.contents import contents_sql
 from nextscale.infra.sql.footage import footage_sql
 from nextscale.infra.sql.queries import KEEP_TRY, View, literal, quote, scan, scan_files
 from nextscale.infra.sql.results import KINDS, has_only_embeddings, results_sql
@@ -32,6 +33,7 @@ _FOOTAGE_KINDS = (*KINDS, "videos", "shots")
 # The kinds of tables that each derived view reads.
 _KINDS_BY_VIEW = {
     "scores": ("samples", "scores"),
+    "contents": ("samples", "scores"),
     "candidates": ("frames",),
     "downloads": ("samples",),
     "token_noise_variants": ("tokens",),
@@ -252,6 +254,9 @@ def make_views(
     )
     if score_groups and "samples" in tables:
         views.append(View("scores", _joined_scores(score_groups)))
+    if "scores" in kinds and "samples" in tables:
+        hashed = [*tables["samples"], *tables.get("scores", ())]
+        views.append(View("contents", contents_sql(storage, hashed, absolute=absolute)))
 
     by_path = {record.table: record for records in tables.values() for record in records}
     views += _outcome_views(storage, by_path, kinds, at_s, absolute=absolute)

@@ -8,10 +8,17 @@ our own trainer leave the status as it is, and appear in the column ``not_packed
 import re
 from collections.abc import Callable, Mapping, Sequence
 
-from nextscale.infra.schema import OVERRIDE, PACK_LIMITS, REJECTIONS, WORKSPACE
+from nextscale.infra.schema import (
+    CONTENT_HASHES,
+    OVERRIDE,
+    PACK_LIMITS,
+    REJECTIONS,
+    SIGNATURES,
+    WORKSPACE,
+)
 from nextscale.infra.sql.queries import literal, quote, scan, scan_files, scan_without_media
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 
 KINDS = (
@@ -24,16 +31,8 @@ COLUMNS = frozenset(
     "num_tokens".split()
 )
 """The columns besides the scores. A score with one of these names becomes ``score_<name>``."""
-NOT_SCORES = (
-    "embedding",
-    "embeddings",
-    "tiny_thumbnail",
-    "smooth_thumbnail",
-    "frame_changes",
-    "pair_thumbnails",
-    "minhash",
-)
-"""Large columns of score groups, which only serve to compare samples."""
+NOT_SCORES = (CONTENT_HASHES.name, *SIGNATURES)
+"""Columns of score groups that only serve to compare samples."""
 ERROR_REASON = "error.stage || ':' || error.type"
 """SQL for the reason that the column ``error`` gives, or null."""
 
@@ -329,7 +328,7 @@ def _oversized_sql(
     selects = []
     for record in tokens:
         name = Tables.PACKS.of(parse_table(record.table).name)
-        for packs in (tables.get(name), tables.get(f"{name}-validation")):
+        for packs in (tables.get(name), tables.get(name + VALIDATION_SUFFIX)):
             if packs is None or not packs.metadata.get("rejected"):
                 continue
             plan = scan_files(storage, packs.metadata["plan"], absolute)

@@ -7,7 +7,6 @@ import pyarrow as pa
 
 from nextscale.infra.schema import column
 from nextscale.infra.sql.queries import View, literal, scan_files
-from nextscale.infra.sql.view_columns import split_level
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import traces
 from nextscale.infra.tables.names import TRACES, parse_table
@@ -44,6 +43,8 @@ _DOCUMENT = [
 COLUMNS = {
     "training_runs": [
         _RUN,
+        column("run_id", pa.string(), "", "The id that the cards of the run's models show."),
+        column("starts_from", pa.string(), "", "The `run_id` of its initial model, if it has one."),
         column("pack_set", pa.string(), "", "Name of the packs."),
         column("pin", pa.string(), "", "File in the workspace that opens the run's packs."),
         column("num_steps", pa.int64(), "count", "Number of recorded steps."),
@@ -78,14 +79,14 @@ def _run_queries(storage: Storage, run: traces.TracedRun, *, absolute: bool) -> 
     packs = f"({_trace_sql(storage, run.name, absolute=absolute)})"
     plan = scan_files(storage, list_pinned_files(storage, run.pin, "plan"), absolute)
     versions = scan_files(storage, list_pinned_files(storage, run.pin, "versions"), absolute)
-    components = storage.read_json(run.pin)["metadata"]["components"]
-    names = (parse_table(component["tables"][0]).name for component in components)
-    datasets = ", ".join(literal(split_level(name)[0]) for name in names)
+    datasets = ", ".join(literal(name) if name else "NULL::VARCHAR" for name in run.datasets)
+    origin = literal(run.origins[-1].run_id) if run.origins else "NULL"
     metrics = ", ".join(f"metrics.{field.name}::DOUBLE AS {field.name}" for field in traces.METRICS)
 
     queries = {
         "training_runs": f"""
   SELECT {literal(run.name)} AS training_run, {literal(parse_table(run.pin).name)} AS pack_set,
+    {literal(run.run_id)} AS run_id, {origin}::VARCHAR AS starts_from,
     {literal(run.pin)} AS pin, count(metrics) AS num_steps
   FROM {packs}""",
         "training_steps": f"SELECT *, {metrics} FROM {packs} WHERE metrics IS NOT NULL",

@@ -5,22 +5,22 @@ neither can be read. All files have the same salt, so that a value is hashed onc
 requests.
 
 Indexing replaces a listed row by a *tombstone*, which contains nothing of the sample but lets the
-funnel count it. A file with a new name is only recognised when it is downloaded or first scored.
+funnel count it. A file with a new name is only recognised when it is downloaded or first read.
 """
 
 import hashlib
 import math
 import re
 import secrets
-from collections.abc import Iterable
-from functools import lru_cache, reduce
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import FORGOTTEN, SAMPLES, digest, sample_id
+from nextscale.infra.schema import FORGOTTEN, SAMPLES, Content, digest, sample_id
 from nextscale.infra.store.storage import Storage
 
 FOLDER = "forgotten"
@@ -32,6 +32,8 @@ TOMBSTONE = "forgotten://"
 ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was removed on request"}
 SPAN_SUFFIX = "[#&]t=[0-9.,]+$"  # This pattern matches the times at the end of a clip's key.
 _MOMENT_S = 0.25  # A removed clip is listed at these intervals of its video.
+_BATCH_ROWS = 8_192
+_MAX_CLIP_S = 4 * 3600.0  # A table may state any span, so only its first hours are listed.
 
 
 def require_finished(storage: Storage) -> None:
@@ -51,19 +53,59 @@ def add(storage: Storage, values: Iterable[str]) -> None:
     storage.write_json(f"{FOLDER}/{digest(salt, *hashes)}.json", {"salt": salt, "hashes": hashes})
 
 
-def moments_of_clip(source: str, key: str, start_s: float, end_s: float) -> list[str]:
-    """Return ids for the moments of a video that the clip with this key shows.
+def entries_to_block(content: Content) -> list[str]:
+    """Return the values for the takedown list that keep a content out of later runs."""
+    if is_whole(content):
+        return [content.content_hash]
+    return [_partly_removed(content), *_moments(content)]
 
-    A clip's own id changes if its video is cut differently, but the ids of its moments do not.
+
+def _entries_to_check(content: Content) -> list[str]:
+    """Return the values of which the takedown list has at least one if a content is forgotten."""
+    if is_whole(content):
+        return [content.content_hash, _partly_removed(content)]
+    return [content.content_hash, *_moments(content)]
+
+
+def is_whole(content: Content) -> bool:
+    """Return whether a content is more than a span of a video."""
+    return not content.start_s and content.end_s is None
+
+
+def _partly_removed(content: Content) -> str:
+    return f"{content.content_hash}/part"
+
+
+def _moments(clip: Content) -> list[str]:
+    """Return names for a clip's span and for each of its moments, which any other cut has too.
+
+    The length of a video is not known here. Without an end, a clip only has its first moment.
     """
-    video_key = re.sub(SPAN_SUFFIX, "", key)
+    start_s = clip.start_s or 0.0
+    end_s = min(clip.end_s or start_s + _MOMENT_S, start_s + _MAX_CLIP_S)
     moments = range(math.ceil(start_s / _MOMENT_S), math.ceil(end_s / _MOMENT_S))
-    return [digest(source, video_key, str(moment)) for moment in moments]
+    return [f"{clip.content_hash}/{name}" for name in (f"{start_s}-{clip.end_s}", *moments)]
 
 
-def partial_videos_marker(source: str) -> str:
-    """Return the entry that is listed if only some clips of a source's video were removed."""
-    return digest(source, "partly removed videos")
+def named_content(sample: Mapping[str, Any]) -> Content:
+    """Return what the key of a row of `samples` stands for, whatever bytes its file has now.
+
+    All clips of a video have the id of the uncut video in place of a hash.
+    """
+    if sample["start_s"] is None and sample["end_s"] is None:
+        return Content(sample["sample_id"])
+    video_id = sample_id(sample["source"], re.sub(SPAN_SUFFIX, "", sample["key"]))
+    return Content(video_id, sample["start_s"], sample["end_s"])
+
+
+def are_listed(storage: Storage, samples: Iterable[Sequence[Content]]) -> list[bool]:
+    """Return for each sample, given its contents, whether a takedown has removed any of them."""
+    hashes_by_salt = _hashes(storage)
+
+    def is_listed(content: Content) -> bool:
+        return bool(_tombstone_keys(hashes_by_salt, _entries_to_check(content)))
+
+    return [bool(hashes_by_salt) and any(map(is_listed, contents)) for contents in samples]
 
 
 def copy_list(source: Storage, target: Storage) -> None:
@@ -109,15 +151,11 @@ def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
     if not hashes_by_salt:
         return samples
 
-    listed_ids = list(_tombstone_keys(hashes_by_salt, samples["sample_id"].to_pylist()))
-    listed_hashes = list(_tombstone_keys(hashes_by_salt, samples["content_hash"].to_pylist()))
-    masks = (
-        pc.is_in(samples["sample_id"], pa.array(listed_ids, pa.string())),
-        pc.is_in(samples["content_hash"], pa.array(listed_hashes, pa.string())),
-        # The listing of a folder, or the cutting of a video, has already replaced these keys.
-        pc.starts_with(samples["key"], TOMBSTONE),
-    )
-    positions = np.flatnonzero(reduce(pc.or_, masks))
+    names = ["sample_id", "source", "key", "content_hash", "start_s", "end_s"]
+    contents = (_indexed_contents(row) for row in _iterate_rows(samples.select(names)))
+    # The listing of a folder has already replaced the keys of removed files.
+    is_tombstone = [key.startswith(TOMBSTONE) for key in samples["key"].to_pylist()]
+    positions = np.flatnonzero(np.logical_or(are_listed(storage, contents), is_tombstone))
 
     erased_columns = dict.fromkeys(set(SAMPLES.names) - {"source", "media"})
     tombstones = []
@@ -133,6 +171,20 @@ def replace_by_tombstones(storage: Storage, samples: pa.Table) -> pa.Table:
     order = np.arange(len(samples))
     order[positions] = len(samples) + np.arange(len(positions))
     return combined.take(order)
+
+
+def _iterate_rows(table: pa.Table) -> Iterator[dict[str, Any]]:
+    """Yield a table's rows without holding all of them as Python objects."""
+    for batch in table.to_batches(_BATCH_ROWS):
+        yield from batch.to_pylist()
+
+
+def _indexed_contents(sample: Mapping[str, Any]) -> list[Content]:
+    """Return what identifies a row of `samples` before its media are read."""
+    contents = [named_content(sample)]
+    if sample["content_hash"]:
+        contents.append(Content(sample["content_hash"], sample["start_s"], sample["end_s"]))
+    return contents
 
 
 def _hashes(storage: Storage) -> dict[str, set[str]]:

@@ -1,67 +1,101 @@
-"""Remember the content of samples that have left the scores, so that a takedown still finds them.
+"""Remember what is known about samples after the tables have changed, so that takedowns find them.
 
-A renamed file is a new sample, but tokens, packs and exports may contain it under its former id for
-a long time. Only the scores connect this id with the file's hash. Before an old file of scores is
-deleted, these two columns of its former samples are therefore copied to ``<table>/_former``.
+Exports and packs may contain a sample long after its file was renamed or deleted, its caption was
+edited, or a gate has hidden its scores. Before an old file of a table is deleted, its rows that the
+table no longer has are therefore copied to ``<table>/_former``, without their large columns.
+`nextscale workspace gc` deletes these *former rows* once nothing else contains their sample.
 """
 
 from collections.abc import Collection, Iterable
 
+import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.store.part_files import encode
+from nextscale.infra.schema import CONTENT_HASHES, SIGNATURES
+from nextscale.infra.store.part_files import PARTS, encode
 from nextscale.infra.store.storage import Storage, content_digest
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 
 FORMER = "_former"
-_COLUMNS = ["sample_id", "sha256"]
+KINDS = frozenset(
+    {Tables.SAMPLES, Tables.SCORES, Tables.OVERRIDES, Tables.INHERITED_CAPTIONS, Tables.CAPTIONS}
+)
+"""The kinds of tables by which a takedown selects samples, and which therefore have former rows."""
+# A row is former if its table has no row with the same values in these columns. Other columns do
+# not count, because a new operator would otherwise keep all the scores of the old one.
+_COMPARED = (
+    *("sample_id", "content_hash", CONTENT_HASHES.name, "inherited_from"),
+    *("caption", "metadata", "text", "variants", "transitions"),
+)
+_LEFT_OUT = (*SIGNATURES, "downloads")
+_FILE_ROWS = 100_000
 
 
-def save_former_samples(
+def save_former_rows(
     storage: Storage, table: str, deleted: Iterable[str], forgotten: Collection[str] = ()
 ) -> None:
-    """Save the sample ids and file hashes that would be lost by deleting old score files.
-
-    A takedown needs them to find a renamed file, which packs may contain under its former id.
+    """Save the rows that would be lost by deleting old files of a table.
 
     Args:
         storage: The workspace.
-        table: Any table. Only score groups with the column ``sha256`` have former samples.
+        table: Any table or folder. Only the `KINDS` have former rows.
         deleted: The paths of the table's files that the caller is going to delete.
         forgotten: The ids of samples that must not be remembered.
     """
-    # Files in _units hold a run's intermediate results, and are not parts of the table.
-    parts = [path for path in deleted if "/_units/" not in path and path.endswith(".parquet")]
-    if not (parts and Tables.SCORES.includes(table)):
+    # Other files have no rows, or the rows of a killed run, from which nothing was derived.
+    parts = [
+        path
+        for path in deleted
+        if path.endswith(".parquet") and path.split("/")[-2] in (PARTS, FORMER)
+    ]
+    if not parts or parse_table(table).kind not in KINDS:
         return
 
     record = load_record(storage, table)
-    current_paths = record.paths() if record else []
-    current_by_part_name = {_without_digest(path): path for path in current_paths}
-    excluded = pa.array(forgotten, pa.string())
+    successors = {_without_digest(path): path for path in (record.paths() if record else ())}
+    forgotten_ids = pa.array(forgotten, pa.string())
+    with duckdb.connect() as con:
+        for path in parts:
+            old = _read_small_columns(storage, path)
+            old = old.filter(pc.invert(pc.is_in(old["sample_id"], forgotten_ids)))
+            # A row that has moved to another part is saved too. `gc` deletes such rows later.
+            successor = successors.get(_without_digest(path))
+            new = _read_small_columns(storage, successor) if successor else old.slice(0, 0)
+            con.register("old_rows", old)
+            con.register("new_rows", new)
+            write_former_rows(con, storage, table, select_former(con, "old_rows", "new_rows"))
 
-    for path in parts:
-        if not _has_hashes(storage, path):
-            continue
-        rows = storage.read_table(path, _COLUMNS).drop_null()
-        rows = rows.filter(pc.invert(pc.is_in(rows["sample_id"], excluded)))
-        # Rows that the current version of the same part still contains need no copy.
-        successor = current_by_part_name.get(_without_digest(path))
-        if successor and _has_hashes(storage, successor):
-            current_rows = storage.read_table(successor, _COLUMNS)
-            rows = rows.join(current_rows, _COLUMNS, join_type="left anti")
-        if len(rows):
-            data = encode(rows.sort_by("sample_id").combine_chunks())
-            storage.write(f"{table}/{FORMER}/{content_digest(data)}.parquet", data)
+
+def select_former(con: duckdb.DuckDBPyConnection, old: str, new: str) -> str:
+    """Return a query for the rows of the SQL table ``old`` that the table ``new`` does not have."""
+    compared = set(_COMPARED).intersection(con.sql(f"FROM {old}").columns)
+    if not compared.issubset(con.sql(f"FROM {new}").columns):
+        return f"FROM {old}"
+    is_equal = " AND ".join(f"old.{name} IS NOT DISTINCT FROM new.{name}" for name in compared)
+    return f"FROM {old} AS old ANTI JOIN {new} AS new ON {is_equal}"
+
+
+def write_former_rows(
+    con: duckdb.DuckDBPyConnection, storage: Storage, table: str, query: str
+) -> list[str]:
+    """Write the distinct rows of a query to a table's former rows, and return the files' paths."""
+    paths = []
+    rows = con.sql(f"SELECT DISTINCT * FROM ({query}) ORDER BY ALL")
+    for batch in rows.to_arrow_reader(_FILE_ROWS):
+        data = encode(pa.Table.from_batches([batch]))
+        paths.append(f"{table}/{FORMER}/{content_digest(data)}.parquet")
+        storage.write(paths[-1], data)
+    return paths
+
+
+def _read_small_columns(storage: Storage, path: str) -> pa.Table:
+    names = storage.read_rows(path, []).column_names
+    return storage.read_table(path, [name for name in names if name not in _LEFT_OUT])
 
 
 def _without_digest(path: str) -> str:
     """Return a part's file name without the trailing hash, so that all its versions match."""
     file_name = path.rpartition("/")[2]
     return file_name.rpartition("-")[0]
-
-
-def _has_hashes(storage: Storage, path: str) -> bool:
-    return "sha256" in storage.read_rows(path, []).column_names

@@ -29,6 +29,7 @@ class Tables(StrEnum):
     OVERRIDES = auto()
     DUPLICATES = auto()  # <dataset>/<method>
     DECISIONS = auto()
+    INHERITED_CAPTIONS = auto()
     FRAMES = auto()  # <dataset>-<level>
     CAPTIONS = auto()
     CAPTION_DECISIONS = auto()
@@ -57,6 +58,8 @@ class Tables(StrEnum):
 
 MIXTURE_PREFIX = "mixture-"
 """The start of the name of a mixture's table in ``held_out``."""
+VALIDATION_SUFFIX = "-validation"
+"""The end of the name of validation packs, which otherwise is that of the training packs."""
 TOKENIZING = (Tables.FEATURES, Tables.TOKENS)
 """The kinds of tables that the step `tokenize` computes."""
 
@@ -76,6 +79,8 @@ def parse_table(table: str) -> TableName:
 
 PINS = "_pins"
 """The folder in a table of packs with the versions that were trained on (see `pins`)."""
+DRAWS = "_draws"
+"""The folder in a table of held-out samples that remembers the split (see `pack.held_out`)."""
 OUTDATED = "outdated"
 """The folder in pinned packs that lists the documents which a later run has removed from them."""
 TRACES = "traces"

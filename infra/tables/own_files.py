@@ -15,7 +15,7 @@ SUMMARIES = "summaries"
 """The folder with the counts and the subset of each large dataset."""
 _NAMES = (
     r"_(table|index|complete)\.json",
-    r"_(files|former|state|units|without_media)/.+",
+    r"_(draws|files|former|state|units|without_media)/.+",
     r"_(settings|pins)/[0-9a-f]{12}\.json",
     r"_versions/[0-9]{13}\.json",
     r"v-[0-9a-f]{12}/.+",  # A version of packs.

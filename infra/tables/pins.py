@@ -4,14 +4,18 @@ A pin is a copy of the packs' record in ``packs/<name>/_pins``, with the name of
 not end with the run's checkpoints, because they may have moved, or be on another machine.
 The trainer writes it before its first step. A pinned version never expires, and `load_versions`
 includes it, so that a takedown reaches it.
+
+The validation packs of that time get a pin of the same name in their own table. Later validation
+packs may contain documents that the pinned packs train on.
 """
 
 from collections.abc import Sequence
 from dataclasses import asdict, replace
+from typing import Any
 
 from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import OUTDATED, PINS, Tables
+from nextscale.infra.tables.names import OUTDATED, PINS, VALIDATION_SUFFIX, Tables
 from nextscale.infra.tables.records import load_versions
 
 
@@ -52,16 +56,34 @@ def pin_packs(folders: Sequence[str], output: str) -> str | None:
     run = run_name(storage, output)
     folder_names = [folder.rpartition("/")[2] for folder in folders]
 
-    # Find a version that starts with these folders. More packs may have been appended to it.
-    for record in load_versions(storage, table).values():
+    # Find the versions that start with these folders. More packs may have been appended to them.
+    versions = {}
+    for path, record in load_versions(storage, table).items():
         parts = record.parts[: len(folder_names)]
         # The path of each part starts with its version folder.
         if [part.file.partition("/")[0] for part in parts] == folder_names:
-            pin = replace(record, parts=parts, metadata=record.metadata | {"run": run})
-            path = f"{table}/{PINS}/{digest(run, *folder_names)[:12]}.json"
-            storage.write_json(path, asdict(pin))
-            return path
-    return None
+            versions[path] = replace(record, parts=parts)
+    if not versions:
+        return None
+
+    pin = f"{table}/{PINS}/{digest(run, *folder_names)[:12]}.json"
+    # Only the current packs and earlier pins have validation packs that are known to suit them.
+    known = (path for path in versions if path.endswith("/_table.json") or f"/{PINS}/" in path)
+    validation = next(filter(storage.exists, map(validation_path, known)), None)
+    if validation is not None:
+        _write_pin(storage, validation_path(pin), storage.read_json(validation), run)
+    _write_pin(storage, pin, asdict(next(iter(versions.values()))), run)
+    return pin
+
+
+def _write_pin(storage: Storage, path: str, record: dict[str, Any], run: str) -> None:
+    storage.write_json(path, record | {"metadata": record["metadata"] | {"run": run}})
+
+
+def validation_path(path: str) -> str:
+    """Return the path of a record or a pin for the validation packs, given that for training."""
+    table, separator, name = path.rpartition("/_")
+    return f"{table}{VALIDATION_SUFFIX}{separator}{name}"
 
 
 def list_pins(storage: Storage, table: str) -> dict[str, str]:

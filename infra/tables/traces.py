@@ -1,6 +1,6 @@
 """The trace of a training run: the packs that each step has read, and their documents' losses.
 
-    traces/<hash of the run's name>/_run.json           the run's name, and the pin of its packs
+    traces/<hash of the run's name>/_run.json           the run, its packs and its origins
     traces/<hash>/_rank-00000.jsonl                     a rank's latest steps (its journal)
     traces/<hash>/_rank-00000-000000.parquet …          its earlier steps (its segments)
 
@@ -106,11 +106,21 @@ def describe_documents(
     return described
 
 
+class Origin(NamedTuple):
+    """An earlier training of the weights from which a run starts."""
+
+    run_id: str
+    step: int  # The last step that the weights have seen.
+
+
 class TracedRun(NamedTuple):
     """A training run that has a trace."""
 
     name: str  # See `pins.run_name`.
     pin: str  # The path of the record of the packs that it has last read.
+    run_id: str  # Its checkpoints and models also have this id, wherever they are moved.
+    datasets: Sequence[str | None]  # The dataset of each component of the packs.
+    origins: Sequence[Origin] = ()  # All earlier trainings on packs, oldest first.
 
 
 def trace_folder(run: str) -> str:
@@ -126,8 +136,12 @@ def save_run(storage: Storage, run: TracedRun) -> None:
 def list_runs(storage: Storage) -> list[TracedRun]:
     """Return the runs that have a trace and whose packs are not released, sorted by name."""
     paths = (f"{TRACES}/{name}/{_RUN}" for name in storage.names(TRACES))
-    runs = (TracedRun(**storage.read_json(path)) for path in paths if storage.exists(path))
-    return sorted(run for run in runs if storage.exists(run.pin))
+    runs = []
+    for path in filter(storage.exists, paths):
+        run = TracedRun(**storage.read_json(path))
+        if storage.exists(run.pin):
+            runs.append(run._replace(origins=[Origin(*origin) for origin in run.origins]))
+    return sorted(runs)
 
 
 def remove_trace(storage: Storage, run: str) -> None:

@@ -21,8 +21,8 @@ from nextscale.infra.schema import WORKSPACE
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.infra.tables import leases
-from nextscale.infra.tables.former_samples import FORMER, save_former_samples
-from nextscale.infra.tables.names import PINS, Tables
+from nextscale.infra.tables.former_samples import FORMER, save_former_rows
+from nextscale.infra.tables.names import DRAWS, PINS, Tables
 from nextscale.infra.tables.own_files import SUMMARIES, is_own_file
 from nextscale.infra.tables.pins import list_pins
 from nextscale.infra.tables.records import load_record, load_versions, replaced_unix_s
@@ -130,9 +130,9 @@ def _used_names(
         if is_record and (modified_s >= oldest_s or _is_in_use(storage, table, name)):
             used |= {name, *_files_of(storage.read_json(path))}
 
-    # These folders always stay. `FORMER` has the hashes of earlier samples, which takedowns need. A
-    # pin in `PINS` is the record of a version that was trained on.
-    used |= {PINS, FORMER}
+    # These folders outlive all versions: the former rows that takedowns need, the records of packs
+    # that were trained on, and the random numbers of the validation split.
+    used |= {FORMER, PINS, DRAWS}
     for path in list_pins(storage, table):
         if path not in released:
             used |= _files_of(storage.read_json(path))
@@ -245,7 +245,7 @@ def remove_unused(storage: Storage, table: str, keep_days: float, now_s: float) 
 
 
 def remove_files(storage: Storage, folder: str, files: Collection[Unused]) -> None:
-    """Delete files of a table or folder in order, after saving the hashes that takedowns need."""
-    save_former_samples(storage, folder, (file.path for file in files))
+    """Delete files of a table or folder in order, after saving the rows that takedowns need."""
+    save_former_rows(storage, folder, (file.path for file in files))
     for file in files:
         storage.remove(file.path)

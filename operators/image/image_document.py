@@ -9,7 +9,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError
-from nextscale.infra.schema import CHOICES, uniform
+from nextscale.infra.schema import CHOICES, CORRECTED, uniform
 from nextscale.infra.sequence.schedules import Size
 from nextscale.operators.columns import DOCUMENT, append_documents, compute_rows
 from nextscale.operators.image.blurred_boxes import read_boxes
@@ -30,7 +30,8 @@ class ImageText:
     - ``i2t``: the image as condition, one of ``prompts`` (if there are any), then the text. Only
       the text has loss.
 
-    If the row has ``choices`` for its ``text``, the templates are filled with each of them.
+    If the row has ``choices`` for its ``text``, the templates are filled with each of them. A
+    person's corrected caption is the whole text if no template would contain it.
 
     The image is cropped by `operators.image.level_image`. A row fails with type
     ``too_small_for_level`` if its image would have to be enlarged, ``too_elongated`` if too much
@@ -43,7 +44,7 @@ class ImageText:
     """
 
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 6
+    version: ClassVar[int] = 7
 
     level: int = 256  # Resolution level to which images are resized and cropped.
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.
@@ -103,8 +104,7 @@ class ImageText:
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
         names = ["sample_id", "task", *self._columns]
-        if CHOICES in batch.column_names:
-            names.append(CHOICES)
+        names += [name for name in (CHOICES, CORRECTED) if name in batch.column_names]
         distinct_names = list(dict.fromkeys(names))
 
         rows = zip(batch.select(distinct_names).to_pylist(), batch["bytes"], strict=True)
@@ -122,11 +122,12 @@ class ImageText:
             raise AssertionError(f"task {row['task']!r} is not one of {', '.join(TASKS)}")
 
         sample = {"sample_id": row["sample_id"]}
-        text = {"kind": "text", "text": _fill(self.text, row), "loss": True} | sample
+        templates = self._text_templates(row)
+        text = {"kind": "text", "text": _fill(templates, row), "loss": True} | sample
         may_be_empty = self.allow_no_text and row["task"] == "t2i"
         if not text["text"] and not may_be_empty:
             raise DecodeError("no_text", f"{', '.join(self.text_columns)}: no text")
-        text[CHOICES] = _fill_choices(self.text, row)
+        text[CHOICES] = _fill_choices(templates, row)
 
         boxes = read_boxes(row["metadata"], self.blur_boxes) if self.blur_boxes else None
         cropped = self._cropper.of_file(data.as_py(), row.get("crop"), boxes)
@@ -136,6 +137,13 @@ class ImageText:
         if row["task"] == "t2i":
             return self._text_to_image(row, text, image)
         return self._image_to_text(row["sample_id"], text, image)
+
+    def _text_templates(self, row: Mapping[str, Any]) -> tuple[str, ...]:
+        """Return the templates of a row's text, which always contain a corrected caption."""
+        corrected = row.get(CORRECTED)
+        if corrected and corrected not in _fill(self.text, row):
+            return (f"{{{CORRECTED}}}",)
+        return self.text
 
     def _text_to_image(
         self, row: Mapping[str, Any], text: dict[str, Any], image: dict[str, Any]

@@ -100,6 +100,12 @@ def classify_edits(batch: pa.Table) -> list[tuple[str | None, str | None]]:
     return matches
 
 
+def changes_view(instruction: str) -> bool:
+    """Return whether an instruction asks to move the whole image, which must not be undone."""
+    _, category = find_type(_find_instructed_type(instruction))
+    return category == "View"
+
+
 def _find_instructed_type(instruction: str) -> str | None:
     """Return the type of an instruction that changes the whole image, or else None."""
     for type_, pattern in _INSTRUCTIONS.items():

@@ -210,7 +210,7 @@ def open_clip(settings: ClipProbe, location: dict[str, Any]) -> tuple[dict[str, 
         "aspect": height / width,
         "crop": bars.geometry(video.height, video.width),
         "duration_s": end_s - start_s,
-        "sha256": hash_video(location, video.file_bytes),
+        "sha256": _hash_video(location, video.file_bytes),
     }
     return values, frames
 
@@ -245,16 +245,15 @@ def _crop(frame: Frame, bars: Bars) -> Frame:
     return replace(frame, rgb=rgb, partner=partner)
 
 
-def hash_video(location: dict[str, Any], size_bytes: int | None = None) -> str | None:
+def _hash_video(location: dict[str, Any], size_bytes: int) -> str | None:
     """Return the SHA-256 of a clip's video file, for exact deduplication.
 
     The result is None if the clip is only a span or a later stream of the file, or if the file is
-    too large. ``location`` is a value of `schema.FILE_TYPE`. Passing ``size_bytes`` saves a
-    request.
+    too large. ``location`` is a value of `schema.FILE_TYPE`.
     """
     file = VideoFile.from_location(location)
     is_whole_file = location["start_s"] is None and location["end_s"] is None and not file.stream
-    if not is_whole_file or (size_bytes or file.num_bytes()) > MAX_HASHED_BYTES:
+    if not is_whole_file or size_bytes > MAX_HASHED_BYTES:
         return None
     with file.open() as opened:
         return hashlib.file_digest(opened, "sha256").hexdigest()  # type: ignore[arg-type]

@@ -6,7 +6,6 @@ the downloads from its previous version.
 """
 
 import asyncio
-import hashlib
 import itertools
 import re
 import time
@@ -17,7 +16,7 @@ from typing import Any, ClassVar
 import pyarrow as pa
 
 from nextscale.infra.event_loop import run_coroutine
-from nextscale.infra.schema import FORGOTTEN, PREVIOUS, WORKSPACE, column
+from nextscale.infra.schema import FORGOTTEN, PREVIOUS, WORKSPACE, column, hash_file
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import forgotten
 from nextscale.operators.columns import append_results
@@ -38,6 +37,7 @@ DOWNLOAD = pa.struct(
         ("uri", pa.string()),
         ("offset", pa.int64()),
         ("length", pa.int64()),
+        ("content_hash", pa.string()),
     ]
 )
 LOCATION = ["uri", "offset", "length"]
@@ -216,7 +216,7 @@ def _find_forgotten(workspace: str, images: Mapping[str, bytes]) -> list[str]:
     storage = Storage(workspace)
     if not forgotten.exist(storage):
         return []
-    hashes = {url: hashlib.sha256(image).hexdigest() for url, image in images.items()}
+    hashes = {url: hash_file(image) for url, image in images.items()}
     listed = forgotten.find(storage, hashes.values())
     return [url for url, sha256 in hashes.items() if sha256 in listed]
 
@@ -229,13 +229,18 @@ def previous_rows(batch: pa.Table) -> list[dict[str, Any]]:
 
 
 def write_images(workspace: str, images: Collection[bytes]) -> list[dict[str, Any]]:
-    """Concatenate images into one workspace file, and return each one's uri, offset and length."""
+    """Concatenate images into one workspace file. Return each one's location and content hash."""
     content = b"".join(images)
     uri = f"media/{content_digest(content)}.bin"
     Storage(workspace).write(uri, content)
     ends = itertools.accumulate(len(image) for image in images)
     return [
-        {"uri": WORKSPACE + uri, "offset": end - len(image), "length": len(image)}
+        {
+            "uri": WORKSPACE + uri,
+            "offset": end - len(image),
+            "length": len(image),
+            "content_hash": hash_file(image),
+        }
         for image, end in zip(images, ends, strict=True)
     ]
 

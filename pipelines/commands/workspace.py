@@ -33,7 +33,7 @@ def forget(
         str | None,
         option(
             "SQL condition that selects the samples to remove. It can use the columns of "
-            "`samples` and `scores`.",
+            "`samples` and `scores`, and also tests their earlier values.",
             metavar="SQL",
         ),
     ] = None,
@@ -47,12 +47,15 @@ def forget(
     with_copies: Annotated[
         bool,
         option(
-            "Also remove all identical copies and near-duplicates of the selected samples.",
+            "Also remove all copies and near-duplicates, and the samples that share a file.",
             "--with-copies",
         ),
     ] = False,
     keep_copies: Annotated[
-        bool, option("Keep the near-duplicates of the removed samples.", "--keep-copies")
+        bool,
+        option(
+            "Keep the near-duplicates, and the samples that only share a file.", "--keep-copies"
+        ),
     ] = False,
     yes: Annotated[
         bool,
@@ -75,8 +78,8 @@ def forget(
     """Remove samples from all tables and packs, for a takedown request.
 
     The samples also stay out of later runs, but the source files are not changed. Without --where
-    and --ids, an interrupted takedown resumes. With --verify, the exit status is 1 if a file still
-    contains one of the samples.
+    and --ids, an interrupted takedown resumes. The exit status is 1 if --where cannot test some
+    stored samples, or if --verify finds one of the samples in a file.
     """
     from nextscale.pipelines.workspace.forget.forget import Request, forget_samples
 

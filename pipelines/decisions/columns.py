@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ERROR, SAMPLES, column, unit_and_meaning
+from nextscale.infra.schema import CONTENT_HASHES, ERROR, SAMPLES, column, unit_and_meaning
 from nextscale.infra.sql.queries import literal, quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
@@ -18,7 +18,7 @@ from nextscale.pipelines.sources.parts import DatasetPart
 
 SAMPLE_COLUMNS = ("sample_id", "source", "key", "table_row", "caption", "metadata")
 EMBEDDING = "embedding"  # This column is large, and DuckDB cannot read its type from Arrow.
-NOT_FOR_RULES = ("sample_id", "error", EMBEDDING, "embeddings")
+NOT_FOR_RULES = ("sample_id", "error", CONTENT_HASHES.name, EMBEDDING, "embeddings")
 GROUP_COUNTS = ("group_size", "group_captions")
 SAMPLE_ID = column("sample_id", pa.string(), "", "the sample")
 
@@ -48,27 +48,32 @@ class ScoredPart:
         indices = [(record, self.place.part) for record in (self.place.samples, *self.groups)]
         indices += [(record, self.place.index) for record in (self.captions, self.kept) if record]
         versions = [record.parts[index].version or record.fingerprint for record, index in indices]
-        return versions + override_versions(self.overrides, self.place.index)
+        return versions + sparse_versions(self.overrides, self.place.index)
 
 
-def override_versions(overrides: TableRecord | None, index: int) -> list[str]:
-    """Return the version of a part of the overrides, or nothing if the part is empty.
+def sparse_versions(table: TableRecord | None, index: int) -> list[str]:
+    """Return the version of a part of a mostly empty table, or nothing if the part is empty.
 
-    A dataset's first override therefore does not outdate the other parts.
+    A dataset's first override, for example, therefore does not outdate the other parts.
     """
-    if overrides is None or not overrides.parts[index].num_rows:
+    if table is None or not table.parts[index].num_rows:
         return []
-    return [overrides.parts[index].version]
+    return [table.parts[index].version]
 
 
 def is_overridden_sql(storage: Storage, parts: Sequence[ScoredPart], condition: str) -> str:
     """Return SQL for whether the sample ``sample_id`` has an override that meets a condition."""
     overrides = parts[0].overrides
-    indices = [part.place.index for part in parts if override_versions(overrides, part.place.index)]
+    indices = [part.place.index for part in parts if sparse_versions(overrides, part.place.index)]
     if overrides is None or not indices:
         return "false"
     rows = _scan_sql(storage, overrides, indices)
     return f"(sample_id IN (SELECT sample_id FROM {rows} WHERE {condition}))"
+
+
+def with_content_hashes(schema: pa.Schema) -> pa.Schema:
+    """Return the schema of a score table that also stores what its samples contain."""
+    return schema.insert(schema.get_field_index("error"), CONTENT_HASHES)
 
 
 def score_schema(operators: Sequence[Operator], stored: Sequence[pa.Schema] = ()) -> pa.Schema:
@@ -148,6 +153,12 @@ def _join_tables_sql(storage: Storage, parts: list[ScoredPart]) -> str:
     columns = [f"s.{name}" for name in SAMPLE_COLUMNS]
     errors = ["s.error"]
     tables = f"{_scan_sql(storage, first.place.samples, source_indices)} AS s"
+
+    overridden = [index for index in dataset_indices if sparse_versions(first.overrides, index)]
+    if first.overrides is not None and overridden:
+        overrides = _scan_sql(storage, first.overrides, overridden)
+        tables += f" LEFT JOIN {overrides} AS o USING (sample_id)"
+        columns[SAMPLE_COLUMNS.index("caption")] = "coalesce(o.caption, s.caption) AS caption"
 
     # Each group of scoring operators has its own table.
     for number, record in enumerate(first.groups):

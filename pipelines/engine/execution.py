@@ -45,6 +45,7 @@ from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
+from nextscale.pipelines.engine.row_inputs import path_of
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.table import stored
@@ -125,6 +126,7 @@ def run_phase(
         phase.metadata,
         row_filter=phase.row_filter,
     )
+    written = record.paths()
     if phase.assign_ids is not None:
         # Make the sample ids unique across all parts.
         record = phase.assign_ids(storage, record, stored(storage, phase))
@@ -140,7 +142,24 @@ def run_phase(
     record = records.finish(storage, record, spec, phase.inputs, started_s, run_details)
     for path in cost_files:  # The run's record now contains these costs.
         storage.remove(path)
+    _remove_provisional_parts(storage, record, written)
     return record
+
+
+def _remove_provisional_parts(storage: Storage, record: TableRecord, written: list[str]) -> None:
+    """Delete the files that `assign_ids` has rewritten, unless an earlier version uses them.
+
+    In such a file, rows with equal keys have the same id. A takedown that selects one of these rows
+    would therefore remove the sample that owns the id.
+    """
+    provisional = set(written).difference(record.paths())
+    if not provisional:
+        return
+    for version in records.load_versions(storage, record.table).values():
+        provisional.difference_update(version.paths())
+    for path in provisional:
+        storage.remove(path_of(path))
+        storage.remove(path)
 
 
 def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:

@@ -181,3 +181,15 @@ def exports_elsewhere(storage: Storage) -> dict[Storage, bool]:
                 f"more, delete {storage.path(pointer_file)}"
             ) from None
     return exports
+
+
+def list_exports(storage: Storage) -> list[Storage]:
+    """Return the existing exports of a workspace. Raises the errors of `exports_elsewhere`."""
+    inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
+    outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
+    return [export for export in dict.fromkeys((*inside, *outside)) if export.exists(MARKER)]
+
+
+def list_shard_lists(export: Storage) -> list[str]:
+    """Return the files that list the rows of an export's finished shards."""
+    return [f"{LISTS}/{name}" for name in export.names(LISTS) if name.endswith(".parquet")]

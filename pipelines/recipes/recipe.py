@@ -31,6 +31,7 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
+from nextscale.infra.tables.names import VALIDATION_SUFFIX
 from nextscale.infra.tables.versions import KEEP_DAYS
 from nextscale.operators.embeddings.inner_embeddings import InnerEmbeddings
 from nextscale.operators.embeddings.inner_references import InnerReferences
@@ -76,6 +77,7 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 _MAX_REPR_WIDTH = 100
 
 RULES_GATE = "rules"  # See `ScoreGroup.gate`.
+CONTENTS_GROUP = "contents"  # This table hashes the samples if the first score group cannot.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,6 +96,8 @@ class ScoreGroup:
 
     def __post_init__(self) -> None:
         check_name("score group", self.name)
+        if self.name == CONTENTS_GROUP:
+            raise ConfigError(f"score group `{self.name}` has the name of a view: rename it")
         if not self.operators:
             raise ConfigError(f"score group `{self.name}` has no operators: list at least one")
         # Python callers may also give operators as names or dicts, as in a YAML file.
@@ -267,7 +271,7 @@ class Recipe:
     duplicates: Duplicates | None = None
     decide: Decide = field(default_factory=Decide)  # The rules and balancing that select samples.
     # A CSV file with the lines `KEY,keep`, `KEY,drop` or `KEY,keep,CAPTION`, which outrank all
-    # rules. A sample id can replace the key.
+    # rules. A sample id can replace the key. `KEY#CAPTION` names one of several rows with a key.
     overrides: FilePath | None = None
     # Fraction of the images, videos and texts that is held out for validation packs. Their
     # duplicates, and all samples that use the same files, are excluded from the training packs of
@@ -667,7 +671,7 @@ class Recipe:
     @property
     def validation_name(self) -> str:
         """Name of the packs of the held-out samples."""
-        return f"{self.tokens_name}-validation"
+        return self.tokens_name + VALIDATION_SUFFIX
 
     def pools(self, curate_only: bool = False) -> dict[str, Pool]:
         """Return each worker pool by its section's name. ``curate_only`` omits `tokenize`."""

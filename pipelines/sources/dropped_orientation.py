@@ -66,6 +66,11 @@ def restore_orientation(data: bytes, metadata: str | None) -> bytes:
     return data
 
 
+def has_dropped_orientation(metadata: str | None) -> bool:
+    """Return whether `restore_orientation` may change the file of a sample with this metadata."""
+    return _orientation_in_metadata(metadata) != _UPRIGHT
+
+
 def _orientation_in_metadata(metadata: str | None) -> int:
     """Return the EXIF orientation (1 to 8) that img2dataset has recorded, or upright by default."""
     if not metadata or "Image Orientation" not in metadata:

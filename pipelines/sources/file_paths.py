@@ -52,6 +52,18 @@ def candidate_paths(source: Source, table_folder: str, name: str) -> list[str]:
     return [_join(folder, name) for folder in folders]
 
 
+def path_key(source: Source, path: str) -> str:
+    """Return the key of a file, given its resolved path.
+
+    Of an absolute ``image_folder``, only the last name is kept, so that moving it changes no ids.
+    """
+    folder = source.image_folder.rstrip("/")
+    is_absolute = folder.startswith("/") or "://" in folder
+    if is_absolute and path.startswith(f"{folder}/"):
+        return posixpath.basename(folder) + path.removeprefix(folder)
+    return path
+
+
 def _join(folder: str, name: str) -> str:
     """Append a relative path to a folder or URL."""
     path = posixpath.join(folder, name)

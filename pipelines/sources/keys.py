@@ -5,18 +5,19 @@ choices are tied to the id, so the key must not change when a table is edited. T
 available value in this list:
 
 1. the value of the source's ``key_column``;
-2. the path or URL of the media;
-3. a hash of the media that the row contains.
+2. the resolved path or the URL of the media;
+3. a hash of the media that the row contains. If they name further files, as a conversation names
+   its images, the hash also covers the folder of the table.
 
 Only a row that cannot be read keeps its position as its key. `occurrences` separates rows with
 equal keys.
 """
 
-import hashlib
 import json
+import posixpath
 from typing import Any
 
-from nextscale.infra.schema import digest, sample_id
+from nextscale.infra.schema import digest, hash_file, sample_id
 from nextscale.pipelines.sources.source import Row, Source, failure
 
 HASH_KEY_CHARS = 32
@@ -53,13 +54,16 @@ def identify_by_content(source: Source, row: Row, content: bytes | str) -> None:
     Args:
         source: The sample's source. If it has a ``key_column``, only ``content_hash`` is set.
         row: The sample's row.
-        content: Bytes, which are hashed, or a path or URL, which is used as it is.
+        content: Bytes, which are hashed, or a resolved path or a URL, which is used as it is.
     """
-    if isinstance(content, bytes):
-        row["content_hash"] = hashlib.sha256(content).hexdigest()
-        key = row["content_hash"][:HASH_KEY_CHARS]
-    else:
+    if isinstance(content, str):
         key = content
+    elif source.modality.names_files(content):
+        # In another folder, the same names mean other files.
+        key = digest(posixpath.dirname(row["uri"]), hash_file(content))
+    else:
+        row["content_hash"] = hash_file(content)
+        key = row["content_hash"][:HASH_KEY_CHARS]
 
     if not source.key_column:
         set_key(row, key)

@@ -8,7 +8,8 @@ import hashlib
 import os
 import posixpath
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from functools import cache
 from typing import Any
 
 import pyarrow as pa
@@ -246,18 +247,17 @@ def video_hashes(versions: pa.Array) -> pa.Array:
     return pa.array((digest(str(version)) for version in versions.to_pylist()), pa.string())
 
 
-def hash_named_videos(source: Source, rows: pa.Table) -> list[str | None]:
-    """Return the ``content_hash`` of each video that a table refers to, or None if unreadable."""
-    hashes: list[str | None] = []
-    for file in locate(source, rows, rows["error"].to_pylist()):
-        if file is None:
-            hashes.append(None)
-            continue
-        whole_file = file | {"length": VideoFile.from_location(file).num_bytes()}
+def hash_located_videos(files: Iterable[dict[str, Any] | None]) -> list[str | None]:
+    """Return the ``content_hash`` of the video at each location from `locate`, or None for None."""
+
+    @cache  # Several clips may come from one file.
+    def hash_video(video: VideoFile) -> str:
+        whole_file = {"uri": video.uri, "offset": video.offset, "length": video.num_bytes()}
         # A version is a fingerprint of the length and of a few blocks of the file.
-        versions = video_versions(Storage(file["root"]), pa.Table.from_pylist([whole_file]))
-        hashes += video_hashes(versions).to_pylist()
-    return hashes
+        versions = video_versions(Storage(video.root), pa.Table.from_pylist([whole_file]))
+        return str(video_hashes(versions)[0])
+
+    return [None if file is None else hash_video(VideoFile.from_location(file)) for file in files]
 
 
 def _hash_block(block: bytes | BaseException) -> str:

@@ -4,8 +4,6 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import ERROR_TYPE, WORKSPACE
-from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables import forgotten
 from nextscale.pipelines.sources.formats import csv, custom, jsonl, parquet
 from nextscale.pipelines.sources.formats.tar_members import read_sparse
 from nextscale.pipelines.sources.media_files import read_files
@@ -24,30 +22,6 @@ def read_media(source: Source, rows: pa.Table) -> pa.Table:
         rows = rows.append_column(field, pa.array(values, field.type))
     column = rows.column_names.index("error")
     return rows.set_column(column, "error", pa.array(errors, ERROR_TYPE))
-
-
-def reject_forgotten(storage: Storage, source: Source, rows: pa.Table) -> pa.Table:
-    """Enforce takedowns: replace loaded content by an error if its hash has been forgotten.
-
-    Args:
-        storage: The workspace, which stores the forgotten hashes.
-        source: The source that contains the samples.
-        rows: The result of `read_media`.
-    """
-    names = [*source.modality.loaded.names, "error"]
-    loaded = rows.select(names).to_pylist()
-    hashes = [None if row["error"] else source.modality.sha256(row) for row in loaded]
-    forgotten_hashes = forgotten.find(storage, hashes)
-    if not forgotten_hashes:
-        return rows
-
-    for i, content_hash in enumerate(hashes):
-        if content_hash in forgotten_hashes:
-            loaded[i] = {"error": forgotten.ERROR}
-    for name in names:
-        values = pa.array([row.get(name) for row in loaded], rows[name].type)
-        rows = rows.set_column(rows.column_names.index(name), name, values)
-    return rows
 
 
 def read_bytes(source: Source, rows: pa.Table, errors: Errors) -> list[bytes | None]:

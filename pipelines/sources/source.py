@@ -7,7 +7,6 @@ A source is a folder, bucket or table with raw data. Two independent choices des
   rows of the table `samples`, and later reads the content of these rows.
 """
 
-import hashlib
 import math
 import os
 import pkgutil
@@ -26,7 +25,7 @@ from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.recipe_paths import FilePath, as_written
-from nextscale.infra.schema import digest, sample_id
+from nextscale.infra.schema import Content, digest, sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
@@ -170,7 +169,7 @@ class Source(TableOptions):
     """
 
     # Increase this number when the built-in readers produce different samples.
-    version: ClassVar[int] = 8
+    version: ClassVar[int] = 9
 
     # The name of the source. Sample ids are derived from it, so renaming it changes all of them.
     name: str
@@ -573,6 +572,20 @@ class Modality(ABC):
         """
 
     @abstractmethod
+    def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
+        """Return what each sample contains, without decoding its media.
+
+        Args:
+            source: The source that contains the samples.
+            rows: Rows of `samples`, with the columns that `read` has loaded.
+
+        Returns:
+            For each row, the whole sample, followed by each of its files if it has several. The
+            same file must have the same hash in all modalities (`schema.hash_file`). The list is
+            empty if the sample cannot be read.
+        """
+
+    @abstractmethod
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         """Decode a sample for a preview in a report.
 
@@ -596,25 +609,21 @@ class Modality(ABC):
         return {name: getattr(source, name) for name in names} | {"columns": self.columns(source)}
 
     def sample_key(self, source: Source, value: str, row: Row) -> str:
-        """Return the key of a row of `samples`, given the value of its ``key_column``.
+        """Return the key of a row of `samples`, given its path or the value of its ``key_column``.
 
         If one table row yields several samples, a subclass appends what distinguishes them.
         """
         return value
+
+    def names_files(self, content: bytes) -> bool:
+        """Return whether the `content` of a table row refers to other files by their paths."""
+        return False
 
     def identify(self, source: Source, rows: Sequence[Row]) -> None:  # noqa: B027
         """Set the keys of samples that are identified by their content (see `sources.keys`).
 
         This is a separate step because a `Record` does not have the large cells of Parquet files.
         """
-
-    def sha256(self, row: Row) -> str | None:
-        """Compute the score ``sha256`` of a loaded row, without decoding its media.
-
-        Takedowns use this hash to recognise forgotten content. If it is None, they only compare
-        the column ``content_hash``.
-        """
-        return hashlib.sha256(row["bytes"]).hexdigest() if self.is_image else None
 
     def image_names(self, source: Source, rows: pa.Table) -> Iterable[str | None]:
         """Return the paths or URLs of all images that the given samples refer to."""

@@ -23,6 +23,7 @@ from nextscale.pipelines.recipes.built_in import is_recipe
 from nextscale.pipelines.recipes.kinds import check_kind
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.locate import open_workspace
+from nextscale.pipelines.workspace.former_rows import remove_former_rows
 
 MEGABYTE = 1e6
 
@@ -98,6 +99,8 @@ def _collect(
             yield f"{table:<30} {len(files):>7,} files  {size_bytes / MEGABYTE:>12,.1f} MB"
         if not is_dry_run:
             remove_files(storage, table, files)
+    if not is_dry_run:
+        remove_former_rows(storage)
     verb = "can be removed" if is_dry_run else "removed"
     yield f"{total_bytes / MEGABYTE:,.1f} MB {verb}, versions of the last {days:g} days are kept"
 

@@ -39,8 +39,8 @@ from nextscale.pipelines.decisions.columns import (
     ScoredPart,
     duplicate_columns,
     is_overridden_sql,
-    override_versions,
     scores_sql,
+    sparse_versions,
 )
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.buckets import Search
@@ -77,7 +77,7 @@ KEYS: dict[Kind, str] = {
     "cropped": "sample_id",
     "semantic": "sample_id",
 }
-VERSION = 5  # Increase it when the algorithm changes, so that tables are recomputed.
+VERSION = 6  # Increase it when the algorithm changes, so that tables are recomputed.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -175,15 +175,6 @@ class Duplicates:
         names = {column.name for column in duplicate_columns(self.kinds)}
         return any(word in names for word in re.findall(r"\w+", rule.expression.lower()))
 
-    def inheriting_kinds(self, rules: Sequence[Rule]) -> tuple[Kind, ...]:
-        """Return the kinds whose kept image inherits a caption, because a rule rejects its copies.
-
-        Semantic duplicates are different images. Of equal files, a captioned file is kept anyway.
-        """
-        expressions = " ".join(rule.expression.lower() for rule in rules)
-        kinds = (kind for kind in self.kinds if kind not in ("exact", "semantic"))
-        return tuple(kind for kind in kinds if f"{kind}_duplicate" in expressions)
-
     def rule_preferences(self, rules: Sequence[Rule]) -> tuple[str, ...]:
         """Return SQL expressions that rank a group's rows by how well they meet the other rules.
 
@@ -231,7 +222,6 @@ class DuplicatesPhase(Table):
     config: Duplicates
     embeddings: tuple[TableRecord, ...] = ()  # Semantic deduplication has one table per source.
     rules: tuple[Rule, ...] = ()  # The dataset's filter rules, which affect the row to keep.
-    inherits_captions: bool = False  # Whether a kept row without a caption gets one from a copy.
 
     @property
     def table(self) -> str:
@@ -252,25 +242,8 @@ class DuplicatesPhase(Table):
             "gate": self.config.gate,
             "prefer": (*self.config.rule_preferences(self.rules), *self.config.prefer),
             "near": getattr(self.config, self.kind),
-            "inherit": self._inheritable_caption,
             "version": VERSION,
         }
-
-    @property
-    def _inheritable_caption(self) -> str:
-        """SQL for a row's caption: "" if it has none, and null if no copy may inherit it."""
-        if not self.inherits_captions:
-            return "NULL::VARCHAR"
-        # A caption that a rule or a person rejects must not return with another copy of its image.
-        conditions = ["true"]
-        for rule in self.rules:
-            if rule.keep and "caption" in rule.keep and not self.config.is_used_by(rule):
-                conditions.append(f"{value_sql(rule.keep)} IS NOT false")
-        return (
-            "CASE WHEN _is_dropped OR _is_corrected THEN NULL "
-            "WHEN coalesce(trim(caption), '') = '' THEN '' "
-            f"WHEN {' AND '.join(conditions)} THEN caption END"
-        )
 
     @cached_property
     def row_spec(self) -> str:
@@ -394,7 +367,6 @@ class DuplicatesPhase(Table):
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
         # Tasks fetch these columns for candidate duplicates, to rank them and count their captions.
         details = ["hash(caption) AS caption"]
-        details.append(f"{self._inheritable_caption} AS inheritable_caption")
         for number, preference in enumerate(preferences):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
         if TIE_BREAKER in copy_columns:
@@ -447,15 +419,14 @@ class DuplicatesPhase(Table):
         input_parts = [table.parts[dataset_part.part] for table in tables]
         input_parts += [earlier_kind.parts[dataset_part.index] for earlier_kind in part.duplicates]
         versions = [input_part.version or input_part.file for input_part in input_parts]
-        versions += override_versions(part.overrides, dataset_part.index)
+        versions += sparse_versions(part.overrides, dataset_part.index)
         is_dropped = is_overridden_sql(storage, (part,), "NOT keep")
-        is_corrected = is_overridden_sql(storage, (part,), "caption IS NOT NULL")
-        overrides = f"{is_dropped} AS _is_dropped, {is_corrected} AS _is_corrected"
+        scores = _scores_and_copy_columns_sql(storage, part)
         return PartInput(
             origin=dataset_part.origin,
             inputs=digest(self.row_spec, *versions),
             num_rows=input_parts[0].num_rows,
-            scores=f"SELECT *, {overrides} FROM ({_scores_and_copy_columns_sql(storage, part)})",
+            scores=f"SELECT *, {is_dropped} AS _is_dropped FROM ({scores})",
             embeddings=embeddings_path,
             earlier_origins=tuple(
                 earlier_origins(moves_of(dataset_part.samples), dataset_part.origin)

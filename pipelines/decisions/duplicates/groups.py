@@ -13,7 +13,6 @@ from itertools import islice
 
 import numpy as np
 import pyarrow as pa
-import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, count_equal
@@ -50,8 +49,7 @@ def form_groups(
 
     Args:
         rows: Complete linked sets, with the columns ``row``, ``linked_set``, ``sample_id``,
-            ``key``, ``caption`` (a hash), ``preference_<n>``, ``was_kept`` and
-            ``inheritable_caption`` (see `_find_donors`).
+            ``key``, ``caption`` (a hash), ``preference_<n>`` and ``was_kept``.
         search: Finds the pairs of similar keys.
         check: If it is set, duplicates must also have similar thumbnails.
 
@@ -92,7 +90,6 @@ def form_groups(
     run_ends = np.cumsum(count_equal(groups[order], captions[order]))
     distinct = order[run_ends - 1]
 
-    donors = _find_donors(groups, rows["inheritable_caption"])
     columns = {
         "row": rows["row"],
         "sample_id": rows["sample_id"],
@@ -100,27 +97,10 @@ def form_groups(
         "representative": groups == np.arange(len(rows)),
         "group_size": np.bincount(groups)[groups],
         "group_captions": np.bincount(groups[distinct])[groups],
-        "inherited_caption": rows["inheritable_caption"].take(donors),
-        "inherited_from": rows["sample_id"].take(donors),
     }
     # `find_pairs` flags a crowded key by pairing it with itself.
     crowded_keys = pairs[0, pairs[0] == pairs[1]]
     return pa.table(columns), Counter(linked_sets[crowded_keys].tolist())
-
-
-def _find_donors(groups: Integers, captions: pa.ChunkedArray) -> pa.Array:
-    """Return for each row the index of the row whose caption it inherits, or null.
-
-    Args:
-        groups: The row index of each row's representative [rows]. Rows are sorted by preference.
-        captions: Each row's caption, "" if it needs one, or null if it neither needs nor gives one.
-    """
-    lengths = pc.binary_length(captions).fill_null(-1).to_numpy()
-    captioned_rows = np.flatnonzero(lengths > 0)
-    representatives, first_indices = np.unique(groups[captioned_rows], return_index=True)
-    donors = np.full(len(groups), -1)
-    donors[representatives] = captioned_rows[first_indices]
-    return pa.array(donors, mask=(donors < 0) | (lengths != 0))
 
 
 def choose_representatives(pairs: Integers, count: int) -> Integers:

@@ -397,8 +397,7 @@ def _replace_groups(rows: pa.Table, part: PartInput, groups: pa.Table) -> pa.Tab
         ids = rows["sample_id"]
         ones = np.ones(len(rows), np.int64)
         is_representative = np.ones(len(rows), np.bool_)
-        nulls = pa.nulls(len(rows), pa.string())
-        rows = pa.table([ids, ids, is_representative, ones, ones, nulls, nulls], DUPLICATES.names)
+        rows = pa.table([ids, ids, is_representative, ones, ones], DUPLICATES.names)
     if not len(groups):
         return rows
 

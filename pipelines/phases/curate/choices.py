@@ -4,7 +4,6 @@ The caption phase reads the choices that the source provides. It checks them, an
 ``variants`` together with a model's captions. The document phase reads the usable variants.
 """
 
-from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,17 +16,14 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import CAPTION_VARIANT, CHOICES, TEXT_CHOICES
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.parts import DatasetPart
-from nextscale.pipelines.sources.source import TABLE_KINDS
 
 Choices = Mapping[str, Sequence[Mapping[str, Any]]]  # Maps sample ids to lists of {text, weight}.
-_SAMPLE_COLUMNS = ["key", "occurrence", "table_row", "caption", "metadata"]
 
 
 @dataclass(frozen=True)
@@ -52,82 +48,36 @@ class _ChoicesInput(KeptInput):
 
 @dataclass(frozen=True)
 class GivenChoicesInput(_ChoicesInput):
-    """Kept samples with all captions that their source provides.
-
-    A table may list one image in several rows with different captions. The kept row inherits the
-    captions of such rows in the same file, if they were rejected only as duplicates.
-    """
-
-    duplicates: TableRecord | None = None  # The table of exact duplicates.
-    duplicate_rules: frozenset[str] = frozenset()  # The names of the rules that reject duplicates.
-
-    def part(self, number: int) -> InputPart:
-        """Return a part's name and the content digests of its inputs, including the duplicates."""
-        name, digests = super().part(number)
-        if self.duplicates is not None:
-            index = self.parts[number].index
-            digests += (self.duplicates.parts[index].version,)
-        return InputPart(name, digests)
+    """Kept samples with all captions that their source provides, or that they inherit."""
 
     def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
-        """Collect each image's captions from lists in its metadata and from its duplicate rows.
+        """Collect each image's captions from lists in its metadata and from its copies.
 
         Samples that have nothing but their own caption are left out.
         """
-        duplicate_captions = self._captions_of_copies(storage, dataset_part)
+        inherited = {}
+        if self.inherited is not None:
+            heirs = storage.read_table(self.inherited.path(dataset_part.index)).to_pylist()
+            inherited = {heir["sample_id"]: heir["captions"] for heir in heirs}
         # These cheap filters avoid parsing the metadata of every row.
         may_have_list = pc.match_substring(rows["metadata"], "[")
-        has_duplicates = pc.is_in(rows["sample_id"], pa.array(duplicate_captions, pa.string()))
+        is_heir = pc.is_in(rows["sample_id"], pa.array(inherited, pa.string()))
         rows = rows.select(["sample_id", "caption", "metadata"])
-        rows = rows.filter(pc.or_kleene(may_have_list, has_duplicates))
+        rows = rows.filter(pc.or_kleene(may_have_list, is_heir))
 
         choices = {}
         for row in rows.to_pylist():
             id_ = row["sample_id"]
-            caption_rows = [(row["caption"], row["metadata"]), *duplicate_captions.get(id_, ())]
+            caption_rows = [(row["caption"], row["metadata"])]
+            caption_rows += [
+                (text, None) for text in inherited.get(id_, ()) if text != row["caption"]
+            ]
             given = given_choices(dataset_part.source, caption_rows)
             texts = [choice["text"] for choice in given]
             own_caption = (row["caption"] or "").strip()
             if texts and texts != [own_caption]:
                 choices[id_] = given
         return choices
-
-    def _captions_of_copies(
-        self, storage: Storage, dataset_part: DatasetPart
-    ) -> dict[str, list[tuple[str, str]]]:
-        """Map each kept sample's id to the (caption, metadata) of its rejected exact duplicates.
-
-        A duplicate only counts if it failed no rules other than the ``duplicate_rules``.
-        """
-        if self.duplicates is None or dataset_part.source.kind not in TABLE_KINDS:
-            return {}
-
-        with connect_in_memory() as con:
-            for name, path, columns in (
-                ("samples", dataset_part.samples.path(dataset_part.part), _SAMPLE_COLUMNS),
-                ("duplicates", self.duplicates.path(dataset_part.index), ["group"]),
-                ("decisions", self.decisions.path(dataset_part.index), ["status", "failed_rules"]),
-            ):
-                con.register(name, storage.read_table(path, ["sample_id", *columns]))
-            # Both rows must be in the same file, so that adding a file never changes packed
-            # documents. `table_row` is `<file>#<row>`, and "group" is the id of the kept sample.
-            rows = con.execute(
-                """
-                SELECT kept.sample_id, other.caption, other.metadata
-                FROM samples AS other JOIN duplicates USING (sample_id)
-                JOIN decisions USING (sample_id) JOIN samples AS kept ON kept.sample_id = "group"
-                WHERE status = 'rejected' AND len(failed_rules) > 0
-                    AND list_has_all(?::VARCHAR[], failed_rules)
-                    AND rtrim(other.table_row, '0123456789') = rtrim(kept.table_row, '0123456789')
-                ORDER BY len(other.key), other.key, other.occurrence NULLS FIRST
-                """,
-                [sorted(self.duplicate_rules)],
-            ).fetchall()
-
-        copies = defaultdict(list)
-        for kept_id, caption, metadata in rows:
-            copies[kept_id].append((caption, metadata))
-        return copies
 
 
 @dataclass(frozen=True)

@@ -8,12 +8,11 @@ cannot be read or does not contain a clip becomes one sample with an error.
 
 import json
 from dataclasses import dataclass
-from itertools import chain
 from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import ERROR, SAMPLES, digest
+from nextscale.infra.schema import ERROR, SAMPLES
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
@@ -30,7 +29,7 @@ from nextscale.pipelines.engine.row_inputs import (
 from nextscale.pipelines.sources.formats.metadata import to_json
 from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment
 from nextscale.pipelines.sources.keys import set_key
-from nextscale.pipelines.sources.media_files import hash_named_videos
+from nextscale.pipelines.sources.media_files import hash_located_videos, locate
 from nextscale.pipelines.sources.occurrences import assign_ids
 from nextscale.pipelines.sources.source import Source
 
@@ -98,14 +97,13 @@ class ClipInput:
         """Expand videos into clips, each with the INPUT_DIGEST and FILE_VERSION of its video."""
         # If a table lists the videos, indexing has not opened their files, so hash them now.
         if not self.source.lists_media:
-            hashes = pa.array(hash_named_videos(self.source, rows), pa.string())
+            files = locate(self.source, rows, rows["error"].to_pylist())
+            hashes = pa.array(hash_located_videos(files), pa.string())
             rows = rows.drop_columns("content_hash").append_column("content_hash", hashes)
 
         clips = []
         for video in rows.to_pylist():
             clips += _split_into_clips(self.source, video)
-        if forgotten.exist(storage):
-            _mark_forgotten_footage(storage, clips)
 
         schema = pa.schema([field.remove_metadata() for field in SAMPLES])
         schema = schema.append(pa.field(INPUT_DIGEST, pa.uint64()))
@@ -114,19 +112,6 @@ class ClipInput:
         table = forgotten.replace_by_tombstones(storage, pa.Table.from_pylist(clips, schema=schema))
         # The last column, FILE (the video file's version), becomes the clips' FILE_VERSION.
         return table.rename_columns([*SAMPLES.names, INPUT_DIGEST, FILE_VERSION])
-
-
-def _mark_forgotten_footage(storage: Storage, clips: list[dict[str, Any]]) -> None:
-    """Give the key of a tombstone to each clip that overlaps a clip on the takedown list."""
-    clips = [clip for clip in clips if clip["error"] is None]
-    moments_per_clip = [
-        forgotten.moments_of_clip(clip["source"], clip["key"], clip["start_s"], clip["end_s"])
-        for clip in clips
-    ]
-    listed = forgotten.find(storage, chain.from_iterable(moments_per_clip))
-    for clip, moments in zip(clips, moments_per_clip, strict=True):
-        if listed.intersection(moments):
-            clip["key"] = forgotten.TOMBSTONE
 
 
 def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, Any]]:
@@ -154,8 +139,5 @@ def _split_into_clips(source: Source, video: dict[str, Any]) -> list[dict[str, A
         # `occurrence` numbers rows with equal keys. `set_key` gives the clip a new key and id.
         clip = video | span | {"occurrence": None}
         set_key(clip, clip_key(file_key, source.video_stream, span["start_s"], span["end_s"]))
-        if video["content_hash"] is not None:
-            span_text = fragment(source.video_stream, span["start_s"], span["end_s"])
-            clip["content_hash"] = digest(video["content_hash"], span_text)
         clips.append(clip)
     return clips

@@ -5,7 +5,6 @@ videos -> clips -> scores -> decisions -> frames -> transitions -> documents
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import FRAMES
-from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
@@ -49,7 +48,6 @@ def index_clips(
     shots = recipe.clips.shots
     storage = recipe.storage
     if shots is None:
-        _check_uncut_videos(recipe)
         return flow.index_sources(recipe, run, listings)
 
     listings = listings or list_sources(recipe.sources)
@@ -62,16 +60,6 @@ def index_clips(
         spans = run(storage, shot_phase(source, durations, cuts, shots))
         samples.append(run(storage, clip_phase(source, videos, spans)))
     return tuple(samples)
-
-
-def _check_uncut_videos(recipe: VideoRecipe) -> None:
-    """Raise ConfigError if uncut videos would bring back clips that `forget` has removed."""
-    for source in recipe.sources:
-        if forgotten.find(recipe.storage, [forgotten.partial_videos_marker(source.name)]):
-            raise ConfigError(
-                f'source "{source.name}": `clips.shots` is null, but the uncut videos contain '
-                "clips that `forget` has removed: set `clips.shots` to {}"
-            )
 
 
 def check_inputs(recipe: VideoRecipe) -> Listings:

@@ -10,6 +10,9 @@ sequence of phases is therefore defined only once.
 A *score group* is a list of operators whose columns form one table per source. Its optional *gate*
 is an SQL condition that selects the samples to score. Outdated groups share one pass over the media
 if they can (see `engine.one_pass`).
+
+The first group also stores what each sample contains (see `sources.contents`). If it has a gate, or
+if there is no group, the table ``scores/<source>/contents`` does this instead.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -20,9 +23,8 @@ from typing import Generic, NamedTuple, TypeVar
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import ALL_IMAGES, SAMPLES
+from nextscale.infra.schema import ALL_IMAGES, CONTENT_HASHES, SAMPLES
 from nextscale.infra.store.providers import provider_of
-from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.leases import check_lease_support
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.record_format import check_workspace_format
@@ -38,6 +40,8 @@ from nextscale.pipelines.decisions.columns import (
     duplicate_columns,
     is_for_rules,
     rule_columns,
+    score_schema,
+    with_content_hashes,
 )
 from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
@@ -64,12 +68,14 @@ from nextscale.pipelines.phases.fitted.fitting import (
     needs_fitting,
 )
 from nextscale.pipelines.recipes.recipe import (
+    CONTENTS_GROUP,
     RULES_GATE,
     Recipe,
     ScoreGroup,
     gate_sql,
     score_schemas,
 )
+from nextscale.pipelines.sources import contents
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
@@ -104,6 +110,7 @@ class Curated(NamedTuple):
     parts: tuple[ScoredPart, ...]
     decisions: TableRecord
     overrides: TableRecord | None = None
+    inherited: TableRecord | None = None  # The captions that images get from their copies.
 
     @property
     def scores(self) -> tuple[TableRecord, ...]:
@@ -158,14 +165,13 @@ def score_and_decide(
         run: The action to apply to each table, normally `materialize`.
         score_input: `SampleInput`, or a subclass that loads additional data for the operators.
     """
-    blocklist_by_source = {}
-    if recipe.blocklist:
-        for source, record in zip(recipe.sources, samples, strict=True):
-            phase = blocklist_phase(recipe.blocklist, source, record)
-            blocklist_by_source[source.name] = run(recipe.storage, phase)
+    screens = {
+        source.name: _screen_source(recipe, source, record, run, score_input)
+        for source, record in zip(recipe.sources, samples, strict=True)
+    }
     overrides = update_overrides(recipe, samples, run)
     scores_by_source = score_sources(
-        recipe, recipe.sources, samples, run, score_input, blocklist_by_source, overrides
+        recipe, recipe.sources, samples, run, score_input, screens, overrides
     )
 
     # Pair each part of the samples with the score tables that rules may read.
@@ -173,7 +179,7 @@ def score_and_decide(
     scored_parts = []
     for part in dataset_parts(recipe.sources, samples):
         scores = _select_tables(scores_by_source[part.source.name], is_read_by_rules)
-        groups = _blocklist_tables(blocklist_by_source, part.source) + scores
+        groups = screens[part.source.name] + scores
         scored_parts.append(ScoredPart(part, groups, overrides=overrides))
     parts = tuple(scored_parts)
 
@@ -183,18 +189,10 @@ def score_and_decide(
         for records in scores_by_source.values():
             embeddings += _select_tables(records, has_embeddings)
         rules = recipe.decide.rules
-        is_captioned_image = recipe.modality.example == "image"
-        inheriting = recipe.duplicates.inheriting_kinds(rules) if is_captioned_image else ()
         # Each kind of deduplication adds its table to the parts, for later kinds and the rules.
         for kind in recipe.duplicates.kinds:
             table = DuplicatesPhase(
-                recipe.dataset,
-                kind,
-                parts,
-                recipe.duplicates,
-                embeddings,
-                rules,
-                inherits_captions=kind in inheriting,
+                recipe.dataset, kind, parts, recipe.duplicates, embeddings, rules
             )
             record = run(recipe.storage, table)
             parts = tuple(replace(part, duplicates=(*part.duplicates, record)) for part in parts)
@@ -208,11 +206,37 @@ def _select_tables(tables: Iterable[TableRecord], mask: Iterable[bool]) -> tuple
     return tuple(table for table, is_selected in zip(tables, mask, strict=True) if is_selected)
 
 
-def _blocklist_tables(
-    blocked: Mapping[str, TableRecord] | None, source: Source
+def _screen_source(
+    recipe: Recipe,
+    source: Source,
+    samples: TableRecord,
+    run: TableAction,
+    score_input: Callable[..., SampleInput],
 ) -> tuple[TableRecord, ...]:
-    """Return a tuple with the source's blocklist table, or () if the recipe has no blocklist."""
-    return (blocked[source.name],) if blocked else ()
+    """Return the tables that fail blocklisted and forgotten samples before any score group runs."""
+    tables: tuple[TableRecord, ...] = ()
+    if recipe.blocklist:
+        tables += (run(recipe.storage, blocklist_phase(recipe.blocklist, source, samples)),)
+    if _hashing_group(recipe) is None:
+        rows = score_input(source, samples, tables, hashes_contents=True)
+        phase = _score_phase(CONTENTS_GROUP, Pool(), score_schema(()), (), rows)
+        tables += (run(recipe.storage, phase),)
+    return tables
+
+
+def _hashing_group(recipe: Recipe) -> ScoreGroup | None:
+    """Return the first score group if it reads every sample, so that it can hash their contents."""
+    is_ungated = bool(recipe.scores) and gate_sql(recipe, recipe.scores[0]) is None
+    return recipe.scores[0] if is_ungated else None
+
+
+def group_spec(recipe: Recipe, group: ScoreGroup) -> dict[str, object]:
+    """Return the settings that determine the rows of a score group, besides its operators."""
+    return _table_spec(group.name, hashes_contents=group is _hashing_group(recipe))
+
+
+def _table_spec(group: str, *, hashes_contents: bool) -> dict[str, object]:
+    return {"group": group, "contents": contents.VERSION} if hashes_contents else {"group": group}
 
 
 def score_sources(
@@ -221,7 +245,7 @@ def score_sources(
     samples: Sequence[TableRecord],
     run: TableAction = materialize,
     score_input: Callable[..., SampleInput] = SampleInput,
-    blocked: Mapping[str, TableRecord] | None = None,
+    screens: Mapping[str, tuple[TableRecord, ...]] | None = None,
     overrides: TableRecord | None = None,
 ) -> dict[str, tuple[TableRecord, ...]]:
     """Compute the score groups in the recipe's order, and return their tables by source name.
@@ -232,12 +256,13 @@ def score_sources(
         samples: The table of samples for each source.
         run: The action to apply to each table.
         score_input: `SampleInput`, or a subclass that loads additional data for the operators.
-        blocked: The blocklist table for each source name. Its failed rows are not scored.
-        overrides: The dataset's overrides. The samples that they keep pass the gate `rules`.
+        screens: Earlier tables for each source name. Their failed rows are not scored.
+        overrides: The dataset's overrides. Their corrected captions are scored, and the samples
+            that they keep pass the gate `rules`.
     """
     tables: dict[str, tuple[TableRecord, ...]] = {source.name: () for source in sources}
-    # After a takedown, loaded content is compared with the hashes of the removed samples.
-    rejects_forgotten = forgotten.exist(recipe.storage)
+    # All groups get the corrections, because each of them may load the rows of a later one.
+    scores_corrections = overrides is not None and _scores_corrections(recipe, overrides)
     for group, schema in zip(recipe.scores, score_schemas(recipe), strict=True):
         operators = tuple(
             fit_operator(recipe, operator, samples, tables, run)
@@ -251,21 +276,33 @@ def score_sources(
         gate = gate_sql(recipe, group)
 
         for source, record in zip(sources, samples, strict=True):
-            earlier = _blocklist_tables(blocked, source) + tables[source.name]
-            rows = create_input(source, record, earlier, gate, rejects_forgotten=rejects_forgotten)
-            if overrides is not None and group.gate == RULES_GATE:
-                rows = replace(rows, overrides=_select_parts(overrides, record))
-            phase = _score_phase(group, schema, operators, rows)
+            earlier = (screens[source.name] if screens else ()) + tables[source.name]
+            hashes_contents = group is _hashing_group(recipe)
+            rows = create_input(source, record, earlier, gate, hashes_contents=hashes_contents)
+            passes_kept = group.gate == RULES_GATE
+            if overrides is not None and (passes_kept or scores_corrections):
+                own_overrides = _select_parts(overrides, record)
+                rows = replace(rows, overrides=own_overrides, passes_kept=passes_kept)
+            phase = _score_phase(group.name, group.pool, schema, operators, rows)
+            if scores_corrections:
+                # Other datasets with this source keep their own version of the table.
+                row_filter = f"{phase.row_filter or ''} with the captions of {recipe.dataset}"
+                phase = replace(phase, row_filter=row_filter)
             # Other inputs load columns of earlier tables, and texts are cheap to read again.
             if type(rows) is SampleInput and recipe.has_images:
                 phase = replace(phase, followers=_find_followers(recipe, group, rows))
             tables[source.name] += (run(recipe.storage, phase),)
-
-        if group.gate is None and not recipe.reads_stored(group) and is_for_rules(schema.names):
-            # This group has opened every sample's media, and the rules read its table. It thus
-            # rejects all removed samples, and later groups can skip the comparison.
-            rejects_forgotten = False
     return tables
+
+
+def _scores_corrections(recipe: Recipe, overrides: TableRecord) -> bool:
+    """Return whether a person has corrected captions, and an operator or a gate reads captions."""
+    columns: set[str] = set()
+    for group in recipe.scores:
+        columns.update(*(operator.reads for operator in recipe.score_operators(group)))
+        if group.gate not in (None, RULES_GATE):
+            columns.update(columns_of(group.gate))
+    return "caption" in columns and bool(overrides.metadata.get("has_captions"))
 
 
 def _select_parts(table: TableRecord, samples: TableRecord) -> TableRecord:
@@ -278,11 +315,13 @@ def _select_parts(table: TableRecord, samples: TableRecord) -> TableRecord:
 
 
 def _score_phase(
-    group: ScoreGroup, schema: pa.Schema, operators: tuple[Operator, ...], rows: SampleInput
+    group: str, pool: Pool, schema: pa.Schema, operators: tuple[Operator, ...], rows: SampleInput
 ) -> Phase:
     """Return the phase that runs a group's fitted ``operators`` on the samples of one source."""
+    if rows.hashes_contents:
+        schema = with_content_hashes(schema)
+
     # Unless the recipe configures the pool, its batch sizes are adapted to what the group reads.
-    pool = group.pool
     has_default_pool = pool == Pool()
     reads = {name for operator in operators for name in operator.reads}
     if isinstance(rows, StoredInput):
@@ -293,7 +332,7 @@ def _score_phase(
 
     overrides = () if rows.overrides is None else (rows.overrides,)
     return Phase(
-        table=Tables.SCORES.of(rows.source.name, group.name),
+        table=Tables.SCORES.of(rows.source.name, group),
         key="sample_id",
         schema=schema,
         input=rows,
@@ -301,7 +340,7 @@ def _score_phase(
         operators=operators,
         pool=pool,
         inputs=(rows.samples, *rows.earlier, *overrides),
-        spec={"group": group.name},
+        spec=_table_spec(group, hashes_contents=rows.hashes_contents),
         # The gate is an SQL filter. A new `VERSION` of its evaluation outdates the table.
         row_filter=rows.gate and f"{rows.gate} {VERSION}",
         metadata={"columns": describe_columns(schema)},
@@ -323,7 +362,8 @@ def _find_followers(recipe: Recipe, group: ScoreGroup, rows: SampleInput) -> tup
         operators = recipe.score_operators(later)
         if recipe.reads_stored(later) or any(map(needs_fitting, operators)):
             continue
-        phase = _score_phase(later, schema, operators, rows)
+        later_rows = replace(rows, hashes_contents=False)
+        phase = _score_phase(later.name, later.pool, schema, operators, later_rows)
         gate = gate_sql(recipe, later)
         if gate is None or gate == rows.gate:
             followers.append(Follower(phase))
@@ -400,7 +440,8 @@ def check_scores(recipe: Recipe) -> pa.Schema:
 
 def _check_operators(recipe: Recipe) -> None:
     """Raise ConfigError if a score operator reads a missing column or writes an existing one."""
-    writer_by_column = dict.fromkeys(SAMPLES.names, "the index of the source")
+    reserved = (*SAMPLES.names, CONTENT_HASHES.name)
+    writer_by_column = dict.fromkeys(reserved, "the index of the source")
     for group in recipe.scores:
         place = f"scores.{group.name}"
         for operator in group.operators:

@@ -29,6 +29,7 @@ from nextscale.pipelines.phases.curate.choices import (
     variant_conditions,
 )
 from nextscale.pipelines.phases.curate.embedded_input import EmbeddedInput
+from nextscale.pipelines.phases.curate.inherited_captions import inherit_captions
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.recipes.images import ImageRecipe, Vllm
 from nextscale.pipelines.sources.first_samples import samples_to_check
@@ -53,6 +54,7 @@ def curate(
     """
     samples = flow.index_sources(recipe, run, listings)
     curated = flow.score_and_decide(recipe, samples, run)
+    curated = curated._replace(inherited=inherit_captions(recipe, curated, run))
     captions = run(recipe.storage, caption_phase(recipe, curated))
     decisions = flow.decide_captions(recipe, curated, captions, run) or curated.decisions
     return run(recipe.storage, document_phase(recipe, curated, captions, decisions))
@@ -195,6 +197,7 @@ def document_phase(
             scores=scores,
             has_other_text=section.has_other_text,
             overrides=curated.overrides,
+            inherited=curated.inherited,
         ),
         num_parts=len(parts),
         operators=(operator,),
@@ -224,19 +227,14 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
     scores = flow.score_columns(recipe, curated, prompt_scores(recipe))
     parts = dataset_parts(recipe.sources, curated.samples)
     kept = GivenChoicesInput(
-        parts, curated.decisions, media=needs_images, scores=scores, overrides=curated.overrides
+        parts,
+        curated.decisions,
+        media=needs_images,
+        scores=scores,
+        overrides=curated.overrides,
+        inherited=curated.inherited,
     )
-    if recipe.duplicates is not None and recipe.duplicates.exact and curated.parts:
-        # A kept image inherits the captions of its exact duplicates.
-        duplicate_rules = filter(recipe.duplicates.is_used_by, recipe.decide.rules)
-        # Every part refers to the same tables of duplicates, one for each kind.
-        exact_table = curated.parts[0].duplicates[recipe.duplicates.kinds.index("exact")]
-        rule_names = frozenset(rule.name for rule in duplicate_rules)
-        kept = replace(kept, duplicates=exact_table, duplicate_rules=rule_names)
-    if recipe.duplicates is not None and curated.parts:
-        tables = dict(zip(recipe.duplicates.kinds, curated.parts[0].duplicates, strict=True))
-        kinds = recipe.duplicates.inheriting_kinds(recipe.decide.rules)
-        kept = replace(kept, copies=tuple(tables[kind] for kind in kinds))
+    inherited = () if curated.inherited is None else (curated.inherited,)
 
     probe = (replace(recipe.probe, full_size=False),) if needs_images else ()
     phase = Phase(
@@ -247,7 +245,7 @@ def caption_phase(recipe: ImageRecipe, curated: flow.Curated) -> Phase:
         num_parts=len(parts),
         operators=(*probe, caption, *scorers),
         pool=section.pool,
-        inputs=(*curated.samples, *scores.groups, *kept.copies, curated.decisions),
+        inputs=(*curated.samples, *scores.groups, *inherited, curated.decisions),
         prepare=partial(_fetch_answers, section.vllm) if caption.engine == "vllm" else None,
     )
     return _use_stored_embeddings(recipe, curated, phase, kept)

@@ -18,23 +18,34 @@ import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
-from nextscale.infra.schema import CAPTIONS, CORRECTED, DOCUMENTS, SAMPLES, TOKENS, doc_id, uniform
+from nextscale.infra.schema import (
+    CAPTIONS,
+    CONTENT_HASHES,
+    CORRECTED,
+    DOCUMENTS,
+    SAMPLES,
+    TOKENS,
+    doc_id,
+    uniform,
+)
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import parse_table
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.decisions.columns import EMBEDDING, override_versions
+from nextscale.pipelines.decisions.columns import EMBEDDING, sparse_versions
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
+from nextscale.pipelines.sources.contents import identify_contents
 from nextscale.pipelines.sources.parts import DatasetPart, slice_of
-from nextscale.pipelines.sources.read import load_order, read_media, reject_forgotten
+from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, KNOWN_IMAGES
 
 # Gates do not need these large score columns, so they are not read.
 _LARGE = (
+    CONTENT_HASHES.name,
     EMBEDDING,
     "embeddings",
     "tiny_thumbnail",
@@ -57,13 +68,16 @@ class SampleInput:
     samples: TableRecord
     earlier: tuple[TableRecord, ...] = ()  # The earlier score tables, which the gate may use.
     gate: str | None = None
-    rejects_forgotten: bool = False  # Whether loaded content is checked against takedowns.
-    # The overrides, with the parts of this source only. The samples that they keep pass the gate.
+    # Whether `load` adds the content hashes, and rejects the content that a takedown has removed.
+    hashes_contents: bool = False
+    # The overrides, with the parts of this source only. Their corrected captions apply.
     overrides: TableRecord | None = None
+    passes_kept: bool = False  # Whether the samples that the overrides keep pass the gate.
 
     @property
     def columns(self) -> tuple[str, ...]:
-        return (*SAMPLES.names, FILE_VERSION, *self.source.modality.loaded.names)
+        names = (*SAMPLES.names, FILE_VERSION, *self.source.modality.loaded.names)
+        return (*names, CONTENT_HASHES.name) if self.hashes_contents else names
 
     @property
     def is_remote(self) -> bool:
@@ -79,14 +93,14 @@ class SampleInput:
         part = self.samples.parts[number]
         versions = [part.version]
         versions += [record.parts[number].version for record in self.earlier]
-        versions += override_versions(self.overrides, number)
+        versions += sparse_versions(self.overrides, number)
         if self._locations_version:
             versions.append(self._locations_version)
         return InputPart(part.origin, tuple(versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's samples that pass the gate, without content, in reading order."""
-        rows = read_samples(storage, self.samples, part)
+        rows = self._correct_captions(storage, part, read_samples(storage, self.samples, part))
         # A row must be recomputed if its path may now resolve to another file.
         rows = _add_to_versions(rows, self._locations_version)
         # Even without a gate, samples that failed in an earlier score table are dropped.
@@ -94,6 +108,10 @@ class SampleInput:
             passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
             rows = rows.filter(pc.is_in(rows["sample_id"], passed))
         return load_order(rows)
+
+    def _correct_captions(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
+        """Return a part's samples with a person's corrections in ``caption``."""
+        return correct_captions(storage, self.overrides, part, samples).drop_columns(CORRECTED)
 
     def _apply_gate(self, storage: Storage, part: int, samples: pa.Table) -> pa.Table:
         """Return the ids of the samples to score.
@@ -114,7 +132,7 @@ class SampleInput:
         no_errors = " AND ".join(f"{name}.error IS NULL" for name in ("s", *groups))
         # `rules.check_expression` has validated the gate's SQL before the run.
         condition = value_sql(self.gate or "true")
-        if self.overrides is not None:
+        if self.passes_kept and self.overrides and self.overrides.parts[part].num_rows:
             con.register("overrides", storage.read_table(self.overrides.path(part)))
             condition += " OR sample_id IN (SELECT sample_id FROM overrides WHERE keep)"
         return con.sql(
@@ -123,9 +141,12 @@ class SampleInput:
         ).to_arrow_table()
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
-        """Append the content of the samples. Taken-down content fails if `rejects_forgotten`."""
-        rows = read_media(self.source, rows)
-        return reject_forgotten(storage, self.source, rows) if self.rejects_forgotten else rows
+        """Append the content of the samples, and its hashes if `hashes_contents` is set."""
+        rows = self._read_content(rows)
+        return identify_contents(storage, self.source, rows) if self.hashes_contents else rows
+
+    def _read_content(self, rows: pa.Table) -> pa.Table:
+        return read_media(self.source, rows)
 
 
 def passes_gate(gate: str, batch: pa.Table) -> pa.ChunkedArray:
@@ -170,7 +191,7 @@ class StoredInput(SampleInput):
         The column ``_row_N`` is the position in the N-th needed table, from which `load` reads.
         The column FILE_VERSION is a hash that changes whenever one of these score rows changes.
         """
-        rows = storage.read_table(self.samples.path(part))
+        rows = self._correct_captions(storage, part, storage.read_table(self.samples.path(part)))
         passed = self._apply_gate(storage, part, rows)["sample_id"].combine_chunks()
         needed = {"sample_id", "key", "error", *self.reads}
         rows = rows.select([name for name in SAMPLES.names if name in needed])
@@ -222,10 +243,12 @@ def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
 
 
 def _inherit_captions(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
-    """Set the ``caption`` of the samples that inherit one in a part of a table of duplicates."""
-    heirs = storage.read_table(path, ["sample_id", "inherited_caption"]).drop_null()
+    """Give samples without a ``caption`` the first one in a part of the inherited captions."""
+    heirs = storage.read_table(path, ["sample_id", "captions"])
     positions = pc.index_in(rows["sample_id"], heirs["sample_id"].combine_chunks())
-    captions = pc.coalesce(heirs["inherited_caption"].take(positions), rows["caption"])
+    inherited = pc.list_element(heirs["captions"], 0).take(positions)
+    has_caption = pc.not_equal(pc.utf8_trim_whitespace(rows["caption"]), "").fill_null(False)
+    captions = pc.if_else(has_caption, rows["caption"], pc.coalesce(inherited, rows["caption"]))
     return rows.set_column(rows.column_names.index("caption"), "caption", captions)
 
 
@@ -280,8 +303,7 @@ class KeptInput:
     scores: ScoreColumns = field(default_factory=ScoreColumns)
     # Whether documents have text besides the caption, so that a missing caption is not an error.
     has_other_text: bool = False
-    # Tables of duplicates, whose `inherited_caption` replaces a missing `caption`.
-    copies: tuple[TableRecord, ...] = ()
+    inherited: TableRecord | None = None  # If given, its captions replace missing ones.
 
     @property
     def columns(self) -> tuple[str, ...]:
@@ -313,9 +335,9 @@ class KeptInput:
         inputs += [
             scores.parts[dataset_part.part] for scores in self.scores.of(dataset_part.source)
         ]
-        inputs += [record.parts[dataset_part.index] for record in self.copies]
         versions = [part.version for part in inputs]
-        versions += override_versions(self.overrides, dataset_part.index)
+        versions += sparse_versions(self.overrides, dataset_part.index)
+        versions += sparse_versions(self.inherited, dataset_part.index)
         return InputPart(dataset_part.origin, (*versions, *dataset_part.source.allowed_folders))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:
@@ -335,8 +357,8 @@ class KeptInput:
             in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
             rows = rows.filter(pa.array(in_slice, pa.bool_()))
 
-        for record in reversed(self.copies):  # The first kind has the closest copies, and wins.
-            rows = _inherit_captions(storage, record.path(dataset_part.index), rows)
+        if self.inherited is not None:
+            rows = _inherit_captions(storage, self.inherited.path(dataset_part.index), rows)
         if self.captions is not None:
             rows = self._with_captions(storage, dataset_part.index, rows)
         rows = correct_captions(storage, self.overrides, dataset_part.index, rows)

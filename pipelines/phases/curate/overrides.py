@@ -1,7 +1,7 @@
 """Overrides: the samples that a person keeps, drops or recaptions, whatever the rules decide.
 
     the recipe's CSV file ──┐
-    the label `override`  ──┴─►  overrides/<dataset>  ─►  duplicates, decisions, captions
+    the label `override`  ──┴─►  overrides/<dataset>  ─►  scores, duplicates, decisions, captions
 
 `nextscale explore` and the Python API write the label. The table is partitioned like the dataset,
 so that an override only outdates its own part of the later tables.
@@ -36,6 +36,23 @@ logger = logging.getLogger(__name__)
 
 HEADER = ["sample", "decision", "caption"]
 MAX_WARNINGS = 20
+_UNSTABLE_ID = (
+    "is one of several rows with the same key, and may be another one in another workspace: write "
+    "KEY#CAPTION instead"
+)
+# A name is an id, a key, or a key with the caption that the source gives.
+_FIND_SAMPLES = """
+    WITH named AS (
+        SELECT sample_id, source, key, file_index, key || '#' || caption AS captioned_key
+        FROM read_parquet($files)
+        WHERE sample_id IN (FROM wanted) OR key IN (FROM wanted) OR captioned_key IN (FROM wanted)
+    ), counts AS (
+        SELECT source, key, count(*) > 1 OR count(occurrence) > 0 AS has_repeated_key
+        FROM read_parquet($files) SEMI JOIN named USING (source, key) GROUP BY ALL
+    )
+    SELECT sample_id, key, captioned_key, file_index, has_repeated_key
+    FROM named JOIN counts USING (source, key)
+"""
 
 
 class Override(NamedTuple):
@@ -49,15 +66,18 @@ class Line(NamedTuple):
     """An override in the recipe's file."""
 
     number: int
-    sample: str  # A key or a sample id.
+    sample: str  # A key, a sample id or `KEY#CAPTION`.
     override: Override
 
 
 class Match(NamedTuple):
-    """A sample that has a given key or id."""
+    """A sample that has a given name."""
 
     sample_id: str
     origin: str  # The name of its part.
+    # Whether other rows of its source have the same key. Its id then depends on the order in which
+    # the workspace has seen these rows.
+    has_repeated_key: bool
 
 
 @dataclass(frozen=True)
@@ -87,6 +107,8 @@ class OverridesTable(DriverTable):
                 problems.append([index, _describe_mismatch(matches[line.sample])])
                 continue
             [match] = matches[line.sample]
+            if match.has_repeated_key and line.sample == match.sample_id:
+                problems.append([index, _UNSTABLE_ID])
             earlier = overrides.get(match, line.override)
             caption = line.override.caption or earlier.caption
             overrides[match] = Override(line.override.keep, caption)
@@ -101,7 +123,11 @@ class OverridesTable(DriverTable):
             writer.write(part.origin, partial(pa.Table.from_pylist, rows[part.origin], OVERRIDES))
             for part in self.parts
         )
-        metadata = {"problems": problems}
+        # This stays set, or the scores would return to an outdated version without corrections.
+        previous = records.load_record(storage, self.table)
+        has_captions = previous is not None and previous.metadata["has_captions"]
+        has_captions |= any(override.caption for override in overrides.values())
+        metadata = {"problems": problems, "has_captions": has_captions}
         record = TableRecord(self.table, self.fingerprint, "", "sample_id", parts, metadata)
         self._log_problems(record)
         return record
@@ -226,7 +252,7 @@ def _parse_line(recipe: Recipe, number: int, cells: list[str]) -> Line:
 def _find_samples(
     storage: Storage, parts: Sequence[DatasetPart], names: set[str]
 ) -> dict[str, list[Match]]:
-    """Return for each name the samples that have it as their key or id."""
+    """Return for each name the samples that have it as their id, key or `KEY#CAPTION`."""
     matches: dict[str, list[Match]] = {name: [] for name in names}
     if not names:
         return matches
@@ -234,19 +260,18 @@ def _find_samples(
     files = [storage.path(part.samples.path(part.part)) for part in parts]
     with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
         con.register("wanted", pa.table({"name": list(names)}))
-        rows = con.execute(
-            "SELECT sample_id, key, file_index FROM read_parquet(?) "
-            "WHERE sample_id IN (FROM wanted) OR key IN (FROM wanted)",
-            [files],
-        ).fetchall()
-    for sample_id, key, file_index in rows:
-        for name in {sample_id, key} & names:
-            matches[name].append(Match(sample_id, parts[file_index].origin))
+        rows = con.execute(_FIND_SAMPLES, {"files": files}).fetchall()
+    for sample_id, key, captioned_key, file_index, has_repeated_key in rows:
+        for name in {sample_id, key, captioned_key} & names:
+            matches[name].append(Match(sample_id, parts[file_index].origin, has_repeated_key))
     return matches
 
 
 def _describe_mismatch(matches: Sequence[Match]) -> str:
     """Return the message for a name that does not match exactly one sample, without the name."""
     if matches:
-        return f"matches {len(matches):,} samples, and is ignored: use a `sample_id` of `results`"
+        return (
+            f"matches {len(matches):,} samples, and is ignored: write KEY#CAPTION, or use a "
+            "`sample_id` of `results`"
+        )
     return "matches no sample, and is ignored: use a `key` or `sample_id` of `results`"

@@ -16,6 +16,7 @@ from nextscale.infra.schema import CORRECTED, DOCUMENTS, ERROR_TYPE, doc_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
+from nextscale.operators.pairs.edit_types import changes_view
 from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
@@ -138,9 +139,7 @@ class ConversationInput:
         # A generated or corrected instruction can change on its own.
         texts = pc.coalesce(samples[CORRECTED], samples[self.instruction])
         versions = versions + text_digests(text or "" for text in texts.to_pylist()).to_numpy()
-        samples = samples.drop_columns(self.instruction).append_column(self.instruction, texts)
-        if "alignment" not in samples.column_names:
-            samples = samples.append_column("alignment", pa.nulls(len(samples)))
+        samples = self._with_instructions(samples, texts)
         versions = versions + text_digests(map(str, samples["alignment"].to_pylist())).to_numpy()
         if starts:  # A document's version is the sum of its turns' versions.
             versions = np.add.reduceat(versions, starts)
@@ -155,6 +154,20 @@ class ConversationInput:
                 "_samples": turns,
             }
         )
+
+    def _with_instructions(self, samples: pa.Table, texts: pa.ChunkedArray) -> pa.Table:
+        """Set the edits' final instructions, and the column ``alignment`` that suits them."""
+        alignments = pa.nulls(len(samples))
+        if "alignment" in samples.column_names:
+            # `PairChanges` has not seen a generated instruction, and prefers the source's edit type
+            # to a corrected one.
+            is_new = pc.or_(samples[CORRECTED].is_valid(), self.instruction != "caption")
+            new_texts = pc.if_else(is_new, texts, "").to_pylist()
+            keeps_view = pa.array([not (text and changes_view(text)) for text in new_texts], "bool")
+            alignments = pc.if_else(keeps_view, samples["alignment"], None)
+            samples = samples.drop_columns("alignment")
+        samples = samples.drop_columns(self.instruction).append_column(self.instruction, texts)
+        return samples.append_column("alignment", alignments)
 
     def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
         """Read each document's images into ``turns``. A document fails if any of its turns does."""

@@ -20,7 +20,7 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.columns import without_pack_limits
 from nextscale.operators.video.clip_document import TASK, ClipDocument
 from nextscale.operators.vlm.transitions import TRANSITIONS
-from nextscale.pipelines.decisions.columns import override_versions
+from nextscale.pipelines.decisions.columns import sparse_versions
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions
@@ -94,7 +94,7 @@ class FramesInput:
         # An output part that joins all slices is named after the unsliced part.
         origin = replace(dataset_part, slices=1).origin if self.whole else dataset_part.origin
         versions = [part.version for part in inputs]
-        versions += override_versions(self.overrides, dataset_part.index)
+        versions += sparse_versions(self.overrides, dataset_part.index)
         return InputPart(origin, tuple(versions))
 
     def rows(self, storage: Storage, part: int) -> pa.Table:

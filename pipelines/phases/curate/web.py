@@ -102,9 +102,9 @@ class WebInput(SampleInput):
         """A string that changes whenever image paths may resolve to different files."""
         return super()._locations_version + image_places(self.source)
 
-    def load(self, storage: Storage, rows: pa.Table) -> pa.Table:
+    def _read_content(self, rows: pa.Table) -> pa.Table:
         """Read the documents, and append their first `max_images` images as ``page_images``."""
-        rows = super().load(storage, rows)
+        rows = super()._read_content(rows)
         wanted = [wanted_names(data.as_py(), self.max_images) for data in rows["bytes"]]
         return rows.append_column("page_images", read_page_images(self.source, rows, wanted))
 

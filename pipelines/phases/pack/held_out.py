@@ -5,6 +5,10 @@ file, its video, the first input of an edit, or the first image of a conversatio
 stays the same when rules change, a dataset grows or an image is renamed. Datasets that hold out the
 same fraction choose the same files.
 
+This hash is the key's *draw*, a number from 0 to 1. A better copy of an image has another key, but
+must keep the split. The workspace therefore remembers the draws of all keys that were ever kept,
+and a new key takes over the draw of a remembered key in its group of duplicates.
+
 A sample that has a file or a group of duplicates in common with a validation sample is *related*.
 Related samples would leak validation data, so they are in neither training nor validation packs.
 """
@@ -19,9 +23,11 @@ import pyarrow as pa
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import HELD_OUT, uniform_sql
 from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan
-from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.sql.queries import scan, scan_files
+from nextscale.infra.store.part_files import encode
+from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.tables.names import DRAWS, Tables, parse_table
+from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.table import load_existing, load_input
@@ -37,6 +43,24 @@ logger = logging.getLogger(__name__)
 _SEED = 6_271
 MAX_SPLIT_KEYS = 100
 """A file that occurs under more split keys than this, such as a logo, does not relate samples."""
+_DRAWS_PER_FILE = 1_000_000
+# If a group has several remembered draws, the highest wins, because it is the likeliest to have
+# been trained on. `own_draw` is the hash of a key, and also identifies it.
+_DRAW_NEW_KEYS = """
+    CREATE TEMP TABLE new_draws AS
+    WITH keys AS (
+        SELECT sample_id, own_draw, is_kept FROM links WHERE link = split_key
+    ), groups AS (
+        SELECT sample_id, link FROM links WHERE split_key IS NULL
+    ), group_draws AS (
+        SELECT link, max(draw) AS draw
+        FROM groups JOIN keys USING (sample_id) JOIN draws USING (own_draw) GROUP BY link
+    )
+    SELECT own_draw, coalesce(max(group_draws.draw), own_draw) AS draw
+    FROM keys ANTI JOIN draws USING (own_draw)
+    LEFT JOIN groups USING (sample_id) LEFT JOIN group_draws USING (link)
+    WHERE is_kept GROUP BY own_draw
+"""
 
 
 @dataclass(frozen=True)
@@ -77,6 +101,7 @@ class HeldOutTable(DriverTable):
         with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
             # This creates the SQL table `links` in `con`, which `_select_roles` reads.
             _create_links(con, storage, self.splits)
+            _choose_samples(con, storage, self.table)
             rows = _select_roles(con).cast(HELD_OUT)
             digest_by_part = _digest_by_origin(con, storage, self.splits, rows)
         record = write_rows(storage, self.table, self.fingerprint, rows)
@@ -89,24 +114,29 @@ def _create_links(
     """Create the temporary table ``links``, in which an equal ``link`` connects related samples.
 
     A sample has a row for its split key, for each of its files, and for each of its groups of
-    duplicates. ``is_chosen`` is true for the key and the files of a validation sample.
+    duplicates. The rows of groups have no ``split_key``. `_choose_samples` sets ``is_chosen``.
     """
     con.execute("""
         CREATE TEMP TABLE links (
-            sample_id VARCHAR, split_key UBIGINT, link UBIGINT, is_chosen BOOLEAN
+            sample_id VARCHAR, split_key UBIGINT, link UBIGINT, own_draw DOUBLE, share DOUBLE,
+            is_kept BOOLEAN, is_chosen BOOLEAN DEFAULT false
         )
     """)
     for split in splits:
         _check_key(con, storage, split)
-        is_chosen = f"{uniform_sql('split_key', _SEED)} < {split.share}"
+        is_kept = "true"
         for decisions in split.of_kind(Tables.DECISIONS):
             kept = f"SELECT sample_id FROM {scan(storage, decisions)} WHERE status = 'kept'"
-            is_chosen += f" AND sample_id IN ({kept})"
+            is_kept += f" AND sample_id IN ({kept})"
 
         for query in _select_split_keys(con, storage, split):
             con.execute(f"""
-                INSERT INTO links SELECT sample_id, hash(split_key), hash(file), is_chosen FROM (
-                    SELECT sample_id, split_key, {is_chosen} AS is_chosen,
+                INSERT INTO links BY NAME
+                SELECT sample_id, hash(split_key) AS split_key, hash(file) AS link, own_draw,
+                    {split.share} AS share, is_kept
+                FROM (
+                    SELECT sample_id, split_key, {is_kept} AS is_kept,
+                        {uniform_sql("split_key", _SEED)} AS own_draw,
                         unnest(list_distinct(list_append(files, split_key))) AS file
                     FROM ({query})
                 )
@@ -114,10 +144,34 @@ def _create_links(
 
         for duplicates in split.of_kind(Tables.DUPLICATES):
             con.execute(
-                f"""INSERT INTO links SELECT sample_id, NULL, hash($table || "group"), false
+                f"""INSERT INTO links BY NAME SELECT sample_id, hash($table || "group") AS link
                 FROM {scan(storage, duplicates)} WHERE group_size > 1""",
                 {"table": duplicates.table},
             )
+
+
+def _choose_samples(con: duckdb.DuckDBPyConnection, storage: Storage, table: str) -> None:
+    """Set ``is_chosen`` in the links of the validation samples, and remember the new draws.
+
+    The draws of all datasets and mixtures count, so that these agree about their common samples.
+    """
+    con.execute("CREATE TEMP TABLE draws (own_draw DOUBLE, draw DOUBLE)")
+    files = []
+    for other_table in catalog.table_paths(storage, {Tables.HELD_OUT}):
+        files += own_parquet_files(storage, f"{other_table}/{DRAWS}")
+    if files:
+        stored = scan_files(storage, files)
+        con.execute(f"INSERT INTO draws SELECT own_draw, max(draw) FROM {stored} GROUP BY ALL")
+
+    con.execute(_DRAW_NEW_KEYS)
+    for batch in con.sql("FROM new_draws ORDER BY ALL").to_arrow_reader(_DRAWS_PER_FILE):
+        data = encode(pa.Table.from_batches([batch]))
+        storage.write(f"{table}/{DRAWS}/{content_digest(data)}.parquet", data)
+    con.execute("INSERT INTO draws FROM new_draws")
+    con.execute("""
+        UPDATE links SET is_chosen = true FROM draws
+        WHERE links.own_draw = draws.own_draw AND is_kept AND draw < share
+    """)
 
 
 def _check_key(con: duckdb.DuckDBPyConnection, storage: Storage, split: Split) -> None:

@@ -6,7 +6,7 @@ from itertools import combinations
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
+from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
 from nextscale.packing.cost_model import cost_coefficients
 from nextscale.pipelines.engine.table import load_existing
@@ -168,7 +168,7 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
 
     Returns None if there are no such documents, or if a mixture with images only holds out texts.
     """
-    packs = validation_packs(f"{training.name}-validation", training)
+    packs = validation_packs(training.name + VALIDATION_SUFFIX, training)
     components = tuple(
         component
         for component in packs.components

@@ -298,6 +298,7 @@ def _metadata(
         components.append(
             {
                 "name": component.name,
+                "dataset": component.dataset,
                 "tables": [record.table for record in component.tables],
                 "versions": [record.version for record in component.tables],
                 "tasks": list(component.tasks),

@@ -10,7 +10,7 @@ from nextscale.infra.schema import CHOICES, digest
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import TableRecord
 from nextscale.packing import members
 from nextscale.packing.choices import CHOICE_COLUMN, has_choices
@@ -50,6 +50,12 @@ class PackComponent:
     def tables(self) -> tuple[TableRecord, ...]:
         """The tokens table and its noise variants."""
         return (self.tokens, *self.noise_variants)
+
+    @property
+    def dataset(self) -> str | None:
+        """The dataset whose documents were tokenized. The name of the tokens may differ from it."""
+        documents = filter(Tables.DOCUMENTS.includes, self.tokens.inputs)
+        return next((parse_table(table).name for table in documents), None)
 
     @property
     def all_decisions(self) -> tuple[TableRecord, ...]:

@@ -24,10 +24,10 @@ import pyarrow.compute as pc
 import pyarrow.parquet as pq
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.schema import FRAMES
+from nextscale.infra.schema import FRAMES, SIGNATURES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import literal, scan
-from nextscale.infra.sql.results import NOT_SCORES, has_only_embeddings, input_tables
+from nextscale.infra.sql.results import has_only_embeddings, input_tables
 from nextscale.infra.store.part_files import part_file, without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
@@ -378,7 +378,7 @@ def _read(storage: Storage, path: str, below: str, ids: Collection[str]) -> pa.T
     """
     with storage.open(path) as opened:
         file = pq.ParquetFile(opened, pre_buffer=not storage.is_local)
-        names = [name for name in file.schema_arrow.names if name not in (*NOT_SCORES, "segments")]
+        names = [name for name in file.schema_arrow.names if name not in (*SIGNATURES, "segments")]
 
         def is_needed(group: int) -> bool:
             id_range = file.metadata.row_group(group).column(0).statistics

@@ -29,6 +29,7 @@ from nextscale.operators.operator import apply, with_encoders
 from nextscale.operators.vectors import Matrix, to_matrix
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.pages.html import clean
+from nextscale.pipelines.phases.curate.flow import group_spec
 from nextscale.pipelines.phases.fitted.references import with_stored_texts
 from nextscale.pipelines.phases.fitted.stored import part_paths, read_ids, read_vectors
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
@@ -79,7 +80,7 @@ class Searcher:
             with_stored_texts(self._storage, recipe.dataset, operator)
             for operator in recipe.score_operators(group)
         ]
-        spec = records.row_spec({"operators": operators, "group": group.name})
+        spec = records.row_spec({"operators": operators, **group_spec(recipe, group)})
         self._tables = [
             self._find_table(Tables.SCORES.of(source.name, group.name), spec)
             for source in recipe.sources

@@ -8,6 +8,7 @@ star selects subsets, as in ``*/input/*``.
 
 import itertools
 import re
+from collections import defaultdict
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache
@@ -102,18 +103,22 @@ def _group_images(source: Source, files: list[File]) -> dict[str, dict[str, list
 def _attach_numbered(
     inputs: dict[str, list[File]], outputs: dict[str, list[File]]
 ) -> dict[str, list[File]]:
-    """Return the inputs for each output's name, which includes NAME_0, NAME_1 and so on."""
-    numbered = []
+    """Return the inputs for each output's name: either NAME, or NAME_0, NAME_1 and so on.
+
+    A name such as dress_2 may also be left over from a deleted edit. Numbered files therefore never
+    extend the input NAME, and a single numbered file must have the number 0 or 1.
+    """
+    numbered: dict[str, dict[int, File]] = defaultdict(dict)
     for name, files in inputs.items():
         match = NUMBERED.fullmatch(name)
-        if name in outputs:
-            numbered.append((-1, name, files[0]))
-        elif match:
-            numbered.append((int(match["number"]), match["name"], files[0]))
+        if match and name not in outputs:
+            numbered[match["name"]][int(match["number"])] = files[0]
 
-    inputs_by_name: dict[str, list[File]] = {}
-    for _, name, file in sorted(numbered):
-        inputs_by_name.setdefault(name, []).append(file)
+    inputs_by_name = {name: files[:1] for name, files in inputs.items() if name in outputs}
+    for name, file_by_number in numbered.items():
+        numbers = sorted(file_by_number)
+        if name not in inputs_by_name and (len(numbers) > 1 or numbers[0] <= 1):
+            inputs_by_name[name] = [file_by_number[number] for number in numbers]
     return inputs_by_name
 
 

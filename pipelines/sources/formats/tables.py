@@ -4,7 +4,6 @@ A `Container` splits a file into records and knows nothing about their meaning. 
 modality maps each record to samples and knows nothing about files. This module connects the two.
 """
 
-import posixpath
 from collections.abc import Iterator, Mapping
 from dataclasses import fields
 from functools import partial
@@ -14,11 +13,11 @@ import pyarrow as pa
 
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.fields import find_value
-from nextscale.pipelines.sources.file_paths import FileFinder
+from nextscale.pipelines.sources.file_paths import FileFinder, path_key
 from nextscale.pipelines.sources.formats import csv, jsonl, parquet, tar_records
 from nextscale.pipelines.sources.formats.file_types import is_table, table_kind
 from nextscale.pipelines.sources.formats.parquet_schema import all_columns, source_columns
-from nextscale.pipelines.sources.keys import set_key, table_sample
+from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.media_files import MISSING
 from nextscale.pipelines.sources.source import (
     ColumnFinder,
@@ -121,13 +120,12 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[Row]:
 
 
 def _locate_file(finder: FileFinder, table: str, row: Row) -> None:
-    """Replace the name that a table gives for a sample's file by its path, in place."""
-    name = row["uri"]
-    row["uri"] = finder.find(table, name)
-    # Tables in other folders may use the same name for their own files.
-    folder = posixpath.dirname(table)
-    if row["uri"] == f"{folder}/{name}" and row["key"].startswith(name):
-        set_key(row, f"{folder}/{row['key']}")
+    """Resolve the name that a table gives for a sample's file, and derive the key, in place."""
+    source = finder.source
+    row["uri"] = finder.find(table, row["uri"])
+    if not row.get("error"):
+        key = source.modality.sample_key(source, path_key(source, row["uri"]), row)
+        identify_by_content(source, row, key)
 
 
 def find_file(source: Source, uri: str) -> File | None:

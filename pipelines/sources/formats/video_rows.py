@@ -18,7 +18,7 @@ from nextscale.pipelines.sources.formats.metadata import (
     split_caption,
     to_json,
 )
-from nextscale.pipelines.sources.keys import identify_by_content, table_sample
+from nextscale.pipelines.sources.keys import table_sample
 from nextscale.pipelines.sources.source import Source, failure
 
 _CLOCK = re.compile(r"(?:(?:(\d+):)?([0-5]?\d):(?=[0-5]?\d(?:\.|$)))?(\d+(?:\.\d*)?|\.\d+)")
@@ -114,7 +114,7 @@ def _video_row(
     if problem is not None:
         type_, message = problem
         row_error = failure("index", type_, f"{table} row {number}: {message}")
-    sample = table_sample(
+    return table_sample(
         source,
         table,
         number,
@@ -125,10 +125,6 @@ def _video_row(
         metadata=metadata,
         error=row_error,
     )
-    if problem is None:
-        # This changes `sample` in place.
-        identify_by_content(source, sample, clip_key(video, source.video_stream, start_s, end_s))
-    return sample
 
 
 def span_of(

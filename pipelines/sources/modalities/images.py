@@ -9,10 +9,13 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import Content, digest, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
-from nextscale.pipelines.sources.dropped_orientation import restore_orientation
+from nextscale.pipelines.sources.dropped_orientation import (
+    has_dropped_orientation,
+    restore_orientation,
+)
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import file_name
 from nextscale.pipelines.sources.formats.file_types import IMAGES
@@ -122,6 +125,14 @@ class Images(Modality):
                     data[i] = restore_orientation(image, metadata)
         return [data]
 
+    def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
+        """Hash each image file as the source stores it, without a restored orientation."""
+        files = rows["bytes"].to_pylist()
+        for i, metadata in enumerate(rows["metadata"].to_pylist()):
+            if files[i] and has_dropped_orientation(metadata):
+                [files[i]] = read_bytes(source, rows.slice(i, 1), [None])
+        return [[Content(hash_file(data))] if data else [] for data in files]
+
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         return Glimpse(images=[decode(row["bytes"], short_side).rgb])
 
@@ -191,13 +202,14 @@ class Images(Modality):
 
 
 def _locate_image(source: Source, row: Row, cell: Any, other_columns: Collection[str]) -> None:
-    """Set a row's key and location from its image cell, which has a path, a URL or base64."""
+    """Set a row's location from a cell with a path or a URL, or its key from one with base64."""
     try:
         image = image_of(file_name(cell) or None)
         if isinstance(image, str):
             sanitize_text(image)  # This raises for a name that cannot be stored.
             row |= {"uri": image, "offset": None, "length": None}
-        identify_by_content(source, row, image)
+        else:
+            identify_by_content(source, row, image)
     except ValueError as error:
         type_ = error.type if isinstance(error, TextError) else "bad_text"
         names = ", ".join(other_columns)[:200]

@@ -9,6 +9,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.image.pixels import decode
+from nextscale.infra.schema import Content, digest, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.formats.file_types import IMAGES
 from nextscale.pipelines.sources.formats.parquet_schema import (
@@ -97,6 +98,17 @@ class Pairs(Modality):
             outputs[i] = images[-1]
             inputs[i] = images[:-1]
         return [outputs, inputs, masks]
+
+    def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
+        """Hash the inputs and the output of each edit. Masks never leave the source."""
+        contents: list[list[Content]] = []
+        for row in rows.select(["input_bytes", "bytes"]).to_pylist():
+            if row["bytes"] is None:
+                contents.append([])
+                continue
+            hashes = [hash_file(data) for data in (*row["input_bytes"], row["bytes"])]
+            contents.append([Content(digest(*hashes)), *map(Content, hashes)])
+        return contents
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         """Decode the first input images and the output image, for a preview."""

@@ -7,6 +7,7 @@ from typing import Any
 
 import pyarrow as pa
 
+from nextscale.infra.schema import Content
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError, hash_text, parse
 from nextscale.pipelines.sources.formats.messages import (
@@ -174,12 +175,15 @@ class Texts(Chats):
                 errors[i] = failure("load", "bad_text", f"{rows['uri'][i]}: {error}")
         return [contents]
 
-    def sha256(self, row: Row) -> str | None:
-        """Return the content hash of a loaded text or chat, or None if it is malformed."""
-        try:
-            return hash_text(parse(row["bytes"]))
-        except TextError:  # The text probe operator reports this error later.
-            return None
+    def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
+        """Hash each text or chat, without differences in white space."""
+        contents: list[list[Content]] = []
+        for data in rows["bytes"].to_pylist():
+            try:
+                contents.append([Content(hash_text(parse(data)))])
+            except TextError:  # The text probe operator reports this error later.
+                contents.append([])
+        return contents
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         """Return a text, or each message of a chat with its role, for a preview."""

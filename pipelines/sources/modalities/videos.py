@@ -6,10 +6,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from nextscale.infra.schema import FILE_TYPE
+from nextscale.infra.schema import FILE_TYPE, Content
 from nextscale.infra.video.previews import middle_frame
 from nextscale.infra.video.process import VideoProcess
-from nextscale.operators.video.clip_probe import hash_video
 from nextscale.pipelines.sources.formats.file_types import VIDEOS
 from nextscale.pipelines.sources.formats.parquet_schema import (
     WrongSchemaError,
@@ -20,7 +19,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     require_columns,
 )
 from nextscale.pipelines.sources.formats.video_rows import clip_key, video_rows
-from nextscale.pipelines.sources.media_files import locate
+from nextscale.pipelines.sources.media_files import hash_located_videos, locate
 from nextscale.pipelines.sources.source import (
     TABLE_KINDS,
     Columns,
@@ -85,8 +84,17 @@ class Videos(Modality):
         """Append the clip's stream and time span to the key ``value`` of its table row."""
         return clip_key(value, source.video_stream, row.get("start_s"), row.get("end_s"))
 
-    def sha256(self, row: Row) -> str | None:
-        return hash_video(row["file"])
+    def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
+        """Describe each clip by the hash of its whole video, and by its span."""
+        # Indexing has already hashed the videos of folders and tars.
+        hashes = rows["content_hash"].to_pylist()
+        if not source.lists_media:
+            hashes = hash_located_videos(rows["file"].to_pylist())
+        spans = rows.select(["start_s", "end_s"]).to_pylist()
+        return [
+            [Content(video_hash, **span)] if video_hash else []
+            for video_hash, span in zip(hashes, spans, strict=True)
+        ]
 
     def glimpse(self, source: Source, row: Row, short_side: int, videos: VideoProcess) -> Glimpse:
         """Decode the clip's middle frame, for a preview."""

@@ -1,12 +1,15 @@
 """The web modality: interleaved texts and images, in the layout of `operators.web.web_page`."""
 
+import json
 import re
+import sys
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from typing import Any
 
 import pyarrow as pa
 
+from nextscale.infra.schema import Content, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web import web_page
@@ -21,6 +24,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
     require_columns,
 )
 from nextscale.pipelines.sources.modalities.json_rows import JsonRows
+from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.sources.source import Columns, Glimpse, Row, Source
 
@@ -35,11 +39,44 @@ class Interleaved(JsonRows):
     image_names_in = "bytes"
     files_sql = "list_filter([image.sha256 FOR image IN images], lambda file: file IS NOT NULL)"
 
+    def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
+        """Hash each document and all its images. Those that ``page_images`` lacks are read."""
+        documents = rows["bytes"].to_pylist()
+        wanted = [wanted_names(data, sys.maxsize) for data in documents]
+        loaded = rows["page_images"].to_pylist()
+        unread = [names[len(images) :] for names, images in zip(wanted, loaded, strict=True)]
+        remaining = read_page_images(source, rows, unread).to_pylist()
+        return [
+            _hash_document(data, first_images + other_images)
+            for data, first_images, other_images in zip(documents, loaded, remaining, strict=True)
+        ]
+
+    def names_files(self, content: bytes) -> bool:
+        """Return whether a document names an image by a path, and not by a URL or by its bytes."""
+        names = filter(None, json.loads(content)["images"])
+        return any("://" not in name and not name.startswith("data:") for name in names)
+
     def image_names(self, source: Source, rows: pa.Table) -> Iterator[str | None]:
         """Read the documents, and yield the path or URL of each image, and None for each text."""
         for page in read_media(source, rows)["bytes"].to_pylist():
             with suppress(TextError):
                 yield from [part.image for part in web_page.parse(page)]
+
+
+def _hash_document(data: bytes | None, images: list[dict[str, Any]]) -> list[Content]:
+    """Return the contents of a document, given its JSON and its images (`PAGE_IMAGE_TYPE`)."""
+    try:
+        parts = web_page.parse(data)
+    except TextError:  # An operator reports this error later.
+        return []
+    names = {part.place: part.image for part in parts}
+    # An image is only read at the first place that has its name.
+    hash_by_name = {
+        names[image["place"]]: hash_file(image["data"]) for image in images if image["data"]
+    }
+    hash_by_place = {place: hash_by_name.get(name) for place, name in names.items()}
+    whole = web_page.content_hash(parts, hash_by_place)
+    return [Content(whole), *map(Content, dict.fromkeys(hash_by_name.values()))]
 
 
 class WebDocuments(Interleaved):

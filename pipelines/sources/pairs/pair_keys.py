@@ -1,13 +1,13 @@
 """Identify editing pairs by their images, so that correcting an instruction keeps the sample id."""
 
-import hashlib
 import posixpath
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
-from nextscale.infra.schema import digest
+from nextscale.infra.schema import digest, hash_file
 from nextscale.operators.text.text_probe import TextError
+from nextscale.pipelines.sources.file_paths import candidate_paths, path_key
 from nextscale.pipelines.sources.formats.parquet import iterate_contents
 from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.pairs.pair_images import Place, extract_images
@@ -45,23 +45,24 @@ def _identify_pair(source: Source, row: Row, cells: Any) -> None:
     if not images:
         return
 
-    names = [_name_image(row["uri"], image) for image in images]
-    if isinstance(images[-1], bytes):
-        row["content_hash"] = names[-1]
+    names = [_name_image(source, row["uri"], image) for image in images]
     has_bytes = any(isinstance(image, bytes) for image in images)
     key = digest(*names) if has_bytes else " -> ".join(names)
+    if all(isinstance(image, bytes) for image in images):
+        row["content_hash"] = key  # `Pairs.hash_contents` gives the whole edit the same hash.
     # This changes `row` in place.
     identify_by_content(source, row, key)
 
 
-def _name_image(table: str, image: bytes | Place) -> str:
+def _name_image(source: Source, table: str, image: bytes | Place) -> str:
     """Return a stable name for an image: the hash of its bytes, or else its URL or path.
 
-    A relative path gets the table's folder as a prefix, because other folders may use it too.
+    A relative path gets its folder as a prefix, because other folders may use it too.
     """
     if isinstance(image, bytes):
-        return hashlib.sha256(image).hexdigest()
+        return hash_file(image)
     name: str = image["uri"]
     folder = posixpath.dirname(table)
-    is_complete = "://" in name or name.startswith(f"{folder}/")
-    return name if is_complete else posixpath.join(folder, name)
+    if name.startswith(f"{folder}/") and not source.image_folder:
+        return name
+    return path_key(source, candidate_paths(source, folder, name)[0])

@@ -3,76 +3,43 @@
 Tokens and packs may outlive all other rows of a sample, for example with `pack.outdated: keep`.
 """
 
-import logging
 from collections.abc import Iterable
-from itertools import chain
-from typing import Any
 
-import duckdb
-
-from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.pipelines.engine.id_search import Ids, read_matches
-from nextscale.pipelines.phases.pack.packed_versions import VERSIONS, block_name_of
-
-logger = logging.getLogger(__name__)
+from nextscale.pipelines.export.shards import list_exports, list_shard_lists
+from nextscale.pipelines.phases.pack.packed_versions import block_name_of
+from nextscale.pipelines.workspace.forget.stored import list_document_files
 
 
 def find_documents(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
     """Return the ids of the stored or packed documents that contain one of these samples."""
-    return frozenset(_read_matching(storage, [Tables.DOCUMENTS], frozenset(samples), "doc_id"))
+    files = _list_files(storage, Tables.DOCUMENTS, Tables.PACKS)
+    rows = read_matches(storage, files, {"sample_ids": Ids(frozenset(samples))}, ["doc_id"])
+    return frozenset(row["doc_id"] for row in rows)
 
 
-def find_samples_in_documents(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
-    """Return the given sample ids that any documents, tokens or packs contain."""
-    wanted = frozenset(samples)
-    lists = _read_matching(storage, [Tables.DOCUMENTS, Tables.TOKENS], wanted, "sample_ids")
-    return wanted.intersection(chain.from_iterable(lists))
+def find_copied_samples(storage: Storage, samples: Iterable[str]) -> frozenset[str]:
+    """Return the given sample ids that any documents, tokens, packs or exports contain."""
+    wanted = Ids(frozenset(samples))
+    files = _list_files(storage, Tables.DOCUMENTS, Tables.TOKENS, Tables.PACKS)
+    ids = set()
+    for row in read_matches(storage, files, {"sample_ids": wanted}, ["sample_ids"]):
+        ids.update(row["sample_ids"])
+    for export in list_exports(storage):
+        rows = read_matches(export, list_shard_lists(export), {"sample_id": wanted}, ["sample_id"])
+        ids.update(row["sample_id"] for row in rows)
+    return wanted.values & ids
 
 
 def list_packed_sources(storage: Storage) -> set[str]:
     """Return the sources of all packed documents, even if their tables were deleted."""
     # Packs store their sample ids in one file per block, whose name is `<source>.<part>`.
-    return {block_name_of(path).rpartition(".")[0] for path in _list_packed_versions(storage)}
+    return {block_name_of(path).rpartition(".")[0] for path in _list_files(storage, Tables.PACKS)}
 
 
-def warn_about_unknown_samples(con: duckdb.DuckDBPyConnection, storage: Storage) -> None:
-    """Warn about packed samples that the view `samples` lacks, because --where cannot see them."""
-    files = _list_packed_versions(storage)
-    if not files:
-        return
-    [(num_unknown,)] = con.sql(f"""
-        SELECT count(DISTINCT sample_id)
-        FROM (SELECT unnest(sample_ids) AS sample_id FROM {scan_files(storage, files)})
-        ANTI JOIN samples USING (sample_id)
-    """).fetchall()
-    if num_unknown:
-        logger.warning(
-            f"note: --where cannot test {num_unknown:,} packed samples, because they have left all "
-            "versions of `samples`. To remove any of them, list their ids or keys in --ids FILE"
-        )
-
-
-def _read_matching(
-    storage: Storage, kinds: list[Tables], samples: frozenset[str], column: str
-) -> list[Any]:
-    """Read ``column`` for every document that contains one of the samples.
-
-    The search covers all packs, and all tables of the given kinds.
-    """
-    if not samples:
-        return []
-    files = []
-    for kind in kinds:
-        files += own_parquet_files(storage, kind)
-    files += _list_packed_versions(storage)
-    rows = read_matches(storage, files, {"sample_ids": Ids(samples)}, [column])
-    return [row[column] for row in rows]
-
-
-def _list_packed_versions(storage: Storage) -> list[str]:
-    """List the files in which packs record the version and the sample ids of their documents."""
-    files = own_parquet_files(storage, Tables.PACKS)
-    return [path for path in files if path.split("/")[-2] == VERSIONS]
+def _list_files(storage: Storage, *kinds: Tables) -> list[str]:
+    tables = catalog.table_paths(storage, set(kinds))
+    return [path for table in tables for path in list_document_files(storage, table)]

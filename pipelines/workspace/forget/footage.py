@@ -1,46 +1,32 @@
-"""Extend the takedown of a clip to its footage, however its video is cut."""
+"""Keep the tables of whole videos consistent with the clips that a takedown removes."""
 
-import duckdb
+from nextscale.infra.schema import Content, sample_id
+from nextscale.pipelines.workspace.forget.stored import Stored
 
-from nextscale.infra.tables import forgotten
-
-# `samples` includes earlier table versions, which may have other cuts, or the uncut video.
-_FIND_CLIPS = f"""
-    CREATE TEMP VIEW cut_clips AS
-    SELECT sample_id, source, key, regexp_replace(key, '{forgotten.SPAN_SUFFIX}', '') AS video,
-        coalesce(start_s, 0) AS start_s, coalesce(end_s, 'inf') AS end_s,
-        sample_id IN (FROM removed) AS is_removed,
-        sample_id IN (SELECT sample_id FROM videos) AS is_uncut
-    FROM samples WHERE error IS NULL AND source IN (SELECT source FROM videos)
-"""
-_ADD_OVERLAPPING = """
-    INSERT INTO removed
-    SELECT DISTINCT other.sample_id
-    FROM cut_clips AS clip JOIN cut_clips AS other USING (source, video)
-    WHERE clip.is_removed AND NOT other.is_removed
-        AND other.start_s < clip.end_s AND clip.start_s < other.end_s
-"""
-_SOURCES_WITH_REMAINS = """
-    SELECT DISTINCT source FROM cut_clips GROUP BY source, video
-    HAVING bool_or(is_removed) AND NOT bool_and(is_removed)
+# Clips have the place of their video in a folder, a tar or a table.
+_PLACE = 'to_json((source, uri, "offset", table_row))'
+# A video that is also stored uncut has the id of this sample, so the two are removed together.
+_FIND_VIDEOS = f"""
+    WITH clips AS (
+        SELECT sample_id, {_PLACE} AS place FROM samples
+        WHERE uri IN (SELECT uri FROM samples WHERE sample_id IN (FROM ids))
+    ), emptied AS (
+        SELECT place FROM clips GROUP BY place HAVING bool_and(sample_id IN (FROM ids))
+    )
+    SELECT sample_id, source, key, error IS NULL, content_hash, start_s, end_s
+    FROM videos WHERE sample_id IN (FROM ids) OR {_PLACE} IN (FROM emptied)
 """
 
 
-def remove_footage(con: duckdb.DuckDBPyConnection) -> frozenset[str]:
-    """Add the stored clips that overlap a removed clip to the table ``removed``.
-
-    Returns the entries for the takedown list that keep this footage out of later runs.
-    """
-    con.execute(_FIND_CLIPS)
-    entries = set()
-    clips = "SELECT source, key, start_s, end_s FROM cut_clips WHERE is_removed AND isfinite(end_s)"
-    for clip in con.execute(clips).fetchall():
-        entries.update(forgotten.moments_of_clip(*clip))
-
-    con.execute(_ADD_OVERLAPPING)
-    # An uncut sample has the id of its video, so removing it removes all clips of the video.
-    con.execute(f"{_ADD_OVERLAPPING} AND clip.is_uncut")
-
-    for (source,) in con.execute(_SOURCES_WITH_REMAINS).fetchall():
-        entries.add(forgotten.partial_videos_marker(source))
-    return frozenset(entries)
+def find_removed_videos(stored: Stored, ids: frozenset[str]) -> tuple[set[str], set[Content]]:
+    """Return the ids and contents of the cut videos that have no clip besides ``ids``."""
+    video_ids: set[str] = set()
+    contents = set()
+    videos = stored.select_rows(_FIND_VIDEOS, ids=ids) if stored.has_view("videos") else []
+    for id_, source, key, owns_key, content_hash, start_s, end_s in videos:
+        video_ids.add(id_)
+        if owns_key:
+            video_ids.add(sample_id(source, key))
+        if content_hash:
+            contents.add(Content(content_hash, start_s, end_s))
+    return video_ids, contents

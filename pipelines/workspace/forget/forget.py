@@ -1,8 +1,9 @@
 """``nextscale forget``: carry out a takedown, which removes samples from a whole workspace.
 
-First, salted hashes of their ids and content are stored, so that no run adds them again. Then
-their rows are removed from the tables, and their documents from the packs. An interrupted removal
-resumes when the command runs again. No other sample is recomputed.
+`removal` resolves a request to its samples and all their copies. Salted hashes of their ids and
+content are then stored, so that no run adds them again. Their rows are removed from the tables, and
+their documents from the packs and exports. An interrupted removal resumes when the command runs
+again. No other sample is recomputed.
 
 Parquet files are searched by the columns ``sample_id``, ``sample_ids`` and ``doc_id`` (see
 `engine.id_search`). Any other file that stores something about a sample needs its own step in this
@@ -11,6 +12,7 @@ that search to show that the steps are complete.
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
@@ -42,6 +44,7 @@ from nextscale.pipelines.recipes.locate import open_workspace
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.reports.search import index
 from nextscale.pipelines.sources.selection import is_in_source
+from nextscale.pipelines.workspace.forget.condition import METADATA
 from nextscale.pipelines.workspace.forget.proof import find_remains
 from nextscale.pipelines.workspace.forget.purge_clusters import purge_clusters
 from nextscale.pipelines.workspace.forget.purge_downloads import (
@@ -61,12 +64,7 @@ from nextscale.pipelines.workspace.forget.purge_tables import (
 )
 from nextscale.pipelines.workspace.forget.purge_traces import describe_trained_runs, purge_traces
 from nextscale.pipelines.workspace.forget.purge_versions import purge_request, purge_versions
-from nextscale.pipelines.workspace.forget.removal import (
-    Removal,
-    earlier_removal,
-    load_pending,
-    select_samples,
-)
+from nextscale.pipelines.workspace.forget.removal import Removal, load_pending, select_samples
 
 MAX_NAMES = 5  # A confirmation prompt lists this many samples, and `--dry-run` lists all.
 NOT_REACHED = (
@@ -84,11 +82,15 @@ class Request(NamedTuple):
 
     where: str | None = None  # An SQL condition over the columns of `samples` and `scores`.
     ids: str | None = None  # The path of a text file with one sample id or key per line.
-    with_copies: bool = False  # Whether to also remove identical files and all known duplicates.
+    with_copies: bool = False  # Whether to also remove identical and related samples.
     dry_run: bool = False  # Whether to only show what would be removed.
     verify: bool = False  # Whether to search all bytes of the workspace afterwards.
-    keep_copies: bool = False  # Whether to keep near-duplicates.
+    keep_copies: bool = False  # Whether to keep near-duplicates, and samples that share a file.
     yes: bool = False  # Whether samples beyond the request may be removed without asking.
+
+    @property
+    def selects_samples(self) -> bool:
+        return self.where is not None or self.ids is not None
 
 
 @dataclass(frozen=True)
@@ -122,91 +124,87 @@ def forget_samples(
         num_cpus: The number of CPUs to use on this machine.
 
     Returns:
-        False if verification finds a removed sample in some file, and True otherwise.
+        False if the condition cannot be tested for some stored samples, or if verification finds a
+        removed sample in some file.
 
     Raises:
         ConfirmationError: More than the requested samples would be removed.
-        ConfigError: The request is invalid, or does not say what to do with near-duplicates.
+        ConfigError: The request is invalid, or does not say what to do with related samples.
         WorkspaceBusyError: A run is using the workspace.
     """
     if request.with_copies and request.keep_copies:
         raise ConfigError("--with-copies and --keep-copies contradict each other: remove one")
-    open_workspace(recipe.storage.root)  # Otherwise, the lock would create a mistyped workspace.
-    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s):
-        if request.dry_run:
-            return _remove(recipe, request)
-        with leases.lock_workspace(recipe.storage):
-            return _remove(recipe, request)
-
-
-def _remove(recipe: Recipe, request: Request) -> bool:
-    """Finish any interrupted takedown, and then the new one. Return False if samples remain."""
     storage = recipe.storage
-    pending = load_pending(storage)
-    names = _read_names(request.ids) if request.ids else []
-    has_request = request.where is not None or request.ids is not None
-    selects_nothing = request.where is None and not names
-    only_resumes = pending is not None and not has_request
-    if selects_nothing and not only_resumes:
+    open_workspace(storage.root)  # Otherwise, the lock would create a mistyped workspace.
+    lock = nullcontext() if request.dry_run else leases.lock_workspace(storage)
+    with lazy_session(ray_address, num_cpus, wait_s=recipe.cluster.wait_s), lock:
+        names = _read_names(request.ids) if request.ids else []
+        interrupted = load_pending(storage)
+        if interrupted is None:
+            return _carry_out(recipe, _select(recipe, request, names), request)
+        return _resume(recipe, interrupted, request, names)
+
+
+def _resume(recipe: Recipe, interrupted: Removal, request: Request, names: list[str]) -> bool:
+    """Finish an interrupted takedown, and then the request if it selects other samples."""
+    print("an earlier request is not finished:")
+    is_complete = _carry_out(recipe, interrupted, request)
+    is_repeated = request.where in interrupted.conditions and not names
+    if is_repeated or not request.selects_samples:
+        return is_complete
+
+    removal = _select(recipe, request, names)
+    print("this request:")
+    unfinished = None if request.dry_run else load_pending(recipe.storage)
+    return _carry_out(recipe, removal | unfinished if unfinished else removal, request)
+
+
+def _select(recipe: Recipe, request: Request, names: list[str]) -> Removal:
+    """Return the samples of a request. Raises the errors of `forget_samples`."""
+    if request.where is None and not names:
         raise ConfigError("which samples? Use --where 'SQL condition' or --ids FILE")
-
-    is_clean = True
-    if pending is not None:
-        print("an earlier request is not finished:")
-        is_clean = _carry_out(recipe, pending, request)
-    if not has_request:
-        return is_clean
-
-    # A repeated command may match nothing, because its samples have already left the tables.
-    is_repeated = pending is not None and request.where in pending.conditions
     removal = select_samples(
-        storage,
+        recipe.storage,
         request.where,
         names,
         with_copies=request.with_copies,
-        allow_empty=is_repeated,
         dataset=recipe.dataset,
     )
+    if not removal.samples:
+        advice = _describe_untested(removal) if removal.untested else METADATA
+        raise ConfigError(f"no sample matches: nothing was removed. {advice}")
     if not request.dry_run:
         _require_user_consent(removal, request)
-    # --verify also searches for the given names that an earlier takedown has already removed.
-    must_verify = request.verify and not request.dry_run
-    removed_before = earlier_removal(storage, names if must_verify else [])
-
-    if not removal.samples:
-        print("this request names only samples of earlier requests")
-    else:
-        if pending is not None:
-            print("this request:")
-        is_clean = _carry_out(recipe, removal, request)
-
-    if removed_before.samples and is_clean:
-        if _print_remains(recipe, removed_before, request):
-            return False
-        print("verified: no file of the workspace contains these names of earlier requests")
-    return is_clean
+    return removal
 
 
 def _require_user_consent(removal: Removal, request: Request) -> None:
     """Raise an error if a takedown affects samples about which the user has not yet decided.
 
-    Near-duplicates need an explicit option (ConfigError). Identical copies and ambiguous keys need
-    a confirmation (ConfirmationError).
+    Related samples need an explicit option (ConfigError). Samples that are removed although the
+    request does not clearly select them need a confirmation (ConfirmationError).
     """
-    if removal.near_duplicates and not request.keep_copies:
+    if removal.related and not request.keep_copies:
         raise ConfigError(
-            f"the samples have near-duplicates ({_shorten(removal.near_duplicates)}): add "
+            f"other samples are near-duplicates or share a file ({_shorten(removal.related)}): add "
             "--with-copies to remove them too, or --keep-copies. Nothing was removed"
         )
 
     additions = []
     if removal.ambiguous:
         additions.append(f"samples of several sources with one key ({_shorten(removal.ambiguous)})")
+    if removal.changed:
+        additions.append(
+            f"samples that only met the condition earlier ({_shorten(removal.changed)})"
+        )
     if removal.identical and not request.with_copies:
         names = _shorten(removal.identical)
-        additions.append(f"other samples that have or had the same content or key ({names})")
+        additions.append(
+            f"other samples that have or had the same content, key or caption ({names})"
+        )
     if additions and not request.yes:
-        other_fix = "name each `sample_id`" if removal.ambiguous else "use --with-copies"
+        is_unclear = removal.ambiguous or removal.changed
+        other_fix = "name each `sample_id`" if is_unclear else "use --with-copies"
         raise ConfirmationError(f"the request also removes {', and '.join(additions)}", other_fix)
 
 
@@ -216,58 +214,80 @@ def _shorten(names: frozenset[str]) -> str:
     return shown if len(names) <= MAX_NAMES else f"{shown} and {len(names) - MAX_NAMES:,} more"
 
 
+def _describe_untested(removal: Removal) -> str:
+    return (
+        f"--where cannot test {', '.join(sorted(removal.untested))}, because a column of the "
+        "condition was never stored for them: score them, rule them out with `source` in the "
+        "condition, or name them in --ids FILE"
+    )
+
+
 def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
     """Print what a takedown affects, and remove it unless this is a dry run.
 
-    The samples of an unfinished takedown are included. Returns False if verification still finds a
-    sample, in which case the takedown stays pending.
+    Returns False if some samples could not be tested, or if verification still finds a sample. In
+    the second case, the takedown stays pending.
     """
     storage = recipe.storage
-    print(f"{len(removal.samples):,} samples")
-    for name in sorted(removal.identical):
-        print(f"  includes the copy {name}")
-    for name in sorted(removal.near_duplicates):
-        print(f"  does not include the near-duplicate {name}")
-
-    if not request.dry_run:
-        unfinished = load_pending(storage)
-        if unfinished:
-            removal |= unfinished
     places = find_places(storage, removal)
-    for line in describe_removal(storage, removal, places):
-        print(line)
     exports = [export for export, exists in exports_elsewhere(storage).items() if exists]
-    for warning in filter(None, map(describe_kept_versions, [storage, *exports])):
-        print(f"warning: {warning}")
+    _print_plan(storage, removal, places, exports)
     if request.dry_run:
-        return True
+        return not removal.untested
 
     forget(recipe, removal, places)
     purge_exports(storage, places.exports, removal.samples)
 
     # Once a verification has failed, only a successful one can finish the takedown.
-    has_failed_verification = bool(removal.remains)
-    must_verify = request.verify or has_failed_verification
-    if must_verify:
-        files_with_samples = _print_remains(recipe, removal, request)
-        if files_with_samples:
-            replace(removal, remains=frozenset(files_with_samples)).save(storage)
-            return False
+    must_verify = request.verify or bool(removal.remains)
+    remains = _print_remains(recipe, removal, request) if must_verify else []
+    if remains:
+        replace(removal, remains=frozenset(remains)).save(storage)
+        return False
 
     num_versions = purge_versions(storage, exports, _input_test(recipe, request.ids))
-    if num_versions:
-        print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
     # The pending takedown's file contains the ids, so delete it and its old S3 versions too.
     storage.remove(forgotten.PENDING)
     purge_request(storage)
+    _print_result(removal, num_versions, is_verified=must_verify)
+    return not removal.untested
 
-    if must_verify:
+
+def _print_plan(storage: Storage, removal: Removal, places: Places, exports: list[Storage]) -> None:
+    """Print the samples of a takedown, where they are, and what it cannot reach."""
+    print(f"{len(removal.samples):,} samples")
+    for name in sorted(removal.identical):
+        print(f"  includes the copy {name}")
+    for name in sorted(removal.changed):
+        print(f"  includes {name}, which only met the condition earlier")
+    for name in sorted(removal.related):
+        print(f"  does not include {name}, which is a near-duplicate or shares a file")
+    for line in describe_removal(storage, removal, places):
+        print(line)
+
+    if removal.unread:
+        print(
+            f"warning: no run has read {_shorten(removal.unread)}, so their copies are not "
+            "recognised. To find these too, run `nextscale curate` before `forget`"
+        )
+    if removal.untested:
+        print(f"warning: {_describe_untested(removal)}")
+    for warning in filter(None, map(describe_kept_versions, [storage, *exports])):
+        print(f"warning: {warning}")
+
+
+def _print_result(removal: Removal, num_versions: int, *, is_verified: bool) -> None:
+    """Print what a finished takedown has achieved."""
+    if num_versions:
+        print(f"removed: {num_versions:,} earlier versions of files that the bucket had kept")
+    if removal.untested:
+        print("not complete: the samples that match are removed, but others could not be tested")
+    elif is_verified:
         print("removed: no file of the workspace contains an id, a key or a hash of the samples")
     else:
         print("removed: from all versions of the tables, packs, answers, downloads and exports")
         print("not searched: other files, such as your own. --verify searches all bytes")
     print(f"not reached: {NOT_REACHED}")
-    return True
 
 
 def _print_remains(recipe: Recipe, removal: Removal, request: Request) -> list[str]:

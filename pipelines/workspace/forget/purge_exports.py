@@ -21,14 +21,15 @@ from nextscale.infra.store.fence import fenced_too
 from nextscale.infra.store.storage import TEMPORARY, Storage
 from nextscale.pipelines.engine.id_search import Ids, drop_rows, find_rows, other_rows
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.export.file_names import LISTS, NAMES, load_id_paths
+from nextscale.pipelines.export.file_names import NAMES, load_id_paths
 from nextscale.pipelines.export.formats import ROWS_PER_GROUP
 from nextscale.pipelines.export.shards import (
-    EXPORTS,
     MARKER,
     edited_files,
     exports_elsewhere,
     is_export_file,
+    list_exports,
+    list_shard_lists,
     shard_of_file,
     shard_of_list,
 )
@@ -56,19 +57,16 @@ def affected_exports(storage: Storage, sample_ids: frozenset[str]) -> Iterator[E
 
     Raises StorageError if the store of an export cannot be checked.
     """
-    inside = (Storage(storage.path(f"{EXPORTS}/{name}")) for name in storage.names(EXPORTS))
-    outside = (export for export, exists in exports_elsewhere(storage).items() if exists)
-    for export in dict.fromkeys((*inside, *outside)):
-        if export.exists(MARKER):
-            purge = _plan_purge(export, sample_ids)
-            if purge.deleted or purge.filtered or purge.lists:
-                yield purge
+    for export in list_exports(storage):
+        purge = _plan_purge(export, sample_ids)
+        if purge.deleted or purge.filtered or purge.lists:
+            yield purge
 
 
 def _plan_purge(export: Storage, sample_ids: frozenset[str]) -> ExportPurge:
     """Decide which files of an export a takedown deletes, and which it rewrites without samples."""
     # Each shard of the export has a file that lists its sample ids.
-    all_lists = [f"{LISTS}/{name}" for name in export.names(LISTS)]
+    all_lists = list_shard_lists(export)
     affected_lists = list(find_rows(export, all_lists, {"sample_id": Ids(sample_ids)}))
     # A shard is only clean if its list proves it. A killed export leaves shards without a list.
     listed_shards = {shard_of_list(path) for path in all_lists}

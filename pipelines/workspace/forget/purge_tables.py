@@ -11,7 +11,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.former_samples import save_former_samples
+from nextscale.infra.tables.former_samples import save_former_rows
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
@@ -126,8 +126,8 @@ def purge_table(
 
     if Tables.DUPLICATES.includes(table):
         purge_state(storage, table, affected)
-    # Keep the other samples' ids and hashes from the old files, for later takedowns.
-    save_former_samples(storage, table, affected, removal.samples)
+    # Later takedowns need the other samples' rows in the files that are deleted as a whole.
+    save_former_rows(storage, table, affected.keys() - part_changes.keys(), removal.samples)
 
     replacements: dict[str, str | None] = {}
     for path in affected:

@@ -426,8 +426,7 @@ def test_growth_decides_only_parts_whose_columns_have_changed(
             ids = [row["sample_id"] for row in rows[start : start + 20]]
             sizes = [1 + (count > 40 and id_ in (first, second)) for id_ in ids]
             is_best = [count == 40 or id_ != second for id_ in ids]
-            nulls = pa.nulls(len(ids), pa.string())
-            table = pa.table([ids, ids, is_best, sizes, sizes, nulls, nulls], DUPLICATES.names)
+            table = pa.table([ids, ids, is_best, sizes, sizes], DUPLICATES.names)
             file = f"{start}-{count}.parquet"
             version = storage.write_part(
                 f"duplicates/d/exact/{file}", table, DUPLICATES, "sample_id"

@@ -117,7 +117,6 @@ def _duplicates(storage: Storage, made: Decided, kind: str) -> TableRecord:
         copies = set(ids[3::3])
         rows = [(id_, ids[0] if id_ in copies else id_, id_ not in copies, 1, 1) for id_ in ids]
         columns = [list(column) for column in zip(*rows, strict=True)]
-        columns += [[None] * len(ids)] * 2  # No row inherits a caption.
         file = f"part-{number:05d}.parquet"
         table = pa.Table.from_arrays([pa.array(c) for c in columns], schema=schema)
         path = f"duplicates/mixed/{kind}/{file}"

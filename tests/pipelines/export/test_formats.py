@@ -2,7 +2,6 @@
 
 import io
 import json
-import re
 import shutil
 import tarfile
 import time
@@ -414,14 +413,16 @@ def test_an_image_that_changed_after_its_scores_is_not_exported(edits):
     assert export_dataset(edits).num_examples == 3
 
 
-def test_forgetting_a_turn_names_the_edits_that_still_have_its_image(edits, capsys):
+def test_forgetting_a_turn_stops_at_the_edits_that_still_have_its_image(edits, capsys):
     export_dataset(edits, output="out")
-    assert main(["forget", "a.yaml", "--where", "caption = 'First turn.'", "--verify"]) == 0
-    [condition] = re.findall(r'use --where "(.*)"', "".join(capsys.readouterr()))
-    assert main(["forget", "a.yaml", "--where", condition, "--verify"]) == 0
+    command = ["forget", "a.yaml", "--where", "caption = 'First turn.'", "--verify"]
+    assert main(command) == 2
+    assert "add --with-copies" in capsys.readouterr().err
+    assert main([*command, "--keep-copies"]) == 0
     assert main(["curate", "a.yaml"]) == 0
     export_dataset(edits, output="out")
-    assert [line["caption"] for line in read_lines("out/train.jsonl")] == ["Combine them."]
+    captions = {line["caption"] for line in read_lines("out/train.jsonl")}
+    assert captions == {"Second turn.", "Combine them."}
 
 
 def test_licences_survive_a_second_export(curate):

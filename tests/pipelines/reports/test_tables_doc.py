@@ -23,6 +23,7 @@ from nextscale.infra.schema import (
     FEATURES,
     FILTERS,
     HELD_OUT,
+    INHERITED_CAPTIONS,
     TRAININGS,
 )
 from nextscale.infra.sql import catalog
@@ -103,6 +104,7 @@ def write_small_tables(storage: Storage) -> None:
         "clusters/mixed": CLUSTERS,
         "filters/mixed/good": FILTERS,
         "held_out/mixed": HELD_OUT,
+        "inherited_captions/mixed": INHERITED_CAPTIONS,
         "held_out/mixture-all": HELD_OUT,
         "component_decisions/all-photos": DECISIONS,
         "reference_texts/mixed-quote": pa.schema([("name", pa.string())]),

@@ -63,7 +63,7 @@ def test_ten_thousand_similar_charts_need_four_comparisons_each(tmp_path):
     keys = pa.array([vector.tobytes() for vector in vectors.astype(np.float16)])
     search = CandidateSearch(Cropped(threshold=0.85), Storage(str(tmp_path)))
     columns = dict.fromkeys(("row", "sample_id", "caption"), np.arange(len(charts)))
-    columns |= dict.fromkeys(("was_kept", "inheritable_caption"), pa.nulls(len(charts), "string"))
+    columns["was_kept"] = pa.nulls(len(charts), "string")
     columns |= {"key": keys, "linked_set": link_rows(search, keys)}
     columns |= {"thumbnail": [str(chart).encode() for chart in charts]}
     compared = []

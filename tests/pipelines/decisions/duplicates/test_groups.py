@@ -44,7 +44,6 @@ def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
     """Return the result of each row. Its caption is its key."""
     ids, keys, preferences = zip(*rows, strict=True)
     columns = {"sample_id": ids, "key": keys, "caption": keys}
-    columns |= {"inheritable_caption": pa.nulls(len(rows), pa.string())}
     columns |= {"preference_0": pa.array(preferences, pa.float64())}
     columns |= dict.fromkeys(("row", "linked_set", "was_kept"), np.zeros(len(rows), np.int64))
     columns |= {"tiny_thumbnail": tiny_thumbnails} if tiny_thumbnails else {}

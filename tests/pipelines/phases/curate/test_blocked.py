@@ -155,7 +155,7 @@ def follow_advice(recipe: Any) -> None:
             run(recipe, name="my recipe.yaml")
     *command, where = shlex.split(str(error.value).split("`")[1])
     assert command == ["nextscale", "forget", "my recipe.yaml", "--where"]
-    assert forget_samples(recipe, Request(where=where, verify=True))
+    assert forget_samples(recipe, Request(where=where, keep_copies=True, verify=True))
     run(recipe)
 
 

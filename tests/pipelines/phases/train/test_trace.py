@@ -275,7 +275,7 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
 
     resume(0, until=0)
     pin = pin_or_warn(open_packs(storage.path(TABLE)), storage.path("run"))
-    traces.save_run(storage, traces.TracedRun("run", pin))
+    traces.save_run(storage, traces.TracedRun("run", pin, "id", ["all"]))
     script = Path(catalog.write_catalog(storage)).read_text()
     assert_steps(0)
 

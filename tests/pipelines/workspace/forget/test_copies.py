@@ -55,7 +55,8 @@ def test_a_row_stays_out_wherever_it_moves(layout):
     write_table(f"a.{suffix}", [ben, anna, cem])
     curate(recipe)
     removal = select_samples(recipe.storage, ANNA, [], with_copies=False)
-    assert forget_samples(recipe, Request(ANNA, verify=True))
+    # All pairs share their first image.
+    assert forget_samples(recipe, Request(ANNA, keep_copies=media == "pair", verify=True))
     assert outcome(recipe) == (["ben", "cem"], 1)
 
     write_table(f"a.{suffix}", [anna, cem])  # Cem's row now has the position of Anna's.
@@ -91,7 +92,7 @@ def test_near_duplicates_need_a_choice(choice, kept):
     with Image.open("data/anna.png") as image:
         image.resize((80, 80)).save("data/ben.png")
     curate(recipe)
-    with pytest.raises(ConfigError, match=r"near-duplicates \(s/ben\.png\): add --with-copies"):
+    with pytest.raises(ConfigError, match=r"share a file \(s/ben\.png\): add --with-copies"):
         forget_samples(recipe, Request(ANNA, yes=True))
     assert forget_samples(recipe, Request(ANNA, **{choice: True}))
     assert outcome(recipe)[0] == [*kept, "cem"]
@@ -168,8 +169,7 @@ def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differ
     spans = "SELECT start_s, end_s FROM samples WHERE error IS NULL ORDER BY 1"
     assert query(cut_videos({"max_clip_s": 4}), spans) == [(0, 3), (11, 15), (15, 18)]
     assert query(cut_videos({"max_clip_s": 6}), spans) == [(0, 3), (9, 15), (15, 18)]
-    with pytest.raises(ConfigError, match="uncut videos contain clips that `forget` has removed"):
-        cut_videos(None)
+    assert query(cut_videos(None), spans) == []  # The whole video contains the removed clip.
 
 
 def test_a_video_that_is_also_stored_uncut_is_removed_as_a_whole():

@@ -54,7 +54,7 @@ def test_packs_that_outlive_their_tables(storage, capsys):
     for table in ("samples/b", "scores/b", "decisions/b", "tokens/b-256"):
         storage.remove(table)
     assert main(["forget", "a.yaml", "--where", "source = 'b'"]) == 2
-    assert "--where cannot test 3 packed samples" in capsys.readouterr().err
+    assert "--where cannot test 3 samples in packs/mix" in capsys.readouterr().err
 
     Path("ids.txt").write_text(f"{ids[3]}\n{last_key}\n")
     assert main(["forget", "a.yaml", "--ids", "ids.txt", "--verify"]) == 0

@@ -281,7 +281,7 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("option", ["--where", "--ids"])
-def test_packed_samples_that_no_table_knows(recipe_file, update, images, option, capsys):
+def test_a_sample_that_only_the_packs_have(recipe_file, update, images, option):
     path = Path(recipe_file)
     path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
     update()
@@ -292,9 +292,8 @@ def test_packed_samples_that_no_table_knows(recipe_file, update, images, option,
     (path.parent / "ids.txt").write_text(f"anna/{deleted.name}")
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
     assert main([*FORGET, recipe_file, option, value, "--verify"]) == 0
-    assert ("cannot test 1 packed samples" in capsys.readouterr().err) == (option == "--where")
     packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
-    assert len(documents_in(packs)) == 4
+    assert len(documents_in(packs)) == (3 if option == "--where" else 4)
 
 
 @pytest.mark.integration
@@ -327,7 +326,8 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
     assert len(documents_in(open_packs(packs))) == 2
     rule = {"name": "r", "keep": "caption = 'other'"}
     curate(load_recipe(path, {"decide.rules": [rule]}))
-    assert main(["forget", str(path), "--where", "caption LIKE 'secret%'", "--verify"]) == 0
+    options = ["--where", "caption LIKE 'secret%'", "--keep-copies", "--verify"]
+    assert main(["forget", str(path), *options]) == 0
     assert len(documents_in(open_packs(packs))) == 1
 
 

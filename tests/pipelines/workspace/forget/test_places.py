@@ -129,7 +129,7 @@ def forget_and_search(storage, where, kinds):
     """The complete search finds the samples in these folders before, and nowhere afterwards."""
     removal = select_samples(storage, where, [], with_copies=False)
     assert {path.partition("/")[0] for path in find_remains(storage, removal)} >= kinds
-    assert main(["forget", "d.yaml", "--where", where]) == 0
+    assert main(["forget", "d.yaml", "--where", where, "--keep-copies"]) == 0
     assert find_remains(storage, removal) == []
 
 

@@ -1,0 +1,147 @@
+"""Inherited and corrected captions take the same way as given ones."""
+
+import json
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pytest
+from PIL import Image
+from skimage import data
+
+from tests.pipelines.projects import (
+    COPY_RULE,
+    HASHES,
+    command,
+    export,
+    exported_texts,
+    save_image,
+    save_recipe,
+    save_rows,
+    select,
+)
+
+pytestmark = pytest.mark.integration
+RIGHT = "A pattern of smooth colours."
+WRONG = "Buy cheap watches in our shop."
+ZOOM = "Zoom in on the woman."
+
+
+def judge_caption(batch):
+    captions = batch["caption"].to_pylist()
+    fits = [None if caption is None else float("colours" in caption) for caption in captions]
+    return batch.append_column("fit", pa.array(fits, pa.float64()))
+
+
+def rewrite_instruction(batch):
+    return batch.append_column("better", pa.array([ZOOM] * len(batch)))
+
+
+JUDGE = {"use": f"{__name__}:judge_caption", "reads": ["image", "caption"]}
+JUDGE["columns"] = {"fit": "float64"}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.mark.parametrize("gate", [None, "rules"])
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"keep": "coalesce(fit, if(width = 256, 1, 0)) > 0.5"},
+        {"top": 0.8, "by": "coalesce(fit, 1)"},
+    ],
+    ids=["keep", "top"],
+)
+def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
+    copies = [(96, WRONG), (192, WRONG), (192, RIGHT)]
+    for seed, (side, caption) in enumerate(copies):
+        save_image(f"photos/{seed}.png", seed, 256)
+        save_image(f"photos/{seed}_copy.png", seed, side, caption)
+    photos = save_recipe(
+        "photos",
+        scores=[HASHES, {"name": "models", "gate": gate, "operators": [JUDGE]}],
+        duplicates={"prefer": ["width"]},
+        decide={
+            "rules": [{"name": "small", "keep": "width >= 128"}, {"name": "r"} | rule, COPY_RULE]
+        },
+        documents={"level": 64, "text": ["{caption}"]},
+    )
+    export(photos)
+    assert exported_texts() == [RIGHT]
+    assert select("SELECT key FROM inherited_captions JOIN samples USING (sample_id)") == ["2.png"]
+
+
+def test_operators_score_the_corrected_caption_of_their_own_dataset():
+    save_image("photos/a.png", 0, caption=WRONG)
+    Path("overrides.csv").write_text(f"a.png,keep,{RIGHT}\n")
+    scores = [HASHES, {"name": "models", "operators": [JUDGE]}]
+    photos = save_recipe("photos", scores=scores)
+    corrected = ("dataset=corrected", "overrides=overrides.csv")
+    command("curate", photos, *corrected)
+    command("curate", photos)
+    assert select("SELECT dataset, fit FROM results") == [("corrected", 1), ("photos", 0)]
+    command("export", photos, *corrected)  # This refuses a dataset that is outdated.
+
+
+@pytest.mark.parametrize(
+    ("template", "text"), [("{metadata.long}", RIGHT), ("Photo: {text}", f"Photo: {RIGHT}")]
+)
+def test_a_correction_reaches_the_document_with_any_template(template, text):
+    save_image("photos/a.png", 0, caption=WRONG)
+    Path("photos/a.json").write_text(json.dumps({"long": WRONG}))
+    Path("overrides.csv").write_text(f"a.png,keep,{RIGHT}\n")
+    documents = {"level": 64, "text": [template]}
+    export(save_recipe("photos", overrides="overrides.csv", documents=documents))
+    assert exported_texts() == [text]
+
+
+@pytest.mark.parametrize("origin", ["source", "correction", "operator"])
+def test_the_final_instruction_decides_whether_a_zoom_is_undone(origin):
+    photo = Image.fromarray(data.astronaut())
+    Path("edits").mkdir()
+    photo.resize((256, 256)).save("edits/a.png")
+    photo.crop((40, 40, 472, 472)).resize((256, 256)).save("edits/b.png")
+    row = {"before": "a.png", "after": "b.png", "instruction": "Add a hat.", "edit_type": "add"}
+    save_rows("edits/rows.jsonl", [row])
+    Path("overrides.csv").write_text(f"a.png -> b.png,keep,{ZOOM}" * (origin == "correction"))
+
+    rewriter = {"use": f"{__name__}:rewrite_instruction", "reads": ["caption"]}
+    rewriter["columns"] = {"better": "string"}
+    edits = save_recipe(
+        "edits",
+        "jsonl",
+        {"columns": {"images": ["before", "after"]}},
+        media="pair",
+        scores=[{"name": "changes", "operators": ["pair_changes", rewriter]}],
+        overrides="overrides.csv",
+        documents={"level": 64, "instruction": "better" if origin == "operator" else ""},
+    )
+    export(edits)
+    exported = json.loads(Path("export/train.jsonl").read_text())
+    before, after = (
+        np.asarray(Image.open(f"export/{path}").resize((128, 128)), float)
+        for path in (exported["inputs"][0], exported["image_path"])
+    )
+    assert (abs(before - after).mean() > 20) == (origin != "source")
+
+
+def test_a_row_with_a_repeated_key_has_the_same_name_in_every_workspace():
+    save_image("data/a.png", 0)
+    rows = [{"image": "a.png", "caption": f"The {word} text."} for word in ("old", "bad", "good")]
+    Path("overrides.csv").write_text("")
+    recipe = save_recipe("data", "jsonl", media="image", overrides="overrides.csv")
+    for table in (rows, rows[1:]):
+        save_rows("data/rows.jsonl", table)
+        command("curate", recipe)
+
+    [bad_id] = select("SELECT sample_id FROM results WHERE caption LIKE '%bad%'")
+    for name, is_unstable in ((bad_id, True), ("a.png#The bad text.", False)):
+        Path("overrides.csv").write_text(f"{name},drop\n")
+        for workspace in ("workspace", "colleague"):
+            assert ("line 1" in command("curate", recipe, f"workspace={workspace}")) == is_unstable
+    for workspace in ("workspace", "colleague"):
+        kept = select("SELECT caption FROM results WHERE status = 'kept'", workspace)
+        assert kept == ["The good text."]

@@ -1,0 +1,46 @@
+"""A group of copies keeps its split."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from tests.pipelines.projects import (
+    COPY_RULE,
+    command,
+    export,
+    exported_texts,
+    save_image,
+    save_recipe,
+    select,
+)
+
+
+@pytest.mark.integration
+def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sections = {"duplicates": {}, "decide": {"rules": [COPY_RULE]}, "hold_out": 0.3}
+    photos = save_recipe("photos", **sections, tokenize={"operator": {"level": 64}})
+
+    def deliver(side):
+        """Replace the files of the delivery before the last one, and return both splits."""
+        for seed in range(16):
+            save_image(f"photos/{side}-{seed}.png", seed, side, f"Pattern {seed}.")
+            Path(f"photos/{side - 128}-{seed}.png").unlink(missing_ok=True)
+        export(photos)
+        assert select("SELECT DISTINCT width FROM results WHERE status = 'kept'") == [side]
+        command("workspace", "gc", photos, "--days", 0)
+        return exported_texts(), exported_texts(split="validation")
+
+    training, validation = deliver(128)
+    assert training
+    assert validation
+    assert deliver(192) == deliver(256) == (training, validation)
+
+    # A mixture has never seen the first copies.
+    components = [{"name": "photos", "recipe": photos, "share": 1}]
+    mixture = {"kind": "mixture", "name": "m", "workspace": "workspace", "components": components}
+    Path("mixture.yaml").write_text(json.dumps(mixture))
+    command("pack", "mixture.yaml")
+    held_out = "FROM held_out JOIN samples USING (sample_id) WHERE role = 'validation'"
+    assert select(f"SELECT caption {held_out} AND mixture = 'm'") == validation

@@ -1,0 +1,98 @@
+"""Traces and pins record what a run has read, and from which models it starts."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+import nextscale
+from nextscale.infra.training.log import read_log
+from tests.pipelines.projects import TINY_MODEL, command, save_image, save_recipe, save_rows, select
+from tests.processes import run_code
+
+pytestmark = pytest.mark.integration
+SETTINGS = {"epochs": 100, "zero_stage": 0, "model": TINY_MODEL}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def in_process(*arguments):
+    """Run a command in another process, because DeepSpeed changes global state."""
+    code = "from nextscale.pipelines.commands.cli import main; os.chdir(sys.argv[1])\n"
+    return run_code(f"{code}sys.exit(main(sys.argv[2:]))", Path.cwd(), *arguments)
+
+
+def train(packs, output, steps, **settings):
+    settings |= {"kind": "decoder_training", "output": output, "steps": steps} | SETTINGS
+    Path("training.yaml").write_text(json.dumps(settings | {"packs": f"workspace/packs/{packs}"}))
+    in_process("train", "training.yaml")
+
+
+def pack_texts(name, num_texts, *changes, **sections):
+    """Pack texts, of which each fills one pack."""
+    rows = ({"text": f"Text {number} of {name}. " + "word " * 40} for number in range(num_texts))
+    save_rows(f"{name}/rows.jsonl", rows)
+    sections |= {"tokenize": {}, "pack": {"packing": {"tokens_per_pack": 64}}}
+    recipe = save_recipe(name, "jsonl", media="text", **sections)
+    command("pack", recipe, *changes)
+    return recipe
+
+
+def test_forget_names_the_later_stages_that_have_seen_a_sample():
+    web = pack_texts("web", 2)
+    pack_texts("manuals", 1)
+    train("web-256", "first", 2, checkpoint_every=1)
+    for step in (1, 2):
+        in_process("model", "export", f"first/checkpoints/step-{step:08d}", f"model-{step}")
+    shutil.move("model-2", "moved")
+    train("manuals-256", "early", 1, initialise_from="model-1")
+    train("manuals-256", "second", 1, initialise_from="moved")
+    in_process("model", "export", "second/checkpoints/step-00000001", "model-3")
+    train("manuals-256", "third", 1, initialise_from="model-3")
+    [first_id] = select("SELECT run_id FROM training_runs WHERE starts_from IS NULL")
+    assert first_id in Path("third/checkpoints/step-00000001/README.md").read_text()
+
+    command("workspace", "gc", web, "--release", "second")
+    [sample] = select("SELECT sample_id FROM training_samples WHERE step = 2")
+    output = command("forget", web, "--where", f"sample_id = '{sample}'")
+    assert [name for name in ("first", "early", "third") if f"/{name}" in output] == [
+        "first",
+        "third",
+    ]
+
+
+def test_a_component_with_chats_has_the_name_of_its_dataset():
+    save_image("photos/a.png", 0, caption="A pattern.")
+    photos = save_recipe("photos", tokenize={"operator": {"level": 64}})
+    components = [{"name": "other", "recipe": photos, "share": 1, "chat": True}]
+    mixture = {"kind": "mixture", "name": "m", "workspace": "workspace", "components": components}
+    Path("mixture.yaml").write_text(json.dumps(mixture))
+    command("pack", "mixture.yaml")
+    train("m", "run", 1, restrict_text_vocabulary=True)
+    keys = "SELECT key FROM training_samples JOIN results USING (dataset, sample_id)"
+    assert select(keys) == ["a.png"]
+
+
+@pytest.mark.parametrize("hold_out", [0, 0.15])
+def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
+    # The weights stay the same, so only other documents can change the validation loss.
+    settings = SETTINGS | {"steps": 1, "learning_rate": 1e-12, "restrict_text_vocabulary": True}
+    web = pack_texts("web", 24, hold_out=hold_out, train=settings)
+    in_process("train", web)
+    [(run, pin)] = select("SELECT training_run, pin FROM training_runs")
+    command("pack", web, "hold_out=0.5")
+    command("workspace", "gc", web, "--days", 0)
+
+    pin = Path("workspace", pin).resolve()
+    output = in_process("train", web, "hold_out=0.5", f"train.packs={pin}", "train.steps=2")
+    first, second = (entry.get("validation") for entry in read_log(f"workspace/{run}/log.jsonl"))
+    if not hold_out:
+        assert (second, "is not validated" in output) == (None, True)
+        return
+    assert second["loss"] == pytest.approx(first["loss"], abs=1e-6)
+    validation = nextscale.open_packs(str(pin).replace("web-256", "web-256-validation"))
+    assert len(validation) + len(nextscale.open_packs(pin)) == 24

@@ -1,0 +1,129 @@
+"""`forget --where` selects from all that is stored, and says what it cannot test."""
+
+from pathlib import Path
+
+import pyarrow.parquet as pq
+import pytest
+
+from tests.pipelines.projects import (
+    HASHES,
+    command,
+    export,
+    exported_texts,
+    save_image,
+    save_recipe,
+    save_rows,
+    select,
+)
+
+pytestmark = pytest.mark.integration
+ANNA = "caption LIKE 'Anna%'"
+CLARITY = {"name": "models", "gate": "rules", "operators": ["clarity"]}
+
+
+@pytest.fixture(autouse=True)
+def photos(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    for seed, (name, side) in enumerate({"Anna": 64, "Ben": 128, "Cem": 128}.items()):
+        save_image(f"photos/{name}.png", seed, side, f"{name} swims.")
+    return save_recipe("photos")
+
+
+def expire_versions():
+    command("workspace", "gc", "photos.yaml", "--days", 0)
+
+
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_a_score_that_a_gate_hides(has_expired):
+    def recipe(min_side):
+        rules = [{"name": "small", "keep": f"height >= {min_side}"}]
+        return save_recipe("photos", scores=[HASHES, CLARITY], decide={"rules": rules})
+
+    export(recipe(64))
+    [clarity] = select("SELECT clarity FROM results WHERE key = 'Anna.png'")
+    command("curate", recipe(128))
+    if has_expired:
+        expire_versions()
+    command("forget", "photos.yaml", "--where", f"abs(clarity - {clarity}) < 1e-7", "--verify")
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+
+
+@pytest.mark.parametrize("option", [("--where", ANNA), ("--ids", "ids.txt")])
+def test_a_sample_that_only_an_export_has(photos, option):
+    export(photos)
+    Path("photos/Anna.png").unlink()
+    command("curate", photos)
+    expire_versions()
+    Path("ids.txt").write_text("Anna.png\n")
+    command("forget", photos, *option, "--verify")
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+
+
+def test_gc_deletes_former_rows_once_no_export_has_their_sample(photos):
+    def former_keys():
+        paths = Path("workspace/samples").glob("*/_former/*.parquet")
+        return [key for path in paths for key in pq.read_table(path)["key"].to_pylist()]
+
+    export(photos)
+    Path("photos/Anna.png").unlink()
+    command("curate", photos)
+    expire_versions()
+    assert former_keys() == ["Anna.png"]
+    export(photos)
+    expire_versions()
+    assert former_keys() == []
+
+
+def test_a_corrected_caption():
+    Path("overrides.csv").write_text("Ben.png,keep,Anna's brother swims.\n")
+    photos = save_recipe("photos", overrides="overrides.csv")
+    export(photos)
+    assert select(f"SELECT key FROM results WHERE {ANNA}") == ["Anna.png", "Ben.png"]
+    command("forget", photos, "--where", ANNA, "--verify")
+    assert exported_texts() == ["Cem swims."]
+
+
+def test_an_edited_caption_needs_a_confirmation(photos):
+    export(photos)
+    Path("photos/Anna.txt").write_text("A woman swims.")
+    command("curate", photos)
+    expire_versions()
+    assert "earlier (photos/Anna.png)" in command("forget", photos, "--where", ANNA, status=2)
+    command("forget", photos, "--where", ANNA, "--yes", "--verify")
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+    export(photos)
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+
+
+def test_a_name_that_another_image_has_taken_over_stays_usable(photos):
+    export(photos)
+    for suffix in ("png", "txt"):
+        Path(f"photos/Anna.{suffix}").rename(f"photos/moved.{suffix}")
+    save_image("photos/Anna.png", 9, caption="Dora swims.")
+    command("curate", photos)
+    command("forget", photos, "--where", ANNA, "--yes", "--verify")
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+    export(photos)
+    assert exported_texts() == ["Ben swims.", "Cem swims.", "Dora swims."]
+
+
+def test_a_sample_that_was_exported_before_the_score_existed_is_counted(photos):
+    export(photos)
+    Path("photos/Anna.png").unlink()
+    command("curate", save_recipe("photos", scores=[HASHES, CLARITY]))
+    where = "clarity >= 0 AND key <> 'Cem.png'"
+    output = command("forget", photos, "--where", where, "--verify", status=1)
+    assert "cannot test 1 samples in /" in output  # This is the export's absolute path.
+    assert "removed:" not in output
+    assert exported_texts() == ["Anna swims.", "Cem swims."]
+    command("curate", photos)  # The request is not pending.
+
+
+def test_a_condition_can_rule_out_the_sources_without_a_score(photos):
+    save_rows("texts/rows.jsonl", [{"text": "A short text."}])
+    command("curate", save_recipe("texts", "jsonl", media="text"))
+    command("curate", photos)
+    output = command("forget", photos, "--where", "height = 64", "--dry-run", status=1)
+    assert "cannot test 1 samples in documents/texts" in output
+    command("forget", photos, "--where", "source = 'photos' AND height = 64")
+    assert select("SELECT key FROM samples WHERE source = 'photos'") == ["Ben.png", "Cem.png"]

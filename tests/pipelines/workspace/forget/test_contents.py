@@ -1,0 +1,163 @@
+"""A takedown compares every file of every sample, and never takes a name for an identity."""
+
+import hashlib
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.misbehaving_server import misbehaving_server
+from tests.pipelines.phases.curate.test_clip_samples import write_video
+from tests.pipelines.projects import (
+    HASHES,
+    command,
+    conversation,
+    export,
+    save_image,
+    save_recipe,
+    save_rows,
+    select,
+)
+
+pytestmark = pytest.mark.integration
+KEPT = "FROM results WHERE status = 'kept'"
+FIRST_PHOTO = ("--where", "source = 'photos' AND key = '0.png'")
+EDITS = {"columns": {"images": ["before", "after"]}}
+USERS = {  # Each has the settings of a source, and a row that uses two images.
+    "conversation": ({}, lambda *names: conversation(names, "Colours.")),
+    "web": ({}, lambda *names: {"texts": ["A page.", None, None], "images": [None, *names]}),
+    "pair": (EDITS, lambda *names: {"before": names[0], "after": names[1], "instruction": "Mix."}),
+}
+
+
+@pytest.fixture(autouse=True)
+def folder(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+@pytest.fixture
+def photos():
+    for seed in range(2):
+        save_image(f"photos/{seed}.png", seed, caption=f"Pattern {seed}.")
+    return save_recipe("photos")
+
+
+def save_users(media, *seed_pairs):
+    """Write a dataset with one sample for each pair of images, and export it."""
+    source, create_row = USERS[media]
+    rows = []
+    for seeds in seed_pairs:
+        for seed in seeds:
+            save_image(f"users/image-{seed}.png", seed)
+        rows.append(create_row(*(f"image-{seed}.png" for seed in seeds)) | {"first": seeds[0]})
+    save_rows("users/rows.jsonl", rows)
+    recipe = save_recipe("users", "jsonl", source, media=media)
+    export(recipe, "export")
+    return recipe
+
+
+def kept_users():
+    return select(f"SELECT (metadata ->> 'first')::INT {KEPT} AND dataset = 'users'")
+
+
+@pytest.mark.parametrize("media", USERS)
+def test_a_photograph_leaves_every_modality_and_stays_out(photos, media):
+    command("curate", photos)
+    save_users(media, (0, 5), (1, 6))
+    sha256 = hashlib.sha256(Path("photos/0.png").read_bytes()).hexdigest()
+    holders = f"SELECT source, is_whole FROM contents WHERE content_hash = '{sha256}'"
+    assert select(holders) == [("photos", True), ("users", False)]
+
+    assert "users/rows.jsonl#0" in command("forget", photos, *FIRST_PHOTO, status=2)
+    command("forget", photos, *FIRST_PHOTO, "--yes", "--verify")
+    assert len(Path("export/train.jsonl").read_text().splitlines()) == 1
+    save_users(media, (0, 5), (1, 6), (7, 0), (5, 8))
+    assert kept_users() == [1, 5]
+
+
+@pytest.mark.parametrize(("choice", "kept"), [("--keep-copies", [2, 4]), ("--with-copies", [4])])
+def test_samples_that_share_a_file_need_a_choice(choice, kept):
+    users = save_users("web", (1, 9), (2, 9), (4, 5))
+    request = ("forget", users, "--where", "(metadata ->> 'first') = '1'")
+    assert "share a file (users/rows.jsonl#" in command(*request, "--yes", status=2)
+    command(*request, choice, "--verify")
+    save_users("web", (2, 9), (3, 1), (4, 5))
+    assert kept_users() == kept
+
+
+@pytest.mark.parametrize("scores", [[], [HASHES | {"gate": "key = '1.png'"}]], ids=["none", "gate"])
+def test_copies_are_recognised_without_scores(photos, scores):
+    shutil.copy("photos/0.png", "photos/repost.png")
+    Path("photos/repost.txt").write_text("The same file.")
+    save_recipe("photos", scores=scores)
+    command("curate", photos)
+    command("forget", photos, *FIRST_PHOTO, "--with-copies", "--verify")
+    for suffix in ("png", "txt"):
+        Path(f"photos/0.{suffix}").rename(f"photos/renamed.{suffix}")
+    command("curate", photos)
+    assert select(f"SELECT key {KEPT}") == ["1.png"]
+
+
+def test_the_download_of_a_failed_sample_is_erased(photos):
+    image = Path("photos/0.png").read_bytes()
+    with misbehaving_server({"/0.png": image}) as server:
+        urls = {"before": f"{server.url}/0.png", "after": f"{server.url}/missing.png"}
+        save_rows("edits/rows.jsonl", [urls | {"instruction": "Mix."}])
+        downloads = {"operator": {"allow_private": True, "robots": False}}
+        edits = save_recipe("edits", "jsonl", EDITS, media="pair", downloads=downloads)
+        command("curate", edits, "--allow-empty")
+    command("curate", photos)
+    assert any(image in path.read_bytes() for path in Path("workspace/media").iterdir())
+    command("forget", photos, *FIRST_PHOTO, "--yes", "--verify")
+    assert not any(image in path.read_bytes() for path in Path("workspace").rglob("*.bin"))
+
+
+def test_footage_leaves_the_clips_of_other_sources():
+    Path("spans").mkdir()
+    write_video(Path("spans/a.mp4"), (9,))
+    shutil.copytree("spans", "other")
+    sections = {"media": "video", "scores": [], "frames": {"flow": {"method": "dis"}}}
+
+    def curate(name, *spans):
+        rows = [{"video": "a.mp4", "start": a, "end": b, "caption": "A clip."} for a, b in spans]
+        save_rows(f"{name}/rows.jsonl", rows)
+        command("curate", save_recipe(name, "jsonl", **sections), "--allow-empty")
+
+    curate("spans", (0, 3), (3, 6))
+    curate("other", (2, 4), (4, 6))
+    command("forget", "spans.yaml", "--where", "end_s = 3", "--yes", "--verify")
+    curate("other", (1, 5), (4, 6), (None, None))
+    spans = "SELECT source, start_s FROM contents"
+    assert select(spans) == [("other", 4), ("spans", 3)]
+
+
+@pytest.mark.parametrize("name", ["0.png", "./0.png"])
+@pytest.mark.parametrize("layout", ["key column", "path", "conversation"])
+def test_a_namesake_in_another_folder_is_not_blocked(layout, name):
+    is_chat = layout == "conversation"
+    source = {"key_column": "id"} if layout == "key column" else {}
+    recipe = save_recipe("data", "jsonl", source, media="conversation" if is_chat else "image")
+
+    def deliver(month, seed):
+        save_image(f"data/{month}/0.png", seed)
+        row = conversation([name], "Red.") if is_chat else {"image": name, "caption": "Red."}
+        save_rows(f"data/{month}/rows.jsonl", [row | {"id": month}])
+        command("curate", recipe)
+
+    deliver("January", 0)
+    command("forget", recipe, "--where", "true")
+    deliver("February", 1)
+    assert select(f"SELECT metadata ->> 'id' {KEPT}") == ["February"]
+
+
+def test_the_input_of_a_deleted_edit_does_not_join_another_edit():
+    for seed, name in enumerate(("dress", "dress_2", "hat_0", "hat_1")):
+        save_image(f"edits/control/{name}.png", seed)
+    for seed, name in enumerate(("dress", "hat")):
+        save_image(f"edits/target/{name}.png", 10 + seed, caption=f"Make the {name} red.")
+    columns = {"images": ["control/*", "target/*"], "instruction": "caption"}
+    export(save_recipe("edits", source={"columns": columns}, media="pair"))
+    rows = map(json.loads, Path("export/train.jsonl").read_text().splitlines())
+    num_inputs = {row["key"]: len(row["inputs"]) for row in rows}
+    assert num_inputs == {"target/dress.png": 1, "target/hat.png": 2}
