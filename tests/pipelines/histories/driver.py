@@ -1,34 +1,42 @@
 """Writes the inputs of a history to files, runs commands, and decodes what they have written."""
 
+import hashlib
 import io
+import itertools
 import json
 import os
 import re
 import signal
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
+import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 import nextscale
 from nextscale.infra.sequence.segments import Text
 from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import KEEP_TRY
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import load_record
+from nextscale.pipelines import run
 from nextscale.pipelines.commands import cli
 from nextscale.pipelines.decisions.duplicates import sorted_runs
 from nextscale.pipelines.engine import session
+from nextscale.pipelines.phases.curate.overrides import save_overrides
 from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
 from nextscale.pipelines.phases.pack import write_packs, write_shards
+from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.sources import index
 from nextscale.tokenize_offline import text
-from tests.pipelines.histories import media
-from tests.pipelines.histories.inputs import Inputs, Row
+from tests.pipelines.histories import media, scanner
+from tests.pipelines.histories.inputs import Inputs, Item, Row, input_of
 from tests.pipelines.histories.model import CAP, MAX_REPEATS, Document, Sample
 
 DATASET = "main"
@@ -36,9 +44,10 @@ FINISHED = "finished"  # This dataset of texts never changes, and is the rest of
 FINISHED_CONTENTS = range(5000, 5008, 2)
 MIXTURE = "mixture"
 PACKS = f"{DATASET}-{media.LEVEL}"
+STAGES = ("pretraining", "fine_tuning")
 NOTHING_TO_WRITE = ("no documents", "selects none", "no copy of any")
 
-_REFUSALS = (*NOTHING_TO_WRITE, "pack.outdated", "--yes", "--with-copies")
+_REFUSALS = (*NOTHING_TO_WRITE, "pack.outdated", "--yes", "--with-copies", "no sample matches")
 _TOPIC = "metadata->>'subject'"
 _BALANCES = {
     None: None,
@@ -48,8 +57,27 @@ _BALANCES = {
 _PACKING = {"packing": {"tokens_per_pack": 128}, "drop_captions": 0}
 _TOKENS = {
     "tokenizer": {"use": f"{media.__name__}:ContentTokenizer"},
-    "tokenize": {"operator": {"level": media.LEVEL}},
+    # Noise would turn the code of one content into that of another.
+    "tokenize": {"operator": {"level": media.LEVEL, "rate": 0, "condition_rate": 0}},
 }
+_MODEL = {"hidden_size": 8, "intermediate_size": 8, "num_layers": 1}
+_MODEL |= {"num_heads": 1, "num_kv_heads": 1, "head_dim": 8}
+
+
+def _connect_quickly(real_connect: Callable) -> Callable:
+    """Return a `catalog.connect` that attaches an empty database, as opening one takes 50 ms."""
+    numbers = itertools.count()
+    shared = duckdb.connect(config={"threads": 1, **KEEP_TRY})
+
+    def connect(storage, *limits, views=True, **options):
+        if views:
+            return real_connect(storage, *limits, **options)
+        name = f"database_{next(numbers)}"
+        connection = shared.cursor()
+        connection.execute(f"ATTACH ':memory:' AS {name}; USE {name}")
+        return connection
+
+    return connect
 
 
 @contextmanager
@@ -63,6 +91,9 @@ def small_limits() -> Iterator[None]:
         (session, "MIN_SECONDS", float("inf")),
         (session, "has_local_gpus", lambda: False),
         (catalog, "machine_limits", lambda: ("1GB", 1)),
+        (catalog, "connect", _connect_quickly(catalog.connect)),
+        (run, "loss_lines", lambda recipe: [""]),
+        (text, "identity", cache(text.identity)),
         (cli, "create_commands", cache(cli.create_commands)),
         (os, "fsync", lambda descriptor: None),
     )
@@ -83,12 +114,15 @@ class Driver:
         self.near_kind = "near_text" if self.layout.media == "text" else "perceptual"
         self.written: dict[str, bytes] = {}
         self.clock_s = 1_700_000_000
+        self.image_numbers: dict[str, dict[int, int]] = {}  # The keys are folder and content.
+        self.output = ""  # This is what the last command has printed.
 
     def try_command(self, command: str, *options: str, recipe: str = DATASET) -> str:
         """Run a command in this process. Return its output if it has refused, and otherwise ""."""
         output = io.StringIO()
         with redirect_stdout(output), redirect_stderr(output):
             status = cli.main([*command.split(), str(self.root / f"{recipe}.yaml"), *options])
+        self.output = output.getvalue()
         if status == 128 + signal.SIGINT:
             raise KeyboardInterrupt
         if not status:
@@ -127,6 +161,14 @@ class Driver:
                 files[f"{stem}.txt"] = record.pop("caption").encode()
                 files[f"{stem}.json"] = json.dumps(record).encode()
             return files
+        if self.layout.has_paths:
+            numbers = self.image_numbers.setdefault(file, {})
+            files = {}
+            for row, record in zip(rows, records, strict=True):
+                name = f"{numbers.setdefault(row.content, len(numbers))}.png"
+                files[f"{file}/{name}"] = record["image"]
+                record["image"] = name
+            return files | {f"{file}/rows.jsonl": "\n".join(map(json.dumps, records)).encode()}
         if self.layout.kind == "jsonl":
             return {f"{file}.jsonl": "\n".join(map(json.dumps, records)).encode()}
         buffer = io.BytesIO()
@@ -138,7 +180,7 @@ class Driver:
         if self.layout.media == "text":
             return record | {"text": media.create_text(row.content), "note": row.caption}
         if self.layout.media == "pair":
-            record["before"] = media.create_image(media.input_of(row.content))
+            record["before"] = media.create_image(input_of(row.content))
         return record | {"image": media.create_image(row.content), "caption": row.caption}
 
     def _create_recipe(self) -> dict:
@@ -151,12 +193,15 @@ class Driver:
             source["columns"] = {"images": ["before", "image"], "instruction": "caption"}
 
         scores = {"use": f"{media.__name__}:ContentScores", "offset": settings.quality_offset}
+        column = {"column": "bytes" if self.layout.media == "text" else "image"}
+        gated = {"name": "gated", "operators": [{"use": f"{media.__name__}:GatedScores"} | column]}
+        gated |= {"gate": "rules" if settings.has_gate else None, "all_images": False}
         if self.layout.media == "text":
-            operators = ["minhash", scores | {"column": "bytes"}]
+            operators = ["minhash", scores | column]
             near = {"threshold": 0.5 if settings.finds_near_duplicates else 1.0}
             documents = {}
         else:
-            operators = ["perceptual_hash", scores | {"column": "image"}]
+            operators = ["perceptual_hash", scores | column]
             near = {} if settings.finds_near_duplicates else {"max_difference": 1}
             documents = {"level": media.LEVEL}
 
@@ -168,7 +213,7 @@ class Driver:
             "media": self.layout.media,
             "dataset": DATASET,
             "sources": [source],
-            "scores": [{"name": "all", "operators": operators, "all_images": False}],
+            "scores": [{"name": "all", "operators": operators, "all_images": False}, gated],
             "duplicates": {self.near_kind: near, "prefer": ["content"]},
             "decide": {"rules": rules, "balance": _BALANCES[settings.balance]},
             "hold_out": 0.3 if settings.holds_out else 0,
@@ -201,6 +246,67 @@ class Driver:
         recipe = {"kind": "mixture", "name": MIXTURE, "components": [main, finished]}
         self._write_recipe(MIXTURE, _PACKING | recipe)
 
+    def write_item(self, item: Item) -> None:
+        """Write the recipe of an item's dataset, and the item into a new folder of its source."""
+        folder = self.root / item.media / f"delivery-{self.inputs.items.index(item)}"
+        folder.mkdir(parents=True)
+        is_video = item.media == "video"
+        names = [f"{n}.{'mp4' if is_video else 'png'}" for n in range(len(item.contents))]
+        for name, content in zip(names, item.contents, strict=True):
+            create_file = media.create_video if is_video else media.create_image
+            (folder / name).write_bytes(create_file(content))
+
+        turns = {"user": "<image>" * len(names) + "What is this?", "assistant": item.caption}
+        messages = [{"role": role, "content": words} for role, words in turns.items()]
+        records = {
+            "conversation": {"images": names, "messages": messages},
+            "web": {"images": [*names, None], "texts": [*[None] * len(names), item.caption]},
+            "video": {"video": names[0], "caption": item.caption},
+        }
+        (folder / "rows.jsonl").write_text(json.dumps(records[item.media]))
+
+        source = {"name": item.media, "kind": "jsonl", "path": item.media}
+        recipe = {"media": item.media, "dataset": item.media, "sources": [source]}
+        recipe |= {"documents": {"level": media.LEVEL}, "pack": _PACKING}
+        if is_video:
+            recipe |= {"scores": [], "frames": {"min_frames": 1, "flow": {"method": "dis"}}}
+        self._write_recipe(item.media, _TOKENS | recipe)
+
+    def train_in_stages(self) -> None:
+        """Train on all packs of the main dataset, move the model, and tune it on other packs."""
+        self.run_command("pack", "pack={}", recipe=FINISHED)
+        num_packs = len(nextscale.open_packs(self.storage.path(f"packs/{PACKS}")))
+        first, second = STAGES
+        self._train(first, PACKS, steps=num_packs)
+        checkpoint = self.root / first / f"checkpoints/step-{num_packs:08d}"
+        assert cli.main(["model", "export", str(checkpoint), str(self.root / "model")]) == 0
+        model = (self.root / "model").rename(self.root / "moved-model")
+        self._train(second, f"{FINISHED}-{media.LEVEL}", steps=1, initialise_from=str(model))
+
+    def _train(self, output: str, packs: str, **settings: object) -> None:
+        settings |= {"kind": "decoder_training", "packs": self.storage.path(f"packs/{packs}")}
+        settings |= {"output": output, "model": _MODEL, "zero_stage": 0, "micro_batches": 1}
+        (self.root / "training.yaml").write_text(json.dumps(settings))
+        self.run_command("train", recipe="training")
+
+    def scan(self, name: str = "") -> dict[scanner.Marker, list[Path]]:
+        """Return the markers in one export, or else in the workspace and in all exports."""
+        if name:
+            return scanner.scan(self.export_folder(name))
+        return scanner.scan(self.root / "workspace", *self.root.glob("export-*"))
+
+    def is_blocked(self, name: str | int) -> bool:
+        """Return whether the takedown list has a sample id, or the image with a content."""
+        if isinstance(name, int):
+            name = hashlib.sha256(media.create_image(name)).hexdigest()
+        return bool(forgotten.find(self.storage, [name]))
+
+    def correct_caption(self, sample_id: str, caption: str) -> None:
+        save_overrides(load_recipe(str(self.root / f"{DATASET}.yaml")), [sample_id], True, caption)
+
+    def read_labelled_ids(self, name: str) -> set[str]:
+        return set(load_labels(self.storage, DATASET, name))
+
     def save_label(self, sample_id: str, value: bool) -> None:
         save_labels(self.storage, DATASET, "good", {sample_id: value})
 
@@ -209,13 +315,17 @@ class Driver:
         own = f"WHERE dataset = '{DATASET}'"
         queries = {kind: f"FROM {view} {own}" for kind, view in duplicates.items()}
         queries["results"] = f"FROM results {own}"
+        queries["given"] = "SELECT sample_id, caption FROM samples"
         if load_record(self.storage, f"held_out/{DATASET}"):
             queries["held_out"] = f"FROM held_out {own}"
-        with catalog.connect(self.storage, threads=1, query=" ".join(queries.values())) as con:
+        with catalog.connect(self.storage, views=False) as con:
+            for view in catalog.make_views(self.storage, True, " ".join(queries.values())):
+                con.execute(view.statement)
             views = {
                 name: con.sql(query).to_arrow_table().to_pylist() for name, query in queries.items()
             }
         roles = {row["sample_id"]: row["role"] for row in views.get("held_out", ())}
+        given = {row["sample_id"]: row["caption"] for row in views["given"]}
         labels = load_labels(self.storage, DATASET, "good")
         groups = {row["sample_id"]: {} for row in views["results"]}
         for kind in duplicates:
@@ -227,7 +337,7 @@ class Driver:
         for result in views["results"]:
             id_ = result["sample_id"]
             fields = json.loads(result["metadata"] or "{}")
-            caption = fields.get("note") or result["caption"]
+            caption = fields.get("note") or given[id_]
             file = re.search(r"file-\d+", result["location"] or "")
             sample = Sample(
                 id=id_,
@@ -240,6 +350,8 @@ class Driver:
                 groups=groups[id_],
                 role=roles.get(id_),
                 label=labels.get(id_),
+                caption=result["caption"],
+                scored_caption=result["scored_caption"],
             )
             samples.append(sample)
         return samples
@@ -299,6 +411,6 @@ def decode_document(document) -> Document:
     if not contents:
         return Document(media.read_text(words))
     *inputs, output = contents
-    expected_inputs = [media.input_of(output)] if document.task == "edit" else []
+    expected_inputs = [input_of(output)] if document.task == "edit" else []
     assert inputs == expected_inputs, f"wrong input images: {contents}"
     return Document(output, words)

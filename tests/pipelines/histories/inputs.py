@@ -1,13 +1,15 @@
 """The files and settings that a user edits, as plain values. Does not import nextscale.
 
 The media of a row is a number, its *content*. The contents 2n and 2n + 1 form a *family*: they are
-near-duplicates of each other, and differ from all other contents.
+near-duplicates of each other, and differ from all other contents. Contents and captions are the
+*markers* that `scanner` finds.
 """
 
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 NUM_QUALITIES = 5
+FIRST_INPUT = 2048  # The input images of edits have contents from this number on.
 
 
 class Layout(NamedTuple):
@@ -16,6 +18,11 @@ class Layout(NamedTuple):
     media: str
     kind: str
     has_key_column: bool = False
+
+    @property
+    def has_paths(self) -> bool:
+        """Whether each table has its own folder, with images that are called 0.png and so on."""
+        return (self.media, self.kind) == ("image", "jsonl")
 
 
 LAYOUTS = {
@@ -28,6 +35,8 @@ LAYOUTS = {
     "text_parquet_keys": Layout("text", "parquet", has_key_column=True),
     "edit_parquet": Layout("pair", "pairs"),
     "edit_parquet_keys": Layout("pair", "pairs", has_key_column=True),
+    "image_paths": Layout("image", "jsonl"),
+    "image_paths_keys": Layout("image", "jsonl", has_key_column=True),
 }
 
 
@@ -40,6 +49,14 @@ class Row(NamedTuple):
     topic: str
 
 
+class Item(NamedTuple):
+    """A sample of another dataset in the same workspace. Each modality has one such dataset."""
+
+    media: str  # This is "conversation", "web" or "video".
+    caption: str
+    contents: tuple[int, ...]  # Its images, or its one video.
+
+
 @dataclass(frozen=True)
 class Settings:
     """The parts of a recipe that histories change."""
@@ -50,10 +67,16 @@ class Settings:
     rejects_duplicates: bool = True
     balance: str | None = None  # "cap" removes rows, and "target" repeats them.
     holds_out: bool = False
+    has_gate: bool = True  # Whether the second score group skips the rows with a low quality.
 
 
 def family_of(content: int) -> int:
     return content // 2
+
+
+def input_of(content: int) -> int:
+    """Return the content of an edit's input image, given that of its output."""
+    return FIRST_INPUT + 2 * family_of(content)
 
 
 def quality_of(content: int, offset: int) -> int:
@@ -68,13 +91,27 @@ class Inputs:
     files: dict[str, list[Row]] = field(default_factory=dict)
     settings: Settings = field(default_factory=Settings)
     earlier_settings: list[Settings] = field(default_factory=list)
+    items: list[Item] = field(default_factory=list)
     num_created: int = 0
 
     def key_of(self, file: str, row: Row) -> str | int | None:
         """Return a value that is equal for rows with equal keys."""
         if self.layout.kind == "folder":
             return f"{file}/{row.name}"
-        return row.name if self.layout.has_key_column else row.content
+        if self.layout.has_key_column:
+            return row.name
+        return f"{file}/{row.content}" if self.layout.has_paths else row.content
+
+    def create_caption(self) -> str:
+        return self._create_row().caption
+
+    def add_item(self, media: str, shared: int | None) -> None:
+        """Add a video, or a document with a new image. Both may have the content ``shared``."""
+        row = self._create_row()
+        contents = (row.content,)
+        if shared is not None:
+            contents = (shared,) if media == "video" else (shared, row.content)
+        self.items.append(Item(media, row.caption, contents))
 
     def _create_row(self) -> Row:
         self.num_created += 1

@@ -28,6 +28,7 @@ SETTINGS = {
     "rejects_duplicates": (True, False),
     "balance": (None, "cap", "target"),
     "holds_out": (False, True),
+    "has_gate": (True, False),
 }
 PACK_OPTIONS = (
     *["outdated=stop", "outdated=remove"] * 2,
@@ -43,13 +44,16 @@ NUM_CANDIDATES = 8  # Hypothesis draws this many examples for one history.
 class HistoryMachine(RuleBasedStateMachine):
     """Each rule makes one change, which is usually followed by a run."""
 
-    def __init__(self, layout: str) -> None:
+    def __init__(self, layout: str, may_train: bool) -> None:
         super().__init__()
+        self.may_train = may_train
         self.inputs = Inputs(LAYOUTS[layout])
         self.operations: list[tuple] = []
         self.step_ends: list[int] = []  # The number of operations after each run.
         self.unused_files = [f"file-{number:02d}" for number in range(100)]
         self.removed_contents: list[int] = []
+        self.seen_rows: dict = {}  # The keys are all rows that a run has seen, in order.
+        self.corrections: list[str] = []
 
     def choose(self, values):
         return self.data.draw(st.sampled_from(list(values)))
@@ -87,6 +91,7 @@ class HistoryMachine(RuleBasedStateMachine):
         else:
             self.record(command)
         self.step_ends.append(len(self.operations))
+        self.seen_rows |= dict.fromkeys(self.rows)
 
     def change(self, name: str, *arguments) -> None:
         """Record a change. Without a run after it, the next run sees several changes at once."""
@@ -185,7 +190,7 @@ class HistoryMachine(RuleBasedStateMachine):
 
     @rule()
     def change_rules(self):
-        self.change_one_of("min_quality", "rejects_duplicates", "quality_offset")
+        self.change_one_of("min_quality", "rejects_duplicates", "quality_offset", "has_gate")
 
     @rule()
     def change_threshold(self):
@@ -223,6 +228,53 @@ class HistoryMachine(RuleBasedStateMachine):
         self.removed_contents.append(self.inputs.files[file][index].content)
         self.change("forget", file, index, with_copies)
 
+    @precondition(lambda self: self.is_up_to_date)
+    @rule(with_copies=st.booleans())
+    def forget_by_condition(self, with_copies):
+        """Prefer what the current tables no longer show, or show only as a correction."""
+        earlier_rows = [row for row in self.seen_rows if row not in self.rows]
+        row = self.choose([*self.rows, *earlier_rows * 3])
+        self.removed_contents.append(row.content)
+        requests = [("forget_score", row.content), ("forget_caption", row.caption)]
+        requests += [("forget_caption", caption) for caption in self.corrections[-1:]]
+        self.change(*self.choose(requests), with_copies)
+
+    @precondition(lambda self: self.is_up_to_date and self.inputs.layout.media != "text")
+    @rule()
+    def correct_caption(self):
+        self.record("create_caption")
+        self.corrections.append(f"A pattern with number {self.inputs.num_created}.")
+        self.change("correct", *self.choose_row(), self.corrections[-1])
+
+    @rule(media=st.sampled_from(["conversation", "web", "video"]))
+    def add_item(self, media):
+        """Add a sample to another dataset. It usually has a file that another sample has too."""
+        is_video = media == "video"
+        similar = (item for item in self.inputs.items if (item.media == "video") == is_video)
+        contents = [content for item in similar for content in item.contents]
+        if not is_video and self.inputs.layout.media != "text":
+            contents += [row.content for row in self.rows[:3]]
+        self.record("add_item", media, self.choose([*contents, None]))
+        self.record("publish_item")
+        self.run("curate")
+
+    @precondition(lambda self: self.is_up_to_date and self.inputs.items)
+    @rule(with_copies=st.booleans())
+    def forget_shared(self, with_copies):
+        """Forget an item, or a row whose file an item has."""
+        requests = [("forget_item", number) for number in range(len(self.inputs.items))]
+        shared = {content for item in self.inputs.items for content in item.contents}
+        for file, rows in self.inputs.files.items():
+            requests += [("forget", file, n) for n, row in enumerate(rows) if row.content in shared]
+        self.change(*self.choose(requests), with_copies)
+
+    @precondition(lambda self: self.may_train and ("train",) not in self.operations)
+    @precondition(lambda self: ("delete_finished_documents",) not in self.operations)
+    @rule()
+    def train(self):
+        self.run("pack")
+        self.change("train")
+
     @precondition(lambda self: any(name == "export" for name, *_ in self.operations))
     @rule()
     def delete_exported_file(self):
@@ -247,14 +299,15 @@ class HistoryMachine(RuleBasedStateMachine):
 def draw_history(seed: int, num_steps: int) -> History:
     """Return a history with a first run and ``num_steps`` further steps.
 
-    Consecutive seeds use the layouts in turn. Another version of Hypothesis may draw other steps.
+    Consecutive seeds use the layouts in turn. Every fifth may train, if it has at least 10 steps.
+    Another version of Hypothesis may draw other steps.
     """
     layout = list(LAYOUTS)[seed % len(LAYOUTS)]
     machines = []
 
     @hypothesis.seed(seed)
     def create_machine() -> HistoryMachine:
-        machines.append(HistoryMachine(layout))
+        machines.append(HistoryMachine(layout, may_train=seed % 5 == 0 and num_steps >= 10))
         return machines[-1]
 
     settings = hypothesis.settings(

@@ -5,6 +5,7 @@ import random
 from dataclasses import dataclass
 from functools import cache
 
+import av
 import numpy as np
 import pyarrow as pa
 import torch
@@ -17,10 +18,10 @@ from tests.pipelines.histories.inputs import family_of, quality_of
 LEVEL = 64
 CELLS = 8  # Per side. A cell is one block of a JPEG, which therefore preserves its brightness.
 BITS = 12
+CODES_PER_IMAGE = 17
 DARK = 64
 BRIGHT = 192
 NEAR_SHIFT = 10  # A near-duplicate has this many more levels of red.
-FIRST_INPUT = 2048  # The input images of edits have contents from this number on.
 WORDS = "harbour morning boats leave before first light old stones water cold wind".split()
 
 scored_ids: list[str] = []  # A run copies its operators, so they cannot count in a field.
@@ -43,9 +44,30 @@ def create_image(content: int) -> bytes:
     return file.getvalue()
 
 
-def input_of(content: int) -> int:
-    """Return the content of an edit's input image, given that of its output."""
-    return FIRST_INPUT + 2 * family_of(content)
+@cache
+def create_video(content: int) -> bytes:
+    """Return an MP4 file that shows the image of a content for one second."""
+    file = io.BytesIO()
+    frame = av.VideoFrame.from_image(Image.open(io.BytesIO(create_image(content))))
+    with av.open(file, "w", "mp4") as video:
+        stream = video.add_stream("libx264", 8, {"crf": "10"}, width=LEVEL, height=LEVEL)
+        for number in range(8):
+            frame.pts = number
+            video.mux(stream.encode(frame))
+        video.mux(stream.encode(None))
+    return file.getvalue()
+
+
+def find_marker(pixels: np.ndarray) -> int | None:
+    """Return the content of an image of any size, or None if it is not one of our images."""
+    resized = np.asarray(Image.fromarray(pixels).resize((LEVEL, LEVEL)), int)
+    content = read_pixels(resized)
+    if not 0 <= content < 2**BITS:
+        return None
+    expected = np.asarray(Image.open(io.BytesIO(create_image(content))))
+    step = LEVEL // CELLS
+    errors = (resized - expected)[step // 2 :: step, step // 2 :: step]
+    return content if np.abs(errors).mean() < NEAR_SHIFT else None
 
 
 def read_pixels(pixels: np.ndarray) -> int:
@@ -75,6 +97,32 @@ def read_text(text: str) -> int:
     return content
 
 
+def _read_contents(batch: pa.Table, column: str) -> list[int | None]:
+    if column == "bytes":
+        texts, _ = read_texts(batch, "content")
+        return [turns and read_text(turns[0].text) for turns in texts]
+    return [None if image is None else read_pixels(image) for image in images_of(batch)]
+
+
+@dataclass(frozen=True)
+class GatedScores:
+    """An operator for a later group, which records the content and the caption that it has seen."""
+
+    column: str
+
+    version = 1
+    writes = pa.schema([("gated_content", pa.int64()), ("scored_caption", pa.string())])
+
+    @property
+    def reads(self) -> tuple[str, ...]:
+        return (self.column, "caption", "error")
+
+    def __call__(self, batch: pa.Table) -> pa.Table:
+        contents = pa.array(_read_contents(batch, self.column), pa.int64())
+        batch = batch.append_column("gated_content", contents)
+        return batch.append_column("scored_caption", batch["caption"])
+
+
 @dataclass(frozen=True)
 class ContentScores:
     """An operator that reads the content from the media, and records which rows it has scored."""
@@ -91,11 +139,7 @@ class ContentScores:
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         scored_ids.extend(batch["sample_id"].to_pylist())
-        if self.column == "bytes":
-            texts, _ = read_texts(batch, "content")
-            contents = [turns and read_text(turns[0].text) for turns in texts]
-        else:
-            contents = [None if image is None else read_pixels(image) for image in images_of(batch)]
+        contents = _read_contents(batch, self.column)
         qualities = [content and quality_of(content, self.offset) for content in contents]
         batch = batch.append_column("content", pa.array(contents, pa.int64()))
         return batch.append_column("quality", pa.array(qualities, pa.int64()))

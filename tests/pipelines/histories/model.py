@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from itertools import permutations
 from typing import NamedTuple
 
-from tests.pipelines.histories.inputs import Inputs, Row, family_of, quality_of
+from tests.pipelines.histories.inputs import Inputs, Item, Row, family_of, input_of, quality_of
 
 CAP = 3  # Rows per topic with the balance "cap".
 MAX_REPEATS = 3  # Repeats of a row with the balance "target".
@@ -29,6 +29,8 @@ class Sample(NamedTuple):
     groups: dict[str, tuple[str, int]]  # The representative and the size, for "exact" and "near".
     role: str | None  # This is "validation" or "related" if the sample is held out.
     label: bool | None
+    caption: str | None  # This is the final caption, which may be a correction.
+    scored_caption: str | None  # This is the caption that an operator has received.
 
 
 class Document(NamedTuple):
@@ -36,6 +38,22 @@ class Document(NamedTuple):
 
     content: int
     caption: str | None = None
+
+
+class Parts(NamedTuple):
+    """What a takedown compares: a sample as a whole, and its files if it has several."""
+
+    whole: object
+    files: frozenset[int] = frozenset()
+
+    def has_any(self, removed: set) -> bool:
+        return self.whole in removed or not self.files.isdisjoint(removed)
+
+
+def parts_of_item(item: Item) -> Parts:
+    if item.media == "video":
+        return Parts(item.contents[0])
+    return Parts(item, frozenset(item.contents))
 
 
 def assert_equal(subject: str, actual: object, expected: object) -> None:
@@ -61,7 +79,12 @@ class Model:
         self.settings = inputs.settings  # These belong to the last run, like the samples.
         self.samples: list[Sample] = []  # Failed and forgotten rows are not included.
         self.forgotten_keys = set()
-        self.forgotten_contents = set()
+        self.forgotten_contents = set()  # These are wholes and files (see `Parts`).
+        self.items: list[Item] = []  # Forgotten items are not included.
+        self.corrections: dict[str, str] = {}
+        self.contents_by_id: dict[str, set[int]] = defaultdict(set)  # This includes earlier ones.
+        # The rows and items that have had each caption. Takedowns remove them from these sets.
+        self.owners_by_caption: dict[str, set[str | Item]] = defaultdict(set)
         self.labels: dict[str, bool] = {}
         self.key_by_id = {}
         self.row_counts: Counter[Row] = Counter()
@@ -79,7 +102,7 @@ class Model:
 
     def exact_group_of(self, sample: Sample) -> tuple[int, str | None]:
         """Return the content, and the instruction if the sample is an edit."""
-        instruction = sample.row.caption if self.inputs.layout.media == "pair" else None
+        instruction = sample.caption if self.inputs.layout.media == "pair" else None
         return sample.row.content, instruction
 
     def near_group_of(self, sample: Sample) -> tuple[int, str | None]:
@@ -90,14 +113,75 @@ class Model:
         """Return the sample with its exact duplicates and its near-duplicates."""
         return group_by(self.samples, self.near_group_of)[self.near_group_of(sample)]
 
-    def forget(self, sample: Sample, with_copies: bool) -> None:
-        requested = self.duplicates_of(sample) if with_copies else [sample]
-        contents = {other.row.content for other in requested}
-        for other in list(self.samples):
-            if other.row.content in contents:
-                self.forgotten_keys.add(self.key_of(other))
-                self.forgotten_contents.add(other.row.content)
-                self.samples.remove(other)
+    def parts_of(self, content: int) -> Parts:
+        """Return the parts of a row of the main dataset."""
+        if self.inputs.layout.media == "pair":
+            return Parts(("edit", content), frozenset({input_of(content), content}))
+        return Parts(content)
+
+    def is_forgotten(self, content: int) -> bool:
+        return self.parts_of(content).has_any(self.forgotten_contents)
+
+    def find_shared_files(self, requested: list[Parts]) -> set[int]:
+        """Return the files of the requested samples that other present samples have too."""
+        wholes = {parts.whole for parts in requested}
+        present = [self.parts_of(sample.row.content) for sample in self.samples]
+        present += map(parts_of_item, self.items)
+        others = [parts for parts in present if not parts.has_any(wholes)]
+        files = (file for parts in requested for file in parts.files)
+        return {file for file in files if any(parts.has_any({file}) for parts in others)}
+
+    def forget(self, contents: set) -> set[str]:
+        """Remove all that contains these wholes and files, and return the ids that may be cleared.
+
+        A sample is cleared, but not forgotten, if it had the content or a copy's caption earlier.
+        """
+        self.forgotten_contents |= contents
+        for sample in self.samples:
+            if self.is_forgotten(sample.row.content):
+                self.forgotten_keys.add(self.key_of(sample))
+        self.samples = [s for s in self.samples if not self.is_forgotten(s.row.content)]
+
+        items = {item for item in self.items if parts_of_item(item).has_any(contents)}
+        self.items = [item for item in self.items if item not in items]
+        ids = {
+            id_
+            for id_, history in self.contents_by_id.items()
+            if any(self.parts_of(content).has_any(contents) for content in history)
+        }
+        for owners in self.owners_by_caption.values():
+            owners -= ids | items
+
+        history = set().union(*(self.contents_by_id.pop(id_) for id_ in ids))
+        heirs = {id_ for id_, own in self.contents_by_id.items() if not own.isdisjoint(history)}
+        cleared = ids | heirs if self.shares_captions else ids
+        self.samples = [sample for sample in self.samples if sample.id not in cleared]
+        return cleared
+
+    def add_item(self, item: Item) -> None:
+        """Add an item, which is rejected if it has forgotten content."""
+        self.owners_by_caption[item.caption] = set()
+        is_rejected = parts_of_item(item).has_any(self.forgotten_contents)
+        if not is_rejected:
+            self.items.append(item)
+        # The caption of a clip is in its row, which is stored before the video is read.
+        if not is_rejected or item.media == "video":
+            self.owners_by_caption[item.caption].add(item)
+
+    def check_markers(self, files_by_marker: dict) -> None:
+        """No file has a marker of a forgotten sample, and all other samples are still stored."""
+        captions = {text for text, owners in self.owners_by_caption.items() if not owners}
+        for marker in files_by_marker.keys() & (self.forgotten_contents | captions):
+            raise AssertionError(f"the forgotten {marker!r} is in {files_by_marker[marker]}")
+        expected = {sample.row.caption for sample in self.samples}
+        expected.update(sample.row.content for sample in self.samples if sample.repeats)
+        assert_equal("lost markers", expected - files_by_marker.keys(), set())
+
+    def check_items(self, media: str, files_by_marker: dict) -> None:
+        """The export of a modality has exactly the markers of its items."""
+        items = (item for item in self.items if item.media == media)
+        expected = {marker for item in items for marker in (item.caption, *item.contents)}
+        assert_equal(f"markers in the export of {media}", set(files_by_marker), expected)
 
     def check_run(self, results: list[Sample], scored_ids: list[str]) -> None:
         """Check the results of a run, given the ids of the rows that its operator received."""
@@ -105,7 +189,13 @@ class Model:
         has_same_operator = self.settings.quality_offset == self.inputs.settings.quality_offset
         self.settings = self.inputs.settings
         self.samples = [s for s in results if s.status != "failed" and s.reason != "forgotten"]
+        for result in results:
+            if result.row.caption:
+                self.owners_by_caption[result.row.caption].add(result.id)
+        for sample in self.samples:
+            self.contents_by_id[sample.id].add(sample.row.content)
         self.check_rows(results, previous)
+        self.check_captions()
         self.check_ids(previous)
         self.check_scores(previous if has_same_operator else [], scored_ids)
         self.check_duplicates()
@@ -118,11 +208,15 @@ class Model:
         assert_equal("different ids", len({sample.id for sample in results}), len(results))
         losses = Counter()
         rows_by_key = defaultdict(list)
+        contested_keys = set()
+        layout = self.inputs.layout
         for file, rows in self.inputs.files.items():
             for row in rows:
                 key = self.inputs.key_of(file, row)
-                if key in self.forgotten_keys or row.content in self.forgotten_contents:
+                if key in self.forgotten_keys or self.is_forgotten(row.content):
                     losses["rejected", "forgotten"] += 1
+                    if layout.has_key_column and self.is_recognised_late(file, row):
+                        contested_keys.add(key)
                 elif key is None:
                     losses["failed", "no_key"] += 1
                 else:
@@ -133,8 +227,10 @@ class Model:
         previous_rows = {sample.row for sample in previous if self.row_counts[sample.row] == 1}
         self.row_counts = Counter(row for rows in self.inputs.files.values() for row in rows)
         expected = Counter()
-        for rows in rows_by_key.values():
-            if self.inputs.layout.has_key_column:
+        for key, rows in rows_by_key.items():
+            if key in contested_keys and not any(actual[row] for row in rows):
+                losses["failed", "repeated_key"] += len(rows)
+            elif layout.has_key_column:
                 # The row that had the key keeps it. Without one, any row may get it.
                 owners = [(file, row) for file, row in rows if row in previous_rows] or rows
                 expected[max(owners, key=lambda owner: actual[owner])] += 1
@@ -142,18 +238,43 @@ class Model:
             else:
                 expected.update(rows)
         assert_equal("samples", actual, expected)
-        self.check_losses([s for s in results if s not in self.samples], losses)
+        lost = [result for result in results if result not in self.samples]
+        if contested_keys:  # A row with an invalid key fails before its content is recognised.
+            assert_equal("number of lost rows", len(lost), losses.total())
+        else:
+            assert_equal("lost rows", Counter((s.status, s.reason) for s in lost), losses)
+        self.check_forgotten_rows([result for result in lost if result.reason == "forgotten"])
 
-    def check_losses(self, lost: list[Sample], expected: Counter) -> None:
-        assert_equal("lost rows", Counter((s.status, s.reason) for s in lost), expected)
-        for sample in lost:
-            if sample.reason == "forgotten":
-                assert sample.quality is None, f"scored although forgotten: {sample}"
-                # A file with a new name is only recognised after it has been indexed.
-                is_named_file = self.inputs.layout.kind == "folder" and sample.file
-                if is_named_file and self.key_of(sample) not in self.forgotten_keys:
-                    continue
-                assert not any((sample.file, *sample.row)), f"not anonymous: {sample}"
+    def is_recognised_late(self, file: str, row: Row) -> bool:
+        """Return whether only reading a row's files shows that it has forgotten content."""
+        layout = self.inputs.layout
+        if self.inputs.key_of(file, row) in self.forgotten_keys:
+            return False
+        has_own_hash = layout.kind != "folder" and not layout.has_paths
+        return not (has_own_hash and self.parts_of(row.content).whole in self.forgotten_contents)
+
+    def check_forgotten_rows(self, results: list[Sample]) -> None:
+        """Forgotten rows have no scores, and are anonymous unless they are recognised late."""
+        late = set()
+        for file, rows in self.inputs.files.items():
+            late.update((file, row.name) for row in rows if self.is_recognised_late(file, row))
+        for result in results:
+            assert result.quality is None, f"scored although forgotten: {result}"
+            is_anonymous = not any((result.file, *result.row))
+            assert is_anonymous or (result.file, result.row.name) in late, f"named: {result}"
+
+    def check_captions(self) -> None:
+        """A correction replaces the given caption, also for the operators."""
+        if self.inputs.layout.media == "text":
+            return
+        for sample in self.samples:
+            caption = self.corrections.get(sample.id, sample.row.caption)
+            assert_equal(f"caption of {sample.row}", sample.caption, caption)
+            passes_gate = (
+                sample.quality >= self.settings.min_quality or sample.id in self.corrections
+            )
+            scored = caption if passes_gate or not self.settings.has_gate else None
+            assert_equal(f"scored caption of {sample.row}", sample.scored_caption, scored)
 
     def check_ids(self, previous: list[Sample]) -> None:
         """An id never gets another key, and a sample never gets another id."""
@@ -197,7 +318,9 @@ class Model:
         passed = []
         for sample in self.samples:
             representative, _ = sample.groups["near"]
-            if sample.quality < self.settings.min_quality:
+            if sample.id in self.corrections:
+                expected = ("kept", "override", max(sample.repeats, 1))
+            elif sample.quality < self.settings.min_quality:
                 expected = ("rejected", "quality", 0)
             elif self.settings.rejects_duplicates and sample.id != representative:
                 expected = ("rejected", "duplicate", 0)
@@ -208,7 +331,9 @@ class Model:
                     expected = ("rejected", f"balance:{sample.row.topic}", 0)
             actual = (sample.status, sample.reason, sample.repeats)
             assert_equal(f"decision for {sample.row}", actual, expected)
-        self.check_balance(passed)
+        # An override keeps a sample although it counts towards the quota of its topic.
+        if not any(sample.id in self.corrections for sample in self.samples):
+            self.check_balance(passed)
 
     def check_balance(self, passed: list[Sample]) -> None:
         """Topics have the right sizes, and balancing always prefers the same samples."""
@@ -235,10 +360,14 @@ class Model:
     def check_split(self) -> None:
         """An origin stays in its split, and relatives of validation samples are in neither."""
         validation = []
+        known = dict(self.is_held_out)
         for sample in self.samples:
             if self.settings.holds_out and sample.repeats:
-                origin = self.origin_of(sample)
-                if self.is_held_out.setdefault(origin, sample.role == "validation"):
+                # A new copy of an origin that was kept before takes over its split.
+                copies = {self.origin_of(other) for other in self.duplicates_of(sample)}
+                splits = [known[origin] for origin in copies & known.keys()]
+                is_held_out = all(splits) if splits else sample.role == "validation"
+                if self.is_held_out.setdefault(self.origin_of(sample), is_held_out):
                     validation.append(sample)
         origins = set(map(self.origin_of, validation))
         groups = set(map(self.near_group_of, validation))
@@ -255,7 +384,7 @@ class Model:
             assert_equal(f"label of {sample.row}", sample.label, self.labels.get(sample.id))
 
     def document_of(self, sample: Sample) -> Document:
-        caption = None if self.inputs.layout.media == "text" else sample.row.caption
+        caption = None if self.inputs.layout.media == "text" else sample.caption
         return Document(sample.row.content, caption)
 
     def documents(self, split: str) -> Counter[Document]:
@@ -271,7 +400,7 @@ class Model:
     @property
     def shares_captions(self) -> bool:
         """Whether a kept image also gets the captions of its rejected duplicates in its file."""
-        return self.inputs.layout.media == "image" and self.inputs.layout.kind == "parquet"
+        return self.inputs.layout.media == "image" and self.inputs.layout.kind != "folder"
 
     def check_documents(
         self, subject: str, split: str, documents: list[Document], allow_outdated: bool = False
@@ -284,7 +413,8 @@ class Model:
         if self.shares_captions:
             for kept, other in permutations(self.samples, 2):
                 is_repeat = (kept.file, kept.row.content) == (other.file, other.row.content)
-                if is_repeat and kept.repeats and other.reason == "duplicate":
+                is_heir = kept.repeats and other.groups["exact"][0] == kept.id
+                if is_repeat and is_heir and other.reason == "duplicate":
                     owners[self.document_of(other)] = self.document_of(kept)
                     self.versions[kept.id].add(self.document_of(other))
         actual = Counter(owners.get(document, document) for document in documents)
@@ -299,5 +429,5 @@ class Model:
         assert_equal(f"{subject} ({split})", actual, expected)
 
     def check_forgotten(self, subject: str, documents: list[Document]) -> None:
-        remains = [d for d in documents if d.content in self.forgotten_contents]
+        remains = [d for d in documents if self.is_forgotten(d.content)]
         assert_equal(f"forgotten documents in {subject}", remains, [])

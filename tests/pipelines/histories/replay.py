@@ -16,12 +16,20 @@ from tests.pipelines.histories.driver import (
     MIXTURE,
     NOTHING_TO_WRITE,
     PACKS,
+    STAGES,
     Driver,
     decode_document,
     small_limits,
 )
 from tests.pipelines.histories.inputs import LAYOUTS, Inputs
-from tests.pipelines.histories.model import SPLITS, Document, Model, assert_equal
+from tests.pipelines.histories.model import (
+    SPLITS,
+    Document,
+    Model,
+    Parts,
+    assert_equal,
+    parts_of_item,
+)
 
 EXPORT_FORMATS = {
     "image": ("folder", "webdataset", "parquet"),
@@ -64,6 +72,7 @@ class Replay:
         self.formats = EXPORT_FORMATS[inputs.layout.media]
         self.outputs = self._read_outputs()
         self.uses_stored_tokens = False
+        self.trained: list[Document] = []  # A model has seen these, and they are not forgotten.
         self.driver.write_finished_dataset()
 
     def _read_outputs(self) -> dict[tuple[str, str], list[Document]]:
@@ -85,6 +94,12 @@ class Replay:
         for (name, split), documents in self.outputs.items():
             if name != written:
                 assert_equal(f"untouched {name} ({split})", documents, before[name, split])
+        self._check_markers()
+
+    def _check_markers(self) -> None:
+        self.model.check_markers(self.driver.scan())
+        for modality in {item.media for item in self.model.inputs.items}:
+            self.model.check_items(modality, self.driver.scan(modality))
 
     def _check_refusal(self, error: str, splits: tuple[str, ...]) -> None:
         """A command may only fail because one of these splits is empty."""
@@ -170,6 +185,32 @@ class Replay:
     def collect_garbage(self) -> None:
         self.driver.run_command("workspace gc", "--days", "0")
         assert_equal("outputs after gc", self._read_outputs(), self.outputs)
+        self._check_markers()
+
+    def publish_item(self) -> None:
+        """Export the dataset of the newest item. Conversations are packed too."""
+        item = self.model.inputs.items[-1]
+        self.driver.write_item(item)
+        self.model.add_item(item)
+        self.driver.run_command("curate", "--allow-empty", recipe=item.media)
+        if any(other.media == item.media for other in self.model.items):
+            folder = str(self.driver.export_folder(item.media))
+            self.driver.run_command("export", "--output", folder, recipe=item.media)
+            if item.media == "conversation":
+                self.driver.run_command("pack", "pack.outdated=remove", recipe=item.media)
+        self._check_markers()
+
+    def train(self) -> None:
+        if self.outputs[PACKS, "train"]:
+            self.driver.train_in_stages()
+            self.trained = self.outputs[PACKS, "train"]
+
+    def correct(self, file: str, index: int, caption: str) -> None:
+        sample = self.model.find_sample(file, index)
+        if sample is not None:
+            self.driver.correct_caption(sample.id, caption)
+            self.model.corrections[sample.id] = caption
+            self.model.owners_by_caption[caption].add(sample.id)
 
     def label(self, file: str, index: int, value: bool) -> None:
         sample = self.model.find_sample(file, index)
@@ -178,23 +219,83 @@ class Replay:
             self.model.labels[sample.id] = value
 
     def forget(self, file: str, index: int, with_copies: bool) -> None:
-        """Forget a row, first without options. If it has duplicates, the command must stop."""
+        """Forget a row by its id."""
         sample = self.model.find_sample(file, index)
-        if sample is None:
+        if sample is not None:
+            self._forget_rows(f"sample_id = '{sample.id}'", {sample.id}, with_copies)
+
+    def forget_score(self, content: int, with_copies: bool) -> None:
+        """Forget a content by a score, which a gate may hide. Its rows may have left the source."""
+        ids = {id_ for id_, history in self.model.contents_by_id.items() if content in history}
+        is_copied = any(
+            d.content == content for documents in self.outputs.values() for d in documents
+        )
+        if is_copied:  # Otherwise, the gate may always have skipped it.
+            where = f"source = 'source' AND gated_content = {content}"
+            self._forget_rows(where, ids, with_copies)
+
+    def forget_caption(self, caption: str, with_copies: bool) -> None:
+        """Forget the rows that have ever had a caption, either given or corrected."""
+        if caption in self.driver.scan():
+            column = "metadata->>'note'" if self.driver.layout.media == "text" else "caption"
+            where = f"source = 'source' AND ({column}) = '{caption}'"
+            self._forget_rows(where, set(self.model.owners_by_caption[caption]), with_copies)
+
+    def forget_item(self, number: int, with_copies: bool) -> None:
+        item = self.model.inputs.items[number]
+        if item in self.model.items:
+            where = f"source = '{item.media}' AND starts_with(table_row, 'delivery-{number}/')"
+            self._forget(where, [parts_of_item(item)], with_copies)
+
+    def _forget_rows(self, where: str, ids: set[str], with_copies: bool) -> None:
+        """Forget the rows with these ids, and any duplicates, by a condition that selects them."""
+        model = self.model
+        samples = [sample for sample in model.samples if sample.id in ids]
+        histories = [model.contents_by_id.get(id_, ()) for id_ in ids]
+        if where.startswith("sample_id"):
+            contents = {sample.row.content for sample in samples}
+        elif ids and all(len(history) == 1 for history in histories):
+            contents = set().union(*histories)
+        else:  # The model does not know which of several contents has met the condition.
             return
-        request = ("forget", "--where", f"sample_id = '{sample.id}'")
+
+        duplicates = [other for sample in samples for other in model.duplicates_of(sample)]
+        if with_copies:
+            contents.update(other.row.content for other in duplicates)
+        must_ask = any(other.id not in ids for other in duplicates)
+        self._forget(
+            where, [model.parts_of(content) for content in contents], with_copies, must_ask
+        )
+        # A row that has left the source may have expired, and then its key is not blocked.
+        model.forgotten_keys.update(
+            model.key_by_id[id_] for id_ in filter(self.driver.is_blocked, ids)
+        )
+
+    def _forget(
+        self, where: str, requested: list[Parts], with_copies: bool, must_ask: bool = False
+    ) -> None:
+        """Run a takedown, first without options. If it affects other samples, it must stop."""
+        shared_files = self.model.find_shared_files(requested)
+        request = ("forget", "--where", where)
         error = self.driver.try_command(*request)
-        assert error or self.model.duplicates_of(sample) == [sample], "forget did not ask"
+        assert error or not (must_ask or shared_files), "forget did not ask"
         if error:
             # It may also ask about deleted rows that earlier versions and packs still contain.
             assert_equal("outputs after a refusal", self._read_outputs(), self.outputs)
             choice = "--with-copies" if with_copies else "--keep-copies"
             self.driver.run_command(*request, choice, "--yes")
-        self.model.forget(sample, with_copies)
+
+        files = {file for parts in requested for file in parts.files}
+        if error and not with_copies:  # A file also stays if only such a deleted row shares it.
+            files = set(filter(self.driver.is_blocked, files - shared_files))
+        cleared = self.model.forget({parts.whole for parts in requested} | files)
+        for labels, name in ((self.model.labels, "good"), (self.model.corrections, "override")):
+            for id_ in cleared - self.driver.read_labelled_ids(name):
+                labels.pop(id_, None)
         self._check_removal()
 
     def _check_removal(self) -> None:
-        """The forgotten contents have left all outputs, and all other samples have stayed."""
+        """The forgotten contents have left all files, and all other samples have stayed."""
         remaining = set(map(self.model.document_of, self.model.samples))
         remaining.update(map(Document, FINISHED_CONTENTS))
         before = self.outputs
@@ -203,3 +304,11 @@ class Replay:
             self.model.check_forgotten(name, documents)
             lost = Counter(before[name, split]) - Counter(documents)
             assert_equal(f"other documents lost from {name}", remaining & lost.keys(), set())
+        self._check_markers()
+
+        was_trained = any(self.model.is_forgotten(d.content) for d in self.trained)
+        for stage in STAGES if was_trained else ():
+            assert f"/{stage}/checkpoints/" in self.driver.output, f"forget did not name {stage}"
+        if STAGES[0] in self.driver.output:  # Samples that were only cleared have left the trace.
+            packed = self.outputs[PACKS, "train"]
+            self.trained = [document for document in self.trained if document in packed]

@@ -1,13 +1,18 @@
 """Short histories match the model. benchmarks/histories.py runs many long ones."""
 
+import io
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
+from PIL import Image
 
 from tests.pipelines.histories.machine import draw_history
+from tests.pipelines.histories.media import create_image
 from tests.pipelines.histories.replay import History, replay
+from tests.pipelines.histories.scanner import find_in_file, scan
+from tests.processes import run_code
 
 
 @pytest.mark.parametrize("seed", [0, 4, 7], ids=["images", "texts", "edits"])
@@ -67,7 +72,8 @@ def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
 
 @pytest.mark.integration
 def test_only_edits_with_one_instruction_are_copies(tmp_path):
-    copies = [{"content": content, "caption": "Paint it."} for content in (2, 2, 3)]
+    caption = "A pattern with number 99."
+    copies = [{"content": content, "caption": caption} for content in (2, 2, 3)]
     operations = [
         ("add_file", "file-1", 3),
         *(("add_row", "file-1", 0, values) for values in copies),
@@ -89,6 +95,105 @@ def test_renamed_files_are_forgotten_in_packs_that_have_their_former_ids(tmp_pat
         ("forget", "file-2", 1, False),
     ]
     replay(History("image_folder", operations), tmp_path)
+
+
+FIRST_RUN = [("add_file", "file-1", 3), ("add_file", "file-2", 3), ("export", "folder")]
+TAKEDOWNS = {
+    "a file in other modalities": History(
+        "image_folder",
+        [
+            *FIRST_RUN,
+            *(("add_item", "conversation", 2), ("publish_item",)),
+            *(("add_item", "web", 4), ("publish_item",)),
+            ("forget", "file-1", 0, False),
+            ("curate",),
+            ("forget_item", 1, True),
+            *(("add_item", "web", 2), ("publish_item",)),
+        ],
+    ),
+    "a copy of a video without scores": History(
+        "image_folder",
+        [
+            *FIRST_RUN,
+            *(("add_item", "video", None), ("publish_item",)),
+            *(("add_item", "video", 14), ("publish_item",)),
+            ("forget_item", 0, False),
+        ],
+    ),
+    "hidden scores and outdated exports": History(
+        "image_parquet_keys",
+        [
+            *FIRST_RUN,
+            ("change_setting", "min_quality", 2),
+            ("edit_row", "file-1", 1, "caption"),
+            ("delete_row", "file-1", 2),
+            ("curate",),
+            ("collect_garbage",),
+            ("forget_score", 2, False),
+            ("forget_caption", "A pattern with number 2.", False),
+            ("forget_score", 6, False),
+            ("curate",),
+        ],
+    ),
+    "equal names in subfolders": History(
+        "image_paths_keys",
+        [*FIRST_RUN, ("forget", "file-1", 0, False), ("add_file", "file-3", 2), ("curate",)],
+    ),
+    "a corrected caption": History(
+        "edit_parquet",
+        [
+            *FIRST_RUN,
+            ("correct", "file-1", 1, "A pattern with number 99."),
+            ("export", "folder"),
+            ("forget_caption", "A pattern with number 99.", False),
+        ],
+    ),
+}
+TWO_STAGES = History(
+    "image_folder",
+    [
+        ("add_file", "file-1", 3),
+        ("pack", "outdated=stop"),
+        ("train",),
+        ("forget", "file-1", 0, False),
+    ],
+)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("name", TAKEDOWNS)
+def test_no_marker_of_a_forgotten_sample_remains(name, tmp_path):
+    replay(TAKEDOWNS[name], tmp_path)
+
+
+@pytest.mark.integration
+def test_a_takedown_names_both_stages_of_a_training(tmp_path):
+    code = """
+from pathlib import Path
+from tests.pipelines.histories.test_model import TWO_STAGES, replay
+replay(TWO_STAGES, Path(sys.argv[1]))
+"""
+    run_code(code, tmp_path)
+
+
+def test_the_scanner_finds_a_sample_wherever_it_is_stored(tmp_path):
+    operations = [("add_file", "file-1", 3), ("pack", "outdated=stop"), ("export", "webdataset")]
+    replay(History("image_folder", operations), tmp_path)
+    found = scan(tmp_path / "workspace", tmp_path / "export-webdataset")
+
+    def places(marker):
+        paths = (path.relative_to(tmp_path).parts for path in found[marker])
+        return {parts[1] if parts[0] == "workspace" else "export" for parts in paths}
+
+    assert places(2) == {"documents", "tokens", "packs", "export"}
+    assert places("A pattern with number 1.") == places(2) | {"samples", "scores", "captions"}
+
+
+@pytest.mark.parametrize("content", [2, 3, 2050])
+def test_a_marker_survives_resizing_and_jpeg(content):
+    file = io.BytesIO()
+    Image.open(io.BytesIO(create_image(content))).resize((150, 150)).save(file, "JPEG", quality=75)
+    assert find_in_file(b"other bytes" + file.getvalue()) == {content}
 
 
 def test_a_seed_determines_a_history_with_all_steps():
