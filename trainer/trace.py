@@ -1,12 +1,13 @@
 """Record which packs a rank has trained on, in the workspace of the packs (`infra.tables.traces`).
 
-Ranks do not communicate for this. A thread writes each step while the next one is computed.
+Ranks only wait for each other at the start. A thread writes each step during the next one.
 """
 
 import logging
 from collections import deque
 from collections.abc import Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from typing import Any
 
 from nextscale.infra.store.storage import Storage, client_errors
@@ -57,6 +58,10 @@ class Tracer:
         self._origins = list_origins(state)
         self._stored_step = state["step"]
         self._pin = pin_or_warn(packs, output) if self._ranks.is_first else None
+        if self._pin and self._storage is not None:
+            with suppress(*client_errors(self._storage.root)):  # `_write_pending` warns.
+                traces.set_aside(self._storage, run_name(self._storage, output), self._run_id)
+        self._ranks.barrier()
         self._write_pending()
 
     def record(

@@ -33,7 +33,7 @@ ERROR = {"stage": "forget", "type": FORGOTTEN, "message": "the sample was remove
 SPAN_SUFFIX = "[#&]t=[0-9.,]+$"  # This pattern matches the times at the end of a clip's key.
 _MOMENT_S = 0.25  # A removed clip is listed at these intervals of its video.
 _BATCH_ROWS = 8_192
-_MAX_CLIP_S = 4 * 3600.0  # A table may state any span, so only its first hours are listed.
+_MAX_MOMENTS = 57_600  # A table may state any span, so only its first four hours are compared.
 
 
 def require_finished(storage: Storage) -> None:
@@ -57,14 +57,21 @@ def entries_to_block(content: Content) -> list[str]:
     """Return the values for the takedown list that keep a content out of later runs."""
     if is_whole(content):
         return [content.content_hash]
-    return [_partly_removed(content), *_moments(content)]
+    moments = _moments(content)
+    entries = [_partly_removed(content), _span(content)]
+    if content.end_s is None:
+        return [*entries, f"{content.content_hash}/from-{moments.start}"]
+    return [*entries, *(f"{content.content_hash}/{moment}" for moment in moments)]
 
 
-def _entries_to_check(content: Content) -> list[str]:
-    """Return the values of which the takedown list has at least one if a content is forgotten."""
-    if is_whole(content):
-        return [content.content_hash, _partly_removed(content)]
-    return [content.content_hash, *_moments(content)]
+def _overlapping_entries(clip: Content) -> Iterator[str]:
+    """Yield the values of which the takedown list has one if a removed clip overlaps this one."""
+    moments = _moments(clip)
+    yield _span(clip)
+    yield from (f"{clip.content_hash}/{moment}" for moment in moments)
+    # A removed clip without an end is listed by its start.
+    starts = range(max(0, moments.start - _MAX_MOMENTS), moments.stop)
+    yield from (f"{clip.content_hash}/from-{start}" for start in starts)
 
 
 def is_whole(content: Content) -> bool:
@@ -76,15 +83,15 @@ def _partly_removed(content: Content) -> str:
     return f"{content.content_hash}/part"
 
 
-def _moments(clip: Content) -> list[str]:
-    """Return names for a clip's span and for each of its moments, which any other cut has too.
+def _span(clip: Content) -> str:
+    return f"{clip.content_hash}/{clip.start_s or 0.0}-{clip.end_s}"
 
-    The length of a video is not known here. Without an end, a clip only has its first moment.
-    """
-    start_s = clip.start_s or 0.0
-    end_s = min(clip.end_s or start_s + _MOMENT_S, start_s + _MAX_CLIP_S)
-    moments = range(math.ceil(start_s / _MOMENT_S), math.ceil(end_s / _MOMENT_S))
-    return [f"{clip.content_hash}/{name}" for name in (f"{start_s}-{clip.end_s}", *moments)]
+
+def _moments(clip: Content) -> range:
+    """Return the numbers of a clip's moments, which any other cut of this footage has too."""
+    first = math.ceil((clip.start_s or 0.0) / _MOMENT_S)
+    stop = min((clip.end_s or math.inf) / _MOMENT_S, first + _MAX_MOMENTS)
+    return range(first, math.ceil(stop))
 
 
 def named_content(sample: Mapping[str, Any]) -> Content:
@@ -102,8 +109,15 @@ def are_listed(storage: Storage, samples: Iterable[Sequence[Content]]) -> list[b
     """Return for each sample, given its contents, whether a takedown has removed any of them."""
     hashes_by_salt = _hashes(storage)
 
+    def has_any(values: Iterable[str]) -> bool:
+        return bool(_tombstone_keys(hashes_by_salt, values))
+
     def is_listed(content: Content) -> bool:
-        return bool(_tombstone_keys(hashes_by_salt, _entries_to_check(content)))
+        if has_any([content.content_hash]):
+            return True
+        if not has_any([_partly_removed(content)]):
+            return False
+        return is_whole(content) or has_any(_overlapping_entries(content))
 
     return [bool(hashes_by_salt) and any(map(is_listed, contents)) for contents in samples]
 

@@ -1,9 +1,10 @@
 """Remember what is known about samples after the tables have changed, so that takedowns find them.
 
 Exports and packs may contain a sample long after its file was renamed or deleted, its caption was
-edited, or a gate has hidden its scores. Before an old file of a table is deleted, its rows that the
-table no longer has are therefore copied to ``<table>/_former``, without their large columns.
-`nextscale workspace gc` deletes these *former rows* once nothing else contains their sample.
+edited, or its scores were hidden or replaced. Before an old file of a table is deleted, its rows
+that the table no longer has are therefore copied to ``<table>/_former``, without their large
+columns. `nextscale workspace gc` deletes these *former rows* once nothing else contains their
+sample.
 """
 
 from collections.abc import Collection, Iterable
@@ -12,7 +13,7 @@ import duckdb
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import CONTENT_HASHES, SIGNATURES
+from nextscale.infra.schema import SIGNATURES
 from nextscale.infra.store.part_files import PARTS, encode
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.names import Tables, parse_table
@@ -23,12 +24,8 @@ KINDS = frozenset(
     {Tables.SAMPLES, Tables.SCORES, Tables.OVERRIDES, Tables.INHERITED_CAPTIONS, Tables.CAPTIONS}
 )
 """The kinds of tables by which a takedown selects samples, and which therefore have former rows."""
-# A row is former if its table has no row with the same values in these columns. Other columns do
-# not count, because a new operator would otherwise keep all the scores of the old one.
-_COMPARED = (
-    *("sample_id", "content_hash", CONTENT_HASHES.name, "inherited_from"),
-    *("caption", "metadata", "text", "variants", "transitions"),
-)
+POSITIONS = ("table_row", "offset")
+"""These columns of `samples` change whenever an earlier row of the source is deleted."""
 _LEFT_OUT = (*SIGNATURES, "downloads")
 _FILE_ROWS = 100_000
 
@@ -70,10 +67,12 @@ def save_former_rows(
 
 def select_former(con: duckdb.DuckDBPyConnection, old: str, new: str) -> str:
     """Return a query for the rows of the SQL table ``old`` that the table ``new`` does not have."""
-    compared = set(_COMPARED).intersection(con.sql(f"FROM {old}").columns)
-    if not compared.issubset(con.sql(f"FROM {new}").columns):
+    old_columns = con.sql(f"FROM {old} LIMIT 0").to_arrow_table().schema
+    new_columns = con.sql(f"FROM {new} LIMIT 0").to_arrow_table().schema
+    if any(column not in list(new_columns) for column in old_columns):
         return f"FROM {old}"
-    is_equal = " AND ".join(f"old.{name} IS NOT DISTINCT FROM new.{name}" for name in compared)
+    names = (f'"{name}"' for name in old_columns.names if name not in POSITIONS)
+    is_equal = " AND ".join(f"old.{name} IS NOT DISTINCT FROM new.{name}" for name in names)
     return f"FROM {old} AS old ANTI JOIN {new} AS new ON {is_equal}"
 
 

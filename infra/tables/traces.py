@@ -135,17 +135,44 @@ def save_run(storage: Storage, run: TracedRun) -> None:
 
 def list_runs(storage: Storage) -> list[TracedRun]:
     """Return the runs that have a trace and whose packs are not released, sorted by name."""
+    return sorted(run for run in _read_runs(storage) if storage.exists(run.pin))
+
+
+def _read_runs(storage: Storage) -> list[TracedRun]:
     paths = (f"{TRACES}/{name}/{_RUN}" for name in storage.names(TRACES))
-    runs = []
-    for path in filter(storage.exists, paths):
-        run = TracedRun(**storage.read_json(path))
-        if storage.exists(run.pin):
-            runs.append(run._replace(origins=[Origin(*origin) for origin in run.origins]))
-    return sorted(runs)
+    runs = (TracedRun(**storage.read_json(path)) for path in filter(storage.exists, paths))
+    return [run._replace(origins=[Origin(*origin) for origin in run.origins]) for run in runs]
+
+
+def set_aside(storage: Storage, run: str, run_id: str) -> None:
+    """If another run has had this name, rename its trace to ``<name>@<start of its id>``.
+
+    Its models may have been moved, so a takedown must still be able to name it.
+    """
+    folder = trace_folder(run)
+    if not storage.exists(f"{folder}/{_RUN}"):
+        return
+    earlier = TracedRun(**storage.read_json(f"{folder}/{_RUN}"))
+    if earlier.run_id == run_id:
+        return
+    name = f"{run}@{earlier.run_id[:8]}"
+    for path in own_files(storage, folder):
+        if not path.endswith(_RUN):
+            storage.write(path.replace(folder, trace_folder(name), 1), storage.read(path))
+    save_run(storage, earlier._replace(name=name))
+    _remove_files(storage, run)
 
 
 def remove_trace(storage: Storage, run: str) -> None:
-    """Delete the trace of a run, beginning with the file that adds it to the views."""
+    """Delete the traces of all runs that have had this name."""
+    for traced in _read_runs(storage):
+        if traced.name == f"{run}@{traced.run_id[:8]}":
+            _remove_files(storage, traced.name)
+    _remove_files(storage, run)
+
+
+def _remove_files(storage: Storage, run: str) -> None:
+    """Delete a trace, beginning with the file that adds it to the views."""
     storage.remove(f"{trace_folder(run)}/{_RUN}")
     for path in own_files(storage, trace_folder(run)):
         storage.remove(path)

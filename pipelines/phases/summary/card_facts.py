@@ -16,7 +16,7 @@ CATEGORIES = frozenset(
     "source topic image_type language format kind edit_type edit_category style engine".split()
 )
 """The values of these columns are categories, which cannot identify a person or a sample."""
-# These tokens may contain private data. Quoted names only match so that their quotes are skipped.
+# These tokens may contain private data. A quoted name may be a field of the metadata.
 _SQL_TOKEN = re.compile(
     r"""(?P<name>"[^"]*")"""
     r"|(?P<comment>--[^\n]*|/\*.*\*/)"
@@ -26,12 +26,12 @@ _SQL_TOKEN = re.compile(
 )
 _PLAIN_WORDS = re.compile(r"'(\$\.)?[\w. -]{0,40}'")
 # The following patterns match the SQL before a token.
-_FIELD_NAME = re.compile(r"->>?\s*$")
+_FIELD_NAME = re.compile(r"\bmetadata\s*->>?\s*$", re.IGNORECASE)
 _CATEGORY = re.compile(
     rf"(?<![\w.])({'|'.join(CATEGORIES)})\s*(==?|!=|<>|(NOT\s+)?IN\s*\((\s*'[^']*'\s*,)*)\s*$",
     re.IGNORECASE,
 )
-_EQUALITY = re.compile(r"((?<![<>])=|<>|DISTINCT FROM|(\bIN\s*\(|\[)[\d\s,]*)\s*$", re.IGNORECASE)
+_INEQUALITY = re.compile(r"(?<![<>-])[<>]=?\s*-?$")
 
 
 def licence_sql(fields: str) -> str:
@@ -52,8 +52,9 @@ def describe_rule(keep: str | None, top: float | None, by: str | None) -> str:
 def quote_sql(sql: str) -> str:
     """Return SQL as Markdown, without anything that could name a person or a sample.
 
-    Comments are removed. Strings are hidden unless they name a JSON field or one of `CATEGORIES`.
-    Long numbers are hidden if they are tested for equality, as ids are.
+    Comments are removed. Strings are hidden unless they name a field of `metadata`, or a value of
+    `CATEGORIES`.
+    Long numbers may be ids, and are hidden unless they follow ``<`` or ``>``.
     """
 
     def redact(token: re.Match[str]) -> str:
@@ -61,9 +62,11 @@ def quote_sql(sql: str) -> str:
         if token["comment"]:
             return ""
         if token["number"]:
-            return HIDDEN if _EQUALITY.search(before) else token[0]
+            return token[0] if _INEQUALITY.search(before) else HIDDEN
+        if token["name"]:
+            return HIDDEN if before.rstrip().endswith(".") else token[0]
         is_category = _FIELD_NAME.search(before) or _CATEGORY.search(before)
         is_harmless = token[0] == "''" or (is_category and _PLAIN_WORDS.fullmatch(token[0]))
-        return token[0] if token["name"] or is_harmless else HIDDEN
+        return token[0] if is_harmless else HIDDEN
 
     return f"`{_SQL_TOKEN.sub(redact, sql).strip()}`"

@@ -12,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import quote, scan_files
+from nextscale.infra.tables.former_samples import POSITIONS
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.stored_files import Files
@@ -50,7 +51,9 @@ def match_condition(stored: Stored, where: str) -> Matches:
 
 
 def _match(stored: Stored, condition: str) -> Matches:
-    stored.con.extract_statements(f"SELECT {condition}")  # This raises for a syntax error.
+    # This raises for a syntax error.
+    if len(stored.con.extract_statements(f"SELECT {condition}")) > 1:
+        raise duckdb.ParserException("a condition cannot have several statements.")
     names = columns_of(condition)
     _collect_unknown_samples(stored)
     current_rows = _join_values(
@@ -106,6 +109,8 @@ def _join_values(stored: Stored, names: frozenset[str], samples: str, groups: li
     columns = ["_samples.*"]
     joins = []
     is_missing = ["_samples.key IS NULL"]
+    if names.intersection(POSITIONS):  # Only the present rows of a source have a position.
+        is_missing.append("_samples.sample_id NOT IN (SELECT sample_id FROM samples)")
     for number, name in enumerate(sorted(names - set(SAMPLES.names))):
         values = _select_score(stored, name, groups)
         if values:

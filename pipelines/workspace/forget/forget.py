@@ -217,8 +217,8 @@ def _shorten(names: frozenset[str]) -> str:
 def _describe_untested(removal: Removal) -> str:
     return (
         f"--where cannot test {', '.join(sorted(removal.untested))}, because a column of the "
-        "condition was never stored for them: score them, rule them out with `source` in the "
-        "condition, or name them in --ids FILE"
+        "condition was never stored for them: score them, update outdated packs and exports, or "
+        "rule them out with `source` in the condition"
     )
 
 
@@ -256,11 +256,13 @@ def _carry_out(recipe: Recipe, removal: Removal, request: Request) -> bool:
 def _print_plan(storage: Storage, removal: Removal, places: Places, exports: list[Storage]) -> None:
     """Print the samples of a takedown, where they are, and what it cannot reach."""
     print(f"{len(removal.samples):,} samples")
-    for name in sorted(removal.identical):
+    for name in sorted(removal.identical - removal.returning):
         print(f"  includes the copy {name}")
     for name in sorted(removal.changed):
         print(f"  includes {name}, which only met the condition earlier")
-    for name in sorted(removal.related):
+    for name in sorted(removal.returning):
+        print(f"  the next run adds {name} again, as it is now. To keep it out, use --ids")
+    for name in sorted(removal.related - removal.returning):
         print(f"  does not include {name}, which is a near-duplicate or shares a file")
     for line in describe_removal(storage, removal, places):
         print(line)
@@ -325,6 +327,8 @@ def _read_names(path: str) -> list[str]:
         lines = Path(path).read_text(encoding="utf-8-sig").splitlines()
     except OSError as error:
         raise ConfigError(f"--ids {path}: {error.strerror}") from None
+    except UnicodeDecodeError:
+        raise ConfigError(f"--ids {path}: the file is not UTF-8: save it as UTF-8") from None
     return [line.strip() for line in lines if line.strip()]
 
 

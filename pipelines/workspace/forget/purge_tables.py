@@ -154,14 +154,11 @@ def _purge_metadata(metadata: dict[str, Any], removal: Removal) -> dict[str, Any
 
 
 def _needs_reindexing(record: TableRecord) -> bool:
-    """Return whether a table indexes source files with several samples: tables, tars or videos.
+    """Return whether a table indexes a source, so that the next run must update it.
 
-    After a takedown, the next run must index them again, to write a tombstone per removed sample.
+    That run writes a tombstone for each forgotten sample, and adds the others again.
     """
-    if parse_table(record.table).kind not in SAMPLE_TABLES:
-        return False
-    has_clips = any(Tables.SHOTS.includes(table) for table in record.inputs)
-    return has_clips or record.metadata.get("kind") != "folder"
+    return parse_table(record.table).kind in SAMPLE_TABLES
 
 
 def _outdate_files(inputs: pa.Table, removed: Rows) -> pa.Table:

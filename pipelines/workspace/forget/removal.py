@@ -75,6 +75,7 @@ class Removal:
     changed: frozenset[str] = frozenset()  # They are included because of their earlier values.
     ambiguous: frozenset[str] = frozenset()  # They are included by a key of several sources.
     related: frozenset[str] = frozenset()  # They are similar or share a file, and are not included.
+    returning: frozenset[str] = frozenset()  # They are included, but the next run adds them again.
     unread: frozenset[str] = frozenset()  # They are included, but their content is unknown.
 
     def __or__(self, other: "Removal") -> "Removal":
@@ -142,14 +143,16 @@ def select_samples(
         holdings, replaced = _find_requested_contents(stored, matches, named.samples)
 
         chosen = requested - replaced
-        near_duplicates = find_near_duplicates(stored, chosen)
-        if with_copies:
+        reach = _follow_contents(stored, chosen, replaced, holdings, with_shared_files=False)
+        near_duplicates = find_near_duplicates(stored, reach.blocked)
+        if with_copies and (near_duplicates or reach.related):
             chosen |= near_duplicates
             for sample_holdings in find_contents(stored, near_duplicates).values():
                 holdings += present_contents(sample_holdings)
+            reach = _follow_contents(stored, chosen, replaced, holdings, with_shared_files=True)
         unread = chosen - {holding.sample_id for holding in holdings}
+        related = (near_duplicates | reach.related) - reach.blocked - replaced
 
-        reach = _follow_contents(stored, chosen, replaced, holdings, with_shared_files=with_copies)
         samples = reach.blocked | reach.cleared
         files, keys = _find_own_names(stored, samples)
         return Removal(
@@ -162,9 +165,10 @@ def select_samples(
             untested=matches.untested,
             blocked=_list_entries(stored, reach, chosen),
             identical=_name_samples(stored, samples - requested),
-            changed=_name_samples(stored, matches.changed - named.samples),
+            changed=_name_samples(stored, (matches.changed - named.samples) | replaced),
             ambiguous=_name_samples(stored, named.ambiguous),
-            related=_name_samples(stored, (near_duplicates | reach.related) - samples, "true"),
+            related=_name_samples(stored, related, "true"),
+            returning=_name_samples(stored, reach.cleared),
             unread=_name_samples(stored, unread - _find_scored(stored, unread), _IS_READABLE),
         )
 
@@ -180,14 +184,16 @@ def _match_names(stored: Stored, names: Sequence[str]) -> _Named:
     for name, source, id_ in stored.select_rows(_FIND_NAMED, names=names):
         matches.append((name, id_))
         sources_by_name[name].add(source)
-    ambiguous = frozenset(id_ for name, id_ in matches if len(sources_by_name[name]) > 1)
 
     # Packs and exports may outlive the tables of their samples. Samples that were removed before
     # are included too, so that `--verify` searches for them again.
     name_by_id = _possible_ids(storage, names)
     removed_ids = forgotten.find(storage, name_by_id)
     other_ids = find_copied_samples(storage, name_by_id) | removed_ids
-    matches += [(name_by_id[id_], id_) for id_ in other_ids]
+    for id_ in other_ids - {id_ for _, id_ in matches}:
+        matches.append((name_by_id[id_], id_))
+        sources_by_name[name_by_id[id_]].add(id_)  # Each of these ids has another source.
+    ambiguous = frozenset(id_ for name, id_ in matches if len(sources_by_name[name]) > 1)
 
     known_names = {name for name, _ in matches}
     for name in names:
@@ -225,10 +231,10 @@ def _find_requested_contents(
         earlier = replaced_contents(known)
         if id_ in present:
             holdings += present_contents(known)
-        elif id_ in matches.changed and earlier:
+        elif earlier:
             holdings += earlier
             replaced.add(id_)
-        else:  # The sample has one content, or it is unknown which had the hidden values.
+        else:  # The sample has had one content, or has left its source.
             holdings += known
     return holdings, frozenset(replaced)
 

@@ -31,8 +31,6 @@ from nextscale.pipelines.export.shards import list_exports, list_shard_lists
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
 
 _KINDS = frozenset({*former_samples.KINDS, Tables.LABELS})
-# The old position of a row in its source is not shown, because another row may have it now.
-_POSITIONS = ("table_row", "offset")
 
 
 @dataclass(frozen=True)
@@ -91,7 +89,9 @@ def _list_paths(records: Iterable[TableRecord]) -> set[str]:
 def _create_samples_view(stored: Stored) -> None:
     """Create the view ``stored_samples``. It leaves out the tombstones of earlier takedowns."""
     selects = ["SELECT *, true AS _is_current FROM samples"]
-    columns = ", ".join(quote(name) for name in SAMPLES.names if name not in _POSITIONS)
+    # The old position of a row in its source is not shown, because another row may have it now.
+    names = (name for name in SAMPLES.names if name not in former_samples.POSITIONS)
+    columns = ", ".join(map(quote, names))
     for files in stored.earlier:
         if Tables.SAMPLES.includes(files.paths[0]):
             rows = scan_files(stored.storage, files.paths)

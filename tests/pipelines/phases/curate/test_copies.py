@@ -135,7 +135,7 @@ def test_an_inherited_caption_follows_growth_edits_and_forget(curate_here):
     options = ["--where", where, "--keep-copies", "--yes", "--verify"]
     assert main(["forget", "images.yaml", *options]) == 0
     assert files_with_caption() == []
-    assert update() == {"cup_crop.jpg": []}
+    assert update() == {"cat.jpg": ["My own cat."], "cup_crop.jpg": []}
 
 
 @pytest.mark.parametrize(

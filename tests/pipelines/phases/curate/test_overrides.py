@@ -195,7 +195,7 @@ def test_each_modality_until_a_takedown(modality, request, monkeypatch):
             dataset.recaption(first.key, CAPTION)
 
     where = f"sample_id = '{first.sample_id}'"
-    assert main(["forget", "d.yaml", "--where", where, "--verify", "--yes"]) == 0
+    assert main(["forget", "d.yaml", "--where", where, "--verify", "--yes", "--keep-copies"]) == 0
     assert not tables_with_caption()
     dataset.keep(first.key)
     funnel = dataset.curate().funnel

@@ -12,6 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, HELD_OUT, digest
 from nextscale.infra.sequence.layout import Text
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.names import DRAWS
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.infra.tables.versions import remove_unused
 from nextscale.packing.cost import Coefficients
@@ -236,6 +237,8 @@ def test_packed_texts_are_removed_if_new_duplicates_are_held_out(tmp_path, read_
     add_file("b", range(20, 40))
     before = update("grown")
     add_file("c", range(30, 50))
+    # Without the remembered split, a new copy may take its packed original out of training.
+    Storage(str(tmp_path / "grown")).remove(f"held_out/texts/{DRAWS}")
     read_blocks.clear()
     after = update("grown")
     assert read_blocks == {"s.00001", "s.00002"}

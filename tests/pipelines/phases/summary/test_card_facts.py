@@ -23,6 +23,10 @@ from tests.pipelines.projects import command, save_recipe, save_rows
         "(metadata ->> 'secret@example.org') IS NULL",
         "(metadata ->> 'user')::INT NOT IN (1, 74185296)",
         "(metadata ->> 'user')::INT <> 74185296",
+        "74185296 <> chat AND chat <> -74185296 AND NOT list_contains(users, 74185296)",
+        "len(list_filter(tags, tag -> 'secret' = tag)) = 0",
+        "(metadata -> 'people' ->> 'secret') IS NULL",
+        'metadata."secret@example.org" IS NULL',
     ],
 )
 def test_private_values_are_hidden(sql):

@@ -1,6 +1,7 @@
 """Traces and pins record what a run has read, and from which models it starts."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
@@ -96,3 +97,17 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
     assert second["loss"] == pytest.approx(first["loss"], abs=1e-6)
     validation = nextscale.open_packs(str(pin).replace("web-256", "web-256-validation"))
     assert len(validation) + len(nextscale.open_packs(pin)) == 24
+
+
+def test_a_run_is_still_named_after_another_has_used_its_folder():
+    web = pack_texts("web", 2)
+    pack_texts("manuals", 1)
+    train("web-256", "run", 2)
+    [run_id] = select("SELECT run_id FROM training_runs")
+    shutil.move("run", "archive")
+    train("manuals-256", "run", 1)
+    output = command("forget", web, "--where", "source = 'web'")
+    assert re.findall(r"have seen the samples.*run id (\w+)", output) == [run_id]
+
+    command("workspace", "gc", web, "--release", "run")
+    assert not list(Path("workspace").glob("traces/*/*"))

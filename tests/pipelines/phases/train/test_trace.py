@@ -107,6 +107,8 @@ def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token
     tokens = token_table(storage, "my-images-256", images)
     variant = token_table(storage, "my-images-256-r1", images)
     pages = token_table(storage, "pages-256", make_documents("interleaved", range(12, 15), 7))
+    tokens = replace(tokens, inputs={"documents/my-images": ""})
+    pages = replace(pages, inputs={"documents/pages": ""})
     components = (
         PackComponent("images", tokens, (variant,), repeats=2),
         PackComponent("same", tokens, repeats=2),
@@ -218,7 +220,9 @@ def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     assert not find_documents(storage, ["4"])
     weights = query(storage, "SELECT loss_weight FROM training_packs ORDER BY step")
     assert weights == [(6,), (0,), (0,), (3,)]
-    assert query(storage, "SELECT * EXCLUDE pin FROM training_runs") == [("train/run", "all", 4)]
+    assert query(storage, "SELECT * EXCLUDE (pin, run_id, starts_from) FROM training_runs") == [
+        ("train/run", "all", 4)
+    ]
 
     assert main([*gc, "--release", "train/run"]) == 0
     assert not storage.find("traces")

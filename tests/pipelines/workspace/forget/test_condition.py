@@ -127,3 +127,57 @@ def test_a_condition_can_rule_out_the_sources_without_a_score(photos):
     assert "cannot test 1 samples in documents/texts" in output
     command("forget", photos, "--where", "source = 'photos' AND height = 64")
     assert select("SELECT key FROM samples WHERE source = 'photos'") == ["Ben.png", "Cem.png"]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_score_that_the_tables_no_longer_have(photos, is_replaced):
+    export(save_recipe("photos", scores=[HASHES, {"name": "models", "operators": ["clarity"]}]))
+    [clarity] = select("SELECT clarity FROM results WHERE key = 'Anna.png'")
+    if is_replaced:
+        save_image("photos/Anna.png", 5, 200, "Dora dives.")
+    else:
+        save_recipe("photos", scores=[{"name": "models", "operators": ["perceptual_hash"]}])
+    command("curate", photos)
+    expire_versions()
+    command("forget", photos, "--where", f"abs(clarity - {clarity}) < 1e-7", "--yes", "--verify")
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+
+
+def test_a_new_file_without_the_field_returns(photos):
+    Path("photos/Anna.json").write_text('{"user": "anna"}')
+    export(photos)
+    Path("photos/Anna.json").unlink()
+    save_image("photos/Anna.png", 5, 128, "Dora dives.")
+    export(photos)
+    request = ("forget", photos, "--where", "(metadata ->> 'user') = 'anna'")
+    assert "only met the condition earlier" in command(*request, status=2)
+    assert "the next run adds photos/Anna.png again" in command(*request, "--yes")
+    export(photos)
+    assert exported_texts() == ["Ben swims.", "Cem swims.", "Dora dives."]
+
+
+def test_the_position_of_a_deleted_row_cannot_be_tested():
+    rows = [{"image": f"{name}.png", "caption": f"{name} swims."} for name in ("Anna", "Ben")]
+    save_rows("photos/rows.jsonl", rows)
+    recipe = save_recipe("photos", "jsonl", media="image")
+    export(recipe)
+    save_rows("photos/rows.jsonl", rows[:1])
+    command("curate", recipe)
+    output = command("forget", recipe, "--where", "table_row LIKE 'rows.jsonl%'", status=1)
+    assert "cannot test 1 samples" in output
+
+
+def test_a_repeated_request_asks_before_it_removes_a_namesake(photos):
+    command("curate", photos)
+    Path("ids.txt").write_text("Anna.png\n")
+    command("forget", photos, "--ids", "ids.txt")
+    save_image("other/Anna.png", 8, caption="Another Anna.")
+    command("curate", save_recipe("other"))
+    assert "other/Anna.png" in command("forget", photos, "--ids", "ids.txt", status=2)
+
+
+def test_wrong_requests_get_a_message(photos):
+    command("curate", photos)
+    Path("ids.txt").write_text("Anna.png\n", encoding="utf-16")
+    assert "save it as UTF-8" in command("forget", photos, "--ids", "ids.txt", status=2)
+    assert "statements" in command("forget", photos, "--where", "true); SELECT (1", status=2)

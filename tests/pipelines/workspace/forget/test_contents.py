@@ -10,10 +10,12 @@ import pytest
 from tests.misbehaving_server import misbehaving_server
 from tests.pipelines.phases.curate.test_clip_samples import write_video
 from tests.pipelines.projects import (
+    COPY_RULE,
     HASHES,
     command,
     conversation,
     export,
+    exported_texts,
     save_image,
     save_recipe,
     save_rows,
@@ -23,6 +25,7 @@ from tests.pipelines.projects import (
 pytestmark = pytest.mark.integration
 KEPT = "FROM results WHERE status = 'kept'"
 FIRST_PHOTO = ("--where", "source = 'photos' AND key = '0.png'")
+DEDUPLICATION = {"duplicates": {"prefer": ["width"]}, "decide": {"rules": [COPY_RULE]}}
 EDITS = {"columns": {"images": ["before", "after"]}}
 USERS = {  # Each has the settings of a source, and a row that uses two images.
     "conversation": ({}, lambda *names: conversation(names, "Colours.")),
@@ -161,3 +164,40 @@ def test_the_input_of_a_deleted_edit_does_not_join_another_edit():
     rows = map(json.loads, Path("export/train.jsonl").read_text().splitlines())
     num_inputs = {row["key"]: len(row["inputs"]) for row in rows}
     assert num_inputs == {"target/dress.png": 1, "target/hat.png": 2}
+
+
+@pytest.mark.parametrize(("removed", "later"), [((3, None), (5, 7)), ((5, 7), (3, None))])
+def test_a_clip_without_an_end_overlaps_all_later_footage(removed, later):
+    Path("spans").mkdir()
+    write_video(Path("spans/a.mp4"), (9,))
+    sections = {"media": "video", "scores": [], "frames": {"flow": {"method": "dis"}}}
+    recipe = save_recipe("spans", "jsonl", **sections)
+
+    def curate(*spans):
+        rows = [{"video": "a.mp4", "start": a, "end": b, "caption": "A clip."} for a, b in spans]
+        save_rows("spans/rows.jsonl", rows)
+        command("curate", recipe)
+
+    curate((1, 2), removed)
+    command("forget", recipe, "--where", f"start_s = {removed[0]}")
+    curate((1, 2), later)
+    assert select("SELECT start_s FROM contents") == [1]
+
+
+def test_the_near_duplicates_of_an_identical_copy_are_found(photos):
+    save_image("other/same.png", 0, caption="The same file.")
+    save_image("other/large.png", 0, 256, "A larger one.")
+    save_image("other/unrelated.png", 9, caption="Unrelated.")
+    export(save_recipe("other", **DEDUPLICATION))
+    assert "other/large.png" in command("forget", "other.yaml", *FIRST_PHOTO, "--yes", status=2)
+    command("forget", "other.yaml", *FIRST_PHOTO, "--with-copies")
+    assert exported_texts() == ["Unrelated."]
+
+
+def test_an_heir_is_also_a_near_duplicate():
+    save_image("photos/large.png", 0, 256)
+    save_image("photos/0.png", 0, 128, "Anna swims.")
+    recipe = save_recipe("photos", **DEDUPLICATION)
+    export(recipe)
+    assert "--with-copies" in command("forget", recipe, *FIRST_PHOTO, "--yes", status=2)
+    assert exported_texts() == ["Anna swims."]

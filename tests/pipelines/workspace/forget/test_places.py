@@ -305,11 +305,7 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     after = {path: (size, version) for path, size, version in storage.find()}
     changed = data(path for path in before if after.get(path) != before[path])
     assert changed == data(remains)
-    [new_scores] = data(whole) - before.keys()  # It shows which samples only the old part had.
-    assert new_scores.startswith("scores/")
-    assert data(whole) - {new_scores} == {
-        path for path in changed if part_files.WITHOUT_MEDIA not in path
-    }
+    assert data(whole) == {path for path in changed if part_files.WITHOUT_MEDIA not in path}
     assert len(data(path for path in after if before.get(path) != after[path])) == len(changed)
     shards = [path for path in before if path.endswith(".tar")]
     assert (len(changed & {*shards}), len(shards) > 4) == (1, True)
@@ -339,7 +335,7 @@ def test_a_later_search_by_names(capsys):
     assert "notes.txt" in capsys.readouterr().out
     storage.remove("notes.txt")
     assert main([*command, "--verify"]) == 0
-    assert "verified: no file" in capsys.readouterr().out
+    assert "removed: no file" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("num_others", [0, 200])
