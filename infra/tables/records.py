@@ -51,6 +51,12 @@ LIBRARIES = (
     "transformers faiss-cpu rapidocr onnxruntime tiktoken py3langid"
 ).split()
 
+LACKS_ROWS = "lacks_rows"
+"""This key in a record's metadata says that a takedown has removed rows that must be added again.
+
+The table is then outdated, even if its inputs return to the versions that it was computed from.
+"""
+
 
 @dataclass(frozen=True)
 class Part:

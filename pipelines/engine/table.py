@@ -24,7 +24,14 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import Lease, hold
 from nextscale.infra.tables.names import Tables
-from nextscale.infra.tables.records import TableRecord, lineage, load_record, run_of, save_record
+from nextscale.infra.tables.records import (
+    LACKS_ROWS,
+    TableRecord,
+    lineage,
+    load_record,
+    run_of,
+    save_record,
+)
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.progress import latest_line
@@ -81,7 +88,7 @@ class Table(ABC):
 
 def is_up_to_date(table: Table, old: TableRecord | None, retry: Retry | None = None) -> bool:
     """Return whether a run can use the `stored` version of a table without computing anything."""
-    if old is None or old.fingerprint != table.fingerprint:
+    if old is None or old.fingerprint != table.fingerprint or LACKS_ROWS in old.metadata:
         return False
     return not table.has_work_left(old, retry)
 

@@ -15,7 +15,13 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import OUTDATED
 from nextscale.infra.tables.own_files import own_files, own_parquet_files
 from nextscale.infra.tables.pins import list_pins
-from nextscale.infra.tables.records import TableRecord, load_record, load_versions, run_of
+from nextscale.infra.tables.records import (
+    LACKS_ROWS,
+    TableRecord,
+    load_record,
+    load_versions,
+    run_of,
+)
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.index import replace_shards
 from nextscale.packing.members import Document, decode_documents
@@ -24,7 +30,7 @@ from nextscale.packing.shards import shard_name, split_members, split_shard_name
 from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.engine.tasks import parallel_map
-from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
+from nextscale.pipelines.phases.pack.packed_versions import COMPLETE, VERSIONS
 
 _LISTINGS = ("plan", VERSIONS)  # These subfolders list the packed documents.
 FirstRepeats = Mapping[str, int]
@@ -83,6 +89,20 @@ def _records_by_folder(storage: Storage, table: str) -> dict[str, TableRecord]:
             folder_name = part.file.partition("/")[0]
             records[f"{table}/{folder_name}"] = record
     return records
+
+
+def expect_documents_again(storage: Storage, table: str) -> None:
+    """Make the next run compare packs with their tokens, before a takedown removes documents.
+
+    Otherwise, it would not add those that return unchanged.
+    """
+    record = load_record(storage, table)
+    if record:
+        # The count gives rebuilt packs another folder than those that have lost the documents.
+        changes = {LACKS_ROWS: True, "num_purges": record.metadata.get("num_purges", 0) + 1}
+        outdated = replace(record, metadata=record.metadata | changes)
+        storage.write_json(f"{table}/_table.json", asdict(outdated))
+        storage.remove(f"{table}/{COMPLETE}")
 
 
 def purge_packs(

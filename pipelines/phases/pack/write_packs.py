@@ -79,6 +79,7 @@ class PackTable(PackPhase, Table):
         parts = () if prepared.earlier is None else prepared.earlier.parts
         metadata = plan if prepared.earlier is None else _add_up(prepared.earlier.metadata, plan)
         metadata |= {"num_outdated": num_outdated, "num_purges": prepared.num_purges}
+        metadata.pop(records.LACKS_ROWS, None)
         if plan["num_packs"]:
             metadata |= as_dict(prepared.write(storage, plan))
             folder_name = prepared.folder.rpartition("/")[2]

@@ -35,6 +35,7 @@ from nextscale.pipelines.export.shards import (
 from nextscale.pipelines.pages.html import is_own_page
 from nextscale.pipelines.phases.pack.purge_packs import (
     affected_packs,
+    expect_documents_again,
     pack_folders,
     purge_packs,
     unfinished_files,
@@ -429,7 +430,11 @@ def forget(recipe: Recipe, removal: Removal, places: Places | None = None) -> No
         storage.remove(path)
     purge_traces(storage, removal.documents)
     for table in catalog.table_paths(storage, {Tables.PACKS}):
-        purge_packs(storage, table, pack_folders(storage, table), removal.documents)
+        folders = pack_folders(storage, table)
+        affected_by_folder = (affected_packs(storage, path, removal.documents) for path in folders)
+        if removal.returning and any(affected_by_folder):
+            expect_documents_again(storage, table)
+        purge_packs(storage, table, folders, removal.documents)
     index.purge_indexes(storage, replaced_files)
 
     catalog.write_catalog(storage)  # The old catalog refers to the files that are deleted next.

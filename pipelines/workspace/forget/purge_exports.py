@@ -138,7 +138,20 @@ def _purge_export(purge: ExportPurge, sample_ids: frozenset[str]) -> None:
         _update_sizes(purge, sample_ids)
 
     export.write_json(MARKER, marker | {"edited": [new_paths.get(path, path) for path in edited]})
-    drop_rows(export, purge.lists, {"sample_id": Ids(sample_ids)})
+    lists = [_outdate_list(export, path) if path != NAMES else path for path in purge.lists]
+    drop_rows(export, sorted(set(lists)), {"sample_id": Ids(sample_ids)})
+
+
+def _outdate_list(export: Storage, path: str) -> str:
+    """Rename a shard's list, so that the next export writes the shard again. Return the new path.
+
+    The name has a hash of the shard's inputs, which is the same again if a removed sample returns.
+    """
+    outdated = f"{path.rpartition('-')[0]}-{'0' * 12}.parquet"
+    if outdated != path:
+        export.write(outdated, export.read(path))
+        export.remove(path)
+    return outdated
 
 
 def _contains_id(text: str, sample_ids: frozenset[str]) -> bool:

@@ -101,7 +101,7 @@ def purge_table(
                     record.key,
                     part,
                     affected[file],
-                    _needs_reindexing(record),
+                    _needs_reindexing(record) or bool(removal.returning),
                 )
     part_changes = dict(zip(tasks, parallel_map(_write_without, tasks.values()), strict=True))
 
@@ -112,6 +112,8 @@ def purge_table(
         ]
         metadata = _write_listings(storage, record, affected)
         metadata = _purge_metadata(metadata, removal)
+        if removal.returning and tuple(parts) != record.parts:
+            metadata = metadata | {records.LACKS_ROWS: True}
         purged = replace(record, parts=tuple(parts), metadata=metadata)
         if purged.parts != record.parts and _needs_reindexing(record):
             purged = replace(purged, fingerprint="")
@@ -154,11 +156,14 @@ def _purge_metadata(metadata: dict[str, Any], removal: Removal) -> dict[str, Any
 
 
 def _needs_reindexing(record: TableRecord) -> bool:
-    """Return whether a table indexes a source, so that the next run must update it.
+    """Return whether a table indexes source files with several samples: tables, tars or videos.
 
-    That run writes a tombstone for each forgotten sample, and adds the others again.
+    After a takedown, the next run must index them again, to write a tombstone per removed sample.
     """
-    return parse_table(record.table).kind in SAMPLE_TABLES
+    if parse_table(record.table).kind not in SAMPLE_TABLES:
+        return False
+    has_clips = any(Tables.SHOTS.includes(table) for table in record.inputs)
+    return has_clips or record.metadata.get("kind") != "folder"
 
 
 def _outdate_files(inputs: pa.Table, removed: Rows) -> pa.Table:
@@ -183,13 +188,13 @@ def _shorten_ids(cuts: list[list[Any]], removal: Removal) -> list[list[Any]]:
 
 
 def _write_without(
-    storage: Storage, table: str, key: str, part: Part, removed: Rows, needs_reindexing: bool
+    storage: Storage, table: str, key: str, part: Part, removed: Rows, must_update: bool
 ) -> dict[str, Any]:
     """Write a new file for a part without the ``removed`` rows. Return its changed `Part` fields.
 
     A sidecar file has a digest of each row's inputs, from which a run decides whether to reuse the
     row. The removed rows are also dropped from this file.
-    With ``needs_reindexing``, the part is left outdated, so that the next run updates it.
+    With ``must_update``, the part is left outdated, so that the next run updates it.
     """
     old_path = f"{table}/{part.file}"
     rows = read_without(storage, old_path, removed)
@@ -202,7 +207,7 @@ def _write_without(
     if has_sidecar:
         inputs = read_row_inputs(storage, old_path)
         metadata = {name.decode(): value.decode() for name, value in inputs.schema.metadata.items()}
-        if needs_reindexing:
+        if must_update:
             inputs = _outdate_files(inputs, removed)
         inputs = inputs.filter(other_rows(len(inputs), removed))
         version = part_version(version, inputs)
@@ -212,7 +217,7 @@ def _write_without(
         num_failed = rows["status"].to_pylist().count("failed")
 
     changes = {"file": file, "num_rows": len(rows), "num_failed": num_failed, "version": version}
-    if needs_reindexing:
+    if must_update:
         changes["fingerprint"] = ""
     return changes
 

@@ -143,17 +143,22 @@ def test_a_score_that_the_tables_no_longer_have(photos, is_replaced):
     assert exported_texts() == ["Ben swims.", "Cem swims."]
 
 
-def test_a_new_file_without_the_field_returns(photos):
+@pytest.mark.parametrize("mode", ["append", "rebuild"])
+def test_a_new_file_without_the_field_returns(photos, mode):
+    save_recipe("photos", tokenize={"operator": {"level": 64}}, pack={"mode": mode})
     Path("photos/Anna.json").write_text('{"user": "anna"}')
     export(photos)
     Path("photos/Anna.json").unlink()
     save_image("photos/Anna.png", 5, 128, "Dora dives.")
     export(photos)
+    command("pack", photos)
     request = ("forget", photos, "--where", "(metadata ->> 'user') = 'anna'")
     assert "only met the condition earlier" in command(*request, status=2)
     assert "the next run adds photos/Anna.png again" in command(*request, "--yes")
     export(photos)
     assert exported_texts() == ["Ben swims.", "Cem swims.", "Dora dives."]
+    command("pack", photos)
+    assert select("SELECT count(*) FROM pack_plan") == [3]
 
 
 def test_the_position_of_a_deleted_row_cannot_be_tested():

@@ -185,6 +185,7 @@ def test_a_clip_without_an_end_overlaps_all_later_footage(removed, later):
 
 
 def test_the_near_duplicates_of_an_identical_copy_are_found(photos):
+    command("curate", photos)
     save_image("other/same.png", 0, caption="The same file.")
     save_image("other/large.png", 0, 256, "A larger one.")
     save_image("other/unrelated.png", 9, caption="Unrelated.")
@@ -201,3 +202,27 @@ def test_an_heir_is_also_a_near_duplicate():
     export(recipe)
     assert "--with-copies" in command("forget", recipe, *FIRST_PHOTO, "--yes", status=2)
     assert exported_texts() == ["Anna swims."]
+
+
+@pytest.mark.parametrize("mode", ["append", "rebuild"])
+def test_a_former_holder_returns_although_nothing_else_in_its_part_has_changed(mode):
+    save_image("photos/0.png", 0, caption="Anna swims.")
+    save_image("other/a.png", 0, caption="Ben swims.")
+    save_image("other/b.png", 1, caption="Cem swims.")
+    sources = [{"name": name, "kind": "folder", "path": name} for name in ("photos", "other")]
+    sections = {"tokenize": {"operator": {"level": 64}}, "pack": {"mode": mode}}
+    recipe = save_recipe("photos", sources=sources, **sections, **DEDUPLICATION)
+    command("curate", recipe)
+    save_image("other/a.png", 2)
+
+    def update():
+        command("pack", recipe)
+        export(recipe)
+
+    update()
+    command("forget", recipe, *FIRST_PHOTO, "--yes", "--verify")
+    assert exported_texts() == ["Cem swims."]
+    update()
+    assert exported_texts() == ["Ben swims.", "Cem swims."]
+    assert select("SELECT key FROM pack_plan JOIN results USING (doc_id)") == ["a.png", "b.png"]
+    assert " rows in " not in command("pack", recipe)
