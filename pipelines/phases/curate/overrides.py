@@ -93,7 +93,9 @@ class OverridesTable(DriverTable):
     def fingerprint(self) -> str:
         # Overrides are not in `spec`, because takedowns do not purge the records of runs.
         samples = records.fingerprint(self.row_spec, self.inputs)
-        return digest(samples, repr(self.labels), repr(self.lines))
+        # Scores find their overrides by the names of the parts, which compaction changes.
+        origins = (part.origin for part in self.parts)
+        return digest(samples, repr(self.labels), repr(self.lines), *origins)
 
     def write(self, storage: Storage) -> TableRecord:
         """Find the overridden samples, write them, and warn about the file's unusable lines."""

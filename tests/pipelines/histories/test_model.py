@@ -97,6 +97,17 @@ def test_renamed_files_are_forgotten_in_packs_that_have_their_former_ids(tmp_pat
     replay(History("image_folder", operations), tmp_path)
 
 
+def test_a_correction_is_still_scored_after_compaction_has_renamed_its_part(tmp_path):
+    operations = [
+        *(("add_file", name, 3) for name in ("file-1", "file-2", "file-3")),
+        ("curate",),
+        ("correct", "file-3", 1, "A pattern with number 99."),
+        ("curate",),
+        ("compact",),
+    ]
+    replay(History("image_parquet", operations), tmp_path)
+
+
 FIRST_RUN = [("add_file", "file-1", 3), ("add_file", "file-2", 3), ("export", "folder")]
 TAKEDOWNS = {
     "a file in other modalities": History(
