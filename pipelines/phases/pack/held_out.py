@@ -16,19 +16,20 @@ Related samples would leak validation data, so they are in neither training nor 
 import logging
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
 
 import duckdb
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.schema import HELD_OUT, uniform_sql
+from nextscale.infra.schema import HELD_OUT, digest, uniform_sql
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.part_files import encode
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables.names import DRAWS, Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, fingerprint
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.engine.whole_table import DriverTable, write_rows
@@ -91,6 +92,14 @@ class HeldOutTable(DriverTable):
         spec = {"splits": [{"share": split.share, "by": split.by} for split in splits]}
         inputs = tuple(record for split in splits for record in split.tables)
         return cls(table, spec, inputs, splits)
+
+    @cached_property
+    def fingerprint(self) -> str:
+        # Packs and exports find their held-out samples by the names of the parts, which compaction
+        # changes.
+        samples = (record for split in self.splits for record in split.of_kind(Tables.SAMPLES))
+        origins = (part.origin for record in samples for part in record.parts)
+        return digest(fingerprint(self.row_spec, self.inputs), *origins)
 
     def write(self, storage: Storage) -> TableRecord:
         """Choose the validation samples and their related samples, and write them as the table.

@@ -108,6 +108,19 @@ def test_a_correction_is_still_scored_after_compaction_has_renamed_its_part(tmp_
     replay(History("image_parquet", operations), tmp_path)
 
 
+def test_held_out_samples_return_to_an_export_after_compaction_has_renamed_their_part(tmp_path):
+    operations = [
+        *(("add_file", name, 3) for name in ("file-1", "file-2", "file-3")),
+        ("change_setting", "holds_out", True),
+        ("export", "folder"),
+        ("compact",),
+        ("export", "folder"),
+        ("change_setting", "holds_out", False),
+        ("export", "folder"),
+    ]
+    replay(History("image_paths_keys", operations), tmp_path)
+
+
 FIRST_RUN = [("add_file", "file-1", 3), ("add_file", "file-2", 3), ("export", "folder")]
 TAKEDOWNS = {
     "a file in other modalities": History(
