@@ -413,7 +413,9 @@ def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
     if old is None:
         return None
     candidates = [old]
-    if old.row_filter != phase.row_filter:
+    # If the filter only adds to the latest one, as for corrected captions, no rows are missing.
+    has_all_rows = (phase.row_filter or "").startswith(old.row_filter or "")
+    if old.row_filter != phase.row_filter and not (has_all_rows and old.row_spec == phase.row_spec):
         candidates += load_variants(storage, phase.table)
     reusable = [
         record
