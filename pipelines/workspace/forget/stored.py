@@ -20,12 +20,13 @@ from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.contents import current_content_files, select_contents
 from nextscale.infra.sql.queries import literal, quote, scan_files
+from nextscale.infra.sql.results import score_names
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, former_samples
-from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, load_versions
 from nextscale.infra.tables.stored_files import Files, list_stored_files, split_files
 from nextscale.pipelines.export.shards import list_exports, list_shard_lists
 from nextscale.pipelines.phases.pack.packed_versions import VERSIONS
@@ -40,7 +41,7 @@ class Stored:
     con: duckdb.DuckDBPyConnection
     storage: Storage
     current: list[Files]  # The current versions of samples, scores, captions and overrides.
-    earlier: list[Files]  # All other files of these tables.
+    earlier: list[Files]  # The other files of these tables (see `_list_namesake_scores`).
 
     def has_view(self, name: str) -> bool:
         return bool(self.con.execute("FROM duckdb_views() WHERE view_name = ?", [name]).fetchall())
@@ -74,7 +75,9 @@ def open_stored(storage: Storage, query: str = "", dataset: str = "") -> Iterato
         for table in catalog.table_paths(storage, _KINDS):
             files += list_stored_files(storage, table)
         records = catalog.records(storage, _KINDS, dataset=dataset)
-        stored = Stored(con, storage, *split_files(files, _list_paths(records)))
+        current, others = split_files(files, _list_paths(records))
+        _, earlier = split_files(others, _list_namesake_scores(storage, dataset))
+        stored = Stored(con, storage, current, earlier)
         if not stored.has_view("samples"):
             raise ConfigError(f"{storage.path()} does not contain any samples: check the workspace")
         _create_samples_view(stored)
@@ -84,6 +87,24 @@ def open_stored(storage: Storage, query: str = "", dataset: str = "") -> Iterato
 
 def _list_paths(records: Iterable[TableRecord]) -> set[str]:
     return {path for record in records for path in record.paths()}
+
+
+def _list_namesake_scores(storage: Storage, dataset: str) -> set[str]:
+    """Return the files in which other datasets give the scores of ``dataset`` another meaning."""
+    own = {
+        record.table: record
+        for record in catalog.records(storage, {Tables.SCORES}, dataset=dataset)
+    }
+    tables = catalog.table_paths(storage, {Tables.DECISIONS})
+    paths = set()
+    for other in {parse_table(table).name for table in tables} - {dataset}:
+        for record in catalog.records(storage, {Tables.SCORES}, dataset=other):
+            own_record = own[record.table]
+            has_own_names = set(score_names(record)).issubset(score_names(own_record))
+            if has_own_names and record.row_spec != own_record.row_spec:
+                versions = load_versions(storage, record.table).values()
+                paths |= _list_paths(old for old in versions if old.row_spec == record.row_spec)
+    return paths
 
 
 def _create_samples_view(stored: Stored) -> None:

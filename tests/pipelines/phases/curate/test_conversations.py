@@ -155,7 +155,8 @@ def test_no_document_lacks_an_image_and_forget_removes_one(
     errors = sorted(str(row["error"] and row["error"]["type"]) for row in documents)
     assert errors == ["None", "None", "rejected_image", "rejected_image"]
     [sample] = next(row["sample_ids"] for row in documents if not row["error"])
-    assert main(["forget", "chats.yaml", "--where", f"sample_id = '{sample}'", "--verify"]) == 0
+    options = ["--where", f"sample_id = '{sample}'", "--keep-copies", "--verify"]
+    assert main(["forget", "chats.yaml", *options]) == 0
     assert len(rows_of(recipe.storage)["documents/chats"]) == 3
 
 
