@@ -38,7 +38,8 @@ _MISSING_GREY = 128  # Decoders fill the missing part of a truncated JPEG with t
 _MAX_NOISE = 0.5  # Maximum standard deviation of that fill. Camera noise exceeds it.
 _MIN_CONTENT = 0.85  # Fraction of the columns in which content must follow that fill.
 _MIN_SIDE = 8  # Content with a shorter side, in pixels, is ignored.
-_LUMA = np.array([0.299, 0.587, 0.114])  # The RGB weights of Rec. 601.
+# The RGB weights of Rec. 601, in thousandths. Whole numbers add up exactly on every processor.
+_LUMA_WEIGHTS = np.array([299, 587, 114])
 
 
 class BorderScores(NamedTuple):
@@ -119,7 +120,8 @@ def border_scores(rgb: Pixels, small: Pixels | None = None) -> BorderScores:
     # Opening removes texture that happens to have the background colour.
     plain = cv2.morphologyEx(_colour_mask(small, colour), cv2.MORPH_OPEN, np.ones((3, 3), np.uint8))
     background_fraction = cv2.countNonZero(plain) / plain.size
-    return BorderScores(border_fraction, background_fraction, float(colour @ _LUMA))
+    background_luma = float(colour @ _LUMA_WEIGHTS) / 1000
+    return BorderScores(border_fraction, background_fraction, background_luma)
 
 
 class Bars(NamedTuple):
