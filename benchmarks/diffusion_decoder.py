@@ -47,8 +47,8 @@ from nextscale.tokenize_offline.diffusion.training import (
     TrainingImage,
     train_decoder,
 )
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.training.images import NamedImage, random_crop, resize_to_schedule
 

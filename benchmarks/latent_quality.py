@@ -25,10 +25,10 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.tokenize_offline import codes
 from nextscale.tokenize_offline.correction import Correction, encode
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import Network
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
 CPU, PLAIN = torch.device("cpu"), Correction(rate=0)
 NUM_SHOWN, NUM_CORRECTED, NUM_TIMED = 6, 15, 3  # the first images

@@ -37,9 +37,10 @@ from nextscale.pipelines.sources.look_up import look_up
 from nextscale.pipelines.sources.read import read_media
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import in_workspace
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db, ssim
+from nextscale.tokenize_offline.training.evaluation import ssim
 
 _SHORT_SIDE = 1536  # Larger originals may be reduced to this many pixels while decoding.
 HEADS = ("tokenizer", "pixels", "codes", "bits", "PSNR dB", "SSIM", "similarity", "images/s")

@@ -17,8 +17,8 @@ from nextscale.tokenize_offline.codes import (
     reduce_by_area,
 )
 from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.metrics import mse
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.evaluation import mse
 from nextscale.tokenize_offline.training.images import NamedImage, random_crop
 from tests.schedules import first_scales
 

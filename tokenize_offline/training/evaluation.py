@@ -18,6 +18,7 @@ from nextscale.infra.sequence.paper_schedules import NUM_SCALES
 from nextscale.infra.sequence.schedules import Grid
 from nextscale.infra.training.distributed import Ranks
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
+from nextscale.tokenize_offline.metrics import mse, perplexity, psnr_db
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.frechet import FeatureNetwork
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
@@ -149,16 +150,6 @@ def evaluate(
     )
 
 
-def mse(a: Pixels, b: Pixels) -> float:
-    """Return the mean squared error of two images."""
-    return float(np.mean((a.astype(np.float64) - b) ** 2))
-
-
-def psnr_db(error: float) -> float:
-    """Convert a mean squared error of 8-bit pixels to the peak signal-to-noise ratio in dB."""
-    return float(10 * np.log10(255**2 / max(error, 1e-10)))
-
-
 def ssim(a: Pixels, b: Pixels) -> float:
     """Return the structural similarity of luma (Wang et al. 2004), without the padded border."""
     # torchmetrics imports `transformers`, so it is only imported where it is used.
@@ -201,13 +192,6 @@ def codebook_usage(counts: Tensor) -> dict[str, list[float | None]]:
         "usage": [fraction or None for fraction in usage],
         "perplexity": [value if fraction else None for fraction, value in pairs],
     }
-
-
-def perplexity(counts: Tensor) -> Tensor:
-    """Return exp(entropy) of histograms [..., V], from 1 to V. An empty histogram gives 1."""
-    counts = counts.double()
-    frequency = counts / counts.sum(dim=-1, keepdim=True).clamp_min(1)
-    return torch.special.entr(frequency).sum(dim=-1).exp()
 
 
 def _thumbnail_db(pixels: Tensor, rgb: Pixels, side: int) -> float:

@@ -14,8 +14,8 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.codebook import exact_float32
 from nextscale.infra.sequence.paper_schedules import NUM_SCALES
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
 _CELL_SIZE = {256: 320, 512: 512, 1024: 512}  # The side of one tile in pixels, by level.

@@ -22,7 +22,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
 from nextscale.operators.image.level_image import LevelImage
-from nextscale.packing.packs import CODEBOOK, Packs
+from nextscale.packing.packs import CODEBOOK
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.codes import decode, extract, read_stored
 from nextscale.tokenize_offline.correction import Correction
@@ -30,7 +30,6 @@ from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.diffusion.decoder import nextscale_weights
 from nextscale.tokenize_offline.protocol import VisualTokenizer, find_tokenizer, parse_tokenizer
 from nextscale.tokenize_offline.tokenizers.latent import with_codebook
-from nextscale.trainer.codebook import find_codebook
 from nextscale.trainer.export import load_for_sampling, local_model, read_model_metadata
 from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 
@@ -388,18 +387,3 @@ def match_tokenizers(
         requested = parse_tokenizer(tokenizer) if tokenizer else None
         tokenizer = with_codebook(requested, str(Path(model) / CODEBOOK))
     return find_tokenizer(tokenizer, metadata.tokenizer_id, model)
-
-
-def calibrated_tokenizer(packs: Packs, named: str | None = None) -> VisualTokenizer | None:
-    """Recreate the `latent` tokenizer from the calibration in packs. Other packs return None.
-
-    ``named`` is an optional ``--tokenizer`` value, which overrides the autoencoder's location.
-    Raises ConfigError if it is invalid, or if the calibration cannot be used.
-    """
-    if not packs.metadata.tokenizer_id.startswith("latent-"):
-        return None
-    calibration_path = find_codebook(packs)
-    if not calibration_path:
-        return None
-    tokenizer = parse_tokenizer(named) if named else None
-    return with_codebook(tokenizer, calibration_path)

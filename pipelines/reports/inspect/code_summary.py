@@ -9,7 +9,7 @@ import torch
 from nextscale.pipelines.pages.charts import LineChart, line_chart
 from nextscale.pipelines.phases.summary.funnel import text_table
 from nextscale.pipelines.reports.inspect.coded_images import CodedImage, Reconstruction
-from nextscale.tokenize_offline.training.evaluation import perplexity
+from nextscale.tokenize_offline.metrics import perplexity
 
 
 class ScaleSummary(NamedTuple):

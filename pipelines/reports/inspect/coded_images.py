@@ -19,8 +19,8 @@ from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.phases.summary.counts import is_large
 from nextscale.pipelines.phases.summary.subset import spread
 from nextscale.tokenize_offline.codes import decode, per_scale, read_stored
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import Network
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 
 Ints = NDArray[np.int64]
 Decibels = NDArray[np.float64]

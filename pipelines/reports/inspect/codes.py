@@ -33,7 +33,7 @@ from nextscale.pipelines.reports.inspect.coded_images import (
 from nextscale.tokenize_offline.codes import decode, reduce_by_area
 from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, nextscale_weights
 from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 
 LARGE = 640  # Longer side of a complete image, in pixels.
 SMALL = 220  # Longer side of the image after each scale, in pixels.

@@ -24,7 +24,7 @@ from nextscale.packing.packs import Packs, open_packs, read_pack
 from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
-from nextscale.pipelines.phases.train.trained_model import calibrated_tokenizer
+from nextscale.pipelines.phases.pack.pack_tokenizer import calibrated_tokenizer
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 from nextscale.pipelines.reports.inspect import pack_drawing
 from nextscale.tokenize_offline import codes, text

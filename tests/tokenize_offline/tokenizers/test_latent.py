@@ -18,11 +18,11 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.tokenize_offline.codes import decode, extract, to_pixels, to_unit
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.latent.calibrate import calibrate
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.testing import TokenizerTests
 from nextscale.tokenize_offline.tokenizers.latent import Latent, bundled_calibration
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from tests.tokenize_offline.tokenizers.autoencoders import ARCHITECTURES, write_autoencoder
 
 CPU = torch.device("cpu")

@@ -12,10 +12,10 @@ from nextscale.infra.image.pixels import decode as decode_file
 from nextscale.infra.image.pixels import resize_crop
 from nextscale.tokenize_offline.codes import decode, extract, to_unit
 from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import parse_tokenizer, tokenizer_id
 from nextscale.tokenize_offline.published import tensors
 from nextscale.tokenize_offline.testing import TokenizerTests
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from tests.tokenize_offline.tokenizers.seeded import DATA, read_shapes, seeded_image, seeded_weights
 
 CPU = torch.device("cpu")

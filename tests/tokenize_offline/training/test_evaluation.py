@@ -7,14 +7,12 @@ import pytest
 import torch
 
 from nextscale.tokenize_offline.codes import to_pixels, to_unit
+from nextscale.tokenize_offline.metrics import mse, perplexity, psnr_db
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.training.evaluation import (
     codebook_usage,
     count_codes,
     evaluate,
-    mse,
-    perplexity,
-    psnr_db,
     ssim,
 )
 from nextscale.tokenize_offline.training.frechet import FeatureNetwork

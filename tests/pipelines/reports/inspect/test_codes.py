@@ -43,9 +43,9 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.tokenize_offline.training.evaluation import mse, psnr_db
 from tests.schedules import first_scales
 
 torch.set_num_threads(1)
