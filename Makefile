@@ -13,7 +13,7 @@ export PATH := $(PATH):$(CURDIR)/.venv/azurite/node_modules/.bin:$(CURDIR)/.venv
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
-PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines
+PACKAGES := __main__.py __init__.py __init__.pyi docs examples infra operators tokenize_offline packing trainer pipelines lab
 
 .PHONY: help setup lint check test test-integration test-nightly test-gpu demo demo-model demo-compare demo-paper site docs bench quality peers clean
 

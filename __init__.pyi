@@ -15,6 +15,8 @@ from .infra.sequence.layout import layout as layout
 from .infra.sequence.schedules import Schedules as Schedules
 from .infra.sequence.schedules import parse_schedule as parse_schedule
 from .infra.tables.accounting import Prices as Prices
+from .lab.compare.compare import compare as compare
+from .lab.sampling.trained_model import TrainedModel as TrainedModel
 from .operators.models.image_features import ImageFeatures as ImageFeatures
 from .operators.operator import Operator as Operator
 from .packing.packs import open_packs as open_packs
@@ -30,9 +32,7 @@ from .pipelines.decisions.duplicates.find import Duplicates as Duplicates
 from .pipelines.decisions.duplicates.find import TextDuplicates as TextDuplicates
 from .pipelines.decisions.rules import Rule as Rule
 from .pipelines.engine.pool import Pool as Pool
-from .pipelines.experiments.compare.compare import compare as compare
 from .pipelines.phases.summary.result import RunResult as RunResult
-from .pipelines.phases.train.trained_model import TrainedModel as TrainedModel
 from .pipelines.ray_data import score_images as score_images
 from .pipelines.ray_data import score_texts as score_texts
 from .pipelines.recipes.images import Captions as Captions

@@ -18,8 +18,8 @@ import yaml
 import nextscale
 from nextscale.examples.demo import shapes
 from nextscale.infra.cluster import session
+from nextscale.lab.compare.verdicts import judge_difference
 from nextscale.pipelines.commands.cli import show_messages
-from nextscale.pipelines.experiments.compare.verdicts import judge_difference
 
 ROOT = Path(__file__).parents[1]
 SHAPES = {"workspace": "workspace/experiments", "sources.shapes.path": "workspace/shapes-images"}

@@ -39,18 +39,18 @@ from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
 
 from nextscale.infra import config
 from nextscale.infra.image.pixels import Pixels, decode
-from nextscale.tokenize_offline import checkpoint, codes
-from nextscale.tokenize_offline.correction import Correction
-from nextscale.tokenize_offline.diffusion import decoder as diffusion
-from nextscale.tokenize_offline.diffusion.training import (
+from nextscale.lab.diffusion import decoder as diffusion
+from nextscale.lab.diffusion.training import (
     TrainDecoder,
     TrainingImage,
     train_decoder,
 )
+from nextscale.lab.tokenizer_training.frechet import FeatureNetwork
+from nextscale.lab.tokenizer_training.images import NamedImage, random_crop, resize_to_schedule
+from nextscale.tokenize_offline import checkpoint, codes
+from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.frechet import FeatureNetwork
-from nextscale.tokenize_offline.training.images import NamedImage, random_crop, resize_to_schedule
 
 # COCO images that the bundled tokenizer was not trained on (tokenize_offline/weights/README.md).
 UNSEEN = "10014 10125 10229 10239 10309 10405 12062 12667 13004 14473 15517 15746 17182".split()

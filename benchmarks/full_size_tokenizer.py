@@ -27,8 +27,8 @@ from torch.utils.flop_counter import FlopCounterMode
 from nextscale.infra import config
 from nextscale.infra.sequence.paper_schedules import NUM_SCALES, PAPER
 from nextscale.infra.sequence.schedules import Schedule
+from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 
 RECIPE = Path(__file__).parents[1] / "pipelines/recipes/built_in/train_tokenizer_full.yaml"
 SETTINGS = config.load(TrainTokenizer, RECIPE).tokenizer

@@ -24,12 +24,13 @@ from benchmarks.learning import settings, trained
 from nextscale.examples.demo import shapes
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.lab.sampling.sampler import Sampling, sample_images
+from nextscale.lab.sampling.trained_model import TrainedModel
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.pipelines.phases.pack.write_packs import write_codebook
-from nextscale.pipelines.phases.train.trained_model import TrainedModel
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.correction import Correction, encode
 from nextscale.tokenize_offline.latent.calibrate import fit_calibration, principal_vectors
@@ -37,7 +38,6 @@ from nextscale.tokenize_offline.latent.network import AutoencoderNetwork
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.latent import Latent
 from nextscale.tokenize_offline.weights.make_calibrations import DEFAULT, encode_folder
-from nextscale.trainer.sampling import Sampling, sample_images
 
 SCENES, SQUARE = shapes.SEEN * 4, PAPER.nearest(1, 1, shapes.SIZE)
 COPIES = 4  # with other noise

@@ -22,13 +22,13 @@ import torch
 from nextscale.examples.demo import shapes
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import nearest_row
+from nextscale.lab.sampling.trained_model import TrainedModel
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
 from nextscale.pipelines.phases.pack.write_packs import write_codebook
 from nextscale.pipelines.phases.train.train import train_config
-from nextscale.pipelines.phases.train.trained_model import TrainedModel
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.tokenize_offline import checkpoint, codes, text
 from nextscale.tokenize_offline.correction import Correction

@@ -24,6 +24,8 @@ from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import PAPER, nearest_row
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.log import read_log
+from nextscale.lab.reinforce.loop import Condition, reinforce
+from nextscale.lab.sampling.sampler import Sampling, image_documents, sample_images
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
@@ -34,8 +36,6 @@ from nextscale.tokenize_offline.correction import Correction
 from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, ReinforceConfig, TrainConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model
-from nextscale.trainer.reinforce import Condition, reinforce
-from nextscale.trainer.sampling import Sampling, image_documents, sample_images
 from nextscale.trainer.train import train
 
 SCALES, TRAINED, GROUP = 6, 4, 8

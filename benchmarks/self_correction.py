@@ -19,12 +19,12 @@ from torch import Tensor
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Codes
+from nextscale.lab.tokenizer_training.images import open_images, resize_to_schedule
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.correction import Correction, Encoded, encode
 from nextscale.tokenize_offline.metrics import mse, psnr_db
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.images import open_images, resize_to_schedule
 
 SETTINGS = (
     Correction(rate=0.0),

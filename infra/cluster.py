@@ -33,7 +33,7 @@ from nextscale.infra.tables.leases import release_all
 
 logger = logging.getLogger(__name__)
 
-PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines")
+PACKAGES = ("infra", "operators", "tokenize_offline", "packing", "trainer", "pipelines", "lab")
 # Workers on other nodes need the variables with these prefixes for the model hub.
 HUB_VARIABLES = ("HF_TOKEN", "HF_ENDPOINT")
 # Keep the large buffers of images in the process. By default, glibc returns them to the kernel, and

@@ -23,6 +23,7 @@ from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.infra.training.distributed import Ranks
+from nextscale.lab.sampling.sampler import Sampling, sample_images, sample_texts
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.image_classifier import ImageClassifier
 from nextscale.operators.image.image_embedding import ImageEmbedding
@@ -44,14 +45,13 @@ from nextscale.trainer.log import StepTotals
 from nextscale.trainer.loss import fused_linear_cross_entropy
 from nextscale.trainer.memory import layer_bytes
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.sampling import Sampling, sample_images, sample_texts
 from nextscale.trainer.train import train
 from tests.gpu_table import report
+from tests.lab.sampling.test_sampler_work import PROMPTS, make_model
 from tests.null_gpu.launch import CURRENT_CARD
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 from tests.simulated_gpu import Transfers, is_on_gpu, simulate_gpu
 from tests.trainer.conftest import log_of, run_config  # noqa: F401
-from tests.trainer.test_sampling_work import PROMPTS, make_model
 
 IS_REAL = torch.cuda.is_available()
 SQUARE = nearest_row(1, 1)

@@ -199,7 +199,7 @@ LAYERS = [
     "workspace",
     "api",
     "ray_data",
-    "experiments",
+    "find_subjects",
     "commands",
 ]
 

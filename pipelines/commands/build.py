@@ -212,22 +212,22 @@ def _train(recipe: str, overrides: config.Overrides) -> list[str]:
     kind = check_kind(recipe, "dataset", *TRAININGS)
     path = recipe_path(recipe)
     if kind == "tokenizer_training":
-        from nextscale.tokenize_offline.training.recipe import TrainTokenizer
-        from nextscale.tokenize_offline.training.train import train_tokenizer
+        from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
+        from nextscale.lab.tokenizer_training.train import train_tokenizer
 
         tokenizer = config.load(TrainTokenizer, path, overrides)
         train_tokenizer(tokenizer)
         next_command = ["report", "RECIPE", "--compare", tokenizer.output]
     elif kind == "diffusion_training":
-        from nextscale.pipelines.experiments.diffusion import train_diffusion
-        from nextscale.tokenize_offline.diffusion.training import TrainDecoder
+        from nextscale.lab.diffusion.dataset import train_diffusion
+        from nextscale.lab.diffusion.training import TrainDecoder
 
         diffusion = config.load(TrainDecoder, path, overrides)
         train_diffusion(diffusion)
         next_command = ["report", diffusion.tokenized_dataset, "--decoder", diffusion.output]
     elif kind == "reinforce":
-        from nextscale.pipelines.experiments.reinforce.reinforce import train_on_rewards
-        from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
+        from nextscale.lab.reinforce.recipe import ReinforceRecipe
+        from nextscale.lab.reinforce.reinforce import train_on_rewards
 
         model = train_on_rewards(config.load(ReinforceRecipe, path, overrides))
         next_command = ["model sample", str(model), "a red bus"]

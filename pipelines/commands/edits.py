@@ -51,7 +51,7 @@ def find_subjects(
     num_cpus: NumCpus = None,
 ) -> None:
     """Find pairs of images with the same subject."""
-    from nextscale.pipelines.experiments.edits.find_subjects import find_subjects
+    from nextscale.pipelines.find_subjects import find_subjects
 
     dataset = load(recipe, overrides)
     count = find_subjects(dataset, Path(output), by, similarity, inputs, outputs, ray, num_cpus)
@@ -81,7 +81,7 @@ def benchmark(
     samples: Annotated[int, option("Number of pairs to include for each editing task.")] = 100,
 ) -> None:
     """Write held-out pairs as a benchmark for image editing."""
-    from nextscale.pipelines.experiments.edits.benchmark import create_benchmark
+    from nextscale.lab.edits.benchmark import create_benchmark
 
     print_lines(create_benchmark(load(recipe, overrides), Path(output), by, rule, samples))
     print_next("edits score", output, "RESULTS", "JUDGE")
@@ -109,7 +109,7 @@ def score(
     ] = None,
 ) -> None:
     """Rate the edits of a model on a benchmark."""
-    from nextscale.pipelines.experiments.edits.score import score_edits
+    from nextscale.lab.edits.score import score_edits
 
     print_lines(score_edits(Path(benchmark), Path(results), judge, output))
 

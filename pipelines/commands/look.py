@@ -104,7 +104,7 @@ def report(
     dataset = load(recipe, overrides)
     num_images = 12 if images is None else images
     if compare:
-        from nextscale.pipelines.experiments.compare_tokenizers import compare_tokenizers
+        from nextscale.lab.evaluate.compare_tokenizers import compare_tokenizers
         from nextscale.pipelines.reports.inspect.codes import check_options
         from nextscale.tokenize_offline.protocol import parse_tokenizer
 

@@ -26,7 +26,7 @@ from nextscale.pipelines.commands.options import (
 from nextscale.pipelines.commands.recipe_argument import only_recipe
 
 if TYPE_CHECKING:
-    from nextscale.pipelines.phases.train.trained_model import Generation
+    from nextscale.lab.sampling.trained_model import Generation
 
 HELP = "Use trained models: export, sample, evaluate, serve-rewards."
 Mode = Literal["image", "text", "reason", "interleaved"]
@@ -101,7 +101,7 @@ BatchSize = Annotated[
 
 def _generation_settings(values: dict[str, Any]) -> "Generation":
     """Build sampling settings from the command options that are set. Raises ConfigError."""
-    from nextscale.pipelines.phases.train.trained_model import Generation
+    from nextscale.lab.sampling.trained_model import Generation
 
     given = {field.name: values.get(field.name) for field in fields(Generation)}
     for name in ("temperature", "guidance"):
@@ -131,7 +131,7 @@ def compare(
     yes: Yes = False,
 ) -> None:
     """Compare variants of a recipe by the models that they train."""
-    from nextscale.pipelines.experiments.compare.compare import compare
+    from nextscale.lab.compare.compare import compare
 
     run = partial(compare, experiment, overrides or (), ray_address=ray, num_cpus=num_cpus)
     result = run_confirmed(lambda yes: run(yes=yes, dry_run=dry_run), yes)
@@ -220,8 +220,8 @@ def sample(
 
     Prints the texts, and the paths of PNG files that contain the prompt and the settings.
     """
-    from nextscale.pipelines.experiments.sample import read_lines, write_samples
-    from nextscale.pipelines.phases.train.trained_model import TrainedModel
+    from nextscale.lab.sampling.trained_model import TrainedModel
+    from nextscale.lab.sampling.write_samples import read_lines, write_samples
 
     if images < 1:
         raise ConfigError(f"--images is {images}: use at least 1")
@@ -289,9 +289,9 @@ def evaluate(
     yes: Yes = False,
 ) -> None:
     """Measure an exported model on held-out samples."""
-    from nextscale.pipelines.experiments.evaluate import benchmarks
-    from nextscale.pipelines.experiments.evaluate.evaluate import evaluate, load_model, result_lines
-    from nextscale.pipelines.experiments.sample import make_folder, read_lines
+    from nextscale.lab.evaluate import benchmarks
+    from nextscale.lab.evaluate.evaluate import evaluate, load_model, result_lines
+    from nextscale.lab.sampling.write_samples import make_folder, read_lines
 
     settings = _generation_settings(context.params)
     model_options = (tokenizer or "", vocabulary or "", decoder or "", device)
@@ -335,7 +335,7 @@ def serve_rewards(
     port: Annotated[int, option("Port that the server listens on.")] = 8100,
 ) -> None:
     """Serve image rewards over HTTP, for `kind: reinforce` trainings."""
-    from nextscale.pipelines.experiments.reinforce.reward_server import serve_rewards
+    from nextscale.lab.reinforce.reward_server import serve_rewards
 
     serve_rewards(file, host, port)
 

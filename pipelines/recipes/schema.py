@@ -8,14 +8,14 @@ Editors with a YAML language server complete and check a recipe that starts with
 from typing import Any
 
 from nextscale.infra.config_schema import schema_of
-from nextscale.pipelines.recipes.experiment import Experiment
+from nextscale.lab.compare.experiment import Experiment
+from nextscale.lab.diffusion.training import TrainDecoder
+from nextscale.lab.reinforce.recipe import ReinforceRecipe
+from nextscale.lab.reinforce.reward_operators import RewardOperators
+from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
 from nextscale.pipelines.recipes.load import recipe_class
 from nextscale.pipelines.recipes.mixture import Mixture
-from nextscale.pipelines.recipes.reinforce import ReinforceRecipe
-from nextscale.pipelines.recipes.rewards import RewardOperators
 from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES
-from nextscale.tokenize_offline.diffusion.training import TrainDecoder
-from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 from nextscale.trainer.config import TrainConfig
 
 OTHER_RECIPES: dict[str, type] = {  # The class for each of `kinds.KINDS`, except datasets.

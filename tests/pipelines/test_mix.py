@@ -24,13 +24,13 @@ from nextscale.infra.schema import DECISIONS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import versions
 from nextscale.infra.tables.records import load_record
+from nextscale.lab.diffusion.dataset import TokenizedImages
+from nextscale.lab.tokenizer_training.image_sources import open_documents
 from nextscale.pipelines.commands.cli import main
-from nextscale.pipelines.experiments.diffusion import TokenizedImages
 from nextscale.pipelines.mix import mix
 from nextscale.pipelines.phases.pack import held_out
 from nextscale.tokenize_offline import codes, text
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.tokenize_offline.training.image_sources import open_documents
 
 pytestmark = pytest.mark.usefixtures("in_stages", "folder")
 

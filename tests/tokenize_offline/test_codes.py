@@ -9,6 +9,7 @@ from nextscale.infra.sequence.paper_schedules import (
     ScheduleRow,
     nearest_row,
 )
+from nextscale.lab.tokenizer_training.images import NamedImage, random_crop
 from nextscale.tokenize_offline.codes import (
     decode,
     extract,
@@ -19,7 +20,6 @@ from nextscale.tokenize_offline.codes import (
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.metrics import mse
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.images import NamedImage, random_crop
 from tests.schedules import first_scales
 
 SQUARE = nearest_row(1, 1).at(256)

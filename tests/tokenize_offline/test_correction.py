@@ -5,11 +5,11 @@ import torch.nn.functional as F
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import nearest_row
+from nextscale.lab.tokenizer_training.images import NamedImage, resize_to_schedule
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.correction import Correction, encode, uniforms
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
-from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
 GRIDS = nearest_row(1, 1).grids[:12]
 

@@ -16,6 +16,7 @@ from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.paper_schedules import ROWS, nearest_row
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.tables import records
+from nextscale.lab.tokenizer_training.images import NamedImage, resize_to_schedule
 from nextscale.packing import members
 from nextscale.tokenize_offline import checkpoint, extract_codes, text
 from nextscale.tokenize_offline.codes import extract, reduce_by_area
@@ -23,7 +24,6 @@ from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
 END = 151_643
 

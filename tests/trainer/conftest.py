@@ -20,7 +20,7 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
-from nextscale.trainer import checkpoint, sampling
+from nextscale.trainer import checkpoint
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.model import Decoder
@@ -65,19 +65,6 @@ def _write_packs(folder: Path, num_packs: int = 6, seed: int = 0, bitwise: bool 
         metadata = replace(metadata, num_codes=16, bitwise=True)
     (folder / "packs.json").write_bytes(metadata.to_json())
     return folder
-
-
-@pytest.fixture
-def cached_logits(monkeypatch):
-    """What the codes of each sampled image were drawn from, scale after scale."""
-    seen, draw = [], sampling.draw
-
-    def spy(logits, settings, generators):
-        seen.extend(logits.chunk(len(generators)))
-        return draw(logits, settings, generators)
-
-    monkeypatch.setattr(sampling, "draw", spy)
-    return seen
 
 
 @pytest.fixture

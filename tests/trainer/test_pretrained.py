@@ -10,6 +10,7 @@ import torch
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.hub import find_checkpoint
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
+from nextscale.lab.sampling.sampler import Sampling, sample_texts
 from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.tokenize_offline import text
 from nextscale.trainer.batch import pack_tensors
@@ -21,7 +22,6 @@ from nextscale.trainer.pretrained import (
     text_weights,
     with_initial_shape,
 )
-from nextscale.trainer.sampling import Sampling, sample_texts
 from nextscale.trainer.train import train
 
 transformers = pytest.importorskip("transformers")

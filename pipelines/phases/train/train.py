@@ -199,7 +199,7 @@ def _train(
     try:
         generate_samples = None
         if config.prompts or config.text_prompts:  # Only samples need the tokenizers' packages.
-            from nextscale.pipelines.phases.train.checkpoint_samples import prepare_samples
+            from nextscale.lab.sampling.checkpoint_samples import prepare_samples
 
             generate_samples = prepare_samples(config, tokenizer, vocabulary)
         result = train(config, show_progress, logger.info, generate_samples)

@@ -2,7 +2,7 @@
 #   nextscale run photos.yaml --until tokenize
 #   nextscale train pipelines/recipes/built_in/train_diffusion.yaml tokenized_dataset=photos.yaml
 # The same command resumes an interrupted training. Each field is documented in
-# tokenize_offline/diffusion/training.py.
+# lab/diffusion/training.py.
 
 kind: diffusion_training
 tokenized_dataset: demo # The recipe that provides the images and the tokenizer.

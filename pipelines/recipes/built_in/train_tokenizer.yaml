@@ -1,7 +1,7 @@
 # The recipe of the bundled tokenizer (tokenize_offline/weights/README.md lists its images):
 #   nextscale train pipelines/recipes/built_in/train_tokenizer.yaml images=[my/photos]
 # The same command resumes an interrupted training. Each field is documented in
-# tokenize_offline/training/recipe.py.
+# lab/tokenizer_training/recipe.py.
 
 kind: tokenizer_training
 images: [photos] # The folders or files to train on.

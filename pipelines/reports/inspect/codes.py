@@ -14,6 +14,8 @@ from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
+from nextscale.lab.diffusion.decoder import DiffusionDecoder, nextscale_weights
+from nextscale.lab.diffusion.decoder import load as load_decoder
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.pages import html
@@ -31,8 +33,6 @@ from nextscale.pipelines.reports.inspect.coded_images import (
     find_images,
 )
 from nextscale.tokenize_offline.codes import decode, reduce_by_area
-from nextscale.tokenize_offline.diffusion.decoder import DiffusionDecoder, nextscale_weights
-from nextscale.tokenize_offline.diffusion.decoder import load as load_decoder
 from nextscale.tokenize_offline.metrics import mse, psnr_db
 
 LARGE = 640  # Longer side of a complete image, in pixels.

@@ -11,7 +11,7 @@ from tests.test_imports import PRODUCT, ROOT, tree
 # The start of a path, but not a unit such as tokens/s or a sentence.
 WRITTEN_OUT = re.compile(rf"\^?/?({'|'.join(Tables)})/(?!s\b)\S*")
 # Their "samples/…" are tags of images in TensorBoard.
-WRITE_TAGS = ("tokenize_offline/diffusion/training.py", "tokenize_offline/training/train.py")
+WRITE_TAGS = ("lab/diffusion/training.py", "lab/tokenizer_training/train.py")
 
 
 def written_out(module: ast.AST) -> list[int]:

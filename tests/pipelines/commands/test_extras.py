@@ -214,12 +214,12 @@ def test_the_extras_contain_what_operators_declare():
 
 def test_choices_and_defaults_are_those_of_the_library():
     """The commands repeat them, because the help must not import the library."""
-    from nextscale.pipelines.experiments.evaluate.benchmarks import PROMPT_FILES
+    from nextscale.lab.evaluate.benchmarks import PROMPT_FILES
+    from nextscale.lab.sampling.sampler import DEFAULTS, LATENT_DEFAULTS
+    from nextscale.lab.sampling.trained_model import Generation, Mode
     from nextscale.pipelines.export.formats import WRITERS
-    from nextscale.pipelines.phases.train.trained_model import Generation, Mode
     from nextscale.pipelines.reports.simulate.scenario import Scenario
     from nextscale.pipelines.run import Step
-    from nextscale.trainer.sampling import DEFAULTS, LATENT_DEFAULTS
 
     assert (build.Step, model.Mode) == (Step, Mode)
     assert (get_args(build.Format), get_args(model.Benchmark)) == ((*WRITERS,), (*PROMPT_FILES,))

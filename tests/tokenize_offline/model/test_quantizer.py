@@ -9,11 +9,11 @@ from hypothesis import strategies as st
 
 from nextscale.infra.networks.codebook import exact_float32
 from nextscale.infra.sequence.paper_schedules import nearest_row
+from nextscale.lab.tokenizer_training.images import NamedImage, resize_to_schedule
 from nextscale.tokenize_offline.codes import to_unit
 from nextscale.tokenize_offline.model.quantizer import Quantizer
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 from nextscale.tokenize_offline.search import _topk_indices, stable_topk
-from nextscale.tokenize_offline.training.images import NamedImage, resize_to_schedule
 
 GRIDS = nearest_row(3, 4).grids[:12]
 

@@ -14,11 +14,11 @@ from torch import Tensor
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.lab.tokenizer_training.teacher import initialise
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.model import siglip2
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
-from nextscale.tokenize_offline.training.teacher import initialise
 
 transformers = pytest.importorskip("transformers")
 

@@ -7,6 +7,7 @@ import torch
 
 from nextscale.infra import config
 from nextscale.infra.errors import ConfigError
+from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
 from nextscale.tokenize_offline.model.siglip2 import Siglip2Settings
 from nextscale.tokenize_offline.model.tokenizer import (
     ResidualBlock,
@@ -14,7 +15,6 @@ from nextscale.tokenize_offline.model.tokenizer import (
     TokenizerSettings,
     double_decoder,
 )
-from nextscale.tokenize_offline.training.recipe import TrainTokenizer
 
 SMALL = TokenizerSettings(
     num_codes=32,

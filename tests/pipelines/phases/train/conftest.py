@@ -1,6 +1,5 @@
-"""Packs of random documents, and a tiny model that the commands train on them and export."""
+"""Packs of random documents, and a recipe that trains a tiny model on them."""
 
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +12,6 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
-from nextscale.pipelines.commands.cli import main
 from nextscale.tokenize_offline import checkpoint, text
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
@@ -29,31 +27,27 @@ MODEL = {
 }
 
 
-@pytest.fixture(scope="session")
-def write_packs() -> Callable[..., Path]:
-    """Writes 6 packs of 8 documents of equal length."""
+def write_packs(folder: Path, metadata: PackMetadata) -> Path:
+    """Write 6 packs of 8 documents of equal length."""
+    rng = np.random.default_rng(0)
+    schedule = first_scales(7, 6)
 
-    def write(folder: Path, metadata: PackMetadata) -> Path:
-        rng = np.random.default_rng(0)
+    def document(name: str) -> Document:
+        codes = rng.integers(0, 40, schedule.num_codes)
+        segments = Text(rng.integers(0, 30, 20)), Image(schedule, codes, codes)
+        return Document(name, 0, "t2i", "random", segments)
 
-        def document(name: str) -> Document:
-            codes = rng.integers(0, 40, first_scales(7, 6).num_codes)
-            segments = Text(rng.integers(0, 30, 20)), Image(first_scales(7, 6), codes, codes)
-            return Document(name, 0, "t2i", "random", segments)
-
-        packs = [(pack, [document(f"{pack}-{d}") for d in range(8)]) for pack in range(6)]
-        folder.mkdir(parents=True)
-        with (folder / shard_name(0)).open("wb") as file:
-            index = write_shard(file, shard_name(0), packs, Coefficients(1.0, 0.0, 0.0))
-        pq.write_table(index, folder / "index.parquet")
-        (folder / "packs.json").write_bytes(metadata.to_json())
-        return folder
-
-    return write
+    packs = [(pack, [document(f"{pack}-{d}") for d in range(8)]) for pack in range(6)]
+    folder.mkdir(parents=True)
+    with (folder / shard_name(0)).open("wb") as file:
+        index = write_shard(file, shard_name(0), packs, Coefficients(1.0, 0.0, 0.0))
+    pq.write_table(index, folder / "index.parquet")
+    (folder / "packs.json").write_bytes(metadata.to_json())
+    return folder
 
 
 @pytest.fixture(scope="session")
-def workspace(tmp_path_factory: pytest.TempPathFactory, write_packs: Callable[..., Path]) -> Path:
+def workspace(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """A folder with packs and train.yaml. Do not write here.
 
     The codes of packs/full are from the bundled tokenizer. packs/small has few codes and text ids.
@@ -75,12 +69,3 @@ def workspace(tmp_path_factory: pytest.TempPathFactory, write_packs: Callable[..
     }
     (folder / "train.yaml").write_text(yaml.safe_dump(recipe))
     return folder
-
-
-@pytest.fixture(scope="session")
-def model(workspace: Path) -> Path:
-    """The exported model, written by ``nextscale train`` and ``nextscale model export``."""
-    assert main(["train", str(workspace / "train.yaml")]) == 0
-    [checkpoint] = (workspace / "run/checkpoints").glob("step-*")
-    assert main(["model", "export", str(checkpoint), str(workspace / "model")]) == 0
-    return workspace / "model"

@@ -24,9 +24,9 @@ from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import parse_schedule
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.lab.diffusion.dataset import TokenizedImages
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.engine.table import materialize
-from nextscale.pipelines.experiments.diffusion import TokenizedImages
 from nextscale.pipelines.phases.tokenize import token_phases
 from nextscale.pipelines.recipes.recipe import Recipe, Tokenize
 from nextscale.pipelines.recipes.texts import TextRecipe

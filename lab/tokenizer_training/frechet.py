@@ -1,0 +1,69 @@
+"""Feature networks for the Fréchet distance between images and their reconstructions.
+
+The distance depends on the network. It is an FID (Heusel et al. 2017, arXiv:1706.08500) only with
+the Inception network of 2015, and it is only comparable for the same images.
+"""
+
+import warnings
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+import torch.nn.functional as F
+from torch import Tensor, nn
+
+from nextscale.infra.errors import ConfigError
+from nextscale.lab.tokenizer_training.teacher import EfficientNetTeacher
+
+_INCEPTION_SIZE = (299, 299)
+
+
+class FeatureNetwork(nn.Module):
+    """A network from images [B, 3, H, W] in [-1, 1] to features [B, num_features]."""
+
+    def __init__(self, name: str, num_features: int, extract: Callable[[Tensor], Tensor]) -> None:
+        super().__init__()
+        self.name = name
+        self.num_features = num_features
+        self.extract = extract
+
+    def forward(self, pixels: Tensor) -> Tensor:
+        # The Fréchet distance is returned with the precision of the features.
+        return self.extract(pixels).double()
+
+
+def efficientnet_features(teacher: EfficientNetTeacher) -> FeatureNetwork:
+    """Return a network that averages the teacher's 112 features over an image, without resizing."""
+    return FeatureNetwork(
+        "efficientnet_lite0", teacher.dim, lambda pixels: teacher(pixels).mean(dim=(2, 3))
+    )
+
+
+def load_inception(path: str | Path, device: str | torch.device = "cpu") -> FeatureNetwork:
+    """Load a TorchScript network from [B, 3, 299, 299] in [-1, 1] to [B, d] or [B, d, 1, 1].
+
+    Images are resized with antialiased bicubic interpolation, as in clean-fid. The layers of
+    clean-fid's ``inception-2015-12-05.pt`` have this interface, the file itself does not:
+
+        torch.jit.load("inception-2015-12-05.pt").layers.save("inception.pt")
+
+    Raises ConfigError if the file is missing or is not a TorchScript file.
+    """
+    try:
+        with warnings.catch_warnings():
+            # TorchScript is deprecated, but the Inception network of 2015 has no other format.
+            warnings.filterwarnings("ignore", "`torch.jit", FutureWarning)
+            network = torch.jit.load(str(path), map_location=device).eval()  # type: ignore[no-untyped-call]
+    except (RuntimeError, ValueError) as error:
+        reason = str(error).partition("\n")[0]
+        raise ConfigError(f"frechet: {path} cannot be loaded as TorchScript: {reason}") from None
+
+    def extract(pixels: Tensor) -> Tensor:
+        resized = F.interpolate(
+            pixels, size=_INCEPTION_SIZE, mode="bicubic", align_corners=False, antialias=True
+        )
+        return network(resized.clamp(-1, 1)).flatten(1)
+
+    with torch.inference_mode():
+        num_features = extract(torch.zeros(1, 3, *_INCEPTION_SIZE, device=device)).shape[1]
+    return FeatureNetwork(Path(path).stem, num_features, extract)

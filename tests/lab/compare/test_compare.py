@@ -1,0 +1,249 @@
+"""`nextscale compare` with real trainings of a few steps. `make demo-compare` shows a result."""
+
+import json
+import shutil
+from collections import Counter
+
+import pytest
+import yaml
+
+import nextscale
+from nextscale.examples.demo import shapes
+from nextscale.lab.compare.variants import load_experiment
+from nextscale.pipelines.commands.cli import main
+from nextscale.pipelines.phases.curate.inputs import KnownCodesInput
+from nextscale.pipelines.recipes.built_in import recipe_path
+from nextscale.tokenize_offline.extract_codes import ExtractCodes
+from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+
+LEFT = [{"name": "side", "keep": "contains(caption, 'left')"}]
+CHANGES = {
+    "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
+    "hold_out": 0.15,
+    "duplicates.gate": "contains(caption, 'left')",  # must not hide copies of held-out images
+    "tokenize.pool.workers": 1,
+    "decide.rules": [{"name": "side", "keep": "NOT contains(caption, 'top')"}],
+    "train.warmup_steps": 2,
+    "train.model.num_layers": 1,
+    "evaluate.num_images": 4,
+    "evaluate.num_documents": 8,
+}
+VARIANTS = {
+    "baseline": {},
+    "left": {"decide.rules": LEFT},
+    "recaptioned": {"documents.text": ["I see {text}"], "mix": {"texts.yaml": 0.25}},
+    "exploding": {"train.learning_rate": 1e4},
+}
+
+
+def write_experiment(folder, variants, **settings):
+    paths = {"workspace": f"{folder}/workspace", "sources.shuffled.path": f"{folder}/images"}
+    experiment = {
+        "kind": "comparison",
+        "recipe": "demo_captions",
+        "changes": CHANGES | paths,
+        "variants": variants,
+    }
+    experiment |= {"tokens": 6_000, "seeds": 2, "num_gpus": 0, **settings}
+    (folder / "trial.yaml").write_text(yaml.safe_dump(experiment, sort_keys=False))
+    return folder / "trial.yaml"
+
+
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("compare")
+    shapes.write_shapes(folder / "images", 2, shapes.PLAIN)
+    for file in sorted((folder / "images").iterdir())[:80]:  # half of the images have a copy
+        shutil.copy(file, file.with_name(f"copy-{file.name}"))
+    lines = (json.dumps({"text": f"There are {n} apples in {n * n} boxes."}) for n in range(40))
+    (folder / "texts").mkdir()
+    (folder / "texts/all.jsonl").write_text("\n".join(lines))
+    source = {"name": "words", "kind": "jsonl", "path": f"{folder}/texts"}
+    texts = {"dataset": "words", "media": "text", "workspace": "unused", "sources": [source]}
+    (folder / "texts.yaml").write_text(yaml.safe_dump(texts | {"scores": [], "tokenize": {}}))
+    return folder
+
+
+@pytest.fixture(scope="module")
+def comparison(folder, ray_session):
+    return nextscale.compare(write_experiment(folder, VARIANTS))
+
+
+@pytest.fixture
+def sql(comparison, folder):
+    return lambda query: nextscale.connect(folder / "workspace").sql(query).fetchall()
+
+
+def packed(sql, record):
+    """Return the hash and the caption of each packed copy of an image."""
+    return sql(f"""
+        SELECT sha256, caption FROM pack_plan JOIN documents USING (doc_id)
+        JOIN scores ON sample_id = sample_ids[1]
+        WHERE pack_set = '{record.table[6:]}' AND scores.source = 'shuffled'
+    """)
+
+
+@pytest.mark.integration
+def test_no_variant_trains_on_the_held_out_set_which_no_rule_has_changed(comparison, sql):
+    held_out = dict(packed(sql, comparison.held_out.packs))
+    assert any("top" in caption for caption in held_out.values())  # all variants reject these
+    for runs in comparison.runs.values():
+        for training, _ in runs:
+            images = dict(packed(sql, training.packs))
+            assert images
+            assert images.keys().isdisjoint(held_out)
+            assert not any("top" in caption for caption in images.values())
+
+
+@pytest.mark.integration
+def test_all_trainings_have_the_same_tokens_and_state_their_epochs(comparison, sql):
+    rows = sql("SELECT variant, num_tokens, num_distinct_documents, epochs FROM trainings")
+    assert len(rows) == 10
+    for variant, num_tokens, num_documents, epochs in rows:
+        assert num_tokens == pytest.approx(6_000, abs=80)
+        copies = packed(sql, comparison.runs[variant][0][0].packs)
+        assert epochs == pytest.approx(len(copies) / num_documents, rel=0.05)
+    [_, texts] = comparison.runs["recaptioned"][0][0].packs.metadata["components"]
+    assert texts["share"] == pytest.approx(0.25, abs=0.01)
+
+
+@pytest.mark.integration
+def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed(comparison, sql):
+    def documents(arm, seed):
+        name = comparison.runs[arm][seed][0].packs.table[6:]
+        return set(sql(f"SELECT doc_id FROM pack_plan WHERE pack_set = '{name}'"))
+
+    [(_, random)] = [arm.references for arm in comparison.arms if arm.name == "left"]
+    assert documents("left", 0) == documents("left", 1)
+    assert len(documents(random, 0)) == len(documents(random, 1)) == len(documents("left", 0))
+    assert documents(random, 0) != documents(random, 1)
+    assert documents(random, 0) <= documents("baseline", 0)
+
+
+@pytest.mark.integration
+def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison, sql, folder):
+    verdicts = sql(
+        "SELECT variant, verdict, difference_low <= difference_high "
+        "FROM comparisons WHERE is_primary"
+    )
+    assert Counter(variant for variant, *_ in verdicts) == {
+        "left": 2,
+        "recaptioned": 1,
+        "exploding": 1,
+    }
+    for variant, verdict, has_interval in verdicts:
+        assert (verdict == "diverged") == (variant == "exploding") == (not has_interval)
+    assert "seed 1: " in next(line for line in comparison.lines() if line.startswith("exploding"))
+    # Other losses of models with restricted vocabularies cannot be compared.
+    measures = {name for (name,) in sql("SELECT measure FROM comparisons")}
+    assert {"image_loss", "mmd", "position"} <= measures
+    assert "text_loss" not in measures
+
+
+@pytest.mark.integration
+def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, folder):
+    page = (folder / "workspace/comparison-trial.html").read_text()
+    removed = page.partition("<h4>removed</h4>")[2].partition("<h4>")[0]
+    assert removed.count("<img") == 6
+    assert "on the left" not in removed
+    assert "</del><br>I see a " in page
+    assert page.count('alt="left"') == 4
+    assert page.count("<polyline") == 4
+
+
+@pytest.mark.integration
+def test_new_captions_reuse_the_codes_of_images(comparison, sql):
+    codes = sql("""
+        SELECT count(DISTINCT list_filter(token_segments, lambda s: s.kind = 'image')), count(*)
+        FROM tokens WHERE dataset LIKE 'trial-%' GROUP BY sample_ids HAVING count(*) > 1
+    """)
+    assert set(codes) == {(1, 2)}
+    # Without the known codes, this phase would need the tokenizer.
+    variants = [arm.selection for arm in comparison.arms if arm.name in ("baseline", "recaptioned")]
+    known = ((variants[0].documents, variants[0].component.tokens),)
+    source, storage = (
+        KnownCodesInput(variants[1].documents, known),
+        comparison.held_out.recipe.storage,
+    )
+    batch = source.load(storage, source.rows(storage, 0))
+    operator = ExtractCodes(level=64, tokenizer=Nextscale(weights="missing"))
+    assert operator(batch)["num_tokens"].null_count == 0
+
+
+@pytest.mark.integration
+def test_only_new_variants_are_trained_although_the_union_grows(comparison, folder, capsys):
+    storage = comparison.held_out.recipe.storage
+    before = {path: time for path, _, time in storage.ages("train") if "result-" in path}
+    sweep = {"decide.rules.side.keep": ["true", "NOT contains(caption, 'top')"]}
+    file = write_experiment(folder, {"baseline": {}, "left": VARIANTS["left"], "more": sweep})
+    assert main(["compare", str(file), "name=trial", "--dry-run"]) == 0
+    assert "2 of 10 trainings are new" in capsys.readouterr().err
+    assert main(["compare", str(file)]) == 0
+    after = {path: time for path, _, time in storage.ages("train") if "result-" in path}
+    assert before.items() <= after.items()
+    assert len(after) == len(before) + 2
+    assert "undecided (equal results)" in capsys.readouterr().out.splitlines()[-1]
+    assert "<h2>Sweep more</h2>" in storage.read("comparison-trial.html").decode()
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("variant", "settings", "message"),
+    [
+        ({"decide.rules.side.keep": "width < 0"}, {}, "variant `other` keeps no document"),
+        (
+            {"decide.rules.side.keep": "wdth < 0"},
+            {},
+            "variant `other`: rule `side`: unknown column",
+        ),
+        ({"train.seed": 9}, {"measure": "fid"}, "measure is fid: choose one of all_right, colour"),
+        ({"train.seed": 9}, {"minimise": ["colur"]}, "minimise has colur: choose one of"),
+        ({"train.micro_batches": 5}, {"tokens": 9_000}, "train.micro_batches is 5: lower it"),
+        ({"train.warmup_steps": 99}, {}, "train.warmup_steps is 99: raise `tokens`"),
+    ],
+)
+def test_mistakes_in_data_stop_before_any_training(
+    comparison, folder, capsys, variant, settings, message
+):
+    storage = comparison.held_out.recipe.storage
+    before = storage.names("train/trial")
+    file = write_experiment(folder, {"baseline": {}, "other": variant}, **settings)
+    assert main(["compare", str(file)]) == 2
+    assert message in capsys.readouterr().err.splitlines()[-1]
+    assert storage.names("train/trial") == before
+
+
+@pytest.mark.parametrize(
+    ("variant", "settings", "message"),
+    [
+        ({"train.lerning_rate": 1}, {}, "variant `other`: unknown key `train.lerning_rate`"),
+        ({"train.learning_rate": [1, -1]}, {}, "learning_rate is -1.0"),
+        ({"hold_out": 0.3}, {}, "`hold_out` must be equal in all variants"),
+        ({"train.steps": 9}, {}, "follows from `tokens`"),
+        ({"documents.level": 128, "tokenize.operator.level": 128}, {}, "set `measure: mmd`"),
+        ({}, {"measure": "text_loss"}, "restrict_text_vocabulary"),
+        ({"mix": {"demo": 1.0}}, {}, "whose sum is less than 1"),
+        ({"train": {"learning_rate": 1}}, {}, "write `train.learning_rate`"),
+        ({"mix": {"demo": [0.1, 0.2]}}, {}, "add more variants"),
+        ({}, {"seeds": 1}, "seeds is 1"),
+        ({}, {"token": 1}, "did you mean `tokens`"),
+    ],
+)
+def test_mistakes_in_the_file_have_one_line(tmp_path, capsys, variant, settings, message):
+    file = write_experiment(tmp_path, {"baseline": {}, "other": variant}, **settings)
+    assert main(["compare", str(file)]) == 2
+    [line] = capsys.readouterr().err.splitlines()
+    assert message in line
+    assert not (tmp_path / "workspace").exists()
+
+
+def test_lists_are_swept_unless_the_setting_is_a_list(tmp_path):
+    variants = {
+        "rate": {"train.learning_rate": [0.1, 0.2], "documents.text": ["a {text}", "{text}"]},
+        "baseline": {"train.betas": [0.5, 0.6]},
+    }
+    _, loaded = load_experiment(write_experiment(tmp_path, variants))
+    assert [variant.name for variant in loaded] == ["baseline", "rate-1", "rate-2"]
+    assert [v.recipe.train["learning_rate"] for v in loaded[1:]] == [0.1, 0.2]
+    assert loaded[2].recipe.documents.text == ("a {text}", "{text}")
+    assert load_experiment(recipe_path("demo_compare"))[0].name == "demo_compare"

@@ -1,0 +1,63 @@
+"""The statistics of `compare`, on simulated results."""
+
+import numpy as np
+import pytest
+from scipy import stats
+
+from nextscale.lab.compare.verdicts import judge_difference
+
+
+def simulate(rng, num_variants, num_seeds, effect=0.0):
+    """Return results [1 + variants, seeds] in which seeds differ much more than variants."""
+    results = 10 * rng.normal(size=num_seeds) + rng.normal(size=(1 + num_variants, num_seeds))
+    results[1:] += effect
+    return results
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("num_variants", [1, 5])
+def test_equal_variants_rarely_get_any_verdict(num_variants):
+    rng, wrong = np.random.default_rng(0), []
+    for _ in range(400):
+        baseline, *variants = simulate(rng, num_variants, 3)
+        verdicts = {judge_difference(v, baseline, num_variants).verdict for v in variants}
+        wrong.append(verdicts != {"undecided"})
+    assert 0.02 < np.mean(wrong) < 0.08
+
+
+def test_the_interval_is_that_of_the_paired_test():
+    values, reference = [3.1, 4.4, 2.0, 5.9], [3.0, 4.0, 1.2, 5.5]
+    result = judge_difference(values, reference, 2)
+    expected = stats.ttest_rel(values, reference).confidence_interval(0.975)
+    assert (result.low, result.high) == pytest.approx(expected)
+    assert (result.value, result.difference) == pytest.approx((3.85, 0.425))
+
+
+def test_the_direction_of_the_measure_decides():
+    higher, lower = [2.0, 3.1, 4.0], [1.0, 2.0, 3.1]
+    assert judge_difference(higher, lower, 1).verdict == "better"
+    assert judge_difference(lower, higher, 1).verdict == "worse"
+    assert judge_difference(higher, lower, 1, is_lower_better=True).verdict == "worse"
+    assert judge_difference(lower, higher, 1, is_lower_better=True).verdict == "better"
+
+
+def test_equal_results_are_undecided_with_any_number_of_seeds():
+    assert judge_difference([1.0, 2.0], [1.0, 2.0], 1) == ("undecided", 1.5, 0, 0, 0, None)
+
+
+def test_the_estimated_seeds_decide_four_of_five_experiments():
+    # The differences have the mean 1 and the standard deviation 2.
+    num_seeds = judge_difference([-1.0, 1.0, 3.0], [0.0] * 3, 1).seeds_needed
+    assert num_seeds == 34  # as in tables of the t-test for d = 0.5
+    rng = np.random.default_rng(0)
+    results = (simulate(rng, 1, num_seeds, effect=0.5**0.5) for _ in range(300))
+    decided = [judge_difference(v, baseline, 1).verdict == "better" for baseline, v in results]
+    assert 0.72 < np.mean(decided) < 0.88
+
+
+def test_differences_that_are_equal_by_chance_do_not_decide():
+    """Shares of 16 images have few values."""
+    verdict = judge_difference([0.5, 0.75, 0.625], [0.625, 0.875, 0.75], 1)
+    assert verdict.verdict == "undecided"
+    assert verdict.low < 0 < verdict.high
+    assert judge_difference([1.0] * 3, [0.0] * 3, 1).verdict == "better"

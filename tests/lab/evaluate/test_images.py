@@ -1,0 +1,27 @@
+"""The networks that rate generated images run on the device of the model."""
+
+from types import SimpleNamespace
+
+import numpy as np
+import pytest
+
+from nextscale.lab.evaluate.images import ImageMeasures
+from nextscale.operators.image.aesthetics import Aesthetics
+from nextscale.pipelines.recipes.recipe import Evaluate
+from tests.simulated_gpu import simulate_gpu
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("device", "own_device", "on_gpu"),
+    [("cpu", "auto", [False, False]), ("cuda:0", "cpu", [False, True])],
+)
+def test_measures_use_the_given_device_unless_they_name_one(device, own_device, on_gpu):
+    section = Evaluate(operators=(Aesthetics(device=own_device, batch_rows=1),))
+    images = [np.full((64, 64, 3), 128, np.uint8)]
+    with simulate_gpu() as transfers:
+        measures = ImageMeasures(SimpleNamespace(evaluate=section, encoder=None), device)
+        measures.rate(images, ["grey"])
+        num_waits = transfers.num_waits
+        measures.features(images)
+    assert [num_waits > 0, transfers.num_waits > num_waits] == on_gpu

@@ -1,0 +1,302 @@
+"""GRPO with prefix tuning: what a run trains, lost rewards, and how it resumes."""
+
+import json
+import shutil
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from torch.nn import functional as F
+
+from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.lab.reinforce.loop import Condition, reinforce
+from nextscale.lab.sampling.sampler import Sampling, sample_images
+from nextscale.trainer.batch import pack_tensors
+from nextscale.trainer.config import ReinforceConfig
+from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
+from nextscale.trainer.train import train
+from tests.lab.sampling.test_sampler import whole_logits
+from tests.processes import run_code
+from tests.schedules import first_scales
+
+PROMPT = [Text(np.array([1, 2, 3]), loss=False)]
+PROMPTS = [Condition(PROMPT), Condition([])]
+SCHEDULE = first_scales(7, 5)
+
+
+@pytest.fixture(scope="module")
+def model(tmp_path_factory, run_config):
+    folder = tmp_path_factory.mktemp("reinforce")
+    result = train(run_config(folder, steps=1, zero_stage=0))
+    export(result.checkpoint, folder / "model", torch.float32)
+    return folder / "model"
+
+
+@pytest.fixture
+def config(model, tmp_path):
+    return ReinforceConfig(
+        model=str(model), output=str(tmp_path / "run"), steps=4, micro_batches=2,
+        group_size=4, trained_scales=3, updates=2, learning_rate=1e-2, zero_stage=0,
+        checkpoint_every=2, num_threads=1,
+    )  # fmt: skip
+
+
+def few(groups):
+    """The share of small codes."""
+    return [{"few": (group.codes < 10).mean(axis=1)} for group in groups]
+
+
+def run(config, rewards=few):
+    """Return the checkpoint and the log, without times."""
+    reinforce(config, PROMPTS, SCHEDULE, {"few": 2.0}, rewards)
+    lines = (Path(config.output) / "log.jsonl").read_text().splitlines()
+    log = [{k: v for k, v in json.loads(x).items() if not k.endswith("_s")} for x in lines]
+    return sorted((Path(config.output) / "checkpoints").iterdir())[-1], log
+
+
+@pytest.mark.integration
+def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, weights_of):
+    whole, log = run(replace(config, output=str(tmp_path / "whole")))
+    run(replace(config, steps=2))
+    resumed, resumed_log = run(config)
+    assert resumed_log == log
+    expected = weights_of(whole)
+    for name, values in weights_of(resumed).items():
+        assert torch.equal(values, expected[name]), name
+    assert [entry["step"] for entry in log] == [1, 2, 3, 4]
+    assert log[0]["reward"] == 2 * log[0]["rewards"]["few"]
+    assert log[0]["divergence"] < log[-1]["divergence"]
+    exported = Path(config.output) / "model-00000004"
+    assert read_model_metadata(exported).step == 4
+    found = load_model(exported).lm_head.weight
+    assert torch.equal(found, expected["lm_head.weight"].bfloat16())
+    with pytest.raises(ConfigError, match="has group_size 4, this run has 5: restore"):
+        run(replace(config, group_size=5))
+
+
+@pytest.mark.integration
+def test_each_seed_samples_other_images(config, tmp_path):
+    images = []
+
+    def keep(groups):
+        images.extend(codes.tobytes() for group in groups for codes in group.codes)
+        return few(groups)
+
+    for seed in (0, 1, 2**32):
+        run(replace(config, steps=1, seed=seed, output=str(tmp_path / str(seed))), keep)
+    assert len(set(images)) == len(images) == 3 * 2 * 4
+
+
+@pytest.mark.integration
+def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, model, tmp_path):
+    reference = shutil.copytree(model, tmp_path / "reference")
+    config = replace(config, steps=1, decay="cosine", model=str(reference))
+    run(config)
+    with pytest.raises(ConfigError, match="the decay ends at step 2 instead of 1"):
+        run(replace(config, steps=2))
+    checkpoint, log = run(replace(config, steps=2, reschedule_at=1))
+    assert [entry["learning_rate"] for entry in log] == pytest.approx([0.005, 0.0025])
+    export(checkpoint, tmp_path / "other")
+    (tmp_path / "other/model.safetensors").replace(reference / "model.safetensors")
+    with pytest.raises(ConfigError, match="has reference checksum"):
+        run(replace(config, steps=2))
+
+
+def test_a_card_lists_all_trainings_of_the_weights(config, run_config, tmp_path):
+    tuned = reinforce(replace(config, steps=1), PROMPTS, SCHEDULE, {"few": 2.0}, few)
+    stage = run_config(tmp_path / "last", steps=1, zero_stage=0, initialise_from=str(tuned))
+    origin = {
+        "name": "cats",
+        "version": "v-1",
+        "recipe": "a.yaml",
+        "nextscale": "1",
+        "num_packs": 6,
+    }
+    for table in ("components", "sources", "rules", "tokenizers", "operators", "tables"):
+        origin[table] = []
+    origin["licences"] = [{"source": "zoo", "licence": "CC0", "samples": 7}]
+    Path(stage.packs, "provenance.json").write_text(json.dumps(origin))
+    train(stage)
+
+    # The resumed run has seen the removed samples, and no longer needs its initial model.
+    Path(stage.packs, "provenance.json").write_text(json.dumps(origin | {"licences": []}))
+    shutil.rmtree(tuned)
+    checkpoint = train(replace(stage, steps=2)).checkpoint
+    (tmp_path / "model").mkdir()
+    (tmp_path / "model/README.md").write_text("Ours.\n")
+    export(checkpoint, tmp_path / "model")
+
+    card = (checkpoint / "README.md").read_text()
+    assert (tmp_path / "model/README.md").read_text() == f"Ours.\n{card}"
+    _, first, second, third = card.split("\n## ")
+    assert "| initial weights | random |" in first
+    assert "was not recorded" in first
+    assert "| reward | 2 x few |" in second
+    assert "| steps | 2 |" in third
+    assert "| zoo | CC0 | 7 |" in third
+    assert str(tmp_path) not in card
+
+
+def test_samples_that_fail_do_not_end_a_run(config):
+    def fail(_):
+        raise torch.OutOfMemoryError
+
+    exported = reinforce(replace(config, steps=1), PROMPTS, SCHEDULE, {"few": 1.0}, few, None, fail)
+    assert read_model_metadata(exported).step == 1
+
+
+def test_only_the_first_scales_are_trained(config, model, weights_of):
+    """The embedding of a scale only has a gradient from the codes of this and later scales."""
+    start = load_model(model).state_dict()["vision.scale_embedding.weight"]
+    checkpoint, _ = run(replace(config, steps=1))
+    rows = (weights_of(checkpoint)["vision.scale_embedding.weight"] != start).any(dim=1)
+    assert rows.nonzero().flatten().tolist() == [1, 2]  # <boi> has none
+
+
+@pytest.mark.integration
+def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_logits):
+    """Every logit of a later scale equals a forward pass of the initial model."""
+    start, end = load_model(model), SCHEDULE.code_ends[2]
+    run(replace(config, steps=8, micro_batches=1))
+    again = replace(config, steps=2, model=f"{config.output}/model-00000008")
+    run(replace(again, output=str(tmp_path / "again")))
+    with pytest.raises(ConfigError, match="was trained with 3: use the same number"):
+        run(replace(again, output=str(tmp_path / "other"), trained_scales=2))
+    for folder in (again.model, tmp_path / "again/model-00000002"):
+        trained, later = load_for_sampling(folder, torch.device("cpu"))
+        cached_logits.clear()
+        codes = sample_images(trained, [PROMPT], SCHEDULE, Sampling(guidance=2.0), later=later)[0]
+        found = torch.cat(cached_logits)
+        expected, without = (
+            whole_logits(start, prompt, SCHEDULE, codes) for prompt in (PROMPT, [])
+        )
+        difference = (found - (without + 2 * (expected - without))).abs()
+        assert difference[end:].max() < 1e-4
+        assert difference[:end].max() > 0.1
+
+
+@pytest.mark.integration
+def test_edits_are_sampled_and_trained_with_their_input_images(config, model, cached_logits):
+    """The reference is REINFORCE with a whole forward pass over each document, and autograd."""
+    rng, wide, groups = np.random.default_rng(0), first_scales(20, 5), []
+    inputs = [
+        Image(schedule, *[rng.integers(0, 40, schedule.num_codes)] * 2, "condition", loss=False)
+        for schedule in (wide, SCHEDULE)
+    ]
+    prompts = [Condition([*inputs, *PROMPT], wide), Condition(PROMPT)]
+
+    def rewards(sampled):
+        groups.extend(sampled)
+        return [{"edit": np.array([0.0, 1, 5, 2])}, {"image": np.array([3.0, 0, 1, 1])}]
+
+    config = replace(config, steps=1, updates=1, scale_alpha=0.0, guidance=1.0)
+    reinforce(config, prompts, SCHEDULE, {"edit": 1.0, "image": 2.0}, rewards)
+    entry = json.loads((Path(config.output) / "log.jsonl").read_text())
+    assert (entry["lost_groups"], entry["rewards"]) == (0, {"edit": 2.0, "image": 1.25})
+    start, loss = load_model(model), 0.0
+    sampled_logits = torch.cat(cached_logits[: 4 * wide.num_scales : 4])  # of the first image
+    expected = whole_logits(start, prompts[0].segments, wide, groups[0].codes[0])
+    torch.testing.assert_close(sampled_logits, expected, atol=1e-4, rtol=1e-4)
+    assert (expected - whole_logits(start, PROMPT, wide, groups[0].codes[0])).abs().max() > 1e-3
+    cases = zip(prompts, (wide, SCHEDULE), groups, rewards([]), strict=True)
+    for prompt, schedule, group, reward in cases:
+        [values], end = reward.values(), schedule.code_ends[2]
+        for codes, advantage in zip(
+            group.codes, (values - values.mean()) / values.std(), strict=True
+        ):
+            sequence = layout([[*prompt.segments, Image(schedule, codes, codes)]], start.vocabulary)
+            logits = start.logits(pack_tensors(sequence, start.config, 0.0))
+            logits = logits[sequence.images[-1].start :][:end, start.vocabulary.first_code :]
+            loss += advantage * F.cross_entropy(logits, torch.from_numpy(codes[:end])) / 8
+    loss.backward()
+    norm = torch.nn.utils.get_total_norm([p.grad for p in start.parameters() if p.grad is not None])
+    assert entry["gradient_norm"] == pytest.approx(norm.item(), rel=1e-3)
+
+
+@pytest.mark.integration
+def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of):
+    def incomplete(groups):
+        rewards = few(groups)
+        rewards[1]["few"][2] = np.nan
+        return rewards
+
+    short = replace(config, steps=1)
+    lost, [entry] = run(replace(short, output=str(tmp_path / "lost")), incomplete)
+    assert entry["lost_groups"] == 1
+    alone, _ = run(replace(short, micro_batches=1, output=str(tmp_path / "alone")))
+    expected = weights_of(alone)
+    for name, values in weights_of(lost).items():
+        torch.testing.assert_close(values, expected[name], atol=1e-6, rtol=1e-5)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("reward", "steps", "message"),
+    [
+        (np.nan, 1, "no group of the last 1 steps"),
+        (np.nan, 1000, "no group of the last 3 steps"),
+        (0.5, 2, "always had the same reward"),
+    ],
+)
+def test_an_unchanged_model_is_not_exported(config, monkeypatch, reward, steps, message):
+    monkeypatch.setattr("nextscale.lab.reinforce.loop.MAX_LOST_STEPS", 3)
+    with pytest.raises(ConfigError, match=message):
+        run(
+            replace(config, steps=steps), lambda groups: [{"few": np.full(4, reward)}] * len(groups)
+        )
+    assert not list(Path(config.output).glob("model-*"))
+    run(replace(config, steps=3))  # with repaired rewards
+    assert list(Path(config.output).glob("model-*"))
+
+
+RANK = """
+import sys
+import numpy as np
+from nextscale.infra.config import load
+from nextscale.infra.sequence.layout import Text
+from nextscale.trainer.config import ReinforceConfig
+from nextscale.lab.reinforce.loop import Condition, reinforce
+from tests.schedules import first_scales
+
+def few(groups):
+    return [{"few": (group.codes < 10).mean(axis=1)} for group in groups]
+
+prompts = [Condition([Text(np.array([1, 2, 3]), loss=False)]), Condition([])]
+reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few": 2.0}, few)
+"""
+
+
+@pytest.mark.integration
+def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_recipe, weights_of):
+    alone, [entry] = run(replace(config, steps=1))
+    two = replace(config, steps=1, micro_batches=1, zero_stage=3, output=str(tmp_path / "two"))
+    run_code(RANK, write_recipe(two, tmp_path / "two.yaml"), num_ranks=2)
+    [together] = (tmp_path / "two/checkpoints").iterdir()
+    expected = weights_of(alone)
+    for name, values in weights_of(together).items():
+        torch.testing.assert_close(values, expected[name], atol=1e-4, rtol=1e-3)
+    two_entry = json.loads((tmp_path / "two/log.jsonl").read_text())
+    assert two_entry["reward"] == pytest.approx(entry["reward"])
+
+
+@pytest.mark.parametrize(
+    ("wrong", "message"),
+    [
+        ({"group_size": 1}, "group_size is 1: use at least 2"),
+        ({"trained_scales": 0}, "trained_scales is 0: use at least 1"),
+        ({"updates": 0}, "updates is 0"),
+        ({"clip": 1.0}, "clip is 1.0"),
+        ({"kl_weight": -1.0}, "kl_weight is -1.0"),
+    ],
+)
+def test_impossible_settings_are_rejected(config, wrong, message):
+    with pytest.raises(ValueError, match=message):
+        replace(config, **wrong)
+
+
+def test_more_trained_scales_than_the_images_have_are_rejected(config):
+    with pytest.raises(ConfigError, match="trained_scales is 6: the images have 1 to 5 scales"):
+        reinforce(replace(config, trained_scales=6), PROMPTS, SCHEDULE, {}, lambda _: [])

@@ -1,0 +1,95 @@
+"""The objective and its gradient equal a computation with loops and the whole image."""
+
+import math
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from nextscale.infra.sequence.layout import Image, Text, layout
+from nextscale.lab.reinforce.policy import cross_entropy_weights, normalise_rewards
+from nextscale.lab.sampling.sampler import Sampling, image_documents, sample_images
+from nextscale.trainer.batch import pack_tensors
+from nextscale.trainer.loss import scale_weights
+from tests.schedules import first_scales
+
+PROMPT = [Text(np.array([3, 1, 4]), loss=False)]
+SCHEDULE, TRAINED = first_scales(7, 5), 3
+CLIP, KL_WEIGHT = 0.2, 0.3
+
+
+def whole_log_probabilities(model, codes):
+    """[N] of the image's codes, in a forward pass over all of its scales."""
+    sequence = layout([[*PROMPT, Image(SCHEDULE, codes, codes)]], model.vocabulary)
+    start = sequence.images[0].start
+    logits = model.logits(pack_tensors(sequence, model.config, 0.9))
+    logits = logits[start : start + len(codes), model.vocabulary.first_code :]
+    return logits.log_softmax(-1).gather(1, torch.tensor(codes, dtype=torch.int64)[:, None])[:, 0]
+
+
+def objective_by_loops(model, images, rewards, old, reference):
+    grids = SCHEDULE.grids[:TRAINED]
+    weights = np.repeat(scale_weights(grids, 0.9), [height * width for height, width in grids])
+    mean = sum(rewards) / len(rewards)
+    deviation = math.sqrt(sum((r - mean) ** 2 for r in rewards) / len(rewards))
+    total, clipped = 0.0, 0
+    for image, codes in enumerate(images):
+        advantage = (rewards[image] - mean) / deviation
+        current = whole_log_probabilities(model, codes)
+        for i, weight in enumerate(weights):
+            ratio = torch.exp(current[i] - old[image][i])
+            bounded = min(max(ratio.item(), 1 - CLIP), 1 + CLIP)
+            gain = ratio * advantage
+            if bounded != ratio.item() and bounded * advantage < gain.item():
+                gain, clipped = bounded * advantage, clipped + 1
+            apart = reference[image][i] - current[i]
+            divergence = torch.exp(apart) - apart - 1
+            total = total + weight * (KL_WEIGHT * divergence - gain)
+    return total / (len(images) * len(weights)), clipped
+
+
+def test_the_gradient_is_that_of_the_whole_objective(model):
+    torch.manual_seed(1)
+    images = sample_images(
+        model, [PROMPT] * 4, SCHEDULE, Sampling(seed=5, guidance=1, temperature=1)
+    )
+    rewards = [0.3, -1.0, 2.0, 0.4]
+    with torch.no_grad():
+        whole = torch.stack([whole_log_probabilities(model, codes) for codes in images])
+    end = SCHEDULE.code_ends[TRAINED - 1]
+    old, reference = (whole[:, :end] + 0.2 * torch.randn(4, end) for _ in range(2))
+
+    expected, num_clipped = objective_by_loops(model, images, rewards, old, reference)
+    parameters = [p for name, p in model.named_parameters() if name != "embed_tokens.weight"]
+    gradients = torch.autograd.grad(expected, parameters)
+
+    vocabulary = model.vocabulary
+    sequence = image_documents([PROMPT] * 4, SCHEDULE, images[:, :end], vocabulary)
+    pack = pack_tensors(sequence, model.config, 0.9)
+    is_code = pack.target_scale > 0
+    of_codes = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}
+    pack = replace(pack, **of_codes)
+    with torch.no_grad():
+        current = -model(pack, vocabulary.first_code).cross_entropy.view(4, end)
+    torch.testing.assert_close(current, whole[:, :end], atol=1e-5, rtol=1e-5)
+    weights, parts = cross_entropy_weights(
+        current,
+        old,
+        reference,
+        normalise_rewards(torch.tensor(rewards))[:, None],
+        pack.weights.view(4, end),
+        CLIP,
+        KL_WEIGHT,
+    )
+    found = float((parts.loss * pack.weights.view(4, end)).sum() / pack.weights.sum())
+    assert found == pytest.approx(expected.item(), abs=1e-5)
+    assert int(parts.is_clipped.sum()) == num_clipped > 3
+    loss = model(replace(pack, weights=weights.flatten()), vocabulary.first_code).loss
+    for ours, theirs in zip(torch.autograd.grad(loss, parameters), gradients, strict=True):
+        torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=1e-4)
+
+
+def test_equal_rewards_have_no_advantage():
+    assert normalise_rewards(torch.full((5,), 0.1)).tolist() == [0.0] * 5
+    assert normalise_rewards(torch.tensor([1.0, 3.0])).tolist() == [-1.0, 1.0]

@@ -1,0 +1,79 @@
+"""Sampling from a model whose inputs are the latents of a calibration."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+import torch.nn.functional as F
+
+from nextscale.infra.networks.calibration import read_calibration
+from nextscale.infra.networks.codebook import from_bits, to_bits
+from nextscale.infra.networks.latent_codebook import LatentCodebook, approximate
+from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.lab.sampling.sampler import Sampling, draw_successive_bits, sample_images
+from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
+from nextscale.trainer.batch import pack_tensors
+from nextscale.trainer.latent_head import bit_logits, bit_parameters
+from nextscale.trainer.loss import bit_cross_entropy
+from nextscale.trainer.model import Decoder
+from tests.trainer.conftest import TINY
+
+CALIBRATION = read_calibration(bundled_calibration(32))
+
+
+@torch.inference_mode()
+def test_sampling_has_the_probabilities_of_training(cached_logits):
+    torch.manual_seed(0)
+    latents, vocabulary = LatentCodebook.from_calibration(CALIBRATION), Vocabulary(2**32, 9, True)
+    model = Decoder(replace(TINY, init_std=0.3), vocabulary, 16, latents=latents).eval()
+    small, schedule = PAPER.nearest(1, 1, 64), PAPER.nearest(2, 3, 128)
+    given = np.random.default_rng(0).integers(2**32, size=small.num_codes)
+    prompt = [Image(small, given, given, "condition", loss=False), Text(np.arange(3))]
+    [codes] = sample_images(model, [prompt], schedule, Sampling(guidance=1))
+    sequence = layout([[*prompt, Image(schedule, codes, codes)]], vocabulary)
+    expected = model(pack_tensors(sequence, model.config, 0.0)).cross_entropy[-len(codes) :]
+    by_scale = [torch.stack(cached_logits[n : n + 32], 1) for n in range(0, len(cached_logits), 32)]
+    bits = to_bits(torch.from_numpy(codes), 32).long()
+    sampled = F.cross_entropy(torch.cat(by_scale).mT, bits, reduction="none").sum(dim=1)
+    torch.testing.assert_close(sampled, expected, atol=1e-2, rtol=1e-3)
+
+
+@pytest.mark.parametrize(
+    ("is_latent", "temperature", "guidance"), [(True, (1.5, 1.5, 0.6), (1, 3)), (False, 0.6, 3)]
+)
+def test_defaults_follow_the_codes_and_temperatures_the_scales(is_latent, temperature, guidance):
+    torch.manual_seed(0)
+    latents = LatentCodebook.from_calibration(CALIBRATION) if is_latent else None
+    model = Decoder(replace(TINY, init_std=0.3), Vocabulary(2**32, 9, True), 16, latents=latents)
+    schedule = PAPER.nearest(1, 1, 64)
+
+    def sample(**settings):
+        return sample_images(model, [[Text(np.arange(3))]], schedule, Sampling(**settings))[0]
+
+    assert np.array_equal(sample(), sample(temperature=temperature, guidance=guidance))
+    is_greedy = sample(temperature=(0, 0, 100)) == sample(temperature=0)
+    assert np.flatnonzero(is_greedy).tolist() == list(range(schedule.code_ends[1]))
+
+
+def test_codes_are_drawn_with_the_probabilities_of_the_loss():
+    vectors = torch.tensor([[[2.0, 0], [0, 1.5], [1, 0], [0.5, 0]]])
+    parameters = bit_parameters(torch.tensor([[0.2, -0.3, 1, 0, 0.5, -1]]), vectors)
+    codes = torch.arange(16)
+    logits = bit_logits(parameters, vectors, to_bits(codes, 4))
+    probabilities = (-bit_cross_entropy(logits, codes, torch.ones(16)).cross_entropy).exp()
+    assert float(probabilities.sum()) == pytest.approx(1)
+    many, generator = parameters.expand(40_000, -1, -1), torch.Generator().manual_seed(0)
+    drawn = draw_successive_bits(vectors, many, Sampling(temperature=1), [generator])
+    shares = torch.bincount(drawn, minlength=16) / len(drawn)
+    torch.testing.assert_close(shares, probabilities, atol=0.01, rtol=0)
+
+
+def test_without_a_temperature_a_predicted_residual_gets_the_code_of_the_tokenizer():
+    torch.manual_seed(0)
+    vectors, rows = torch.tensor(CALIBRATION.vectors[12][None, 5]), torch.randn(50, 16) / 4
+    outputs = torch.cat([rows / vectors.norm(dim=2).mean(), torch.randn(50, 32)], dim=1)
+    parameters, greedy = bit_parameters(outputs, vectors), Sampling(temperature=0)
+    drawn = draw_successive_bits(vectors, parameters, greedy, [torch.Generator()])
+    assert drawn.equal(from_bits(approximate(rows, vectors[0])))

@@ -1,0 +1,109 @@
+"""What sampling asks of a GPU: only codes return to the host, and the memory is bounded."""
+
+import copy
+from dataclasses import replace
+
+import numpy as np
+import pytest
+import torch
+
+from nextscale.infra.networks.calibration import read_calibration
+from nextscale.infra.networks.latent_codebook import LatentCodebook
+from nextscale.infra.sequence.layout import Text, Vocabulary
+from nextscale.infra.sequence.paper_schedules import PAPER
+from nextscale.lab.sampling import sampler as sampling
+from nextscale.lab.sampling.sampler import Sampling, sample_images, sample_texts
+from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
+from nextscale.trainer.config import ModelConfig
+from nextscale.trainer.model import Decoder
+from tests.lab.sampling.test_sampler import whole_logits
+from tests.simulated_gpu import simulate_gpu
+
+CONFIG = ModelConfig(16, 16, 1, 2, 1, head_dim=8, init_std=0.3)
+PROMPTS = [[Text(np.arange(length))] for length in (3, 5, 2)]
+SMALL = PAPER.nearest(1, 1, 64)
+
+
+def make_model(head):
+    torch.manual_seed(0)
+    if head == "latent":
+        latents = LatentCodebook.from_calibration(read_calibration(bundled_calibration(32)))
+        return Decoder(CONFIG, Vocabulary(2**32, 9, True), 16, latents=latents).eval()
+    if head == "bitwise":
+        return Decoder(CONFIG, Vocabulary(2**8, 9, True), 6).eval()
+    return Decoder(replace(CONFIG, head=head), Vocabulary(64, 9), 6).eval()
+
+
+def on_gpu(sample, model, *arguments):
+    """Return the result on a simulated GPU, and what the host has received for it."""
+    with simulate_gpu() as transfers:
+        return sample(copy.deepcopy(model).to("cuda"), *arguments), transfers
+
+
+@pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
+def test_the_host_receives_only_the_codes_of_each_scale(head):
+    model, settings = make_model(head), Sampling(top_k=9, top_p=0.9, seed=5)
+    codes, transfers = on_gpu(sample_images, model, PROMPTS, SMALL, settings)
+    assert (transfers.bytes_to_host, transfers.num_waits) == (codes.nbytes, SMALL.num_scales)
+    for number, prompt in enumerate(PROMPTS):  # alone, and on the CPU
+        [alone] = sample_images(model, [prompt], SMALL, replace(settings, seed=5 + number))
+        assert alone.tolist() == codes[number].tolist()
+
+
+@pytest.mark.integration
+def test_an_image_at_level_1024_sends_less_than_a_megabyte():
+    schedule = PAPER.nearest(1, 1, 1024)
+    _, transfers = on_gpu(sample_images, make_model("shared"), PROMPTS[:1], schedule, Sampling())
+    assert transfers.bytes_to_host <= 1e6 < 4 * 64 * schedule.num_codes  # the logits
+
+
+def test_the_host_receives_only_the_ids_of_each_step_of_texts():
+    model, settings = make_model("shared"), Sampling(text_temperature=2, max_tokens=12)
+    texts, transfers = on_gpu(sample_texts, model, PROMPTS, [4], settings)
+    lengths = [len(text) for text in texts]
+    assert len({*lengths}) > 1
+    assert (transfers.bytes_to_host, transfers.num_waits) == (8 * sum(lengths), max(lengths))
+    for number, prompt in enumerate(PROMPTS):
+        assert sample_texts(model, [prompt], [4], replace(settings, seed=number)) == [texts[number]]
+
+
+def test_each_code_uses_the_next_random_number_of_its_seed():
+    model = make_model("shared")
+    images = sample_images(model, PROMPTS, SMALL, Sampling(temperature=1, guidance=1, seed=7))
+    for seed, (prompt, codes) in enumerate(zip(PROMPTS, images, strict=True), 7):
+        numbers = 1 - torch.rand(len(codes), 1, generator=torch.Generator().manual_seed(seed))
+        cumulative = whole_logits(model, prompt, SMALL, codes).softmax(1).cumsum(1)
+        assert (cumulative < numbers).sum(1).tolist() == codes.tolist()
+
+
+def test_the_logits_of_many_images_are_not_in_memory_together(monkeypatch):
+    model, sizes, draw = make_model("shared"), [], sampling.draw
+    expected = sample_images(model, PROMPTS * 2, SMALL, Sampling())
+    monkeypatch.setattr(sampling, "MAX_VALUES", 64 * np.prod(SMALL.grids[-1]))  # of one image
+    monkeypatch.setattr(
+        sampling, "draw", lambda x, *rest: sizes.append(x.numel()) or draw(x, *rest)
+    )
+    assert np.array_equal(sample_images(model, PROMPTS * 2, SMALL, Sampling()), expected)
+    assert (sizes[0], max(sizes)) == (6 * 64, sampling.MAX_VALUES)
+
+
+def test_the_cache_is_allocated_once(monkeypatch):
+    model, attend = make_model("shared"), torch.nn.functional.scaled_dot_product_attention
+    read, masks = [], []
+
+    def spy(query, key, value, attn_mask, **options):
+        read.extend((key, value))  # they stay alive, so that no address is used twice
+        masks.append(attn_mask)
+        return attend(query, key, value, attn_mask, **options)
+
+    def count_allocations():
+        return len({tensor.untyped_storage().data_ptr() for tensor in read})
+
+    monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", spy)
+    sample_images(model, PROMPTS, SMALL, Sampling(guidance=(1, 3)))
+    assert count_allocations() == 2  # with and without the text
+    assert read[-1].untyped_storage().nbytes() == 2 * read[-1].nbytes  # full at the end
+    assert masks[-1].shape == (3, 1, 1, SMALL.num_codes)
+    read.clear()
+    sample_texts(model, PROMPTS, (), Sampling(max_tokens=20))
+    assert count_allocations() == 1

@@ -1,0 +1,158 @@
+import dataclasses
+import math
+from collections import Counter
+
+import numpy as np
+import pytest
+import torch
+
+from nextscale.lab.tokenizer_training.evaluation import (
+    codebook_usage,
+    count_codes,
+    evaluate,
+    ssim,
+)
+from nextscale.lab.tokenizer_training.frechet import FeatureNetwork
+from nextscale.lab.tokenizer_training.images import NamedImage, resize_to_schedule
+from nextscale.tokenize_offline.codes import to_pixels, to_unit
+from nextscale.tokenize_offline.metrics import mse, perplexity, psnr_db
+from nextscale.tokenize_offline.model.tokenizer import Tokenizer
+
+
+def test_psnr_of_known_errors() -> None:
+    black, grey = np.zeros((8, 8, 3), np.uint8), np.full((8, 8, 3), 51, np.uint8)
+    assert mse(black, grey) == 51**2
+    assert psnr_db(51**2) == pytest.approx(20 * np.log10(5))
+
+
+@pytest.mark.integration
+def test_ssim_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
+    metrics = pytest.importorskip("skimage.metrics")
+    a = sample_images[0].rgb
+    b = np.clip(a + np.random.default_rng(0).normal(0, 20, a.shape), 0, 255).astype(np.uint8)
+    luma = [p.astype(np.float64) @ np.array([0.299, 0.587, 0.114]) for p in (a, b)]
+    settings = {"gaussian_weights": True, "sigma": 1.5, "use_sample_covariance": False}
+    _, full = metrics.structural_similarity(*luma, data_range=255, full=True, **settings)
+    assert ssim(a, b) == pytest.approx(full[5:-5, 5:-5].mean(), abs=1e-6)
+    assert ssim(a, a) == pytest.approx(1)
+
+
+def test_psnr_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
+    metrics = pytest.importorskip("skimage.metrics")
+    a = sample_images[0].rgb
+    b = np.clip(a + np.random.default_rng(0).normal(0, 20, a.shape), 0, 255).astype(np.uint8)
+    theirs = metrics.peak_signal_noise_ratio(a, b, data_range=255)
+    assert psnr_db(mse(a, b)) == pytest.approx(theirs)
+
+
+@pytest.mark.nightly
+def test_the_bundled_tokenizer_beats_a_thumbnail(
+    tokenizer: Tokenizer, sample_images: list[NamedImage]
+) -> None:
+    quality = evaluate(tokenizer, iter(sample_images), 256, by_scale=True)
+    assert quality.num_images == len(sample_images)
+    assert quality.psnr_db > quality.thumbnail16_db + 1.5
+    assert quality.psnr_by_scale_db is not None
+    assert (np.diff(quality.psnr_by_scale_db) > 0).all()
+    assert min(quality.usage) > 0
+    assert quality.semantic_cosine is quality.frechet_distance is quality.frechet_features is None
+    quick = evaluate(tokenizer, sample_images, 256)
+    expected = dataclasses.asdict(quality) | {"psnr_by_scale_db": None}
+    assert dataclasses.asdict(quick) == expected
+
+
+def test_usage_and_perplexity_are_those_of_the_codes(
+    tokenizer: Tokenizer, sample_images: list[NamedImage]
+) -> None:
+    quality = evaluate(tokenizer, sample_images[:2], 256)
+    scales: list[list[int]] = [[] for _ in range(12)]
+    for photo in sample_images[:2]:
+        schedule, rgb = resize_to_schedule(photo, 256)
+        features = tokenizer.encode(to_unit([rgb]))
+        codes = tokenizer.quantizer.encode(features, schedule.grids[:12])[0].tolist()
+        starts = (0, *schedule.code_ends)
+        for scale, chosen in enumerate(scales):
+            chosen += codes[starts[scale] : starts[scale + 1]]
+    num_codes = tokenizer.settings.num_codes
+    for scale, chosen in enumerate(scales):
+        assert quality.usage[scale] == pytest.approx(len(set(chosen)) / num_codes)
+        assert quality.perplexity_by_scale[scale] == pytest.approx(list_perplexity(chosen))
+    together = [code for chosen in scales for code in chosen]
+    assert quality.usage_all == pytest.approx(len(set(together)) / num_codes)
+    assert quality.perplexity == pytest.approx(list_perplexity(together))
+
+
+def list_perplexity(codes: list[int]) -> float:
+    shares = [count / len(codes) for count in Counter(codes).values()]
+    return math.prod(share**-share for share in shares)
+
+
+@pytest.mark.integration
+def test_the_frechet_distance_needs_more_photographs_than_features(
+    tokenizer: Tokenizer, sample_images: list[NamedImage]
+) -> None:
+    colours = FeatureNetwork("colours", 3, lambda pixels: pixels.mean((2, 3)))
+    few = evaluate(tokenizer, sample_images[:3], 256, features=colours)
+    assert (few.frechet_distance, few.frechet_features) == (None, "colours")
+    real, drawn = [], []
+    for photo in sample_images:
+        schedule, rgb = resize_to_schedule(photo, 256)
+        grids = schedule.grids[:12]
+        codes = tokenizer.quantizer.encode(tokenizer.encode(to_unit([rgb])), grids)
+        images = to_pixels(tokenizer.decode(tokenizer.quantizer.decode(codes, grids)))
+        real.append(rgb.mean((0, 1)) / 127.5 - 1)
+        drawn.append(images[0].mean((0, 1)) / 127.5 - 1)
+    enough = evaluate(tokenizer, sample_images, 256, features=colours).frechet_distance
+    assert enough == pytest.approx(frechet_distance(np.stack(real), np.stack(drawn)), rel=1e-3)
+
+
+def frechet_distance(a: np.ndarray, b: np.ndarray) -> float:
+    """Heusel et al. 2017, arXiv:1706.08500, equation 6, for features [n, d]."""
+    covariances = np.cov(a.T), np.cov(b.T)
+    root = pytest.importorskip("scipy.linalg").sqrtm(covariances[0] @ covariances[1])
+    means = np.square(a.mean(0) - b.mean(0)).sum()
+    return float(means + np.trace(covariances[0] + covariances[1] - 2 * root.real))
+
+
+def test_no_photographs_are_a_mistake(tokenizer: Tokenizer) -> None:
+    with pytest.raises(ValueError, match="no images to evaluate"):
+        evaluate(tokenizer, [], 256)
+
+
+GRIDS = ((1, 1), (2, 3), (4, 6))
+
+
+def brute_force(codes: list[int], num_codes: int) -> tuple[float, float]:
+    counts = Counter(codes)
+    frequencies = [count / len(codes) for count in counts.values()]
+    return len(counts) / num_codes, math.exp(-sum(f * math.log(f) for f in frequencies))
+
+
+def test_usage_is_that_of_counting_single_codes() -> None:
+    torch.manual_seed(0)
+    batches = [torch.randint(0, 9, (3, 31)), torch.randint(0, 9, (2, 31))]
+    counts = torch.zeros(5, 9, dtype=torch.long)  # two scales more than the codes have
+    for codes in batches:
+        count_codes(counts, codes, GRIDS)
+    usage, every, start = codebook_usage(counts), torch.cat(batches), 0
+    for scale, (height, width) in enumerate(GRIDS):
+        part = every[:, start : start + height * width].flatten().tolist()
+        assert counts[scale].tolist() == [part.count(code) for code in range(9)]
+        found = usage["usage"][scale], usage["perplexity"][scale]
+        assert found == pytest.approx(brute_force(part, 9))
+        start += height * width
+    assert usage["usage"][3:] == usage["perplexity"][3:] == [None, None]
+
+
+def test_dropped_scales_are_not_counted() -> None:
+    codes = torch.full((2, 31), 4)
+    codes[:, 1:7] = -1
+    counts = torch.zeros(3, 9, dtype=torch.long)
+    count_codes(counts, codes, GRIDS)
+    assert counts.sum(1).tolist() == [2, 0, 48]
+    assert codebook_usage(counts) == {"usage": [1 / 9, None, 1 / 9], "perplexity": [1.0, None, 1.0]}
+
+
+def test_perplexity_is_the_number_of_equally_frequent_codes() -> None:
+    counts = torch.tensor([[0, 7, 7, 0, 7], [0, 5, 0, 0, 0], [0, 0, 0, 0, 0]])
+    torch.testing.assert_close(perplexity(counts), torch.tensor([3.0, 1, 1], dtype=torch.double))
