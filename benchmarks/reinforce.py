@@ -24,6 +24,7 @@ from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import PAPER, nearest_row
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.training.log import read_log
+from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.loop import Condition, reinforce
 from nextscale.lab.sampling.sampler import Sampling, image_documents, sample_images
 from nextscale.packing.cost import Coefficients
@@ -34,7 +35,7 @@ from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.trainer.batch import pack_tensors
-from nextscale.trainer.config import ModelConfig, ReinforceConfig, TrainConfig
+from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model
 from nextscale.trainer.train import train
 

@@ -24,8 +24,9 @@ EXTRAS = {
     "query": "duckdb pandas safetensors braceexpand threadpoolctl",
     "curate": "ray PIL pillow_heif simplejpeg cv2 jinja2 ftfy numba",
     "models": "torch torchvision open_clip transformers",
-    "tokenize": "tiktoken torchmetrics diffusers",
+    "tokenize": "tiktoken diffusers",
     "train": "deepspeed tensorboard",
+    "lab": "torchmetrics",
     "diffusion": "peft",
     "semantic": "faiss sklearn",
     "explore": "flask",
@@ -42,7 +43,13 @@ EXTRAS = {
     "text": "py3langid",
 }
 # Each of these extras also installs the extra that it maps to.
-INCLUDED = {"curate": "query", "models": "curate", "tokenize": "models"}
+INCLUDED = {
+    "curate": "query",
+    "models": "curate",
+    "tokenize": "models",
+    "lab": "tokenize",
+    "diffusion": "lab",
+}
 EXTRA_OF = {package: extra for extra, names in EXTRAS.items() for package in names.split()}
 EXTRA_OF["backports"] = "query"  # It is only needed before Python 3.14.
 

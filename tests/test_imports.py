@@ -2,6 +2,8 @@
 
 import ast
 import json
+import pkgutil
+import re
 import shutil
 import subprocess
 import sys
@@ -22,6 +24,7 @@ MAY_IMPORT = {
     "packing": {"infra"},
     "trainer": {"packing", "infra"},
     "pipelines": {"operators", "tokenize_offline", "packing", "trainer", "infra"},
+    "lab": {"pipelines", "operators", "tokenize_offline", "packing", "trainer", "infra"},
 }
 NOT_INSTALLED = {"tests", "benchmarks", "examples", "docs"}
 HEAVY = "ray torch duckdb cv2 PIL open_clip transformers deepspeed numba".split()
@@ -29,6 +32,7 @@ PARSERS = {"argparse", "click", "typer"}
 LIGHT = {
     # module: heavy packages that it may import
     "packing.reader": ("torch",),
+    "packing.packs": (),
     "trainer.train": ("torch",),
     "infra.sequence.layout": (),
     "infra.sequence.schedules": (),
@@ -68,15 +72,14 @@ def imported(path: Path) -> set[str]:
     return {name.removeprefix("nextscale.") for name in names}
 
 
-@pytest.mark.integration
-def test_imports_between_packages() -> None:
+def test_packages_only_import_those_below_them() -> None:
     for package, allowed in MAY_IMPORT.items():
         assert modules(package)
         for path in modules(package):
             names = {name.partition(".")[0] for name in imported(path)}
             wrong = names & (MAY_IMPORT.keys() | NOT_INSTALLED) - allowed - {package}
             assert not wrong, f"{path.relative_to(ROOT)} imports {wrong}"
-            if package != "pipelines" and path != ROOT / "infra/cluster.py":
+            if package not in ("pipelines", "lab") and path != ROOT / "infra/cluster.py":
                 assert "ray" not in names, f"{path.relative_to(ROOT)} imports Ray"
 
 
@@ -132,7 +135,7 @@ def test_only_pipelines_and_the_cluster_start_ray() -> None:
     names = [
         module_name(path)
         for path in PRODUCT
-        if path.relative_to(ROOT).parts[0] != "pipelines"
+        if path.relative_to(ROOT).parts[0] not in ("pipelines", "lab")
         and path.stem != "__init__"
         and path != ROOT / "infra/cluster.py"
     ]
@@ -263,14 +266,24 @@ def test_cycles_are_found() -> None:
     assert set(find_cycle({"a": {"b"}, "b": {"c"}, "c": {"a"}})) == {"a", "b", "c"}
 
 
-def test_only_commands_parse_arguments_and_import_experiments() -> None:
+def test_only_commands_parse_arguments() -> None:
     for path in PRODUCT:
         folder = path.relative_to(ROOT).parts[:2]
-        if folder != ("pipelines", "commands"):
+        if folder not in (("pipelines", "commands"), ("lab", "commands.py")):
             parsers = {name.partition(".")[0] for name in imported(path)} & PARSERS
             # Published weights contain a pickled `argparse.Namespace`.
             assert not parsers or path.name == "weight_files.py", f"{path} imports {parsers}"
             assert not any(name.startswith("pipelines.commands") for name in imported(path)), path
-        if folder not in (("pipelines", "commands"), ("pipelines", "experiments")):
-            wrong = {name for name in imported(path) if name.startswith("pipelines.experiments")}
-            assert not wrong, f"{path} imports {wrong}, which are optional"
+
+
+def test_the_data_system_names_the_lab_only_where_its_readme_lists_it() -> None:
+    readme = (ROOT / "lab/README.md").read_text(encoding="utf-8")
+    entry_points = []
+    for path in set(PRODUCT) - set(modules("lab")):
+        names = re.findall(r'"(nextscale\.lab\b.*?)"', path.read_text(encoding="utf-8"))
+        assert not names or f"(../{path.relative_to(ROOT)})" in readme
+        entry_points += names
+
+    assert "nextscale.lab.commands:COMMANDS" in entry_points
+    for name in entry_points:
+        pkgutil.resolve_name(name)  # This raises if the module or its attribute is missing.

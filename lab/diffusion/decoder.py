@@ -271,3 +271,10 @@ def load(
         reason = " ".join(str(error).split())[:300]
         raise ConfigError(f"{folder / _WEIGHTS} cannot be loaded: {reason}") from None
     return decoder.to(device).eval().requires_grad_(False)
+
+
+def load_for_tokenizer(
+    folder: str, tokenizer: VisualTokenizer, device: str | torch.device = "cpu"
+) -> DiffusionDecoder:
+    """Load a diffusion decoder for the codes of a recipe's tokenizer. Raises ConfigError."""
+    return load(folder, nextscale_weights(tokenizer), device)

@@ -24,13 +24,13 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.user_errors import require_packages
 from nextscale.lab.evaluate.images import ImageMeasures
+from nextscale.lab.templates import TEMPLATES
 from nextscale.lab.tokenizer_training.evaluation import ssim
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.models.thresholds import SIGLIP2
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing
 from nextscale.pipelines.pages import html
-from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.summary.funnel import text_table
 from nextscale.pipelines.recipes.recipe import Evaluate, Recipe
 from nextscale.pipelines.reports.contact_sheets import image_uri

@@ -34,6 +34,7 @@ from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import Curves, TrainingLog
 from nextscale.infra.training.remote import open_output
 from nextscale.infra.training.trackers import Sample
+from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.lab.sampling.sampler import Prompt, Sampling, image_documents, sample_images
 from nextscale.trainer.batch import PackTensors, pack_tensors
@@ -43,7 +44,6 @@ from nextscale.trainer.checkpoint import (
     start_engine,
     store_and_check_schedule,
 )
-from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.engine import (
     finish_pass,
     for_device,

@@ -6,9 +6,9 @@ from typing import Literal
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath, PathOrName
+from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.operators.vlm.chat_completions import Endpoint
 from nextscale.tokenize_offline.protocol import NamedTokenizer
-from nextscale.trainer.config import ReinforceConfig
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -21,8 +21,7 @@ from nextscale.infra.networks.hub import hash_folder
 from nextscale.infra.schema import digest
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Image, Segment, Text
-from nextscale.lab.diffusion.decoder import load as load_decoder
-from nextscale.lab.diffusion.decoder import nextscale_weights
+from nextscale.lab.diffusion.decoder import load_for_tokenizer
 from nextscale.lab.sampling.sampler import Sampling, sample_images, sample_texts
 from nextscale.operators.image.level_image import LevelImage
 from nextscale.packing.packs import CODEBOOK
@@ -206,9 +205,7 @@ class TrainedModel(PromptEncoder):
         super().__init__(folder, tokenizer, vocabulary, device)
         self.network, self._later_decoders = load_for_sampling(self.folder, self.device)
         self._diffusion = (
-            load_decoder(decoder, nextscale_weights(self.tokenizer_spec), self.device)
-            if decoder
-            else None
+            load_for_tokenizer(decoder, self.tokenizer_spec, self.device) if decoder else None
         )
         self._folders = [Path(path).absolute() for path in (self.folder, decoder) if path]
 

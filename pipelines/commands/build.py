@@ -2,6 +2,7 @@
 
 import json
 import os
+import pkgutil
 from dataclasses import replace
 from typing import Annotated, Literal
 
@@ -26,7 +27,7 @@ from nextscale.pipelines.commands.options import (
     run_confirmed,
 )
 from nextscale.pipelines.recipes.built_in import recipe_path
-from nextscale.pipelines.recipes.kinds import TRAININGS, check_kind
+from nextscale.pipelines.recipes.kinds import KINDS, TRAININGS, check_kind
 
 Step = Literal["curate", "tokenize", "pack", "train"]
 Format = Literal["webdataset", "parquet", "imagefolder", "infinity", "folder"]
@@ -54,7 +55,7 @@ def _print_schema(is_set: bool) -> None:
     if is_set:
         from nextscale.infra.user_errors import require_extras
 
-        require_extras("tokenize")
+        require_extras("lab")
         from nextscale.pipelines.recipes.schema import recipe_schema
 
         print(json.dumps(recipe_schema(), indent=1))
@@ -209,33 +210,14 @@ def train(recipe: RecipeFile, overrides: Overrides = None) -> None:
 
 def _train(recipe: str, overrides: config.Overrides) -> list[str]:
     """Run the training that the recipe's ``kind`` selects, and return the command to suggest."""
-    kind = check_kind(recipe, "dataset", *TRAININGS)
-    path = recipe_path(recipe)
-    if kind == "tokenizer_training":
-        from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
-        from nextscale.lab.tokenizer_training.train import train_tokenizer
+    kind = KINDS[check_kind(recipe, "dataset", *TRAININGS)]
+    if kind.train:
+        settings = config.load(pkgutil.resolve_name(kind.recipe), recipe_path(recipe), overrides)
+        return pkgutil.resolve_name(kind.train)(settings)
 
-        tokenizer = config.load(TrainTokenizer, path, overrides)
-        train_tokenizer(tokenizer)
-        next_command = ["report", "RECIPE", "--compare", tokenizer.output]
-    elif kind == "diffusion_training":
-        from nextscale.lab.diffusion.dataset import train_diffusion
-        from nextscale.lab.diffusion.training import TrainDecoder
+    from nextscale.pipelines.phases.train.train import train_decoder
 
-        diffusion = config.load(TrainDecoder, path, overrides)
-        train_diffusion(diffusion)
-        next_command = ["report", diffusion.tokenized_dataset, "--decoder", diffusion.output]
-    elif kind == "reinforce":
-        from nextscale.lab.reinforce.recipe import ReinforceRecipe
-        from nextscale.lab.reinforce.reinforce import train_on_rewards
-
-        model = train_on_rewards(config.load(ReinforceRecipe, path, overrides))
-        next_command = ["model sample", str(model), "a red bus"]
-    else:
-        from nextscale.pipelines.phases.train.train import train_decoder
-
-        next_command = _export_command(train_decoder(recipe, overrides))
-    return next_command
+    return _export_command(train_decoder(recipe, overrides))
 
 
 def _export_command(folder: str) -> list[str]:

@@ -5,6 +5,7 @@ Commands import the library when they run, so that ``--help`` is fast and does n
 
 import logging
 import os
+import pkgutil
 import re
 import shlex
 import signal
@@ -29,9 +30,11 @@ Commands = tuple[Callable[..., int | None], ...]
 SECTIONS: dict[str, Commands] = {
     "Build a dataset": build.COMMANDS,
     "Look at the result": look.COMMANDS,
-    "Others": (model.compare, workspace.forget),
+    "Others": (workspace.forget,),
 }
 GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
+# This maps the name of a section or group to its further commands.
+LAB_COMMANDS = "nextscale.lab.commands:COMMANDS"
 # Suggestions for command names that users may guess. Subcommands are suggested without an entry.
 OTHER_NAMES = {
     "schema": "init --schema",
@@ -90,12 +93,13 @@ def create_commands() -> TyperGroup:
         context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     )
     app.callback()(_options)
+    lab_commands: dict[str, Commands] = pkgutil.resolve_name(LAB_COMMANDS)
     for title, commands in SECTIONS.items():
-        for command in commands:
+        for command in (*commands, *lab_commands.get(title, ())):
             app.command(cls=Command, rich_help_panel=title)(command)
     for name, module in GROUPS.items():
         group = typer.Typer(cls=Group, help=module.HELP)
-        for command in module.COMMANDS:
+        for command in (*module.COMMANDS, *lab_commands.get(name, ())):
             group.command(cls=Command)(command)
         app.add_typer(group, name=name, rich_help_panel="Groups of commands")
     return cast(TyperGroup, typer.main.get_command(app))

@@ -1,4 +1,4 @@
-"""The ``nextscale edits`` commands, which build and score data for image editing."""
+"""The ``nextscale edits`` commands. Those for benchmarks are in ``lab/commands.py``."""
 
 from pathlib import Path
 from typing import Annotated
@@ -8,11 +8,9 @@ from nextscale.pipelines.commands.options import (
     Overrides,
     Ray,
     RecipeFile,
-    argument,
     load,
     option,
     output,
-    print_lines,
     print_next,
 )
 
@@ -59,59 +57,4 @@ def find_subjects(
     print_next("curate", "subjects", f"sources.found.path={Path(output).absolute()}")
 
 
-def benchmark(
-    recipe: RecipeFile,
-    overrides: Overrides = None,
-    *,
-    output: Annotated[str, output("The folder to write, which must not exist yet.")],
-    by: Annotated[
-        str,
-        option(
-            "SQL expression that gives each pair's editing task, as TASK or CATEGORY/TASK.",
-            metavar="SQL",
-        ),
-    ],
-    rule: Annotated[
-        str,
-        option(
-            "Name of the recipe's rule that holds pairs out of training. The benchmark uses the "
-            "pairs that it rejects."
-        ),
-    ] = "held_out",
-    samples: Annotated[int, option("Number of pairs to include for each editing task.")] = 100,
-) -> None:
-    """Write held-out pairs as a benchmark for image editing."""
-    from nextscale.lab.edits.benchmark import create_benchmark
-
-    print_lines(create_benchmark(load(recipe, overrides), Path(output), by, rule, samples))
-    print_next("edits score", output, "RESULTS", "JUDGE")
-
-
-def score(
-    benchmark: Annotated[
-        str,
-        argument(
-            "The benchmark folder: the output of `nextscale edits benchmark`, GEdit-Bench or "
-            "ImgEdit-Bench."
-        ),
-    ],
-    results: Annotated[
-        str,
-        argument(
-            "The folder with the model's edited images, named KEY.png after the benchmark's keys."
-        ),
-    ],
-    judge: Annotated[
-        str, argument("A YAML file that configures the vision-language model that rates the edits.")
-    ],
-    output: Annotated[
-        str | None, output("Also write the scores of each pair to this JSON Lines file.")
-    ] = None,
-) -> None:
-    """Rate the edits of a model on a benchmark."""
-    from nextscale.lab.edits.score import score_edits
-
-    print_lines(score_edits(Path(benchmark), Path(results), judge, output))
-
-
-COMMANDS = (find_subjects, benchmark, score)
+COMMANDS = (find_subjects,)

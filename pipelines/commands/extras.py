@@ -23,7 +23,7 @@ BY_COMMAND = {  # Commands that are not listed need the extra `curate`.
     "explain": "query",
     "explore": "curate explore",
     "search": "curate",
-    "compare": "tokenize train",
+    "compare": "lab train",
     "workspace gc": "query",
     "workspace diff": "query",
     "workspace verify": "query",
@@ -31,15 +31,15 @@ BY_COMMAND = {  # Commands that are not listed need the extra `curate`.
     "packs calibrate": "query train",
     "model export": "train",
     "model sample": "tokenize",
-    "model evaluate": "tokenize",
+    "model evaluate": "lab",
     "model serve-rewards": "models explore",
 }
 BY_TRAINING = {
     "dataset": "query train",
     "decoder_training": "train",
-    "tokenizer_training": "tokenize",
-    "diffusion_training": "tokenize diffusion",
-    "reinforce": "tokenize train",
+    "tokenizer_training": "lab",
+    "diffusion_training": "diffusion",
+    "reinforce": "lab train",
 }
 # For each extra, the operators, engines, modalities and sections that need it.
 BY_WORD = {
@@ -91,10 +91,12 @@ def command_extras(name: str, values: Mapping[str, Any]) -> set[str]:
         extras |= _training_extras(tree.get("train") or tree)
     if name == "init":
         extras |= _init_extras(values["media"], is_offline=values["offline"])
-    if name == "report" and any(values[option] for option in ("codes", "id", "images", "compare")):
+    if name == "report" and any(values[option] for option in ("codes", "id", "images")):
         extras.add("tokenize")
+    if values.get("compare"):
+        extras.add("lab")
     if values.get("decoder"):
-        extras |= {"tokenize", "diffusion"}
+        extras.add("diffusion")
     # These commands use the recipe's operators, up to a step such as "tokenize".
     if name in LAST_STEP:
         extras |= recipe_extras(tree, values.get("until") or LAST_STEP[name], recipe_path(file))

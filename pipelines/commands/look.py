@@ -1,5 +1,6 @@
 """The commands that show a dataset, and do not change its tables."""
 
+import pkgutil
 import sys
 from pathlib import Path
 from typing import Annotated, Literal
@@ -17,6 +18,8 @@ from nextscale.pipelines.commands.options import (
     print_lines,
     print_next,
 )
+
+COMPARE_TOKENIZERS = "nextscale.lab.evaluate.compare_tokenizers:compare_tokenizers"
 
 RowFormat = Literal["table", "csv", "json", "markdown", "parquet"]
 Exact = Annotated[
@@ -104,7 +107,6 @@ def report(
     dataset = load(recipe, overrides)
     num_images = 12 if images is None else images
     if compare:
-        from nextscale.lab.evaluate.compare_tokenizers import compare_tokenizers
         from nextscale.pipelines.reports.inspect.codes import check_options
         from nextscale.tokenize_offline.protocol import parse_tokenizer
 
@@ -112,6 +114,7 @@ def report(
         if decoder:
             raise ConfigError("--decoder and --compare are both set: remove one")
         page = check_options(dataset, num_images, output)
+        compare_tokenizers = pkgutil.resolve_name(COMPARE_TOKENIZERS)
         print_lines(compare_tokenizers(dataset, others, id or (), num_images, seed, page))
     elif codes or id or images is not None or seed or noise_variant or decoder:
         from nextscale.pipelines.reports.inspect.codes import inspect_codes

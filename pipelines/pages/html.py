@@ -12,6 +12,7 @@ from typing import Any
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.pages.templates import TEMPLATES
 
 POLICY = "default-src 'none'; img-src data:; media-src data:; style-src 'unsafe-inline'"
 """The Content-Security-Policy for the ``<meta>`` element of every template."""
@@ -31,7 +32,7 @@ def render(
     ``percent`` (12.3%) and ``duration`` (see `format_duration`).
 
     Args:
-        folder: The folder with the templates.
+        folder: The folder with the template. It can extend the shared ones, such as page.html.
         name: The template's file name.
         script: A JavaScript file in ``folder``, which the template includes as
             ``<script>{{ script }}</script>``. No other script is allowed to run.
@@ -42,7 +43,7 @@ def render(
     from markupsafe import Markup
 
     environment = jinja2.Environment(
-        loader=jinja2.FileSystemLoader(folder),
+        loader=jinja2.FileSystemLoader([folder, TEMPLATES]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,

@@ -10,21 +10,44 @@ from nextscale.pipelines.recipes.built_in import recipe_path
 
 
 class Kind(NamedTuple):
-    """The hints that error messages give about a kind of recipe file."""
+    """A kind of recipe file. Its code is named by import paths, and only loaded when it is used."""
 
     command: str  # The command that runs such a file.
     key: str  # A typical key, from which the kind is suggested if a file does not state it.
+    recipe: str = ""  # The dataclass of the file. A dataset's class depends on its `media`.
+    # The function that runs a training of the lab. It receives the dataclass, and returns the words
+    # of the command to suggest next.
+    train: str = ""
 
 
 KINDS = {
     "dataset": Kind("run", "sources"),
-    "mixture": Kind("pack", "components"),
-    "comparison": Kind("compare", "variants"),
-    "decoder_training": Kind("train", "packs"),
-    "reinforce": Kind("train", "rewards"),
-    "rewards": Kind("model serve-rewards", "operators"),
-    "tokenizer_training": Kind("train", "teacher"),
-    "diffusion_training": Kind("train", "tokenized_dataset"),
+    "mixture": Kind("pack", "components", "nextscale.pipelines.recipes.mixture:Mixture"),
+    "comparison": Kind("compare", "variants", "nextscale.lab.compare.experiment:Experiment"),
+    "decoder_training": Kind("train", "packs", "nextscale.trainer.config:TrainConfig"),
+    "reinforce": Kind(
+        command="train",
+        key="rewards",
+        recipe="nextscale.lab.reinforce.recipe:ReinforceRecipe",
+        train="nextscale.lab.commands:reinforce",
+    ),
+    "rewards": Kind(
+        command="model serve-rewards",
+        key="operators",
+        recipe="nextscale.lab.reinforce.reward_operators:RewardOperators",
+    ),
+    "tokenizer_training": Kind(
+        command="train",
+        key="teacher",
+        recipe="nextscale.lab.tokenizer_training.recipe:TrainTokenizer",
+        train="nextscale.lab.commands:train_tokenizer",
+    ),
+    "diffusion_training": Kind(
+        command="train",
+        key="tokenized_dataset",
+        recipe="nextscale.lab.diffusion.training:TrainDecoder",
+        train="nextscale.lab.commands:train_diffusion",
+    ),
 }
 TRAININGS = tuple(name for name, kind in KINDS.items() if kind.command == "train")
 

@@ -5,27 +5,17 @@ Editors with a YAML language server complete and check a recipe that starts with
     # yaml-language-server: $schema=recipe.schema.json
 """
 
+import pkgutil
 from typing import Any
 
 from nextscale.infra.config_schema import schema_of
-from nextscale.lab.compare.experiment import Experiment
-from nextscale.lab.diffusion.training import TrainDecoder
-from nextscale.lab.reinforce.recipe import ReinforceRecipe
-from nextscale.lab.reinforce.reward_operators import RewardOperators
-from nextscale.lab.tokenizer_training.recipe import TrainTokenizer
+from nextscale.pipelines.recipes.kinds import KINDS
 from nextscale.pipelines.recipes.load import recipe_class
-from nextscale.pipelines.recipes.mixture import Mixture
 from nextscale.pipelines.sources.source import DEFAULT_MODALITY, MODALITIES
-from nextscale.trainer.config import TrainConfig
 
-OTHER_RECIPES: dict[str, type] = {  # The class for each of `kinds.KINDS`, except datasets.
-    "mixture": Mixture,
-    "comparison": Experiment,
-    "decoder_training": TrainConfig,
-    "reinforce": ReinforceRecipe,
-    "rewards": RewardOperators,
-    "tokenizer_training": TrainTokenizer,
-    "diffusion_training": TrainDecoder,
+# The class for each kind of recipe, except datasets.
+OTHER_RECIPES: dict[str, type] = {
+    name: pkgutil.resolve_name(kind.recipe) for name, kind in KINDS.items() if kind.recipe
 }
 
 

@@ -18,8 +18,8 @@ from nextscale.infra.training import remote
 from nextscale.infra.training.checkpoint import newest_checkpoint, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import read_log
+from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.loop import Condition, reinforce
-from nextscale.trainer.config import ReinforceConfig
 from nextscale.trainer.export import export, local_model, read_model_metadata
 from nextscale.trainer.train import train
 from tests.event_files import image_steps, read_curves

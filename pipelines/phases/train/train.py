@@ -7,6 +7,7 @@ After the dataset is packed again, ``train.packs`` can name the pin to resume th
 
 import logging
 import os
+import pkgutil
 import uuid
 from contextlib import suppress
 from importlib.util import find_spec
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
     from nextscale.trainer.config import TrainConfig
 
 logger = logging.getLogger(__name__)
+
+PREPARE_SAMPLES = "nextscale.lab.sampling.checkpoint_samples:prepare_samples"
 
 
 def train_decoder(name: str, overrides: Overrides = ()) -> str:
@@ -199,8 +202,7 @@ def _train(
     try:
         generate_samples = None
         if config.prompts or config.text_prompts:  # Only samples need the tokenizers' packages.
-            from nextscale.lab.sampling.checkpoint_samples import prepare_samples
-
+            prepare_samples = pkgutil.resolve_name(PREPARE_SAMPLES)
             generate_samples = prepare_samples(config, tokenizer, vocabulary)
         result = train(config, show_progress, logger.info, generate_samples)
     except (PackError, FloatingPointError) as error:

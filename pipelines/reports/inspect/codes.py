@@ -5,17 +5,20 @@ prints PSNR, flipped codes and codebook usage. At each scale, the inputs correct
 earlier inputs, so all inputs together should reconstruct an image at least as well as the targets.
 """
 
+import pkgutil
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
+
+import numpy as np
+from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.networks.devices import choose_device
+from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.lab.diffusion.decoder import DiffusionDecoder, nextscale_weights
-from nextscale.lab.diffusion.decoder import load as load_decoder
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.table import load_existing, load_input
 from nextscale.pipelines.pages import html
@@ -38,6 +41,16 @@ from nextscale.tokenize_offline.metrics import mse, psnr_db
 LARGE = 640  # Longer side of a complete image, in pixels.
 SMALL = 220  # Longer side of the image after each scale, in pixels.
 STALE = "note: these tokens are outdated: run `nextscale run --until tokenize`"
+LOAD_DECODER = "nextscale.lab.diffusion.decoder:load_for_tokenizer"
+
+
+class DiffusionDecoder(Protocol):
+    """What the page needs from the result of `LOAD_DECODER`."""
+
+    factor: int  # Its images are this many times as wide as those of the tokenizer.
+
+    def draw(self, codes: NDArray[np.integer], schedule: Schedule, caption: str) -> Pixels:
+        """Decode the codes [N] of one image to pixels [H, W, 3]."""
 
 
 class ScaleStep(NamedTuple):
@@ -102,7 +115,7 @@ def inspect_codes(
     output = check_options(recipe, num_documents, output)
     tokens, documents = _load_tables(recipe, noise_variant)
     tokenizer = recipe.tokenizer
-    diffusion = load_decoder(decoder, nextscale_weights(tokenizer)) if decoder else None
+    diffusion = pkgutil.resolve_name(LOAD_DECODER)(decoder, tokenizer) if decoder else None
     images = find_images(
         recipe.storage, tokens, documents, tokenizer.schedules, ids, num_documents, seed
     )

@@ -17,7 +17,8 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from nextscale.infra.user_errors import EXTRA_OF, INCLUDED
-from nextscale.pipelines.commands import build, model
+from nextscale.lab import commands as lab_commands
+from nextscale.pipelines.commands import build
 from nextscale.pipelines.commands.cli import create_commands
 from nextscale.pipelines.commands.extras import BY_COMMAND, LAST_STEP, command_extras
 from nextscale.pipelines.recipes.built_in import BUILT_IN
@@ -106,6 +107,13 @@ def test_every_help_works_without_extras(tmp_path):
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.count("Usage: nextscale") == len(commands) == 39
     assert BY_COMMAND.keys() | LAST_STEP.keys() <= set(command_names())
+
+
+@pytest.mark.parametrize("extra", ["curate", "tokenize", "train"])
+def test_the_data_system_does_not_install_the_packages_of_the_lab(extra):
+    only_for_lab = {"torchmetrics", "peft"}
+    assert only_for_lab <= installed_by(["diffusion"])
+    assert only_for_lab.isdisjoint(installed_by([extra]))
 
 
 def test_the_doctor_works_without_extras(tmp_path):
@@ -221,8 +229,11 @@ def test_choices_and_defaults_are_those_of_the_library():
     from nextscale.pipelines.reports.simulate.scenario import Scenario
     from nextscale.pipelines.run import Step
 
-    assert (build.Step, model.Mode) == (Step, Mode)
-    assert (get_args(build.Format), get_args(model.Benchmark)) == ((*WRITERS,), (*PROMPT_FILES,))
+    assert (build.Step, lab_commands.Mode) == (Step, Mode)
+    assert (get_args(build.Format), get_args(lab_commands.Benchmark)) == (
+        (*WRITERS,),
+        (*PROMPT_FILES,),
+    )
     commands: Any = create_commands().commands
     helps = {option.name: option.help for option in commands["model"].commands["sample"].params}
     for name in ("temperature", "guidance"):
