@@ -19,6 +19,7 @@ from .lab.compare.compare import compare as compare
 from .lab.sampling.trained_model import TrainedModel as TrainedModel
 from .operators.models.image_features import ImageFeatures as ImageFeatures
 from .operators.operator import Operator as Operator
+from .packing.codebook import load_codebook as load_codebook
 from .packing.packs import open_packs as open_packs
 from .packing.reader import PackStream as PackStream
 from .packing.strategies import Packing as Packing
@@ -54,6 +55,5 @@ from .pipelines.recipes.web import WebRecipe as WebRecipe
 from .pipelines.reports.notebook import Samples as Samples
 from .pipelines.run import run as run
 from .pipelines.sources.source import Source as Source
-from .trainer.codebook import load_codebook as load_codebook
 
 __version__: str

@@ -21,7 +21,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from benchmarks.training_work import MODELS, VOCABULARY, full_pack, paper_recipe
 from nextscale.infra.sequence.layout import Text, layout
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import build_engine, finish_pass, prepare_model, process_group
 from nextscale.trainer.memory import MemoryPlan, explain_out_of_memory, plan_memory

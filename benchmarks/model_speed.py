@@ -23,9 +23,9 @@ from torch.nn import functional as F
 from benchmarks.real_steps import FACTS_OF, LEVEL, MODEL, NUM_SCALES, TOKENS_PER_PACK
 from nextscale.infra.sequence.layout import Image, Segment, Text, layout
 from nextscale.infra.sequence.segments import Vocabulary
+from nextscale.packing import attention
 from nextscale.packing.cost import cost, flop_coefficients
-from nextscale.trainer import attention
-from nextscale.trainer.batch import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import fused_linear_cross_entropy
 from nextscale.trainer.model import Decoder

@@ -61,7 +61,7 @@ from nextscale.packing.shards import (
     split_members,
     write_shard,
 )
-from nextscale.trainer.batch import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.trainer.config import ModelConfig
 from tests.schedules import first_scales
 

@@ -31,10 +31,10 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
+from nextscale.packing.tensors import pack_tensors
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import export, load_for_sampling, load_model
 from nextscale.trainer.train import train

@@ -27,8 +27,8 @@ from nextscale.infra.tables import traces
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.plan import PLAN
+from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.pipelines.phases.pack.plan import PLAN_PART_ROWS
-from nextscale.trainer.batch import PackTensors, pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.log import StepTotals
 from nextscale.trainer.model import Decoder

@@ -28,9 +28,9 @@ from nextscale.infra.config import load
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.training.distributed import Ranks
+from nextscale.packing import attention
+from nextscale.packing.tensors import pack_tensors
 from nextscale.pipelines.recipes import built_in
-from nextscale.trainer import attention
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import prepare_model
 from nextscale.trainer.log import StepTotals

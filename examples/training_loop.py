@@ -12,7 +12,7 @@ import torch.nn.functional as F
 import nextscale
 from nextscale.infra.networks.codebook import to_bits
 from nextscale.infra.networks.latent_codebook import LatentCodebook
-from nextscale.trainer.latent_head import bit_logits, bit_parameters
+from nextscale.packing.latent_head import bit_logits, bit_parameters
 
 packs = nextscale.open_packs(sys.argv[1])
 vocabulary = packs.metadata.vocabulary

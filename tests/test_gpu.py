@@ -35,10 +35,10 @@ from nextscale.operators.video import transnet
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.vlm.caption import Caption
 from nextscale.packing.packs import open_packs
+from nextscale.packing.tensors import pack_tensors
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.log import StepTotals

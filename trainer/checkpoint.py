@@ -40,8 +40,8 @@ from nextscale.infra.training.distributed import TIMEOUT, Ranks
 from nextscale.infra.training.log import TrainingLog
 from nextscale.infra.training.remote import machine_folder, upload_checkpoint
 from nextscale.infra.training.trackers import Sample
+from nextscale.packing import codebook
 from nextscale.packing.packs import CODEBOOK
-from nextscale.trainer import codebook
 from nextscale.trainer.config import LoopConfig
 from nextscale.trainer.engine import build_engine
 from nextscale.trainer.export import stored_weights

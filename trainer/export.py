@@ -42,8 +42,8 @@ from nextscale.infra.training.checkpoint import (
     read_state,
     verify_checksums,
 )
+from nextscale.packing import codebook
 from nextscale.packing.packs import CODEBOOK
-from nextscale.trainer import codebook
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder, Weights
 from nextscale.trainer.model_card import write_model_card

@@ -20,7 +20,7 @@ from torch.utils.data import DataLoader
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Pack, Packs
 from nextscale.packing.reader import PackStream
-from nextscale.trainer.batch import PackTensors
+from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.config import TrainConfig
 
 ToTensors = Callable[[Pack], PackTensors]

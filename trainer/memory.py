@@ -9,7 +9,7 @@ import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.training.distributed import Ranks
-from nextscale.trainer.batch import PackTensors
+from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.config import LoopConfig
 from nextscale.trainer.engine import for_device
 from nextscale.trainer.model import Decoder

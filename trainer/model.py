@@ -19,10 +19,10 @@ from nextscale.infra.networks.codebook import embed_codes, to_bits
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sequence.schedules import MAX_SCALES
-from nextscale.trainer import attention
-from nextscale.trainer.batch import PackTensors
+from nextscale.packing import attention
+from nextscale.packing.latent_head import bit_logits, bit_parameters
+from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.latent_head import bit_logits, bit_parameters
 from nextscale.trainer.loss import TokenLoss, bit_cross_entropy, fused_linear_cross_entropy
 from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rotate, sinusoid
 

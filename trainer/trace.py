@@ -15,7 +15,7 @@ from nextscale.infra.tables import traces
 from nextscale.infra.tables.pins import run_name
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.packs import Packs
-from nextscale.trainer.batch import PackTensors
+from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.log import StepLog, StepTotals
 from nextscale.trainer.model_card import list_origins
 from nextscale.trainer.pinned_packs import find_workspace, pin_or_warn

@@ -36,10 +36,10 @@ from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import LOG, TrainingLog
 from nextscale.infra.training.remote import open_output, remove_later_checkpoints
 from nextscale.infra.training.trackers import Sample
+from nextscale.packing import codebook
 from nextscale.packing.cost import cost, flop_coefficients
 from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
-from nextscale.trainer import codebook
-from nextscale.trainer.batch import Label, PackTensors, pack_tensors
+from nextscale.packing.tensors import Label, PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import (
     finish_steps,
     log_samples,

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from nextscale.infra.sequence.layout import Segment, Text, layout
 from nextscale.packing.members import Document
 from nextscale.packing.packs import open_packs
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.model import Decoder
 
 Key = tuple[str, str, str]

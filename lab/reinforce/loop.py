@@ -37,7 +37,7 @@ from nextscale.infra.training.trackers import Sample
 from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.lab.sampling.sampler import Prompt, Sampling, image_documents, sample_images
-from nextscale.trainer.batch import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import (
     finish_steps,
     log_samples,

@@ -25,8 +25,8 @@ from nextscale.infra.networks.memory import to_device
 from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, layout
 from nextscale.infra.sequence.layout import Sequence as Pack
 from nextscale.infra.sequence.schedules import Schedule
-from nextscale.trainer.batch import pack_tensors
-from nextscale.trainer.latent_head import bit_logits, bit_parameters
+from nextscale.packing.latent_head import bit_logits, bit_parameters
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.model import Attend, Decoder
 
 Prompt = Sequence[Segment]

@@ -14,7 +14,7 @@ from benchmarks.cuda_training import (
 )
 from benchmarks.training_work import MODELS, paper_recipe
 from nextscale.infra.errors import ConfigError
-from nextscale.trainer.attention import attend, build_mask
+from nextscale.packing.attention import attend, build_mask
 from nextscale.trainer.engine import for_device
 from nextscale.trainer.train import train
 from tests.trainer.conftest import run_config  # noqa: F401

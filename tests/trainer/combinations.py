@@ -17,10 +17,10 @@ from nextscale.infra.config import as_dict, load
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.sequence.layout import layout
 from nextscale.infra.training.log import read_log
+from nextscale.packing import codebook
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import CODEBOOK, open_packs
-from nextscale.trainer import codebook
-from nextscale.trainer.batch import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export, load_model

@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import layout
 from nextscale.packing.packs import open_packs, read_pack
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.export import export, load_model, read_model_metadata, stored_tensors
 from nextscale.trainer.train import train
 

@@ -11,10 +11,10 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.calibration import read_calibration
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import layout
+from nextscale.packing import codebook
 from nextscale.packing.packs import CODEBOOK, open_packs
+from nextscale.packing.tensors import pack_tensors
 from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
-from nextscale.trainer import codebook
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.train import train
 

@@ -12,8 +12,8 @@ from torch import distributed
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.tables.traces import TracedDocument
 from nextscale.infra.training.distributed import Ranks, join_ranks
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer import log
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import TokenLoss
 from tests.processes import run_code

@@ -10,9 +10,9 @@ import torch
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.packing.tensors import pack_tensors
 from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.load import load_recipe
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales

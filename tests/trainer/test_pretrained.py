@@ -12,8 +12,8 @@ from nextscale.infra.networks.hub import find_checkpoint
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.lab.sampling.sampler import Sampling, sample_texts
 from nextscale.packing.packs import PackMetadata, open_packs
+from nextscale.packing.tensors import pack_tensors
 from nextscale.tokenize_offline import text
-from nextscale.trainer.batch import pack_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import (

@@ -16,12 +16,12 @@ import torch
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.sequence.layout import Text
+from nextscale.packing import codebook
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import write_shard
-from nextscale.trainer import codebook
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export

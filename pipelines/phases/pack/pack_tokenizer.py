@@ -1,9 +1,9 @@
 """Find the tokenizer that decodes the codes of stored packs."""
 
+from nextscale.packing.codebook import find_codebook
 from nextscale.packing.packs import Packs
 from nextscale.tokenize_offline.protocol import VisualTokenizer, parse_tokenizer
 from nextscale.tokenize_offline.tokenizers.latent import with_codebook
-from nextscale.trainer.codebook import find_codebook
 
 
 def calibrated_tokenizer(packs: Packs, named: str | None = None) -> VisualTokenizer | None:

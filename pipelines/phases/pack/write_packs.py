@@ -241,7 +241,7 @@ def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
     """Write the codebook of a tokenizer, from which a trainer computes its inputs."""
     import torch
 
-    from nextscale.trainer import codebook
+    from nextscale.packing import codebook
 
     loaded = tokenizer.load(torch.device("cpu")).codebook
     codebook.write(path, loaded, tokenizer_id(tokenizer))

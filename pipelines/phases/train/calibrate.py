@@ -35,7 +35,7 @@ from nextscale.trainer.config import TrainConfig
 if TYPE_CHECKING:  # PyTorch takes seconds to import.
     import torch
 
-    from nextscale.trainer.batch import PackTensors
+    from nextscale.packing.tensors import PackTensors
 
 _MAX_INDEX_FILES = 256
 WARM_UP_ROUNDS = 2  # The first rounds over all pieces are not counted.
@@ -131,7 +131,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     """
     import torch
 
-    from nextscale.trainer.batch import pack_tensors
+    from nextscale.packing.tensors import pack_tensors
     from nextscale.trainer.engine import (
         build_engine,
         for_device,

@@ -15,7 +15,7 @@ from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.loop import Condition, reinforce
 from nextscale.lab.sampling.sampler import Sampling, sample_images
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.train import train
 from tests.lab.sampling.test_sampler import whole_logits

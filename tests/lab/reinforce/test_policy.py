@@ -10,7 +10,7 @@ import torch
 from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.reinforce.policy import cross_entropy_weights, normalise_rewards
 from nextscale.lab.sampling.sampler import Sampling, image_documents, sample_images
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.loss import scale_weights
 from tests.schedules import first_scales
 

@@ -13,9 +13,9 @@ from nextscale.infra.networks.latent_codebook import LatentCodebook, approximate
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.sampling.sampler import Sampling, draw_successive_bits, sample_images
+from nextscale.packing.latent_head import bit_logits, bit_parameters
+from nextscale.packing.tensors import pack_tensors
 from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
-from nextscale.trainer.batch import pack_tensors
-from nextscale.trainer.latent_head import bit_logits, bit_parameters
 from nextscale.trainer.loss import bit_cross_entropy
 from nextscale.trainer.model import Decoder
 from tests.trainer.conftest import TINY

@@ -8,7 +8,7 @@ import torch
 
 from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.sampling.sampler import Sampling, draw, sample_images, sample_texts
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales
 

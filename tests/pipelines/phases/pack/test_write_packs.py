@@ -17,6 +17,7 @@ from nextscale.infra.sequence.segments import Image, Segment, Text, count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.packing import codebook
 from nextscale.packing.cost import cost, flop_coefficients, qwen2_5
 from nextscale.packing.order import order_keys
 from nextscale.packing.packs import CODEBOOK, Document, open_packs, read_pack
@@ -27,7 +28,6 @@ from nextscale.pipelines.phases.pack.write_packs import PackTable, write_codeboo
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.trainer import codebook
 from tests.packing.manifests import make_plan, manifest
 from tests.schedules import first_scales
 

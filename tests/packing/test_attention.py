@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
-from nextscale.trainer.attention import attend, build_block_mask, build_mask, interval_rule
+from nextscale.packing.attention import attend, build_block_mask, build_mask, interval_rule
 from tests.schedules import first_scales
 
 

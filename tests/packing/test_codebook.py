@@ -5,7 +5,7 @@ import torch
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.codebook import Codebook
-from nextscale.trainer import codebook
+from nextscale.packing import codebook
 
 
 def test_round_trip(tmp_path):

@@ -6,7 +6,7 @@ import torch
 
 from nextscale.infra.sequence.layout import NO_TARGET, Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.trainer.batch import pack_tensors
+from nextscale.packing.tensors import pack_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
 from tests.schedules import first_scales

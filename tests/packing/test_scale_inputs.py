@@ -7,7 +7,7 @@ from torch.nn import functional as F
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.trainer.vision_inputs import sequence_taps
+from nextscale.packing.scale_inputs import sequence_taps
 from tests.schedules import first_scales
 
 GENERATOR = np.random.default_rng(0)

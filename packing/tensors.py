@@ -17,10 +17,10 @@ from torch import Tensor
 from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.tables.traces import TracedDocument
+from nextscale.packing.scale_inputs import sequence_taps
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import scale_weights
 from nextscale.trainer.rope import positions_3d
-from nextscale.trainer.vision_inputs import sequence_taps
 
 Label = tuple[str, str]
 """Task and source of a document. The log reports a loss for each."""
