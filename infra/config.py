@@ -31,6 +31,7 @@ from nextscale.infra.recipe_paths import (
     attach_folder,
     suggest_similar_path,
 )
+from nextscale.infra.removed_keys import explain_removal
 
 T = TypeVar("T")
 Overrides = Sequence[str] | Mapping[str, Any]
@@ -110,6 +111,12 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}  # type: ignore[arg-type]
     for key in tree:
         if key not in fields:
+            replacement = explain_removal(cls, key)
+            if replacement:
+                where = _dotted_key(place, key)
+                raise ConfigError(
+                    f"the key `{where}` was removed, because {replacement}: delete it"
+                )
             similar_keys = difflib.get_close_matches(str(key), fields, n=1)
             if similar_keys:
                 hint = f"did you mean `{similar_keys[0]}`?"

@@ -28,7 +28,6 @@ from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.infra.user_errors import explain_errors
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.phase_spec import check_weights
-from nextscale.pipelines.engine.pool import SPENT
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
 from nextscale.pipelines.engine.status import Comparison, compare_tables
 from nextscale.pipelines.engine.table import Table, TableAction, materialize
@@ -264,8 +263,6 @@ def open_run(
                 hide_table(storage, Tables.CAPTION_DECISIONS.of(recipe.dataset))
             save_summary(storage, recipe.dataset)
 
-        # Delete this run's saved costs, so that they do not count against the next run's budget.
-        storage.remove(f"{SPENT}/{recipe.dataset}")
         catalog.write_catalog(storage)
 
 

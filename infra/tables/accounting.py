@@ -7,7 +7,6 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 from nextscale.infra.config import check_range
-from nextscale.infra.errors import ConfigError
 
 USED: defaultdict[str, float] = defaultdict(float)
 """The resource counters of this process since the last `take_used`. `USES` explains the keys."""
@@ -55,14 +54,9 @@ class Prices:
     # Price of a million tokens that a captioning endpoint reads or writes.
     million_tokens: float = 0.0
     thousand_images: float = 0.0  # Price of a thousand images that an endpoint generates.
-    # A run stops when its cost, including its interrupted attempts, reaches this amount. With null,
-    # there is no limit.
-    budget: float | None = None
 
     def __post_init__(self) -> None:
         check_range(self, ("cpu_hour", "gpu_hour", "million_tokens", "thousand_images"), 0)
-        if self.budget is not None and not self.budget > 0:
-            raise ConfigError(f"budget is {self.budget}: use more than 0")
 
     def cost(self, used: Mapping[str, float]) -> float:
         """Return the total price of the resource counters in ``used`` (see `USES`)."""

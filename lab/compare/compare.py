@@ -97,7 +97,7 @@ def compare(
         The results, or None for a dry run.
 
     Raises:
-        ConfigError: Before any training, if the settings are invalid or exceed the budget.
+        ConfigError: Before any training, if the settings are invalid.
     """
     settings, variants = load_experiment(experiment, overrides)
     # A union is a dataset that is curated once for several variants.
@@ -184,8 +184,7 @@ def _train_all(
 ) -> dict[str, float]:
     """Run the trainings that have no result yet, and return their resource usage and cost.
 
-    The time and cost are estimated and logged first, and a dry run stops there. Raises ConfigError
-    if the estimate exceeds the budget.
+    The time and cost are estimated and logged first, and a dry run stops there.
     """
     storage = held_out.recipe.storage
     prices = held_out.recipe.prices
@@ -222,8 +221,6 @@ def _train_all(
     )
     if dry_run:
         return {}
-    if prices.budget is not None and prices.cost(used) > prices.budget:
-        raise ConfigError(f"prices.budget is {prices.budget:g}: raise it, or lower `tokens`")
 
     _wait_for_all(
         [workers.submit(run_training, training, held_out, reference) for training in pending]

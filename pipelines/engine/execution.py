@@ -3,7 +3,7 @@
 Part k of the input becomes part k of the table. Parts that are up to date keep their files. The
 others reuse the rows whose inputs are unchanged (`reuse`). The remaining rows are cut into
 `units`, which run in this process (`in_process`) or on Ray (`on_ray`). Only the place
-where `UnitWorker` runs differs: units, resuming, budgets, costs and records are shared.
+where `UnitWorker` runs differs: units, resuming, costs and records are shared.
 
 A part with one unit is written by its worker. When all units of a larger part are committed, the
 part is compacted: its rows are sorted by id and combined into one file. The completion record is
@@ -29,12 +29,11 @@ from typing import Any
 from nextscale.infra.store.part_files import PARTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.accounting import Prices, current_account, take_used
+from nextscale.infra.tables.accounting import take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.bottleneck import advise, busy_fractions
-from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.in_process import (
     crash_marker,
     run_in_process,
@@ -42,7 +41,7 @@ from nextscale.pipelines.engine.in_process import (
 )
 from nextscale.pipelines.engine.one_pass import choose_followers, share_gpu_time
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
-from nextscale.pipelines.engine.pool import SPENT, FailureLimit, Retry, RunCosts
+from nextscale.pipelines.engine.pool import FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
 from nextscale.pipelines.engine.row_inputs import path_of
@@ -81,17 +80,12 @@ def run_phase(
     sized = size_pool(f"phase {phase.table}", phase.pool, phase.all_operators)
     phase = replace(phase, pool=sized.pool)
 
-    # Costs are saved to `costs.files` during the run, so that they count after an interruption.
+    # Costs are saved to a file during the run, so that they count after an interruption.
     started_s = time.time()
     costs = costs or RunCosts()
-    account = current_account()
     units_folder = f"{phase.table}/_units"
-    file_name = f"{started_s:.3f}.json"
-    costs.files = [(storage, f"{units_folder}/{phase.costs_prefix}{file_name}")]
-    has_prices = account.prices != Prices()
-    if has_prices:
-        # The budget check reads the costs of unfinished runs from this second copy.
-        costs.files.append((storage, f"{SPENT}/{account.dataset}/{phase.table}/{file_name}"))
+    own_cost_file = f"{units_folder}/{phase.costs_prefix}{started_s:.3f}.json"
+    costs.file = (storage, own_cost_file)
 
     try:
         if phase.prepare is not None:
@@ -105,15 +99,13 @@ def run_phase(
         costs.save()
         raise
 
-    if has_prices:
-        costs.save()
     cost_files = [
         f"{units_folder}/{name}"
         for name in storage.names(units_folder)
         if name.startswith(phase.costs_prefix)
     ]
     for path in cost_files:
-        if (storage, path) not in costs.files:  # It is from an interrupted run or a shared pass.
+        if path != own_cost_file:  # It is from an interrupted run or a shared pass.
             costs.add_amounts(storage.read_json(path))
     share_gpu_time(storage, phase, costs)
 
@@ -251,24 +243,22 @@ def _run_with_progress(
 ) -> Generator[Summary, None, None]:
     """Run the units and yield their summaries, while tracking progress, costs and failures.
 
-    Raises ConfigError if the budget is spent, or too many rows fail.
+    Raises ConfigError if too many rows fail.
     """
     table = job.phase.table
     for follower in job.followers:
         logger.info(f"  {follower.phase.table:<28} in one pass with {table}")
     progress = UnitProgress(table, queue.count_waiting_rows())
     failure_limit = FailureLimit(table, job.phase.pool.max_failed)
-    budget = Allowance(job.storage, job.phase, costs)
     num_failed = 0
     num_left_out = 0  # These rows are valid, but were rejected for their content or repeat a key.
     has_warned = False
 
-    summaries = _summaries(job, queue, sized, budget, progress)
+    summaries = _summaries(job, queue, sized, progress)
     # `remind` logs a progress line after a long silence, so that slow work does not look stuck.
     with repeat(progress.remind, REMIND_S), closing(summaries):
         for summary in summaries:
-            unit_costs = costs.add(job.phase.pool, summary)
-            budget.add(unit_costs)
+            costs.add(job.phase.pool, summary)
             if summary["used"]["smaller_batches"] and not has_warned:
                 logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
                 has_warned = True
@@ -292,13 +282,13 @@ def _run_with_progress(
 
 
 def _summaries(
-    job: Job, queue: UnitQueue, sized: SizedPool, allowance: Allowance, progress: UnitProgress
+    job: Job, queue: UnitQueue, sized: SizedPool, progress: UnitProgress
 ) -> Generator[Summary, None, None]:
     """Run the units, first in this process and then on Ray, and yield the summary of each."""
     # If an earlier run died in this phase, start Ray now. There, a crash only fails its row.
     has_crash_marker = start_ray_after_crash(job)
     if not uses_ray():
-        yield from run_in_process(job, queue, sized, allowance, progress)
+        yield from run_in_process(job, queue, sized, progress)
     if queue.waiting:  # `run_in_process` was skipped, or stopped as Ray is faster.
         start_ray()
         from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import.
@@ -306,7 +296,7 @@ def _summaries(
         sized = _resize_for_ray(job, sized)
         units = queue.take_all(sized.workers if sized.is_adaptive else 1)
         progress.expect_loading(min(sized.workers, len(units)))
-        yield from run_on_ray(job, units, sized, allowance, progress)
+        yield from run_on_ray(job, units, sized, progress)
     if has_crash_marker:
         job.storage.remove(crash_marker(job))
 

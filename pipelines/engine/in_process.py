@@ -24,7 +24,6 @@ from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.batch_threads import BatchThreads, use_batch_threads
 from nextscale.infra.networks.memory import release_models
 from nextscale.infra.store.storage import client_errors
-from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.progress import UnitProgress
 from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
@@ -51,7 +50,7 @@ MAX_LOADING_S = 60.0  # If the first unit takes longer, its rows are slow and no
 
 
 def run_in_process(
-    job: Job, queue: UnitQueue, sized: SizedPool, allowance: Allowance, progress: UnitProgress
+    job: Job, queue: UnitQueue, sized: SizedPool, progress: UnitProgress
 ) -> Generator[Summary, None, None]:
     """Run units in order and yield their summaries. Stop early once Ray would be faster.
 
@@ -59,23 +58,19 @@ def run_in_process(
         job: The phase and its workspace.
         queue: The units to compute. The caller sends the remaining ones to Ray.
         sized: How many workers the cores of this machine allow.
-        allowance: Checks the budget before each unit.
         progress: Receives the number of finished rows after each batch.
-
-    Raises:
-        ConfigError: If the budget is spent while units remain.
     """
     progress.expect_loading(num_workers=1)
     try:
         with _hold_crash_marker(job):
-            yield from _run_units(job, queue, sized, allowance, progress)
+            yield from _run_units(job, queue, sized, progress)
     finally:
         if sum_model_gb(job.phase.all_operators):
             release_models()
 
 
 def _run_units(
-    job: Job, queue: UnitQueue, sized: SizedPool, allowance: Allowance, progress: UnitProgress
+    job: Job, queue: UnitQueue, sized: SizedPool, progress: UnitProgress
 ) -> Iterator[Summary]:
     """Compute units for `run_in_process`, with a worker that does not outlive this function."""
     pool = job.phase.pool
@@ -97,7 +92,6 @@ def _run_units(
     # The worker has limited this process's threads. Leaving `worker.settings` restores them.
     with worker.settings:
         while queue.waiting:
-            allowance.start_round(num_workers=1)
             if has_large_models:
                 max_rows += max_rows % 2  # The encoder would pad an odd number of rows.
             unit = queue.take(max_rows)

@@ -30,7 +30,6 @@ COUNTERS = {
 }
 FAILED_ROWS = Counter("nextscale_failed_rows", "Failed rows by stage and type", (*LABELS, "reason"))
 ROWS_LEFT = Gauge("nextscale_rows_left", "Rows that a running phase has not finished", LABELS)
-BUDGET = Gauge("nextscale_budget", "Budget of the running recipe", ("dataset",))
 MAX_REASONS = 20  # Limits a phase's labels, because custom operators may write any error type.
 REFRESH_S = 5.0  # Ray 2.60 drops a gauge that was not set for two export intervals (20 s).
 
@@ -70,7 +69,5 @@ class PhaseMetrics:
             FAILED_ROWS.inc(1, {**self.labels, "reason": reason})
 
     def _refresh(self) -> None:
-        """Set the gauges again, because Ray drops a gauge that is not set regularly."""
+        """Set the gauge again, because Ray drops a gauge that is not set regularly."""
         ROWS_LEFT.set(self.progress.total - self.progress.done, self.labels)
-        if self.account.prices.budget is not None:
-            BUDGET.set(self.account.prices.budget, {"dataset": self.account.dataset})

@@ -38,7 +38,6 @@ from nextscale.infra.plugins import code_versions, require_versions
 from nextscale.infra.store.fence import call_fenced, fenced
 from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
-from nextscale.pipelines.engine.budget import Allowance
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.pool import unit_amounts
@@ -73,7 +72,7 @@ CRASHES = (
 
 
 def run_on_ray(
-    job: Job, units: Units, sized: SizedPool, allowance: Allowance, progress: UnitProgress
+    job: Job, units: Units, sized: SizedPool, progress: UnitProgress
 ) -> Iterator[Summary]:
     """Run the units on Ray and yield the summary of each, while exporting Prometheus metrics.
 
@@ -81,7 +80,6 @@ def run_on_ray(
         job: The phase and its workspace.
         units: The units to compute.
         sized: The number of workers and their resources.
-        allowance: Limits how many units start at once, to stay within the budget.
         progress: Receives the finished rows that workers report after their batches.
     """
     board = _start_board(*_session_id())  # This actor collects the workers' progress and crashes.
@@ -99,21 +97,20 @@ def run_on_ray(
     versions = code_versions(code_of(job.phase.all_operators))
     reference = ray.put((job, board, phase_id, versions))
     with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_INTERVAL_S):
-        for summary in _summaries(job, reference, units, sized, allowance):
+        for summary in _summaries(job, reference, units, sized):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
             yield summary
 
 
 def _summaries(
-    job: Job, reference: ray.ObjectRef, units: Units, sized: SizedPool, allowance: Allowance
+    job: Job, reference: ray.ObjectRef, units: Units, sized: SizedPool
 ) -> Iterator[Summary]:
     """Run the units in rounds of one Ray dataset each, and yield the summary of each unit.
 
     A unit whose task keeps crashing is *postponed*. It runs again in a *watched* round, which finds
-    the crashing rows. A limited budget also causes further rounds.
+    the crashing rows.
 
-    ``reference`` points to the job in Ray's object store. Raises WorkerError if workers keep dying,
-    and ConfigError if the budget is spent while units remain.
+    ``reference`` points to the job in Ray's object store. Raises WorkerError if workers keep dying.
     """
     table = job.phase.table
     pool = job.phase.pool
@@ -122,8 +119,7 @@ def _summaries(
     num_lost_rounds = 0
 
     while rounds.waiting or rounds.postponed:
-        max_units = allowance.start_round(num_workers)
-        round_units = rounds.start(max_units)
+        round_units = rounds.start()
         # With GPUs, units pass through separate CPU and GPU stages. After crashes, one process runs
         # all stages instead, which reveals the crashing row and needs less memory.
         has_shrunk_batches = rounds.batch_rows != pool.batch_rows  # Crashes shrink the batches.
@@ -149,8 +145,6 @@ def _summaries(
                 has_many_crashes = rounds.add(summary, units_per_task)
                 if has_many_crashes:
                     break
-                if allowance.left < 0 and len(round_units) > num_workers:
-                    break  # The units cost more than the earlier ones suggested.
         except CRASHES as error:
             num_lost_rounds += 1  # This counts the rounds that crashed since the last summary.
             if num_lost_rounds == MAX_LOST_ROUNDS:

@@ -18,7 +18,6 @@ from nextscale.infra.tables.accounting import USES, current_account
 
 MIN_ROWS = 100  # `FailureLimit` does not stop a phase before it has computed this many rows.
 SAVE_EVERY_S = 10.0  # Costs are saved regularly, because a run may be killed at any time.
-SPENT = "spent"  # This folder contains the costs of unfinished runs (see `budget`).
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -152,29 +151,28 @@ class RunCosts:
     def __init__(self, watch: Callable[[dict[str, Any]], None] | None = None) -> None:
         self.watch = watch
         self.amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0)
-        self.files: list[tuple[Storage, str]] = []  # Where `save` writes the amounts.
+        self.file: tuple[Storage, str] | None = None  # Where `save` writes the amounts.
         self._saved_s = time.monotonic()
 
-    def add(self, pool: Pool, unit: dict[str, Any]) -> dict[str, float]:
-        """Add a finished work unit's rows, seconds and other costs to the totals, and return them.
+    def add(self, pool: Pool, unit: dict[str, Any]) -> None:
+        """Add a finished work unit's rows, seconds and other costs to the totals.
 
         ``unit`` is the summary from `UnitWorker`. The totals are saved at intervals.
         """
-        amounts = unit_amounts(pool, unit)
-        self.add_amounts(amounts)
+        self.add_amounts(unit_amounts(pool, unit))
         if time.monotonic() - self._saved_s > SAVE_EVERY_S:
             self.save()
         if self.watch:
             self.watch(unit)
-        return amounts
 
     def add_amounts(self, amounts: Mapping[str, float]) -> None:
         for name, amount in amounts.items():
             self.amounts[name] += amount
 
     def save(self) -> None:
-        """Save the totals, so that the budget check and a resumed run can include them."""
-        for storage, path in self.files:
+        """Save the totals, so that a resumed run can include them."""
+        if self.file is not None:
+            storage, path = self.file
             with suppress(*client_errors(storage.root)):  # A failed save must not end the run.
                 storage.write_json(path, self.amounts)
         self._saved_s = time.monotonic()

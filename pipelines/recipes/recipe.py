@@ -286,7 +286,7 @@ class Recipe:
     tokenize: Tokenize | None = None  # How documents are converted to text ids and visual codes.
     pack: Pack | None = None  # How tokenized documents are packed into training sequences.
     cluster: Cluster = field(default_factory=Cluster)  # How runs use a Ray cluster that they join.
-    prices: Prices = field(default_factory=Prices)  # Prices of resources, and the budget of a run.
+    prices: Prices = field(default_factory=Prices)  # Prices of resources, for the cost of a run.
     # Number of days for which a replaced version of a table is kept before it is deleted.
     keep_versions_days: float = KEEP_DAYS
     # Settings for training on this dataset: all keys of a `decoder_training` recipe except `packs`.

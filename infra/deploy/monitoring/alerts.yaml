@@ -24,17 +24,6 @@ groups:
           summary: "{{ $value | humanizePercentage }} of the rows of {{ $labels.phase }} fail"
           description: 'The reasons: nextscale sql "SELECT reason, count(*) FROM results GROUP BY ALL"'
 
-      - alert: NextscaleBudgetNearlyUsed
-        # Both metrics come from the run's own process, so that earlier runs are not counted.
-        expr: >-
-          sum by (dataset, WorkerId, SessionName) (ray_nextscale_cost_total)
-          / on (dataset, WorkerId, SessionName)
-          max by (dataset, WorkerId, SessionName) (max_over_time(ray_nextscale_budget[1m])) > 0.8
-        labels: {severity: warning}
-        annotations:
-          summary: "The run of {{ $labels.dataset }} has used {{ $value | humanizePercentage }} of its budget"
-          description: "The budget is `prices.budget` in the recipe. The run stops when it is used."
-
       - alert: NextscaleMemoryRunsOut
         expr: sum by (dataset, phase) (increase(ray_nextscale_smaller_batches_total[15m])) > 0
         labels: {severity: info}

@@ -31,7 +31,6 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers
-from nextscale.pipelines.engine.budget import budget_left
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, clock, repeat
@@ -41,8 +40,6 @@ from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus, require_v
 from nextscale.pipelines.recipes.images import Vllm
 
 logger = logging.getLogger(__name__)
-
-BUDGET_INTERVAL_S = 10.0
 
 
 def answer_with_vllm(
@@ -87,7 +84,7 @@ def fetch_answers(
         num_gpus: The number of GPUs that the processor uses, for cost accounting.
 
     Raises:
-        ConfigError: If the budget is used up, or an engine does not start.
+        ConfigError: If an engine does not start.
         WorkerError: If the engines keep dying.
     """
     job = make_job(storage, phase, retry)
@@ -96,7 +93,6 @@ def fetch_answers(
     ]
     if not outdated:
         return
-    budget_left(storage)  # This raises if the budget is used up.
 
     # All parts are in one dataset, because each dataset starts its own engines.
     summaries = processor(_question_dataset(job, outdated, workers)).map_batches(
@@ -107,7 +103,6 @@ def fetch_answers(
         batch_format="pyarrow",
     )
     started_s = time.monotonic()
-    booked_s = started_s
     num_kept = 0
     num_failed = 0
     first_error = ""
@@ -119,21 +114,16 @@ def fetch_answers(
         elapsed = clock(time.monotonic() - started_s)
         logger.info(f"  {phase.table:<28} {state}  (running for {elapsed})")
 
-    with repeat(log_progress, MAX_SILENCE_S):
-        for summary in _run_dataset(summaries):
-            num_kept += summary["kept"]
-            num_failed += summary["failed"]
-            USED["vlm_tokens"] += summary["vlm_tokens"]
-            first_error = first_error or summary["message"]
+    try:
+        with repeat(log_progress, MAX_SILENCE_S):
+            for summary in _run_dataset(summaries):
+                num_kept += summary["kept"]
+                num_failed += summary["failed"]
+                USED["vlm_tokens"] += summary["vlm_tokens"]
+                first_error = first_error or summary["message"]
+    finally:  # An interrupted run has also used its GPUs.
+        USED["gpu_s"] += (time.monotonic() - started_s) * num_gpus
 
-            now_s = time.monotonic()
-            # Periodically book the GPU time, and stop if the budget is used up.
-            if now_s - booked_s > BUDGET_INTERVAL_S:
-                USED["gpu_s"] += (now_s - booked_s) * num_gpus
-                booked_s = now_s
-                budget_left(storage)
-
-    USED["gpu_s"] += (time.monotonic() - booked_s) * num_gpus
     result = f"{num_kept:,} new answers, {num_failed:,} without {first_error}".rstrip()
     logger.info(f"  {phase.table:<28} {result}")
 

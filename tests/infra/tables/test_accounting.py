@@ -20,7 +20,7 @@ def test_cost() -> None:
     assert Prices().cost(used) == 0
 
 
-@pytest.mark.parametrize("price", [{"cpu_hour": -1.0}, {"gpu_hour": float("nan")}, {"budget": 0.0}])
+@pytest.mark.parametrize("price", [{"cpu_hour": -1.0}, {"gpu_hour": float("nan")}])
 def test_invalid_prices(price: dict[str, float]) -> None:
     [name] = price
     with pytest.raises(ValueError, match=f"{name} is .*: use"):

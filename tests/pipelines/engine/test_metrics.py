@@ -32,7 +32,7 @@ EXPRESSIONS = [*QUERIES, *(alert["expr"] for alert in ALERTS)]
 def exported_names():
     counters = {*metrics.COUNTERS.values(), metrics.FAILED_ROWS}
     names = {f"ray_{counter.info['name']}_total" for counter in counters}
-    return names | {f"ray_{gauge.info['name']}" for gauge in (metrics.ROWS_LEFT, metrics.BUDGET)}
+    return names | {f"ray_{metrics.ROWS_LEFT.info['name']}"}
 
 
 def test_dashboard_and_alerts_use_all_metrics():
@@ -58,7 +58,6 @@ def series(name, values, **labels):
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
 def test_alerts(tmp_path):
     """`a` stalls after 20 minutes, `b` makes progress, and `c` has ended."""
-    run = {"dataset": "d", "WorkerId": "2", "SessionName": "s"}
     rows, left = "ray_nextscale_rows_total", "ray_nextscale_rows_left"
     inputs = [
         series(rows, "0+100x20 2000x60", dataset="d", phase="a"),
@@ -67,14 +66,10 @@ def test_alerts(tmp_path):
         series(left, "9000x80", dataset="d", phase="b"),
         series(rows, "2000x80", dataset="d", phase="c"),
         series("ray_nextscale_failed_rows_total", "0+6x80", dataset="d", phase="b", reason="x"),
-        series("ray_nextscale_cost_total", "0+1x80", phase="b", **run),
-        series("ray_nextscale_cost_total", "900x80", phase="b", **run | {"WorkerId": "1"}),
-        series("ray_nextscale_budget", "50x80", **run),
     ]
     expected = {
         "NextscalePhaseStalled": [(35, []), (60, ["a"])],
         "NextscaleRowsFail": [(4, []), (30, ["b"])],
-        "NextscaleBudgetNearlyUsed": [(39, []), (42, [None])],
     }
     rules = yaml.safe_load((MONITORING / "alerts.yaml").read_text())
     for rule in rules["groups"][0]["rules"]:
@@ -85,10 +80,7 @@ def test_alerts(tmp_path):
             "eval_time": f"{minute}m",
             "alertname": name,
             "exp_alerts": [
-                {
-                    "exp_labels": {"severity": "warning", "dataset": "d"}
-                    | ({"phase": phase} if phase else {"WorkerId": "2", "SessionName": "s"})
-                }
+                {"exp_labels": {"severity": "warning", "dataset": "d", "phase": phase}}
                 for phase in phases
             ],
         }
@@ -143,7 +135,7 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
     amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0.0)
     amounts |= {name: 7.0 * number for number, name in enumerate(metrics.COUNTERS, 1)}
     errors = [{"stage": "probe", "type": "truncated"}] * 3
-    account = Account("web.yaml", "web", Prices(cpu_hour=3600, budget=1))
+    account = Account("web.yaml", "web", Prices(cpu_hour=3600))
     phase = "scores/web/x"
     with charge_to(account), metrics.PhaseMetrics(Progress(phase, 100, done=40)) as exporter:
         exporter.add(amounts, errors)
@@ -170,8 +162,6 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
         while not all(map(prometheus, QUERIES)):
             assert time.monotonic() < deadline, [q for q in QUERIES if not prometheus(q)]
             time.sleep(1)
-        budget = next(a["expr"] for a in ALERTS if a["alert"] == "NextscaleBudgetNearlyUsed")
-        assert prometheus(budget)
 
 
 def test_a_phase_is_not_silent_during_a_long_unit(capsys):
