@@ -21,7 +21,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from benchmarks.training_work import MODELS, VOCABULARY, full_pack, paper_recipe
 from nextscale.infra.sequence.layout import Text, layout
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import build_engine, finish_pass, prepare_model, process_group
 from nextscale.trainer.memory import MemoryPlan, explain_out_of_memory, plan_memory
@@ -80,7 +80,9 @@ def measure_memory(
     gc.collect()
     torch.cuda.empty_cache()
     assert torch.cuda.memory_allocated() < 3e8, "an earlier model is still on the device"
-    pack = pack_tensors(full_pack(256, max_tokens), config.model, config.scale_alpha).to(CUDA)
+    pack = sequence_tensors(
+        full_pack(256, max_tokens), config.scale_alpha, config.model.image_inputs
+    ).to(CUDA)
     model = create_model(config)
     with (
         fake_ranks(num_ranks),
@@ -118,7 +120,7 @@ def count_graphs_and_waits() -> tuple[int, int]:
     num_waits = []
     for length in lengths:
         sequence = layout([[Text(np.zeros(length, np.int64))]], VOCABULARY)
-        pack = pack_tensors(sequence, config.model, config.scale_alpha).to(CUDA)
+        pack = sequence_tensors(sequence, config.scale_alpha, config.model.image_inputs).to(CUDA)
         with torch._dynamo.config.patch(fail_on_recompile_limit_hit=True), record_waits() as waits:
             model(pack).loss.backward()
             with torch.no_grad():

@@ -25,7 +25,7 @@ from nextscale.infra.sequence.layout import Image, Segment, Text, layout
 from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing import attention
 from nextscale.packing.cost import cost, flop_coefficients
-from nextscale.packing.tensors import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, sequence_tensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import fused_linear_cross_entropy
 from nextscale.trainer.model import Decoder
@@ -44,7 +44,7 @@ def main(runs: int = 5, peak_tflops: float = 0.0) -> None:
         torch.set_num_threads(1)
     torch.manual_seed(0)
     sequence = layout(documents(NUM_TOKENS), VOCABULARY)
-    pack = pack_tensors(sequence, SHAPE, 0.9).to(torch.device(DEVICE))
+    pack = sequence_tensors(sequence, 0.9, SHAPE.image_inputs).to(torch.device(DEVICE))
     model = Decoder(SHAPE, VOCABULARY, 40).to(DEVICE, DTYPE)
     compiled = Decoder(SHAPE, VOCABULARY, 40).to(DEVICE, DTYPE)
     compiled.compile_layers()

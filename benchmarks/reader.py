@@ -61,8 +61,7 @@ from nextscale.packing.shards import (
     split_members,
     write_shard,
 )
-from nextscale.packing.tensors import PackTensors, pack_tensors
-from nextscale.trainer.config import ModelConfig
+from nextscale.packing.tensors import PackTensors, sequence_tensors
 from tests.schedules import first_scales
 
 CAP, NUM_CODES, SHARDS = 20_480, 16_384, 1_000
@@ -239,7 +238,7 @@ def compare_cpu(packs: Packs, rounds: int) -> None:
     arrays = [(name, INTEGER_TYPES) for name in (TEXT, INPUT, TARGET)]
 
     def to_tensors(pack: Pack) -> PackTensors:
-        return pack_tensors(layout(pack.segments, packs.metadata.vocabulary), ModelConfig(), 0.9)
+        return sequence_tensors(layout(pack.segments, packs.metadata.vocabulary), 0.9)
 
     ways: dict[str, Callable[[], Iterable[Any]]] = {
         "plain reads": lambda: plain_files(packs),

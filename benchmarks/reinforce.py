@@ -31,7 +31,7 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.codes import decode, extract
 from nextscale.tokenize_offline.correction import Correction
@@ -128,7 +128,7 @@ def pretrain(root: Path, tokenizer) -> None:
 def drift(model, start, images) -> np.ndarray:
     """Return the KL divergence [N] in nats at each position, as a mean over the images."""
     sequence = image_documents([[]] * len(images), SCHEDULE, images, model.vocabulary)
-    pack = pack_tensors(sequence, model.config, 0.0)
+    pack = sequence_tensors(sequence, 0.0, model.config.image_inputs)
     first_code = model.vocabulary.first_code
     ours, theirs = (
         m.logits(pack)[pack.loss_index, first_code:].log_softmax(-1) for m in (model, start)

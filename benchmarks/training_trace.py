@@ -27,7 +27,7 @@ from nextscale.infra.tables import traces
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.plan import PLAN
-from nextscale.packing.tensors import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, sequence_tensors
 from nextscale.pipelines.phases.pack.plan import PLAN_PART_ROWS
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.log import StepTotals
@@ -147,7 +147,7 @@ def measure_recording(folder: str, num_documents: int, num_steps: int = 2000) ->
     vocabulary = Vocabulary(1024, 1024)
     model = Decoder(shape, vocabulary, 32)
     texts = [[Text(np.arange(2816 // num_documents))]] * num_documents
-    plain = pack_tensors(layout(texts, vocabulary), shape, 0.9)
+    plain = sequence_tensors(layout(texts, vocabulary), 0.9, shape.image_inputs)
     passes_ms = cpu_ms(lambda: model(plain).loss.backward(), repeats=3)
     result = model(plain)
     ranks = Ranks(0, 1, torch.device("cpu"))

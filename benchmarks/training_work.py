@@ -29,7 +29,7 @@ from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing import attention
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.pipelines.recipes import built_in
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import prepare_model
@@ -83,7 +83,7 @@ def count_loss(size: str) -> Work:
 def count_step(config: TrainConfig, num_ranks: int, level: int = 256) -> Step:
     """Prepare the model as a run of ZeRO-2 does, and count both passes of a full pack."""
     sequence, shape = full_pack(level), config.model.shape(VOCABULARY)
-    pack = pack_tensors(sequence, config.model, config.scale_alpha).to(META)
+    pack = sequence_tensors(sequence, config.scale_alpha, config.model.image_inputs).to(META)
     of_attention = shape.layer_flops_per_pair * sequence.counts.num_pairs
     with torch.device(META):
         model = Decoder(config.model, VOCABULARY, config.code_dim)
@@ -155,7 +155,7 @@ def log_seconds(num_ranks: int, num_labels: int = 10) -> float:
     """Return the time of a step's log on the host, in a process group without a network."""
     sequence = full_pack(256)
     labels = [("t2i", str(number % num_labels)) for number in range(sequence.document[-1] + 1)]
-    pack = pack_tensors(sequence, ModelConfig(), 0.9, labels)
+    pack = sequence_tensors(sequence, 0.9, labels=labels)
     ranks, result = Ranks(0, num_ranks, torch.device("cpu")), TokenLoss(*[pack.weights] * 3)
     distributed.init_process_group("fake", store=FakeStore(), rank=0, world_size=num_ranks)
     start = time.process_time()

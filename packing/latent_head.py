@@ -11,6 +11,10 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from nextscale.infra.networks.codebook import to_bits
+from nextscale.infra.networks.latent_codebook import LatentCodebook
+from nextscale.packing.tensors import PackTensors
+
 _MAX_LOG_PRECISION = 6.0
 
 
@@ -49,3 +53,20 @@ def bit_logits(parameters: Tensor, vectors: Tensor, bits: Tensor) -> Tensor:
     # After guidance, a slope may be negative, which would drive later bits away from the residual.
     slopes = parameters[:, 1].clamp_min(0)
     return offsets - slopes * explained
+
+
+def target_bit_logits(
+    latents: LatentCodebook, outputs: Tensor, pack: PackTensors, code_index: Tensor
+) -> Tensor:
+    """Return the logits [n, bits] for the bits of a pack's target codes, with teacher forcing.
+
+    ``outputs`` are the code head's outputs for the tokenizer `latent`. ``code_index`` [n] selects
+    the codes among the pack's targets.
+    """
+    # The bit vectors depend on the code's scale, and on the number of scales in its image.
+    # Spread this number (`pack.length`) over all positions. `key_end` only provides the shape [T].
+    num_scales = torch.zeros_like(pack.key_end).index_copy(0, pack.length_index, pack.length)
+    positions = pack.loss_index[code_index]
+    vectors = latents.table[num_scales[positions], pack.target_scale[code_index] - 1]
+    bits = to_bits(pack.target_codes, vectors.shape[1])
+    return bit_logits(bit_parameters(outputs, vectors), vectors, bits)

@@ -1,4 +1,4 @@
-"""The tensors of a pack for the decoder and the loss.
+"""The tensors of a pack, for any decoder and its loss. Unlike the reader, this needs PyTorch.
 
 They contain an index list for each kind of position in `infra.sequence.layout`, so that the model
 processes each kind with a single operation.
@@ -7,23 +7,26 @@ processes each kind with a single operation.
 from collections import abc
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
+from torch.nn import functional as F
 
-from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence
-from nextscale.infra.sequence.schedules import Schedule
+from nextscale.infra.networks.latent_codebook import LatentCodebook
+from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence, Text, Vocabulary, layout
+from nextscale.infra.sequence.schedules import Grid, Schedule
 from nextscale.infra.tables.traces import TracedDocument
+from nextscale.packing.packs import Pack
+from nextscale.packing.positions import positions_3d
 from nextscale.packing.scale_inputs import sequence_taps
-from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.loss import scale_weights
-from nextscale.trainer.rope import positions_3d
 
 Label = tuple[str, str]
 """Task and source of a document. The log reports a loss for each."""
+ImageInputs = Literal["previous_scale", "accumulated"]
+"""Whether an image's cells read only the previous scale (paper, 2.2), or all earlier ones."""
 
 
 @dataclass(frozen=True, eq=False)
@@ -37,7 +40,7 @@ class PackTensors:
     text_ids: Tensor  # [T_t] Vocabulary ids at the text positions.
     vision_index: Tensor  # [T_v] Positions of image cells.
     input_codes: Tensor  # The input codes of all images, without the vocabulary offset.
-    tap_index: Tensor  # [T_v, taps] The input codes that each cell reads (`vision_inputs`).
+    tap_index: Tensor  # [T_v, taps] The input codes that each cell reads (`scale_inputs`).
     tap_weights: Tensor  # [T_v, taps] Interpolation weights for `tap_index`, in fp32.
     cell_centres: Tensor  # [T_v, 2] The y and x of each cell as fractions of the image, in fp32.
     scale: Tensor  # [T_v] The scale of each cell's grid, from 1.
@@ -70,27 +73,68 @@ class PackTensors:
         }
         return replace(self, **tensors)
 
+    def upsample_embeddings(self, embeddings: Tensor) -> Tensor:
+        """Return each image cell's input [T_v, D], given the fp32 embeddings of `input_codes`."""
+        # Each cell is a weighted sum over its taps, the source cells of the interpolation.
+        return F.embedding_bag(
+            self.tap_index, embeddings, mode="sum", per_sample_weights=self.tap_weights
+        )
+
+    def upsample_latents(self, latents: LatentCodebook) -> Tensor:
+        """Return each image cell's input [T_v, D] for the tokenizer `latent`, on its device."""
+        inputs = [latents.vectors[:0]]  # `cat` needs a tensor, even in a pack without images.
+        for image in self.images:
+            code_end = image.first_code + image.schedule.num_codes
+            codes = self.input_codes[image.first_code : code_end]
+            # An image with only its first scales, as in sampling, needs the complete image's grids.
+            grids = (image.whole_schedule or image.schedule).grids
+            is_target = image.role == "target"
+            inputs.append(latents.model_inputs(codes, grids, is_target))
+        return torch.cat(inputs)
+
 
 def pack_tensors(
-    sequence: Sequence,
-    config: ModelConfig,
+    pack: Pack,
+    vocabulary: Vocabulary,
     scale_alpha: float,
+    image_inputs: ImageInputs = "previous_scale",
+    answer_weight: float = 1.0,
+) -> PackTensors:
+    """Lay out a pack's documents as one sequence, and return its tensors on the CPU.
+
+    Args:
+        pack: A pack from `open_packs` or `PackStream`.
+        vocabulary: The vocabulary of the packs, which is ``packs.metadata.vocabulary``.
+        scale_alpha: The exponent of the loss weights by scale (paper, equation 2).
+        image_inputs: Which earlier scales the cells of an image read.
+        answer_weight: The loss weight of text after a condition image.
+    """
+    # A takedown may have removed all documents, but a model needs at least one position.
+    placeholder = (Text(np.zeros(1, np.int32), loss=False),)
+    sequence = layout(pack.segments or [placeholder], vocabulary)
+    labels = ((record.task, record.source) for record in pack.records)
+    tensors = sequence_tensors(sequence, scale_alpha, image_inputs, labels, answer_weight)
+    documents = tuple(
+        TracedDocument(record.doc_id, record.repeat, without_text=bool(record.dropped))
+        for record in pack.records
+    )
+    return replace(tensors, number=pack.index, documents=documents)
+
+
+def sequence_tensors(
+    sequence: Sequence,
+    scale_alpha: float,
+    image_inputs: ImageInputs = "previous_scale",
     labels: abc.Iterable[Label] = (),
     answer_weight: float = 1.0,
 ) -> PackTensors:
-    """Convert a laid-out pack to the model's inputs and targets, on the CPU.
+    """Convert documents that `layout` has laid out to a model's inputs and targets, on the CPU.
 
-    Args:
-        sequence: The result of `infra.sequence.layout.layout`.
-        config: The decoder's settings, which determine image inputs and rotary positions.
-        scale_alpha: The exponent of the loss weights by scale (paper, equation 2).
-        labels: The task and source of each document, for the log.
-        answer_weight: The loss weight of text after a condition image.
+    ``labels`` has the task and source of each document. `pack_tensors` explains the other
+    arguments.
     """
     # An image cell's input is interpolated from several input codes, which are called its taps.
-    tap_index, tap_weights = sequence_taps(
-        sequence, accumulated=config.image_inputs == "accumulated"
-    )
+    tap_index, tap_weights = sequence_taps(sequence, accumulated=image_inputs == "accumulated")
     is_vision = sequence.scale > 0
     # "Length" is an image's number of scales, which is embedded at its <boi> and at its cells.
     has_length = sequence.num_scales > 0
@@ -120,7 +164,7 @@ def pack_tensors(
         scale=integers(sequence.scale[is_vision]),
         length_index=integers(np.flatnonzero(has_length)),
         length=integers(sequence.num_scales[has_length]),
-        positions=torch.from_numpy(positions_3d(sequence, config)),
+        positions=torch.from_numpy(positions_3d(sequence)),
         key_start=integers(sequence.key_start),
         key_end=integers(sequence.key_end),
         loss_index=integers(np.flatnonzero(has_target)),
@@ -152,6 +196,17 @@ def loss_weights(
             code_weights = _code_weights(image.schedule, scale_alpha)
             weights[image.start : image.stop - 1] = code_weights
     return weights
+
+
+def scale_weights(grids: abc.Sequence[Grid], alpha: float) -> NDArray[np.float64]:
+    """Return the loss weight of a code at each scale (paper section 2.2, equation 2).
+
+    The weight is proportional to (height x width)^-alpha, which favours coarse grids. The mean over
+    all codes of the image is 1, so an image has the same total weight for every ``alpha``.
+    """
+    areas = np.array([height * width for height, width in grids], np.float64)
+    weights = areas**-alpha
+    return weights * (areas.sum() / (weights * areas).sum())
 
 
 @lru_cache(maxsize=256)

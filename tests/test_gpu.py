@@ -35,7 +35,7 @@ from nextscale.operators.video import transnet
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.vlm.caption import Caption
 from nextscale.packing.packs import open_packs
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
@@ -248,7 +248,12 @@ def small_pack(model):
         (Text(np.arange(5)), Image(SQUARE.at(64), image, image)),
         (Text(np.arange(7)),),
     ]
-    return pack_tensors(layout(documents, model.vocabulary), model.config, 0.9, [("t2i", "a")] * 2)
+    return sequence_tensors(
+        layout(documents, model.vocabulary),
+        0.9,
+        model.config.image_inputs,
+        labels=[("t2i", "a")] * 2,
+    )
 
 
 def test_a_training_step(model):
@@ -352,7 +357,7 @@ def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
     sequence = layout(
         [d for pack in open_packs(first.packs) for d in pack.segments], model.vocabulary
     )
-    pack = pack_tensors(sequence, model.config, first.scale_alpha)
+    pack = sequence_tensors(sequence, first.scale_alpha, model.config.image_inputs)
     with torch.no_grad():
         expected = float(model(pack).loss / pack.weights.sum())
     assert losses[0][0] == pytest.approx(expected, rel=0.005)
@@ -366,7 +371,7 @@ def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
     )
     model.compile_layers()
     sequence = full_pack(256, max_tokens=8192)  # This also fits into 15 GB in fp32.
-    pack = pack_tensors(sequence, model.config, 0.9).to(torch.device("cuda"))
+    pack = sequence_tensors(sequence, 0.9, model.config.image_inputs).to(torch.device("cuda"))
     allocated = {}
     for model.num_recomputed in (4, 4, 0):  # the first pass compiles
         loss = model(pack).loss

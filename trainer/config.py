@@ -47,17 +47,6 @@ class ModelConfig:
     # to learn. With a bitwise tokenizer, there is always one logit per bit, and "codebook" only
     # freezes the code embeddings.
     head: Literal["shared", "codebook"] = "shared"
-    # Range of the rotary x and y coordinates across a square image. This is C in the paper's
-    # equation 1, which gives no value. With 64, neighbouring cells of the 64 x 64 grid (level 1024)
-    # differ by 1, like the patches of Qwen2.5-VL.
-    spatial_range: float = 64.0
-    # Rotary coordinates of image cells. "absolute" gives every image in a document the same
-    # coordinates (paper, equation 1). "follow_text" shifts all axes by the text position at which
-    # the image begins.
-    image_positions: Literal["absolute", "follow_text"] = "absolute"
-    # Rotary position of the text after an image. "next" continues with the next text position.
-    # "after" skips past the image's largest coordinate, as in Qwen2.5-VL.
-    text_after_image: Literal["next", "after"] = "next"
     init_std: float = 0.02  # Standard deviation of randomly initialised weights.
 
     def __post_init__(self) -> None:
@@ -75,7 +64,7 @@ class ModelConfig:
             raise ValueError(
                 f"rope_divisors has {len(self.rope_divisors)} values: use {self.head_dim // 2}"
             )
-        check_positive(self, "rope_theta", "spatial_range", "init_std", "rms_norm_eps")
+        check_positive(self, "rope_theta", "init_std", "rms_norm_eps")
 
     def shape(self, vocabulary: Vocabulary) -> ModelShape:
         """Return the shape for the cost model (`packing.cost`)."""

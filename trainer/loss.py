@@ -5,18 +5,14 @@ loss weights (paper, equation 2) are known in advance. All logits of T = 20,480 
 V = 168,450 ids would need 13.8 GB in fp32.
 """
 
-from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
-from numpy.typing import NDArray
 from torch import Tensor
 from torch.autograd.function import once_differentiable
 from torch.nn import functional as F
 
 from nextscale.infra.networks.codebook import to_bits
-from nextscale.infra.sequence.schedules import Grid
 
 _CPU_CHUNK_LOGITS = 1 << 19  # These logits take 2 MiB, and stay in the cache of a core.
 # A chunk has one logit for this many bytes of GPU memory. A logit takes 6 bytes, so a chunk takes
@@ -34,17 +30,6 @@ class TokenLoss(NamedTuple):
     loss: Tensor  # The sum of weight x cross-entropy.
     cross_entropy: Tensor  # [N] The unweighted loss, in nats.
     correct: Tensor  # [N] Whether the target has the largest logit, or the fraction of right bits.
-
-
-def scale_weights(grids: Sequence[Grid], alpha: float) -> NDArray[np.float64]:
-    """Return the loss weight of a code at each scale (paper section 2.2, equation 2).
-
-    The weight is proportional to (height x width)^-alpha, which favours coarse grids. The mean over
-    all codes of the image is 1, so an image has the same total weight for every ``alpha``.
-    """
-    areas = np.array([height * width for height, width in grids], np.float64)
-    weights = areas**-alpha
-    return weights * (areas.sum() / (weights * areas).sum())
 
 
 def bit_cross_entropy(logits: Tensor, codes: Tensor, weights: Tensor) -> TokenLoss:

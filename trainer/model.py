@@ -15,12 +15,12 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-from nextscale.infra.networks.codebook import embed_codes, to_bits
+from nextscale.infra.networks.codebook import embed_codes
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.packing import attention
-from nextscale.packing.latent_head import bit_logits, bit_parameters
+from nextscale.packing.latent_head import target_bit_logits
 from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import TokenLoss, bit_cross_entropy, fused_linear_cross_entropy
@@ -167,23 +167,12 @@ class VisionInputs(nn.Module):
         the codes describe. Otherwise, they are embeddings.
         """
         if self.latents is None:
-            # Each cell is a weighted sum over its taps, the source cells of the interpolation.
             vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
-            return F.embedding_bag(
-                pack.tap_index, vectors, mode="sum", per_sample_weights=pack.tap_weights
-            )
+            return pack.upsample_embeddings(vectors)
 
         if self.latents.device != pack.input_codes.device:
             self.latents = self.latents.to(pack.input_codes.device)
-        inputs = [self.latents.vectors[:0]]  # `cat` needs a tensor, even in a pack without images.
-        for image in pack.images:
-            code_end = image.first_code + image.schedule.num_codes
-            codes = pack.input_codes[image.first_code : code_end]
-            # An image with only its first scales, as in sampling, needs the complete image's grids.
-            grids = (image.whole_schedule or image.schedule).grids
-            is_target = image.role == "target"
-            inputs.append(self.latents.model_inputs(codes, grids, is_target))
-        return torch.cat(inputs)
+        return pack.upsample_latents(self.latents)
 
 
 class Head(nn.Linear):
@@ -416,7 +405,7 @@ class Decoder(nn.Module):
 
         predicted = self.code_head(hidden[code_index])
         if self.vision.latents is not None:
-            predicted = _latent_logits(self.vision.latents, predicted, pack, code_index)
+            predicted = target_bit_logits(self.vision.latents, predicted, pack, code_index)
         if self.vocabulary.bitwise:
             code_loss = bit_cross_entropy(predicted, pack.target_codes, weights[code_index])
         else:
@@ -431,23 +420,6 @@ class Decoder(nn.Module):
             torch.cat([text_loss.cross_entropy, code_loss.cross_entropy])[original_order],
             torch.cat([text_loss.correct, code_loss.correct])[original_order],
         )
-
-
-def _latent_logits(
-    latents: LatentCodebook, outputs: Tensor, pack: PackTensors, code_index: Tensor
-) -> Tensor:
-    """Return the logits [n, bits] for the bits of a pack's target codes, with teacher forcing.
-
-    ``outputs`` are the code head's outputs for the tokenizer `latent`. ``code_index`` [n] selects
-    the codes among the pack's targets.
-    """
-    # The bit vectors depend on the code's scale, and on the number of scales in its image.
-    # Spread this number (`pack.length`) over all positions. `key_end` only provides the shape [T].
-    num_scales = torch.zeros_like(pack.key_end).index_copy(0, pack.length_index, pack.length)
-    positions = pack.loss_index[code_index]
-    vectors = latents.table[num_scales[positions], pack.target_scale[code_index] - 1]
-    bits = to_bits(pack.target_codes, vectors.shape[1])
-    return bit_logits(bit_parameters(outputs, vectors), vectors, bits)
 
 
 def _rows_of_ids(vocabulary: Vocabulary, text_ids: Sequence[int] | None) -> Tensor:

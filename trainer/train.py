@@ -19,7 +19,6 @@ from dataclasses import asdict, dataclass, field, replace
 from functools import partial
 from typing import Any, NamedTuple
 
-import numpy as np
 import torch
 from torch import Tensor
 
@@ -28,9 +27,7 @@ from nextscale.infra.cards import public_name
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
-from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.infra.store.folders import Location, locate
-from nextscale.infra.tables.traces import TracedDocument
 from nextscale.infra.training.checkpoint import checkpoint_name, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import LOG, TrainingLog
@@ -416,7 +413,13 @@ def prepare_run(
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # This reads and checks every pack.
 
-    to_tensors = partial(_to_tensors, metadata.vocabulary, config)
+    to_tensors = partial(
+        pack_tensors,
+        vocabulary=metadata.vocabulary,
+        scale_alpha=config.scale_alpha,
+        image_inputs=config.model.image_inputs,
+        answer_weight=config.answer_weight,
+    )
     _, max_tokens = packs.longest()
     with explain_out_of_memory(model, config, ranks, max_tokens):
         prepare_model(model, weights, config, ranks.device)
@@ -495,20 +498,6 @@ def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs
                 f"{config.validation_packs} has {name} {validation_id}, the packs {training_id}"
             )
     return packs
-
-
-def _to_tensors(vocabulary: Vocabulary, config: TrainConfig, pack: Pack) -> PackTensors:
-    """Lay out a pack's documents as one sequence, and return the model's inputs and targets."""
-    labels = ((record.task, record.source) for record in pack.records)
-    # A takedown may have removed all documents, but the model needs at least one position.
-    placeholder = (Text(np.zeros(1, np.int32), loss=False),)
-    sequence = layout(pack.segments or [placeholder], vocabulary)
-    tensors = pack_tensors(sequence, config.model, config.scale_alpha, labels, config.answer_weight)
-    documents = tuple(
-        TracedDocument(record.doc_id, record.repeat, without_text=bool(record.dropped))
-        for record in pack.records
-    )
-    return replace(tensors, number=pack.index, documents=documents)
 
 
 def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from numpy.typing import NDArray
 from nextscale.infra.sequence.layout import Segment, Text, layout
 from nextscale.packing.members import Document
 from nextscale.packing.packs import open_packs
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.model import Decoder
 
 Key = tuple[str, str, str]
@@ -96,6 +96,10 @@ def _cross_entropy(
     model: Decoder, segments: Sequence[Segment]
 ) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
     """Return the loss and the scale of each target in a document. Text has the scale 0."""
-    pack = pack_tensors(layout([segments], model.vocabulary), model.config, scale_alpha=0.0)
+    pack = sequence_tensors(
+        layout([segments], model.vocabulary),
+        scale_alpha=0.0,
+        image_inputs=model.config.image_inputs,
+    )
     result = model(pack.to(model.lm_head.weight.device))
     return result.cross_entropy.cpu().numpy(), pack.target_scale.numpy()

@@ -37,7 +37,7 @@ from nextscale.infra.training.trackers import Sample
 from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.policy import CodeLoss, cross_entropy_weights, normalise_rewards
 from nextscale.lab.sampling.sampler import Prompt, Sampling, image_documents, sample_images
-from nextscale.packing.tensors import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, sequence_tensors
 from nextscale.trainer.checkpoint import (
     finish_steps,
     log_samples,
@@ -511,7 +511,7 @@ def _trained_codes(run: _ReinforceRun, group: ImageGroup) -> PackTensors:
         group.codes[:, :num_trained_codes],
         model.vocabulary,
     )
-    pack = pack_tensors(sequence, model.config, config.scale_alpha)
+    pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
 
     is_code = pack.target_scale > 0  # This excludes <boi>, which the prompt's last token predicts.
     target_fields = ("loss_index", "targets", "weights", "target_scale", "loss_document")

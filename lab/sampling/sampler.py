@@ -26,7 +26,7 @@ from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, la
 from nextscale.infra.sequence.layout import Sequence as Pack
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.packing.latent_head import bit_logits, bit_parameters
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.model import Attend, Decoder
 
 Prompt = Sequence[Segment]
@@ -365,7 +365,9 @@ class _Cache:
         self.padding = to_device(torch.from_numpy(padding), self.device)
         rows = to_device(torch.from_numpy(index), self.device)
         ends = to_device(torch.from_numpy(key_end), self.device)
-        pack = pack_tensors(documents, config, scale_alpha=0.0).to(self.device)
+        pack = sequence_tensors(documents, scale_alpha=0.0, image_inputs=config.image_inputs).to(
+            self.device
+        )
         x = self.model.embed(pack)[rows]
         if self.memory is None:
             final_length = x.shape[1] + num_later

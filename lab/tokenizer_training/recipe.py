@@ -61,14 +61,6 @@ class Learning:
     # Multiplier for the learning rate of a pretrained semantic encoder.
     semantic_learning_rate_scale: float = 1.0
     warmup_steps: int = 100  # Steps of learning-rate warm-up at the start of each training stage.
-    # Standard deviation of the noise that imitates quantization errors in the first stage.
-    feature_noise: float = 0.45
-    # Weight of the semantic loss, which is 1 minus the cosine similarity to the teacher's features.
-    semantic_weight: float = 1.0
-    # Weight of the loss that pulls the code vectors towards the encoder's features.
-    codebook_weight: float = 1.0
-    # Weight of the commitment loss, which pulls the encoder's features towards their codes.
-    commit_weight: float = 0.25
     # Optional perceptual loss for the second and third training stages.
     perceptual: PerceptualSettings = field(default_factory=PerceptualSettings)
     # Optional adversarial (GAN) loss for the second and third training stages.
@@ -96,8 +88,6 @@ class Learning:
         check_range(self, ("branch_steps", "joint_steps", "decoder_steps"), 1)
         check_range(self, ("lloyd_rounds", "restart_every", "num_threads"), 1)
         check_range(self, ("learning_rate", "semantic_learning_rate_scale", "warmup_steps"), 0)
-        check_range(self, ("feature_noise", "semantic_weight"), 0)
-        check_range(self, ("codebook_weight", "commit_weight"), 0)
         if min(self.fit_batches) < 0 or sum(self.fit_batches) == 0:
             raise ValueError(f"fit_batches is {list(self.fit_batches)}: use 0 or more, not only 0")
 

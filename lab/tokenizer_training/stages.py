@@ -41,6 +41,8 @@ Network = TypeVar("Network", bound=nn.Module)
 STAGES = ("branches", "joint", "decoders")
 _TEACHER_STEPS = 16  # The teacher's statistics are computed from the images of this many steps.
 _ENERGY_WEIGHT = 0.1
+_FEATURE_NOISE = 0.45  # Noise of this standard deviation imitates quantization in the first stage.
+_COMMIT_WEIGHT = 0.25  # The commitment loss pulls the encoder's features towards their codes.
 
 
 class StageLosses:
@@ -163,7 +165,7 @@ class StageLosses:
             # Without this loss, the encoders could evade the noise by scaling their features up.
             energy = self._energy_loss(semantic) + self._energy_loss(pixel)
 
-            noisy = features + self.learning.feature_noise * batch.noise(features.shape[1])
+            noisy = features + _FEATURE_NOISE * batch.noise(features.shape[1])
             semantic, pixel = noisy.tensor_split([settings.semantic_dim], dim=1)
             # The semantic branch is detached, so that it learns only from the teacher.
             decoded = self.tokenizer.decode(torch.cat([semantic.detach(), pixel], dim=1))
@@ -175,15 +177,14 @@ class StageLosses:
 
     def _joint_stage_losses(self, batch: Batch) -> dict[str, Tensor]:
         """Return the losses of stage 2, which trains all networks through the quantizer."""
-        learning = self.learning
         tokenizer = self.tokenizer
         with self._autocast():
             features = tokenizer.encode(batch.pixels)
         quantized = tokenizer.quantizer(features, batch.grids, batch.keep)
 
         losses = self._decoding_losses(batch, quantized.features)
-        losses["codebook"] = learning.codebook_weight * quantized.codebook_loss
-        losses["commit"] = learning.commit_weight * quantized.commit_loss
+        losses["codebook"] = quantized.codebook_loss
+        losses["commit"] = _COMMIT_WEIGHT * quantized.commit_loss
         self._record_code_usage(quantized.codes, batch)
         return losses
 
@@ -230,7 +231,7 @@ class StageLosses:
         similarity = F.cosine_similarity(semantics.float(), target, dim=1)
         return {
             "reconstruction": (error + 1e-4).log().mean(),
-            "semantic": self.learning.semantic_weight * (1 - similarity).mean(),
+            "semantic": (1 - similarity).mean(),
         }
 
     def _energy_loss(self, branch: Tensor) -> Tensor:

@@ -13,6 +13,7 @@ from nextscale.infra.schema import column, make_schema
 from nextscale.operators.vectors import FittedFile, best_matches, to_matrix, with_nulls
 
 MAX_CLUSTERS = 20_000  # Merging this many clusters needs about 5 GB for all their pairs.
+MAX_FITTED_ROWS = 200_000  # The clusters are fitted on at most this many embeddings.
 
 
 @dataclass(frozen=True)
@@ -36,7 +37,6 @@ class Clusters:
     # Total number of clusters at each level of the hierarchy, from coarse to fine, such as
     # [30, 1000]. Default: two levels that suit the number of images.
     levels: tuple[int, ...] = ()
-    sample_rows: int = 200_000  # Maximum number of embeddings on which the clusters are fitted.
     seed: int = 0  # Clustering seed. Change it to refit the clusters after the dataset has grown.
     centres: FittedFile | None = None  # File with the fitted cluster centres. Set automatically.
 
@@ -45,7 +45,6 @@ class Clusters:
             raise ConfigError(f"levels are {list(self.levels)}: use growing numbers from 2")
         if max(self.levels, default=0) > MAX_CLUSTERS:
             raise ConfigError(f"levels are {list(self.levels)}: use at most {MAX_CLUSTERS}")
-        check_range(self, ("sample_rows",), max(self.levels, default=2))
         check_range(self, ("seed",), 0, 2**31 - 1)
 
     def __call__(self, batch: pa.Table) -> pa.Table:

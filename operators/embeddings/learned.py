@@ -7,7 +7,6 @@ from typing import ClassVar
 import numpy as np
 import pyarrow as pa
 
-from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import column, make_schema
 from nextscale.operators.vectors import Matrix, products, to_matrix, with_nulls
@@ -33,7 +32,6 @@ class Learned:
     # SQL condition over earlier score groups that labels samples as positive or negative. Samples
     # for which it is NULL get no label.
     labels: str = ""
-    max_labels: int = 5_000  # Maximum number of labelled samples per class to train on.
     weights: tuple[float, ...] = ()  # The classifier's weights, then its bias. Set automatically.
 
     def __post_init__(self) -> None:
@@ -41,7 +39,6 @@ class Learned:
             raise ConfigError(f"name is {self.name!r}: use lower-case letters, digits and _")
         if self.name in _RESERVED:
             raise ConfigError(f"name is {self.name!r}, which is another column: choose a new name")
-        check_range(self, ("max_labels",), 5)
 
     @property
     def writes(self) -> pa.Schema:

@@ -7,7 +7,6 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
@@ -17,6 +16,7 @@ from nextscale.operators.models.ocr import load_ocr, ocr_identity
 _MIN_SIDE = 8  # Letters are not legible in images with a shorter side, in pixels.
 _MIN_OBJECT_FRACTION = 0.1  # An object's box covers more of the image than this (see `is_object`).
 _MAX_OBJECT_RATIO = 2.0  # An object's box has a smaller ratio of its long side to its short side.
+_MIN_SCORE = 0.5  # Most textures that look like text have a lower confidence.
 
 
 class TextFound(NamedTuple):
@@ -52,12 +52,6 @@ class TextInImage:
     # Whether to read the detected text. If false, `ocr_text` and `ocr_score` are null, and the
     # operator is a third faster.
     recognize: bool = True
-    # Minimum confidence of a text, 0 to 1. Most textures that look like text are below it.
-    min_score: float = 0.5
-
-    def __post_init__(self) -> None:
-        if not 0 <= self.min_score <= 1:
-            raise ConfigError(f"min_score is {self.min_score}: expected 0 to 1")
 
     @property
     def identity(self) -> str:
@@ -76,7 +70,7 @@ class TextInImage:
             return no_text
 
         bgr = np.ascontiguousarray(rgb[..., ::-1])  # PaddleOCR expects BGR.
-        ocr = load_ocr(self.min_score)
+        ocr = load_ocr(_MIN_SCORE)
         output = ocr(bgr, use_rec=self.recognize)
         if output.boxes is None or len(output.boxes) == 0:
             return no_text

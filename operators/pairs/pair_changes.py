@@ -13,7 +13,6 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
-from nextscale.infra.config import check_range
 from nextscale.infra.image.alignment import (
     IDENTITY,
     TRACKED_SIDE,
@@ -37,6 +36,10 @@ _MIN_SHIFT = 1.0  # A smaller movement, in output pixels, is not worth resamplin
 _SHIFT_NOISE = 0.25 / TRACKED_SIDE  # The error of a movement, as a fraction of the long side.
 _WEAK_EDGE = 20  # An edge with this response of the Sobel filter has half the weight.
 _MIN_WHITE = 250  # A mask's pixel is white if all channels reach this value.
+_MIN_DIFFERENCE = 24  # A pixel has changed if a channel differs by this much, out of 255.
+# Changed regions with a smaller fraction of the image are compression artefacts.
+_MIN_REGION = 0.0005
+_MIN_COMMON = 0.6  # A pair is only aligned if this fraction of each image remains.
 
 CHANGE = pa.struct([(name, pa.float32()) for name in ("left", "top", "right", "bottom", "share")])
 """A changed region. Its box and its area (``share``) are fractions of the image."""
@@ -82,15 +85,6 @@ class PairChanges:
     writes: ClassVar[pa.Schema] = _WRITES
     version: ClassVar[int] = 3
 
-    min_difference: int = 24  # A pixel has changed if a channel differs by this much, out of 255.
-    # Minimum area of a changed region, as a fraction of the image. Smaller regions are ignored as
-    # compression artefacts.
-    min_region: float = 0.0005
-    min_common: float = 0.6  # A pair is only aligned if this fraction of each image remains.
-
-    def __post_init__(self) -> None:
-        check_range(self, ("min_common",), 0.1, 1)
-
     def __call__(self, batch: pa.Table) -> pa.Table:
         outputs = images_of(batch)
         inputs = from_struct(batch["input_image"])
@@ -124,7 +118,7 @@ class PairChanges:
         if movement is not None:
             output_size = (width, width * aspects[1])
             scores |= _describe_movement(movement, aspects[0], output_size)
-            if align and scores["common_fraction"] >= self.min_common:
+            if align and scores["common_fraction"] >= _MIN_COMMON:
                 if scores["shift"] >= max(_MIN_SHIFT, _SHIFT_NOISE * max(output_size)):
                     transform = movement
                 scores["alignment"] = transform.ravel().tolist()
@@ -138,7 +132,7 @@ class PairChanges:
 
         # Each row of the statistics has a region's left, top, width, height and area.
         _, region_ids, statistics, _ = cv2.connectedComponentsWithStats(changed)
-        is_large_change = statistics[:, cv2.CC_STAT_AREA] >= self.min_region * changed.size
+        is_large_change = statistics[:, cv2.CC_STAT_AREA] >= _MIN_REGION * changed.size
         is_large_change[0] = False  # Region 0 is the unchanged background.
         regions = np.asarray(statistics[is_large_change], np.int32)
         areas = regions[:, cv2.CC_STAT_AREA]
@@ -184,7 +178,7 @@ class PairChanges:
         distance = np.asarray(cv2.max(cv2.max(red, green), blue))
 
         # Opening removes isolated pixels, and closing fills small holes.
-        changed: Any = ((distance >= self.min_difference) & is_overlap).astype(np.uint8)
+        changed: Any = ((distance >= _MIN_DIFFERENCE) & is_overlap).astype(np.uint8)
         changed = cv2.morphologyEx(changed, cv2.MORPH_OPEN, np.ones((2, 2), np.uint8))
         changed = cv2.morphologyEx(changed, cv2.MORPH_CLOSE, np.ones((5, 5), np.uint8))
         return changed, float(np.abs(cast).max())

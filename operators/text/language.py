@@ -19,6 +19,7 @@ from nextscale.operators.columns import append_rows
 from nextscale.operators.text.text_probe import Turn, read_texts
 
 UNKNOWN = "und"
+MAX_CHARS = 2_000  # Only this many characters at the start of a text are read.
 
 # All languages score below 0.015 if a text contains no n-gram of the model.
 _MIN_SCORE = 0.02
@@ -42,12 +43,6 @@ class Language:
     )
     version: ClassVar[int] = 1
 
-    max_chars: int = 2_000  # Number of characters to read from the start of each text.
-
-    def __post_init__(self) -> None:
-        if self.max_chars < 1:
-            raise ConfigError(f"max_chars is {self.max_chars}, expected at least 1")
-
     @property
     def identity(self) -> str:
         """Digest of the model's version. Raises ConfigError if py3langid is not installed."""
@@ -64,7 +59,7 @@ class Language:
     def _identify(self, turns: list[Turn]) -> dict[str, Any]:
         """Return the language code and its probability for the messages of one text."""
         text = "\n".join(turn.text for turn in turns)
-        name, score = load_identifier().classify(text[: self.max_chars])
+        name, score = load_identifier().classify(text[:MAX_CHARS])
         if score < _MIN_SCORE:
             return {"language": UNKNOWN, "language_score": 0.0}
         # Round the score, because the last bits of a float32 sum differ between processors.

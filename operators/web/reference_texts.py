@@ -29,6 +29,7 @@ from nextscale.operators.web import web_page
 _WORD = re.compile(r"[\u3040-\u30ff\u3400-\u9fff]|[^\W_\u3040-\u30ff\u3400-\u9fff]+")
 # A text with this many words that only some rows contain is a reading passage, not an instruction.
 _PASSAGE_WORDS = 60
+_MAX_SHARED = 10  # A phrase in more rows of a benchmark is a common instruction.
 Words = tuple[str, ...]
 
 
@@ -56,15 +57,12 @@ class ReferenceTexts:
     # Recipes of images, clips and pairs always search the captions.
     of: Literal["content", "caption"] = "content"
     column: str = "reference"  # Name of the column to write.
-    # A phrase is ignored as a common instruction if it occurs in more rows of a benchmark than
-    # this, or in more than a quarter of them.
-    max_shared: int = 10
     references: FittedFile | None = None  # File with the benchmarks' texts. Set automatically.
 
     def __post_init__(self) -> None:
         if not self.paths:
             raise ConfigError("`paths` is empty: list the files of a benchmark")
-        check_range(self, ("min_words", "max_shared"), 1)
+        check_range(self, ("min_words",), 1)
         check_range(self, ("words",), self.min_words)
 
     @property
@@ -150,9 +148,9 @@ def _specific_ngrams(
         num_rows: The number of distinct rows in the benchmark.
     """
     # A phrase in more than `max_rows` rows belongs to an instruction. The limit is a quarter of the
-    # rows up to `max_shared`, with a lower bound for tiny benchmarks.
+    # rows up to `_MAX_SHARED`, with a lower bound for tiny benchmarks.
     lowest_limit = 1 if num_rows <= 2 else 2
-    max_rows = max(min(operator.max_shared, num_rows // 4), lowest_limit)
+    max_rows = max(min(_MAX_SHARED, num_rows // 4), lowest_limit)
     counts = [rows_per_phrase[phrase] for phrase in _windows(words, operator.min_words)]
     # The exception is a long passage about which several rows ask questions. Even its rarest phrase
     # is repeated, but in at most half of the rows, whereas an instruction is in most of them.

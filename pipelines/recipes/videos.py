@@ -28,6 +28,10 @@ from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.recipes.recipe import LevelDocuments, Recipe, ScoreGroup
 
+# The ends of a clip may contain a transition or frames of another shot. They have no candidates for
+# this many seconds, up to a quarter of the clip.
+_MARGIN_S = 0.25
+
 
 def default_scores() -> tuple[ScoreGroup, ...]:
     """Return the score groups of a video recipe without a `scores` section."""
@@ -57,11 +61,6 @@ class Frames:
 
     # Seconds between two candidate frames. The paper uses 0.5 frames per second (section 5.4).
     every_s: float = 2.0
-    # Seconds between a candidate frame and the later frame against which its motion is measured.
-    partner_gap_s: float = 0.125
-    # Seconds at each end of a clip without candidates, up to a quarter of the clip. The ends may
-    # contain a transition or frames of another shot.
-    margin_s: float = 0.25
     # Each candidate is the sharpest of five frames within this many seconds of its time.
     sharpest_within_s: float = 0.08
     # Minimum number of candidate frames per clip. In short clips, they are closer than `every_s`.
@@ -163,11 +162,10 @@ class VideoRecipe(Recipe):
                 partner_short_side=partner_short_side,
                 crop_bars=self.clips.probe.crop_bars,
                 every_s=self.frames.every_s,
-                margin_s=self.frames.margin_s,
+                margin_s=_MARGIN_S,
                 sharpest_within_s=self.frames.sharpest_within_s,
                 min_candidates=self.frames.min_candidates,
                 max_candidates=self.frames.max_candidates,
-                partner_gap_s=self.frames.partner_gap_s,
                 limit_s=self.frames.limit_s,
             )
         except ValueError as error:

@@ -6,9 +6,7 @@ import torch
 
 from nextscale.infra.sequence.layout import NO_TARGET, Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.packing.tensors import pack_tensors
-from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.loss import scale_weights
+from nextscale.packing.tensors import scale_weights, sequence_tensors
 from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(num_codes=40, text_size=30)
@@ -22,7 +20,7 @@ def _image(role="target", loss=True):
 
 
 def _tensors(*segments, alpha=0.9):
-    return pack_tensors(layout([segments], VOCABULARY), ModelConfig(), alpha)
+    return sequence_tensors(layout([segments], VOCABULARY), alpha)
 
 
 def test_text_and_vision_positions_share_the_pack_out():
@@ -66,5 +64,5 @@ def test_only_text_after_a_condition_image_has_the_weight_of_answers():
         [Image(first_scales(20, 2), codes, codes, "condition"), words],
         [words, Image(first_scales(20, 2), codes, codes)],
     ]
-    pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 0.0, answer_weight=7)
+    pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 0.0, answer_weight=7)
     assert pack.weights.tolist() == [7] * 3 + [1] * 8

@@ -20,7 +20,7 @@ from nextscale.infra.training.log import read_log
 from nextscale.packing import codebook
 from nextscale.packing.epochs import packs_at
 from nextscale.packing.packs import CODEBOOK, open_packs
-from nextscale.packing.tensors import PackTensors, pack_tensors
+from nextscale.packing.tensors import PackTensors, sequence_tensors
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export, load_model
@@ -170,7 +170,10 @@ def _in_precision(model: Decoder, row: Row) -> Decoder:
 def _read_packs(folder: Path, model: Decoder) -> list[PackTensors]:
     packs = open_packs(folder)
     sequences = [layout(packs[i].segments, model.vocabulary) for i in range(len(packs))]
-    return [pack_tensors(sequence, model.config, scale_alpha=0.9) for sequence in sequences]
+    return [
+        sequence_tensors(sequence, scale_alpha=0.9, image_inputs=model.config.image_inputs)
+        for sequence in sequences
+    ]
 
 
 def _plain_loop(folder: Path, row: Row, model: Decoder) -> list[float]:

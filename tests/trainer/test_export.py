@@ -13,7 +13,7 @@ from torch.nn import functional as F
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.layout import layout
 from nextscale.packing.packs import open_packs, read_pack
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.export import export, load_model, read_model_metadata, stored_tensors
 from nextscale.trainer.train import train
 
@@ -35,7 +35,7 @@ def test_the_loaded_model_gives_the_loss_of_the_next_step(config, tmp_path, zero
     model = load_model(tmp_path / "model")
     packs = open_packs(config.packs)
     sequence = layout(read_pack(packs, 2).segments, packs.metadata.vocabulary)
-    pack = pack_tensors(sequence, model.config, config.scale_alpha)
+    pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
     with torch.inference_mode():
         loss = float(model(pack).loss / pack.weights.sum())
     third = train(replace(config, steps=3)).last
@@ -147,7 +147,7 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     totals = torch.zeros(2)
     for number in (0, 1):
         sequence = layout(read_pack(packs, number).segments, packs.metadata.vocabulary)
-        pack = pack_tensors(sequence, model.config, config.scale_alpha)
+        pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
         with torch.inference_mode():
             logits = model.logits(pack)[pack.loss_index]
             losses = F.cross_entropy(logits, model.row_of_id[pack.targets], reduction="none")
@@ -174,7 +174,7 @@ def test_the_next_stage_starts_where_the_exported_one_ended(config, exported, tm
     totals = []
     for place in (0, 1):
         sequence = layout(read_pack(packs, place).segments, packs.metadata.vocabulary)
-        pack = pack_tensors(sequence, model.config, config.scale_alpha)
+        pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
         with torch.inference_mode():
             totals.append((float(model(pack).loss), float(pack.weights.sum())))
     loss, weight = (sum(column) for column in zip(*totals, strict=True))

@@ -13,7 +13,7 @@ from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import layout
 from nextscale.packing import codebook
 from nextscale.packing.packs import CODEBOOK, open_packs
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.train import train
@@ -37,7 +37,9 @@ def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_pa
         export(checkpoint, folder := Path(own.output, "model"), torch.float32)
         assert read_calibration(folder / CODEBOOK).identity == calibration.identity
         model = load_model(folder)
-        pack = pack_tensors(layout(opened[0].segments, model.vocabulary), model.config, 0.0)
+        pack = sequence_tensors(
+            layout(opened[0].segments, model.vocabulary), 0.0, model.config.image_inputs
+        )
         with torch.no_grad():
             losses.append(float(model(pack).loss))
     assert losses == pytest.approx([losses[0]] * 4, rel=1e-3)

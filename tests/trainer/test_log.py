@@ -12,9 +12,8 @@ from torch import distributed
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.tables.traces import TracedDocument
 from nextscale.infra.training.distributed import Ranks, join_ranks
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer import log
-from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.loss import TokenLoss
 from tests.processes import run_code
 from tests.schedules import first_scales
@@ -28,7 +27,7 @@ def _entry():
     sequence = layout(
         [[Text(np.arange(3)), Image(first_scales(0, 2), codes, codes)]], Vocabulary(9, 9)
     )
-    pack = pack_tensors(sequence, ModelConfig(), 1.0, [("t2i", "photos")])
+    pack = sequence_tensors(sequence, 1.0, labels=[("t2i", "photos")])
     scale = pack.target_scale
     # text costs 1 and is right, the 1 x 1 code costs 2 and is wrong, scale 2 costs 4, half right
     cost = torch.tensor([1.0, 2.0, 4.0])[scale]
@@ -73,7 +72,7 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
 
     labels = [("text", "web"), ("t2i", "web"), ("text", "books"), ("i2t", "empty")]
     documents = [document(4, 0), document(6, 1), document(3, 2), document(1, 3)]
-    pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 1.0, labels)
+    pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 1.0, labels=labels)
     cost = torch.tensor([1.0, 2.0, 3.0])[pack.loss_document]
     totals = log.StepTotals(ALONE.device, [])
     for _ in range(2):
@@ -93,7 +92,7 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
 
 
 def test_a_modality_that_is_absent_has_no_loss():
-    pack = pack_tensors(layout([[Text(np.arange(3))]], Vocabulary(9, 9)), ModelConfig(), 1.0)
+    pack = sequence_tensors(layout([[Text(np.arange(3))]], Vocabulary(9, 9)), 1.0)
     totals = log.StepTotals(ALONE.device, [])
     totals.add(pack, TokenLoss(torch.tensor(2.0), torch.ones(2), torch.ones(2, dtype=torch.bool)))
     assert _log(totals).vision_loss is None
@@ -102,7 +101,7 @@ def test_a_modality_that_is_absent_has_no_loss():
 def _labelled_totals(labels, shared_labels, device="cpu"):
     """Return the totals of a document for each label, whose loss is the length of its source."""
     documents = [[Text(np.arange(3))] for _ in labels]
-    pack = pack_tensors(layout(documents, Vocabulary(9, 9)), ModelConfig(), 1.0, labels)
+    pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 1.0, labels=labels)
     pack = replace(pack, documents=(TracedDocument("id", 0, False),) * len(labels))
     cost = torch.tensor([float(len(source)) for _, source in labels])[pack.loss_document]
     totals, cost = log.StepTotals(torch.device(device), shared_labels), cost.to(device)

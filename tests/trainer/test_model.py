@@ -10,7 +10,7 @@ import torch
 
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.pipelines.phases.train.train import train_config
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.trainer.config import ModelConfig
@@ -41,7 +41,7 @@ def _documents():
 
 
 def _tensors(model, documents):
-    return pack_tensors(layout(documents, VOCABULARY), model.config, 0.9)
+    return sequence_tensors(layout(documents, VOCABULARY), 0.9, model.config.image_inputs)
 
 
 def _logits(model, documents):

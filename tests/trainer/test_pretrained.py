@@ -12,7 +12,7 @@ from nextscale.infra.networks.hub import find_checkpoint
 from nextscale.infra.sequence.layout import Text, Vocabulary, layout
 from nextscale.lab.sampling.sampler import Sampling, sample_texts
 from nextscale.packing.packs import PackMetadata, open_packs
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline import text
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.model import Decoder
@@ -82,7 +82,9 @@ def test_hidden_states_and_logits_equal_those_of_transformers(tmp_path, kind):
     untouched = {name: value.clone() for name, value in ours.state_dict().items()}
     torch.manual_seed(4)
     ours.materialize(text_weights(ours, tmp_path), CPU)
-    pack = pack_tensors(layout([[Text(np.array(IDS))]], vocabulary), ours.config, 0.0)
+    pack = sequence_tensors(
+        layout([[Text(np.array(IDS))]], vocabulary), 0.0, ours.config.image_inputs
+    )
     with torch.inference_mode():
         expected = peer(input_ids=torch.tensor([IDS]), output_hidden_states=True)
         hidden = ours.hidden(pack)
@@ -117,8 +119,8 @@ def test_other_shapes_are_rejected(tmp_path, changes, text_size, message):
 def test_the_shape_is_that_of_the_model_and_other_values_are_rejected(tmp_path):
     _vl().save_pretrained(tmp_path)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from=str(tmp_path))
-    shape = with_initial_shape(replace(start, model=ModelConfig(spatial_range=9))).model
-    assert (shape.hidden_size, shape.rope_theta, shape.spatial_range) == (48, 5e4, 9)
+    shape = with_initial_shape(replace(start, model=ModelConfig(init_std=0.5))).model
+    assert (shape.hidden_size, shape.rope_theta, shape.init_std) == (48, 5e4, 0.5)
     with pytest.raises(ConfigError, match=r"model.num_layers is 3, but .* has 2: remove"):
         with_initial_shape(replace(start, model=ModelConfig(num_layers=3)))
 
@@ -144,7 +146,9 @@ def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
     peer = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     with torch.inference_mode():
         logits = ours.logits(
-            pack_tensors(layout([[Text(np.array(ids))]], ours.vocabulary), ours.config, 0)
+            sequence_tensors(
+                layout([[Text(np.array(ids))]], ours.vocabulary), 0, ours.config.image_inputs
+            )
         )
         expected = peer(torch.tensor([ids])).logits[0]
     torch.testing.assert_close(logits[:, :49_152], expected, atol=1e-3, rtol=1e-4)
@@ -185,7 +189,7 @@ def test_a_run_starts_from_a_qwen_folder(tmp_path, config):
     packs = open_packs(config.packs)
     path = tmp_path / "packs/packs.json"
     path.write_text(path.read_text().replace('"text_vocab_size": 30', '"text_vocab_size": 50'))
-    shape = replace(model_config(tmp_path / "qwen", config.model), image_positions="follow_text")
+    shape = model_config(tmp_path / "qwen", config.model)
     start = replace(config, steps=1, model=shape, initialise_from=str(tmp_path / "qwen"))
     start = replace(start, same_vocabulary=True)
     assert train(start).steps == 1

@@ -10,7 +10,6 @@ import math
 from dataclasses import dataclass
 from typing import ClassVar, Literal
 
-from nextscale.infra.config import check_positive
 from nextscale.infra.errors import ConfigError
 from nextscale.operators.video.flow.motion_statistics import (
     MAX_UNLIKE_IF_TRACKED,
@@ -33,6 +32,18 @@ _OUT_OF_SIGHT = 0.75 * SIDE  # After a larger shift, most of the previous view i
 _SMALL_OBJECTS = 0.01  # Objects that cover a smaller fraction of the frame may be noise.
 # A fade changes the short pair's contrast by more than this factor, unlike flicker and noise.
 _FADING = 1.05
+_MIN_SPEED = 3.0  # Slower motion, in pixels per second, counts as static.
+_MIN_SHIFT = 2.0  # A smaller shift since the previous candidate frame counts as static.
+_SAME_POINTS = 12  # Two frames show the same scene if this many SIFT keypoints match.
+# A larger distance between the colour histograms of two frames indicates a cut. The distance is the
+# total variation, from 0 to 1.
+_OTHER_COLOURS = 0.7
+# A fade or dissolve is a cut if the contrast changes by more than this factor.
+_FADE_CONTRAST = 1.25
+# With the rule `paper`, flow is camera motion if the circular variance of its direction, from 0 to
+# 1, is below this value.
+_CAMERA_VARIANCE = 0.02
+_CUT_SHIFT = 160.0  # With the rule `paper`, a larger shift since the previous candidate is a cut.
 
 
 @dataclass(frozen=True)
@@ -46,7 +57,7 @@ class MotionVerdict:
 
 @dataclass(frozen=True, kw_only=True)
 class MotionRule:
-    """Thresholds that classify the motion at a candidate frame.
+    """How the motion at a candidate frame is classified.
 
     The rule ``residual`` returns the first class that applies:
 
@@ -70,34 +81,12 @@ class MotionRule:
     # How motion is classified. `residual` subtracts the camera motion from the optical flow to find
     # objects. `paper` uses the variance of the flow's direction (paper, 5.4).
     rule: Literal["residual", "paper"] = "residual"
-    # Slower motion counts as static. The unit is pixels per second, at a short side of 256.
-    least_speed: float = 3.0
-    # A smaller shift since the previous candidate frame counts as static. The unit is pixels, at a
-    # short side of 256.
-    least_shift: float = 2.0
     # A cut requires that more than this fraction of the previous frame's detail has disappeared.
     other_scene: float = 0.6
-    # Two frames show the same scene if at least this many SIFT keypoints match.
-    same_points: int = 12
-    # A larger distance between two frames' colour histograms indicates a cut. The distance is the
-    # total variation, from 0 to 1.
-    other_colours: float = 0.7
-    # If the contrast changes by more than this factor, a fade or dissolve counts as a cut.
-    fade_contrast: float = 1.25
-    # With the rule `paper`, flow is camera motion if the circular variance of its direction (0 to
-    # 1) is below this value.
-    direction_variance: float = 0.02
-    # With the rule `paper`, a larger shift since the previous candidate frame is a cut. The unit is
-    # pixels, at a short side of 256.
-    large_shift: float = 160.0
 
     def __post_init__(self) -> None:
-        for name in ("other_scene", "other_colours", "direction_variance"):
-            if not 0 < getattr(self, name) < 1:
-                raise ConfigError(f"{name} is {getattr(self, name)}: choose between 0 and 1")
-        check_positive(self, "least_speed", "least_shift", "same_points", "large_shift")
-        if not self.fade_contrast > 1:
-            raise ConfigError(f"fade_contrast is {self.fade_contrast}: choose more than 1")
+        if not 0 < self.other_scene < 1:
+            raise ConfigError(f"other_scene is {self.other_scene}: choose between 0 and 1")
 
     def classify(self, short: Pair | None, across: Pair | None) -> MotionVerdict:
         """Classify the motion at a candidate frame.
@@ -129,7 +118,7 @@ class MotionRule:
         object_fraction = verdict.statistics.get("short_object_fraction") or 0.0
         speed = verdict.statistics.get("short_camera_speed") or 0.0
         shift = verdict.statistics.get("across_camera_shift") or 0.0
-        is_moving = speed >= self.least_speed or shift >= self.least_shift
+        is_moving = speed >= _MIN_SPEED or shift >= _MIN_SHIFT
         return verdict.class_ == "object" and 0 < object_fraction < _SMALL_OBJECTS and is_moving
 
     def _classify_as_in_paper(self, values: Statistics) -> tuple[str, str]:
@@ -144,21 +133,21 @@ class MotionRule:
         colours = values["across_colours"] or 0.0
         short_period = _describe_period(values["short_s"])
         across_period = _describe_period(values["across_s"])
-        if shift > self.large_shift:
+        if shift > _CUT_SHIFT:
             return "cut", f"flow of {shift:.0f} px {across_period}"
-        if colours > self.other_colours:
+        if colours > _OTHER_COLOURS:
             return "cut", f"colours differ by {colours:.2f} {across_period}"
 
         if short_period:
             motion = f"flow of {speed:.1f} px/s {short_period}"
         else:
             motion = f"flow of {shift:.1f} px {across_period}"
-        if speed < self.least_speed and shift < self.least_shift:
+        if speed < _MIN_SPEED and shift < _MIN_SHIFT:
             return "static", motion
 
-        pair_name = "short" if speed >= self.least_speed else "across"
+        pair_name = "short" if speed >= _MIN_SPEED else "across"
         variance = values[f"{pair_name}_direction_variance"] or 0.0
-        class_ = "camera" if variance < self.direction_variance else "object"
+        class_ = "camera" if variance < _CAMERA_VARIANCE else "object"
         period = _describe_period(values[f"{pair_name}_s"])
         return class_, f"{motion}, variance of direction {variance:.2f} {period}"
 
@@ -192,10 +181,10 @@ class MotionRule:
             speed = 0.0
         shift = values["across_camera_shift"] or 0.0
         camera_fraction = values["across_camera_fraction"] or 0.0
-        is_camera_static = speed < self.least_speed and shift < self.least_shift
+        is_camera_static = speed < _MIN_SPEED and shift < _MIN_SHIFT
 
         # An object may be at rest now, but have moved since the previous candidate.
-        has_object_moved = (values["across_object_shift"] or 0.0) >= self.least_shift
+        has_object_moved = (values["across_object_shift"] or 0.0) >= _MIN_SHIFT
         # Changes over seconds only indicate an object if the camera has hardly moved.
         is_camera_steady = shift < _STEADY_SHIFT and camera_fraction > _STEADY_FRACTION
         changed = values["across_changed_fraction"]
@@ -209,9 +198,9 @@ class MotionRule:
                 f"{changed:.1%} of the frame has changed {across_period} without camera motion",
             )
 
-        if speed >= self.least_speed:
+        if speed >= _MIN_SPEED:
             return "camera", f"the camera moves the view by {speed:.0f} px/s {short_period}"
-        if shift >= self.least_shift:
+        if shift >= _MIN_SHIFT:
             return "camera", f"the camera has moved the view by {shift:.1f} px {across_period}"
 
         motion = []
@@ -244,7 +233,7 @@ class MotionRule:
             short_contrast = values["short_contrast"]
             is_fading = short_contrast is None or abs(math.log(short_contrast)) > math.log(_FADING)
             # A moving camera also changes the contrast, so the threshold is then doubled.
-            min_change = math.log(self.fade_contrast) * (1 if is_resting else 2)
+            min_change = math.log(_FADE_CONTRAST) * (1 if is_resting else 2)
             change = abs(math.log(contrast))
             # After a flash, the contrast quickly returns more than halfway to its earlier value.
             is_flash = (
@@ -254,10 +243,10 @@ class MotionRule:
                 return f"contrast changed to {contrast:.2f} times its value {across_period}"
 
         # The scene is the same if enough detail remains, or if enough keypoints match.
-        if lost_detail <= self.other_scene or (values["across_points"] or 0) >= self.same_points:
+        if lost_detail <= self.other_scene or (values["across_points"] or 0) >= _SAME_POINTS:
             return ""
         colours = values["across_colours"] or 0.0
-        if expected_shift > _OUT_OF_SIGHT and colours < self.other_colours:
+        if expected_shift > _OUT_OF_SIGHT and colours < _OTHER_COLOURS:
             return ""  # A fast pan explains the lost detail.
         return (
             f"{lost_detail:.0%} of the detail disappeared {across_period}, "

@@ -25,7 +25,7 @@ from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.operators.embeddings.clusters import Clusters, ancestor
+from nextscale.operators.embeddings.clusters import MAX_FITTED_ROWS, Clusters, ancestor
 from nextscale.operators.vectors import Matrix, best_matches
 from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
 from nextscale.pipelines.phases.fitted.stored import choose_ids, vectors_of
@@ -66,7 +66,7 @@ def _fit_clusters(
     storage: Storage,
 ) -> tuple[pa.Table, dict[str, Any]]:
     """Cluster a random sample of the embeddings. Return one row per cluster, and empty metadata."""
-    chosen = choose_ids(storage, embeddings, operator.sample_rows, operator.seed)
+    chosen = choose_ids(storage, embeddings, MAX_FITTED_ROWS, operator.seed)
     ids, vectors = vectors_of(storage, embeddings, chosen)
     if not ids:
         return CLUSTERS.empty_table(), {}

@@ -29,6 +29,7 @@ from nextscale.pipelines.phases.fitted.stored import vectors_of
 
 logger = logging.getLogger(__name__)
 
+MAX_LABELS = 5_000  # A condition labels at most this many samples of each class.
 NUM_FOLDS = 5  # This is also the minimum number of labels per class.
 _INVERSE_REGULARIZATION = 100.0  # Scikit-learn's `C`, chosen for unit vectors.
 
@@ -121,7 +122,7 @@ def _fit_filter(
 def _read_sql_labels(
     storage: Storage, operator: Learned, parts: tuple[ScoredPart, ...]
 ) -> dict[str, bool]:
-    """Label up to ``max_labels`` random samples per class with the operator's SQL condition."""
+    """Label up to `MAX_LABELS` random samples per class with the operator's SQL condition."""
     labels: dict[str, bool] = {}
     if not (operator.labels and parts):
         return labels
@@ -131,7 +132,7 @@ def _read_sql_labels(
             rows = con.execute(
                 f"SELECT sample_id FROM ({scores_sql(storage, parts)}) "
                 f"WHERE error IS NULL AND {value_sql(operator.labels)} = {value} "
-                f"ORDER BY {uniform_sql('sample_id', 0)}, sample_id LIMIT {operator.max_labels}"
+                f"ORDER BY {uniform_sql('sample_id', 0)}, sample_id LIMIT {MAX_LABELS}"
             )
             labels |= {id_: value for (id_,) in rows.fetchall()}
     return labels

@@ -131,7 +131,7 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     """
     import torch
 
-    from nextscale.packing.tensors import pack_tensors
+    from nextscale.packing.tensors import sequence_tensors
     from nextscale.trainer.engine import (
         build_engine,
         for_device,
@@ -150,7 +150,10 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
         sequences = [layout(piece, vocabulary) for piece in cut_pieces(packs, num_pieces)]
     except PackError as error:
         raise ConfigError(f"{packs.storage.root}: {error}") from None
-    tensors = [pack_tensors(sequence, config.model, config.scale_alpha) for sequence in sequences]
+    tensors = [
+        sequence_tensors(sequence, config.scale_alpha, config.model.image_inputs)
+        for sequence in sequences
+    ]
 
     if config.num_threads:
         torch.set_num_threads(config.num_threads)

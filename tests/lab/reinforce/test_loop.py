@@ -15,7 +15,7 @@ from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.loop import Condition, reinforce
 from nextscale.lab.sampling.sampler import Sampling, sample_images
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.export import export, load_for_sampling, load_model, read_model_metadata
 from nextscale.trainer.train import train
 from tests.lab.sampling.test_sampler import whole_logits
@@ -208,7 +208,7 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
             group.codes, (values - values.mean()) / values.std(), strict=True
         ):
             sequence = layout([[*prompt.segments, Image(schedule, codes, codes)]], start.vocabulary)
-            logits = start.logits(pack_tensors(sequence, start.config, 0.0))
+            logits = start.logits(sequence_tensors(sequence, 0.0, start.config.image_inputs))
             logits = logits[sequence.images[-1].start :][:end, start.vocabulary.first_code :]
             loss += advantage * F.cross_entropy(logits, torch.from_numpy(codes[:end])) / 8
     loss.backward()

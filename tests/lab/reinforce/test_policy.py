@@ -10,8 +10,7 @@ import torch
 from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.reinforce.policy import cross_entropy_weights, normalise_rewards
 from nextscale.lab.sampling.sampler import Sampling, image_documents, sample_images
-from nextscale.packing.tensors import pack_tensors
-from nextscale.trainer.loss import scale_weights
+from nextscale.packing.tensors import scale_weights, sequence_tensors
 from tests.schedules import first_scales
 
 PROMPT = [Text(np.array([3, 1, 4]), loss=False)]
@@ -23,7 +22,7 @@ def whole_log_probabilities(model, codes):
     """[N] of the image's codes, in a forward pass over all of its scales."""
     sequence = layout([[*PROMPT, Image(SCHEDULE, codes, codes)]], model.vocabulary)
     start = sequence.images[0].start
-    logits = model.logits(pack_tensors(sequence, model.config, 0.9))
+    logits = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))
     logits = logits[start : start + len(codes), model.vocabulary.first_code :]
     return logits.log_softmax(-1).gather(1, torch.tensor(codes, dtype=torch.int64)[:, None])[:, 0]
 
@@ -66,7 +65,7 @@ def test_the_gradient_is_that_of_the_whole_objective(model):
 
     vocabulary = model.vocabulary
     sequence = image_documents([PROMPT] * 4, SCHEDULE, images[:, :end], vocabulary)
-    pack = pack_tensors(sequence, model.config, 0.9)
+    pack = sequence_tensors(sequence, 0.9, model.config.image_inputs)
     is_code = pack.target_scale > 0
     of_codes = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}
     pack = replace(pack, **of_codes)

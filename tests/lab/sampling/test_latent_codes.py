@@ -14,7 +14,7 @@ from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.sampling.sampler import Sampling, draw_successive_bits, sample_images
 from nextscale.packing.latent_head import bit_logits, bit_parameters
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
 from nextscale.trainer.loss import bit_cross_entropy
 from nextscale.trainer.model import Decoder
@@ -33,7 +33,9 @@ def test_sampling_has_the_probabilities_of_training(cached_logits):
     prompt = [Image(small, given, given, "condition", loss=False), Text(np.arange(3))]
     [codes] = sample_images(model, [prompt], schedule, Sampling(guidance=1))
     sequence = layout([[*prompt, Image(schedule, codes, codes)]], vocabulary)
-    expected = model(pack_tensors(sequence, model.config, 0.0)).cross_entropy[-len(codes) :]
+    expected = model(sequence_tensors(sequence, 0.0, model.config.image_inputs)).cross_entropy[
+        -len(codes) :
+    ]
     by_scale = [torch.stack(cached_logits[n : n + 32], 1) for n in range(0, len(cached_logits), 32)]
     bits = to_bits(torch.from_numpy(codes), 32).long()
     sampled = F.cross_entropy(torch.cat(by_scale).mT, bits, reduction="none").sum(dim=1)

@@ -8,7 +8,7 @@ import torch
 
 from nextscale.infra.sequence.layout import Image, Text, layout
 from nextscale.lab.sampling.sampler import Sampling, draw, sample_images, sample_texts
-from nextscale.packing.tensors import pack_tensors
+from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales
 
@@ -36,7 +36,7 @@ def whole_logits(model, prompt, schedule, codes):
     image = Image(schedule, codes, codes)
     sequence = layout([[*prompt, image]], model.vocabulary)
     with torch.inference_mode():
-        logits = model.logits(pack_tensors(sequence, model.config, 0.9))
+        logits = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))
     start = sequence.images[-1].start
     return logits[start : start + len(codes), model.vocabulary.first_code :]
 
@@ -45,8 +45,8 @@ def whole_logits(model, prompt, schedule, codes):
     ("row", "choices", "guidance"),
     [
         (0, {}, 1.0),
-        (20, {"image_positions": "follow_text"}, 3.0),
-        (40, {"text_after_image": "after"}, 3.0),
+        (20, {}, 3.0),
+        (40, {}, 3.0),
         (7, {"image_inputs": "accumulated", "head": "codebook", "qk_norm": True}, 3.0),
     ],
 )
@@ -79,17 +79,15 @@ def test_cached_logits_are_those_of_a_whole_forward_pass(
     assert (sampled[0] != sampled[1]).any()
 
 
-@pytest.mark.parametrize("after_image", ["next", "after"])
-def test_texts_between_images_have_the_logits_of_a_whole_forward_pass(
-    model, cached_logits, after_image
-):
-    of = Decoder(replace(model.config, text_after_image=after_image), model.vocabulary, 6).eval()
+def test_texts_between_images_have_the_logits_of_a_whole_forward_pass(model, cached_logits):
     prompts, boi = [STORY, STORY[:2], PROMPT], model.vocabulary.boi
-    texts = sample_texts(of, prompts, (), Sampling(text_temperature=1, max_tokens=5), [boi])
+    texts = sample_texts(model, prompts, (), Sampling(text_temperature=1, max_tokens=5), [boi])
     for number, (prompt, ids) in enumerate(zip(prompts, texts, strict=True)):
-        sequence = layout([[*prompt, Text(np.array(ids))]], of.vocabulary)
+        sequence = layout([[*prompt, Text(np.array(ids))]], model.vocabulary)
         with torch.inference_mode():
-            expected = of.logits(pack_tensors(sequence, of.config, 0.9))[-6:-1, :boi]
+            expected = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))[
+                -6:-1, :boi
+            ]
         found = torch.cat(cached_logits[number::3])
         torch.testing.assert_close(found, expected, atol=2e-4, rtol=1e-4)
 

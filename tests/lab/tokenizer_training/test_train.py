@@ -159,7 +159,7 @@ def test_missing_images_stop_before_training(tiny_training: Tree, tmp_path: Path
         ({"learning": {"joint_steps": 0}}, "`learning`: joint_steps is 0: use at least 1"),
         ({"learning": {"batch_size": -4}}, "`learning`: batch_size is -4"),
         ({"learning": {"learning_rate": float("nan")}}, "learning_rate` is nan: use a number"),
-        ({"learning": {"commit_weight": -1.0}}, "commit_weight is -1.0: use at least 0"),
+        ({"learning": {"learning_rate": -1.0}}, "learning_rate is -1.0: use at least 0"),
         ({"learning": {"fit_batches": [0, 0, 0]}}, "not only 0"),
         ({"learning": {"steps": 5}}, "unknown key `learning.steps`"),
     ],

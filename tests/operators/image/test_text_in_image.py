@@ -190,8 +190,3 @@ def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         )
         with pytest.raises(ConfigError, match=rf"{missing} is not installed: .*\[ocr\]"):
             _ = TextInImage().identity
-
-
-def test_invalid_parameters() -> None:
-    with pytest.raises(ValueError, match=r"min_score is 1\.5"):
-        TextInImage(min_score=1.5)

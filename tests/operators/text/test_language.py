@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.operators.text.language import UNKNOWN, Language
+from nextscale.operators.text.language import MAX_CHARS, UNKNOWN, Language
 
 pytest.importorskip("py3langid")
 
@@ -61,8 +61,9 @@ def test_a_chat_is_read_as_its_contents_and_long_texts_from_their_start() -> Non
         {"role": "user", "content": SENTENCES["fr"]},
         {"role": "assistant", "content": SENTENCES["fr"][::-1]},
     ]
-    long = {"text": SENTENCES["de"] + " " + SENTENCES["ru"] * 200}
-    rows = Language(max_chars=len(SENTENCES["de"]))(batch([{"messages": messages}, long]))
+    german_start = ((SENTENCES["de"] + " ") * 200)[:MAX_CHARS]
+    long = {"text": german_start + SENTENCES["ru"] * 200}
+    rows = Language()(batch([{"messages": messages}, long]))
     assert rows["language"].to_pylist() == ["fr", "de"]
 
 
@@ -97,5 +98,3 @@ def test_the_model_is_named_and_not_pickled(monkeypatch: pytest.MonkeyPatch) -> 
     here = operator.identity
     monkeypatch.setattr("importlib.metadata.version", lambda name: "9.9")
     assert operator.identity != here
-    with pytest.raises(ValueError, match="max_chars is 0"):
-        Language(max_chars=0)

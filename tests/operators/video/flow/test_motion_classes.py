@@ -144,19 +144,9 @@ def test_the_paper_s_rule() -> None:
     assert MotionRule().classify(*pairs).class_ == "camera"
 
 
-@pytest.mark.parametrize(
-    ("settings", "message"),
-    [
-        ({"other_scene": 1.0}, "other_scene is 1.0: choose between 0 and 1"),
-        ({"direction_variance": 0.0}, "direction_variance is 0.0"),
-        ({"least_speed": 0.0}, "least_speed is 0.0: use a positive number"),
-        ({"same_points": float("nan")}, "same_points is nan"),
-        ({"fade_contrast": 1.0}, "fade_contrast is 1.0: choose more than 1"),
-    ],
-)
-def test_settings_that_cannot_be(settings: dict[str, object], message: str) -> None:
-    with pytest.raises(ValueError, match=message):
-        MotionRule(**settings)  # type: ignore[arg-type]
+def test_the_threshold_for_cuts_must_be_a_fraction() -> None:
+    with pytest.raises(ValueError, match=r"other_scene is 1\.0: choose between 0 and 1"):
+        MotionRule(other_scene=1.0)
 
 
 @pytest.mark.integration
@@ -206,11 +196,12 @@ def test_a_flash_is_not_a_fade() -> None:
         assert said.class_ == "static", f"{seed}: {said.evidence}"
 
 
-@pytest.mark.parametrize(
-    ("statistic", "threshold"),
-    [("short_camera_speed", "least_speed"), ("across_camera_shift", "least_shift")],
-)
-def test_noise_is_suspected_by_the_thresholds_of_the_rule(statistic: str, threshold: str) -> None:
-    verdict = MotionVerdict("object", "", {"short_object_fraction": 0.005, statistic: 5.0})
-    assert MotionRule().may_be_noise(verdict)
-    assert not MotionRule(**{threshold: 6.0}).may_be_noise(verdict)
+@pytest.mark.parametrize("camera_motion", ["short_camera_speed", "across_camera_shift"])
+def test_a_small_object_is_only_suspected_as_noise_while_the_camera_moves(camera_motion) -> None:
+    def may_be_noise(pixels: float) -> bool:
+        statistics = {"short_object_fraction": 0.005, camera_motion: pixels}
+        return MotionRule().may_be_noise(MotionVerdict("object", "", statistics))
+
+    # The camera rests below 3 pixels per second, and below a shift of 2 pixels.
+    assert may_be_noise(5.0)
+    assert not may_be_noise(1.0)
