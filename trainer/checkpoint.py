@@ -18,7 +18,6 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -34,7 +33,6 @@ from nextscale.infra.training.checkpoint import (
     damaged_checkpoint,
     save_checkpoint,
     verify_checksums,
-    watch_sigterm,
 )
 from nextscale.infra.training.distributed import TIMEOUT, Ranks
 from nextscale.infra.training.log import TrainingLog
@@ -53,46 +51,6 @@ logger = logging.getLogger(__name__)
 
 _TAG = "engine"
 _UNIVERSAL = "universal"
-
-
-@contextmanager
-def finish_steps(
-    config: LoopConfig,
-    steps: int,
-    engine: Any,
-    state: Mapping[str, Any],
-    ranks: Ranks,
-    log: TrainingLog,
-    on_step: Callable[[Any, int], None] | None,
-) -> Iterator[tuple[Callable[[], bool], Callable[[Any, bool], None]]]:
-    """Provide logging, checkpointing and SIGTERM handling to a training loop.
-
-    Args:
-        config: The settings, with the output folder and the checkpoint interval.
-        steps: The number of steps in the whole run.
-        engine: The DeepSpeed engine to save.
-        state: The run's state, which the loop updates in place.
-        ranks: The process group.
-        log: The log that receives each step.
-        on_step: Called on the first rank with each log entry and ``steps``.
-
-    Yields:
-        Two functions. ``has_signal()`` returns whether this process has received SIGTERM.
-        ``finish(entry, must_save)`` logs a step, and writes a checkpoint if one is due or
-        ``must_save`` is true. All ranks must pass the same ``must_save``.
-    """
-    log.start(state["step"])
-    with watch_sigterm() as has_signal:
-
-        def finish(entry: Any, must_save: bool) -> None:
-            log.write(asdict(entry), entry.curves())
-            if on_step and ranks.is_first:
-                on_step(entry, steps)
-            if must_save or entry.step % config.checkpoint_every == 0 or entry.step == steps:
-                save_engine(config, engine, state, ranks, log)
-
-        yield has_signal, finish
-    ranks.watch(None)  # Turn off the watchdog that detects hanging steps.
 
 
 def log_samples(

@@ -1,5 +1,7 @@
 """The training loop of the decoder, over packs in the order of `packing.epochs`.
 
+`Trainer.train` is the loop, and `trainer.prepare` sets up the run that it continues.
+
 A run resumes from the newest checkpoint in its output folder, or an earlier one (`trainer.rewind`).
 On the CPU, a resumed run computes the same weights as an uninterrupted run, bit for bit.
 
@@ -15,7 +17,8 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import asdict, replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -23,48 +26,30 @@ import torch
 from torch import Tensor
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.cards import public_name
-from nextscale.infra.errors import ConfigError, PackError
-from nextscale.infra.networks.codebook import Codebook
-from nextscale.infra.networks.latent_codebook import LatentCodebook
+from nextscale.infra.errors import PackError
 from nextscale.infra.store.folders import Location, locate
-from nextscale.infra.training.checkpoint import checkpoint_name, read_state
-from nextscale.infra.training.distributed import Ranks
+from nextscale.infra.training.checkpoint import watch_sigterm
 from nextscale.infra.training.log import LOG, TrainingLog
 from nextscale.infra.training.remote import open_output, remove_later_checkpoints
 from nextscale.infra.training.trackers import Sample
-from nextscale.packing import codebook
 from nextscale.packing.cost import cost, flop_coefficients
-from nextscale.packing.packs import Pack, PackMetadata, Packs, open_packs, read_pack
-from nextscale.packing.tensors import Label, PackTensors, pack_tensors
+from nextscale.packing.packs import Pack, open_packs, read_pack
+from nextscale.packing.tensors import Label, PackTensors
 from nextscale.trainer.checkpoint import (
-    finish_steps,
     log_samples,
-    start_engine,
-    store_and_check_schedule,
+    save_engine,
 )
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import (
     finish_pass,
-    for_device,
-    prepare_model,
     process_group,
     set_learning_rate,
 )
-from nextscale.trainer.export import INHERITED_METADATA
-from nextscale.trainer.intact import check_packs, check_shards, find_text_ids, identify_shards
-from nextscale.trainer.loader import open_stream, read_batches
+from nextscale.trainer.intact import check_shards
+from nextscale.trainer.loader import Batch, read_batches
 from nextscale.trainer.log import StepLog, StepTotals
-from nextscale.trainer.memory import explain_out_of_memory, plan_memory
-from nextscale.trainer.model import Decoder
-from nextscale.trainer.model_card import record_training
-from nextscale.trainer.pinned_packs import (
-    choose_validation_packs,
-    list_versions,
-    refuse_replaced_packs,
-)
-from nextscale.trainer.pretrained import initial_trainings, initial_weights, with_initial_shape
-from nextscale.trainer.rewind import check_skipped_steps, choose_checkpoint, store_rewind
+from nextscale.trainer.memory import explain_out_of_memory
+from nextscale.trainer.prepare import PrintLine, TrainingRun, open_codebook, prepare_run
 from nextscale.trainer.trace import Tracer
 
 logger = logging.getLogger(__name__)
@@ -73,24 +58,6 @@ OnStep = Callable[[StepLog, int], None]
 """Called on the first rank after every step, with the number of steps of the whole run."""
 OnCheckpoint = Callable[[Location], Mapping[str, Sample]]
 """Called on the first rank with the folder of each new checkpoint. Returns samples for the log."""
-PrintLine = Callable[[str], None]
-
-
-@dataclass(eq=False)
-class TrainingRun:
-    """A training run between two steps."""
-
-    config: TrainConfig
-    packs: Packs
-    validation_packs: Packs | None
-    ranks: Ranks
-    engine: Any  # The DeepSpeed engine that wraps the decoder.
-    to_tensors: Callable[[Any], PackTensors]  # Converts a `Pack` to the model's inputs.
-    steps: int  # Number of steps in the whole run.
-    # The progress and settings that a checkpoint stores (see `_load_state` and
-    # `store_and_check_schedule`).
-    state: dict[str, Any]
-    labels: list[Label] = field(default_factory=list)  # The tasks and sources seen so far.
 
 
 class TrainResult(NamedTuple):
@@ -128,18 +95,7 @@ def train(
         FloatingPointError: The loss or the gradient is not finite.
     """
     packs = open_packs(config.packs)
-    stored_codebook = None
-    path = config.codebook or codebook.find_codebook(packs)
-    if path:
-        stored_codebook = codebook.load_codebook(packs, path)
-    elif packs.metadata.tokenizer_id.startswith("latent-"):
-        raise ConfigError(
-            f"{config.packs} has no codebook, which the tokenizer `latent` needs: set `tokenizer` "
-            "in the mixture and pack it again, or set `codebook` to the file in a dataset's packs"
-        )
-    elif config.model.head == "codebook":
-        raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
-
+    stored_codebook = open_codebook(config, packs)
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     with process_group() as ranks:
@@ -153,452 +109,261 @@ def train(
             resumed_from = run.state["step"]
             _, max_tokens = packs.longest()
             with explain_out_of_memory(run.engine.module, run.config, ranks, max_tokens):
-                last = _run_steps(run, log, tracer, on_step, on_checkpoint)
+                last = Trainer(run, log, tracer, on_step, on_checkpoint).train()
             run.engine.destroy()
     return TrainResult(
         steps=run.state["step"],
         packs_consumed=run.state["packs_consumed"],
         resumed_from=resumed_from,
         last=last,
-        checkpoint=_last_checkpoint(run),
+        checkpoint=run.checkpoint,
         log=locate(config.output, LOG),
     )
 
 
-def _last_checkpoint(run: TrainingRun) -> Location:
-    """Return the location of the checkpoint for the run's current step."""
-    return locate(run.config.output, "checkpoints", checkpoint_name(run.state["step"]))
+class Trainer:
+    """Takes the remaining steps of a prepared run. All ranks must call the same methods."""
 
+    def __init__(
+        self,
+        run: TrainingRun,
+        log: TrainingLog,
+        tracer: Tracer,
+        on_step: OnStep | None = None,
+        on_checkpoint: OnCheckpoint | None = None,
+    ) -> None:
+        self.run = run
+        self.config = run.config
+        self.ranks = run.ranks
+        self.log = log
+        self.tracer = tracer
+        self.on_step = on_step
+        self.on_checkpoint = on_checkpoint
+        self.is_checkpoint_step = False  # Whether the latest step gets a regular checkpoint.
+        self._labels: list[Label] = []  # The tasks and sources seen so far.
+        self._batches = read_batches(run.config, run.packs, run.ranks, run.state, run.to_tensors)
+        self._next_batch = Batch([], {}, "")
+        self._has_own_signal: Callable[[], bool] = lambda: False
+        # All ranks have the same values here, so that they stop after the same step.
+        self._has_signal = False
+        self._has_failed_read = False
 
-def _run_steps(
-    run: TrainingRun,
-    log: TrainingLog,
-    tracer: Tracer,
-    on_step: OnStep | None,
-    on_checkpoint: OnCheckpoint | None,
-) -> StepLog | None:
-    """Take the remaining steps, with logs and checkpoints, and return the last log entry."""
-    config = run.config
-    state = run.state
-    entry = None
-    peak_flops = run.ranks.size * (config.peak_tflops or 0) * 1e12
-    batches = read_batches(config, run.packs, run.ranks, state, run.to_tensors)
-    step_context = finish_steps(config, run.steps, run.engine, state, run.ranks, log, on_step)
-    with step_context as (has_sigterm, log_and_checkpoint):
-        if state["step"] < run.steps:
-            next_batch = next(batches)
-            _raise_if_read_failed(run, next_batch.error)
+    @property
+    def step(self) -> int:
+        """The number of the latest step, from 1."""
+        return int(self.run.state["step"])
 
-        while state["step"] < run.steps:
-            run.ranks.watch("a step")
-            start = time.perf_counter()
-            batch = next_batch
-            # If `due_step` is skipped, the next trained step writes its checkpoint.
-            due_step = (state["step"] // config.checkpoint_every + 1) * config.checkpoint_every
-            state.update(batch.position)
-            rate = config.learning_rate_at(state["step"], run.steps)
-            totals, local_norm = _step(run, batch.packs, rate)
+    @property
+    def must_stop(self) -> bool:
+        """Whether any rank has received SIGTERM, or could not read the packs of the next step."""
+        return self._has_signal or self._has_failed_read
 
-            # Read ahead while the device is busy. All ranks then learn of a failed read in time to
-            # save this step.
-            read_start = time.perf_counter()
-            next_batch = next(batches) if state["step"] < run.steps else batch
-            data_s = time.perf_counter() - read_start
-            # One all-reduce sums `totals` in place, and returns the sums of these four values.
-            norm, flops, num_signals, num_failed_reads = totals.reduce(
-                run.ranks,
-                local_norm if run.ranks.is_first else 0,  # All ranks have the same norm.
-                _count_flops(run, batch.packs),
-                has_sigterm(),
-                bool(next_batch.error),
-            )
+    def train(self) -> StepLog | None:
+        """Take the remaining steps, and return the last log entry, or None if no step was left."""
+        entry = None
+        with self._handle_stops():
+            while self.step < self.run.steps and not self.must_stop:
+                entry = self.train_step()
+                if self.is_checkpoint_step:
+                    entry = replace(entry, validation=self.validate())
+                self.log_step(entry)
+                if self.is_checkpoint_step or self.must_stop:
+                    self.save_checkpoint()
+        return entry
 
-            duration_s = time.perf_counter() - start
-            is_checkpoint_step = state["step"] >= min(due_step, run.steps)
-            entry = totals.log(
-                step=state["step"],
-                packs_consumed=state["packs_consumed"],
-                packs_per_step=state["packs_per_step"],
-                num_packs=state["num_packs"],
-                duration_s=duration_s,
-                data_s=data_s,
-                gradient_norm=norm,
-                learning_rate=rate,
-                mfu=flops / (peak_flops * duration_s) if flops else None,
-                validation=_validate(run) if run.validation_packs and is_checkpoint_step else None,
-            )
-            tracer.record(entry, state["epoch"], batch.packs, totals)
-            if not math.isfinite(entry.loss + norm):  # Stop before a checkpoint is written.
-                raise FloatingPointError(
-                    f"step {entry.step} has loss {entry.loss} and gradient norm {norm}: resume "
-                    "from the last checkpoint with a lower learning_rate, and its step as "
-                    f"reschedule_at, or add {entry.step} to skip_steps"
-                )
+    def train_step(self) -> StepLog:
+        """Take one optimizer step, and return its metrics over all ranks.
 
-            must_stop = num_signals > 0 or num_failed_reads > 0
-            if must_stop or is_checkpoint_step:
-                tracer.flush()  # A run that resumes from the checkpoint does not repeat this step.
-            log_and_checkpoint(entry, must_stop or is_checkpoint_step)
-            if num_signals:
-                raise KeyboardInterrupt
-            if num_failed_reads:
-                _raise_if_read_failed(run, next_batch.error)
-            if is_checkpoint_step and on_checkpoint:
-                log_samples(
-                    log, entry.step, run.ranks, lambda: on_checkpoint(_last_checkpoint(run))
-                )
-    return entry
+        Raises FloatingPointError if the loss or the gradient is not finite.
+        """
+        self.ranks.watch("a step")
+        started_s = time.perf_counter()
+        state = self.run.state
+        packs = self._take_batch()
+        rate = self.config.learning_rate_at(self.step, self.run.steps)
+        totals, local_norm = self._update_weights(packs, rate)
+        data_s = self._read_ahead()  # The device is still busy with the update.
+        norm, flops = self._reduce(totals, local_norm, self._count_flops(packs))
 
+        duration_s = time.perf_counter() - started_s
+        peak_flops = self.ranks.size * (self.config.peak_tflops or 0) * 1e12
+        entry = totals.log(
+            step=self.step,
+            packs_consumed=state["packs_consumed"],
+            packs_per_step=state["packs_per_step"],
+            num_packs=state["num_packs"],
+            duration_s=duration_s,
+            data_s=data_s,
+            gradient_norm=norm,
+            learning_rate=rate,
+            mfu=flops / (peak_flops * duration_s) if flops else None,
+        )
+        self.tracer.record(entry, state["epoch"], packs, totals)
+        _require_finite(entry)
+        return entry
 
-def _raise_if_read_failed(run: TrainingRun, error: str) -> None:
-    """Raise PackError on all ranks if any rank failed to read a pack. All ranks must call this."""
-    with run.ranks.raise_on_all_ranks(PackError):
+    @torch.no_grad()
+    def validate(self) -> dict[str, Any] | None:
+        """Return the losses over all validation packs, or None if the run has none.
+
+        An unreadable pack gives a warning and None. Raising would lose this step's checkpoint,
+        which is not written yet.
+        """
+        packs = self.run.validation_packs
+        if not packs:
+            return None
+        ranks = self.ranks
+        ranks.watch("validation")
+        totals = StepTotals(ranks.device, self._labels)
+        error = ""
+
+        # With ZeRO-3, all ranks must run the model equally often. A rank that has run out of packs
+        # reads the last one again, and a rank with a read error continues with empty packs.
+        num_rounds = ceil_div(packs.num_packs, ranks.size)
+        for number in range(ranks.rank, num_rounds * ranks.size, ranks.size):
+            loaded = Pack(number)  # This pack is empty.
+            if not error:
+                try:
+                    loaded = read_pack(packs, min(number, packs.num_packs - 1))
+                except PackError as problem:
+                    error = f"{packs.storage.root}: {problem}"
+            pack = self.run.to_tensors(loaded).to(ranks.device)
+            result = self.run.engine(pack)
+            if number < packs.num_packs:
+                totals.add(pack, result)
+
+        # ZeRO-3 has begun to gather weights for a backward pass, which a checkpoint could not read.
+        self.run.engine.empty_partition_cache()
+        # Sum `totals` over all ranks in place, and count the ranks with a read error.
+        (num_errors,) = totals.reduce(ranks, bool(error))
         if error:
-            saved = f". Step {run.state['step']} has a checkpoint" if run.state["step"] else ""
-            raise PackError(f"{error}{saved}: restore the packs, and run the same command again")
+            logger.warning(f"warning: step {self.step} has no validation ({error})")
+        return None if num_errors else totals.losses()
 
+    def log_step(self, entry: StepLog) -> None:
+        """Write a step's metrics to the log, and pass them to ``on_step``."""
+        self.log.write(asdict(entry), entry.curves())
+        if self.on_step and self.ranks.is_first:
+            self.on_step(entry, self.run.steps)
 
-def _step(
-    run: TrainingRun, batch: Sequence[PackTensors], rate: float
-) -> tuple[StepTotals, Tensor | float]:
-    """Take one optimizer step on this rank's packs, and return the loss sums and gradient norm."""
-    engine = run.engine
-    ranks = run.ranks
-    set_learning_rate(engine, rate)
-    batch = [pack.to(ranks.device) for pack in batch]
+    def save_checkpoint(self) -> None:
+        """Write a checkpoint of the latest step, and log its samples unless the run must stop."""
+        run = self.run
+        self.tracer.flush()  # A run that resumes from the checkpoint does not repeat this step.
+        save_engine(self.config, run.engine, run.state, self.ranks, self.log)
+        if self.on_checkpoint and not self.must_stop:
+            draw_samples = partial(self.on_checkpoint, run.checkpoint)
+            log_samples(self.log, self.step, self.ranks, draw_samples)
 
-    # Divide by the weight of the whole step, so that a position's influence does not depend on its
-    # pack. The factor also undoes DeepSpeed's averaging over ranks and micro-batches.
-    local_weight = torch.stack([pack.weights.sum() for pack in batch]).sum()
-    total_weight = ranks.all_reduce_sum(local_weight)
-    factor = ranks.size * len(batch) / total_weight.clamp_min(1.0)
+    @contextmanager
+    def _handle_stops(self) -> Iterator[None]:
+        """Read the first packs, and defer SIGTERM and read errors until the block has ended.
 
-    totals = StepTotals(ranks.device, run.labels)
-    for pack in batch:
-        result = engine(pack)
-        engine.backward(result.loss * factor)
-        totals.add(pack, result)
-        norm = finish_pass(engine)  # After the last pack, this updates the weights.
-    return totals, norm
+        The loop can therefore save its last step. Raises KeyboardInterrupt or PackError afterwards.
+        """
+        self.log.start(self.step)
+        with watch_sigterm() as self._has_own_signal:
+            if self.step < self.run.steps:
+                self._read_ahead()
+                self._raise_if_read_failed()
+            yield
+            if self._has_signal:
+                raise KeyboardInterrupt
+            if self._has_failed_read:
+                self._raise_if_read_failed()
+        self.ranks.watch(None)  # Turn off the watchdog that detects hanging steps.
 
+    def _take_batch(self) -> list[PackTensors]:
+        """Advance the run's state to the next step that is not skipped, and return its packs."""
+        interval = self.config.checkpoint_every
+        due_step = min((self.step // interval + 1) * interval, self.run.steps)
+        self.run.state.update(self._next_batch.position)
+        # If `due_step` is skipped, the next trained step writes its checkpoint.
+        self.is_checkpoint_step = self.step >= due_step
+        return self._next_batch.packs
 
-@torch.no_grad()
-def _validate(run: TrainingRun) -> dict[str, Any] | None:
-    """Return the losses over all validation packs. All ranks must call this.
+    def _read_ahead(self) -> float:
+        """Read the packs of the next step, if there is one, and return the seconds of waiting."""
+        started_s = time.perf_counter()
+        if self.step < self.run.steps:
+            self._next_batch = next(self._batches)
+        return time.perf_counter() - started_s
 
-    An unreadable pack gives a warning and None. Raising would lose this step's checkpoint, which is
-    not written yet.
-    """
-    packs = run.validation_packs
-    ranks = run.ranks
-    totals = StepTotals(ranks.device, run.labels)
-    error = ""
-    assert packs is not None
-    ranks.watch("validation")
+    def _raise_if_read_failed(self) -> None:
+        """Raise PackError on all ranks if any rank has failed to read the next packs."""
+        error = self._next_batch.error
+        with self.ranks.raise_on_all_ranks(PackError):
+            if error:
+                saved = f". Step {self.step} has a checkpoint" if self.step else ""
+                advice = "restore the packs, and run the same command again"
+                raise PackError(f"{error}{saved}: {advice}")
 
-    # With ZeRO-3, all ranks must run the model equally often. A rank that has run out of packs
-    # reads the last one again, and a rank with a read error continues with empty packs.
-    num_rounds = ceil_div(packs.num_packs, ranks.size)
-    for number in range(ranks.rank, num_rounds * ranks.size, ranks.size):
-        loaded = Pack(number)  # This pack is empty.
-        if not error:
-            try:
-                loaded = read_pack(packs, min(number, packs.num_packs - 1))
-            except PackError as problem:
-                error = f"{packs.storage.root}: {problem}"
-        pack = run.to_tensors(loaded).to(ranks.device)
-        result = run.engine(pack)
-        if number < packs.num_packs:
+    def _update_weights(
+        self, packs: Sequence[PackTensors], rate: float
+    ) -> tuple[StepTotals, Tensor | float]:
+        """Train on this rank's packs, and return the loss sums and the gradient norm."""
+        engine = self.run.engine
+        ranks = self.ranks
+        set_learning_rate(engine, rate)
+        packs = [pack.to(ranks.device) for pack in packs]
+
+        # Divide by the weight of the whole step, so that a position's influence does not depend on
+        # its pack. The factor also undoes DeepSpeed's averaging over ranks and micro-batches.
+        local_weight = torch.stack([pack.weights.sum() for pack in packs]).sum()
+        total_weight = ranks.all_reduce_sum(local_weight)
+        factor = ranks.size * len(packs) / total_weight.clamp_min(1.0)
+
+        totals = StepTotals(ranks.device, self._labels)
+        for pack in packs:
+            result = engine(pack)
+            engine.backward(result.loss * factor)
             totals.add(pack, result)
+            norm = finish_pass(engine)  # After the last pack, this updates the weights.
+        return totals, norm
 
-    # ZeRO-3 has begun to gather weights for a backward pass, which a checkpoint could not read.
-    run.engine.empty_partition_cache()
-    # Sum `totals` over all ranks in place, and count the ranks with a read error.
-    (num_errors,) = totals.reduce(ranks, bool(error))
-    if error:
-        logger.warning(f"warning: step {run.state['step']} has no validation ({error})")
-    return None if num_errors else totals.losses()
+    def _reduce(
+        self, totals: StepTotals, local_norm: Tensor | float, local_flops: float
+    ) -> tuple[float, float]:
+        """Sum ``totals`` over all ranks in place, and return the gradient norm and all FLOPs.
 
-
-def _count_flops(run: TrainingRun, batch: Sequence[PackTensors]) -> float:
-    """Return the model FLOPs for training on ``batch``, or 0 if the run does not report MFU.
-
-    The packs must be on the CPU, so that counting does not wait for the device.
-    """
-    if run.config.peak_tflops is None or run.config.trainable != "all":
-        return 0.0  # Frozen layers skip a part of the work, so the count would be wrong.
-
-    num_tokens = [pack.num_tokens for pack in batch]
-    num_targets = [len(pack.targets) for pack in batch]
-    num_pairs = [int((pack.key_end - pack.key_start).sum()) for pack in batch]
-
-    # Unlike the cost model, MFU excludes the scores that attention recomputes in the backward pass.
-    shape = run.config.model.shape(run.engine.module.rows)
-    # The factor 3 is the forward pass plus a backward pass of twice its cost.
-    per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
-    coefficients = replace(flop_coefficients(shape), per_pair=per_pair)
-    return float(cost(num_tokens, num_targets, num_pairs, coefficients).sum())
-
-
-def prepare_run(
-    config: TrainConfig,
-    packs: Packs,
-    codebook: Codebook | None,
-    ranks: Ranks,
-    print_line: PrintLine | None = None,
-) -> TrainingRun:
-    """Set up the model and the engine for a new run, or from a checkpoint.
-
-    All ranks must call this.
-
-    Args:
-        config: The settings of the run.
-        packs: The training packs.
-        codebook: The tokenizer's codebook, which initialises the visual embeddings, or None.
-        ranks: The process group.
-        print_line: Receives notes for the user, on the first rank.
-
-    Raises:
-        ConfigError: The packs, model and checkpoint do not match, or do not fit into memory.
-        PackError: The packs are damaged.
-    """
-    metadata = packs.metadata
-    validation_packs = _open_validation_packs(config, metadata)
-    if validation_packs:
-        check_shards(validation_packs, ranks)
-    checkpoint = choose_checkpoint(config)
-    config = for_device(with_initial_shape(config, checkpoint), ranks.device)
-
-    # The visual embeddings start from these vectors. A codebook may have separate ones for this.
-    vectors = None
-    if codebook is not None:
-        vectors = codebook.vectors if codebook.embeddings is None else codebook.embeddings
-    code_dim = config.code_dim if vectors is None else vectors.shape[1]
-
-    state = _load_state(config, packs, ranks, checkpoint, code_dim)
-    steps = _num_steps(config, packs, ranks, state)
-    packs_per_step = ranks.size * config.micro_batches
-    with ranks.raise_on_all_ranks():
-        if ranks.is_first:  # The log of a long run is too large for all ranks to read.
-            check_skipped_steps(config, checkpoint, state, steps, packs_per_step)
-    store_rewind(config, state)
-    store_and_check_schedule(config, steps, state)
-    if ranks.is_first and print_line:
-        for note in _notes(config, packs, state, steps, packs_per_step):
-            print_line(note)
-        if codebook is None and config.initialise_from is None and not checkpoint:
-            print_line("no codebook and no initial model: visual embeddings start at random")
-    state["packs_per_step"] = packs_per_step
-
-    torch.manual_seed(config.seed)
-    latents = codebook if isinstance(codebook, LatentCodebook) else None
-    with torch.device("meta"):
-        model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
-    weights = {} if vectors is None else dict(model.codebook_weights(vectors))
-    if checkpoint:
-        # Start from zeros, which the checkpoint overwrites. Random values can take minutes to draw.
-        weights = {
-            name: partial(torch.zeros(1).expand, tensor.shape)
-            for name, tensor in model.state_dict().items()
-        }
-    elif config.initialise_from is not None:
-        weights |= initial_weights(model, config, metadata)
-        state["earlier_trainings"] = initial_trainings(config.initialise_from)
-    details = {"initial weights": public_name(config.initialise_from or "random")}
-    record_training(state, "Training on packs", config, details, packs.read_provenance())
-
-    # This may take hours for large packs, so it comes after all fast checks.
-    if config.verify_packs and not checkpoint:
-        check_packs(open_stream(config, packs, ranks, state), ranks, steps)
-        if validation_packs:
-            find_text_ids(validation_packs, ranks)  # This reads and checks every pack.
-
-    to_tensors = partial(
-        pack_tensors,
-        vocabulary=metadata.vocabulary,
-        scale_alpha=config.scale_alpha,
-        image_inputs=config.model.image_inputs,
-        answer_weight=config.answer_weight,
-    )
-    _, max_tokens = packs.longest()
-    with explain_out_of_memory(model, config, ranks, max_tokens):
-        prepare_model(model, weights, config, ranks.device)
-        engine = start_engine(model, config, ranks, checkpoint, state)
-        run = TrainingRun(config, packs, validation_packs, ranks, engine, to_tensors, steps, state)
-        if state["step"] < steps:
-            _fit_into_memory(run, print_line)
-    return run
-
-
-def _load_state(
-    config: TrainConfig, packs: Packs, ranks: Ranks, checkpoint: Location | None, code_dim: int
-) -> dict[str, Any]:
-    """Return the state of a checkpoint, or of a new run.
-
-    Raises ConfigError if the checkpoint belongs to other packs or settings.
-    """
-    settings = _settings(config, packs, code_dim)
-    shards = identify_shards(packs)
-    pack_state = {
-        "shards": shards,
-        "num_packs": packs.num_packs,
-        "pack_versions": list_versions(packs),
-    }
-    if checkpoint is None:
-        text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
-        inherited = {name: getattr(packs.metadata, name) for name in INHERITED_METADATA}
-        return {
-            "step": 0,
-            "packs_consumed": 0,
-            "packs_per_step": 0,
-            "epoch": 0,
-            "epoch_start": 0,
-            "epoch_size": packs.num_packs,
-            "settings": settings,
-            "text_ids": text_ids,
-            **pack_state,
-            **inherited,
-        }
-
-    refuse_replaced_packs(packs, shards, checkpoint)
-    state = read_state(checkpoint, settings)
-    # A shard from which documents were removed has the hash "", and is accepted.
-    if any(shards.get(name) not in (old_hash, "") for name, old_hash in state["shards"].items()):
-        raise ConfigError(
-            f"checkpoint {checkpoint} was trained on other packs than {config.packs}: restore "
-            "them, or choose another output"
+        The same all-reduce decides `must_stop`, so that a step needs no further collective.
+        """
+        norm, flops, num_signals, num_failed_reads = totals.reduce(
+            self.ranks,
+            local_norm if self.ranks.is_first else 0,  # All ranks have the same norm.
+            local_flops,
+            self._has_own_signal(),
+            bool(self._next_batch.error),
         )
+        self._has_signal = num_signals > 0
+        self._has_failed_read = num_failed_reads > 0
+        return norm, flops
 
-    # A model with a restricted vocabulary has no rows for new text ids in appended packs.
-    known_ids = state["text_ids"]
-    has_grown = len(shards) > len(state["shards"])
-    if known_ids and has_grown:
-        appended_ids = find_text_ids(packs, ranks, first=state["num_packs"])
-        if not set(appended_ids).issubset(known_ids):
-            raise ConfigError(
-                f"the new packs contain text ids that checkpoint {checkpoint} does not have: "
-                "set restrict_text_vocabulary to false, and train again"
-            )
-    return state | pack_state
+    def _count_flops(self, packs: Sequence[PackTensors]) -> float:
+        """Return the model FLOPs for training on ``packs``, or 0 if the run does not report MFU.
 
+        The packs must be on the CPU, so that counting does not wait for the device.
+        """
+        if self.config.peak_tflops is None or self.config.trainable != "all":
+            return 0.0  # Frozen layers skip a part of the work, so the count would be wrong.
 
-def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs | None:
-    """Open the validation packs, if any, and check that they use the training packs' tokenizers."""
-    path = config.validation_packs and choose_validation_packs(
-        config.packs, config.validation_packs
-    )
-    if not path:
-        return None
-    packs = open_packs(path)
-    for name in ("tokenizer_id", "vocabulary_id"):
-        validation_id = getattr(packs.metadata, name)
-        training_id = getattr(expected, name)
-        if validation_id != training_id:
-            raise ConfigError(
-                f"{config.validation_packs} has {name} {validation_id}, the packs {training_id}"
-            )
-    return packs
+        num_tokens = [pack.num_tokens for pack in packs]
+        num_targets = [len(pack.targets) for pack in packs]
+        num_pairs = [int((pack.key_end - pack.key_start).sum()) for pack in packs]
+
+        # Unlike the cost model, MFU excludes the scores that attention's backward pass recomputes.
+        shape = self.config.model.shape(self.run.engine.module.rows)
+        # The factor 3 is the forward pass plus a backward pass of twice its cost.
+        per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
+        coefficients = replace(flop_coefficients(shape), per_pair=per_pair)
+        return float(cost(num_tokens, num_targets, num_pairs, coefficients).sum())
 
 
-def _settings(config: TrainConfig, packs: Packs, code_dim: int) -> dict[str, Any]:
-    """Return the settings that a run must share with the checkpoint from which it resumes."""
-    return {
-        "tokenizer": packs.metadata.tokenizer_id,
-        "vocabulary": packs.metadata.vocabulary_id,
-        "text_vocab_size": packs.metadata.text_vocab_size,
-        "model": asdict(config.model) | {"code_dim": code_dim},
-        "restrict_text_vocabulary": config.restrict_text_vocabulary,
-        "precision": config.precision,
-        "zero_stage": config.zero_stage,
-        "seed": config.seed,
-        "trainable": config.trainable,
-        "optimizer": config.optimizer,
-    }
-
-
-def _num_steps(config: TrainConfig, packs: Packs, ranks: Ranks, state: dict[str, Any]) -> int:
-    """Return the run's total number of steps: ``config.steps``, or fewer if the epochs end first.
-
-    This counts on from the current position, because earlier epochs may have had fewer packs.
-    Raises ConfigError if the packs do not fill a step, or the run would end during its warm-up.
-    """
-    per_step = ranks.size * config.micro_batches
-    if packs.num_packs < per_step:
-        raise ConfigError(
-            f"{config.packs} has {packs.num_packs} packs, but a step of {ranks.size} ranks with "
-            f"micro_batches {config.micro_batches} needs {per_step}: use fewer of them"
+def _require_finite(entry: StepLog) -> None:
+    """Raise FloatingPointError if a step has diverged, so that it gets no checkpoint."""
+    if not math.isfinite(entry.loss + entry.gradient_norm):
+        raise FloatingPointError(
+            f"step {entry.step} has loss {entry.loss} and gradient norm {entry.gradient_norm}: "
+            "resume from the last checkpoint with a lower learning_rate, and its step as "
+            f"reschedule_at, or add {entry.step} to skip_steps"
         )
-
-    consumed = state["packs_consumed"] - state["epoch_start"]
-    step_at_epoch_end = state["step"] + (packs.num_packs - consumed) // per_step
-    later_epochs = config.epochs - state["epoch"] - 1
-    steps_per_epoch = packs.num_packs // per_step
-    steps = min(config.steps, step_at_epoch_end + later_epochs * steps_per_epoch)
-    if config.warmup_steps >= steps:
-        raise ConfigError(
-            f"warmup_steps is {config.warmup_steps}, but {config.epochs} epochs of "
-            f"{packs.num_packs} packs are only {steps} steps: lower it, or raise epochs"
-        )
-    return steps
-
-
-def _notes(
-    config: TrainConfig, packs: Packs, state: dict[str, Any], steps: int, per_step: int
-) -> Iterator[str]:
-    """Yield notes about effects of the settings that may surprise the user.
-
-    ``steps`` is the run's actual length, and ``per_step`` is its number of packs per step.
-    """
-    if state["text_ids"] is not None and state["step"] < steps:
-        yield (
-            f"restrict_text_vocabulary: the model has only the {len(state['text_ids']):,} of "
-            f"{packs.metadata.text_vocab_size:,} text ids that occur in the packs"
-        )
-    if config.rewind_to not in (None, state["step"]):
-        yield (
-            f"rewind_to: the run has already gone back to step {config.rewind_to}, and resumes "
-            f"from step {state['step']}. To go back again, delete the later checkpoints"
-        )
-    # A resumed run only reports a changed step size. The later notes are for new runs.
-    if state["step"]:
-        if state["packs_per_step"] != per_step:
-            yield (
-                f"micro_batches: from step {state['step'] + 1} on, the number of packs per step is "
-                f"{per_step:,} instead of {state['packs_per_step']:,}"
-            )
-        return
-
-    num_dropped = packs.num_packs % per_step
-    is_single_epoch = steps * per_step <= packs.num_packs
-    if num_dropped > packs.num_packs / 100 and is_single_epoch:
-        yield (
-            f"micro_batches: the last {num_dropped:,} of {packs.num_packs:,} packs do not fill a "
-            f"step of {per_step:,}, and are never read"
-        )
-    if steps < config.steps:
-        yield (
-            f"epochs: {config.epochs} of these packs are {steps:,} steps, fewer than the "
-            f"{config.steps:,} of `steps`"
-        )
-
-
-def _fit_into_memory(run: TrainingRun, print_line: PrintLine | None) -> None:
-    """Try the longest pack, and limit automatic activation checkpointing to what it requires.
-
-    All ranks must call this. Raises torch.OutOfMemoryError if the pack does not fit.
-    """
-    config = run.config
-    ranks = run.ranks
-    model = run.engine.module
-    pack_number, _ = run.packs.longest()
-    pack = run.to_tensors(read_pack(run.packs, pack_number)).to(ranks.device)
-    will_compile = model.is_compiled or ranks.device.type == "cuda"
-    if will_compile and ranks.is_first and print_line:
-        print_line("compiling the model, which may take a few minutes the first time")
-    plan = plan_memory(run.engine, pack, has_moments=run.state["step"] > 0)
-
-    if config.recompute == "auto":
-        # All ranks must agree, because ZeRO-3 gathers the weights of a recomputed layer again.
-        model.num_recomputed = ranks.all_reduce_max(plan.num_recomputed)
-        if model.num_recomputed and ranks.is_first and print_line:
-            print_line(f"recompute: {model.num_recomputed} of {len(model.layers)} layers")

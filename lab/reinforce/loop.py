@@ -29,6 +29,7 @@ from nextscale.infra.training.checkpoint import (
     checksum,
     newest_checkpoint,
     read_state,
+    watch_sigterm,
 )
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import Curves, TrainingLog
@@ -39,8 +40,8 @@ from nextscale.lab.reinforce.policy import CodeLoss, cross_entropy_weights, norm
 from nextscale.lab.sampling.sampler import Prompt, Sampling, image_documents, sample_images
 from nextscale.packing.tensors import PackTensors, sequence_tensors
 from nextscale.trainer.checkpoint import (
-    finish_steps,
     log_samples,
+    save_engine,
     start_engine,
     store_and_check_schedule,
 )
@@ -204,8 +205,8 @@ def reinforce(
             state=state,
         )
 
-        step_context = finish_steps(config, config.steps, engine, state, ranks, log, on_step)
-        with step_context as (has_sigterm, log_and_checkpoint):
+        log.start(state["step"])
+        with watch_sigterm() as has_sigterm:
             if to_samples and not state["step"]:
                 _log_samples(run, log, to_samples)
             while state["step"] < config.steps:
@@ -222,10 +223,15 @@ def reinforce(
                 )
                 if to_samples and is_checkpoint_step:
                     _log_samples(run, log, to_samples)
-                log_and_checkpoint(entry, must_stop)
+                log.write(asdict(entry), entry.curves())
+                if on_step and ranks.is_first:
+                    on_step(entry, config.steps)
+                if must_stop or is_checkpoint_step:
+                    save_engine(config, engine, state, ranks, log)
                 if must_stop:
                     raise KeyboardInterrupt
 
+        ranks.watch(None)  # Turn off the watchdog that detects hanging steps.
         engine.destroy()
         exported = locate(config.output, f"model-{state['step']:08d}")
         if ranks.is_first and not Storage(str(exported)).exists(CONFIG):

@@ -40,7 +40,7 @@ def train_and_record(monkeypatch):
         return received
 
     monkeypatch.setattr(Decoder, "forward", record)
-    monkeypatch.setattr("nextscale.trainer.train._fit_into_memory", lambda *_: None)
+    monkeypatch.setattr("nextscale.trainer.prepare._fit_into_memory", lambda *_: None)
     return run
 
 
