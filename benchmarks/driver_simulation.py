@@ -33,10 +33,11 @@ from nextscale.infra.cluster import session
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine import execution, on_ray, workers
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.reuse import Job, PreviousRows, Split
+from nextscale.pipelines.engine.reuse import PreviousRows, Split
 from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.source import Source, SourceEntry

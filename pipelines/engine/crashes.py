@@ -17,8 +17,8 @@ from collections.abc import Hashable
 from typing import Any
 
 from nextscale.infra.errors import WorkerError
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.progress import ProgressBoard
-from nextscale.pipelines.engine.reuse import Job
 
 # A task is postponed after this many crashes. A single crash may only mean that a node has left.
 MAX_CRASHES = 2

@@ -39,11 +39,11 @@ from nextscale.pipelines.engine.in_process import (
     run_in_process,
     start_ray_after_crash,
 )
+from nextscale.pipelines.engine.job import Job, is_finished, make_job
 from nextscale.pipelines.engine.one_pass import choose_followers, share_gpu_time
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
-from nextscale.pipelines.engine.reuse import Job, is_finished, make_job
 from nextscale.pipelines.engine.row_inputs import path_of
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool

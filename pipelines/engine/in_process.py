@@ -24,8 +24,8 @@ from nextscale.infra.errors import PluginError
 from nextscale.infra.networks.batch_threads import BatchThreads, use_batch_threads
 from nextscale.infra.networks.memory import release_models
 from nextscale.infra.store.storage import client_errors
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.progress import UnitProgress
-from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.engine.session import is_ray_faster, local_cpus, start_ray, uses_ray
 from nextscale.pipelines.engine.sizing import (
     SizedPool,

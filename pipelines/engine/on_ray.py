@@ -39,10 +39,10 @@ from nextscale.infra.store.fence import call_fenced, fenced
 from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.pool import unit_amounts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
-from nextscale.pipelines.engine.reuse import Job
 from nextscale.pipelines.engine.sizing import SizedPool, sum_model_gb
 from nextscale.pipelines.engine.workers import SIDE_TASKS, Summary, Units, Work
 

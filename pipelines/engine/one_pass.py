@@ -4,7 +4,7 @@
                     └─► gate ─► operators of a follower ──► the follower's precomputed rows
 
 Afterwards, each follower runs like any other phase. It takes the precomputed rows that it needs
-(`Job.split`), and computes the rest itself. Precomputed rows are thus only a cache, and decide
+(`reuse.split_part`), and computes the rest itself. Precomputed rows are thus only a cache, and decide
 nothing about the content of a table. Retries and units that have crashed run without followers, so
 that a row only fails in the table whose operator crashes.
 
@@ -20,9 +20,9 @@ import pyarrow.compute as pc
 from nextscale.infra.store.part_files import encode
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.operator import asks_model
+from nextscale.pipelines.engine.job import Job, reusable_record
 from nextscale.pipelines.engine.phase_spec import Follower, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
-from nextscale.pipelines.engine.reuse import Job, reusable_record
 from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST, content_digests
 from nextscale.pipelines.engine.stages import split_stages
 

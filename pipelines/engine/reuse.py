@@ -2,16 +2,9 @@
 
 A row is reused if it was computed by the same operators from the same input (see `row_inputs`).
 Failed rows are reused too, unless they are retried.
-
-Previous rows are looked up by the *origin* of their part, the stable name of the source part from
-which it derives. A sample can move to another part when its source changes. Records log such moves,
-so reusable rows and stored model answers are also looked up in the logged parts.
 """
 
-from collections import defaultdict
-from collections.abc import Iterable
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
@@ -20,29 +13,13 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from nextscale.infra.schema import ERROR_TYPE, digest
-from nextscale.infra.store.fence import Fence, current_fences
-from nextscale.infra.store.part_files import PARTS, part_file
-from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of
-from nextscale.infra.tables.records import Part, TableRecord, load_variants
-from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
-from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.row_inputs import (
-    CONTENT_DIGEST,
     FILE_VERSION,
     INPUT_DIGEST,
-    LOCATION,
-    ROW_INPUTS,
-    SPAN,
     input_digests,
-    path_of,
-    read_row_inputs,
 )
-from nextscale.pipelines.engine.table import stored
 
-REMOTE_READ_THREADS = 16  # How many unit files are read from an object store at once.
 OLD = "_old"
 """A column with the index of a row's previous version in `Split.old`, or null if it is unusable."""
 
@@ -59,309 +36,102 @@ class Split(NamedTuple):
     precomputed: pa.Table | None = None
 
 
-@dataclass(frozen=True)
-class Job:
-    """A phase as the workers see it, with its storage and the version of the table to build on."""
+def split_part(job: Job, number: int) -> Split:
+    """Divide a part's rows into rows to compute and rows to reuse, without reading media."""
+    rows = job.phase.input.rows(job.storage, number)
+    old = job.old_rows(job.old_parts(number))
+    if job.phase.key not in rows.column_names:  # The input lists files, whose samples have no ids.
+        return _split_files(job, rows, old)
+    split = _split_rows(job, rows, old)
+    return _set_precomputed_aside(job, number, split)
 
-    storage: Storage
-    phase: PhaseSpec
-    previous: TableRecord | None
-    retry: Retry | None = None
-    # The fences stop writes once the driver has lost its lease.
-    fences: tuple[Fence, ...] = field(default_factory=current_fences)
-    followers: tuple["Job", ...] = ()  # One job for each of `PhaseSpec.followers`.
-    unit_folders: frozenset[str] = frozenset()  # The paths in ``_units`` when the run started.
 
-    @cached_property
-    def _old_parts_by_prefix(self) -> dict[str, list[int]]:
-        """The numbers of the previous version's parts, by their origin and by its prefixes."""
-        numbers = defaultdict(list)
-        for number, part in enumerate(self.previous.parts if self.previous else ()):
-            for name in dict.fromkeys((part.origin, *_origin_prefixes(part.origin))):
-                numbers[name].append(number)
-        return dict(numbers)
+def keeps_file(job: Job, number: int, split: Split) -> bool:
+    """Return whether the previous file of a part can be used unchanged.
 
-    @cached_property
-    def _new_moves(self) -> list[Moves]:
-        """The moves of samples between parts since the previous version was computed."""
-        applied = {entry["id"] for entry in moves_of(self.previous)} if self.previous else set()
-        return [entry for entry in moves_of(*self.phase.inputs) if entry["id"] not in applied]
+    This requires a single previous part, no rows to compute, and no previous rows to drop.
+    """
+    return (
+        len(job.old_parts(number)) == 1
+        and not len(split.rows)
+        and not split.precomputed
+        and bool(pc.all(split.reused).as_py())
+    )
 
-    def old_parts(self, number: int) -> list[int]:
-        """Return the numbers of the previous parts that may contain rows of part ``number``.
 
-        Parts are matched by their origin, a stable name such as ``photos/c1-00003/1of4``: slice 1
-        of the source part ``photos/c1-00003``, in the layout ``photos/c1-``. Normally, the only
-        match is the previous part with the same origin.
-        """
-        by_prefix = self._old_parts_by_prefix
-        origin = self.phase.input.part(number).origin
-        source_part, layout, source = _origin_prefixes(origin)
-        if layout not in by_prefix:
-            # The source was compacted, so rows may come from any of its parts.
-            return by_prefix.get(source, [])
+def _split_rows(job: Job, rows: pa.Table, old: pa.Table) -> Split:
+    """Reuse each ``old`` row that has the key and digest of an input row, unless it is retried."""
+    key = job.phase.key
+    rows = rows.append_column(INPUT_DIGEST, input_digests(rows, job.listed_columns(rows)))
+    old_index = pc.index_in(rows[key], old[key].combine_chunks())  # This is null for new rows.
+    is_retried = _find_retried_rows(job, rows, old, old_index)
 
-        # A source part that has grown may be divided into more slices than before.
-        candidates = list(by_prefix.get(origin) or by_prefix.get(source_part, []))
-        # Add the source parts from which samples have moved here since the previous version.
-        for moved_from in earlier_origins(self._new_moves, source_part):
-            candidates += by_prefix.get(moved_from, [])
-        return candidates
+    old_digests = old[INPUT_DIGEST].take(old_index)
+    is_unchanged = pc.fill_null(pc.equal(old_digests, rows[INPUT_DIGEST]), False)
+    is_reused = pc.and_(is_unchanged, pc.invert(is_retried))
+    is_old_row_reused = np.zeros(len(old), np.bool_)
+    is_old_row_reused[old_index.filter(is_reused).to_numpy()] = True
 
-    def current(self, number: int) -> Part | None:
-        """Return the stored part ``number`` if it is up to date, and otherwise None."""
-        for old in self.old_parts(number):
-            assert self.previous is not None
-            part = self.previous.parts[old]
-            if part.fingerprint == self.phase.part_fingerprint(number):
-                return part
-        return None
+    # The column `OLD` links each row to its stored result, which a worker still reuses if the
+    # loaded content is unchanged. Retried rows get no link, so they are always recomputed.
+    candidates = pc.if_else(is_retried, pa.scalar(None, pa.int32()), old_index)
+    return Split(
+        rows=rows.append_column(OLD, candidates).filter(pc.invert(is_reused)),
+        old=old,
+        reused=pa.array(is_old_row_reused),
+        retried=rows[key].filter(is_retried).combine_chunks(),
+    )
 
-    def file(self, number: int) -> str:
-        """Return the file to which this run writes a part, relative to the table's folder."""
-        identity = [self.phase.part_fingerprint(number)]
-        current = self.current(number)
-        if current is not None:
-            # Only a retry of failed rows rewrites an up-to-date part. The name includes the retry's
-            # selection of rows, so that a different retry does not resume its unfinished work.
-            identity += [current.version, str(self.retry)]
-        return part_file(self.phase.input.part(number).origin, digest(*identity))
 
-    def part_path(self, number: int) -> str:
-        """Return the file to which this run writes a part, relative to the workspace."""
-        return f"{self.phase.table}/{self.file(number)}"
+def _find_retried_rows(
+    job: Job, rows: pa.Table, old: pa.Table, old_index: pa.ChunkedArray
+) -> pa.ChunkedArray:
+    """Return which input rows are retried. ``old_index`` has the index of each row in ``old``."""
+    is_retried = pc.fill_null(_retry_mask(job, old).take(old_index), False)
+    if "error" not in rows.column_names:
+        return is_retried
+    # Do not retry rows that failed in an earlier phase, because they would fail again.
+    return pc.and_(is_retried, pc.is_null(rows["error"]))
 
-    def remove(self, number: int) -> None:
-        """Remove the file that this run has written for a part, and the digests of its rows."""
-        path = self.part_path(number)
-        self.storage.remove(path_of(path))
-        self.storage.remove(path)
 
-    def units(self, number: int) -> str:
-        """Return the temporary folder for the units (separately saved row chunks) of a part.
+def _set_precomputed_aside(job: Job, number: int, split: Split) -> Split:
+    """Move the rows that an earlier phase has computed (see `one_pass`) to `Split.precomputed`."""
+    if not job.precomputed_folders(number):
+        return split
+    key = job.phase.key
+    known_keys = job.read_precomputed(number, [key])[key].combine_chunks()
+    is_precomputed = pc.is_in(split.rows[key], known_keys)
+    return split._replace(
+        rows=split.rows.filter(pc.invert(is_precomputed)),
+        precomputed=split.rows.select([key, INPUT_DIGEST]).filter(is_precomputed),
+    )
 
-        Its name covers the previous version and precomputed rows, which determine what is missing.
-        """
-        previous_parts = self.previous.parts if self.previous else ()
-        old_versions = [previous_parts[old].version for old in self.old_parts(number)]
-        stem = self.file(number).removeprefix(f"{PARTS}/").removesuffix(".parquet")
-        available = digest(*old_versions, *self.precomputed_folders(number))
-        return f"{self.phase.table}/_units/{stem}-{available[:8]}"
 
-    def precomputed_folder(self, part_fingerprint: str) -> str:
-        """Return the folder for the rows that are computed along with a part of an input table."""
-        name = digest(self.phase.row_spec, part_fingerprint)[:24]
-        return f"{self.phase.table}/_units/precomputed-{name}"
+def _split_files(job: Job, files: pa.Table, old: pa.Table) -> Split:
+    """Decide what to compute and to reuse, for a phase that turns files into many rows each.
 
-    def precomputed_folders(self, number: int) -> list[str]:
-        """Return the folders with a part's precomputed rows, which no longer change."""
-        parts = [record.parts[number] for record in self.phase.inputs if number < len(record.parts)]
-        folders = [self.precomputed_folder(part.fingerprint) for part in parts]
-        return [folder for folder in folders if folder in self.unit_folders]
+    `INPUT_DIGEST` identifies a file and its version. The ``old`` rows of an unchanged file are
+    reused together, unless one of them is retried.
+    """
+    files = files.append_column(INPUT_DIGEST, files[FILE_VERSION])
+    file_of_old_row = old[INPUT_DIGEST]
+    retry_mask = _retry_mask(job, old)
+    retried_files = pc.unique(file_of_old_row.filter(retry_mask))
+    is_unchanged = pc.is_in(file_of_old_row, pc.unique(files[INPUT_DIGEST]))
+    retried_keys = old[job.phase.key].filter(pc.and_(retry_mask, is_unchanged)).combine_chunks()
 
-    @cached_property
-    def precomputed_schema(self) -> pa.Schema:
-        """The columns of precomputed rows: those of the table, and `CONTENT_DIGEST`."""
-        fields = [column.remove_metadata() for column in self.phase.schema]
-        return pa.schema([*fields, ROW_INPUTS.field(CONTENT_DIGEST)])
+    is_reused = pc.and_(is_unchanged, pc.invert(pc.is_in(file_of_old_row, retried_files)))
+    reused_files = pc.unique(file_of_old_row.filter(is_reused))
+    files = files.append_column(OLD, pa.nulls(len(files), pa.int32()))
+    files_to_read = files.filter(pc.invert(pc.is_in(files[INPUT_DIGEST], reused_files)))
+    return Split(files_to_read, old, is_reused.combine_chunks(), retried_keys)
 
-    def read_precomputed(self, number: int, columns: list[str]) -> pa.Table:
-        """Read columns of a part's precomputed rows. After interruptions, a row may be repeated."""
-        paths = []
-        for folder in self.precomputed_folders(number):
-            names = sorted(self.storage.names(folder))
-            paths += [f"{folder}/{name}" for name in names if name.endswith(".parquet")]
-        empty = self.precomputed_schema.empty_table().select(columns)
-        return pa.concat_tables([empty, *self.read_units(paths, columns)])
 
-    def read_units(self, paths: list[str], columns: list[str] | None = None) -> list[pa.Table]:
-        """Read the small files of units, several at once if they are in an object store."""
-        with ThreadPoolExecutor(1 if self.storage.is_local else REMOTE_READ_THREADS) as threads:
-            return list(threads.map(lambda path: self.storage.read_table(path, columns), paths))
-
-    def unit_path(self, number: int, start: int, num_rows: int) -> str:
-        """Return the file for the unit of part ``number`` that begins at row ``start``."""
-        return f"{self.units(number)}/{start:09d}-n{num_rows}.parquet"
-
-    def answers(self, number: int) -> StoredAnswers:
-        """Return the cached answers of vision-language models about a part's samples.
-
-        Answers are also looked up in the parts that samples have moved from, and in the cache of
-        `nextscale estimate`.
-        """
-        origin = self.phase.input.part(number).origin
-        source_part, _, _ = _origin_prefixes(origin)
-        # Follow all moves, and not only the latest. A sample that was rejected at the time of its
-        # move still has its answers under its old part.
-        earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
-        other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
-        return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
-
-    def answers_folder(self, origin: str) -> str:
-        """Return the folder with the stored answers about the samples of a part."""
-        return f"{ANSWERS}/{self.phase.table}/{origin}"
-
-    def split(self, number: int) -> Split:
-        """Divide a part's rows into rows to compute and rows to reuse, without reading media.
-
-        A stored row is reused if it has the same key and input digest, unless it has failed and
-        this run retries it.
-        """
-        key = self.phase.key
-        rows = self.phase.input.rows(self.storage, number)
-        old = self.old_rows(self.old_parts(number))
-        if key not in rows.column_names:  # The input lists files, whose samples have no ids yet.
-            return self._split_files(rows.append_column(INPUT_DIGEST, rows[FILE_VERSION]), old)
-
-        rows = rows.append_column(INPUT_DIGEST, input_digests(rows, self.listed_columns(rows)))
-        old_index = pc.index_in(rows[key], old[key].combine_chunks())  # This is null for new rows.
-
-        is_old_row_retried = self._retry_mask(old)
-        if "error" in rows.column_names:
-            # Do not retry rows that failed in an earlier phase, because they would fail again.
-            failed_earlier = rows.filter(pc.is_valid(rows["error"]))[key].combine_chunks()
-            is_old_row_retried = pc.and_(
-                is_old_row_retried, pc.invert(pc.is_in(old[key], failed_earlier))
-            )
-        is_retried = pc.fill_null(is_old_row_retried.take(old_index), False)
-
-        old_digests = old[INPUT_DIGEST].take(old_index)
-        is_unchanged = pc.fill_null(pc.equal(old_digests, rows[INPUT_DIGEST]), False)
-        is_reused = pc.and_(is_unchanged, pc.invert(is_retried))
-        is_old_row_reused = np.zeros(len(old), np.bool_)
-        is_old_row_reused[old_index.filter(is_reused).to_numpy()] = True
-
-        # The column `OLD` links each row to its stored result, which a worker still reuses if the
-        # loaded content is unchanged. Retried rows get no link, so they are always recomputed.
-        candidates = pc.if_else(is_retried, pa.scalar(None, pa.int32()), old_index)
-        outdated = rows.append_column(OLD, candidates).filter(pc.invert(is_reused))
-        precomputed = None
-        if self.precomputed_folders(number):
-            known_keys = self.read_precomputed(number, [key])[key].combine_chunks()
-            is_precomputed = pc.is_in(outdated[key], known_keys)
-            precomputed = outdated.select([key, INPUT_DIGEST]).filter(is_precomputed)
-            outdated = outdated.filter(pc.invert(is_precomputed))
-        return Split(
-            rows=outdated,
-            old=old,
-            reused=pa.array(is_old_row_reused),
-            retried=rows[key].filter(is_retried).combine_chunks(),
-            precomputed=precomputed,
-        )
-
-    def _split_files(self, files: pa.Table, old: pa.Table) -> Split:
-        """Decide what to compute and to reuse, for a phase that turns files into many rows each.
-
-        `INPUT_DIGEST` identifies a file and its version. The ``old`` rows of an unchanged file are
-        reused together, unless one of them is retried.
-        """
-        file_of_old_row = old[INPUT_DIGEST]
-        retry_mask = self._retry_mask(old)
-        retried_files = pc.unique(file_of_old_row.filter(retry_mask))
-        is_unchanged = pc.is_in(file_of_old_row, pc.unique(files[INPUT_DIGEST]))
-        retried_keys = (
-            old[self.phase.key].filter(pc.and_(retry_mask, is_unchanged)).combine_chunks()
-        )
-
-        is_reused = pc.and_(is_unchanged, pc.invert(pc.is_in(file_of_old_row, retried_files)))
-        reused_files = pc.unique(file_of_old_row.filter(is_reused))
-        files = files.append_column(OLD, pa.nulls(len(files), pa.int32()))
-        files_to_read = files.filter(pc.invert(pc.is_in(files[INPUT_DIGEST], reused_files)))
-        return Split(files_to_read, old, is_reused.combine_chunks(), retried_keys)
-
-    def _retry_mask(self, old: pa.Table) -> pa.ChunkedArray:
-        """Return which previous rows have failed and are retried."""
-        if self.retry is None:
-            return pa.chunked_array([pa.repeat(False, len(old))])
-        return self.retry.mask(old["error"])
-
-    def old_rows(self, parts: Iterable[int]) -> pa.Table:
-        """Return the key, error, digests and location of each row in the given previous parts."""
-        fields = [(self.phase.key, pa.string()), ("error", ERROR_TYPE), *ROW_INPUTS]
-        schema = pa.schema([*fields, ("part", pa.int32()), ("row", pa.int32())])
-        tables = [schema.empty_table()]
-        for part in parts:
-            assert self.previous is not None
-            path = self.previous.path(part)
-            if "error" in self.phase.schema.names:
-                rows = self.storage.read_table(path, [self.phase.key, "error"])
-            else:
-                rows = self.storage.read_table(path, [self.phase.key])
-                rows = rows.append_column("error", pa.nulls(len(rows), ERROR_TYPE))
-
-            digests = read_row_inputs(self.storage, path)
-            for name, values in zip(ROW_INPUTS.names, digests.columns, strict=True):
-                rows = rows.append_column(name, values)
-            rows = rows.append_column("part", pa.repeat(pa.scalar(part, pa.int32()), len(rows)))
-            rows = rows.append_column("row", pa.array(range(len(rows)), pa.int32()))
-            tables.append(rows.select(schema.names).cast(schema))
-        return pa.concat_tables(tables).combine_chunks()
-
-    def listed_columns(self, rows: pa.Table) -> set[str]:
-        """Return the columns to hash for `INPUT_DIGEST`, given input rows without their media.
-
-        This digest detects changed rows cheaply. It covers the columns that the operators read.
-        """
-        available = set(rows.column_names)
-        columns = set(self.phase.read_columns)
-        needs_unloaded_media = not columns <= available
-        if needs_unloaded_media:
-            # The media cannot be hashed yet, so hash their location and file version instead.
-            columns.update(LOCATION)
-        return columns & available
-
-    def read_columns(self, loaded: pa.Table) -> set[str]:
-        """Return the columns to hash for `CONTENT_DIGEST`, given input rows with their media."""
-        # For these columns, the file's path, version and time range (`SPAN`) are hashed instead.
-        # "file" only points to a video, and hashing an embedding would take longer than using it.
-        not_hashed = {"file", "embedding", "embeddings"}
-        columns = set(self.phase.read_columns - not_hashed)
-        if not_hashed & self.phase.read_columns:
-            columns.update(SPAN)
-        return columns & set(loaded.column_names)
-
-    def read_old(self, old: pa.Table) -> pa.Table:
-        """Read complete rows from the table's previous version, in their stored order.
-
-        ``old`` is a selection from `old_rows`, which locates each row by ``part`` and ``row``.
-        """
-        names = self.phase.schema.names
-        schema = pa.schema([field.remove_metadata() for field in self.phase.schema])
-        tables = [pa.schema([*schema, *ROW_INPUTS]).empty_table()]
-        for part in pc.unique(old["part"]).to_pylist():
-            assert self.previous is not None
-            selected = old.filter(pc.equal(old["part"], part)).sort_by("row")
-            path = self.previous.path(part)
-            if len(selected) == self.previous.parts[part].num_rows:
-                rows = self.storage.read_table(path, names)
-            else:
-                rows = self.storage.read_rows(path, selected["row"].to_pylist())
-            rows = rows.select(names).cast(schema)
-            rows = rows.append_column(INPUT_DIGEST, selected[INPUT_DIGEST])
-            rows = rows.append_column(CONTENT_DIGEST, selected[CONTENT_DIGEST])
-            tables.append(rows)
-
-        return pa.concat_tables(tables)
-
-    def keep(self, number: int) -> Part:
-        """Return a part that points to its unchanged previous file, but has the new fingerprint."""
-        [old] = self.old_parts(number)
-        assert self.previous is not None
-        part = self.previous.parts[old]
-        origin = self.phase.input.part(number).origin
-        return replace(part, origin=origin, fingerprint=self.phase.part_fingerprint(number))
-
-    def keeps_file(self, number: int, split: Split) -> bool:
-        """Return whether the previous file of a part can be used unchanged.
-
-        This requires a single previous part, no rows to compute, and no previous rows to drop.
-        """
-        return (
-            len(self.old_parts(number)) == 1
-            and not len(split.rows)
-            and not split.precomputed
-            and bool(pc.all(split.reused).as_py())
-        )
+def _retry_mask(job: Job, old: pa.Table) -> pa.ChunkedArray:
+    """Return which previous rows have failed and are retried."""
+    if job.retry is None:
+        return pa.chunked_array([pa.repeat(False, len(old))])
+    return job.retry.mask(old["error"])
 
 
 @dataclass(frozen=True)
@@ -389,57 +159,3 @@ class PreviousRows:
         """Return the stored rows for indices into `Split.old`. A null gives a row of nulls."""
         positions = np.searchsorted(self._old_indices, old.fill_null(0).to_numpy())
         return self._rows.take(pa.array(positions, mask=old.is_null().to_numpy()))
-
-
-def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> Job:
-    """Return the job for a phase. It builds on the stored table if the operators are unchanged."""
-    units = f"{phase.table}/_units"
-    return Job(
-        storage,
-        phase,
-        reusable_record(storage, phase),
-        retry,
-        followers=tuple(make_job(storage, follower.phase) for follower in phase.followers),
-        unit_folders=frozenset(f"{units}/{name}" for name in storage.names(units)),
-    )
-
-
-def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
-    """Return the stored table if it was computed by the phase's operators, and otherwise None.
-
-    A new gate starts from the variant with the most rows, so that a stricter gate loses no work.
-    """
-    old = stored(storage, phase)
-    if old is None:
-        return None
-    candidates = [old]
-    # If the filter only adds to the latest one, as for corrected captions, no rows are missing.
-    has_all_rows = (phase.row_filter or "").startswith(old.row_filter or "")
-    if old.row_filter != phase.row_filter and not (has_all_rows and old.row_spec == phase.row_spec):
-        candidates += load_variants(storage, phase.table)
-    reusable = [
-        record
-        for record in candidates
-        if (record.row_spec, record.key) == (phase.row_spec, phase.key)
-    ]
-    return max(reusable, key=lambda record: record.num_rows, default=None)
-
-
-def is_finished(path: str, existing: set[str]) -> bool:
-    """Return whether a part is complete, given the file names in its folder.
-
-    The file with the row digests is written last, so it shows that the part is complete.
-    """
-    return path_of(path).rpartition("/")[2] in existing
-
-
-def _origin_prefixes(origin: str) -> tuple[str, str, str]:
-    """Return the prefixes of a part's origin that name its source part, layout and source.
-
-    For ``photos/c1-00003/1of4``, they are ``photos/c1-00003``, ``photos/c1-`` and ``photos``. The
-    layout counts how often `nextscale workspace compact` has divided the source into new parts.
-    """
-    source, _, rest = origin.partition("/")
-    part = rest.partition("/")[0]
-    layout = part.rpartition("-")[0]
-    return f"{source}/{part}", f"{source}/{layout}-", source

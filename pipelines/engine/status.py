@@ -8,8 +8,9 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.leases import is_held
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.reuse import make_job
+from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.table import Table, TableAction, is_up_to_date, stored
 
 
@@ -102,5 +103,5 @@ def _describe_changes(storage: Storage, table: Table, record: TableRecord) -> st
         added = table.metadata["num_files"] - record.metadata["num_files"]
         return f"{added:+,} files, {len(outdated_parts)} of {table.num_parts} parts have changed"
     # `split` separates the rows to compute (`rows`) from the rows that can be reused.
-    num_rows = sum(len(job.split(part).rows) for part in outdated_parts)
+    num_rows = sum(len(split_part(job, part).rows) for part in outdated_parts)
     return f"{num_rows:,} of {record.num_rows:,} rows have changed"

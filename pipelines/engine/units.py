@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.pipelines.engine.reuse import Job
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.workers import Units
 
 UNITS_PER_WORKER = 4  # With several units each, workers end at about the same time.

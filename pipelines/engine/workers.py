@@ -37,9 +37,10 @@ from nextscale.operators.vlm.stored_answers import (
     use_answers,
 )
 from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_crashed_rows
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.one_pass import FollowerWorker
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.engine.reuse import OLD, Job, PreviousRows, Split
+from nextscale.pipelines.engine.reuse import OLD, PreviousRows, Split, keeps_file, split_part
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
     FILE_VERSION,
@@ -330,7 +331,7 @@ class UnitWorker:
     def _previous_rows(self, part: int) -> PreviousRows:
         """Return a part's rows to compute and their previous values. The last part is cached."""
         if self.previous is None or self.previous[0] != part:
-            self.previous = part, PreviousRows(self.job, self.job.split(part))
+            self.previous = part, PreviousRows(self.job, split_part(self.job, part))
         return self.previous[1]
 
     def _write(self, unit: dict[str, Any], rows: pa.Table) -> bytes | None:
@@ -603,8 +604,8 @@ def with_reproduction(error: PluginError) -> PluginError:
 
 def count(job: Job, part: int) -> int | None:
     """Return how many rows of a part need computing, or None if its previous file can be kept."""
-    split = job.split(part)
-    return None if job.keeps_file(part, split) else len(split.rows)
+    split = split_part(job, part)
+    return None if keeps_file(job, part, split) else len(split.rows)
 
 
 def describe_part(job: Job, part: int) -> FinishedPart:
@@ -626,7 +627,7 @@ def compact(job: Job, part: int, unit_rows: list[range]) -> FinishedPart:
         finished = describe_part(job, part)
     else:
         paths = sorted(job.unit_path(part, rows.start, len(rows)) for rows in unit_rows)
-        finished = _write_part(job, part, job.split(part), job.read_units(paths))
+        finished = _write_part(job, part, split_part(job, part), job.read_units(paths))
     job.storage.remove(job.units(part))
     return finished
 

@@ -8,9 +8,10 @@ import pdb
 
 from nextscale.infra.errors import ConfigError, PluginError
 from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.one_pass import choose_followers
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
-from nextscale.pipelines.engine.reuse import make_job
+from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import compare_recipe
@@ -55,7 +56,7 @@ def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
     """
     phase = choose_followers(storage, phase)
     job = make_job(storage, phase)
-    if part >= phase.num_parts or start >= len(job.split(part).rows):
+    if part >= phase.num_parts or start >= len(split_part(job, part).rows):
         raise ConfigError(
             f"{phase.table} does not have to compute a unit {part}:{start}: copy the unit from the "
             "error message, and use the same recipe"

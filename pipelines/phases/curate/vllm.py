@@ -31,10 +31,11 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import USED
 from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers
+from nextscale.pipelines.engine.job import Job, make_job
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, clock, repeat
-from nextscale.pipelines.engine.reuse import Job, make_job
+from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.table import stored
 from nextscale.pipelines.phases.curate.vllm_engine import engine_gpus, require_vllm, vllm_processor
 from nextscale.pipelines.recipes.images import Vllm
@@ -186,7 +187,7 @@ class Questions:
         index = task["index"][0].as_py()
         num_tasks = task["num_tasks"][0].as_py()
 
-        rows = self.job.split(part).rows  # These rows have no reusable result.
+        rows = split_part(self.job, part).rows  # These rows have no reusable result.
         answers = self.job.answers(part)
         for number, start in enumerate(range(0, len(rows), self.batch_rows)):
             if number % num_tasks == index:

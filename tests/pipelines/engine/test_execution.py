@@ -20,10 +20,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, RunCosts
-from nextscale.pipelines.engine.reuse import Job
 
 pytestmark = pytest.mark.usefixtures("ray_session")
 

@@ -15,10 +15,10 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.engine import workers
+from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker

@@ -17,8 +17,8 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.models.fixed_batches import run_fixed
 from nextscale.pipelines.engine import execution, in_process, progress, session
 from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.pool import Pool, RunCosts
-from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.engine.workers import UnitWorker

@@ -15,10 +15,10 @@ from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.workers import MAX_BATCH_BYTES, UnitWorker, split_batches
 from tests.pipelines.conftest import this_process
 

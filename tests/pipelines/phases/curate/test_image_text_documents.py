@@ -19,10 +19,11 @@ from nextscale.operators.image.image_document import ImageText
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.snapshot import decided
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.reuse import Job
+from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate import images
 from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput, ScoreColumns
@@ -180,7 +181,7 @@ def test_other_shares_only_compute_changed_documents(curated: Recipe, ocr: Table
         assert phase.row_spec == previous.row_spec
         assert phase.fingerprint != previous.fingerprint
         job = Job(storage, phase, previous)
-        fresh = [job.split(part).rows for part in range(phase.num_parts)]
+        fresh = [split_part(job, part).rows for part in range(phase.num_parts)]
         return {id_ for rows in fresh for id_ in rows["doc_id"].to_pylist()}
 
     once = judged(1)

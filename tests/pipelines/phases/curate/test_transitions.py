@@ -23,10 +23,11 @@ from nextscale.pipelines.decisions.columns import ScoredPart, rule_columns
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
 from nextscale.pipelines.decisions.rules import Rule
 from nextscale.pipelines.engine.execution import run_phase
+from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import check_columns
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.engine.reuse import Job
+from nextscale.pipelines.engine.reuse import split_part
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.phases.curate.inputs import DocumentInput, KeptInput
@@ -320,7 +321,9 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     assert sum(part.num_failed for part in made.parts) == len(failed)
     # A retry does not compute clips whose frames failed.
     job = Job(clips.storage, phase, first, Retry())
-    tried = {id_ for part in range(4) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    tried = {
+        id_ for part in range(4) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
+    }
     assert tried == own
     answers += ["An answer to the retry."] * 2
     second = materialize(clips.storage, phase, Retry())
@@ -337,7 +340,9 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     newer = clips.documents(second)
     assert newer.row_spec == documents.row_spec
     job = Job(clips.storage, newer, made)
-    tried = {id_ for part in range(8) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    tried = {
+        id_ for part in range(8) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
+    }
     assert tried == own
 
 
@@ -353,11 +358,15 @@ def test_new_clips_do_not_change_the_others(tmp_path: Path) -> None:
         for record in (captions, all_.frames)
     ]
     job = Job(storage, all_.transitions(), captions)
-    tried = {id_ for part in range(4) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    tried = {
+        id_ for part in range(4) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
+    }
     assert tried == ids[1] - ids[0]
     more = materialize(storage, all_.transitions())
     job = Job(storage, all_.documents(more), documents)
-    tried = {id_ for part in range(8) for id_ in job.split(part).rows["sample_id"].to_pylist()}
+    tried = {
+        id_ for part in range(8) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
+    }
     assert tried == ids[1] - ids[0]
 
 

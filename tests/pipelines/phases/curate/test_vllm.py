@@ -24,9 +24,9 @@ from nextscale.operators.vlm.caption import Caption
 from nextscale.operators.vlm.caption_style import Style
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.rules import Rule
+from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.engine.reuse import make_job
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 from nextscale.pipelines.phases.curate import vllm as vllm_module

@@ -1,0 +1,310 @@
+"""A phase as its workers see it: the files of its parts, and the previous version to build on.
+
+Previous rows are looked up by the *origin* of their part, the stable name of the source part from
+which it derives. A sample can move to another part when its source changes. Records log such moves,
+so reusable rows and stored model answers are also looked up in the logged parts.
+"""
+
+from collections import defaultdict
+from collections.abc import Iterable
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+from nextscale.infra.schema import ERROR_TYPE, digest
+from nextscale.infra.store.fence import Fence, current_fences
+from nextscale.infra.store.part_files import PARTS, part_file
+from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.moves import Moves, earlier_origins, moves_of
+from nextscale.infra.tables.records import Part, TableRecord, load_variants
+from nextscale.operators.vlm.stored_answers import ANSWERS, ESTIMATE, StoredAnswers
+from nextscale.pipelines.engine.phase_spec import PhaseSpec
+from nextscale.pipelines.engine.pool import Retry
+from nextscale.pipelines.engine.row_inputs import (
+    CONTENT_DIGEST,
+    INPUT_DIGEST,
+    LOCATION,
+    ROW_INPUTS,
+    SPAN,
+    path_of,
+    read_row_inputs,
+)
+from nextscale.pipelines.engine.table import stored
+
+REMOTE_READ_THREADS = 16  # How many unit files are read from an object store at once.
+
+
+@dataclass(frozen=True)
+class Job:
+    """A phase as the workers see it, with its storage and the version of the table to build on."""
+
+    storage: Storage
+    phase: PhaseSpec
+    previous: TableRecord | None
+    retry: Retry | None = None
+    # The fences stop writes once the driver has lost its lease.
+    fences: tuple[Fence, ...] = field(default_factory=current_fences)
+    followers: tuple["Job", ...] = ()  # One job for each of `PhaseSpec.followers`.
+    unit_folders: frozenset[str] = frozenset()  # The paths in ``_units`` when the run started.
+
+    @cached_property
+    def _old_parts_by_prefix(self) -> dict[str, list[int]]:
+        """The numbers of the previous version's parts, by their origin and by its prefixes."""
+        numbers = defaultdict(list)
+        for number, part in enumerate(self.previous.parts if self.previous else ()):
+            for name in dict.fromkeys((part.origin, *_origin_prefixes(part.origin))):
+                numbers[name].append(number)
+        return dict(numbers)
+
+    @cached_property
+    def _new_moves(self) -> list[Moves]:
+        """The moves of samples between parts since the previous version was computed."""
+        applied = {entry["id"] for entry in moves_of(self.previous)} if self.previous else set()
+        return [entry for entry in moves_of(*self.phase.inputs) if entry["id"] not in applied]
+
+    def old_parts(self, number: int) -> list[int]:
+        """Return the numbers of the previous parts that may contain rows of part ``number``.
+
+        Parts are matched by their origin, a stable name such as ``photos/c1-00003/1of4``: slice 1
+        of the source part ``photos/c1-00003``, in the layout ``photos/c1-``. Normally, the only
+        match is the previous part with the same origin.
+        """
+        by_prefix = self._old_parts_by_prefix
+        origin = self.phase.input.part(number).origin
+        source_part, layout, source = _origin_prefixes(origin)
+        if layout not in by_prefix:
+            # The source was compacted, so rows may come from any of its parts.
+            return by_prefix.get(source, [])
+
+        # A source part that has grown may be divided into more slices than before.
+        candidates = list(by_prefix.get(origin) or by_prefix.get(source_part, []))
+        # Add the source parts from which samples have moved here since the previous version.
+        for moved_from in earlier_origins(self._new_moves, source_part):
+            candidates += by_prefix.get(moved_from, [])
+        return candidates
+
+    def current(self, number: int) -> Part | None:
+        """Return the stored part ``number`` if it is up to date, and otherwise None."""
+        for old in self.old_parts(number):
+            assert self.previous is not None
+            part = self.previous.parts[old]
+            if part.fingerprint == self.phase.part_fingerprint(number):
+                return part
+        return None
+
+    def file(self, number: int) -> str:
+        """Return the file to which this run writes a part, relative to the table's folder."""
+        identity = [self.phase.part_fingerprint(number)]
+        current = self.current(number)
+        if current is not None:
+            # Only a retry of failed rows rewrites an up-to-date part. The name includes the retry's
+            # selection of rows, so that a different retry does not resume its unfinished work.
+            identity += [current.version, str(self.retry)]
+        return part_file(self.phase.input.part(number).origin, digest(*identity))
+
+    def part_path(self, number: int) -> str:
+        """Return the file to which this run writes a part, relative to the workspace."""
+        return f"{self.phase.table}/{self.file(number)}"
+
+    def remove(self, number: int) -> None:
+        """Remove the file that this run has written for a part, and the digests of its rows."""
+        path = self.part_path(number)
+        self.storage.remove(path_of(path))
+        self.storage.remove(path)
+
+    def units(self, number: int) -> str:
+        """Return the temporary folder for the units (separately saved row chunks) of a part.
+
+        Its name covers the previous version and precomputed rows, which determine what is missing.
+        """
+        previous_parts = self.previous.parts if self.previous else ()
+        old_versions = [previous_parts[old].version for old in self.old_parts(number)]
+        stem = self.file(number).removeprefix(f"{PARTS}/").removesuffix(".parquet")
+        available = digest(*old_versions, *self.precomputed_folders(number))
+        return f"{self.phase.table}/_units/{stem}-{available[:8]}"
+
+    def precomputed_folder(self, part_fingerprint: str) -> str:
+        """Return the folder for the rows that are computed along with a part of an input table."""
+        name = digest(self.phase.row_spec, part_fingerprint)[:24]
+        return f"{self.phase.table}/_units/precomputed-{name}"
+
+    def precomputed_folders(self, number: int) -> list[str]:
+        """Return the folders with a part's precomputed rows, which no longer change."""
+        parts = [record.parts[number] for record in self.phase.inputs if number < len(record.parts)]
+        folders = [self.precomputed_folder(part.fingerprint) for part in parts]
+        return [folder for folder in folders if folder in self.unit_folders]
+
+    @cached_property
+    def precomputed_schema(self) -> pa.Schema:
+        """The columns of precomputed rows: those of the table, and `CONTENT_DIGEST`."""
+        fields = [column.remove_metadata() for column in self.phase.schema]
+        return pa.schema([*fields, ROW_INPUTS.field(CONTENT_DIGEST)])
+
+    def read_precomputed(self, number: int, columns: list[str]) -> pa.Table:
+        """Read columns of a part's precomputed rows. After interruptions, a row may be repeated."""
+        paths = []
+        for folder in self.precomputed_folders(number):
+            names = sorted(self.storage.names(folder))
+            paths += [f"{folder}/{name}" for name in names if name.endswith(".parquet")]
+        empty = self.precomputed_schema.empty_table().select(columns)
+        return pa.concat_tables([empty, *self.read_units(paths, columns)])
+
+    def read_units(self, paths: list[str], columns: list[str] | None = None) -> list[pa.Table]:
+        """Read the small files of units, several at once if they are in an object store."""
+        with ThreadPoolExecutor(1 if self.storage.is_local else REMOTE_READ_THREADS) as threads:
+            return list(threads.map(lambda path: self.storage.read_table(path, columns), paths))
+
+    def unit_path(self, number: int, start: int, num_rows: int) -> str:
+        """Return the file for the unit of part ``number`` that begins at row ``start``."""
+        return f"{self.units(number)}/{start:09d}-n{num_rows}.parquet"
+
+    def answers(self, number: int) -> StoredAnswers:
+        """Return the cached answers of vision-language models about a part's samples.
+
+        Answers are also looked up in the parts that samples have moved from, and in the cache of
+        `nextscale estimate`.
+        """
+        origin = self.phase.input.part(number).origin
+        source_part, _, _ = _origin_prefixes(origin)
+        # Follow all moves, and not only the latest. A sample that was rejected at the time of its
+        # move still has its answers under its old part.
+        earlier = earlier_origins(moves_of(*self.phase.inputs), source_part)
+        other_folders = tuple(self.answers_folder(name) for name in (*earlier, ESTIMATE))
+        return StoredAnswers(self.storage, self.answers_folder(origin), other_folders)
+
+    def answers_folder(self, origin: str) -> str:
+        """Return the folder with the stored answers about the samples of a part."""
+        return f"{ANSWERS}/{self.phase.table}/{origin}"
+
+    def old_rows(self, parts: Iterable[int]) -> pa.Table:
+        """Return the key, error, digests and location of each row in the given previous parts."""
+        fields = [(self.phase.key, pa.string()), ("error", ERROR_TYPE), *ROW_INPUTS]
+        schema = pa.schema([*fields, ("part", pa.int32()), ("row", pa.int32())])
+        tables = [schema.empty_table()]
+        for part in parts:
+            assert self.previous is not None
+            path = self.previous.path(part)
+            if "error" in self.phase.schema.names:
+                rows = self.storage.read_table(path, [self.phase.key, "error"])
+            else:
+                rows = self.storage.read_table(path, [self.phase.key])
+                rows = rows.append_column("error", pa.nulls(len(rows), ERROR_TYPE))
+
+            digests = read_row_inputs(self.storage, path)
+            for name, values in zip(ROW_INPUTS.names, digests.columns, strict=True):
+                rows = rows.append_column(name, values)
+            rows = rows.append_column("part", pa.repeat(pa.scalar(part, pa.int32()), len(rows)))
+            rows = rows.append_column("row", pa.array(range(len(rows)), pa.int32()))
+            tables.append(rows.select(schema.names).cast(schema))
+        return pa.concat_tables(tables).combine_chunks()
+
+    def listed_columns(self, rows: pa.Table) -> set[str]:
+        """Return the columns to hash for `INPUT_DIGEST`, given input rows without their media.
+
+        This digest detects changed rows cheaply. It covers the columns that the operators read.
+        """
+        available = set(rows.column_names)
+        columns = set(self.phase.read_columns)
+        needs_unloaded_media = not columns <= available
+        if needs_unloaded_media:
+            # The media cannot be hashed yet, so hash their location and file version instead.
+            columns.update(LOCATION)
+        return columns & available
+
+    def read_columns(self, loaded: pa.Table) -> set[str]:
+        """Return the columns to hash for `CONTENT_DIGEST`, given input rows with their media."""
+        # For these columns, the file's path, version and time range (`SPAN`) are hashed instead.
+        # "file" only points to a video, and hashing an embedding would take longer than using it.
+        not_hashed = {"file", "embedding", "embeddings"}
+        columns = set(self.phase.read_columns - not_hashed)
+        if not_hashed & self.phase.read_columns:
+            columns.update(SPAN)
+        return columns & set(loaded.column_names)
+
+    def read_old(self, old: pa.Table) -> pa.Table:
+        """Read complete rows from the table's previous version, in their stored order.
+
+        ``old`` is a selection from `old_rows`, which locates each row by ``part`` and ``row``.
+        """
+        names = self.phase.schema.names
+        schema = pa.schema([field.remove_metadata() for field in self.phase.schema])
+        tables = [pa.schema([*schema, *ROW_INPUTS]).empty_table()]
+        for part in pc.unique(old["part"]).to_pylist():
+            assert self.previous is not None
+            selected = old.filter(pc.equal(old["part"], part)).sort_by("row")
+            path = self.previous.path(part)
+            if len(selected) == self.previous.parts[part].num_rows:
+                rows = self.storage.read_table(path, names)
+            else:
+                rows = self.storage.read_rows(path, selected["row"].to_pylist())
+            rows = rows.select(names).cast(schema)
+            rows = rows.append_column(INPUT_DIGEST, selected[INPUT_DIGEST])
+            rows = rows.append_column(CONTENT_DIGEST, selected[CONTENT_DIGEST])
+            tables.append(rows)
+
+        return pa.concat_tables(tables)
+
+    def keep(self, number: int) -> Part:
+        """Return a part that points to its unchanged previous file, but has the new fingerprint."""
+        [old] = self.old_parts(number)
+        assert self.previous is not None
+        part = self.previous.parts[old]
+        origin = self.phase.input.part(number).origin
+        return replace(part, origin=origin, fingerprint=self.phase.part_fingerprint(number))
+
+
+def make_job(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> Job:
+    """Return the job for a phase. It builds on the stored table if the operators are unchanged."""
+    units = f"{phase.table}/_units"
+    return Job(
+        storage,
+        phase,
+        reusable_record(storage, phase),
+        retry,
+        followers=tuple(make_job(storage, follower.phase) for follower in phase.followers),
+        unit_folders=frozenset(f"{units}/{name}" for name in storage.names(units)),
+    )
+
+
+def reusable_record(storage: Storage, phase: PhaseSpec) -> TableRecord | None:
+    """Return the stored table if it was computed by the phase's operators, and otherwise None.
+
+    A new gate starts from the variant with the most rows, so that a stricter gate loses no work.
+    """
+    old = stored(storage, phase)
+    if old is None:
+        return None
+    candidates = [old]
+    # If the filter only adds to the latest one, as for corrected captions, no rows are missing.
+    has_all_rows = (phase.row_filter or "").startswith(old.row_filter or "")
+    if old.row_filter != phase.row_filter and not (has_all_rows and old.row_spec == phase.row_spec):
+        candidates += load_variants(storage, phase.table)
+    reusable = [
+        record
+        for record in candidates
+        if (record.row_spec, record.key) == (phase.row_spec, phase.key)
+    ]
+    return max(reusable, key=lambda record: record.num_rows, default=None)
+
+
+def is_finished(path: str, existing: set[str]) -> bool:
+    """Return whether a part is complete, given the file names in its folder.
+
+    The file with the row digests is written last, so it shows that the part is complete.
+    """
+    return path_of(path).rpartition("/")[2] in existing
+
+
+def _origin_prefixes(origin: str) -> tuple[str, str, str]:
+    """Return the prefixes of a part's origin that name its source part, layout and source.
+
+    For ``photos/c1-00003/1of4``, they are ``photos/c1-00003``, ``photos/c1-`` and ``photos``. The
+    layout counts how often `nextscale workspace compact` has divided the source into new parts.
+    """
+    source, _, rest = origin.partition("/")
+    part = rest.partition("/")[0]
+    layout = part.rpartition("-")[0]
+    return f"{source}/{part}", f"{source}/{layout}-", source
