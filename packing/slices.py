@@ -76,9 +76,8 @@ def slice_documents(
 ) -> pa.Table:
     """Decide for each repeat of each document which of its segments are packed.
 
-    A repeat is one use of a document, and normally has all its segments. It may instead lose its
-    prompt at random, or be cut into several pieces if it does not fit into a pack. Segments are
-    only inspected in these two cases.
+    A repeat normally has all its segments. It may instead lose its prompt at random, or be cut into
+    several pieces if it does not fit into a pack. Segments are only inspected in these two cases.
 
     Args:
         tokens: Rows of a tokens table, with at least `COLUMNS`.

@@ -2,7 +2,8 @@
 
 Each row has a *key*, such as a file hash, a MinHash signature or an embedding. A `Search` converts
 keys to index *entries*, so that similar keys share a bucket. Buckets are spread over 65,536
-*slots*, by which the work is divided among tasks.
+*slots*, by which the work is divided among tasks. Linked sets and parts have slots too, so that
+other tasks can send rows to theirs. A *row number* combines a part and a position (`PART_SHIFT`).
 
 Rows that may be similar are *linked*. A *linked set* is a connected component of the graph of
 links, and is identified by its lowest row number. Duplicates are always in the same linked set, so

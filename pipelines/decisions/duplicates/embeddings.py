@@ -145,8 +145,8 @@ class EmbeddingSearch(Search):
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Return the index pairs [2, pairs] of similar embeddings within each linked set.
 
-        A linked set is a connected set of candidate duplicates, and ``linked_sets`` has each key's
-        set id. A large set is clustered again, so that not all of its pairs are compared.
+        ``linked_sets`` has each key's set id. A large set is clustered again, so that not all of
+        its pairs are compared.
         """
         pairs = [NO_PAIRS]
         for rows, vectors, is_stored in self._clusters_of_sets(keys, linked_sets):

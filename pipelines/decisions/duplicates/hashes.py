@@ -118,8 +118,8 @@ class HashSearch(Search):
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Return the index pairs [2, pairs] of hashes within the radius, in each linked set.
 
-        A linked set is a connected set of candidate duplicates, and ``linked_sets`` has each key's
-        set. Hashes are compared within buckets, which share the set and the bits of a mask.
+        ``linked_sets`` has each key's set. Hashes are compared within buckets, which share the set
+        and the bits of a mask.
         """
         hashes = keys.to_numpy().astype(np.uint64)
         _, set_indices, set_sizes = np.unique(linked_sets, return_inverse=True, return_counts=True)

@@ -1,8 +1,9 @@
 """Pass rows from the tasks of one step to the tasks of the next, in sorted Parquet files.
 
-Each row has a ``slot``, and a task reads a range of slots from all runs. As in an external merge
-sort, runs are merged until at most `MAX_RUNS` are left. The number of requests per task is
-therefore bounded, instead of growing with the number of tasks that have written the rows.
+A *run* is a list of files whose rows are sorted by their ``slot`` (see `buckets`), and a task reads
+a range of slots from all runs. As in an external merge sort, runs are merged until at most
+`MAX_RUNS` are left. The number of requests per task is therefore bounded, instead of growing with
+the number of tasks that have written the rows.
 """
 
 import io
@@ -54,18 +55,14 @@ class SlotRange(NamedTuple):
                 if slots is not None and slots.min < self.stop and slots.max >= self.start:
                     groups.append(number)
             rows = file.read_row_groups(groups, use_threads=False)
-        # A slot is the 16-bit key by which rows are sorted. A range of all slots needs no filter.
-        if self.stop - self.start == SLOTS:
+        if self.stop - self.start == SLOTS:  # A range of all slots needs no filter.
             return rows
         first, last = np.searchsorted(rows["slot"].to_numpy(), [self.start, self.stop])
         return rows.take(np.arange(first, last))  # A slice would keep all rows in memory.
 
 
 def select_slots(runs: Sequence[SortedRun], start: int, stop: int) -> SlotRange:
-    """Return the slot range [start, stop), with the files of each run that overlap it.
-
-    A slot is a 16-bit shuffle key, and a run is a list of files whose rows are sorted by it.
-    """
+    """Return the slot range [start, stop), with the files of each run that overlap it."""
     files = []
     for run in runs:
         # The files of a run divide the slots equally.
@@ -76,10 +73,7 @@ def select_slots(runs: Sequence[SortedRun], start: int, stop: int) -> SlotRange:
 
 
 def divide_slots(runs: Sequence[SortedRun], max_bytes: int) -> list[SlotRange]:
-    """Divide all slots into equal ranges, one per task, with at most ``max_bytes`` on average.
-
-    A slot is the 16-bit shuffle key by which the rows of each run are sorted.
-    """
+    """Divide all slots into equal ranges, one per task, with at most ``max_bytes`` on average."""
     total_bytes = sum(run.size_bytes for run in runs)
     num_ranges = min(SLOTS, ceil_div(total_bytes, max_bytes))
     starts = [ceil_div(number * SLOTS, num_ranges) for number in range(num_ranges)]

@@ -102,7 +102,6 @@ def load_state(storage: Storage, record: TableRecord | None) -> State | None:
 
 def select_parts(rows: pa.Table, is_selected: Mask) -> pa.Table:
     """Keep the rows that belong to selected parts. ``is_selected`` is indexed by part number."""
-    # The high bits of a row number are the number of its part.
     mask = is_selected[rows["row"].to_numpy() >> PART_SHIFT]
     return rows if mask.all() else rows.filter(mask)
 

@@ -73,7 +73,7 @@ class Job:
             return None
         rows = pa.concat_tables(tables)
         self.write(path, encode_run(rows))
-        # List the parts that the rows come from. A row number has its part in the high bits.
+        # List the parts that the rows come from.
         parts = np.flatnonzero(np.bincount(rows["row"].to_numpy() >> PART_SHIFT))
         return SortedRun([path], rows.nbytes, parts.tolist())
 
@@ -126,7 +126,6 @@ def index_parts(
             key_digest = _digest_keys(members, has_embeddings=bool(part.embeddings))
             digests.append(key_digest)
             if len(members) and key_digest != known_digest:
-                # A row number has the part in its high bits, and the position in its low bits.
                 rows = (part.number << PART_SHIFT) + np.arange(len(members))
                 table = job.search.create_entries(members.append_column("row", pa.array(rows)))
                 if "is_probe" in table.column_names:
@@ -190,7 +189,7 @@ def link_slots(job: Job, name: str, slots: SlotRange, is_current: Mask, first_ne
     """
     entries = select_parts(slots.read(job.storage), is_current)
     rows = entries["row"].to_numpy()
-    # A row number has its part in the high bits, and new parts have the highest numbers.
+    # New parts have the highest numbers.
     is_new = rows >= (first_new << PART_SHIFT)
     links = job.search.link(entries, is_new) if is_new.any() else NO_PAIRS
 
@@ -209,9 +208,6 @@ def connect_rows(
     crowded: Sequence[list[int]],
 ) -> dict[str, Any]:
     """Merge new links into the stored linked sets, and list the rows of the sets that changed.
-
-    A linked set is a connected set of candidate duplicates. A row number has its part's number in
-    the high bits, and a part's slot is the shuffle key that sends rows to the part's task.
 
     This is the only step that runs as a single task. It only reads rows that have been linked.
 
@@ -281,9 +277,8 @@ def fetch_details(
 ) -> SortedRun | None:
     """Look up the keys and preferences of the rows whose duplicate groups must be formed again.
 
-    A linked set is a connected set of candidate duplicates, and a slot is the shuffle key that
-    decides which task receives a row. Keys are the compared values, such as hashes. Preferences are
-    the scores by which a group's representative is chosen.
+    Keys are the compared values, such as hashes. Preferences are the scores by which a group's
+    representative is chosen.
 
     Args:
         job: The shared settings of the deduplication.
@@ -328,7 +323,6 @@ def fetch_details(
 
 def _rows_in_part(part: PartInput, rows: pa.Table) -> tuple[pa.Table, Integers]:
     """Return the rows that belong to a part, sorted, and their positions within the part."""
-    # A row number has the part in its high bits, and the position in its low bits.
     is_in_part = (rows["row"].to_numpy() >> PART_SHIFT) == part.number
     rows = rows.filter(is_in_part).sort_by("row")
     positions = rows["row"].to_numpy() - (part.number << PART_SHIFT)
@@ -336,9 +330,7 @@ def _rows_in_part(part: PartInput, rows: pa.Table) -> tuple[pa.Table, Integers]:
 
 
 def group_slots(job: Job, name: str, slots: SlotRange) -> dict[str, Any]:
-    """Divide one task's linked sets (connected candidate duplicates) into duplicate groups.
-
-    A slot is the shuffle key that decides which task receives a row. This task reads ``slots``.
+    """Divide the linked sets in a range of slots into duplicate groups.
 
     Returns:
         ``groups``: A file with each row's group and the slot of its part, or None without rows.

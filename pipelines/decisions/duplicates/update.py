@@ -117,8 +117,8 @@ def _locate_parts(
 ) -> Iterator[PartInput]:
     """Yield the parts with their slot, their file of ids, and the files with previous results.
 
-    A part's slot is the shuffle key under which other tasks send rows to it. Previous results show
-    which rows were kept before, including rows that have moved here from other parts.
+    Previous results show which rows were kept before, including rows that have moved here from
+    other parts.
 
     An unchanged part takes its ids from the previous duplicate ``table``, whose parts are the
     ``records``. A changed part gets a temporary file, which the index step writes.

@@ -1,5 +1,6 @@
 """Track the version and the samples of each packed repeat, for incremental packing and takedowns.
 
+A *repeat* is one use of a document, and its *version* is a hash that changes with the document.
 Comparing the stored versions with the tokens shows which repeats are new, and which are outdated. A
 stricter rule removes documents from the dataset, and balancing changes their repeats. A document
 may also change and keep its id, such as a web page that loses an image. `forget` uses the stored
@@ -48,8 +49,6 @@ def write_versions(
 ) -> None:
     """Store the version and the samples of each repeat that a component has selected for packing.
 
-    A repeat is one use of a document, and a version is a hash that changes with the document.
-
     Args:
         storage: The workspace.
         folder: The folder of the new packs.
@@ -78,9 +77,8 @@ def block_name_of(path: str) -> str:
 def find_outdated(storage: Storage, packs: TableRecord, component: PackComponent) -> dict[str, int]:
     """Map the doc_id of each outdated packed document to its first outdated repeat.
 
-    A repeat is one use of a document, numbered from 0. It is outdated if its document was removed
-    or changed, if the decisions ask for fewer repeats, or if a new duplicate of one of its samples
-    is held out.
+    A repeat is outdated if its document was removed or changed, if the decisions ask for fewer
+    repeats, or if a new duplicate of one of its samples is held out.
     """
     with _compare(storage, packs, component) as con:
         # `only_packed` has the packed repeats that their block of tokens no longer has. The anti
@@ -98,9 +96,8 @@ def find_new(
 ) -> Iterator[tuple[Block, pa.Table]]:
     """Yield each block that has repeats which are not packed yet, with a table of them.
 
-    A repeat is one use of a document, numbered from 0. The table has each such document's ``row``
-    in the block, and the ``first_repeat`` that is missing. A repeat that was packed before its
-    document changed does not count as missing.
+    The table has each such document's ``row`` in the block, and the ``first_repeat`` that is
+    missing. A repeat that was packed before its document changed does not count as missing.
     """
     blocks = split_blocks(component)
     with _compare(storage, packs, component) as con:
@@ -129,9 +126,8 @@ def _compare(
 ) -> Iterator[duckdb.DuckDBPyConnection]:
     """Compare the repeats that should be packed with the packed ones, and yield a database.
 
-    A repeat is one use of a document. The table ``only_tokens`` has the repeats that the packs
-    lack, and ``only_packed`` has the repeats that the tokens lack. A document that has moved to
-    another block is in both.
+    The table ``only_tokens`` has the repeats that the packs lack, and ``only_packed`` has the
+    repeats that the tokens lack. A document that has moved to another block is in both.
 
     The file `COMPLETE` caches a hash of each block without differences. Later calls skip these
     blocks until they change.
@@ -192,7 +188,6 @@ def _compare_block(
 ) -> tuple[pa.Table, pa.Table]:
     """Compare the repeats that a block should have with the packed repeats that ``files`` list.
 
-    A repeat is one use of a document, and a version is a hash that changes with the document.
     Returns (only_tokens, only_packed). The first table has the repeats that are not packed in their
     current version, with their ``row`` in the block. The second has the packed repeats that the
     block no longer has.
@@ -216,8 +211,7 @@ def _compare_block(
 def _write_block(storage: Storage, block: Block, selected: str, path: str) -> None:
     """Expand a block's ``selected`` documents to one row per repeat, and write their versions.
 
-    A repeat is one use of a document, and a version is a hash that changes with the document. Later
-    runs compare the versions to find outdated documents in the packs.
+    Later runs compare the versions to find outdated documents in the packs.
     """
     rows = storage.read_table(selected)
     index, repeat = _number_repeats(rows["repeats"].to_numpy())
