@@ -8,7 +8,14 @@ copyright = "The nextscale authors"
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon"]
 root_doc = "docs/index"
-include_patterns = ["docs/**", "*.md", "*/weights/README.md", "findings/README.md"]
+include_patterns = [
+    "docs/**",
+    "*.md",
+    "*/weights/README.md",
+    "findings/README.md",
+    "lab/README.md",
+    "packing/README.md",
+]
 exclude_patterns = [".*", "build", "workspace", "README.md", "docs/tools"]
 myst_heading_anchors = 3
 smartquotes = False  # they would convert the dashes of options

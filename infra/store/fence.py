@@ -5,7 +5,7 @@ it would write the rows of a removed sample again. See M. Kleppmann, "How to do 
 (2016). Stores cannot check a lease and write a file atomically, so a pause between the two steps is
 not detected.
 
-`Storage` checks the fences before it changes a file. `Job` and `tasks.parallel_map` pass them to
+`Storage` checks the fences before it changes a file. `Job` and `tasks.as_ray_task` pass them to
 their workers. Code that starts Ray tasks in another way must do the same, with `call_fenced`.
 """
 

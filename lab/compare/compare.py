@@ -17,7 +17,6 @@ from typing import Any
 
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, NextscaleError
-from nextscale.infra.store.fence import call_fenced, current_fences
 from nextscale.infra.tables.accounting import USES
 from nextscale.infra.user_errors import explain_errors
 from nextscale.lab.compare.arms import (
@@ -41,6 +40,7 @@ from nextscale.lab.compare.union import Union, find_unions, select_documents
 from nextscale.lab.compare.variants import Variant, load_experiment
 from nextscale.pipelines.engine.progress import MAX_SILENCE_S, Progress, clock
 from nextscale.pipelines.engine.session import count_workers, default_gpus, start_ray
+from nextscale.pipelines.engine.tasks import as_ray_task
 from nextscale.pipelines.phases.curate.expensive_results import protect_results
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.run import check, open_run, open_session, pipeline_of, require_pools, run
@@ -57,14 +57,8 @@ class _Workers:
     count: int
 
     def submit(self, work: Callable[..., Any], *arguments: Any) -> Any:
-        """Start ``work(*arguments)`` as a Ray task, and return its object reference.
-
-        The task gets this run's fences, which stop it from writing if the run loses its lease.
-        """
-        import ray
-
-        task = ray.remote(call_fenced).options(num_cpus=self.num_cpus, num_gpus=self.num_gpus)
-        return task.remote(current_fences(), work, *arguments)
+        """Start ``work(*arguments)`` as a Ray task, and return its object reference."""
+        return as_ray_task(work, self.num_cpus, self.num_gpus)(*arguments)
 
     def used(self, seconds: float) -> dict[str, float]:
         """Return the CPU and GPU seconds that trainings of this total duration reserve."""

@@ -12,7 +12,7 @@ from nextscale.lab.compare.arms import Arm
 from nextscale.lab.compare.experiment import Experiment
 from nextscale.lab.compare.trainings import HeldOut, Training, TrainingResult
 from nextscale.lab.compare.verdicts import MAX_SEEDS, Verdict, judge_difference
-from nextscale.pipelines.engine.whole_table import write_results
+from nextscale.lab.results_table import write_results
 
 
 class VerdictRow(NamedTuple):

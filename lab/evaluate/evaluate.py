@@ -23,10 +23,10 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, load_record, row_spec
 from nextscale.lab.evaluate.held_out_loss import Key, held_out_losses, read_packed
 from nextscale.lab.evaluate.images import ImageMeasures, read_examples
+from nextscale.lab.results_table import write_results
 from nextscale.lab.sampling.trained_model import Generation, TrainedModel
 from nextscale.lab.templates import TEMPLATES
 from nextscale.pipelines.engine.table import load_existing
-from nextscale.pipelines.engine.whole_table import write_results
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.thumbnails import thumbnail
 from nextscale.pipelines.recipes.recipe import Recipe

@@ -4,9 +4,9 @@
                     └─► gate ─► operators of a follower ──► the follower's precomputed rows
 
 Afterwards, each follower runs like any other phase. It takes the precomputed rows that it needs
-(`reuse.split_part`), and computes the rest itself. Precomputed rows are thus only a cache, and decide
-nothing about the content of a table. Retries and units that have crashed run without followers, so
-that a row only fails in the table whose operator crashes.
+(`reuse.split_part`), and computes the rest itself. Precomputed rows are thus only a cache, and
+decide nothing about the content of a table. Retries and units that have crashed run without
+followers, so that a row only fails in the table whose operator crashes.
 
 The CPU time of the whole pass is recorded with its first phase.
 """

@@ -1,7 +1,7 @@
 """Run a function for many arguments: in this process, or as Ray tasks if that takes long.
 
-Tasks receive the driver's fences, so they cannot write after the run has lost its lease. Code that
-starts Ray tasks in another way must also pass the fences (see `infra.store.fence`).
+Tasks receive the driver's fences, so they cannot write after the run has lost its lease (see
+`infra.store.fence`).
 """
 
 import time
@@ -43,6 +43,19 @@ def parallel_map(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) -
         yield result
 
 
+def as_ray_task(
+    work: Callable[..., Any], num_cpus: float = 1, num_gpus: float = 0
+) -> Callable[..., Any]:
+    """Return a function that starts ``work(*values)`` on Ray, and returns its object reference."""
+    import ray
+
+    # Fences stop a task from writing once this process has lost its lock on a table.
+    fences = current_fences()
+    task = ray.remote(lambda *values: call_fenced(fences, work, *values))
+    name = getattr(work, "__name__", None)
+    return task.options(num_cpus=num_cpus, num_gpus=num_gpus, name=name).remote
+
+
 @cache
 def _thread_pools() -> ThreadpoolController:
     """Return the thread pools of the loaded libraries, which take milliseconds to find."""
@@ -53,16 +66,13 @@ def _map_on_ray(work: Callable[..., T], arguments: Iterable[tuple[Any, ...]]) ->
     """Yield ``work(*values)`` in order, from Ray tasks. Two tasks per CPU are in flight."""
     import ray
 
-    # Fences stop a task from writing once this process has lost its lock on a table.
-    fences = current_fences()
-    task = ray.remote(lambda *values: call_fenced(fences, work, *values))
-    task = task.options(num_cpus=1, name=getattr(work, "__name__", None))
+    start_task = as_ray_task(work)
     cpus = ray.cluster_resources().get("CPU", 1.0)
     max_running = max(2, 2 * int(cpus))
     running: deque[Any] = deque()
     for values in arguments:
         if len(running) == max_running:
             yield ray.get(running.popleft())
-        running.append(task.remote(*values))
+        running.append(start_task(*values))
     while running:
         yield ray.get(running.popleft())

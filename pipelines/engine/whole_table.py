@@ -7,7 +7,7 @@ date.
 import copy
 import time
 from abc import abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Any
@@ -15,7 +15,6 @@ from typing import Any
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from nextscale.infra.schema import digest
 from nextscale.infra.store.part_files import PARTS, encode_part, part_file
 from nextscale.infra.store.storage import Storage, content_digest
 from nextscale.infra.tables import records
@@ -126,32 +125,3 @@ class DriverTable(Table):
         started_s = time.time()
         record = replace(self.write(storage), row_spec=self.row_spec)
         return records.finish(storage, record, self.spec, self.inputs, started_s)
-
-
-def write_results(
-    storage: Storage,
-    table: str,
-    schema: pa.Schema,
-    rows: Sequence[Sequence[Any]],
-    spec: Mapping[str, Any],
-    inputs: Sequence[TableRecord],
-    started_unix_s: float,
-    work: Mapping[str, Any] | None = None,
-) -> None:
-    """Replace the results table of an experiment, and record the run that produced it.
-
-    Args:
-        storage: The workspace.
-        table: The table's path in the workspace.
-        schema: The columns. The first one is the unique key.
-        rows: The values of each row, in the order of the schema.
-        spec: The experiment's settings.
-        inputs: The tables that the experiment has read.
-        started_unix_s: The Unix time at which the experiment started.
-        work: Further values for the record of the run.
-    """
-    named_rows = [dict(zip(schema.names, row, strict=True)) for row in rows]
-    values = pa.Table.from_pylist(named_rows, schema)
-    record = write_rows(storage, table, digest(repr(rows)), values)
-    record = replace(record, row_spec=records.row_spec(spec))
-    records.finish(storage, record, spec, inputs, started_unix_s, work)
