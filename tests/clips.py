@@ -8,7 +8,9 @@ from typing import Any
 
 import numpy as np
 
-WIDTH, HEIGHT, FIELD = 320, 192, 32
+WIDTH = 320
+HEIGHT = 192
+FIELD = 32
 
 
 def image(number: int, width: int = WIDTH, height: int = HEIGHT) -> np.ndarray:

@@ -229,7 +229,8 @@ def demo_clips() -> dict[str, DemoFile]:
 @pytest.fixture
 def in_stages(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lets every second unit of this process pass through separate stages, as with GPUs."""
-    counter, run_unit = itertools.count(), UnitWorker.run_unit
+    counter = itertools.count()
+    run_unit = UnitWorker.run_unit
 
     def alternate(worker: UnitWorker, unit: pa.Table) -> pa.Table:
         if next(counter) % 2:

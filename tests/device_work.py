@@ -27,8 +27,13 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from torch.utils.flop_counter import flop_registry
 
 # NVIDIA's peak of an H100 SXM in bf16, and what its kernels usually reach, in FLOP/s and bytes/s.
-PEAK_FLOPS, BF16_FLOPS, ATTENTION_FLOPS, FP32_FLOPS = 989e12, 700e12, 350e12, 55e12
-BANDWIDTH, MEMORY_BYTES, LAUNCH_S = 2.8e12, 80 << 30, 5e-6
+PEAK_FLOPS = 989e12
+BF16_FLOPS = 700e12
+ATTENTION_FLOPS = 350e12
+FP32_FLOPS = 55e12
+BANDWIDTH = 2.8e12
+MEMORY_BYTES = 80 << 30
+LAUNCH_S = 5e-6
 
 _CONTEXT_BYTES = 3 << 30  # of CUDA and NCCL, and what an H100 lacks of 80 GiB
 
@@ -119,7 +124,8 @@ class _Counter(TorchDispatchMode):
         return results
 
     def __torch_dispatch__(self, function, types, args=(), kwargs=None):
-        kwargs, name = kwargs or {}, function.overloadpacket.__name__
+        kwargs = kwargs or {}
+        name = function.overloadpacket.__name__
         if torch.is_inference_mode_enabled() and _has_kernel(function.name(), _COMPOSITE):
             with self:  # in this mode, operations such as `linear` arrive instead of their parts
                 return function._op_dk(_COMPOSITE, *args, **kwargs)
@@ -159,7 +165,9 @@ class Kernel(torch.autograd.Function):
     @staticmethod
     def forward(ctx, work: Work, flops: float, *inputs: Tensor) -> Tensor:
         is_fp32 = inputs[0].dtype.itemsize > 2
-        ctx.work, ctx.flops, ctx.speed = work, flops, FP32_FLOPS if is_fp32 else ATTENTION_FLOPS
+        ctx.work = work
+        ctx.flops = flops
+        ctx.speed = FP32_FLOPS if is_fp32 else ATTENTION_FLOPS
         work.add(flops, size_of(inputs[0], inputs), ctx.speed)
         ctx.save_for_backward(*inputs)
         return torch.empty_like(inputs[0])
@@ -174,7 +182,8 @@ class Kernel(torch.autograd.Function):
 @contextmanager
 def count_work() -> Iterator[Work]:
     """Count the operations of the block on `meta` tensors, whose device has an H100's memory."""
-    work, autocast = Work(), torch.autocast
+    work = Work()
+    autocast = torch.autocast
 
     def attend(query, key, value, *_, **__):
         return Kernel.apply(work, 4 * query.numel() * key.shape[-2], query, key, value)
@@ -188,7 +197,8 @@ def count_work() -> Iterator[Work]:
             return F.rms_norm(x, norm.normalized_shape, norm.weight, norm.eps)
         return Kernel.apply(work, 0, x, norm.weight)
 
-    counter, properties = _Counter(work), SimpleNamespace(total_memory=MEMORY_BYTES)
+    counter = _Counter(work)
+    properties = SimpleNamespace(total_memory=MEMORY_BYTES)
     backend = aot_autograd(
         fw_compiler=counter.fuse, partition_fn=min_cut_rematerialization_partition
     )

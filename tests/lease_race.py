@@ -12,7 +12,9 @@ NUM_THREADS = 6
 
 def count_holders(storage: Storage, num_rounds: int) -> list[int]:
     """Return for each acquisition of the table ``t`` how many threads held its lease at once."""
-    start, inside, counts = threading.Barrier(NUM_THREADS), [], []
+    start = threading.Barrier(NUM_THREADS)
+    inside = []
+    counts = []
 
     def compete(_: int) -> None:
         start.wait()

@@ -17,10 +17,13 @@ class Server(ThreadingHTTPServer):
 
     def __init__(self, images: dict[str, bytes]) -> None:
         super().__init__(("127.0.0.1", 0), Handler)
-        self.images, self.requests = images, Counter[str]()
+        self.images = images
+        self.requests = Counter[str]()
         self.redirects: dict[str, str] = {}  # the target by path
         self.robots: bytes | int = ROBOTS  # or an HTTP status
-        self.lock, self.active, self.most_active = Lock(), 0, 0
+        self.lock = Lock()
+        self.active = 0
+        self.most_active = 0
         self.recent: list[float] = []  # times of answers to `/few-at-once`
 
     @property
@@ -111,7 +114,8 @@ class Handler(BaseHTTPRequestHandler):
         elif path.startswith("/outage"):
             self.answer(200, image) if attempt > 5 else self.answer(503)
         elif path.startswith("/expired"):
-            code, message = "ExpiredToken", "The provided token has expired."
+            code = "ExpiredToken"
+            message = "The provided token has expired."
             self.answer(
                 400, f"<Error><Code>{code}</Code><Message>{message}</Message></Error>".encode()
             )

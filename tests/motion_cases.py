@@ -22,7 +22,8 @@ from PIL import Image
 
 from nextscale.examples.demo.photographs import read_photographs
 
-SHORT_S, ACROSS_S = 0.125, 2.0
+SHORT_S = 0.125
+ACROSS_S = 2.0
 EXPOSURE_S = 1 / 48
 SIDE = 256
 
@@ -122,7 +123,8 @@ def make(half: str, kind: str, seed: int) -> Case:
     opaque = _opacity(kind, rng)
     noise = rng.uniform(3, 8) if kind == "still_noise_flicker" else rng.uniform(0.5, 2.5)
     flicker = rng.uniform(0.03, 0.10) if kind == "still_noise_flicker" else 0.005
-    gamma, quality = rng.uniform(0.85, 1.2), int(rng.integers(75, 96))
+    gamma = rng.uniform(0.85, 1.2)
+    quality = int(rng.integers(75, 96))
     black = kind == "fade" and seed % 3 < 2
     light = _light((height, width), rng) if kind == "light" else None
     frames = []
@@ -171,7 +173,8 @@ def _light(
     share = 1 / (1 + np.exp(-(along - rng.uniform(-0.2, 0.2) * min(size)) / soft))
     share = np.ones_like(share) if rng.random() < 0.4 else share
     change = (exposure * balance - 1) * share[..., None]
-    start, lasts = rng.uniform(-1.8, -0.1), rng.choice([0.01, 2.5])
+    start = rng.uniform(-1.8, -0.1)
+    lasts = rng.choice([0.01, 2.5])
 
     def light(time_s: float) -> NDArray[np.float32]:
         return np.asarray(1 + change * np.clip((time_s - start) / lasts, 0, 1), np.float32)
@@ -228,7 +231,8 @@ def _camera(
         return lambda time_s: about_centre(1.0, rate * time_s)
     if kind == "handheld":
         sway = rng.uniform(2, 7, 2)
-        hertz, phase = rng.uniform(0.8, 3, 3), rng.uniform(0, 2 * np.pi, 3)
+        hertz = rng.uniform(0.8, 3, 3)
+        phase = rng.uniform(0, 2 * np.pi, 3)
 
         def hand(time_s: float) -> Matrix:
             swing = np.sin(2 * np.pi * hertz * time_s + phase)

@@ -74,7 +74,8 @@ class Rules(TorchFunctionMode):
         return tensor.clone()
 
     def __torch_function__(self, function, types, args=(), kwargs=None):
-        name, kwargs = getattr(function, "__name__", ""), kwargs or {}
+        name = getattr(function, "__name__", "")
+        kwargs = kwargs or {}
         if name == "_parse_to":
             return function(*args, **kwargs)
         if name == "__get__" and function.__self__.__name__ in PROPERTIES and is_on_gpu(args[0]):

@@ -154,7 +154,8 @@ def test_operators_share_their_encoder(photos, model):
             data = [(photos / "rocket.jpg").read_bytes()]
             return function(pa.table({"bytes": data, "caption": ["A rocket."]}), *fn_args)
 
-    encoder, dataset = ImageFeatures(model), Batches()
+    encoder = ImageFeatures(model)
+    dataset = Batches()
     rows = nextscale.score_images(dataset, [CaptionSimilarity(encoder), ImageEmbedding(encoder)])
     assert dataset.operators.count(encoder) == 1
     assert rows.column_names[-4:] == [

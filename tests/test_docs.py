@@ -80,7 +80,8 @@ def folder(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("examples")
     shutil.copytree(photos, folder / "my/photos")
     (folder / "photo.jpg").write_bytes((photos / "rocket.jpg").read_bytes())
-    storage, shard = Storage(str(folder / "workspace/demo/packs/demo-256")), io.BytesIO()
+    storage = Storage(str(folder / "workspace/demo/packs/demo-256"))
+    shard = io.BytesIO()
     text = Text(np.arange(3, dtype=np.int32))
     packs = [(i, [Document(f"d{i}", 0, "text", "demo", (text,))]) for i in range(8)]
     index = write_shard(shard, shard_name(0), packs, Coefficients(1.0, 0.0, 0.0))

@@ -76,7 +76,8 @@ def on_both(compute):
         compute("cuda")
         pytest.skip("ran without an error, but has no values to compare")
 
-    results, seconds = [], []
+    results = []
+    seconds = []
     for device in ("cpu", "cuda"):
         with nullcontext() if IS_REAL or device == "cpu" else simulate_gpu():
             results.append(compute(device))
@@ -100,7 +101,8 @@ def batch(photos):
 @pytest.mark.skipif(IS_REAL, reason="there is a real GPU")
 def test_the_simulation_finds_tensors_on_the_wrong_device():
     with simulate_gpu():
-        layer, values = torch.nn.Linear(2, 2).to("cuda"), torch.ones(2)
+        layer = torch.nn.Linear(2, 2).to("cuda")
+        values = torch.ones(2)
         assert is_on_gpu(layer(values.to("cuda"))[:1] * 2)
         with pytest.raises(RuntimeError, match="on the GPU and on the CPU"):
             layer(values)
@@ -215,7 +217,8 @@ def test_the_tokenizer(batch):
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
 def test_the_precision_of_the_tokenizer_keeps_its_quality(batch, precision):
-    rgb, schedule = resize_crop(images_of(batch)[1], 128, 128)[0], SQUARE.at(128)
+    rgb = resize_crop(images_of(batch)[1], 128, 128)[0]
+    schedule = SQUARE.at(128)
 
     def error(device):
         network = checkpoint.load("", device)
@@ -260,7 +263,8 @@ def test_a_training_step(model):
     pack = small_pack(model)
 
     def step(device):
-        network, totals = move(model, device), StepTotals(torch.device(device), [])
+        network = move(model, device)
+        totals = StepTotals(torch.device(device), [])
         result = network(on_device := pack.to(torch.device(device)))
         result.loss.backward()
         totals.add(on_device, result)
@@ -383,7 +387,8 @@ def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
 
 
 def test_the_sampler(model):
-    prompts, settings = [[Text(np.arange(n))] for n in (3, 5)], Sampling(top_k=4, top_p=0.9)
+    prompts = [[Text(np.arange(n))] for n in (3, 5)]
+    settings = Sampling(top_k=4, top_p=0.9)
 
     def sample(device):
         network = move(model, device).eval()

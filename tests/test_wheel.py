@@ -58,7 +58,8 @@ def test_install_and_use_the_wheel(wheel, tmp_path):
     expected |= {"__init__.py", "__init__.pyi", "__main__.py", "py.typed"}
     assert names == {f"nextscale/{name}" for name in expected}
 
-    folder, programs = tmp_path / "elsewhere", tmp_path / "venv/bin"
+    folder = tmp_path / "elsewhere"
+    programs = tmp_path / "venv/bin"
     (folder / "texts").mkdir(parents=True)
     (folder / "texts.yaml").write_text(RECIPE)
     texts = ["The boats came home with the tide."] * 2 + ["The harbour smelled of salt and tar."]

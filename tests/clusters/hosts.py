@@ -27,7 +27,8 @@ class Hosts:
     """Three hosts with their own names and addresses. They only reach each other and `gateway`."""
 
     def __init__(self, number: int, folder: Path) -> None:
-        self.bridge, self.folder = f"nextscale{number}", folder
+        self.bridge = f"nextscale{number}"
+        self.folder = folder
         self.gateway = f"10.77.{number}.1"
         self.addresses = {name: f"10.77.{number}.1{name[1]}" for name in NAMES}
         self.ray = f"{self.addresses['n1']}:{RAY_PORT}"

@@ -43,7 +43,8 @@ class Slurm:
     """Runs the commands of Slurm in the folder of a project."""
 
     def __init__(self, folder: Path, variables: dict[str, str]) -> None:
-        self.folder, self.variables = folder, variables
+        self.folder = folder
+        self.variables = variables
 
     def run(self, line: str) -> str:
         options = {"cwd": self.folder, "env": os.environ | self.variables, "text": True}
@@ -69,7 +70,8 @@ def open_slurm(hosts: Hosts, project: Path, variables: dict[str, str]) -> Iterat
     install = "apt-get install slurmctld slurmd slurm-client munge"
     for program in ("slurmctld", "slurmd", "sbatch", "munged"):
         require(program, install)
-    folder, [port] = hosts.folder, free_ports(1)
+    folder = hosts.folder
+    [port] = free_ports(1)
     names = {"host": socket.gethostname().partition(".")[0], "gateway": hosts.gateway}
     text = CONFIGURATION.format(folder=folder, port=port, **names, **hosts.addresses)
     (folder / "slurm.conf").write_text(text)

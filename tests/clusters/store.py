@@ -23,7 +23,9 @@ from nextscale.infra.store.s3 import S3Client
 from nextscale.infra.store.storage import Storage
 from tests.clusters.servers import free_ports, is_listening, require, wait_until
 
-KEY, SECRET, REGION = "testing", "testing-secret", "us-east-1"
+KEY = "testing"
+SECRET = "testing-secret"
+REGION = "us-east-1"
 STATUS = {"SlowDown": 503, "InternalError": 500, "AccessDenied": 403, "ExpiredToken": 400}
 STATUS["NotImplemented"] = 501
 STATUS["InvalidToken"] = 401

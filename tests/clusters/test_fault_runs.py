@@ -192,7 +192,8 @@ class RayRun(FaultRun):
     def kill_head(self) -> None:
         """The drivers die with it. Workers keep running until the new head has started."""
         self.hosts.kill("n1")
-        killed, self.drivers = self.drivers, []
+        killed = self.drivers
+        self.drivers = []
         for driver in killed:
             driver.wait()
             assert "Traceback" not in driver.log.read_text()

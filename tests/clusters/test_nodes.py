@@ -65,7 +65,8 @@ def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
     assert count_rows(workspace) == (24, 0)
 
     Command(tmp_path, "forget recipe.yaml --where width>0").finish()
-    before, requests = workspace.find(), []
+    before = workspace.find()
+    requests = []
     cluster_proxy.rule = lambda method, path: requests.append((method, path))
     (hosts.folder / "pause-n3").unlink()
     hosts.heal("n3")

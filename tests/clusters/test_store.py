@@ -111,7 +111,8 @@ def test_refusals_stop_the_run_instead_of_its_rows(curate, proxy, workspace, suf
 
 
 def test_a_source_that_refuses_everything_next_to_a_readable_workspace(curate, proxy, bucket):
-    workspace, is_scoring = new_bucket(), threading.Event()
+    workspace = new_bucket()
+    is_scoring = threading.Event()
 
     def rule(_, path):
         if "/leases/scores-" in path:

@@ -14,7 +14,9 @@ pytestmark = pytest.mark.integration
 
 def versions_with_the_sample(bucket):
     """Read all versions of all files but the sources with another client."""
-    name, client, keys = bucket.root.removeprefix("s3://"), Session().create_client("s3"), []
+    name = bucket.root.removeprefix("s3://")
+    client = Session().create_client("s3")
+    keys = []
     for page in client.get_paginator("list_object_versions").paginate(Bucket=name):
         for version in page.get("Versions", ()):
             if version["Key"].startswith("source/"):
@@ -29,7 +31,8 @@ def versions_with_the_sample(bucket):
 
 
 def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
-    name, enabled = bucket.root.removeprefix("s3://"), {"Status": "Enabled"}
+    name = bucket.root.removeprefix("s3://")
+    enabled = {"Status": "Enabled"}
     bucket.fs.call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration=enabled)
     write_recipe(tmp_path, bucket, 6)
     elsewhere = f"export recipe.yaml --format folder --output {bucket.path('out')}"

@@ -145,7 +145,8 @@ def test_cuts_are_every_two_seconds(folder: Path) -> None:
 
 def test_a_thing_glides_over_ground_that_does_not(folder: Path) -> None:
     _, still = read(folder / "dahlia_on_grass.mp4")
-    early, late = still[3 * FPS], still[4 * FPS]
+    early = still[3 * FPS]
+    late = still[4 * FPS]
     assert np.abs(still[0] - late.astype(int))[:40].mean() < 2  # above the dahlia: grass
     assert shift(early[60:260, 40:240], late[60:260, 72:272]) == pytest.approx((0, 0), abs=1)
     assert np.abs(early - late.astype(int))[60:260].mean() > 8

@@ -29,7 +29,8 @@ def test_an_existing_session_is_used_and_left_open() -> None:
 
 @pytest.mark.usefixtures("ray_session")
 def test_the_settings_of_an_existing_session_are_restored(monkeypatch: pytest.MonkeyPatch) -> None:
-    context, data_logger = DataContext.get_current(), logging.getLogger("ray.data")
+    context = DataContext.get_current()
+    data_logger = logging.getLogger("ray.data")
     monkeypatch.setattr(context, "target_max_block_size", 1234)
     monkeypatch.setattr(data_logger, "level", logging.INFO)
     with suppress(ZeroDivisionError), session():
@@ -77,7 +78,8 @@ def test_wait_for_a_node(
     cpu_node = {"Alive": True, "Resources": {"CPU": 8.0}}
     gpu_node = {"Alive": True, "Resources": {"CPU": 8.0, "GPU": 4.0}}
     dead_node = gpu_node | {"Alive": False}
-    nodes, requests = [cpu_node, dead_node], []
+    nodes = [cpu_node, dead_node]
+    requests = []
 
     def request(bundles: list[dict[str, float]]) -> None:
         requests.append(bundles)

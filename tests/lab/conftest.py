@@ -40,7 +40,8 @@ def exported_model(workspace: Path) -> Path:
 @pytest.fixture
 def cached_logits(monkeypatch):
     """What the codes of each sampled image were drawn from, scale after scale."""
-    seen, draw = [], sampler.draw
+    seen = []
+    draw = sampler.draw
 
     def spy(logits, settings, generators):
         seen.extend(logits.chunk(len(generators)))

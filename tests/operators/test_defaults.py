@@ -43,7 +43,8 @@ def list_defaults():
 
 
 def test_a_default_only_changes_with_the_version():
-    current, recorded = list_defaults(), json.loads(PATH.read_text(encoding="utf-8"))
+    current = list_defaults()
+    recorded = json.loads(PATH.read_text(encoding="utf-8"))
     for name in current.keys() & recorded.keys():
         if current[name]["version"] == recorded[name]["version"]:
             kept = {key: current[name].get(key, value) for key, value in recorded[name].items()}

@@ -28,7 +28,8 @@ def manifest(num_tokens: ArrayLike, cost: ArrayLike, **columns: Any) -> pa.Table
 
 def make_plan(rows: pa.Table, packing: Packing, budget: float) -> pa.Table:
     """The `PLAN` of a manifest: rows by pack and position, rejected rows last."""
-    tokens, costs = rows["num_tokens"].to_numpy(), rows["cost"].to_numpy()
+    tokens = rows["num_tokens"].to_numpy()
+    costs = rows["cost"].to_numpy()
     codes = rejection_codes(tokens, costs, packing.token_cap, budget)
     rejected = rows.filter(pa.array(codes > 0))
     reasons = pa.array([REASONS[code] for code in codes if code], pa.string())

@@ -52,7 +52,8 @@ def test_output_and_gradients_equal_softmax_under_the_dense_mask(documents):
     sequence, start, end = intervals(*documents)
     parts = inputs(sequence.num_tokens)
     dense = torch.from_numpy(sequence.dense_mask())
-    attended, expected = attend(*parts, build_mask(start, end)), softmax_attention(*parts, dense)
+    attended = attend(*parts, build_mask(start, end))
+    expected = softmax_attention(*parts, dense)
     torch.testing.assert_close(attended, expected, atol=1e-5, rtol=1e-5)
     towards = torch.randn_like(expected)
     got = torch.autograd.grad(attended, parts, towards)
@@ -68,7 +69,8 @@ def test_a_pack_without_documents_attends_to_nothing():
 def test_nothing_leaks_from_another_document_or_from_later_positions():
     documents = [text(5), image(4)], [image(6, "condition"), text(270)], [text(3)]
     sequence, start, end = intervals(*documents)
-    mask, parts = build_mask(start, end), inputs(sequence.num_tokens)
+    mask = build_mask(start, end)
+    parts = inputs(sequence.num_tokens)
     before = attend(*parts, mask)
     for position in (0, 4, 9, int(start[-1]) - 1, int(start[-1])):
         changed = [part.detach().clone() for part in parts]

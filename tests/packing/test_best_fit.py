@@ -50,7 +50,8 @@ def test_exact_fits_are_found() -> None:
 
 
 def test_the_other_size_decides_when_it_is_short() -> None:
-    first, second = np.array([500, 500, 400], np.int64), np.array([900, 200, 300], np.int64)
+    first = np.array([500, 500, 400], np.int64)
+    second = np.array([900, 200, 300], np.int64)
     bins = best_fit(first, second, CAPACITY)
     assert bins[1] == bins[2] != bins[0]
 

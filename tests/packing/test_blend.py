@@ -59,7 +59,8 @@ def test_quotas_hold_after_every_document(
 
     shares = [share / math.fsum(share for share, _ in parts) for share, _ in parts]
     longest = [max(of, default=0) for _, of in parts]
-    taken, places = [0] * len(parts), [0] * len(parts)
+    taken = [0] * len(parts)
+    places = [0] * len(parts)
     for component, place, tokens in rows:
         assert place == places[component]  # the order of a stream stays
         places[component] += 1

@@ -109,7 +109,8 @@ def test_packs_planned_with_the_calibration_balance_the_calibrated_time():
     tokens, loss, pairs = (column[tokens < 5_000] for column in (tokens, loss, pairs))
 
     def imbalance(of):
-        packing, costs = Packing(token_slack=2.0), cost(tokens, loss, pairs, of)
+        packing = Packing(token_slack=2.0)
+        costs = cost(tokens, loss, pairs, of)
         rows = manifest(tokens, costs, num_loss=loss, num_pairs=pairs)
         plan = make_plan(rows, packing, default_budget(tokens, costs, packing))
         plan = plan.filter(plan["pack"].is_valid())

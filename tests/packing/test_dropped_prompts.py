@@ -15,7 +15,8 @@ from nextscale.packing.reader import PackStream
 from nextscale.packing.shards import shard_name, write_shard
 from tests.schedules import first_scales
 
-SCHEDULE, EPOCHS = first_scales(0, 2), 200
+SCHEDULE = first_scales(0, 2)
+EPOCHS = 200
 
 
 def create_document(task: str, number: int, length: int) -> Document:

@@ -146,7 +146,8 @@ def current(s3_server: str) -> Iterator[list[Faults]]:
 def faults(current: list[Faults], s3: str) -> Iterator[tuple[str, Faults]]:
     """A folder of packs on S3, reached through a server that may fail."""
     current.append(Faults(s3.removeprefix("s3://")))
-    storage, indexes = Storage(f"{s3}/packs"), []
+    storage = Storage(f"{s3}/packs")
+    indexes = []
     for number in range(2):
         file = io.BytesIO()
         packs = [
@@ -222,7 +223,8 @@ def test_a_store_that_goes_on_without_a_whole_answer_is_given_up(
     packs = open_packs(root)  # and the client is there
     monkeypatch.setattr(module, "ATTEMPT_S", 2.0)  # enough for the files without a fault
     monkeypatch.setattr(module, "ATTEMPTS", 2)
-    injected.of, injected.queue = file, [fault] * 100
+    injected.of = file
+    injected.queue = [fault] * 100
     place = r"shard-000000\.tar, pack 0" if file == ".tar" else root
     with pytest.raises(PackError, match=f"{place}: the store failed .*no complete response in 2 s"):
         module.read_pack(packs, 0) if file == ".tar" else open_packs(root)
@@ -242,8 +244,10 @@ def test_faults_of_facts_and_index_are_passed_over(faults: tuple[str, Faults]) -
 def test_a_truncated_shard_is_named(faults: tuple[str, Faults]) -> None:
     """Cut within a pack the store gives less, cut before one it refuses the range."""
     root, _ = faults
-    storage, packs = Storage(root), open_packs(root)
-    whole, start = storage.read(shard_name(1)), packs.index["offset"][6].as_py()
+    storage = Storage(root)
+    packs = open_packs(root)
+    whole = storage.read(shard_name(1))
+    start = packs.index["offset"][6].as_py()
     storage.write(shard_name(1), whole[: start + 700])
     assert module.read_pack(packs, 5).documents
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 6: only 700 of \d+ bytes"):

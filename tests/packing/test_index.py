@@ -38,7 +38,8 @@ def test_a_rank_reads_and_resumes_among_160_million_packs(
     positions = [consumed + step * 1024 + 1000 for step in range(4)]
     expected = packs_at(positions, NUM_PACKS, epoch, seed).tolist()
     write_shards_of(large, expected)
-    files, read = [], Storage.read
+    files = []
+    read = Storage.read
     monkeypatch.setattr(Storage, "read", lambda *a, **k: files.append(a[1]) or read(*a, **k))
 
     packs = open_packs(large.root)

@@ -55,7 +55,8 @@ def fewest_packs(items: list[tuple[int, int]], cap: int, budget: int) -> int:
     def place(left: list[tuple[int, int]], rooms: tuple[tuple[int, int], ...], best: int) -> int:
         if len(rooms) >= best or not left:
             return min(len(rooms), best)
-        (t, c), rest = left[0], left[1:]
+        (t, c) = left[0]
+        rest = left[1:]
         for i, (a, b) in enumerate(rooms):
             if a >= t and b >= c:
                 best = place(rest, (*rooms[:i], (a - t, b - c), *rooms[i + 1 :]), best)
@@ -104,7 +105,8 @@ def test_items_that_share_no_bin_need_one_each() -> None:
 @pytest.mark.parametrize(("strategy", "bound"), [("fixed_compute", 4), ("fixed_length", 2)])
 def test_the_tighter_limit_decides(strategy: str, bound: int) -> None:
     packing = Packing(strategy, tokens_per_pack=100, token_slack=1.0)  # type: ignore[arg-type]
-    tokens, costs = np.full(4, 40), np.full(4, 6.0)
+    tokens = np.full(4, 40)
+    costs = np.full(4, 6.0)
     assert lower_bound(tokens, costs, packing, budget=10.0) == bound
     assert lower_bound(tokens, costs, packing) == 2
     assert lower_bound(tokens[:0], costs[:0], packing, 10.0) == 0

@@ -192,7 +192,8 @@ def test_the_tokenizer_says_how_wide_codes_are(num_codes: int, dtype: str) -> No
 
 @pytest.mark.parametrize("code", [4096, -1])
 def test_codes_that_the_tokenizer_does_not_have_are_refused(code: int) -> None:
-    good, bad = np.zeros(14, np.int32), np.full(14, code, np.int32)
+    good = np.zeros(14, np.int32)
+    bad = np.full(14, code, np.int32)
     for codes in ((good, bad), (bad, good)):
         document = Document("a", 0, "t2i", "s", (Image(first_scales(20, 3), *codes),))
         with pytest.raises(ValueError, match="the tokenizer has 4096"):

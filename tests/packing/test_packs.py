@@ -31,7 +31,8 @@ PACKS_PER_TEST_SHARD = 3
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     """Seven packs of one document each in three shards."""
-    storage, indexes = Storage(str(tmp_path)), []
+    storage = Storage(str(tmp_path))
+    indexes = []
     packs = []
     for i in range(7):
         codes = np.arange(first_scales(i, 4).num_codes, dtype=np.int32)
@@ -81,9 +82,11 @@ def test_reprs_are_summaries(folder: Path) -> None:
 
 
 def test_no_flipped_byte_passes(folder: Path) -> None:
-    packs, shard = open_packs(folder), folder / shard_name(1)
+    packs = open_packs(folder)
+    shard = folder / shard_name(1)
     whole = shard.read_bytes()
-    start, length = packs.index["offset"][4].as_py(), packs.index["length"][4].as_py()
+    start = packs.index["offset"][4].as_py()
+    length = packs.index["length"][4].as_py()
     for at in range(start, start + length, 997):
         shard.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
         with pytest.raises(PackError, match=r"shard-000001\.tar, pack 4: the checksum differs"):
@@ -92,7 +95,8 @@ def test_no_flipped_byte_passes(folder: Path) -> None:
 
 
 def test_truncated_and_missing_shards_are_named(folder: Path) -> None:
-    packs, shard = open_packs(folder), folder / shard_name(1)
+    packs = open_packs(folder)
+    shard = folder / shard_name(1)
     shard.write_bytes(shard.read_bytes()[:-5_000])
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 5: only \d+ of \d+ bytes"):
         read_pack(packs, 5)

@@ -73,7 +73,8 @@ def test_each_row_is_in_one_pack_for_any_split_into_batches(
     assert sorted(packed["extra"].to_pylist()) == [*range(len(rows))]
     assert packed.select(table.column_names).equals(table.take(packed["extra"]))
 
-    pack, position = packed["pack"].to_numpy(), packed["position"].to_numpy()
+    pack = packed["pack"].to_numpy()
+    position = packed["position"].to_numpy()
     for number in range(int(pack.max(initial=-1)) + 1):
         inside = np.flatnonzero(pack == number)
         tokens, cost = (packed[name].to_numpy()[inside] for name in ("num_tokens", "cost"))
@@ -146,7 +147,8 @@ def test_components_are_spread_evenly_over_packs() -> None:
     streams = [iter([table.filter(pa.array(component == i))]) for i in range(3)]
     batches = list(blend(streams, np.bincount(component, tokens).tolist()))
     packed = planned(batches, packing, float("inf"))
-    pack, number = packed["pack"].to_numpy(), int(packed["pack"].to_numpy().max()) + 1
+    pack = packed["pack"].to_numpy()
+    number = int(packed["pack"].to_numpy().max()) + 1
     cells = pack * 3 + packed["component"].to_numpy()
     amounts = np.bincount(cells, packed["num_tokens"].to_numpy(), 3 * number).reshape(-1, 3)
     whole = amounts.sum(axis=0) / amounts.sum()
@@ -168,7 +170,8 @@ def test_steps_resemble_the_dataset_as_shuffled_documents_do(
     dataset: str, strategy: Strategy
 ) -> None:
     """The marked documents are shorter than the others: posts, or images without a prompt."""
-    rng, n = np.random.default_rng(0), 100_000
+    rng = np.random.default_rng(0)
+    n = 100_000
     tokens, is_marked = images(rng, 9_600 if dataset == "level 1024" else 850, n)
     if dataset == "posts":
         is_marked = rng.random(n) < 0.8
@@ -181,7 +184,8 @@ def test_steps_resemble_the_dataset_as_shuffled_documents_do(
     packing = Packing(strategy)
     rows = manifest(tokens, cost, token_row=np.arange(n))
     plan = pa.concat_tables(plan_windows([rows], packing, default_budget(tokens, cost, packing)))
-    pack, planned_order = plan["pack"].to_numpy(), plan["token_row"].to_numpy()
+    pack = plan["pack"].to_numpy()
+    planned_order = plan["token_row"].to_numpy()
 
     def deviations(steps: np.ndarray, order: np.ndarray) -> np.ndarray:
         shares = np.bincount(steps, (tokens * is_marked)[order]) / np.bincount(steps, tokens[order])
@@ -190,7 +194,8 @@ def test_steps_resemble_the_dataset_as_shuffled_documents_do(
     shuffled = rng.permutation(n)
     for size in (4, 64):
         steps = np.cumsum(tokens[shuffled]) * (pack[-1] + 1) // (size * tokens.sum() + 1)
-        actual, expected = deviations(pack // size, planned_order), deviations(steps, shuffled)
+        actual = deviations(pack // size, planned_order)
+        expected = deviations(steps, shuffled)
         assert actual.mean() < 1.3 * expected.mean()
         assert actual.max() < 2 * expected.max()  # also where one window ends and the next starts
 
@@ -199,7 +204,8 @@ def test_memory_does_not_grow_with_the_stream() -> None:
     rows = table_of([(n, 1.0, n % 3) for n in range(1, 2_001)])
 
     def peak(batches: int) -> int:
-        before, most = pa.total_allocated_bytes(), 0
+        before = pa.total_allocated_bytes()
+        most = 0
         packing = Packing("fixed_length", tokens_per_pack=5_000, window=2_000)
         for _ in plan_windows((rows for _ in range(batches)), packing, float("inf")):
             most = max(most, pa.total_allocated_bytes() - before)

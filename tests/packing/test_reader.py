@@ -39,7 +39,8 @@ pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")  #
 
 def write_packs(folder: Path) -> None:
     """Packs of one text each, whose ids name the pack, five to a shard."""
-    storage, indexes = Storage(str(folder)), []
+    storage = Storage(str(folder))
+    indexes = []
     for number, start in enumerate(range(0, NUM_PACKS, 5)):
         file = io.BytesIO()
         packs = [
@@ -164,7 +165,8 @@ def test_any_sequence_of_restarts_consumes_the_packs_once_and_in_order(
     packs: Packs, runs: list[tuple[int, int, int]], epoch: int, seed: int
 ) -> None:
     """Each run has its own ranks, micro-steps and number of steps before it stops."""
-    consumed, seen = 0, []
+    consumed = 0
+    seen = []
     for num_ranks, micro_steps, steps in runs:
         run = in_order(packs, num_ranks, micro_steps, consumed, epoch=epoch, seed=seed)
         seen += run[: steps * num_ranks * micro_steps]
@@ -268,7 +270,8 @@ def test_bits_are_the_same_after_restarts_with_other_ranks_and_workers(
     packs: Packs, runs: list[tuple[int, int, int, int]]
 ) -> None:
     """Each run is stopped while its loaders would go on; the next goes on from the integer."""
-    consumed, seen = 0, list[str]()
+    consumed = 0
+    seen = list[str]()
     for num_ranks, micro_steps, num_workers, steps in runs:
         ranks = []
         for rank in range(num_ranks):

@@ -39,7 +39,8 @@ def _image(schedule: int, num_scales: int, role: str) -> Image:
 
 
 def test_pack_inputs_are_the_previous_scales_upsampled_and_condition_images_their_own_codes():
-    target, condition = _image(3, 6, "target"), _image(20, 5, "condition")
+    target = _image(3, 6, "target")
+    condition = _image(20, 5, "condition")
     other = _image(5, 4, "target")
     sequence = layout([[target], [condition, other]], Vocabulary(50, 10))
     index, weights = sequence_taps(sequence)
@@ -69,7 +70,8 @@ def test_accumulated_inputs_are_the_sum_of_all_scales_that_a_position_may_read()
     sequence = layout([images], Vocabulary(50, 10))
     index, weights = sequence_taps(sequence, accumulated=True)
     codes = sequence.input_codes[index]
-    table, expected = torch.randn(50, 4), []
+    table = torch.randn(50, 4)
+    expected = []
     for image in images:
         grids = image.schedule.grids
         scales = table[image.input_codes.tolist()].split([h * w for h, w in grids])

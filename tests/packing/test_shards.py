@@ -160,7 +160,8 @@ def test_only_the_four_members_are_accepted() -> None:
     with pytest.raises(ValueError, match=r"found '\.\./\.\./etc/passwd'"):
         split_members(_tar([(foreign, b"x"), *good[1:]]), 0)
     link = tarfile.TarInfo(good[0][0].name)
-    link.type, link.linkname = tarfile.SYMTYPE, "/etc/passwd"
+    link.type = tarfile.SYMTYPE
+    link.linkname = "/etc/passwd"
     with pytest.raises(ValueError, match="instead of the file"):
         split_members(_tar([(link, b""), *good[1:]]), 0)
     with pytest.raises(ValueError, match="instead of the file 000000001"):

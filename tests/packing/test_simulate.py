@@ -68,7 +68,8 @@ def test_a_step_takes_as_long_as_its_slowest_rank(
 
 
 def test_padding_costs_what_the_strategy_pads() -> None:
-    tokens, loss = np.array([10, 4, 6, 4]), np.array([5, 2, 3, 2])
+    tokens = np.array([10, 4, 6, 4])
+    loss = np.array([5, 2, 3, 2])
     pairs = tokens * (tokens + 1) // 2
     documents = Lengths(tokens, loss, pairs)
     of = Coefficients(per_token=1.0, per_pair=100.0, per_loss=10_000.0, per_pack=7.0)
@@ -80,7 +81,8 @@ def test_padding_costs_what_the_strategy_pads() -> None:
         assert packed.max_document_cost.tolist() == [alone.max()]
         return packed.cost.sum() - 7.0, int(packed.padded_tokens.sum())
 
-    head, own = 10_000 * int(loss.sum()), 100 * int(pairs.sum())
+    head = 10_000 * int(loss.sum())
+    own = 100 * int(pairs.sum())
     assert total(Packing(tokens_per_pack=24)) == (24 + own + head, 24)
     fixed = Packing("fixed_length", tokens_per_pack=30)
     assert total(fixed) == (30 + own + head, 30)

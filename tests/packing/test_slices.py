@@ -28,7 +28,8 @@ from nextscale.packing.slices import (
 from tests.packing.test_measures import VOCABULARY, as_row, documents, make_image
 
 COST = Coefficients(per_token=1.0, per_pair=0.25, per_loss=0.5)
-NONE, ALL = Slicing(drop_captions=0.0), Slicing(drop_captions=1.0)
+NONE = Slicing(drop_captions=0.0)
+ALL = Slicing(drop_captions=1.0)
 SPLIT = Slicing(drop_captions=0.0, split_at_images=True)
 
 
@@ -139,7 +140,8 @@ def test_a_cut_has_as_few_pieces_as_can_be(
 
 
 def test_an_end_of_text_never_becomes_a_piece() -> None:
-    image, end = make_image(20, 2, "target", True), words(1, loss=True)
+    image = make_image(20, 2, "target", True)
+    end = words(1, loss=True)
     document: list[Segment] = [image, image, end]
     cap = count([image, image]).num_tokens
     found = cut(document, cap, np.inf)
@@ -168,7 +170,8 @@ def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
     """One token less than the document needs would suffice for its pieces, or without a prompt."""
     slicing = replace(SPLIT, drop_captions=share)
     for task, document in WITH_INPUTS:
-        tokens, size = table([(task, document)]), count(document).num_tokens
+        tokens = table([(task, document)])
+        size = count(document).num_tokens
         [row] = slice_documents(light(tokens), 1, slicing, size - 1, np.inf, COST).to_pylist()
         assert row["reason"] == "cannot_be_cut"
         [row] = slice_documents(light(tokens), 1, slicing, size, np.inf, COST).to_pylist()
@@ -241,7 +244,9 @@ def test_a_table_is_sliced_as_its_documents(
             loses_text = task == "edit" and loses_caption
             if task == "t2i" and loses_caption:
                 whole = without_caption(document)
-            rest, reason, pieces = document[whole.first_segment :], None, None
+            rest = document[whole.first_segment :]
+            reason = None
+            pieces = None
             if loses_text:
                 rest = [s if isinstance(s, Image) or s.loss else words(0) for s in document]
                 whole = Slice(0, len(rest), count(rest))

@@ -56,7 +56,8 @@ def test_the_budget_needs_three_numbers_in_any_order() -> None:
     for _ in range(3):
         order = draw.permutation(10_000)
         assert default_budget(tokens[order], costs[order], packing) == whole
-    mean, max_cost = math.fsum(costs) / tokens.sum(), costs[tokens <= 4_200].max()
+    mean = math.fsum(costs) / tokens.sum()
+    max_cost = costs[tokens <= 4_200].max()
     assert pack_budget(mean, max_cost, packing) == whole
     assert pack_budget(2.0, 7_000.0, packing) == 8_000.0
     assert pack_budget(2.0, 8_100.0, packing) == 8_100.0
@@ -97,5 +98,6 @@ def test_the_largest_packs_are_packed() -> None:
 def test_as_many_as_fill_a_pack_exactly_fit() -> None:
     packing = Packing(tokens_per_pack=20_480, token_slack=1.0)
     for parts in (3, 5, 7, 10):
-        tokens, costs = [20_480 // parts] * parts, [1.0 / parts] * parts
+        tokens = [20_480 // parts] * parts
+        costs = [1.0 / parts] * parts
         assert packs(tokens, costs, packing, 1.0) == [0] * parts

@@ -34,7 +34,8 @@ def test_text_and_vision_positions_share_the_pack_out():
 
 def test_targets_are_those_of_the_layout():
     segments = [Text(np.arange(3)), _image(), Text(np.arange(2))]
-    sequence, tensors = layout([segments], VOCABULARY), _tensors(*segments)
+    sequence = layout([segments], VOCABULARY)
+    tensors = _tensors(*segments)
     has_target = sequence.targets != NO_TARGET
     assert tensors.loss_index.tolist() == np.flatnonzero(has_target).tolist()
     assert tensors.targets.tolist() == sequence.targets[has_target].tolist()
@@ -59,7 +60,8 @@ def test_segments_without_loss_have_no_targets():
 
 
 def test_only_text_after_a_condition_image_has_the_weight_of_answers():
-    codes, words = np.zeros(5, np.int32), Text(np.arange(3))
+    codes = np.zeros(5, np.int32)
+    words = Text(np.arange(3))
     documents = [
         [Image(first_scales(20, 2), codes, codes, "condition"), words],
         [words, Image(first_scales(20, 2), codes, codes)],

@@ -281,7 +281,8 @@ def _write_frames(
     times_s: Sequence[float] | None = None,
 ) -> TableRecord:
     """Candidates of objects and cuts are kept; the clips of ``errors`` have failed without any."""
-    storage, errors = recipe.storage, errors or {}
+    storage = recipe.storage
+    errors = errors or {}
     decisions = records.load_record(storage, f"decisions/{recipe.dataset}")
     assert decisions is not None
     buffer = io.BytesIO()
@@ -352,7 +353,8 @@ def _token_table(
     part_rows: int = 40,
     **metadata: Any,
 ) -> TableRecord:
-    table, parts = f"tokens/{name}", []
+    table = f"tokens/{name}"
+    parts = []
     schema = pa.schema([field.remove_metadata() for field in TOKENS])
     rows = [
         {

@@ -28,7 +28,9 @@ class Page(HTMLParser):
 
     def __init__(self, html):
         super().__init__()
-        self.tags, self.images, self.text = [], [], ""
+        self.tags = []
+        self.images = []
+        self.text = ""
         self.feed(html)
 
     def handle_starttag(self, tag, attributes):
@@ -198,7 +200,8 @@ def test_the_example_notebook(tmp_path):
         assert re.search(rf"rejected: {reason}\s+{key}", rejected)
     assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
     dataset = nextscale.open(tmp_path / "photos.yaml")
-    kept, ugly = dataset.df("status = 'kept'"), dataset.df("reason = 'aesthetic'")
+    kept = dataset.df("status = 'kept'")
+    ugly = dataset.df("reason = 'aesthetic'")
     assert kept["aesthetic"].min() > 5 >= ugly["aesthetic"].max() > 4.3
     assert "camera.png" in {*ugly["key"]}
     [exported] = tmp_path.glob("workspace/photos/exports/*/data")

@@ -115,7 +115,8 @@ def test_images_of_a_document_belong_together(
         "workspace": str(tmp_path / "workspace"),
         "sources": [{"name": "pages", "kind": "jsonl", "path": str(tmp_path / "pages")}],
     }
-    recipe, found = tmp_path / "pages.yaml", tmp_path / "found"
+    recipe = tmp_path / "pages.yaml"
+    found = tmp_path / "found"
     recipe.write_text(json.dumps(tree))
     arguments = [
         "edits",

@@ -51,7 +51,8 @@ def equals_fresh(update, rows_of):
     def check(recipe_of, workspace):
         fresh = recipe_of(workspace.with_name("fresh"))
         update(fresh)
-        ours, theirs = rows_of(Storage(str(workspace))), rows_of(fresh.storage)
+        ours = rows_of(Storage(str(workspace)))
+        theirs = rows_of(fresh.storage)
         shutil.rmtree(fresh.workspace)
         return ours.keys() == theirs.keys() and all(ours[t].equals(theirs[t]) for t in ours)
 
@@ -128,7 +129,8 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
 
 @pytest.mark.integration
 def test_images(photos, tmp_path, update, equals_fresh):
-    root, workspace = tmp_path / "images", tmp_path / "workspace"
+    root = tmp_path / "images"
+    workspace = tmp_path / "workspace"
     root.mkdir()
     names = sorted(path.name for path in photos.iterdir() if path.suffix in (".jpg", ".png"))
 
@@ -177,7 +179,8 @@ def test_images(photos, tmp_path, update, equals_fresh):
 
 
 def test_tars(photos, tmp_path, update, equals_fresh):
-    root, workspace = tmp_path / "tars", tmp_path / "workspace"
+    root = tmp_path / "tars"
+    workspace = tmp_path / "workspace"
     root.mkdir()
     images = sorted(path for path in photos.iterdir() if path.suffix in (".jpg", ".png"))
 
@@ -208,7 +211,8 @@ def test_tars(photos, tmp_path, update, equals_fresh):
 
 @pytest.mark.integration
 def test_texts(tmp_path, update, equals_fresh):
-    root, workspace = tmp_path / "texts", tmp_path / "workspace"
+    root = tmp_path / "texts"
+    workspace = tmp_path / "workspace"
     for kind in ("lines", "tables", "more"):
         (root / kind).mkdir(parents=True)
 
@@ -249,7 +253,8 @@ def test_texts(tmp_path, update, equals_fresh):
 def test_the_compact_command(tmp_path, update, rows_of, monkeypatch, capsys):
     monkeypatch.setattr(index, "MANY_PARTS", 5)
     monkeypatch.setattr(index, "MIN_PART_ROWS", 1)  # each update has its own part
-    root, workspace = tmp_path / "texts", tmp_path / "workspace"
+    root = tmp_path / "texts"
+    workspace = tmp_path / "workspace"
     root.mkdir()
     tree = {
         "media": "text",

@@ -45,8 +45,10 @@ class Changes:
     """Calls ``action`` before change number ``left`` of a workspace, and before all later ones."""
 
     def __init__(self, monkeypatch):
-        self.left, self.action = None, None
-        write, remove = Storage.write, Storage.remove
+        self.left = None
+        self.action = None
+        write = Storage.write
+        remove = Storage.remove
 
         def count(path):
             if self.left is not None and not path.startswith(leases.FOLDER):
@@ -85,12 +87,14 @@ class History:
     """Changes the files and the recipes of two datasets at random."""
 
     def __init__(self, root: Path, seed: int) -> None:
-        self.root, self.draw = root, random.Random(seed)
+        self.root = root
+        self.draw = random.Random(seed)
         self.settings = {
             name: {"keep": "num_chars >= 40", "top": top, "operators": ["minhash"]}
             for name, top in zip(DATASETS, (0.9, 0.7), strict=True)
         }
-        self.number, self.lengths = 0, set()
+        self.number = 0
+        self.lengths = set()
         root.mkdir()
         for _ in range(4):
             self.add()
@@ -206,8 +210,10 @@ def parts_of(storage):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes):
-    history, steps = History(tmp_path / "texts", seed), []
-    draw, workspace = history.draw, tmp_path / "workspace"
+    history = History(tmp_path / "texts", seed)
+    steps = []
+    draw = history.draw
+    workspace = tmp_path / "workspace"
     storage = Storage(str(workspace))
 
     def make_fresh(dataset, folder=tmp_path / "fresh"):
@@ -258,7 +264,8 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
         if number in (STEPS // 2, STEPS - 1):
             for dataset in DATASETS:
                 update(history.recipe(workspace, dataset))
-                ours, theirs = rows_of(storage), rows_of(make_fresh(dataset))
+                ours = rows_of(storage)
+                theirs = rows_of(make_fresh(dataset))
                 assert ours.keys() >= theirs.keys()
                 assert [t for t in theirs if not ours[t].equals(theirs[t])] == [], steps
 
@@ -267,15 +274,18 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
     compact_all(history.recipe(workspace, dataset))
     records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]
     assert not any(run.get("rows_computed") for run in records)
-    fresh, ours = parts_of(make_fresh(dataset)), parts_of(storage)
+    fresh = parts_of(make_fresh(dataset))
+    ours = parts_of(storage)
     assert [table for table in fresh if ours[table] != fresh[table]] == []
 
 
 @pytest.mark.parametrize("run", [update, compact_all, remove])
 def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
     """Copy the workspace before every nth change, and let another process resume there."""
-    history, workspace = History(tmp_path / "texts", 3), tmp_path / "workspace"
-    storage, copies = Storage(str(workspace)), []
+    history = History(tmp_path / "texts", 3)
+    workspace = tmp_path / "workspace"
+    storage = Storage(str(workspace))
+    copies = []
 
     def make_recipe(folder):
         return history.recipe(
@@ -301,7 +311,8 @@ def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
         [[_, last]] = load_record(storage, "decisions/texts").metadata["cuts"]["quantiles"]["best"]
         arguments = (select_samples(storage, None, [last], with_copies=False),)
         storage.write(f"tokens/x/killed.parquet.tmp-{0:032x}", b"rows of the sample")
-    changes.left, changes.action = 0, copy
+    changes.left = 0
+    changes.action = copy
     run(make_recipe(workspace), *arguments)
     changes.left = None
     assert len(copies) > 1

@@ -34,7 +34,9 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 pytestmark = pytest.mark.usefixtures("in_stages", "folder")
 
-END, USER, ASSISTANT = "<|endoftext|>", "<|im_start|>user\n", "<|im_end|>\n<|im_start|>assistant\n"
+END = "<|endoftext|>"
+USER = "<|im_start|>user\n"
+ASSISTANT = "<|im_end|>\n<|im_start|>assistant\n"
 CHAT_END = [("<|im_end|>", True), (f"\n{END}", False)]
 NUM_PICTURES = 120
 SOURCES = {
@@ -78,7 +80,8 @@ def write_photos(numbers, side=64):
 
 def write_edits(edits):
     """Write edits, each a list of inputs and then the output."""
-    rows, documents = [], []
+    rows = []
+    documents = []
     for *inputs, output in edits:
         files = {"in": [save("edits", n) for n in inputs], "out": save("edits", output)}
         rows.append(files | {"do": f"Make {output}."})
@@ -90,7 +93,8 @@ def write_edits(edits):
 
 def write_talks(talks):
     """Write conversations, each a list of the images that it is about."""
-    rows, documents = [], []
+    rows = []
+    documents = []
     for index, numbers in enumerate(talks):
         turns = ("user", "<image>" * len(numbers) + "Which?"), ("assistant", f"Answer {index}.")
         messages = [{"role": role, "content": content} for role, content in turns]
@@ -127,7 +131,8 @@ def write_clips(numbers, starts=(0,)):
         with av.open(f"clips/{number}.mp4", "w") as video:
             stream = video.add_stream("libx264", rate=8, width=128, height=128, pix_fmt="yuv420p")
             for step in range(8 * (max(starts) + 3)):
-                frame, angle = picture(number, 128), step / 5
+                frame = picture(number, 128)
+                angle = step / 5
                 place = round(44 + 35 * np.cos(angle)), round(44 + 35 * np.sin(angle))
                 frame.paste(patch.resize((40, 40)), place)
                 video.mux(stream.encode(av.VideoFrame.from_image(frame)))
@@ -219,7 +224,8 @@ def query(sql):
 @pytest.fixture
 def encoded(monkeypatch):
     """The number of images that the tokenizer has encoded, by their side."""
-    counts, encode = Counter(), codes.encode_features
+    counts = Counter()
+    encode = codes.encode_features
 
     def count(network, images, *arguments):
         counts.update(len(image) for image in images)
@@ -361,7 +367,8 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     for dataset, share in shares.items():
         write_recipe(dataset, hold_out=share)
     result = mix(write_mixture("all", *SOURCES, size=4_000))
-    training, validation = packed("all"), packed("all-validation")
+    training = packed("all")
+    validation = packed("all-validation")
     assert pictures_in(training).isdisjoint(pictures_in(validation))
     assert training.keys().isdisjoint(validation)
     assert pictures_in(validation) & {*range(20)}

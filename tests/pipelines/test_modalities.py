@@ -49,7 +49,9 @@ decide:
 class Programs(Texts):
     """Files of source code in folders and tars, which are curated as texts."""
 
-    name, plural, heading = "program", "programs", "Source code"
+    name = "program"
+    plural = "programs"
+    heading = "Source code"
     recipe = f"{__name__}:ProgramRecipe"
     kinds = ("folder", "webdataset")
     custom_type = None

@@ -105,7 +105,8 @@ def wait_for(find: Callable[[], T | None]) -> T:
 def test_a_second_job_continues_when_the_first_is_stopped(
     client: JobSubmissionClient, s3: str, photos: Path, tmp_path: Path
 ) -> None:
-    storage, folder = Storage(s3), tmp_path / "lab"
+    storage = Storage(s3)
+    folder = tmp_path / "lab"
     for file in photos.iterdir():
         storage.write(f"photos/{file.name}", file.read_bytes())
     for path, text in (

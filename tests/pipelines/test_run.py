@@ -78,7 +78,8 @@ def texts(tmp_path, in_stages):
 
 
 def test_a_run_holds_its_lease_between_tables(texts, monkeypatch):
-    recipe, states = texts(), []
+    recipe = texts()
+    states = []
 
     def try_to_lock(storage, table):
         with pytest.raises(WorkspaceBusyError), leases.lock_workspace(storage):

@@ -41,7 +41,8 @@ def kept(storage, dataset):
 
 
 def test_datasets_with_other_settings_keep_their_scores(recipe):
-    anna, ben = recipe("anna", 256), recipe("ben", 64)
+    anna = recipe("anna", 256)
+    ben = recipe("ben", 64)
     storage = anna.storage
 
     def run(recipe):

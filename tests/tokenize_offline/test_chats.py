@@ -20,7 +20,9 @@ from nextscale.infra.sequence import layout
 from nextscale.tokenize_offline import text
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 
-END, TURN_START, TURN_END = 151_643, 151_644, 151_645
+END = 151_643
+TURN_START = 151_644
+TURN_END = 151_645
 CHATML = (
     "{% for message in messages %}{{'<|im_start|>' + message['role'] + '\n' + message['content'] "
     "+ '<|im_end|>' + '\n'}}{% endfor %}"

@@ -43,7 +43,8 @@ def saved(folder: Path, settings: TokenizerSettings = SMALL) -> Path:
 @pytest.mark.parametrize("settings", [SMALL, LIKE_FULL])
 def test_round_trip_gives_the_same_features(tmp_path: Path, settings: TokenizerSettings) -> None:
     path = saved(tmp_path, settings)
-    first, second = checkpoint.load(path), checkpoint.load(path)
+    first = checkpoint.load(path)
+    second = checkpoint.load(path)
     assert first.settings == settings
     assert not first.training
     assert {p.dtype for p in first.parameters()} == {torch.float32}

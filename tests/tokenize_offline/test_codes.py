@@ -47,7 +47,8 @@ def test_a_batch_gives_the_same_codes_as_one_by_one(
 def test_images_of_a_batch_may_have_different_rates(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
-    images, ids = crops(sample_images, (256, 256), 4), ["a", "b", "c", "d"]
+    images = crops(sample_images, (256, 256), 4)
+    ids = ["a", "b", "c", "d"]
     rates = [0.6, 0.0, 0.6, 1.0]
     mixed = extract(tokenizer, images, ids, SQUARE, Correction(), batch_rows=3, rates=rates)
     for i, rate in enumerate(rates):

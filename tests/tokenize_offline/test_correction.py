@@ -101,7 +101,8 @@ def test_streams_are_those_of_the_paper_written_out(repair: bool) -> None:
         for near, weights in zip(
             index[0], torch.softmax(-distance[0].double() / 0.3, 1), strict=True
         ):
-            token, drawn = len(inputs), 0
+            token = len(inputs)
+            drawn = 0
             if share[token] < 0.6:
                 drawn = int((weights.cumsum(0) <= place[token]).sum())
             inputs.append(int(near[drawn]))
@@ -124,7 +125,8 @@ def test_input_codes_reconstruct_no_worse_than_target_codes(
     flips = 0.0
     for photo in sample_images:
         schedule, rgb = resize_to_schedule(photo, 256)
-        grids, pixels = schedule.grids, to_unit([rgb])
+        grids = schedule.grids
+        pixels = to_unit([rgb])
         with torch.inference_mode():
             features = tokenizer.encode(pixels)
             encoded = encode(tokenizer.quantizer, features, grids, [photo.name], Correction())

@@ -102,10 +102,8 @@ def test_images_between_messages_keep_their_codes(
     operator: ExtractCodes, sample_images: list[NamedImage]
 ) -> None:
     """Messages become more or fewer segments than they were: images stay with their own."""
-    shown, asked = (
-        image_segment(sample_images[0], role="condition", loss=False),
-        words("look", loss=False),
-    )
+    shown = image_segment(sample_images[0], role="condition", loss=False)
+    asked = words("look", loss=False)
     answer = words("a cat", loss=True) | {"role": "assistant"}
     turns = [asked | {"role": "system"}, asked | {"role": "user"}]
     [row] = operator(table([*turns, shown, answer, shown, *turns, answer])).to_pylist()

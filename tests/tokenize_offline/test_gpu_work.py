@@ -78,7 +78,10 @@ def draw_grids(count):
 class Counting:
     """A tokenizer with a cell per pixel, which notes the sizes of its batches."""
 
-    schedules, num_codes, bitwise, identity = Schedules(PAPER.levels, 1), 8, True, "counting"
+    schedules = Schedules(PAPER.levels, 1)
+    num_codes = 8
+    bitwise = True
+    identity = "counting"
 
     def load(self, device):
         vars(self).update(codebook=Codebook(torch.eye(3, device=device), True), batches=[])
@@ -124,12 +127,14 @@ def test_photographs_need_little_padding(
 
     monkeypatch.setattr(codes, "encode", skip_quantizer)
     phase = token_phase(recipe_class, tmp_path)
-    [operator], rows = phase.operators, documents(draw_grids(num_images // num_frames), num_frames)
+    [operator] = phase.operators
+    rows = documents(draw_grids(num_images // num_frames), num_frames)
     take_used()
     with simulate_gpu():
         for batch in split_batches(rows, phase.pool.device_rows):
             assert operator(batch)["error"].null_count == len(batch)
-    batches, used = operator.tokenizer.batches, take_used()
+    batches = operator.tokenizer.batches
+    used = take_used()
     print(f"{sum(batches) / num_images:.2f} encoded images per image")
     assert {*batches} == {8}  # so that codes do not depend on the other rows
     assert sum(batches) <= 1.15 * num_images
@@ -178,7 +183,8 @@ def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
         return np.array([work.device_s, work.num_operations * LAUNCH_S]) * 1000
 
     # The quantizer runs once for up to 4 batches of the encoder.
-    one, four = count(8), count(32)
+    one = count(8)
+    four = count(32)
     encoder = (four - one) / 3
     _, by_grid = np.unique(draw_grids(1024), axis=0, return_counts=True)
     total = np.ceil(by_grid / 8).sum() * encoder + np.ceil(by_grid / 32).sum() * (one - encoder)

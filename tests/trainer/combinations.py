@@ -123,7 +123,8 @@ def train_recipes(recipes: Sequence[str | Path]) -> None:
 
 def check_row(folder: Path, row: Row) -> float:
     """Compare weights and log with the plain loop, and return the largest error of a tensor."""
-    output, (of_weights, of_log) = folder / str(row), TOLERANCES[row.precision]
+    output = folder / str(row)
+    (of_weights, of_log) = TOLERANCES[row.precision]
     model = _initial_model(folder, row)
     initial = copy.deepcopy(model.state_dict())
     expected_log = _plain_loop(folder, row, model)
@@ -137,7 +138,8 @@ def check_row(folder: Path, row: Row) -> float:
     logged.append(log[-1]["validation"]["loss"])
     torch.testing.assert_close(logged, expected_log, rtol=of_log, atol=0)
     export(checkpoints[-1], output / "model", torch.float32)
-    weights, largest = load_model(output / "model").state_dict(), 0.0
+    weights = load_model(output / "model").state_dict()
+    largest = 0.0
     assert weights.keys() == initial.keys()
     for name, expected in model.state_dict().items():
         is_frozen = expected == initial[name]
@@ -178,7 +180,8 @@ def _read_packs(folder: Path, model: Decoder) -> list[PackTensors]:
 
 def _plain_loop(folder: Path, row: Row, model: Decoder) -> list[float]:
     """Train ``model``; return loss and gradient norm of each step, and the validation loss."""
-    packs, is_alignment = _read_packs(folder / row.codes, model), row.trainable == "new"
+    packs = _read_packs(folder / row.codes, model)
+    is_alignment = row.trainable == "new"
     trained = {
         name: parameter
         for name, parameter in model.named_parameters()
@@ -204,7 +207,8 @@ def _plain_loop(folder: Path, row: Row, model: Decoder) -> list[float]:
     ):
         epoch, start = divmod(step * PER_STEP, 2 * PER_STEP)
         batch = [packs[i] for i in packs_at(range(start, start + PER_STEP), NUM_PACKS, epoch, 1)]
-        working, weight = _in_precision(model, row), sum(pack.weights.sum() for pack in batch)
+        working = _in_precision(model, row)
+        weight = sum(pack.weights.sum() for pack in batch)
         model.zero_grad()
         total = 0.0
         for pack in batch:
@@ -221,10 +225,8 @@ def _plain_loop(folder: Path, row: Row, model: Decoder) -> list[float]:
         adam.step()
         for name, momentum in momenta.items():
             _muon_step(trained[name], momentum, RATE * share, model.config.hidden_size)
-    held_out, working = (
-        _read_packs(folder / f"{row.codes}-held-out", model),
-        _in_precision(model, row),
-    )
+    held_out = _read_packs(folder / f"{row.codes}-held-out", model)
+    working = _in_precision(model, row)
     total = sum(working(pack).loss.item() for pack in held_out)
     return [*log, total / sum(pack.weights.sum().item() for pack in held_out)]
 

@@ -29,7 +29,9 @@ from tests.schedules import first_scales
 
 TINY = ModelConfig(hidden_size=48, intermediate_size=64, num_layers=2, num_heads=4,
                    num_kv_heads=2, head_dim=16)  # fmt: skip
-SCALES, NUM_CODES, TEXT_SIZE = 4, 40, 30
+SCALES = 4
+NUM_CODES = 40
+TEXT_SIZE = 30
 
 
 @pytest.fixture(scope="module")

@@ -52,7 +52,8 @@ def test_one_changed_weight_stops_a_resume_and_an_export(
     """The files remain readable. Only ``length_gain`` is not frozen."""
     config = replace(config, steps=1, trainable="new", zero_stage=zero_stage)
     checkpoint = train(config).checkpoint
-    values, [path] = weights_of(checkpoint)[name].flatten(), checkpoint.rglob(file)
+    values = weights_of(checkpoint)[name].flatten()
+    [path] = checkpoint.rglob(file)
     changed = torch.cat([values[:1].nextafter(torch.tensor(9.0)), values[1:]])
     old, new = (tensor.numpy().tobytes() for tensor in (values, changed))
     path.write_bytes(path.read_bytes().replace(old, new))

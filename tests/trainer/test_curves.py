@@ -21,7 +21,8 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
 
     shutil.rmtree(train(config, on_checkpoint=draw).checkpoint)
     assert train(replace(config, steps=5), on_checkpoint=draw).resumed_from == 4
-    log, curves = log_of(config), read_curves(config.output)
+    log = log_of(config)
+    curves = read_curves(config.output)
     assert [entry["step"] for entry in log] == [1, 2, 3, 4, 5]
     expected = {
         "loss/all": lambda entry: entry["loss"],
@@ -46,7 +47,8 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
 
 
 def test_samples_that_fail_do_not_end_a_run(config, monkeypatch):
-    errors, warnings = [ValueError("a bug"), torch.OutOfMemoryError("out of\nmemory")], []
+    errors = [ValueError("a bug"), torch.OutOfMemoryError("out of\nmemory")]
+    warnings = []
 
     def draw(checkpoint):
         if errors:

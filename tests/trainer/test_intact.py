@@ -97,7 +97,8 @@ def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monke
     train(config)
     documents = [pack.documents for pack in PackStream(open_packs(config.packs))]
     write_shards(config, {shard_name(0): documents, shard_name(1): documents[:1]})
-    reads, fetch = [], pack_files._fetch
+    reads = []
+    fetch = pack_files._fetch
     monkeypatch.setattr(pack_files, "_fetch", lambda *a: reads.append(a[1]) or fetch(*a))
     train(replace(config, steps=2))
     appended, _longest, *others = reads

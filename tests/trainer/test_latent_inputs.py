@@ -27,7 +27,8 @@ def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_pa
     four_bits = {count: vectors[:, :4].copy() for count, vectors in CALIBRATION.vectors.items()}
     calibration = replace(CALIBRATION, vectors=four_bits)
     codebook.write(packs / CODEBOOK, LatentCodebook.from_calibration(calibration), "tokenizer-a")
-    opened, losses = open_packs(packs), []
+    opened = open_packs(packs)
+    losses = []
     for stage in range(4):
         own = replace(config, packs=str(packs), output=f"{tmp_path}/{stage}", zero_stage=stage)
         checkpoint = train(own).checkpoint

@@ -104,7 +104,8 @@ def _labelled_totals(labels, shared_labels, device="cpu"):
     pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 1.0, labels=labels)
     pack = replace(pack, documents=(TracedDocument("id", 0, False),) * len(labels))
     cost = torch.tensor([float(len(source)) for _, source in labels])[pack.loss_document]
-    totals, cost = log.StepTotals(torch.device(device), shared_labels), cost.to(device)
+    totals = log.StepTotals(torch.device(device), shared_labels)
+    cost = cost.to(device)
     totals.add(pack.to(torch.device(device)), TokenLoss(cost.sum(), cost, cost > 1))
     return totals
 

@@ -18,7 +18,8 @@ from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(num_codes=40, text_size=30)  # of `model`
-WIDE, TALL = 38, 2
+WIDE = 38
+TALL = 2
 
 
 def _image(schedule=WIDE, scales=4, role="target", seed=0, loss=True):
@@ -223,8 +224,10 @@ def test_recomputed_layers_run_twice_and_change_no_gradient(model):
 def test_the_codebook_head_has_a_softmax_for_text_and_one_for_codes(model):
     of = Decoder(replace(model.config, head="codebook"), VOCABULARY, 6, text_ids=range(1, 9))
     pack = _tensors(of, _documents())
-    result, first_code = of(pack), of.rows.first_code
-    rows, targets = of.logits(pack)[pack.loss_index], of.row_of_id[pack.targets]
+    result = of(pack)
+    first_code = of.rows.first_code
+    rows = of.logits(pack)[pack.loss_index]
+    targets = of.row_of_id[pack.targets]
     is_other_kind = (torch.arange(of.rows.size) < first_code) != (targets < first_code)[:, None]
     expected = torch.nn.functional.cross_entropy(
         rows.masked_fill(is_other_kind, -torch.inf), targets, reduction="none"

@@ -24,16 +24,23 @@ from nextscale.trainer.train import train
 from tests.schedules import first_scales
 
 NUM_CODES, TEXT_SIZE, ALPHA, RANGE = 40, 30, 0.9, 64.0  # of `write_packs`, and equations 1 and 2
-BOI, EOI, FIRST_CODE = TEXT_SIZE, TEXT_SIZE + 1, TEXT_SIZE + 2
+BOI = TEXT_SIZE
+EOI = TEXT_SIZE + 1
+FIRST_CODE = TEXT_SIZE + 2
 
 
 class Positions:
     """The positions of a document, which are appended one by one."""
 
     def __init__(self, weights):
-        self.weights, self.time = weights, 0
-        self.inputs, self.positions, self.key_ends = [], [], []
-        self.targets, self.loss_weights, self.scales = [], [], []
+        self.weights = weights
+        self.time = 0
+        self.inputs = []
+        self.positions = []
+        self.key_ends = []
+        self.targets = []
+        self.loss_weights = []
+        self.scales = []
 
     def add(self, vector, position, key_end=None, target=None, weight=1.0, scale=0):
         self.inputs.append(vector)
@@ -50,8 +57,10 @@ class Positions:
         self.time += 1
 
     def add_image(self, image):
-        w, grids = self.weights, image.schedule.grids
-        areas, ends = [h * w for h, w in grids], [0, *image.schedule.code_ends]
+        w = self.weights
+        grids = image.schedule.grids
+        areas = [h * w for h, w in grids]
+        ends = [0, *image.schedule.code_ends]
         strengths = [area**-ALPHA for area in areas]
         constant = sum(areas) / sum(a * k for a, k in zip(areas, strengths, strict=True))
         half = w["embed_tokens.weight"].shape[1] // 2
@@ -72,7 +81,8 @@ class Positions:
             cells = F.interpolate(cells, grids[scale], mode="bicubic")[0].flatten(1).T
             cells = F.gelu(cells @ w["vision.connector.0.weight"].T + w["vision.connector.0.bias"])
             cells = cells @ w["vision.connector.2.weight"].T + w["vision.connector.2.bias"]
-            end, unit = len(self.inputs) + areas[scale], RANGE / math.sqrt(areas[scale])
+            end = len(self.inputs) + areas[scale]
+            unit = RANGE / math.sqrt(areas[scale])
             for cell, vector in enumerate(cells):
                 row, column = divmod(cell, grids[scale][1])
                 position = scale + 1, unit * (row + 0.5), unit * (column + 0.5)
@@ -90,7 +100,9 @@ class Positions:
 
     def losses(self, shape):
         """Return cross-entropy, weight and scale of every target."""
-        w, x, d = self.weights, torch.stack(self.inputs), shape.head_dim
+        w = self.weights
+        x = torch.stack(self.inputs)
+        d = shape.head_dim
         hidden = torch.arange(len(x)) >= torch.tensor(self.key_ends)[:, None]
         axes = [0, 1, 2, 0, 1, 2, 0, 0]
         frequencies = shape.rope_theta ** -(torch.arange(0, d, 2) / d)
@@ -130,7 +142,8 @@ class Positions:
 def draw_segment(rng):
     if rng.random() < 0.5:
         return Text(rng.integers(0, TEXT_SIZE, rng.integers(1, 6)), loss=rng.random() < 0.7)
-    schedule, num_scales = int(rng.integers(len(ROWS))), int(rng.integers(1, 5))
+    schedule = int(rng.integers(len(ROWS)))
+    num_scales = int(rng.integers(1, 5))
     codes = rng.integers(0, NUM_CODES, (2, first_scales(schedule, num_scales).num_codes))
     role = "condition" if rng.random() < 0.3 else "target"
     return Image(

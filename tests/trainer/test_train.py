@@ -36,7 +36,8 @@ SCALES, NUM_CODES = 4, 40  # of `write_packs`
 def test_loss_goes_down_in_both_modalities_and_every_scale(config, log_of):
     seen = []
     result = train(replace(config, steps=30), lambda entry, steps: seen.append((entry, steps)))
-    first, last = seen[0][0], seen[-1][0]
+    first = seen[0][0]
+    last = seen[-1][0]
     assert first.loss == pytest.approx(np.log(72), abs=0.1)  # 30 text ids, <boi>, <eoi>, 40 codes
     assert last.loss < first.loss - 1
     assert last.text_loss < first.text_loss - 1
@@ -231,7 +232,8 @@ def test_another_model_or_other_packs_do_not_continue_a_run(config, write_packs,
 
 def write_shards(config, shards):
     """Replace the packs by these documents of each pack, by shard."""
-    index, number = [], 0
+    index = []
+    number = 0
     for name, contents in shards.items():
         with (Path(config.packs) / name).open("wb") as file:
             index.append(write_shard(file, name, enumerate(contents, number), NO_COST))
@@ -314,7 +316,8 @@ def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
 
 def test_seeds_give_different_runs_from_the_same_weights(trained, tmp_path, log_of):
     export(train(trained).checkpoint, tmp_path / "model")
-    start, losses = replace(trained, steps=2, initialise_from=str(tmp_path / "model")), set()
+    start = replace(trained, steps=2, initialise_from=str(tmp_path / "model"))
+    losses = set()
     for seed in range(3):
         run = replace(start, seed=seed, output=str(tmp_path / str(seed)))
         train(run)
@@ -329,7 +332,8 @@ def test_a_gradient_that_is_not_finite_ends_the_run_before_its_checkpoint(
     config, monkeypatch, zero_stage, precision
 ):
     """The loss stays finite. DeepSpeed skips such a step in some settings, without an error."""
-    forward, steps = Decoder.forward, []
+    forward = Decoder.forward
+    steps = []
 
     def overflowing(self, pack):
         result = forward(self, pack)

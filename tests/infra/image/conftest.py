@@ -8,7 +8,8 @@ from tests.infra.image.plain_loaders import differences_in_trainer
 
 @pytest.fixture(scope="module", autouse=True)
 def _decoded_files_are_portable(request, tmp_path_factory):
-    files, decode_file = {}, decoding.decode_file
+    files = {}
+    decode_file = decoding.decode_file
 
     def record(data, *arguments, **options):
         files.setdefault(data, f"file_{len(files)}")

@@ -37,7 +37,8 @@ def differences_in_trainer(files, folder):
             decoded = decode(data, max_pixels=8_000_000)
         except DecodeError:
             continue
-        image, count = OriginalImage().of_file(data), count + 1
+        image = OriginalImage().of_file(data)
+        count = count + 1
         assert (image["width"], image["height"]) == (decoded.width, decoded.height), name
         assert portable.copy_portable(image["image"]).data == image["image"], name
         is_lossy = image["image"][:2] == b"\xff\xd8" and not portable.copy_portable(data)

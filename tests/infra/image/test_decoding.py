@@ -71,7 +71,8 @@ def test_an_invalid_orientation_is_ignored(astronaut: Image.Image) -> None:
 
 def test_reduction_keeps_the_size_of_the_full_image(photos: Path) -> None:
     data = (photos / "retina.jpg").read_bytes()
-    full, small = decode(data), decode(data, 512)
+    full = decode(data)
+    small = decode(data, 512)
     assert full.rgb.shape == (1411, 1411, 3)
     assert small.rgb.shape == (512, 512, 3)
     assert (small.width, small.height) == (1411, 1411)

@@ -47,7 +47,8 @@ def test_grey_samples(rgb: np.ndarray) -> None:
 
 def test_colour_samples(rgb: np.ndarray) -> None:
     wide = rgb.astype(np.uint16) * 257
-    signed, light = (wide ^ 32768).view(np.int16), (rgb / 255).astype(np.float32)
+    signed = (wide ^ 32768).view(np.int16)
+    light = (rgb / 255).astype(np.float32)
     for samples in (rgb, wide, signed, light, light.astype(np.float16), wide * np.uint32(65537)):
         for options in ({}, {"compression": "zlib"}, {"byteorder": ">"}, {"tile": (64, 48)}):
             data = write(samples, photometric="rgb", **options)

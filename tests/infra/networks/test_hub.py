@@ -124,7 +124,8 @@ def test_a_full_disk(monkeypatch):
 
 def test_damaged_weights(cache):
     repository = cache / "models--lab--damaged"
-    folder, blob = repository / "snapshots" / COMMIT, cache / hashlib.sha256(WEIGHTS).hexdigest()
+    folder = repository / "snapshots" / COMMIT
+    blob = cache / hashlib.sha256(WEIGHTS).hexdigest()
     folder.mkdir(parents=True)
     (folder / "config.json").write_text("{}")
     (folder / "model.safetensors").symlink_to(blob)

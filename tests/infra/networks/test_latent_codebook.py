@@ -60,8 +60,10 @@ def test_all_aspect_ratios_are_reconstructed(level):
 
 
 def test_later_scales_correct_the_noise_and_codes_do_not_depend_on_other_images():
-    schedule, names = PAPER.nearest(3, 4, 256), [*"abcdefgh"]
-    features, last = random_features(schedule.grids[-1], len(names)), schedule.code_ends[-2]
+    schedule = PAPER.nearest(3, 4, 256)
+    names = [*"abcdefgh"]
+    features = random_features(schedule.grids[-1], len(names))
+    last = schedule.code_ends[-2]
     noisy = encode(NETWORK, features, schedule.grids, names, Correction())
     alone = encode(NETWORK, features[5:6], schedule.grids, names[5:6], Correction())
     assert np.array_equal(alone.input_codes[0], noisy.input_codes[5])
@@ -80,7 +82,9 @@ def test_later_scales_correct_the_noise_and_codes_do_not_depend_on_other_images(
 
 
 def test_a_model_reads_exactly_what_the_quantizer_has_subtracted():
-    grids, residuals, chosen = PAPER.nearest(1, 3, 256).grids, [], []
+    grids = PAPER.nearest(1, 3, 256).grids
+    residuals = []
+    chosen = []
     features = random_features(grids[-1])
 
     def choose(scale, rows):

@@ -33,7 +33,8 @@ def test_text_is_rejected(tmp_path: Path) -> None:
 def test_content_depends_on_names_and_values() -> None:
     assert hash_network(None) == "none"
     torch.manual_seed(0)
-    first, second = nn.Conv2d(3, 4, 2), nn.Conv2d(3, 4, 2)
+    first = nn.Conv2d(3, 4, 2)
+    second = nn.Conv2d(3, 4, 2)
     second.load_state_dict(first.state_dict())
     assert hash_network(first) == hash_network(second.to(memory_format=torch.channels_last))
     assert hash_network(first) != hash_network(nn.Sequential(first))

@@ -20,7 +20,9 @@ from nextscale.infra.sequence.layout import (
 from tests.schedules import SQUARE_ROW, first_scales
 
 VOCABULARY = Vocabulary(num_codes=50, text_size=100)
-BOI, EOI, CODE = 100, 101, 102
+BOI = 100
+EOI = 101
+CODE = 102
 
 
 @st.composite
@@ -31,7 +33,8 @@ def texts(draw: st.DrawFn) -> Text:
 
 @st.composite
 def images(draw: st.DrawFn) -> Image:
-    schedule, num_scales = draw(st.integers(0, 40)), draw(st.integers(1, 5))
+    schedule = draw(st.integers(0, 40))
+    num_scales = draw(st.integers(1, 5))
     rng = np.random.default_rng(draw(st.integers(0, 1_000)))
     codes = rng.integers(0, 50, (2, first_scales(schedule, num_scales).num_codes))
     role = draw(st.sampled_from(["target", "condition"]))
@@ -63,7 +66,8 @@ def read_slowly(pack: list[list[Segment]]) -> list[Position]:
 
             def predict(token: int, scale: int, d: int = d) -> None:
                 if out and out[-1].document == d:
-                    out[-1].target, out[-1].target_scale = token, scale
+                    out[-1].target = token
+                    out[-1].target_scale = scale
 
             if isinstance(segment, Text):
                 for token in segment.ids.tolist():
@@ -77,7 +81,8 @@ def read_slowly(pack: list[list[Segment]]) -> list[Position]:
             out.append(Position(d, token=BOI))
             codes = iter(segment.target_codes.tolist())
             if loss:
-                out[-1].target, out[-1].target_scale = CODE + next(codes), 1
+                out[-1].target = CODE + next(codes)
+                out[-1].target_scale = 1
             grids = segment.schedule.grids
             for s, (h, w) in enumerate(grids, 1):
                 if s == 1 and segment.role == "target":
@@ -85,7 +90,8 @@ def read_slowly(pack: list[list[Segment]]) -> list[Position]:
                 for cell in range(h * w):
                     position = Position(d, block=(i, s), cell=(cell // w, cell % w))
                     if loss:
-                        position.target, position.target_scale = CODE + next(codes), s
+                        position.target = CODE + next(codes)
+                        position.target_scale = s
                     out.append(position)
             out.append(Position(d, token=EOI))
     return out
@@ -104,7 +110,8 @@ def read_mask_slowly(positions: list[Position]) -> np.ndarray:
 @settings(max_examples=60, deadline=None)
 @given(packs)
 def test_layout_follows_the_rules(pack: list[list[Segment]]) -> None:
-    sequence, slow = layout(pack, VOCABULARY), read_slowly(pack)
+    sequence = layout(pack, VOCABULARY)
+    slow = read_slowly(pack)
     assert sequence.token_ids.tolist() == [p.token for p in slow]
     assert sequence.targets.tolist() == [p.target for p in slow]
     assert sequence.target_scale.tolist() == [p.target_scale for p in slow]
@@ -123,7 +130,8 @@ def test_layout_follows_the_rules(pack: list[list[Segment]]) -> None:
 def test_a_document_does_not_depend_on_its_neighbours(
     pack: list[list[Segment]], document: list[Segment]
 ) -> None:
-    alone, packed = layout([document], VOCABULARY), layout([*pack, document], VOCABULARY)
+    alone = layout([document], VOCABULARY)
+    packed = layout([*pack, document], VOCABULARY)
     here = slice(packed.num_tokens - alone.num_tokens, None)
     for name in (
         "token_ids",

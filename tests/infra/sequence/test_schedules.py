@@ -15,7 +15,8 @@ from nextscale.infra.sequence.schedules import (
     square,
 )
 
-WIDE, TALL = parse_schedule("1x1 1x2 2x4"), parse_schedule("1x1 2x1 4x2")
+WIDE = parse_schedule("1x1 1x2 2x4")
+TALL = parse_schedule("1x1 2x1 4x2")
 SCHEDULES = Schedules({48: (WIDE, square(1, 3), TALL), 96: (square(1, 2, 6),)})
 sides = st.integers(1, MAX_SIDE)
 

@@ -44,10 +44,8 @@ def test_the_vocabulary_is_text_then_boi_eoi_and_codes() -> None:
 
 def test_the_first_token_of_a_document_is_not_predicted() -> None:
     codes = np.zeros(5, np.int32)
-    text, image = (
-        Text(np.arange(3, dtype=np.int32)),
-        Image(first_scales(SQUARE_ROW, 2), codes, codes),
-    )
+    text = Text(np.arange(3, dtype=np.int32))
+    image = Image(first_scales(SQUARE_ROW, 2), codes, codes)
     silent = Text(np.arange(3, dtype=np.int32), loss=False)
     assert count([text]).num_loss == 2
     assert count([Text(np.arange(0, dtype=np.int32)), text]).num_loss == 2

@@ -191,7 +191,8 @@ def test_the_connection_cannot_access_other_files(tmp_path: Path, sql: str) -> N
 
 
 def test_a_neighbour_with_a_longer_name_is_outside(tmp_path: Path) -> None:
-    storage, neighbour = Storage(str(tmp_path / "ws")), Storage(str(tmp_path / "ws2"))
+    storage = Storage(str(tmp_path / "ws"))
+    neighbour = Storage(str(tmp_path / "ws2"))
     fill(storage)
     fill(neighbour)
     con = catalog.connect(storage)

@@ -55,7 +55,8 @@ def test_a_small_store_is_listed_at_once(s3: str, monkeypatch: pytest.MonkeyPatc
 def test_lists_are_read_without_the_media_beside_them(
     s3: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    storage, rng = Storage(s3), np.random.default_rng(0)
+    storage = Storage(s3)
+    rng = np.random.default_rng(0)
     schema = pa.schema([("id", pa.string()), ("ids", pa.list_(pa.string())), IMAGE])
     rows = [{"id": f"{n:04}", "ids": [str(n)], "image": rng.bytes(10_000)} for n in range(640)]
     put(storage, "documents/d", schema, [rows], "id")

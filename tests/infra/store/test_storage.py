@@ -147,7 +147,8 @@ def test_storage_can_be_pickled(storage: Storage) -> None:
 
 
 def test_parts_on_both_stores_have_the_same_bytes(tmp_path: Path, s3: str) -> None:
-    local, remote = Storage(str(tmp_path)), Storage(s3)
+    local = Storage(str(tmp_path))
+    remote = Storage(s3)
     for one in (local, remote):
         one.write_part("part.parquet", table(ROWS), SCHEMA, "id")
     assert local.read("part.parquet") == remote.read("part.parquet")
@@ -185,7 +186,8 @@ def test_data_is_synced_before_the_file_is_renamed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     done: list[str] = []
-    replace, fsync = os.replace, os.fsync
+    replace = os.replace
+    fsync = os.fsync
 
     def note_fsync(descriptor: int) -> None:
         done.append("fsync")

@@ -147,7 +147,8 @@ def test_runs_and_removals_exclude_each_other(storage, monkeypatch):
         busy = pytest.raises(WorkspaceBusyError, match="is being updated by")
         with busy, leases.lock_workspace(storage):
             pass
-    events, is_waiting = [], threading.Event()
+    events = []
+    is_waiting = threading.Event()
     monkeypatch.setattr(leases, "_report_removal", lambda _: is_waiting.set())
 
     def run():
@@ -207,7 +208,9 @@ def test_taking_a_table_over_ends_the_run_of_its_silent_owner(storage, quick_fen
 
 def test_an_outage_is_not_the_silence_of_the_owner(tmp_path, monkeypatch):
     """Our request waits for longer than a lease lasts, and is answered before the next beat."""
-    storage, read, delays_s = Storage(str(tmp_path)), Storage.read, [0, 1.0, 0, 0]
+    storage = Storage(str(tmp_path))
+    read = Storage.read
+    delays_s = [0, 1.0, 0, 0]
     monkeypatch.setattr(leases, "EXPIRY_S", 0.5)
     monkeypatch.setattr(leases, "POLL_S", 0.01)
     storage.write("lease.json", leases.Lease("t", "anna", "elsewhere", 1, 0.0).encode())

@@ -104,7 +104,8 @@ def test_records_are_saved_and_loaded(tmp_path: Path) -> None:
 
 
 def test_records_of_other_versions_never_count_as_missing(tmp_path: Path) -> None:
-    storage, values = Storage(str(tmp_path)), dataclasses.asdict(record("t"))
+    storage = Storage(str(tmp_path))
+    values = dataclasses.asdict(record("t"))
     values["parts"][0]["new_field"] = values["new_field"] = 1
     storage.write_json("t/_table.json", values)
     assert records.load_record(storage, "t") == record("t")

@@ -104,7 +104,8 @@ def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
         Part("a-00000-0123456789ab.parquet", 1, origin=f"s/0000{number}") for number in range(2)
     )
     records.save_record(storage, TableRecord("scores/s/judge", "", "", "sample_id", parts))
-    tables, now_s = ["scores/s/judge"], time.time()
+    tables = ["scores/s/judge"]
+    now_s = time.time()
     assert not list(unused_answers(storage, tables, 7, now_s + 6 * DAY_S))
     later_s = now_s + 8 * DAY_S
     unused = "responses/scores/s/judge/old/00000/all-0123456789abcdef0123456789abcdef.parquet"
@@ -145,7 +146,8 @@ def test_the_command_reports_sizes_first(
 
 
 def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> None:
-    storage, recipe = Storage(str(tmp_path / "workspace")), tmp_path / "recipe.yaml"
+    storage = Storage(str(tmp_path / "workspace"))
+    recipe = tmp_path / "recipe.yaml"
     recipe.write_text(
         f"{{dataset: a, workspace: {storage.root}, keep_versions_days: 90, "
         "sources: [{name: s, kind: folder, path: photos}]}"
@@ -169,7 +171,8 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
 
 
 def test_the_files_of_unfinished_work_are_removed_together(tmp_path: Path) -> None:
-    storage, now_s = Storage(str(tmp_path)), time.time()
+    storage = Storage(str(tmp_path))
+    now_s = time.time()
     earlier = ["_units/x/link-00000.parquet", "_state/0123456789ab/index-00000.parquet"]
     write(storage, *earlier, "_units/x/tasks/link-00000.json")
     for file in earlier:

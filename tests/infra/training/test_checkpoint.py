@@ -105,7 +105,8 @@ def test_a_folder_that_is_not_writable_is_reported() -> None:
 
 def test_a_checksum_depends_on_all_values_and_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     values = torch.arange(10.0)
-    swapped, negated = values[[0, 1, 2, 3, 8, 5, 6, 7, 4, 9]], values * (-1) ** values.ge(8)
+    swapped = values[[0, 1, 2, 3, 8, 5, 6, 7, 4, 9]]
+    negated = values * (-1) ** values.ge(8)
     variants = values, swapped, negated, values[:9], values.nextafter(values + values.eq(9))
     expected = [checksum(variant) for variant in variants]
     assert len(set(expected)) == len(variants)

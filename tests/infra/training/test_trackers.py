@@ -119,7 +119,9 @@ def read_wandb(path: Path) -> list:
     """Return the records of an offline run that fits into one block of LevelDB's log format."""
     from wandb.proto.wandb_internal_pb2 import Record
 
-    data, start, records = path.read_bytes(), 7, []
+    data = path.read_bytes()
+    start = 7
+    records = []
     while start < len(data):
         end = start + 7 + int.from_bytes(data[start + 4 : start + 6], "little")
         records.append(Record.FromString(data[start + 7 : end]))

@@ -214,7 +214,8 @@ def test_a_late_span_is_not_decoded_from_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write_clip(tmp_path / "a.mp4", range(500), gop=25, size=SIZE, rate=RATE)
-    packets, decode = [], VideoStream._frames
+    packets = []
+    decode = VideoStream._frames
     monkeypatch.setattr(VideoStream, "_frames", lambda s, p: packets.append(p) or decode(s, p))
     assert numbers(cut(path, 18.4, 18.8)) == list(range(460, 470))
     assert len(packets) < 2 * (25 + 10)
@@ -235,7 +236,8 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
     time_s = np.arange(5 * rate) / rate
     tone = np.sin(2 * np.pi * 440 * time_s) * (abs(time_s - 4.2) < 0.2) / 2
     sound = av.AudioFrame.from_ndarray(tone[None].astype(np.float32), "fltp", "mono")
-    sound.rate, sound.pts = rate, 0
+    sound.rate = rate
+    sound.pts = 0
     with av.open(str(source)) as reader, av.open(str(tmp_path / name), "w") as writer:
         video = writer.add_stream_from_template(reader.streams.video[0])
         audio = writer.add_stream(codec, rate, layout=layout)

@@ -68,7 +68,8 @@ def test_the_frame_at_a_time(name: str, clip: Callable[[str], tuple[VideoFile, l
         assert number_of(frame.rgb) == number
         assert frame.timestamp_s == pytest.approx(shown_ms[number] / 1000, abs=0.0015)
         assert frame.rgb.shape == (96, 160, 3)
-        above, below = frame.rgb[30:44].mean((0, 1)), frame.rgb[60:90].mean((0, 1))
+        above = frame.rgb[30:44].mean((0, 1))
+        below = frame.rgb[60:90].mean((0, 1))
         assert below[0] - above[0] > 30  # red is below
         goal = shown_ms[number] + 125
         later = range(number + 1, len(shown_ms))

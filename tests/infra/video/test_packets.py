@@ -14,7 +14,8 @@ def group(start: int, length: int, is_open: bool) -> list[PacketTime]:
     order = pts[:1] + [i for pair in zip(pts[2::2], pts[1::2], strict=False) for i in pair]
     order += [i for i in pts if i not in order]
     if is_open and length > 1:  # the key frame is shown second
-        order[0], order[order.index(start + 1)] = start + 1, start
+        order[0] = start + 1
+        order[order.index(start + 1)] = start
     return [PacketTime(i, 1, n == 0) for n, i in enumerate(order)]
 
 

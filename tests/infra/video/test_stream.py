@@ -95,7 +95,9 @@ def test_hdr_becomes_sdr(tmp_path: Path) -> None:
     with av.open(str(tmp_path / "hdr.mkv"), "w") as container:
         stream = container.add_stream("ffv1", rate=25, width=192, height=64, pix_fmt="yuv444p10le")
         context = stream.codec_context
-        context.color_primaries, context.color_trc, context.colorspace = 9, 16, 9
+        context.color_primaries = 9
+        context.color_trc = 16
+        context.colorspace = 9
         context.color_range = 1
         container.mux([*stream.encode(image), *stream.encode(None)])
     file = VideoFile(str(tmp_path), "hdr.mkv")

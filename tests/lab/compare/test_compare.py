@@ -161,10 +161,8 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
     # Without the known codes, this phase would need the tokenizer.
     variants = [arm.selection for arm in comparison.arms if arm.name in ("baseline", "recaptioned")]
     known = ((variants[0].documents, variants[0].component.tokens),)
-    source, storage = (
-        KnownCodesInput(variants[1].documents, known),
-        comparison.held_out.recipe.storage,
-    )
+    source = KnownCodesInput(variants[1].documents, known)
+    storage = comparison.held_out.recipe.storage
     batch = source.load(storage, source.rows(storage, 0))
     operator = ExtractCodes(level=64, tokenizer=Nextscale(weights="missing"))
     assert operator(batch)["num_tokens"].null_count == 0

@@ -17,7 +17,8 @@ def simulate(rng, num_variants, num_seeds, effect=0.0):
 @pytest.mark.nightly
 @pytest.mark.parametrize("num_variants", [1, 5])
 def test_equal_variants_rarely_get_any_verdict(num_variants):
-    rng, wrong = np.random.default_rng(0), []
+    rng = np.random.default_rng(0)
+    wrong = []
     for _ in range(400):
         baseline, *variants = simulate(rng, num_variants, 3)
         verdicts = {judge_difference(v, baseline, num_variants).verdict for v in variants}
@@ -26,7 +27,8 @@ def test_equal_variants_rarely_get_any_verdict(num_variants):
 
 
 def test_the_interval_is_that_of_the_paired_test():
-    values, reference = [3.1, 4.4, 2.0, 5.9], [3.0, 4.0, 1.2, 5.5]
+    values = [3.1, 4.4, 2.0, 5.9]
+    reference = [3.0, 4.0, 1.2, 5.5]
     result = judge_difference(values, reference, 2)
     expected = stats.ttest_rel(values, reference).confidence_interval(0.975)
     assert (result.low, result.high) == pytest.approx(expected)
@@ -34,7 +36,8 @@ def test_the_interval_is_that_of_the_paired_test():
 
 
 def test_the_direction_of_the_measure_decides():
-    higher, lower = [2.0, 3.1, 4.0], [1.0, 2.0, 3.1]
+    higher = [2.0, 3.1, 4.0]
+    lower = [1.0, 2.0, 3.1]
     assert judge_difference(higher, lower, 1).verdict == "better"
     assert judge_difference(lower, higher, 1).verdict == "worse"
     assert judge_difference(higher, lower, 1, is_lower_better=True).verdict == "worse"

@@ -127,7 +127,8 @@ def test_the_exact_velocity_leads_to_the_image(
 ) -> None:
     image = draw(np.random.default_rng(1), np.random.default_rng(0), factor)
     decoder = DiffusionDecoder(TINY, tokenizer, factor)
-    target, start = decoder.network.encode(to_unit([image.rgb])), decoder.start
+    target = decoder.network.encode(to_unit([image.rgb]))
+    start = decoder.start
     starts: list[Tensor] = []
 
     def keep(condition: DecoderCondition, noise: Tensor) -> Tensor:

@@ -71,7 +71,8 @@ def test_from_held_out_pairs_to_scores(
     endpoint: tuple[str, list[Any]],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    folder, results = tmp_path / "benchmark", tmp_path / "results"
+    folder = tmp_path / "benchmark"
+    results = tmp_path / "results"
     command = [
         "edits",
         "benchmark",

@@ -181,7 +181,9 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
 @pytest.mark.integration
 def test_edits_are_sampled_and_trained_with_their_input_images(config, model, cached_logits):
     """The reference is REINFORCE with a whole forward pass over each document, and autograd."""
-    rng, wide, groups = np.random.default_rng(0), first_scales(20, 5), []
+    rng = np.random.default_rng(0)
+    wide = first_scales(20, 5)
+    groups = []
     inputs = [
         Image(schedule, *[rng.integers(0, 40, schedule.num_codes)] * 2, "condition", loss=False)
         for schedule in (wide, SCHEDULE)
@@ -196,14 +198,16 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
     reinforce(config, prompts, SCHEDULE, {"edit": 1.0, "image": 2.0}, rewards)
     entry = json.loads((Path(config.output) / "log.jsonl").read_text())
     assert (entry["lost_groups"], entry["rewards"]) == (0, {"edit": 2.0, "image": 1.25})
-    start, loss = load_model(model), 0.0
+    start = load_model(model)
+    loss = 0.0
     sampled_logits = torch.cat(cached_logits[: 4 * wide.num_scales : 4])  # of the first image
     expected = whole_logits(start, prompts[0].segments, wide, groups[0].codes[0])
     torch.testing.assert_close(sampled_logits, expected, atol=1e-4, rtol=1e-4)
     assert (expected - whole_logits(start, PROMPT, wide, groups[0].codes[0])).abs().max() > 1e-3
     cases = zip(prompts, (wide, SCHEDULE), groups, rewards([]), strict=True)
     for prompt, schedule, group, reward in cases:
-        [values], end = reward.values(), schedule.code_ends[2]
+        [values] = reward.values()
+        end = schedule.code_ends[2]
         for codes, advantage in zip(
             group.codes, (values - values.mean()) / values.std(), strict=True
         ):

@@ -14,8 +14,10 @@ from nextscale.packing.tensors import scale_weights, sequence_tensors
 from tests.schedules import first_scales
 
 PROMPT = [Text(np.array([3, 1, 4]), loss=False)]
-SCHEDULE, TRAINED = first_scales(7, 5), 3
-CLIP, KL_WEIGHT = 0.2, 0.3
+SCHEDULE = first_scales(7, 5)
+TRAINED = 3
+CLIP = 0.2
+KL_WEIGHT = 0.3
 
 
 def whole_log_probabilities(model, codes):
@@ -32,7 +34,8 @@ def objective_by_loops(model, images, rewards, old, reference):
     weights = np.repeat(scale_weights(grids, 0.9), [height * width for height, width in grids])
     mean = sum(rewards) / len(rewards)
     deviation = math.sqrt(sum((r - mean) ** 2 for r in rewards) / len(rewards))
-    total, clipped = 0.0, 0
+    total = 0.0
+    clipped = 0
     for image, codes in enumerate(images):
         advantage = (rewards[image] - mean) / deviation
         current = whole_log_probabilities(model, codes)
@@ -41,7 +44,8 @@ def objective_by_loops(model, images, rewards, old, reference):
             bounded = min(max(ratio.item(), 1 - CLIP), 1 + CLIP)
             gain = ratio * advantage
             if bounded != ratio.item() and bounded * advantage < gain.item():
-                gain, clipped = bounded * advantage, clipped + 1
+                gain = bounded * advantage
+                clipped = clipped + 1
             apart = reference[image][i] - current[i]
             divergence = torch.exp(apart) - apart - 1
             total = total + weight * (KL_WEIGHT * divergence - gain)

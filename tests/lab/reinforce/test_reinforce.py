@@ -66,7 +66,8 @@ def test_a_run_exports_a_model_and_logs_rewards_and_images(
     assert read_model_metadata(run / "model-00000002").step == 2
     assert image_steps(run) == {"samples/01_A_b_fox_b": [0, 2], "samples/02_A_cat": [0, 2]}
     assert read_images(run)["samples/02_A_cat"][0][1].shape == (2 * 64, 4 * 64, 3)
-    log, curves = read_log(f"{run}/log.jsonl"), read_curves(run)
+    log = read_log(f"{run}/log.jsonl")
+    curves = read_curves(run)
     assert curves["reward/weighted_sum"] == curve((e["step"], e["reward"]) for e in log)
     assert curves["reward_by_name/red"] == curve((e["step"], e["rewards"]["red"]) for e in log)
     assert curves["policy/kl_divergence"] == curve((e["step"], e["divergence"]) for e in log)
@@ -96,7 +97,8 @@ def test_mistakes_are_reported_before_the_first_step(
 
 
 def save_table(storage: Storage, table: str, rows: list[dict[str, Any]], schema: pa.Schema) -> str:
-    key, metadata = schema.names[0], {"level": 64}
+    key = schema.names[0]
+    metadata = {"level": 64}
     storage.write_part(f"{table}/0.parquet", pa.Table.from_pylist(rows, schema), schema, key)
     save_record(storage, TableRecord(table, "", "", key, (Part("0.parquet", len(rows)),), metadata))
     return storage.path(table)

@@ -40,7 +40,8 @@ class Unreliable(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-        prompt, count = body["prompts"][0], len(body["images"])
+        prompt = body["prompts"][0]
+        count = len(body["images"])
         answers = {
             "nan": json.dumps({"a": [math.nan] * count}),
             "null": json.dumps({"a": [1, None]}),

@@ -26,9 +26,11 @@ CALIBRATION = read_calibration(bundled_calibration(32))
 @torch.inference_mode()
 def test_sampling_has_the_probabilities_of_training(cached_logits):
     torch.manual_seed(0)
-    latents, vocabulary = LatentCodebook.from_calibration(CALIBRATION), Vocabulary(2**32, 9, True)
+    latents = LatentCodebook.from_calibration(CALIBRATION)
+    vocabulary = Vocabulary(2**32, 9, True)
     model = Decoder(replace(TINY, init_std=0.3), vocabulary, 16, latents=latents).eval()
-    small, schedule = PAPER.nearest(1, 1, 64), PAPER.nearest(2, 3, 128)
+    small = PAPER.nearest(1, 1, 64)
+    schedule = PAPER.nearest(2, 3, 128)
     given = np.random.default_rng(0).integers(2**32, size=small.num_codes)
     prompt = [Image(small, given, given, "condition", loss=False), Text(np.arange(3))]
     [codes] = sample_images(model, [prompt], schedule, Sampling(guidance=1))
@@ -66,7 +68,8 @@ def test_codes_are_drawn_with_the_probabilities_of_the_loss():
     logits = bit_logits(parameters, vectors, to_bits(codes, 4))
     probabilities = (-bit_cross_entropy(logits, codes, torch.ones(16)).cross_entropy).exp()
     assert float(probabilities.sum()) == pytest.approx(1)
-    many, generator = parameters.expand(40_000, -1, -1), torch.Generator().manual_seed(0)
+    many = parameters.expand(40_000, -1, -1)
+    generator = torch.Generator().manual_seed(0)
     drawn = draw_successive_bits(vectors, many, Sampling(temperature=1), [generator])
     shares = torch.bincount(drawn, minlength=16) / len(drawn)
     torch.testing.assert_close(shares, probabilities, atol=0.01, rtol=0)
@@ -74,8 +77,10 @@ def test_codes_are_drawn_with_the_probabilities_of_the_loss():
 
 def test_without_a_temperature_a_predicted_residual_gets_the_code_of_the_tokenizer():
     torch.manual_seed(0)
-    vectors, rows = torch.tensor(CALIBRATION.vectors[12][None, 5]), torch.randn(50, 16) / 4
+    vectors = torch.tensor(CALIBRATION.vectors[12][None, 5])
+    rows = torch.randn(50, 16) / 4
     outputs = torch.cat([rows / vectors.norm(dim=2).mean(), torch.randn(50, 32)], dim=1)
-    parameters, greedy = bit_parameters(outputs, vectors), Sampling(temperature=0)
+    parameters = bit_parameters(outputs, vectors)
+    greedy = Sampling(temperature=0)
     drawn = draw_successive_bits(vectors, parameters, greedy, [torch.Generator()])
     assert drawn.equal(from_bits(approximate(rows, vectors[0])))

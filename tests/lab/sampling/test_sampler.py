@@ -80,7 +80,8 @@ def test_cached_logits_are_those_of_a_whole_forward_pass(
 
 
 def test_texts_between_images_have_the_logits_of_a_whole_forward_pass(model, cached_logits):
-    prompts, boi = [STORY, STORY[:2], PROMPT], model.vocabulary.boi
+    prompts = [STORY, STORY[:2], PROMPT]
+    boi = model.vocabulary.boi
     texts = sample_texts(model, prompts, (), Sampling(text_temperature=1, max_tokens=5), [boi])
     for number, (prompt, ids) in enumerate(zip(prompts, texts, strict=True)):
         sequence = layout([[*prompt, Text(np.array(ids))]], model.vocabulary)
@@ -116,7 +117,8 @@ def test_guidance_moves_the_codes_and_needs_a_prompt(model, cached_logits):
     expected, without = (
         whole_logits(model, text, first_scales(20, 4), codes) for text in (PROMPT, [])
     )
-    found, start = torch.cat(cached_logits[2:4]), first_scales(20, 4).code_ends[1]
+    found = torch.cat(cached_logits[2:4])
+    start = first_scales(20, 4).code_ends[1]
     expected = (without + 3 * (expected - without))[start:]
     torch.testing.assert_close(found, expected, atol=2e-4, rtol=1e-4)
     alone = sample_images(model, [[]], first_scales(20, 4), GREEDY)[0]
@@ -153,7 +155,9 @@ def test_top_k_and_top_p_leave_what_a_search_leaves(top_k, top_p):
         ranked = sorted(range(7), key=lambda code: -logits[row, code])
         ranked = ranked[: top_k or 7]
         chances = logits[row].softmax(0)
-        whole, reached, left = float(chances[ranked].sum()), 0.0, set()
+        whole = float(chances[ranked].sum())
+        reached = 0.0
+        left = set()
         for code in ranked:
             if reached < top_p * whole:
                 left.add(code)

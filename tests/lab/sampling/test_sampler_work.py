@@ -42,7 +42,8 @@ def on_gpu(sample, model, *arguments):
 
 @pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
 def test_the_host_receives_only_the_codes_of_each_scale(head):
-    model, settings = make_model(head), Sampling(top_k=9, top_p=0.9, seed=5)
+    model = make_model(head)
+    settings = Sampling(top_k=9, top_p=0.9, seed=5)
     codes, transfers = on_gpu(sample_images, model, PROMPTS, SMALL, settings)
     assert (transfers.bytes_to_host, transfers.num_waits) == (codes.nbytes, SMALL.num_scales)
     for number, prompt in enumerate(PROMPTS):  # alone, and on the CPU
@@ -58,7 +59,8 @@ def test_an_image_at_level_1024_sends_less_than_a_megabyte():
 
 
 def test_the_host_receives_only_the_ids_of_each_step_of_texts():
-    model, settings = make_model("shared"), Sampling(text_temperature=2, max_tokens=12)
+    model = make_model("shared")
+    settings = Sampling(text_temperature=2, max_tokens=12)
     texts, transfers = on_gpu(sample_texts, model, PROMPTS, [4], settings)
     lengths = [len(text) for text in texts]
     assert len({*lengths}) > 1
@@ -77,7 +79,9 @@ def test_each_code_uses_the_next_random_number_of_its_seed():
 
 
 def test_the_logits_of_many_images_are_not_in_memory_together(monkeypatch):
-    model, sizes, draw = make_model("shared"), [], sampling.draw
+    model = make_model("shared")
+    sizes = []
+    draw = sampling.draw
     expected = sample_images(model, PROMPTS * 2, SMALL, Sampling())
     monkeypatch.setattr(sampling, "MAX_VALUES", 64 * np.prod(SMALL.grids[-1]))  # of one image
     monkeypatch.setattr(
@@ -88,8 +92,10 @@ def test_the_logits_of_many_images_are_not_in_memory_together(monkeypatch):
 
 
 def test_the_cache_is_allocated_once(monkeypatch):
-    model, attend = make_model("shared"), torch.nn.functional.scaled_dot_product_attention
-    read, masks = [], []
+    model = make_model("shared")
+    attend = torch.nn.functional.scaled_dot_product_attention
+    read = []
+    masks = []
 
     def spy(query, key, value, attn_mask, **options):
         read.extend((key, value))  # they stay alive, so that no address is used twice

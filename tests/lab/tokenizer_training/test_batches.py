@@ -153,7 +153,8 @@ def test_what_is_raised_comes_out_at_its_place(workers: int) -> None:
 
 
 def test_closing_ends_the_threads_and_what_they_had_not_begun() -> None:
-    begun, go_on = list[int](), threading.Event()
+    begun = list[int]()
+    go_on = threading.Event()
 
     def make(number: int) -> None:
         begun.append(number)

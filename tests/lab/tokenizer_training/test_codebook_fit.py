@@ -13,7 +13,8 @@ GRIDS = nearest_row(1, 1).grids[:12]
 
 def test_fitting_lowers_the_error_and_sets_units() -> None:
     torch.manual_seed(0)
-    q, generator = Quantizer(128, 3, 5), torch.Generator().manual_seed(0)
+    q = Quantizer(128, 3, 5)
+    generator = torch.Generator().manual_seed(0)
     latents = [(torch.randn(4, 8, 16, 16) * 3, GRIDS) for _ in range(2)]
     errors = fit_codebooks(q, latents, rounds=6, generator=generator)
     assert errors[-1] < 0.9 * errors[0]
@@ -26,7 +27,8 @@ def test_fitting_is_deterministic() -> None:
     tables = []
     for _ in range(2):
         torch.manual_seed(0)
-        q, generator = Quantizer(32, 3, 5), torch.Generator().manual_seed(0)
+        q = Quantizer(32, 3, 5)
+        generator = torch.Generator().manual_seed(0)
         fit_codebooks(q, [(torch.randn(2, 8, 16, 16), GRIDS)], 3, generator)
         tables.append(q.pixel.detach())
     assert torch.equal(*tables)
@@ -34,7 +36,8 @@ def test_fitting_is_deterministic() -> None:
 
 def test_dead_codes_start_again_near_the_residuals() -> None:
     torch.manual_seed(0)
-    q, generator = Quantizer(16, 3, 5), torch.Generator().manual_seed(0)
+    q = Quantizer(16, 3, 5)
+    generator = torch.Generator().manual_seed(0)
     with torch.no_grad():
         q.pixel[4] = 1_000.0
     used = torch.ones(16, dtype=torch.bool)
@@ -49,7 +52,8 @@ def test_dead_codes_start_again_near_the_residuals() -> None:
 
 def test_codes_that_start_again_differ_from_each_other() -> None:
     torch.manual_seed(0)
-    q, generator = Quantizer(300, 3, 5), torch.Generator().manual_seed(0)
+    q = Quantizer(300, 3, 5)
+    generator = torch.Generator().manual_seed(0)
     latents = (torch.randn(2, 8, 16, 16), GRIDS)
     assert restart_unused_codes(q, torch.zeros(300, dtype=torch.bool), latents, generator) == 300
     assert (
@@ -59,9 +63,11 @@ def test_codes_that_start_again_differ_from_each_other() -> None:
 
 def test_restarting_is_a_function_of_its_arguments() -> None:
     torch.manual_seed(0)
-    q, latents = Quantizer(64, 3, 5), (torch.randn(2, 8, 16, 16), GRIDS)
+    q = Quantizer(64, 3, 5)
+    latents = (torch.randn(2, 8, 16, 16), GRIDS)
     used = torch.arange(64) % 3 > 0
-    first, second = copy.deepcopy(q), copy.deepcopy(q)
+    first = copy.deepcopy(q)
+    second = copy.deepcopy(q)
     for number, one in enumerate((first, second)):
         torch.manual_seed(number)  # the global state plays no part
         restart_unused_codes(one, used, latents, torch.Generator().manual_seed(5))
@@ -74,8 +80,10 @@ def test_restarting_is_a_function_of_its_arguments() -> None:
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 def test_fitting_and_restarting_on_a_gpu_do_what_the_cpu_does() -> None:
     torch.manual_seed(0)
-    q, features = Quantizer(64, 3, 5), torch.randn(2, 8, 16, 16)
-    twin, errors = copy.deepcopy(q).cuda(), []
+    q = Quantizer(64, 3, 5)
+    features = torch.randn(2, 8, 16, 16)
+    twin = copy.deepcopy(q).cuda()
+    errors = []
     for one, latent in ((q, features), (twin, features.cuda())):
         generator = torch.Generator().manual_seed(0)
         errors.append(fit_codebooks(one, [(latent, GRIDS)], 3, generator))

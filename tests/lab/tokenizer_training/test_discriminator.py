@@ -43,7 +43,8 @@ def test_a_image_is_judged_the_same_in_any_company() -> None:
 
 
 def test_hinge_losses_by_hand() -> None:
-    real, drawn = torch.tensor([2.0, 0.5, -1.0]), torch.tensor([-3.0, 0.0, 1.0, -0.5])
+    real = torch.tensor([2.0, 0.5, -1.0])
+    drawn = torch.tensor([-3.0, 0.0, 1.0, -0.5])
     # (0 + 0.5 + 2) / 3 and (0 + 1 + 2 + 0.5) / 4
     assert float(discriminator_loss(real, drawn)) == pytest.approx((2.5 / 3 + 3.5 / 4) / 2)
     assert float(discriminator_loss(torch.zeros(2), torch.zeros(2))) == 1
@@ -69,7 +70,8 @@ def test_it_learns_to_tell_photographs_from_blurred_ones(sample_images: list[Nam
     assert losses[0] == pytest.approx(1, abs=0.2)
     assert losses[-1] < 0.2
     with torch.no_grad():
-        real, drawn = discriminator(pixels), discriminator(blurred)
+        real = discriminator(pixels)
+        drawn = discriminator(blurred)
     assert (real.mean((1, 2, 3)) > drawn.mean((1, 2, 3))).all()
 
 
@@ -79,7 +81,8 @@ def test_the_adaptive_weight_makes_both_pull_alike() -> None:
     last = decoder[-1].weight
     assert isinstance(last, nn.Parameter)
     discriminator = Discriminator(AdversarialSettings(channels=4, layers=1))
-    features, target = torch.randn(2, 4, 16, 16), torch.randn(2, 3, 16, 16)
+    features = torch.randn(2, 4, 16, 16)
+    target = torch.randn(2, 3, 16, 16)
 
     def losses() -> tuple[Tensor, Tensor]:
         drawn = decoder(features)

@@ -20,7 +20,8 @@ from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
 
 def test_psnr_of_known_errors() -> None:
-    black, grey = np.zeros((8, 8, 3), np.uint8), np.full((8, 8, 3), 51, np.uint8)
+    black = np.zeros((8, 8, 3), np.uint8)
+    grey = np.full((8, 8, 3), 51, np.uint8)
     assert mse(black, grey) == 51**2
     assert psnr_db(51**2) == pytest.approx(20 * np.log10(5))
 
@@ -94,7 +95,8 @@ def test_the_frechet_distance_needs_more_photographs_than_features(
     colours = FeatureNetwork("colours", 3, lambda pixels: pixels.mean((2, 3)))
     few = evaluate(tokenizer, sample_images[:3], 256, features=colours)
     assert (few.frechet_distance, few.frechet_features) == (None, "colours")
-    real, drawn = [], []
+    real = []
+    drawn = []
     for photo in sample_images:
         schedule, rgb = resize_to_schedule(photo, 256)
         grids = schedule.grids[:12]
@@ -134,7 +136,9 @@ def test_usage_is_that_of_counting_single_codes() -> None:
     counts = torch.zeros(5, 9, dtype=torch.long)  # two scales more than the codes have
     for codes in batches:
         count_codes(counts, codes, GRIDS)
-    usage, every, start = codebook_usage(counts), torch.cat(batches), 0
+    usage = codebook_usage(counts)
+    every = torch.cat(batches)
+    start = 0
     for scale, (height, width) in enumerate(GRIDS):
         part = every[:, start : start + height * width].flatten().tolist()
         assert counts[scale].tolist() == [part.count(code) for code in range(9)]

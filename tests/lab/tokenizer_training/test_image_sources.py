@@ -258,7 +258,9 @@ def test_a_missing_file_of_a_table_raises(tmp_path: Path) -> None:
 def test_files_are_sorted_by_name_and_equal_ones_kept_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one, two, three = jpeg(1), jpeg(1) + b"\0", jpeg(2) + b"two more"
+    one = jpeg(1)
+    two = jpeg(1) + b"\0"
+    three = jpeg(2) + b"two more"
     files = {"b/1.jpg": one, "a/2.jpg": two, "a/0.JPEG": three, "c/3.jpg": one}
     files |= {"b/4.jpg": b"x" * len(two), "a/notes.txt": b"no image"}
     for name, data in files.items():
@@ -281,7 +283,8 @@ class Hashed:
     """Counts the files that are read to distinguish them."""
 
     def __init__(self, original: Any) -> None:
-        self.original, self.count = original, 0
+        self.original = original
+        self.count = 0
 
     def __call__(self, *args: Any) -> Any:
         self.count += 1

@@ -127,14 +127,16 @@ def test_with_equal_weights_the_draw_is_that_of_whole_numbers(tmp_path: Path) ->
         photo = images[int(rng.integers(len(images)))]
         assert np.array_equal(crop, random_crop(photo, schedule.image_size(256), rng))
     same = weighted(images, [3.0] * 5)
-    a, b = np.random.default_rng(1), np.random.default_rng(1)
+    a = np.random.default_rng(1)
+    b = np.random.default_rng(1)
     assert [same._sampler.sample(a) for _ in range(99)] == b.integers(5, size=99).tolist()
 
 
 @pytest.mark.parametrize("weights", [[1, 2, 3, 4, 0.5], [1e-9, 1, 1, 1, 1], [1, 1, 1, 1, 1e3]])
 def test_images_are_drawn_by_their_weights(tmp_path: Path, weights: list[float]) -> None:
     images = weighted(open_noise(tmp_path, [(4, 4)] * 5), weights)
-    rng, count = np.random.default_rng(0), 40_000
+    rng = np.random.default_rng(0)
+    count = 40_000
     drawn = np.bincount([images._sampler.sample(rng) for _ in range(count)], minlength=5)
     expected = np.array(weights) / sum(weights) * count
     chi_square = ((drawn - expected) ** 2 / expected).sum()
@@ -146,7 +148,8 @@ def test_images_are_drawn_by_their_weights(tmp_path: Path, weights: list[float])
 
 def test_those_that_decode_keep_their_shares(tmp_path: Path) -> None:
     images = weighted(open_noise(tmp_path, [(4, 4)] * 4, broken=[1]), [1, 5, 2, 3])
-    rng, count = np.random.default_rng(0), 6_000
+    rng = np.random.default_rng(0)
+    count = 6_000
     names = [images.draw(rng).name for _ in range(count)]
     drawn = np.array([names.count(f"{n:03d}.png") for n in (0, 2, 3)])
     expected = np.array([1, 2, 3]) / 6 * count

@@ -245,7 +245,8 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     tree |= {"evaluate_every": 3, "sample_every": 3}
     steps = {"branch_steps": 1, "joint_steps": 3, "decoder_steps": 1}
     train(tree, tmp_path / "whole", **steps)
-    original, measured = training.evaluate, list[int]()
+    original = training.evaluate
+    measured = list[int]()
 
     def killed(*args: Any, **kwargs: Any) -> Any:
         measured.append(args[2])
@@ -273,7 +274,8 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     assert first == second
     assert [quality["level"] for quality in first] == [256, 512]
     # Steps count from the start of the first stage.
-    output, log = grid.parents[1], log_of(folders[1])
+    output = grid.parents[1]
+    log = log_of(folders[1])
     assert image_steps(output) == {"samples/reconstructions": [4]}
     curves = read_curves(output)
     for quality in second:
@@ -327,7 +329,8 @@ def test_two_processes_equal_one_with_the_same_images(
 
 @pytest.mark.integration
 def test_two_passes_equal_one_with_the_same_images(tiny_training: Tree, tmp_path: Path) -> None:
-    logs, steps = [], {"branch_steps": 2, "joint_steps": 1, "decoder_steps": 1}
+    logs = []
+    steps = {"branch_steps": 2, "joint_steps": 1, "decoder_steps": 1}
     for passes in (1, 2):
         folder = tmp_path / str(passes)
         train(tiny_training, folder, gradient_accumulation=passes, batch_size=4 // passes, **steps)
@@ -349,7 +352,8 @@ def complete(tiny_training: Tree, tmp_path_factory: pytest.TempPathFactory) -> P
 
 
 def test_a_complete_run_trains_no_more(tiny_training: Tree, tmp_path: Path, complete: Path) -> None:
-    before, log = weights(complete), log_of(complete)
+    before = weights(complete)
+    log = log_of(complete)
     shutil.copytree(complete, tmp_path / "run")
     after = train(tiny_training, tmp_path / "run", **SHORT)
     assert all(torch.equal(before[name], after[name]) for name in before)

@@ -151,7 +151,8 @@ GROUPS = np.array([0, 0, 0, 1, 4, 4, 4, 4, 7, 7], np.int32)
 def test_grouped_draws_keep_to_the_weights(equal: bool) -> None:
     weights = np.ones(10) if equal else np.array([1, 2, 0, 5, 1, 1, 3, 1, 0, 2], np.float64)
     draw = WeightedSampler(weights, GROUPS)
-    rng, near = np.random.default_rng(0), np.random.default_rng(1)
+    rng = np.random.default_rng(0)
+    near = np.random.default_rng(1)
     counts = np.bincount([draw.sample(rng, near) for _ in range(30_000)], minlength=10)
     np.testing.assert_allclose(counts / 30_000, weights / weights.sum(), atol=0.015)
     assert not counts[weights == 0].any()
@@ -174,7 +175,8 @@ def test_equal_states_stay_in_one_group() -> None:
 @pytest.mark.parametrize("weights", [np.ones(50), np.linspace(1, 2, 50)])
 def test_one_group_is_drawn_from_as_without_groups(weights: np.ndarray) -> None:
     draw = WeightedSampler(weights, np.zeros(50, np.int32))
-    one, other = np.random.default_rng(3), np.random.default_rng(3)
+    one = np.random.default_rng(3)
+    other = np.random.default_rng(3)
     near = np.random.default_rng(9)
     assert [draw.sample(one, near) for _ in range(99)] == [draw.sample(other) for _ in range(99)]
     if np.ptp(weights) == 0:

@@ -83,7 +83,8 @@ def test_zero_for_equal_images_symmetric_and_of_each_image(
     pixels = to_unit(crops)
     assert distance(pixels, pixels).flatten().tolist() == [0, 0, 0]
     other = pixels.flip(0)
-    forward, backward = distance(pixels, other).flatten(), distance(other, pixels).flatten()
+    forward = distance(pixels, other).flatten()
+    backward = distance(other, pixels).flatten()
     assert forward.shape == (3,)
     assert forward.dtype == torch.float32
     assert float(forward[0]) > 0.01
@@ -119,7 +120,8 @@ def warped(rgb: Pixels, amount: int) -> Pixels:
 def test_the_worse_a_photograph_the_further(
     efficientnet: PerceptualDistance, crops: list[Pixels], worsen: Callable[[Pixels, int], Pixels]
 ) -> None:
-    pixels, last = to_unit(crops), torch.zeros(3)
+    pixels = to_unit(crops)
+    last = torch.zeros(3)
     for amount in (2, 4, 8, 15):
         found = efficientnet(to_unit([worsen(crop, amount) for crop in crops]), pixels)
         assert (found > last).all(), amount
@@ -144,7 +146,8 @@ def test_gradients_reach_the_image_and_not_the_network(
 
 
 def test_autocast_changes_little(distance: PerceptualDistance, crops: list[Pixels]) -> None:
-    pixels, drawn = to_unit(crops[:1]), to_unit([noisy(crops[0], 15)])
+    pixels = to_unit(crops[:1])
+    drawn = to_unit([noisy(crops[0], 15)])
     with torch.autocast("cpu", dtype=torch.bfloat16):
         rough = distance(drawn, pixels)
     torch.testing.assert_close(rough.float(), distance(drawn, pixels), rtol=0.05, atol=0)
@@ -157,7 +160,8 @@ def lpips(network: nn.Module, a: Tensor, b: Tensor) -> list[float]:
     scale = torch.tensor([0.458, 0.448, 0.450]).double()[:, None, None]
     distances = []
     for pair in zip(a, b, strict=True):
-        x, total = (torch.stack(pair).double() / 127.5 - 1 - shift) / scale, 0.0
+        x = (torch.stack(pair).double() / 127.5 - 1 - shift) / scale
+        total = 0.0
         for index in range(30):
             layer = f"net.slice{1 + sum(index > end for end in AFTER)}.{index}"
             if index in POOLS:

@@ -14,7 +14,8 @@ from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 def odd(sample_images: list[NamedImage]) -> list[NamedImage]:
     """A square, a very tall and a very wide image."""
     rgb = sample_images[0].rgb
-    tall, wide = np.ascontiguousarray(rgb[:, 100:220]), np.ascontiguousarray(rgb[60:200])
+    tall = np.ascontiguousarray(rgb[:, 100:220])
+    wide = np.ascontiguousarray(rgb[60:200])
     name = "a/name/in/日本語/and far too long for what is below one small image, really.jpg"
     return [sample_images[0], NamedImage(name, tall), NamedImage("wide", wide)]
 

@@ -85,7 +85,8 @@ def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
     tokenizer = {"semantic_encoder": "siglip2", "siglip2": sizes | {"num_patches": 16}}
     tokenizer |= {"teacher_dim": 16}
     published = siglip2.read(siglip2_folder)[1].state_dict()
-    moved, stored = [], []
+    moved = []
+    stored = []
     for scale, checkpointing in ((1e-9, False), (0.1, False), (0.1, True)):
         learning = {"branch_steps": 2, "joint_steps": 2, "decoder_steps": 2, "warmup_steps": 0}
         learning |= {"semantic_learning_rate_scale": scale, "bfloat16": True}
@@ -313,7 +314,8 @@ def test_a_small_cache_is_reported(
     tiny_training: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ImageDataset, "group_bytes", 9 * 2**20)
-    ranks, found = Ranks(0, 1, torch.device("cpu")), []
+    ranks = Ranks(0, 1, torch.device("cpu"))
+    found = []
     for cache_mib in (4 * 3 * 9 - 1, 4 * 3 * 9):
         learning = {"batch_size": 4, "gradient_accumulation": 3}
         plan = recipe(tiny_training, tmp_path, learning=learning, cache_mib=cache_mib)

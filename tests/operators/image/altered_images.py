@@ -11,11 +11,13 @@ def tile_watermark(
 ) -> Image.Image:
     """Repeat a translucent word all over the image. A white page needs another ``colour``."""
     size = round(min(image.size) * rng.uniform(0.05, 0.1))
-    font, text = ImageFont.load_default(size), str(rng.choice(AGENCIES))
+    font = ImageFont.load_default(size)
+    text = str(rng.choice(AGENCIES))
     side = 2 * max(image.size)
     mask = Image.new("L", (side, side))
     opacity = round(255 * rng.uniform(0.3, 0.6))
-    step_x, step_y = round(font.getlength(text) * 1.4), round(size * rng.uniform(2.5, 4))
+    step_x = round(font.getlength(text) * 1.4)
+    step_y = round(size * rng.uniform(2.5, 4))
     for row, y in enumerate(range(0, side, step_y)):
         for x in range(-(row % 2) * step_x // 2, side, step_x):
             ImageDraw.Draw(mask).text((x, y), text, opacity, font, stroke_width=size // 30)
@@ -30,7 +32,8 @@ def sign(image: Image.Image, text: str, corner: str = "rb") -> Image.Image:
     size = min(image.size) // 24
     x = size // 2 if corner[0] == "l" else image.width - size // 2
     y = size // 2 if corner[1] == "t" else image.height - size // 2
-    signed, font = image.copy(), ImageFont.load_default(size)
+    signed = image.copy()
+    font = ImageFont.load_default(size)
     ImageDraw.Draw(signed).text(
         (x, y), text, "white", font, corner, stroke_width=1, stroke_fill="black"
     )
@@ -40,7 +43,8 @@ def sign(image: Image.Image, text: str, corner: str = "rb") -> Image.Image:
 def make_collage(images: list[Image.Image], rng: np.random.Generator) -> Image.Image:
     """Arrange 2 to 4 of four images in a grid, with or without white gaps."""
     columns, rows = ((2, 1), (1, 2), (3, 1), (2, 2))[rng.integers(4)]
-    gap, side = int(rng.choice([0, 6])), 320
+    gap = int(rng.choice([0, 6]))
+    side = 320
     size = (columns * (side + gap) - gap, rows * (side + gap) - gap)
     collage = Image.new("RGB", size, "white")
     for number, image in enumerate(images[: columns * rows]):

@@ -70,7 +70,8 @@ def test_domains_and_urls(tmp_path: Path, url: str, kind: str | None) -> None:
 
 
 def test_any_image_or_the_metadata_fail_a_row(tmp_path: Path) -> None:
-    md5, sha256 = hashlib.md5(b"a").hexdigest(), hashlib.sha256(b"b").hexdigest()
+    md5 = hashlib.md5(b"a").hexdigest()
+    sha256 = hashlib.sha256(b"b").hexdigest()
     blocklist = write_lists(
         tmp_path, md5=["f" * 32, f"{md5.upper()}  a.jpg"], sha256=[sha256], domains=["example.com"]
     )
@@ -91,7 +92,8 @@ def test_any_image_or_the_metadata_fail_a_row(tmp_path: Path) -> None:
 
 
 def test_pdq_finds_altered_copies_but_no_other_or_plain_images(tmp_path, photos: Path) -> None:
-    cat, plain = Image.open(photos / "chelsea.png"), Image.new("RGB", (300, 200), "grey")
+    cat = Image.open(photos / "chelsea.png")
+    plain = Image.new("RGB", (300, 200), "grey")
     matcher = write_lists(tmp_path, pdq=[f"{pdq_of(cat)},100,cat.png", pdq_of(plain)]).open()
     copies = [cat, cat.resize((300, 200)), cat.convert("L"), cat.rotate(90, expand=True)]
     copies.append(cat.transpose(Image.Transpose.FLIP_LEFT_RIGHT))
@@ -107,7 +109,8 @@ def test_the_index_finds_exactly_the_hashes_within_the_distance(tmp_path: Path) 
     write_lists(tmp_path, pdq=[entry.tobytes().hex() for entry in entries])
     arrays = prepared_lists.open_list("pdq", str(tmp_path / "pdq"))
     for number, entry in enumerate(entries[:200]):
-        bits, distance = np.unpackbits(entry), 28 + number % 6
+        bits = np.unpackbits(entry)
+        distance = 28 + number % 6
         evenly = np.argsort(np.arange(256) % 16, kind="stable")  # the worst case for the index
         bits[(evenly if number % 5 == 0 else rng.permutation(256))[:distance]] ^= 1
         for limit in (29, 31):
@@ -116,7 +119,8 @@ def test_the_index_finds_exactly_the_hashes_within_the_distance(tmp_path: Path) 
 
 
 def test_a_list_is_read_once_until_it_changes(tmp_path, list_cache: Path, monkeypatch) -> None:
-    reads, read = [], prepared_lists._read_entries
+    reads = []
+    read = prepared_lists._read_entries
     monkeypatch.setattr(prepared_lists, "_read_entries", lambda *a: reads.append(a) or read(*a))
     blocklist = write_lists(tmp_path, domains=[f"{n}.example" for n in range(1000)])
     identity = blocklist.identity
@@ -135,7 +139,8 @@ def test_a_list_is_read_once_until_it_changes(tmp_path, list_cache: Path, monkey
 def test_several_compressed_and_empty_files(tmp_path: Path) -> None:
     (tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"\xef\xbb\xbfexample.com\r\n"))
     (tmp_path / "empty").touch()
-    empty, packed = str(tmp_path / "empty"), str(tmp_path / "a.txt.gz")
+    empty = str(tmp_path / "empty")
+    packed = str(tmp_path / "a.txt.gz")
     matcher = Blocklist(domains=(empty, packed), pdq=empty).open()
     assert matcher.match_url("http://example.com/a.jpg") == "domains"
     assert not prepared_lists.contains_near(matcher.lists["pdq"][0], np.zeros((1, 32), "u1"), 31)

@@ -133,7 +133,8 @@ def test_images_have_little_plain_ground(assets: Path) -> None:
         "mx_nikon_d3100_leaf.jpg",  # a leaf on even snow
         "mdn_painted.jpg",  # a hand before a yellow wall
     }
-    page, space = plain["tesseract_phototest.tif"], plain["skimage_hubble_deep_field.jpg"]
+    page = plain["tesseract_phototest.tif"]
+    space = plain["skimage_hubble_deep_field.jpg"]
     assert page.background_fraction > 0.7
     assert page.background_luma == 255
     assert space.background_luma < 20
@@ -246,7 +247,8 @@ def test_padding_is_cropped(images: dict[str, Pixels], sides, colour) -> None:
 
 
 def test_what_may_belong_to_an_image_is_not_cropped(images: dict[str, Pixels]) -> None:
-    rgb, red = images[NAMES[0]], np.full((100, 450, 3), COLOURS[2], np.uint8)
+    rgb = images[NAMES[0]]
+    red = np.full((100, 450, 3), COLOURS[2], np.uint8)
     for image in (
         padded(rgb, (0.2, 0, 0, 0), COLOURS[0])[0],  # the text of a meme may follow
         padded(rgb, (0.2, 0.2, 0.2, 0.2), COLOURS[1])[0],  # a book on a white background

@@ -28,7 +28,8 @@ def drawing(seed: int) -> Pixels:
     rng = np.random.default_rng(seed)
     page = np.full((480, 640, 3), 255, np.uint8)
     for _ in range(12):
-        (x, y), (w, h) = rng.integers(0, (480, 380)), rng.integers(40, (140, 90))
+        (x, y) = rng.integers(0, (480, 380))
+        (w, h) = rng.integers(40, (140, 90))
         fill = [float(v) for v in rng.integers(90, 256, 3)]
         cv2.rectangle(page, (int(x), int(y)), (int(x + w), int(y + h)), fill, -1)
         cv2.rectangle(page, (int(x), int(y)), (int(x + w), int(y + h)), (0, 0, 0), 2)
@@ -46,7 +47,8 @@ def test_the_formulas(rgb: Pixels) -> None:
     """At a size that is not reduced, against the definitions in floating point."""
     score = colour_scores(rgb)
     red, green, blue = (rgb[..., i].astype(float) for i in range(3))
-    red_green, yellow_blue = red - green, (red + green) / 2 - blue
+    red_green = red - green
+    yellow_blue = (red + green) / 2 - blue
     spread = np.hypot(red_green.std(), yellow_blue.std())
     mean = np.hypot(red_green.mean(), yellow_blue.mean())
     assert score.colourfulness == pytest.approx(spread + 0.3 * mean, abs=1e-6)

@@ -17,7 +17,8 @@ BOX = (500, 300, 1100, 900)
 
 def cropped(width: int = 1600, height: int = 1200, crop: str | None = None) -> dict[str, Any]:
     """Return an image with the box, cropped to a square."""
-    image, file = Image.new("RGB", (width, height), "navy"), io.BytesIO()
+    image = Image.new("RGB", (width, height), "navy")
+    file = io.BytesIO()
     image.paste("red", BOX)
     image.save(file, "JPEG", quality=95)
     return LevelImage(256, 95, 0.5, ((256, 256),)).of_file(file.getvalue(), crop)
@@ -89,7 +90,8 @@ def test_coordinates_that_cannot_follow_are_errors(text: str, type_: str) -> Non
 
 
 def test_boxes_are_cut_and_need_one_size_of_images() -> None:
-    text, image = '"bbox_2d": [0, 0, 1600, 1200]', cropped()
+    text = '"bbox_2d": [0, 0, 1600, 1200]'
+    image = cropped()
     assert move_coordinates([text], [image, image], "auto") == ['"bbox_2d": [0, 0, 256, 256]']
     with pytest.raises(DecodeError, match="the images differ in size"):
         move_coordinates([text], [image, cropped(2000, 2000)], "auto")

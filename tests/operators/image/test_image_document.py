@@ -75,7 +75,8 @@ def test_turned_over_the_image_comes_first_and_only_the_text_has_loss():
 
 
 def test_tasks_may_be_mixed_in_a_batch():
-    captions, images = batch([flat(256)] * 2, "t2i"), batch([flat(256)] * 2, "i2t")
+    captions = batch([flat(256)] * 2, "t2i")
+    images = batch([flat(256)] * 2, "i2t")
     rows = ImageText()(pa.concat_tables([images, captions])).to_pylist()
     kinds = [[segment["kind"] for segment in row["segments"]] for row in rows]
     assert kinds == [["image", "text"]] * 2 + [["text", "image"]] * 2
@@ -103,7 +104,8 @@ def test_prompts_are_drawn_per_sample_whatever_the_batch():
 
 @pytest.mark.parametrize("task", ["t2i", "i2t"])
 def test_text_in_the_image_is_joined_in_where_there_is_any(task):
-    texts, ocr = ["a sign", "a {wall}", None, "", None], ["STOP {0} %s", None, "EXIT", "", None]
+    texts = ["a sign", "a {wall}", None, "", None]
+    ocr = ["STOP {0} %s", None, "EXIT", "", None]
     rows = ImageText(text=WITH_OCR)(batch([flat(256)] * 5, task, text=texts, ocr_text=ocr))
     found = []
     for row in rows.to_pylist():

@@ -29,7 +29,8 @@ def scores(model: str, images: list[Image.Image | None]) -> pa.Table:
 
 
 def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, photos: Path) -> None:
-    names, rng = ("rocket.jpg", "chelsea.png", "coffee.png", "china.jpg"), np.random.default_rng(0)
+    names = ("rocket.jpg", "chelsea.png", "coffee.png", "china.jpg")
+    rng = np.random.default_rng(0)
     clean = [Image.fromarray(decode((photos / name).read_bytes(), 512).rgb) for name in names]
     marked = [tile_watermark(image, rng) for image in clean[:3]]
     result = scores(siglip2, [*clean, *marked, make_collage(clean, rng)])

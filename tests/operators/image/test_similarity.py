@@ -105,10 +105,8 @@ def test_the_text_that_was_made_is_scored_on_the_same_scale(
 ) -> None:
     given = rows(CaptionSimilarity(ImageFeatures(model)), images, CAPTIONS)
     made = given.rename_columns([{"caption": "text"}.get(n, n) for n in given.column_names])
-    before, after = (
-        CaptionSimilarity(ImageFeatures(model)),
-        CaptionSimilarity(ImageFeatures(model), of="text"),
-    )
+    before = CaptionSimilarity(ImageFeatures(model))
+    after = CaptionSimilarity(ImageFeatures(model), of="text")
     assert after.writes.names == ["text_similarity", "text_generality"]
     scores = before(given)["caption_similarity"].to_pylist()
     assert after(made)["text_similarity"].to_pylist() == scores

@@ -88,7 +88,8 @@ def test_a_watermark_line_is_read_back(
 ) -> None:
     rgb = read(photos / "coffee.png")
     marked = written(rgb, "© Harbour Stock 2031", (150, 330), 32, opacity)
-    (row,), (found,) = rows(reader, [marked]), rows(detector, [marked])
+    (row,) = rows(reader, [marked])
+    (found,) = rows(detector, [marked])
     assert "Harbour Stock 2031" in str(row["ocr_text"])
     assert row["num_text_boxes"] == 1
     assert 0.02 < float(str(row["text_fraction"])) < 0.1
@@ -136,7 +137,8 @@ def test_slivers_are_read_without_fuss(reader: TextInImage, shape: tuple[int, in
 
 
 def box(left: float, top: float, width: float, height: float) -> np.ndarray:
-    right, bottom = left + width, top + height
+    right = left + width
+    bottom = top + height
     return np.array([[left, top], [right, top], [right, bottom], [left, bottom]], float)
 
 

@@ -117,7 +117,8 @@ def test_pickles_without_its_weights(topics: Topics, images: list[Pixels | None]
 def test_carried_embeddings_are_those_of_the_prompts_told() -> None:
     with safe_open(TOPIC_EMBEDDINGS, "pt") as file:
         prompts_in_file = json.loads(file.metadata()["topics"])
-        labels, topics = file.get_tensor("labels"), file.get_tensor("topics")
+        labels = file.get_tensor("labels")
+        topics = file.get_tensor("topics")
     assert prompts_in_file == {topic: list(prompts) for topic, prompts in TOPICS.items()}
     assert list(prompts_in_file) == list(TOPICS)
     assert labels.shape == (1000, 384)
@@ -130,7 +131,8 @@ def test_carried_embeddings_are_those_of_the_prompts_told() -> None:
 
 def test_embeddings_of_ones_own(tmp_path: Path, images: list[Pixels | None]) -> None:
     with safe_open(TOPIC_EMBEDDINGS, "pt") as file:
-        labels, topics = file.get_tensor("labels"), file.get_tensor("topics")
+        labels = file.get_tensor("labels")
+        topics = file.get_tensor("topics")
     own = tmp_path / "own.safetensors"
     save_file(
         {"labels": labels, "topics": topics[[2, 4]]},

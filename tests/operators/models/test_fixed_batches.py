@@ -27,7 +27,8 @@ def test_rows_keep_their_place_and_batches_their_shape() -> None:
 
 
 def test_batches_follow_the_device_and_their_padding_is_counted() -> None:
-    sizes, rows = [], [np.zeros(3)] * 40
+    sizes = []
+    rows = [np.zeros(3)] * 40
 
     def forward(batch: Tensor) -> Tensor:
         sizes.append(len(batch))

@@ -53,12 +53,15 @@ def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
     folded = mobilenets.load_nima()
 
     def normalised(x: torch.Tensor, norm: str) -> torch.Tensor:
-        mean, variance = original[f"{norm}.running_mean"], original[f"{norm}.running_var"]
-        weight, bias = original[f"{norm}.weight"], original[f"{norm}.bias"]
+        mean = original[f"{norm}.running_mean"]
+        variance = original[f"{norm}.running_var"]
+        weight = original[f"{norm}.weight"]
+        bias = original[f"{norm}.bias"]
         return torch.nn.functional.batch_norm(x, mean, variance, weight, bias, eps=1e-3).clamp(0, 6)
 
     def reference(x: torch.Tensor) -> torch.Tensor:
-        conv, pad = torch.nn.functional.conv2d, torch.nn.functional.pad
+        conv = torch.nn.functional.conv2d
+        pad = torch.nn.functional.pad
         x = normalised(conv(pad(x, (0, 1, 0, 1)), original["conv1.weight"], stride=2), "bn1")
         for i in range(13):
             kernel = original[f"dw.{i}.weight"]

@@ -45,7 +45,8 @@ def test_a_model_is_loaded_again_when_its_files_change(
     shutil.copytree(clip.removeprefix("local-dir:"), tmp_path / "copy")
     encoder = ImageFeatures(str(tmp_path / "copy"))
     assert encoder.identity == ImageFeatures(clip).identity
-    before, weights = features(encoder, images), tmp_path / "copy/open_clip_model.safetensors"
+    before = features(encoder, images)
+    weights = tmp_path / "copy/open_clip_model.safetensors"
     save_file({name: tensor + 1 for name, tensor in load_file(weights).items()}, weights)
     assert encoder.identity != ImageFeatures(clip).identity
     assert not np.allclose(features(encoder, images), before)

@@ -17,7 +17,8 @@ def test_direction_of_an_edit(model, photos):
     )
     encoder = ImageFeatures(model)
     operator = EditSimilarity(encoder)
-    outputs, inputs = [coffee, cat, cat, coffee], [cat, cat, None, cat]
+    outputs = [coffee, cat, cat, coffee]
+    inputs = [cat, cat, None, cat]
     batch = pa.table(
         {
             "image": to_struct(outputs),

@@ -35,7 +35,8 @@ def compare(before, *outputs, mask=None):
 def test_movements_and_changes_are_separated(china):
     height, width = china.shape[:2]
     edited = china.copy()
-    edited[100:200, 100:200], edited[300:350, 400:500] = (200, 0, 0), (0, 0, 200)
+    edited[100:200, 100:200] = (200, 0, 0)
+    edited[300:350, 400:500] = (0, 0, 200)
     shifted = np.pad(edited, ((0, 0), (3, 0), (0, 0)), mode="edge")[:, :width]
     matrix = cv2.getRotationMatrix2D((width / 2, height / 2), 0, 1.02)
     zoomed = cv2.warpAffine(edited, matrix, (width, height), borderMode=cv2.BORDER_REPLICATE)

@@ -25,12 +25,14 @@ def ngrams(words: list[str]) -> set[tuple[str, ...]]:
 def test_the_estimate_has_the_error_of_independent_hash_functions() -> None:
     draw = random.Random(5)
     vocabulary = [f"{number:x}" for number in range(3000)]
-    errors, variances = [], []
+    errors = []
+    variances = []
     for _ in range(400):
         words = draw.choices(vocabulary, k=draw.choice([8, 50, 400]))
         other = [draw.choice(vocabulary) if draw.random() < 0.04 else word for word in words]
         other = other[draw.randrange(len(words) // 4) :]
-        ours, theirs = ngrams(words), ngrams(other)
+        ours = ngrams(words)
+        theirs = ngrams(other)
         exact = len(ours & theirs) / len(ours | theirs)
         errors.append(similarity(" ".join(words), " ".join(other)) - exact)
         variances.append(exact * (1 - exact) / VALUES)
@@ -84,7 +86,8 @@ def test_chats_are_compared_by_what_distinguishes_them() -> None:
         return float(np.equal(*(np.frombuffer(row, np.uint16) for row in rows)).mean())
 
     long = " ".join(f"rule{number}" for number in range(400))
-    good, bad = "The film was a delight.", "I left after ten minutes."
+    good = "The film was a delight."
+    bad = "I left after ten minutes."
     assert chat_similarity((f"{long} {good}", "Done."), (f"{long} {bad}", "Done.")) < 0.4
     assert chat_similarity((f"{good} {long}", "Done."), (f"{bad} {long}", "Done.")) < 0.4
     system = {"role": "system", "content": long}

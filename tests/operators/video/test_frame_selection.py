@@ -199,7 +199,8 @@ def test_too_few_frames_is_a_verdict_that_keeps_the_candidates() -> None:
 
 
 def test_flow_is_asked_for_once_and_at_most_once_for_a_pair() -> None:
-    flow, rule = Steps(), Marked()
+    flow = Steps()
+    rule = Marked()
     clips = [marked("soo"), None, marked("ox")]
     selection(flow=flow, rule=rule)(table(clips))
     assert flow.asked == [2 * 3 + 2 * 2]
@@ -265,7 +266,8 @@ def test_kept_frames_are_cut_to_the_schedule(photo: Pixels) -> None:
 
 def test_frames_of_a_clip_that_changes_its_size(photo: Pixels) -> None:
     """Recorded streams do: all are cut alike, and the smallest decides whether it is enough."""
-    large, small = np.ascontiguousarray(photo[:400, :500]), np.ascontiguousarray(photo[:320, :400])
+    large = np.ascontiguousarray(photo[:400, :500])
+    small = np.ascontiguousarray(photo[:320, :400])
     frames = [Frame(0.0, large, 0.1, small), Frame(2.0, small, 2.1, large)]
     every = Marked()
     done = FrameSelection(level=256, flow=DIS, rule=every, min_frames=1)(table([frames]))

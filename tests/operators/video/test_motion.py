@@ -53,7 +53,8 @@ def scores(operator: Motion, batch: pa.Table) -> list[float | None]:
 
 
 def test_speed_is_per_second(photo: Pixels) -> None:
-    slow, fast = shifting(photo, 4, 0.25), shifting(photo, 4, 0.125)
+    slow = shifting(photo, 4, 0.25)
+    fast = shifting(photo, 4, 0.125)
     still = shifting(photo, 0, 0.125)
     of_slow, of_fast, of_still = scores(Motion(flow=DIS), table([slow, fast, still]))
     assert of_slow == pytest.approx(16, rel=0.05)
@@ -85,7 +86,8 @@ def test_raft_only_measures_what_dis_cannot_align(photo: Pixels) -> None:
 
 
 def test_the_mean_over_the_frames_that_have_a_partner(photo: Pixels) -> None:
-    fast, still = shifting(photo, 4, 0.125, 1)[0], shifting(photo, 0, 0.125, 1)[0]
+    fast = shifting(photo, 4, 0.125, 1)[0]
+    still = shifting(photo, 0, 0.125, 1)[0]
     lonely = Frame(4.0, still.rgb)
     unmoved = Frame(4.0, still.rgb, 4.0, fast.rgb)  # its partner is no later: the clip's last frame
     black = Frame(4.0, np.zeros((256, 320, 3), np.uint8), 4.125, fast.rgb)

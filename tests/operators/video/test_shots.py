@@ -148,7 +148,8 @@ def test_clips_lie_in_their_shots(
     lengths: list[tuple[float, float]], trim_s: float, min_clip_s: float, times: float | None
 ) -> None:
     max_clip_s = times and times * min_clip_s
-    at, cuts = 1.0, []
+    at = 1.0
+    cuts = []
     for shot_s, transition_s in lengths:
         cuts.append(Cut(at + shot_s, at + shot_s + transition_s))
         at = cuts[-1].end_s

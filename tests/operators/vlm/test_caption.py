@@ -226,7 +226,8 @@ def test_another_request_is_sent_again(
 ) -> None:
     caption = endpoint(chat_server)
     changed = dataclasses.replace(caption, **change)
-    [style], [old] = changed.all_styles, caption.all_styles
+    [style] = changed.all_styles
+    [old] = caption.all_styles
     assert changed.prompt_hash(style) != caption.prompt_hash(old)
     caption(rows([noise(0)]))
     changed(rows([noise(0)]))

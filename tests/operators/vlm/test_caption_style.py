@@ -41,7 +41,8 @@ def test_the_first_is_drawn_by_weight_and_the_second_among_the_rest() -> None:
 @pytest.mark.parametrize("count", [1, 2, 3, 4])
 def test_drawn_styles_are_used_by_their_weights(count: int) -> None:
     weights = {"long": 0.6, "short": 0.25, "tags": 0.1, "poem": 0.05}
-    styles, used = drafts(**weights), dict.fromkeys(weights, 0.0)
+    styles = drafts(**weights)
+    used = dict.fromkeys(weights, 0.0)
     for number in range(5_000):
         for filled in draw_styles(styles, str(number), 0, count):
             used[filled.style.name] += filled.weight / 5_000

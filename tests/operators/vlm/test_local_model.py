@@ -12,7 +12,8 @@ from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 
 
 def test_loops():
-    start, sentence = list(range(100, 110)), list(range(8))
+    start = list(range(100, 110))
+    sentence = list(range(8))
     assert is_loop(start + sentence * 3)
     assert is_loop(start + [7] * 18)
     assert not is_loop(start + sentence * 2 + sentence[:-1])

@@ -303,7 +303,8 @@ def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswer
 
 
 def test_equal_requests_are_sent_once(server: Any) -> None:
-    one, other = frame(0), frame(1)
+    one = frame(0)
+    other = frame(1)
     clips = [
         clip(one, other),
         clip(one, other),

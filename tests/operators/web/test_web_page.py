@@ -17,7 +17,8 @@ def page(*members: str | tuple[str | None, str | None]) -> bytes:
         m if isinstance(m, tuple) else (None, m) if m.endswith((".png", ".jpg")) else (m, None)
         for m in members
     ]
-    texts, images = [text for text, _ in pairs], [image for _, image in pairs]
+    texts = [text for text, _ in pairs]
+    images = [image for _, image in pairs]
     return json.dumps({"texts": texts, "images": images}).encode()
 
 

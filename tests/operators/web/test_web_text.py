@@ -54,6 +54,7 @@ def test_failed_rows_stay_as_they_are() -> None:
 
 
 def test_what_is_measured_is_part_of_what_it_writes() -> None:
-    without, with_ = WebText(language=None).writes.names, WebText().writes.names
+    without = WebText(language=None).writes.names
+    with_ = WebText().writes.names
     assert with_ == [*without, "language", "language_score"]
     assert not {"kind", "sha256", "num_turns"} & set(with_)

@@ -155,7 +155,8 @@ def test_without_any_recipe(advice):
 
 def test_the_next_commands_work(capsys):
     Path("images.yaml").write_text(RECIPE)
-    arguments, seen = ["status", "images.yaml", "workspace=moved here"], []
+    arguments = ["status", "images.yaml", "workspace=moved here"]
+    seen = []
     while arguments[0] != "explore":  # which does not end
         seen.append(arguments[0])
         assert main(arguments) == 0
@@ -168,7 +169,8 @@ def test_the_next_commands_work(capsys):
 @pytest.mark.parametrize("kind", OTHER_RECIPES)
 def test_a_file_without_its_kind_or_for_another_command(advice, capsys, kind):
     original = next(path for path in sorted(BUILT_IN.glob("*.yaml")) if check_kind(path) == kind)
-    tree, path = yaml.safe_load(original.read_text()), Path("mine.yaml")
+    tree = yaml.safe_load(original.read_text())
+    path = Path("mine.yaml")
     path.write_text(yaml.safe_dump({key: value for key, value in tree.items() if key != "kind"}))
     command = KINDS[kind].command.split()
     assert main([*command, "mine.yaml"]) == 2

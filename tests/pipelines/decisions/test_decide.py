@@ -89,7 +89,9 @@ def store(storage: Storage, rows: list[Row], source: str, per_part: int) -> list
 def decided(folder: Path, rows: dict[str, list[Row]], config: Decide, per_part: int) -> list[Row]:
     """What `decide` writes, sorted by id."""
     storage = Storage(str(folder))
-    sources, samples, groups = [], [], {}
+    sources = []
+    samples = []
+    groups = {}
     for name, here in rows.items():
         first, *others = store(storage, here, name, per_part)
         sources.append(Source(name=name, kind="folder", path="x"))
@@ -152,7 +154,8 @@ def expected(rows: list[Row], config: Decide) -> list[Row]:
         repeats |= balanced(kept, config.balance)
     decisions = []
     for row in rows:
-        id_, failed = row["sample_id"], row not in fine
+        id_ = row["sample_id"]
+        failed = row not in fine
         reason = failures[id_][0] if failures[id_] else None
         if failed:
             reason = f"{row['failed']}:bad"
@@ -411,7 +414,8 @@ def test_growth_decides_only_parts_whose_columns_have_changed(
 ) -> None:
     """The third part has a copy of a row of the first, and replaces a row of the second."""
     rows = make_rows(1, 60, "a")
-    first, second = rows[0]["sample_id"], rows[20]["sample_id"]
+    first = rows[0]["sample_id"]
+    second = rows[20]["sample_id"]
 
     def update(folder: Path, count: int) -> list[pa.Table]:
         storage = Storage(str(folder))
@@ -439,7 +443,8 @@ def test_growth_decides_only_parts_whose_columns_have_changed(
         return [storage.read_table(record.path(n)) for n in range(len(record.parts))]
 
     update(tmp_path / "grown", 40)
-    origins, write = [], WholeTable.write
+    origins = []
+    write = WholeTable.write
     monkeypatch.setattr(WholeTable, "write", lambda s, o, c: origins.append(o) or write(s, o, c))
     monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", min_parts)
     grown = update(tmp_path / "grown", 60)

@@ -31,7 +31,8 @@ SCHEMA = pa.schema([column("id", pa.string(), "", ""), column("twice", pa.int64(
 
 @dataclass(frozen=True)
 class Numbers:
-    columns, is_remote = ("id", "error"), False
+    columns = ("id", "error")
+    is_remote = False
 
     count: int
 
@@ -49,8 +50,10 @@ class Numbers:
 class Twice:
     """A model that logs its batches, and ends its process at some numbers in each step."""
 
-    reads, writes = ("id", "error"), pa.schema([SCHEMA.field("twice")])
-    version, needs_device = 1, True
+    reads = ("id", "error")
+    writes = pa.schema([SCHEMA.field("twice")])
+    version = 1
+    needs_device = True
 
     log: str
     bad_inputs: tuple[int, ...] = ()
@@ -81,7 +84,8 @@ class Twice:
 
 def run(folder, num_rows, operator, retry=None, **pool):
     """Return the rows of the table."""
-    storage, operators = Storage(str(folder)), (operator,)
+    storage = Storage(str(folder))
+    operators = (operator,)
     phase = Phase(
         table="scores/numbers/twice",
         key="id",
@@ -141,7 +145,8 @@ def test_the_other_rows_are_computed_in_full_batches(tmp_path, stages, num_gpus,
 @pytest.fixture
 def counts(monkeypatch):
     """Replace Ray by a loop that repeats a task after SystemExit. Counts rounds and crashes."""
-    board, counts = Board(), Counter()
+    board = Board()
+    counts = Counter()
 
     @contextmanager
     def watch(key):

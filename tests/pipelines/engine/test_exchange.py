@@ -26,7 +26,8 @@ def write_runs(storage, groups, num_groups):
 @pytest.mark.parametrize("num_groups", [1, 4, 5, 16, 23])
 def test_rows_reach_their_groups_in_order(tmp_path, monkeypatch, num_groups, run_rows):
     monkeypatch.setattr(exchange, "MAX_SECTIONS", 4)
-    storage, requests = Storage(str(tmp_path)), []
+    storage = Storage(str(tmp_path))
+    requests = []
     for name in ("read", "write"):
         plain = getattr(Storage, name)
         monkeypatch.setattr(Storage, name, lambda *a, plain=plain: requests.append(1) or plain(*a))
@@ -46,7 +47,8 @@ def test_a_resumed_pass_only_writes_missing_files(tmp_path, monkeypatch):
     runs = write_runs(storage, np.random.default_rng(0).integers(9, size=(7, 50)), 9)
     sections = gather_groups(storage, "x", runs, 9)
     lost = sections[4].runs[1]
-    data, written = storage.read(lost), []
+    data = storage.read(lost)
+    written = []
     storage.remove(lost)
     monkeypatch.setattr(Storage, "write", lambda _, *file: written.append(file))
     assert gather_groups(storage, "x", runs, 9) == sections

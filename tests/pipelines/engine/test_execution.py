@@ -149,7 +149,8 @@ def log(tmp_path: Path) -> Path:
 
 def test_rows_of_small_parts(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """Workers find out how many rows they have."""
-    storage, log = Storage(str(tmp_path)), tmp_path / "log"
+    storage = Storage(str(tmp_path))
+    log = tmp_path / "log"
     numbers = Numbers((3, 4, 0, 9), at_least=3)  # no row of the first part remains
     record = run_phase(storage, make_phase(Square(str(log)), input=numbers, num_parts=4))
     assert [part.num_rows for part in record.parts] == [0, 1, 0, 6]
@@ -205,7 +206,8 @@ def test_a_second_run_computes_nothing(
 ) -> None:
     storage = Storage(str(tmp_path / "ws"))
     first = run_phase(storage, make_phase(Square(str(log))))
-    before, done = content(tmp_path / "ws"), computed(log)
+    before = content(tmp_path / "ws")
+    done = computed(log)
     assert make_phase(Square(str(log)), unit_rows=16, workers=2).materialize(storage) == first
     assert computed(log) == done
     assert content(tmp_path / "ws") == before
@@ -238,7 +240,8 @@ def test_a_bug_stops_the_run_with_its_traceback_and_keeps_finished_units(
 
 
 def test_the_record_contains_the_costs_of_interrupted_runs(tmp_path: Path, log: Path) -> None:
-    storage, phase = Storage(str(tmp_path / "ws")), make_phase(Square(str(log)))
+    storage = Storage(str(tmp_path / "ws"))
+    phase = make_phase(Square(str(log)))
     units: list[dict[str, Any]] = []
 
     def interrupt(unit: dict[str, Any]) -> None:
@@ -258,7 +261,8 @@ def test_the_record_contains_the_costs_of_interrupted_runs(tmp_path: Path, log: 
 
 
 def test_a_gate_that_admits_more_computes_only_those(tmp_path: Path, log: Path) -> None:
-    storage, operator = Storage(str(tmp_path / "ws")), Square(str(log))
+    storage = Storage(str(tmp_path / "ws"))
+    operator = Square(str(log))
     narrow = make_phase(operator, input=Numbers((23, 0, 9), at_least=8), row_filter="n >= 8")
     run_phase(storage, narrow)
     assert computed(log).total() == 15 + 1
@@ -343,7 +347,8 @@ def test_many_parts_do_not_start_many_processes(tmp_path: Path, log: Path) -> No
 
 
 def test_too_many_failures_stop_the_phase(tmp_path: Path, log: Path) -> None:
-    storage, operator = Storage(str(tmp_path)), Square(str(log))
+    storage = Storage(str(tmp_path))
+    operator = Square(str(log))
     many = {"input": Numbers((600,)), "num_parts": 1, "unit_rows": 50}
     limited = make_phase(operator, max_failed=0.1, **many)
     with pytest.raises(ConfigError, match="rows have failed, more than `max_failed`") as error:

@@ -19,7 +19,8 @@ IDS = sorted(digest(str(number)) for number in range(60))
 def test_rows_are_those_of_a_loop(tmp_path, monkeypatch, files_per_task, count):
     monkeypatch.setattr(part_files, "ROW_GROUP_ROWS", 7)
     monkeypatch.setattr(id_search, "FILES_PER_TASK", files_per_task)
-    storage, draw = Storage(str(tmp_path)), random.Random(count)
+    storage = Storage(str(tmp_path))
+    draw = random.Random(count)
     lists = [None, [], *(draw.sample([*IDS, None], 2) for _ in IDS)]
     tables = {
         "sorted": pa.table({"id": IDS}),

@@ -68,7 +68,8 @@ def test_when_ray_is_faster(monkeypatch, elapsed_s, left_s, num_workers, expecte
 @pytest.mark.usefixtures("ray_session")
 def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
     def run(name):
-        log, storage = tmp_path / f"{name}.log", Storage(str(tmp_path / name))
+        log = tmp_path / f"{name}.log"
+        storage = Storage(str(tmp_path / name))
         phase = replace(make_phase(log, workers=2), operators=(HashWithModel(str(log), 0.0),))
         with this_process(), lazy_session(num_cpus=2):
             record = run_phase(storage, phase)
@@ -103,7 +104,8 @@ run_phase(Storage(sys.argv[1]), make_phase(sys.argv[2], poison=True))
 
 @pytest.mark.usefixtures("ray_session")
 def test_after_a_crash_of_the_command_only_the_row_fails(tmp_path, capsys):
-    storage, log = Storage(str(tmp_path / "ws")), tmp_path / "log"
+    storage = Storage(str(tmp_path / "ws"))
+    log = tmp_path / "log"
     crashed = run_python(CRASH, storage.root, log)
     assert (crashed.returncode, crashed.stderr, computed(log).total()) == (1, "", 5)
     with this_process(), lazy_session():
@@ -118,7 +120,8 @@ def test_an_interruption_is_not_a_crash(tmp_path, monkeypatch, error):
     def interrupt(*_):
         raise error
 
-    storage, phase = Storage(str(tmp_path)), make_phase(tmp_path / "log")
+    storage = Storage(str(tmp_path))
+    phase = make_phase(tmp_path / "log")
     with patch.object(Hash, "__call__", interrupt), pytest.raises(error):
         run_phase(storage, phase)
     monkeypatch.setattr(in_process, "start_ray", pytest.fail)
@@ -139,7 +142,9 @@ class WaitForProgress(Hash):
 
 def check_progress(tmp_path, monkeypatch):
     """Run units of 13 and 9 batches, and return the rows that the progress has shown."""
-    log, shown, add = tmp_path / "log", [], UnitProgress.add
+    log = tmp_path / "log"
+    shown = []
+    add = UnitProgress.add
 
     def note(progress, count):
         add(progress, count)

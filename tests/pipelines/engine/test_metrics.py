@@ -58,7 +58,8 @@ def series(name, values, **labels):
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
 def test_alerts(tmp_path):
     """`a` stalls after 20 minutes, `b` makes progress, and `c` has ended."""
-    rows, left = "ray_nextscale_rows_total", "ray_nextscale_rows_left"
+    rows = "ray_nextscale_rows_total"
+    left = "ray_nextscale_rows_left"
     inputs = [
         series(rows, "0+100x20 2000x60", dataset="d", phase="a"),
         series(left, "9000x80", dataset="d", phase="a"),

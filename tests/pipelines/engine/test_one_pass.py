@@ -47,7 +47,9 @@ class Mean:
     """A model that logs the width of each image, and ends its process at one width."""
 
     reads = ("image", "error")
-    version, needs_device, not_in_output = 1, True, ("log",)
+    version = 1
+    needs_device = True
+    not_in_output = ("log",)
 
     log: str
     name: str = "mean"
@@ -91,8 +93,11 @@ def folder(tmp_path, monkeypatch):
 @pytest.fixture
 def counts(monkeypatch):
     """Counts how often each original is read, and how often it is decoded."""
-    reads, decodes, names = Counter(), Counter(), {}
-    read_files, decode_file = read.read_files, decoding.decode_file
+    reads = Counter()
+    decodes = Counter()
+    names = {}
+    read_files = read.read_files
+    decode_file = decoding.decode_file
 
     def count_reads(source, files, data, errors):
         read_files(source, files, data, errors)
@@ -184,7 +189,8 @@ def test_an_interrupted_pass_gives_the_bytes_of_separate_passes(monkeypatch, cou
     assert decodes.total() == len(WIDTHS) + 1 + num_late
 
     # Each run commits one unit, and stops between the files of the next one.
-    write, calls = UnitWorker._write, count()
+    write = UnitWorker._write
+    calls = count()
 
     def interrupt(*arguments):
         if next(calls) % 2:

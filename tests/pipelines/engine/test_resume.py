@@ -132,7 +132,8 @@ def check_hashes(storage: Storage, tmp_path: Path) -> None:
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 def test_a_killed_actor(tmp_path: Path) -> None:
-    log, storage = tmp_path / "log", Storage(str(tmp_path / "ws"))
+    log = tmp_path / "log"
+    storage = Storage(str(tmp_path / "ws"))
     log.touch()
 
     def kill() -> None:

@@ -82,7 +82,8 @@ class Read:
         return self  # so that the test sees what the worker has computed
 
     def __call__(self, batch: pa.Table) -> pa.Table:
-        ids, errors = batch["id"].to_pylist(), batch["error"].to_pylist()
+        ids = batch["id"].to_pylist()
+        errors = batch["error"].to_pylist()
         self.seen.extend(ids)
         for i, name in enumerate(ids):
             if errors[i] is None and name in self.broken:
@@ -145,7 +146,8 @@ def test_rows_are_computed_if_their_content_has_changed(
             assert computed == sorted(changed)
             expected = {n: (None if f.error else f.content, f.error) for n, f in files.items()}
             assert rows_of(storage, record) == expected
-            before, stored = files, stored + parts
+            before = files
+            stored = stored + parts
         other = Storage(f"{folder}/fresh")
         fresh, _ = update(other, before)
         for part in range(2):

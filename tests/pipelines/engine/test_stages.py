@@ -43,7 +43,9 @@ class Width:
 
     reads = ("image", "error")
     writes = pa.schema([("half", pa.int64())])
-    version, needs_device, not_in_output = 1, True, ("folder", "kills", "victim")
+    version = 1
+    needs_device = True
+    not_in_output = ("folder", "kills", "victim")
 
     folder: str = ""
     kills: tuple[str, ...] = ()
@@ -76,7 +78,9 @@ class Width:
 class Double:
     reads = ("half",)
     writes = pa.schema([("double", pa.int64())])
-    version, needs_device, not_in_output = 1, False, ("model",)
+    version = 1
+    needs_device = False
+    not_in_output = ("model",)
 
     model: Width
 
@@ -169,7 +173,8 @@ def test_pools_use_the_session_unless_they_have_numbers(monkeypatch):
         return sized.workers, sized.pool.num_gpus, sized.cpu_workers
 
     monkeypatch.setattr(cluster, "default_gpus", lambda: 1.0)  # the session has 4 CPUs and 2 GPUs
-    small, memory_gb = {"memory_gb": 0.01}, cluster.largest_memory() / 1e9
+    small = {"memory_gb": 0.01}
+    memory_gb = cluster.largest_memory() / 1e9
     assert workers(Clarity(), **small) == (4, 0, 0)
     assert workers(Clarity(), memory_gb=0.4 * memory_gb) == (2, 0, 0)
     assert workers(Clarity(), memory_gb=2 * memory_gb) == (1, 0, 0)

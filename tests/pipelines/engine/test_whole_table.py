@@ -9,7 +9,8 @@ from nextscale.pipelines.phases.fitted.fitted_table import FittedTable
 
 
 def test_each_setting_is_computed_once_and_the_last_one_is_visible(tmp_path):
-    storage, computed = Storage(str(tmp_path)), []
+    storage = Storage(str(tmp_path))
+    computed = []
     for size in (2, 2, 3, 2):
 
         def fit(_, size=size):

@@ -96,7 +96,8 @@ def test_a_video_that_cannot_be_read_any_more(tmp_path: Path) -> None:
 
 def write_shots(path: Path, lengths: tuple[int, ...]) -> np.ndarray:
     """Write shots of a moving object between black bars, and return the frames without bars."""
-    random, frames = np.random.default_rng(0), []
+    random = np.random.default_rng(0)
+    frames = []
     for length in lengths:
         cells = random.integers(40, 255, (12, 20, 3), np.uint8)
         scene = cv2.resize(cells, (320, 192), interpolation=cv2.INTER_CUBIC)
@@ -105,7 +106,8 @@ def write_shots(path: Path, lengths: tuple[int, ...]) -> np.ndarray:
             frames[-1][50:140, 4 * number : 4 * number + 90] = scene[:90, -90:]
     with av.open(str(path), "w") as container:
         stream = container.add_stream("libx264", 12, {"crf": "12", "sc_threshold": "0"})
-        stream.codec_context.width, stream.codec_context.height = 320, 256
+        stream.codec_context.width = 320
+        stream.codec_context.height = 256
         for frame in frames:
             padded = np.pad(frame, ((32, 32), (0, 0), (0, 0)))
             container.mux(stream.encode(av.VideoFrame.from_ndarray(padded, format="rgb24")))

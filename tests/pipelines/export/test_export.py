@@ -94,7 +94,8 @@ class TestReaders:
     def test_open_clip(self, curate):
         from open_clip_train.data import get_wds_dataset
 
-        expected, folder = curate(range(24)), export("webdataset")
+        expected = curate(range(24))
+        folder = export("webdataset")
         shards = f"{folder}/data/{{000000..000002}}.tar"
         settings = SimpleNamespace(
             val_data=shards, val_num_samples=expected.total(), batch_size=4, workers=0, world_size=1
@@ -149,7 +150,8 @@ def test_infinity_has_exact_counts_and_no_held_out_images(curate):
 
 
 def test_images_of_a_level_by_size_and_the_card(curate):
-    expected, folder = curate(range(24)), export("imagefolder", "--images", "level", "--by-size")
+    expected = curate(range(24))
+    folder = export("imagefolder", "--images", "level", "--by-size")
     files = list(folder.rglob("*.jpg"))
     assert len(files) == len(expected)
     for path in files:

@@ -44,7 +44,8 @@ def project(tmp_path, monkeypatch):
 @pytest.fixture
 def encoded(monkeypatch):
     """The number of images in each call of the encoder."""
-    counts, encode = [], AutoencoderNetwork.encode
+    counts = []
+    encode = AutoencoderNetwork.encode
 
     def count(network, pixels):
         counts.append(len(pixels))
@@ -167,7 +168,8 @@ def test_a_mixture_of_all_media_has_one_calibration():
     with torch.inference_mode():
         pixels = to_unit([np.asarray(data.picture(number)) for number in range(55)])
         known = tokenizer.load(torch.device("cpu")).encode(pixels).flatten(1)
-    codebook, found = nextscale.load_codebook(packs), {}
+    codebook = nextscale.load_codebook(packs)
+    found = {}
     for document in (document for i in range(len(packs)) for document in packs[i].documents):
         for image in (segment for segment in document.segments if segment.kind == "image"):
             codes = torch.from_numpy(image.input_codes.astype(np.int64))[None]

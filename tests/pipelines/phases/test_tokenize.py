@@ -153,7 +153,8 @@ def test_real_files_keep_their_orientation(tokenizer: Tokenizer, assets: Path, n
 
 @pytest.mark.parametrize("is_tall", [False, True])
 def test_extreme_ratios(tokenizer: Tokenizer, upright: Image.Image, is_tall: bool) -> None:
-    large, short = upright.resize((1296, 1296)), 144
+    large = upright.resize((1296, 1296))
+    short = 144
     sizes = [(short, n * short) if is_tall else (n * short, short) for n in (4, 8, 9)]
     images = [ImageOps.fit(large, size) for size in sizes]
     files = [stored(image, "PNG") for image in images]

@@ -161,7 +161,8 @@ def test_thresholds_follow_the_encoder():
         "duplicates.semantic": {},
         "decide.rules": [{"name": "wrong", "keep": "caption_similarity > $caption_threshold"}],
     }
-    recipe, known = load_recipe("demo", changes), THRESHOLDS[SIGLIP2]
+    recipe = load_recipe("demo", changes)
+    known = THRESHOLDS[SIGLIP2]
     aesthetics, *others = recipe.scores[1].operators
     assert aesthetics.encoder is None
     assert {operator.encoder for operator in others} == {recipe.encoder}

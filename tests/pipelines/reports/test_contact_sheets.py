@@ -107,7 +107,8 @@ def test_excerpts_of_web_documents() -> None:
 
 
 def test_clips_are_shown_by_their_middle_frame(tmp_path: Path) -> None:
-    folder, storage = tmp_path / "clips", Storage(str(tmp_path / "ws"))
+    folder = tmp_path / "clips"
+    storage = Storage(str(tmp_path / "ws"))
     folder.mkdir()
     colours = [(200, 30, 30), (20, 180, 40), (30, 40, 210)]
     plain = [Image.new("RGB", (320, 240), colour) for colour in colours]

@@ -200,7 +200,8 @@ def test_kept_frames_are_always_shown(recipe: VideoRecipe) -> None:
 
 def test_reasons_for_rejection(recipe: VideoRecipe) -> None:
     shown = strips(page_of(recipe))
-    few, early = shown["few.mp4"], shown["early.mp4"]
+    few = shown["few.mp4"]
+    early = shown["early.mp4"]
     assert 'class="status kept">kept' in few
     assert "without a document: 1 would be kept" in few
     assert 'class="status rejected">rejected' in early
@@ -213,7 +214,8 @@ def test_reasons_for_rejection(recipe: VideoRecipe) -> None:
 
 def test_unreadable_clips(recipe: VideoRecipe) -> None:
     shown = strips(page_of(recipe))
-    broken, gone = cells(shown["broken.mp4"]), cells(shown["gone.mp4"])
+    broken = cells(shown["broken.mp4"])
+    gone = cells(shown["gone.mp4"])
     assert colours(broken[0]) == ["green"]  # as it was kept
     assert colours(broken[1]) == []
     assert re.search(r'<span class="soft data">\w+</span>', broken[1])

@@ -171,7 +171,8 @@ def test_without_flow(values: list[float] | None) -> None:
 
 def test_vectors_that_are_not_finite_are_left_out() -> None:
     values: list[float | None] = [1.0] * (2 * GRID * GRID)
-    values[0], values[3] = float("nan"), None
+    values[0] = float("nan")
+    values[3] = None
     grid = flow_grid(values)
     assert grid is not None
     path = arrows(grid, 160, 160, arrow_seconds([grid], FLOW_SIDE), FLOW_SIDE)

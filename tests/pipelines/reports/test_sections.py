@@ -33,7 +33,8 @@ def caption(style: str, latency_s: float, *checks: str) -> dict[str, Any]:
 
 def test_captions_by_engine_and_style(tmp_path: Path) -> None:
     failed = {"stage": "caption", "type": "timeout", "message": "<script>"}
-    long, short = caption("long", 2.0), caption("short", 1.0, "too_short", "echo")
+    long = caption("long", 2.0)
+    short = caption("short", 1.0, "too_short", "echo")
     lost = {"style": "long", "error": failed}
     engine = {"engine": "openai", "model": "<b>seer</b>"}
     given = {"style": "given", "text": "A cat.", "checks": ["too_short"], "engine": "given"}

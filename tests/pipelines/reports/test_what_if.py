@@ -101,7 +101,8 @@ TARGET = Balance(by="format", target={"JPEG": 0.8, "PNG": 0.1}, max_repeats=3)
 def test_counts_equal_those_of_new_decisions(
     curated: Recipe, balance: Balance, changes: list[str]
 ) -> None:
-    storage, dataset = curated.storage, curated.dataset
+    storage = curated.storage
+    dataset = curated.dataset
     now = decided(storage, dataset, curated.sources)
     files = sorted(Path(curated.workspace).rglob("*"))
     config = change_rules(replace(now.config, balance=balance), changes)

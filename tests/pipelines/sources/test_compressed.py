@@ -138,10 +138,12 @@ def test_the_items_of_any_array_are_those_of_the_json_module(items, indent):
 
 def test_any_range_can_be_read_in_any_order(monkeypatch):
     monkeypatch.setattr(compressed, "AHEAD_BYTES", 5_000)
-    file, rng = Unpacked(io.BytesIO(FILES["a.jsonl.gz"]), gzip.open, 200), random.Random(0)
+    file = Unpacked(io.BytesIO(FILES["a.jsonl.gz"]), gzip.open, 200)
+    rng = random.Random(0)
     assert file.seek(0, io.SEEK_END) == len(LINES)
     for _ in range(50):
-        start, length = rng.randrange(len(LINES) + 10), rng.randrange(40_000)
+        start = rng.randrange(len(LINES) + 10)
+        length = rng.randrange(40_000)
         file.seek(start)
         assert file.read(length) == LINES[start : start + length]
 

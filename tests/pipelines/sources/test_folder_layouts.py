@@ -15,7 +15,8 @@ from nextscale.pipelines.sources.source import Source
 
 
 def test_links_to_folders(tmp_path, jpegs, index):
-    root, disk = tmp_path / "source", tmp_path / "disk"
+    root = tmp_path / "source"
+    disk = tmp_path / "disk"
     root.mkdir()
     (disk / "deep").mkdir(parents=True)
     (disk / "deep/a.jpg").write_bytes(jpegs[0])
@@ -60,7 +61,8 @@ ROWS = [
 @pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
 def test_one_metadata_file_for_a_folder(put, workspace, jpegs, index, suffix):
     """The layout of ``load_dataset("imagefolder")``."""
-    text, binary = io.StringIO(newline=""), io.BytesIO()
+    text = io.StringIO(newline="")
+    binary = io.BytesIO()
     writer = csv.DictWriter(text, ROWS[0])
     writer.writeheader()
     writer.writerows(ROWS)

@@ -73,7 +73,8 @@ def read_errors(source: Source, workspace: Path) -> list[dict[str, str] | None]:
 @pytest.fixture
 def folders(tmp_path: Path) -> tuple[Path, Path]:
     """A source with links, and a private folder whose name starts with that of the source."""
-    root, private = tmp_path / "data", tmp_path / "data-private"
+    root = tmp_path / "data"
+    private = tmp_path / "data-private"
     (root / "sub").mkdir(parents=True)
     (private / "deep").mkdir(parents=True)
     (root / "in.mp4").write_bytes(b"public")
@@ -85,7 +86,8 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
 
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_names_outside_the_source_need_the_option(layout, folders, workspace):
-    (root, private), (suffix, options, make_row) = folders, LAYOUTS[layout]
+    (root, private) = folders
+    (suffix, options, make_row) = LAYOUTS[layout]
     inside = ["in.mp4", str(root / "in.mp4"), "sub/../in.mp4"]
     outside = [str(private / "secret.mp4"), "../data-private/secret.mp4", "link.mp4"]
     outside += ["sub/../../data-private/secret.mp4"]

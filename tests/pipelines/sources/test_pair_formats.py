@@ -68,7 +68,8 @@ def chat(text, *images):
 def composite():
     """Two squares with a border around and between them, as in Subjects200K."""
     pixels = np.zeros((24 + 32, 48 + 48, 3), np.uint8)
-    pixels[16:40, 16:40], pixels[16:40, 56:80] = 10, 20
+    pixels[16:40, 16:40] = 10
+    pixels[16:40, 56:80] = 20
     file = io.BytesIO()
     Image.fromarray(pixels).save(file, "PNG")
     return file.getvalue()

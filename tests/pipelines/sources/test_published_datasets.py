@@ -142,7 +142,8 @@ def test_chats_with_parts_and_images(tmp_path, index, samples_of, kind):
         answers = [{"role": "assistant", "content": [{"type": "text", "text": answer}]}]
         return {"prompt": [{"role": "user", "content": [*parts]}], "response": answers}
 
-    text, image = {"type": "text", "text": "Name a colour."}, {"type": "image", "text": None}
+    text = {"type": "text", "text": "Name a colour."}
+    image = {"type": "image", "text": None}
     rows = [chat(text), chat(image, text), chat(text, answer="<image>\nA cat.")]
     pq.write_table(pa.Table.from_pylist(rows), tmp_path / "a.parquet")
     (tmp_path / "a.jsonl").write_bytes(as_lines(*rows))

@@ -156,7 +156,8 @@ def test_a_repaired_sidecar(tmp_path: Path, photos: Path) -> None:
     folder = tmp_path / "images"
     shutil.copytree(photos, folder)
     sidecar = folder / "coffee.json"
-    whole, stamp = sidecar.read_bytes(), sidecar.stat().st_mtime_ns
+    whole = sidecar.read_bytes()
+    stamp = sidecar.stat().st_mtime_ns
     sidecar.write_bytes(whole.replace(b"{", b"["))
     os.utime(sidecar, ns=(stamp, stamp))
     storage = Storage(str(tmp_path / "ws"))
@@ -298,7 +299,8 @@ def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint
     assert before["captions/photos"].num_failed == before["documents/photos"].num_failed == 5
     assert len(endpoint.requests) == 8
     failed = set(endpoint.rejected)
-    endpoint.num_rejected, endpoint.pause_s = 0, 0.4
+    endpoint.num_rejected = 0
+    endpoint.pause_s = 0.4
     endpoint.rejected.clear()
     endpoint.requests.clear()
 
@@ -338,7 +340,8 @@ def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint
 
     fresh = captioned_recipe(tmp_path / "fresh", photos, endpoint.url)
     curate(fresh)
-    ours, theirs = parts(recipe), parts(fresh)
+    ours = parts(recipe)
+    theirs = parts(fresh)
     captions = [
         pa.concat_tables(
             each.storage.read_table(record.path(part)) for part in range(len(record.parts))

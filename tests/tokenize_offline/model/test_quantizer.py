@@ -57,7 +57,8 @@ def test_ties_go_to_the_lowest_index(k: int) -> None:
 
 
 def test_memory_bound_does_not_change_codes() -> None:
-    q, features = quantizer(), latents()
+    q = quantizer()
+    features = latents()
     codes = q.encode(features, GRIDS)
     q.memory_bytes = 4 * 64 * 2 * 3  # three rows of each image at a time
     assert torch.equal(q.encode(features, GRIDS), codes)
@@ -65,7 +66,8 @@ def test_memory_bound_does_not_change_codes() -> None:
 
 @pytest.mark.parametrize("num_codes", [4_096, 5_000])
 def test_codes_depend_on_neither_batch_nor_chunks_nor_threads(num_codes: int) -> None:
-    q, grids = quantizer(num_codes), nearest_row(2, 3).grids[:14]
+    q = quantizer(num_codes)
+    grids = nearest_row(2, 3).grids[:14]
     features = torch.randn(3, 10, *grids[-1], generator=torch.Generator().manual_seed(2))
     codes = q.encode(features, grids)
     rows = features.flatten(2).mT
@@ -111,7 +113,9 @@ def check_near_ties(distances: torch.Tensor, codes: torch.Tensor) -> int:
 def test_float32_changes_a_code_at_near_ties_only(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
-    q, different, total = tokenizer.quantizer, 0, 0
+    q = tokenizer.quantizer
+    different = 0
+    total = 0
 
     def choose(scale: int, rows: torch.Tensor) -> torch.Tensor:
         nonlocal different, total
@@ -134,8 +138,10 @@ def test_a_gpu_chooses_other_codes_at_near_ties_only(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
     """Scale by scale on the same residuals: after one other code all later scales may differ."""
-    q, on_gpu = tokenizer.quantizer, copy.deepcopy(tokenizer.quantizer).cuda()
-    different, total = 0, 0
+    q = tokenizer.quantizer
+    on_gpu = copy.deepcopy(tokenizer.quantizer).cuda()
+    different = 0
+    total = 0
 
     def choose(scale: int, rows: torch.Tensor) -> torch.Tensor:
         nonlocal different, total
@@ -155,7 +161,9 @@ def test_a_gpu_chooses_other_codes_at_near_ties_only(
 
 @pytest.mark.skipif(not torch.cuda.is_available(), reason="needs a GPU")
 def test_training_on_a_gpu_gives_the_losses_of_the_cpu() -> None:
-    q, features, keep = quantizer(), latents(), [True, False] * 6
+    q = quantizer()
+    features = latents()
+    keep = [True, False] * 6
     expected = q(features, GRIDS, keep)
     found = q.cuda()(features.cuda(), GRIDS, keep)
     torch.testing.assert_close(found.commit_loss.cpu(), expected.commit_loss)
@@ -164,7 +172,8 @@ def test_training_on_a_gpu_gives_the_losses_of_the_cpu() -> None:
 
 
 def test_codes_do_not_depend_on_autocast_or_matmul_precision() -> None:
-    q, features = quantizer(), latents()
+    q = quantizer()
+    features = latents()
     codes = q.encode(features, GRIDS)
     torch.set_float32_matmul_precision("medium")
     try:
@@ -176,7 +185,8 @@ def test_codes_do_not_depend_on_autocast_or_matmul_precision() -> None:
 
 
 def test_decode_gives_what_encoding_took_off() -> None:
-    q, features = quantizer(), latents()
+    q = quantizer()
+    features = latents()
     left = q.codebook.subtract_codes(
         features, GRIDS, lambda scale, rows: q.nearest(rows, scale)[0][..., 0]
     )
@@ -213,7 +223,8 @@ def test_a_scale_means_the_same_at_every_level() -> None:
 
 
 def test_training_pass_is_straight_through_and_moves_both_codebooks() -> None:
-    q, features = quantizer(), latents().requires_grad_()
+    q = quantizer()
+    features = latents().requires_grad_()
     out = q(features, GRIDS)
     torch.testing.assert_close(out.features, q.decode(out.codes, GRIDS), atol=1e-5, rtol=1e-5)
     (gradient,) = torch.autograd.grad(out.features.sum(), features, retain_graph=True)
@@ -224,13 +235,15 @@ def test_training_pass_is_straight_through_and_moves_both_codebooks() -> None:
 
 
 def test_plain_encoding_is_the_training_pass_without_dropout() -> None:
-    q, features = quantizer(), latents()
+    q = quantizer()
+    features = latents()
     out = q(features, GRIDS)
     assert torch.equal(out.codes, q.encode(features, GRIDS))
 
 
 def test_dropped_scales_have_no_codes() -> None:
-    q, keep = quantizer(), [scale % 2 == 0 for scale in range(12)]
+    q = quantizer()
+    keep = [scale % 2 == 0 for scale in range(12)]
     codes = q(latents(), GRIDS, keep).codes
     sizes = [height * width for height, width in GRIDS]
     for part, kept in zip(codes.split(sizes, dim=1), keep, strict=True):

@@ -157,7 +157,8 @@ def test_a_folder_of_the_vision_tower_alone(source: Path, tmp_path: Path) -> Non
 def broken(case: str, source: Path, folder: Path) -> str:
     """A copy of the source with one mistake."""
     shutil.copytree(source, folder)
-    weights, config = folder / "model.safetensors", folder / "config.json"
+    weights = folder / "model.safetensors"
+    config = folder / "config.json"
     tree = json.loads(config.read_text())
     if case == "torn":
         weights.write_bytes(weights.read_bytes()[:1000])

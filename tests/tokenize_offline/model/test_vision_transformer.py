@@ -58,7 +58,8 @@ def test_a_new_layer_is_an_identity() -> None:
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_the_sum_through_the_layers_has_the_weights_precision(dtype: torch.dtype) -> None:
-    network, x = transformer(2).to(dtype), torch.randn(1, 3, 4, 6).to(dtype)
+    network = transformer(2).to(dtype)
+    x = torch.randn(1, 3, 4, 6).to(dtype)
     assert network(x).dtype == dtype
     with torch.autocast("cpu", torch.bfloat16):
         assert network(x).dtype == dtype
@@ -66,6 +67,7 @@ def test_the_sum_through_the_layers_has_the_weights_precision(dtype: torch.dtype
 
 
 def test_it_is_compiled_in_one_piece() -> None:
-    network, x = transformer(2), torch.randn(1, 3, 6, 10)
+    network = transformer(2)
+    x = torch.randn(1, 3, 6, 10)
     compiled = torch.compile(network, fullgraph=True, backend="eager")
     torch.testing.assert_close(compiled(x), network(x))

@@ -51,7 +51,8 @@ def test_codes_describe_the_latents_of_diffusers(name, images, tmp_path):
     tokenizer = calibrated(str(tmp_path / "pipeline"), images[1:], tmp_path / "calibration")
     assert {256, 512, 1024} <= {*tokenizer.schedules.levels}
     assert len(tokenizer.schedules.at(1024)) == 41
-    network, schedule = tokenizer.load(CPU), tokenizer.schedules.nearest(2, 3, 128)
+    network = tokenizer.load(CPU)
+    schedule = tokenizer.schedules.nearest(2, 3, 128)
     image = resize_crop(images[0], *tokenizer.schedules.image_size(schedule))[0]
 
     theirs = getattr(diffusers, ARCHITECTURES[name][0]).from_pretrained(model)
@@ -139,7 +140,8 @@ class TestDefault(TokenizerTests):
 @pytest.mark.usefixtures("sd_vae")
 @torch.inference_mode()
 def test_the_default_is_nearly_as_good_as_its_autoencoder(images):
-    schedule, astronaut = PAPER.nearest(1, 1, 256), resize_crop(images[0], 256, 256)[0]
+    schedule = PAPER.nearest(1, 1, 256)
+    astronaut = resize_crop(images[0], 256, 256)[0]
     network = Latent().load(CPU)
     features = network.encode(to_unit([astronaut]))
     alone = to_pixels(network.decode(features))[0]

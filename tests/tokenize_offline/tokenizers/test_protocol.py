@@ -83,8 +83,10 @@ def test_bits_are_those_of_the_unsigned_number(num_bits):
 
 
 def test_later_scales_correct_flipped_bits():
-    network, schedule = Mosaic().load(CPU), Mosaic.schedules.nearest(1, 1, 128)
-    image, ids = seeded_image(128, 128), [str(number) for number in range(40)]
+    network = Mosaic().load(CPU)
+    schedule = Mosaic.schedules.nearest(1, 1, 128)
+    image = seeded_image(128, 128)
+    ids = [str(number) for number in range(40)]
     plain = extract(network, [image], ["a"], schedule, Correction(rate=0))
     noisy = extract(network, [image] * 40, ids, schedule, Correction(rate=0.5, max_flipped=0.4))
     flipped = to_bits(torch.from_numpy(noisy.input_codes ^ noisy.target_codes), 48).numpy()
@@ -102,7 +104,8 @@ def test_later_scales_correct_flipped_bits():
 
 def test_other_schedules_have_another_id():
     other = type("Mosaic", (Mosaic,), {"schedules": Schedules({64: [square(1, 4)]})})()
-    expected, given = tokenizer_id(Mosaic()), tokenizer_id(other)
+    expected = tokenizer_id(Mosaic())
+    given = tokenizer_id(other)
     with pytest.raises(ConfigError, match=f"model has the tokenizer {expected}, not {given}"):
         find_tokenizer(other, expected, "model")
     with pytest.raises(ConfigError, match=r"not nextscale-\w+: set --tokenizer .* MODULE:CLASS"):
@@ -110,7 +113,8 @@ def test_other_schedules_have_another_id():
 
 
 def test_a_worker_rejects_other_weights_than_those_of_the_driver(tmp_path):
-    network, path = checkpoint.load(), tmp_path / "t.safetensors"
+    network = checkpoint.load()
+    path = tmp_path / "t.safetensors"
     checkpoint.save(network, path)
     sent = pickle.dumps(ExtractCodes(tokenizer=Nextscale(str(path))))
     network.quantizer.pixel += 1

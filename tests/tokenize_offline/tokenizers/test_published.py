@@ -35,8 +35,10 @@ def architecture(name):
 @pytest.mark.integration
 @pytest.mark.parametrize("name", LEVELS)
 def test_codes_and_pixels_are_those_of_the_authors(narrow, name):
-    tokenizer, expected = parse_tokenizer(narrow(name)), np.load(DATA / f"{architecture(name)}.npz")
-    network, schedule = tokenizer.load(CPU), tokenizer.schedules.nearest(3, 4, LEVELS[name])
+    tokenizer = parse_tokenizer(narrow(name))
+    expected = np.load(DATA / f"{architecture(name)}.npz")
+    network = tokenizer.load(CPU)
+    schedule = tokenizer.schedules.nearest(3, 4, LEVELS[name])
     image = seeded_image(*tokenizer.schedules.image_size(schedule))
     codes = extract(network, [image], ["a"], schedule, Correction(rate=0)).target_codes
     assert (codes == expected["codes"]).mean() >= 0.99  # another processor may round differently
@@ -67,7 +69,8 @@ def test_published_weights_reconstruct_a_photograph(name, photos):
         if "cannot download" not in str(error) or "HTTP 404" in str(error):
             raise
         pytest.skip("the published weights cannot be downloaded")
-    network, schedule = tokenizer.load(CPU), tokenizer.schedules.nearest(1, 1, LEVELS[name])
+    network = tokenizer.load(CPU)
+    schedule = tokenizer.schedules.nearest(1, 1, LEVELS[name])
     photo = decode_file((photos / "chelsea.png").read_bytes()).rgb
     image = resize_crop(photo, *tokenizer.schedules.image_size(schedule))[0]
     noisy = extract(network, [image], ["a"], schedule, Correction()).input_codes

@@ -55,16 +55,15 @@ def run_recipe(folder, photos, tokenizer, level, until="train", dataset="photos"
 )
 def test_published_tokenizer(narrow, tmp_path, photos, name, level, size):
     recipe, result = run_recipe(tmp_path, photos, narrow(name), level)
-    packs, schedule = (
-        nextscale.open_packs(result.packs),
-        recipe.tokenizer.schedules.nearest(2, 3, level),
-    )
+    packs = nextscale.open_packs(result.packs)
+    schedule = recipe.tokenizer.schedules.nearest(2, 3, level)
     images = [s for d in packs[0].documents for s in d.segments if isinstance(s, Codes)]
     assert [image.schedule for image in images] == [schedule] * 2
     assert (images[0].input_codes != images[0].target_codes).any()
 
     # The packs alone give the features of the tokenizer.
-    codes, network = torch.from_numpy(images[0].input_codes)[None], recipe.tokenizer.load("cpu")
+    codes = torch.from_numpy(images[0].input_codes)[None]
+    network = recipe.tokenizer.load("cpu")
     stored, own = (
         codebook.accumulate(codes, schedule.grids)[-1]
         for codebook in (nextscale.load_codebook(packs), network.codebook)

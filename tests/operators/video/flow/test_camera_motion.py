@@ -77,7 +77,8 @@ def test_a_tilted_plane_needs_eight_parameters() -> None:
 
 def test_the_same_flow_gives_the_same_camera() -> None:
     flow = np.random.default_rng(1).normal(0, 5, (HEIGHT, WIDTH, 2)).astype(np.float32)
-    one, two = fit_camera(flow), fit_camera(flow.copy())
+    one = fit_camera(flow)
+    two = fit_camera(flow.copy())
     assert one.parameters == two.parameters
     assert np.array_equal(one.flow, two.flow)
 
@@ -107,7 +108,8 @@ def compose(photo: Pixels, thing: Pixels) -> Composer:
     """A patch of 40 x 40 that goes (dx, 2) against a view that goes (5, 0), and its true flow."""
 
     def made(left: int, dx: int) -> tuple[Pixels, Pixels, FlowField]:
-        before, after = box(80, left, 40, 40), box(82, left + dx, 40, 40)
+        before = box(80, left, 40, 40)
+        after = box(82, left + dx, 40, 40)
         first = np.where(before[..., None], thing, photo)
         second = np.where(after[..., None], shifted(thing, dx, 2), shifted(photo, 5, 0))
         flow = np.broadcast_to(np.array([5, 0], np.float32), (HEIGHT, WIDTH, 2)).copy()

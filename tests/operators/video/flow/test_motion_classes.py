@@ -107,7 +107,8 @@ def test_flow_on_one_colour_is_noise() -> None:
 
 def test_a_fast_pan_is_no_cut_and_a_cut_under_a_slow_one_is() -> None:
     gone = AT_REST | {"across_unlike": 0.9, "across_points": 0.0, "across_colours": 0.4}
-    fast, slow = gone | {"short_camera_speed": 200.0}, gone | {"short_camera_speed": 40.0}
+    fast = gone | {"short_camera_speed": 200.0}
+    slow = gone | {"short_camera_speed": 40.0}
     assert MotionRule().decide(fast).class_ == "camera"
     assert MotionRule().decide(slow).class_ == "cut"
     assert MotionRule().decide(fast | {"across_colours": 0.9}).class_ == "cut"
@@ -174,7 +175,8 @@ def test_real_clips_look_as_a_person_says(
     short, across = flow.flow([(two, after), (one, two)])
     assert short is not None
     assert across is not None
-    gap, since = (now.partner_s or 0) - (now.timestamp_s or 0), 2.0
+    gap = (now.partner_s or 0) - (now.timestamp_s or 0)
+    since = 2.0
     said = MotionRule().classify(Pair(two, after, short, gap), Pair(one, two, across, since))
     assert said.class_ == class_, said.evidence
 

@@ -15,7 +15,8 @@ def photo() -> Pixels:
 
 
 def panned(photo: Pixels, dx: int, baseline_s: float) -> Pair:
-    one, two = photo[:, 30:], np.roll(photo, dx, 1)[:, 30:]
+    one = photo[:, 30:]
+    two = np.roll(photo, dx, 1)[:, 30:]
     flow = np.broadcast_to(np.array([dx, 0], np.float32), (*one.shape[:2], 2))
     return Pair(one, two, np.ascontiguousarray(flow), baseline_s)
 

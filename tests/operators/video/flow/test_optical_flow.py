@@ -67,7 +67,8 @@ def test_large_weights_by_path(photo: Pixels, assets: Path) -> None:
     path = assets / "weights/raft_large_sintel_tv_fp16.safetensors"
     large = Flow(method="raft_large", weights=str(path), short_side=128)
     pair = moved(photo, 7, -4, 128, 160)
-    (flow,), (by_small,) = large.flow([pair]), SMALL.flow([pair])
+    (flow,) = large.flow([pair])
+    (by_small,) = SMALL.flow([pair])
     assert error(flow, 7, -4) < min(0.1, error(by_small, 7, -4))
 
 

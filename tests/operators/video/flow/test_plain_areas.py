@@ -26,7 +26,8 @@ SCENES = {
 
 def film(scene, step, noise=2.5):
     """Return the frame at this multiple of 1/8 s."""
-    frame, shift = np.full((HEIGHT, WIDTH, 3), 170.0), STEP * step
+    frame = np.full((HEIGHT, WIDTH, 3), 170.0)
+    shift = STEP * step
     if "ground" in scene:
         left = 100 + shift * ("panned" in scene)
         frame[-70:] = data.coffee()[200:270, left : left + WIDTH]

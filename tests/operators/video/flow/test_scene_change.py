@@ -71,7 +71,8 @@ def test_what_comes_into_a_view_leaves_the_scene_what_it_is(scene: Pixels, other
 
 
 def test_a_view_that_flow_explains_is_the_same(scene: Pixels) -> None:
-    one, two = scene[:, 40:], scene[:, :-40]
+    one = scene[:, 40:]
+    two = scene[:, :-40]
     along = still(one) + np.array([40, 0], np.float32)
     assert compare_frames(one, two, still(one)).unlike > 0.3
     assert compare_frames(one, two, along).unlike == pytest.approx(0, abs=0.01)

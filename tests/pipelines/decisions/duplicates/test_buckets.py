@@ -54,7 +54,8 @@ def test_a_long_chain_is_one_linked_set():
 @pytest.mark.parametrize("new_share", [0, 0.05, 1])
 def test_only_buckets_with_a_new_entry_are_returned(new_share):
     rng = np.random.default_rng(0)
-    values, is_new = rng.integers(0, 500, 1000), rng.random(1000) < new_share
+    values = rng.integers(0, 500, 1000)
+    is_new = rng.random(1000) < new_share
     rows, sizes = find_shared_buckets(mix(values), is_new)
     buckets = [set(np.flatnonzero(values == value)) for value in set(values[is_new])]
     found = {frozenset(bucket) for bucket in np.split(rows, np.cumsum(sizes))[:-1]}
@@ -64,7 +65,8 @@ def test_only_buckets_with_a_new_entry_are_returned(new_share):
 @pytest.mark.parametrize("num_ranges", [1, 2, 7])
 def test_ranges_of_slots_return_each_row_once(tmp_path, monkeypatch, num_ranges):
     monkeypatch.setattr(sorted_runs, "MIN_ROW_GROUP_BYTES", 1 << 14)
-    storage, runs = Storage(str(tmp_path)), []
+    storage = Storage(str(tmp_path))
+    runs = []
     rows = pa.table({"slot": np.arange(SLOTS, dtype=np.uint16)[::-1]})
     for num_files in (1, 3):
         paths = [f"{num_files}-{number}.parquet" for number in range(num_files)]

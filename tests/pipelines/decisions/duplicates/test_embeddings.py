@@ -35,9 +35,11 @@ def vectors():
 
 def find_pairs(folder, vectors, semantic):
     """Return the pairs of rows that the index connects, and that their linked set confirms."""
-    storage, centroids = Storage(str(folder)), ""
+    storage = Storage(str(folder))
+    centroids = ""
     if (num_clusters := semantic.count_clusters(len(vectors))) > 1:
-        ids, centroids = [*map(str, range(len(vectors)))], "centroids.parquet"
+        ids = [*map(str, range(len(vectors)))]
+        centroids = "centroids.parquet"
         storage.write_rows("all.parquet", pa.table({"sample_id": ids, "embedding": [*vectors]}))
         write_centroids(storage, ["all.parquet"], num_clusters, centroids)
     search = EmbeddingSearch(semantic, storage, centroids)
@@ -71,7 +73,8 @@ def test_recall_of_the_clustered_search(tmp_path, vectors, monkeypatch, threshol
 def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
     monkeypatch.setattr(embeddings, "BLOCK_ROWS", 100)
     crowd = (1 + 0.1 * np.random.default_rng(0).normal(size=(2_000, 16))).astype(np.float16)
-    nonzero, sizes = np.nonzero, []
+    nonzero = np.nonzero
+    sizes = []
     monkeypatch.setattr(np, "nonzero", lambda mask: sizes.append(mask.size) or nonzero(mask))
     pairs = find_pairs(tmp_path, crowd, Semantic(threshold=0.9))
     assert sum(sizes) < 250 * len(crowd)

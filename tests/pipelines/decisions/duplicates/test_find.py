@@ -171,7 +171,8 @@ def group_in_a_loop(rows, kind, radius=4):
             return (a_values == b_values).mean() >= 0.8 - 2 * (0.8 * 0.2 / 112) ** 0.5
         return np.dot(a["embedding"], b["embedding"]) >= 0.9
 
-    groups, representatives = {}, []
+    groups = {}
+    representatives = []
     for row in sorted(members, key=preference):
         group = next((other for other in representatives if is_similar(other, row)), row)
         groups[row["sample_id"]] = group["sample_id"]
@@ -209,7 +210,8 @@ def test_a_new_copy_does_not_replace_the_sample_that_is_kept(tmp_path, kind):
     old = make_phase(write_tables(storage, {"a": rows}, 20), kind).materialize(storage)
     copies = [row | {"sample_id": sample_id("new", row["sample_id"])} for row in rows]
     new = make_phase(write_tables(storage, {"a": rows + copies}, 40), kind).materialize(storage)
-    groups, before = read_groups(storage, new), read_groups(storage, old)
+    groups = read_groups(storage, new)
+    before = read_groups(storage, old)
     assert len(groups) == 2 * len(before) > 12
     for row, copy in zip(rows, copies, strict=True):
         group = before.get(row["sample_id"])
@@ -278,7 +280,8 @@ def test_radius(tmp_path):
 def test_metadata_counts_hashes_that_may_lack_pairs(tmp_path, monkeypatch):
     monkeypatch.setattr(hashes, "REACH", 1)
     storage = Storage(str(tmp_path))
-    rows, counts = make_rows(5, 90, "a"), []
+    rows = make_rows(5, 90, "a")
+    counts = []
     other = {"b": [row | {"phash": row["phash"] and 1} for row in make_rows(6, 3, "b")]}
     for sources in ({"a": rows}, {"a": rows} | other, other):
         phase = make_phase(write_tables(storage, sources, 40), "perceptual")

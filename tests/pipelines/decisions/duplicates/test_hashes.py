@@ -30,7 +30,8 @@ def all_pairs(hashes, radius):
 @pytest.fixture
 def comparisons(monkeypatch):
     """The numbers of hashes that are compared."""
-    counts, count_bits = [], np.bitwise_count
+    counts = []
+    count_bits = np.bitwise_count
     monkeypatch.setattr(np, "bitwise_count", lambda x: counts.append(len(x)) or count_bits(x))
     return counts
 
@@ -44,7 +45,8 @@ def comparisons(monkeypatch):
 @settings(max_examples=25, deadline=None)
 def test_every_pair_is_found(centres, radius, seed):
     copies = [flipped(np.array(centres, np.uint64), bits, seed + bits) for bits in (0, *range(9))]
-    hashes, search = np.concatenate(copies), HashSearch(radius)
+    hashes = np.concatenate(copies)
+    search = HashSearch(radius)
     linked_sets = link_rows(search, hashes)
     assert all(linked_sets[a] == linked_sets[b] for a, b in all_pairs(hashes, radius))
     distinct, first = np.unique(hashes, return_index=True)
@@ -91,7 +93,8 @@ def test_masks_grow_with_the_number_of_hashes():
 def test_the_cost_of_a_crowd_is_linear(monkeypatch, comparisons):
     """Compare similar hashes, most of which agree on most masks."""
     monkeypatch.setattr(hash_search, "REACH", 10)
-    hashes, search = np.unique(flipped(np.zeros(5_000, np.uint64), 3)), HashSearch(4)
+    hashes = np.unique(flipped(np.zeros(5_000, np.uint64), 3))
+    search = HashSearch(4)
     linked_sets = link_rows(search, hashes)
     assert not linked_sets.any()
     a, b = search.find_pairs(pa.array(hashes), linked_sets)

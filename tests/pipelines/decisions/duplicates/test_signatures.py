@@ -17,7 +17,8 @@ from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
 def search(keys):
     """Return the pairs among signatures, as the first positions of each in ``keys``."""
     search = SignatureSearch(NearText())
-    linked_sets, first = link_rows(search, keys), np.unique([*map(keys.index, keys)])
+    linked_sets = link_rows(search, keys)
+    first = np.unique([*map(keys.index, keys)])
     pairs = to_set(first[search.find_pairs(pa.array(keys).take(first), linked_sets[first])])
     assert all(linked_sets[a] == linked_sets[b] for a, b in pairs)
     return pairs
@@ -38,7 +39,8 @@ def test_recall_and_precision():
     similarities = {}
     for first in range(0, len(texts), 5):
         for a, b in itertools.combinations(range(first, first + 5), 2):
-            ours, theirs = ngrams(texts[a]), ngrams(texts[b])
+            ours = ngrams(texts[a])
+            theirs = ngrams(texts[b])
             similarities[a, b] = len(ours & theirs) / len(ours | theirs)
 
     def found_share(low, high):

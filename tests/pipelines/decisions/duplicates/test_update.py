@@ -39,7 +39,8 @@ def copies_of(images, source="a"):
     """Return a row for each image. Rows are only similar if they have the same image."""
     rows = []
     for number, image in enumerate(images):
-        draw, id_ = np.random.default_rng(image), sample_id(source, str(number))
+        draw = np.random.default_rng(image)
+        id_ = sample_id(source, str(number))
         keys = {
             "sha256": str(image),
             "phash": int(draw.integers(2**63)),
@@ -75,7 +76,9 @@ def use_small_tasks(patch, task_bytes=2_000):
 
 @all_kinds
 def test_updates_with_small_tasks_equal_a_search_from_nothing(tmp_path, monkeypatch, kind):
-    storage, draw, config = Storage(str(tmp_path / "grown")), random.Random(1), CONFIG
+    storage = Storage(str(tmp_path / "grown"))
+    draw = random.Random(1)
+    config = CONFIG
     unused = [row | {"aesthetic": draw.random()} for row in make_rows(3, 60, "a")]  # no ties
     for row in unused:  # the length of those of `copies_of`
         row["embedding"] = row["embedding"] and row["embedding"] + [0.0] * 29
@@ -112,7 +115,8 @@ def test_updates_with_small_tasks_equal_a_search_from_nothing(tmp_path, monkeypa
 
 @all_kinds
 def test_only_parts_of_changed_groups_are_read_and_written(tmp_path, monkeypatch, kind):
-    storage, images = Storage(str(tmp_path)), [*range(39), 25]
+    storage = Storage(str(tmp_path))
+    images = [*range(39), 25]
     old = search(storage, kind, {"a": copies_of(images)})
     rows = copies_of([*images, 100, 101, 15])
     phase = make_phase(write_tables(storage, {"a": rows}, 10), kind)
@@ -134,7 +138,8 @@ def test_requests_grow_with_the_rows(tmp_path, monkeypatch):
     """With a request for each pair of tasks, 4 times the rows would need 16 times as many."""
     use_small_tasks(monkeypatch, 400)
     monkeypatch.setattr(sorted_runs, "MAX_RUNS", 4)
-    open_file, counts = Storage.open, Counter()
+    open_file = Storage.open
+    counts = Counter()
 
     def count(storage, path):
         counts[storage.root] += 1
@@ -158,11 +163,14 @@ def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch)
     use_small_tasks(monkeypatch, 12_000 if kind == "near_text" else 4_000)
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # the update needs centroids
     sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
-    whole, storage = Storage(str(tmp_path / "whole")), Storage(str(tmp_path / "killed"))
+    whole = Storage(str(tmp_path / "whole"))
+    storage = Storage(str(tmp_path / "killed"))
     for workspace in (whole, storage):
         search(workspace, kind, {"a": sources["a"][:10]})
         phase = make_phase(write_tables(workspace, sources, 10), kind)
-    record, write, written = phase.materialize(whole), Storage.write, []
+    record = phase.materialize(whole)
+    write = Storage.write
+    written = []
 
     def write_once(self, relative, data):
         write(self, relative, data)
@@ -191,7 +199,8 @@ def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch)
 
 @all_kinds
 def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
-    storage, rows = Storage(str(tmp_path / "grown")), copies_of([*range(28), 3, 3])
+    storage = Storage(str(tmp_path / "grown"))
+    rows = copies_of([*range(28), 3, 3])
     search(storage, kind, {"a": rows[:20]}, config=replace(CONFIG, prefer=("width",)))
     old = search(storage, kind, {"a": rows})
     removed = read_groups(storage, old)[rows[3]["sample_id"]]
@@ -212,7 +221,8 @@ def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
 
 def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatch):
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
-    storage, rows = Storage(str(tmp_path)), copies_of([*range(29), 3])
+    storage = Storage(str(tmp_path))
+    rows = copies_of([*range(29), 3])
     record = search(storage, "semantic", {"a": rows})
     assert read_groups(storage, record) == group_in_a_loop(rows, "semantic")
     forget(storage, record.table, rows[0]["sample_id"])
@@ -221,7 +231,8 @@ def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatc
 
 def test_another_encoder_gets_its_own_centroids(tmp_path, monkeypatch):
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
-    storage, rows = Storage(str(tmp_path)), copies_of([*range(29), 3])
+    storage = Storage(str(tmp_path))
+    rows = copies_of([*range(29), 3])
     search(storage, "semantic", {"a": rows})
     rows = [row | {"embedding": [*row["embedding"], 0.0]} for row in rows]
     phase = make_phase(write_tables(storage, {"a": rows}, 10), "semantic")
@@ -241,7 +252,8 @@ def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
 
 def test_workers_write_the_same_files(tmp_path, ray_session, monkeypatch):
     monkeypatch.setattr(update, "MAX_TASK_PARTS", 1)
-    alone, storage = Storage(str(tmp_path / "alone")), Storage(str(tmp_path / "workers"))
+    alone = Storage(str(tmp_path / "alone"))
+    storage = Storage(str(tmp_path / "workers"))
     sources = {"a": make_rows(2, 20, "a")}
     for kind in CONFIG.kinds:
         with this_process():
@@ -251,7 +263,8 @@ def test_workers_write_the_same_files(tmp_path, ray_session, monkeypatch):
 
 
 def test_an_update_on_s3_writes_the_same_files(tmp_path, s3):
-    local, remote = Storage(str(tmp_path)), Storage(f"{s3}/duplicates")
+    local = Storage(str(tmp_path))
+    remote = Storage(f"{s3}/duplicates")
     rows = copies_of([*range(18), 3, 12, 5])
     for count in (20, 21):
         expected, record = (search(s, "perceptual", {"a": rows[:count]}) for s in (local, remote))

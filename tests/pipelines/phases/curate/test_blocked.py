@@ -32,7 +32,9 @@ from tests.misbehaving_server import Server, misbehaving_server
 from tests.operators.image.test_blocklist import pdq_of
 from tests.pipelines.conftest import this_process
 
-CAT, CUP, ROCKET = "chelsea.png", "coffee.png", "rocket.jpg"
+CAT = "chelsea.png"
+CUP = "coffee.png"
+ROCKET = "rocket.jpg"
 TEXT = "The lava lamp stands in the living room, and the bottle contains coloured wax."
 SCORES = [{"name": "heuristics", "operators": ["clarity"]}]
 

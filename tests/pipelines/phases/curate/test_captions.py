@@ -185,7 +185,8 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
     def phase(**captions: Any) -> Phase:
         return caption_phase(dataclasses.replace(recipe, captions=Captions(**captions)), curated)
 
-    given, scored = phase(), phase(similarity=TextSimilarity())
+    given = phase()
+    scored = phase(similarity=TextSimilarity())
     assert "bytes" not in given.input.columns
     assert [type(operator).__name__ for operator in given.operators] == ["Caption"]
     assert "bytes" in scored.input.columns

@@ -77,7 +77,8 @@ def curate():
 
 def packed_texts(name):
     """Return the texts of each document's repeats, including dropped prompts."""
-    packs, texts = nextscale.open_packs(f"workspace/packs/{name}"), {}
+    packs = nextscale.open_packs(f"workspace/packs/{name}")
+    texts = {}
     for document in (d for i in range(len(packs)) for d in packs[i].documents):
         segments = (s for s in (*document.dropped, *document.segments) if s.kind == "text")
         decoded = text.load().decode([id_ for s in segments for id_ in s.ids.tolist()])
@@ -145,7 +146,8 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
 
 
 def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
-    encoded, quantize = [], codes.quantize
+    encoded = []
+    quantize = codes.quantize
     monkeypatch.setattr(codes, "quantize", lambda *a: encoded.extend(a[2]) or quantize(*a))
     save("a.txt", CAPTIONS)
     pack = {

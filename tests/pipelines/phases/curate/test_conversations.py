@@ -88,7 +88,8 @@ def init(media, *overrides):
 def render(recipe, record):
     """Return the tokens of each document as text, with brackets around those that have loss."""
     tables = [recipe.storage.read_table(record.path(part)) for part in range(len(record.parts))]
-    rendered, tokenizer = [], text.load("")
+    rendered = []
+    tokenizer = text.load("")
     for segments in ExtractCodes(level=64)(pa.concat_tables(tables))["segments"].to_pylist():
         parts = [
             f"({s['role']})" if s["role"] else tokenizer.decode(s["text_ids"]) for s in segments
@@ -165,7 +166,8 @@ QUESTIONS = {"colour": "Which colour is it?", "position": "Where is it?"}
 
 @pytest.mark.integration
 def test_a_model_answers_questions_about_new_images(tmp_path):
-    rows, rng = [], random.Random(0)
+    rows = []
+    rng = random.Random(0)
     for number, scene in enumerate(shapes.PLAIN * 8):
         Image.fromarray(shapes.draw(scene, rng)).save(tmp_path / f"{number}.png")
         turns = [(QUESTIONS[name], getattr(scene, name)) for name in rng.sample([*QUESTIONS], 2)]

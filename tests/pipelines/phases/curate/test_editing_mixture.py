@@ -166,7 +166,8 @@ def test_from_published_files_to_an_edited_image(
     [checkpoint] = (tmp_path / "run/checkpoints").glob("step-*")
     assert main(["model", "export", str(checkpoint), str(tmp_path / "model")]) == 0
     capsys.readouterr()
-    image, output = str(photos / "rocket.jpg"), str(tmp_path / "edited")
+    image = str(photos / "rocket.jpg")
+    output = str(tmp_path / "edited")
     arguments = ["--image", image, "--output", output, "--device", "cpu", "--guidance", "3"]
     assert main(["model", "sample", str(tmp_path / "model"), "Add a red ball.", *arguments]) == 0
     with Image.open(capsys.readouterr().out.strip()) as edited:

@@ -19,7 +19,9 @@ from nextscale.pipelines.sources.source import Source
 from nextscale.pipelines.workspace import caption_count, init
 from nextscale.tests.chat_server import chat_server, completion
 
-GIVEN, JUNK, WRITTEN = "ohwx cat", "OLYMPUS DIGITAL CAMERA", "A mosaic of coloured squares."
+GIVEN = "ohwx cat"
+JUNK = "OLYMPUS DIGITAL CAMERA"
+WRITTEN = "A mosaic of coloured squares."
 CHEAP = {
     "scores": [{"name": "files", "operators": ["perceptual_hash"]}],
     "duplicates": {},

@@ -88,7 +88,8 @@ def make_clips(storage: Storage, num_kept: int = 100) -> Clips:
     sources = tuple(
         Source(name=name, kind="folder", path="/clips", media="video") for name in ("old", "new")
     )
-    samples, judged = [], []
+    samples = []
+    judged = []
     for source in sources:
         rows = [
             {

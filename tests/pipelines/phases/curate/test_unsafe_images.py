@@ -46,7 +46,8 @@ def test_the_comments_of_each_starter_with_images_are_a_valid_rule(modality):
     Path("off.yaml").write_text(text := text.replace("KIND", modality.kinds[0]))
     text = re.sub("# blocklist: ", "blocklist: ", init.enable_safety(text, is_offline=False)[0])
     Path("on.yaml").write_text(text)
-    off, on = nextscale.load_recipe("off.yaml"), nextscale.load_recipe("on.yaml")
+    off = nextscale.load_recipe("off.yaml")
+    on = nextscale.load_recipe("on.yaml")
     pipeline_of(on).check_rules(on)
     assert on.scores[:-1] == off.scores
     assert {rule.name for rule in {*on.decide.rules} - {*off.decide.rules}} == {"unsafe"}

@@ -250,7 +250,8 @@ def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage
     curate(remote, run=materialize)
     assert results(remote.storage) == [end for _, end in PAGES]
     kinds = ("scores", "decisions", "documents")
-    ours, theirs = content(storage), content(remote.storage)
+    ours = content(storage)
+    theirs = content(remote.storage)
     assert [ours[k] for k in ours if k.startswith(kinds)] == [
         theirs[k] for k in theirs if k.startswith(kinds)
     ]

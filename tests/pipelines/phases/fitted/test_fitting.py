@@ -77,7 +77,8 @@ def test_clusters_keep_their_numbers_until_they_are_fitted_again():
     clusters = {"use": "clusters", "levels": [3, 12]}
     sql = "SELECT key, cluster FROM scores"
     recipe = curate_scenes(group(clusters))
-    first, fitted = dict(query(recipe, sql)), query(recipe, "FROM clusters")
+    first = dict(query(recipe, sql))
+    fitted = query(recipe, "FROM clusters")
     assert len({*first.values()}) == 12
     assert len({path.partition(".")[0] for path in first.values()}) == 3
     for cluster, name in query(recipe, "SELECT cluster, name FROM clusters WHERE depth = 2"):
@@ -101,7 +102,8 @@ def test_equal_caps_from_the_top_down():
 
 
 def test_a_frequent_subject_does_not_get_more_clusters_at_the_top():
-    rng, sizes = np.random.default_rng(0), [400, *[40] * 9]
+    rng = np.random.default_rng(0)
+    sizes = [400, *[40] * 9]
     subject = np.repeat(np.arange(10), sizes)
     vectors = rng.normal(size=(10, 32))[subject] + 0.6 * rng.normal(size=(len(subject), 32))
     vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)

@@ -57,7 +57,8 @@ def test_the_index_grows_and_forgets(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_PROBED_FRACTION", 0.5)
     add_shapes(range(50))
-    recipe, image = curate_scenes(), Path("images/007.png")
+    recipe = curate_scenes()
+    image = Path("images/007.png")
     for where in ("", "caption LIKE '%blue%'", "key = '033.png'"):
         found, exact = (keys(recipe, image, where, 3, exact) for exact in (False, True))
         assert (found[0], {*found}) == (exact[0], {*exact})
@@ -81,8 +82,10 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_POINTS_PER_LIST", 2)
     add_shapes(range(45))
-    recipe, image = curate_scenes(), Path("images/007.png")
-    storage, rows = recipe.storage, query(recipe, "SELECT sample_id FROM samples")
+    recipe = curate_scenes()
+    image = Path("images/007.png")
+    storage = recipe.storage
+    rows = query(recipe, "SELECT sample_id FROM samples")
     fitted, *_, other = sorted((id_ for (id_,) in rows), key=lambda id_: uniform(id_, 0))
     keys(recipe, image)
 
@@ -113,7 +116,8 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
 def test_forget_is_killed_while_it_updates_the_index(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     add_shapes(range(12))
-    recipe, copies = curate_scenes(), []
+    recipe = curate_scenes()
+    copies = []
     keys(recipe, Path("images/007.png"))
     old = {path for path, _, _ in recipe.storage.find("indexes") if path.endswith(".faiss")}
 
@@ -141,7 +145,8 @@ def test_forget_is_killed_while_it_updates_the_index(monkeypatch):
 
 
 def test_no_centre_of_the_index_is_a_single_image(monkeypatch):
-    draw, outlier = np.random.default_rng(0), np.eye(16, dtype=np.float32)[-1]
+    draw = np.random.default_rng(0)
+    outlier = np.eye(16, dtype=np.float32)[-1]
     sample = (np.eye(16)[np.arange(200) % 4] + draw.normal(0, 0.01, (200, 16))).astype(np.float32)
     sample[:3] = outlier
     monkeypatch.setattr(index, "choose_ids", lambda *_: [])

@@ -143,7 +143,8 @@ def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
     pack(0, 60)
     packs = open_packs(storage.path("packs/photos-256"))
     expected = ids_of(packs, range(packs.num_packs))
-    stream, seen = PackStream(packs, prefetch=0), []
+    stream = PackStream(packs, prefetch=0)
+    seen = []
     while len(seen) < 1000:
         for pack_ in stream:  # an epoch
             seen.append([document.doc_id for document in pack_.documents])
@@ -248,10 +249,12 @@ def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
     storage, pack, two_levels, monkeypatch, interrupted_at
 ):
     _, record = pack(0, 60)
-    folder, before = record.path(0).rpartition("/")[0], open_packs(storage.path(record.table))
+    folder = record.path(0).rpartition("/")[0]
+    before = open_packs(storage.path(record.table))
     expected = [id_ for id_ in packed_ids(storage) if id_ != "d000"]
     ids_of(before, range(len(before)))  # this reader has the old index in its cache
-    files, write = {path: storage.read(path) for path, *_ in storage.find(folder)}, Storage.write
+    files = {path: storage.read(path) for path, *_ in storage.find(folder)}
+    write = Storage.write
 
     def write_or_stop(self, path, data):
         if interrupted_at in path:

@@ -44,7 +44,8 @@ def test_the_card_keeps_what_users_have_added(tmp_path: Path) -> None:
 def test_hugging_face_datasets_reads_the_packs(tmp_path: Path, num_codes: int) -> None:
     """The first packs contain only text, and the second has lost its documents."""
     datasets = pytest.importorskip("datasets")
-    text, codes = Text(np.arange(3, dtype=np.int32)), np.arange(first_scales(0, 3).num_codes)
+    text = Text(np.arange(3, dtype=np.int32))
+    codes = np.arange(first_scales(0, 3).num_codes)
     image = Image(first_scales(0, 3), codes, codes[::-1])
     storage = Storage(str(tmp_path))
     for part in range(2):

@@ -50,7 +50,8 @@ def text(rng, most):
 @pytest.fixture
 def workspace(tmp_path, token_table):
     """Texts, captioned images and interleaved documents."""
-    storage, rng = Storage(str(tmp_path / "w")), np.random.default_rng(0)
+    storage = Storage(str(tmp_path / "w"))
+    rng = np.random.default_rng(0)
     texts = {f"t{i:04d}": ("text", [text(rng, 90)]) for i in range(900)}
     photos = {f"p{i:04d}": ("t2i", [text(rng, 20), image(rng)]) for i in range(500)}
     photos |= {f"q{i:04d}": ("i2t", [image(rng, "condition"), text(rng, 20)]) for i in range(80)}
@@ -100,7 +101,8 @@ def test_shares_are_met_in_all_packs(workspace):
     mixture = mixture_of(workspace, TEXT, T2I, VIDEO)
     record = stored_mixture(mixture).materialize(workspace)
     rows = rows_of(workspace, record)
-    tokens, component = rows["num_tokens"].to_numpy(), rows["component"].to_numpy()
+    tokens = rows["num_tokens"].to_numpy()
+    component = rows["component"].to_numpy()
     by_component = np.bincount(component, tokens)
     for number, one in enumerate(record.metadata["components"]):
         assert by_component[number] == one["num_tokens"]
@@ -134,7 +136,8 @@ def test_a_component_is_repeated_to_reach_its_share(workspace):
     assert 1 < video["epochs"] <= 3
     rows = rows_of(workspace, record)
     rows = rows.filter(pa.array(rows["component"].to_numpy() == 1))
-    epoch, repeat = rows["epoch"].to_numpy(), rows["repeat"].to_numpy()
+    epoch = rows["epoch"].to_numpy()
+    repeat = rows["repeat"].to_numpy()
     assert np.array_equal(epoch, repeat)  # every document is packed once an epoch
     times = np.bincount(epoch)
     assert set(times[:-1].tolist()) == {60}
@@ -187,7 +190,8 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
         workspace, T2I, VIDEO, drop_captions=0.5, split_at_images=True, packing=packing
     )
     record = stored_mixture(mixture).materialize(workspace)
-    metadata, rows = record.metadata, rows_of(workspace, record)
+    metadata = record.metadata
+    rows = rows_of(workspace, record)
     component, first = (rows[name].to_numpy() for name in ("component", "first_segment"))
     photos = component == 0
     assert metadata["dropped_captions"] == (first[photos] == 1).sum()
@@ -322,7 +326,8 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     tmp_path, token_table
 ):
     """Otherwise, the model would see these images, but never their captions."""
-    storage, draw = Storage(str(tmp_path)), np.random.default_rng(0)
+    storage = Storage(str(tmp_path))
+    draw = np.random.default_rng(0)
 
     def image():
         codes = draw.integers(0, 64, (2, first_scales(20, 4).num_codes))
@@ -352,7 +357,8 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
 
 
 def test_impossible_quotas_and_names_are_reported(tmp_path, token_table):
-    storage, draw = Storage(str(tmp_path)), np.random.default_rng(0)
+    storage = Storage(str(tmp_path))
+    draw = np.random.default_rng(0)
     for name in ("a", "b"):
         documents = {f"{name}{i}": ("text", [text(draw, 20)]) for i in range(20)}
         token_table(storage, f"{name}-256", documents, 10)

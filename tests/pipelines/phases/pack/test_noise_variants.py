@@ -29,7 +29,8 @@ def test_names_of_noise_variants() -> None:
 def test_metadata_must_be_equal_except_for_images(
     tmp_path: Path, token_table: Callable[..., TableRecord]
 ) -> None:
-    storage, ids = Storage(str(tmp_path)), np.zeros(3, np.int32)
+    storage = Storage(str(tmp_path))
+    ids = np.zeros(3, np.int32)
     image = Image(first_scales(0, 1), ids[:1], ids[:1])
     photos = token_table(storage, "photos-256", {"a": ("t2i", [Text(ids), image])})
     texts = token_table(storage, "texts-256", {"b": ("text", [Text(ids)])})

@@ -44,7 +44,8 @@ def pack(storage, token_table, monkeypatch):
     monkeypatch.setattr(packed_versions, "row_versions", lambda _, r, n: versions[r.path(n)])
 
     def write(table, origin, rows, schema):
-        file, rows = f"{digest(origin, str(rows))}.parquet", pa.Table.from_pylist(rows, schema)
+        file = f"{digest(origin, str(rows))}.parquet"
+        rows = pa.Table.from_pylist(rows, schema)
         version = storage.write_part(f"{table}/{file}", rows, schema, schema.names[0])
         return Part(file, len(rows), origin=origin, version=version)
 
@@ -58,9 +59,12 @@ def pack(storage, token_table, monkeypatch):
         return replace(record, table="tokens/texts", row_spec="", parts=(part,))
 
     def run(*blocks, held_out="", repeats=(), **settings):
-        tokens, decisions, held = [], [], {}
+        tokens = []
+        decisions = []
+        held = {}
         for number, letters in enumerate(blocks):
-            origin, ids = f"texts/{number:05d}", letters.lower()
+            origin = f"texts/{number:05d}"
+            ids = letters.lower()
             tokens += [write_tokens(f"{origin}/{n + 1}of2", letters[n::2]) for n in range(2)]
             rows = [{"sample_id": x, "repeats": dict(repeats).get(x, 1)} for x in ids]
             decisions.append(write("decisions/texts", origin, rows, DECISIONS))
@@ -73,7 +77,8 @@ def pack(storage, token_table, monkeypatch):
             decisions=(TableRecord("decisions/texts", "", "", "", tuple(decisions)),),
             held_out=(TableRecord("held_out/texts", "", "", "", parts, {HELD_OUT_VERSIONS: held}),),
         )
-        packing, settings = Packing(tokens_per_pack=40), {"append": True} | settings
+        packing = Packing(tokens_per_pack=40)
+        settings = {"append": True} | settings
         PackTable("texts", (component,), packing, Coefficients(1, 0, 0), **settings).materialize(
             storage
         )
@@ -91,7 +96,8 @@ def packed_letters(storage):
 @pytest.fixture
 def read_blocks(monkeypatch):
     """The names of the blocks whose small columns were read."""
-    names, read = set(), packed_versions.Block.read
+    names = set()
+    read = packed_versions.Block.read
     monkeypatch.setattr(
         packed_versions.Block, "read", lambda self, *args: names.add(self.name) or read(self, *args)
     )
@@ -195,7 +201,9 @@ def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
 @pytest.mark.integration
 def test_growth_can_be_interrupted_before_each_write(pack, monkeypatch):
     pack("abc", "de")
-    write, seen, letters = Storage.write, set(), None
+    write = Storage.write
+    seen = set()
+    letters = None
 
     def write_or_stop(self, path, data):
         if path.startswith(TABLE) and "/_versions/" not in path and path not in seen:

@@ -53,7 +53,8 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
     """Run n is killed before its write 4n, until a run completes."""
 
     def packs_in(folder):
-        storage, rng = Storage(str(tmp_path / folder)), np.random.default_rng(0)
+        storage = Storage(str(tmp_path / folder))
+        rng = np.random.default_rng(0)
         components = []
         for name, size, share in (("a-256", 150, 2.0), ("b-256", 80, 3.0)):
             texts = {
@@ -83,7 +84,8 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
     assert others == ["README.md", "_table.json", "index.parquet", "packs.json", "provenance.json"]
 
     killed, packs = packs_in("killed")
-    job, script = tmp_path / "job", tmp_path / "run.py"
+    job = tmp_path / "job"
+    script = tmp_path / "run.py"
     job.write_bytes(pickle.dumps((killed, packs)))
     script.write_text(RUN)
     done = subprocess.run(

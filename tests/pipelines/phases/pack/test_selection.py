@@ -28,7 +28,8 @@ COST = Coefficients(0.1234567890123456, 3e-5, 1.7)
 
 
 def write(storage, table, rows, schema, key, per_part=17):
-    bare, parts = pa.schema([field.remove_metadata() for field in schema]), []
+    bare = pa.schema([field.remove_metadata() for field in schema])
+    parts = []
     for number, start in enumerate(range(0, len(rows), per_part)):
         here = pa.Table.from_pylist(rows[start : start + per_part], schema=bare)
         storage.write_part(f"{table}/v/part-{number:05d}.parquet", here, schema, key)
@@ -68,10 +69,12 @@ def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
     A sample without any decision was deleted.
     """
     seed = num_stages
-    storage, rng = Storage(str(tmp_path)), np.random.default_rng(seed)
+    storage = Storage(str(tmp_path))
+    rng = np.random.default_rng(seed)
     samples = [hashlib.md5(f"s{n}".encode()).hexdigest() for n in range(60)]
     rows, tokens = tokens_of(storage, rng, samples=samples)
-    stages, records = [], []
+    stages = []
+    records = []
     for name, share in (("decisions", 0.8), ("caption_decisions", 0.4))[:num_stages]:
         stage = {id_: int(rng.integers(4)) for id_ in samples if rng.random() < share}
         decided = [{"sample_id": id_, "repeats": n} for id_, n in stage.items()]
@@ -106,7 +109,8 @@ def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
 
 
 def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
-    storage, rng = Storage(str(tmp_path)), np.random.default_rng(0)
+    storage = Storage(str(tmp_path))
+    rng = np.random.default_rng(0)
     components = [
         PackComponent(name, tokens_of(storage, rng, name, size)[1], share=share)
         for name, size, share in (("a-256", 50, 3.0), ("b-256", 20, 1.0))
@@ -122,7 +126,8 @@ def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
 
 
 def test_missing_documents_are_reported_with_the_task(tmp_path):
-    storage, rng = Storage(str(tmp_path)), np.random.default_rng(0)
+    storage = Storage(str(tmp_path))
+    rng = np.random.default_rng(0)
     _, tokens = tokens_of(storage, rng)
     component = PackComponent("p", tokens, tasks=("edit", "i2t"))
     with pytest.raises(ConfigError, match=r"has no documents of task edit or i2t to pack"):

@@ -14,7 +14,8 @@ from nextscale.packing.plan import PLAN
 from nextscale.pipelines.phases.pack import shuffle
 from nextscale.pipelines.phases.pack.shuffle import batch_parts, shuffle_documents
 
-ROWS, SEGMENTS = 40, 3
+ROWS = 40
+SEGMENTS = 3
 
 
 @pytest.fixture(autouse=True)
@@ -28,7 +29,9 @@ def small(monkeypatch: pytest.MonkeyPatch) -> None:
 def make(storage: Storage, used: range = range(ROWS)) -> tuple[TableRecord, list[dict[str, int]]]:
     """Write texts that start with their part, row and segment, and a plan with slices of them."""
     schema = pa.schema([field.remove_metadata() for field in TOKENS])
-    rng, planned, parts = np.random.default_rng(1), [], []
+    rng = np.random.default_rng(1)
+    planned = []
+    parts = []
     for part in range(2):
         rows = [
             {
@@ -103,7 +106,8 @@ def test_a_resumed_run_reads_only_unfinished_parts(
     runs = {path: storage.read(path) for path, *_ in storage.find("x")}
     storage.remove(f"x/finished/{storage.names('x/finished')[1]}")
     storage.remove("x/runs/000001-0000")
-    opened, plain = [], Storage.open
+    opened = []
+    plain = Storage.open
 
     def watched(self: Storage, path: str) -> BinaryIO:
         opened.append(path)

@@ -51,7 +51,8 @@ def test_every_setting_changes_the_fingerprint(change):
 
 
 def test_different_text_ids_are_counted(tmp_path, token_table):
-    storage, code = Storage(str(tmp_path)), np.zeros(1, np.int32)
+    storage = Storage(str(tmp_path))
+    code = np.zeros(1, np.int32)
     documents = {
         "a": ("t2i", [Text(np.array([3, 5, 3])), Image(first_scales(0, 1), code, code)]),
         "b": ("text", [Text(np.array([5, 99])), Text(np.array([0]))]),

@@ -37,7 +37,8 @@ Documents = dict[str, tuple[str, list[Segment]]]
 
 def make_documents(noise: int = 0) -> Documents:
     """Return 70 captioned images; ``noise`` is added to all input codes."""
-    rng, documents = np.random.default_rng(0), {}
+    rng = np.random.default_rng(0)
+    documents = {}
     for number in range(70):
         schedule = int(rng.integers(len(ROWS)))
         inputs, targets = rng.integers(0, 64, (2, first_scales(schedule, NUM_SCALES).num_codes))
@@ -155,9 +156,11 @@ def test_the_plan_equals_a_plan_in_memory(
     rows = pa.concat_tables([storage.read_table(path) for path in metadata["plan"]])
 
     segments = {doc_id: s for doc_id, (_, s) in make_documents().items() if doc_id != "d07"}
-    doc_ids, repeats = np.repeat(sorted(segments), 2), np.tile([0, 1], len(segments))
+    doc_ids = np.repeat(sorted(segments), 2)
+    repeats = np.tile([0, 1], len(segments))
     order = np.argsort(order_keys(doc_ids, repeats, 0, packs.packing.seed))
-    doc_ids, repeats = doc_ids[order], repeats[order]
+    doc_ids = doc_ids[order]
+    repeats = repeats[order]
     counts = np.array([count(segments[doc_id]) for doc_id in doc_ids])
     costs = cost(*counts.T, packs.coefficients)
     budget = default_budget(counts[:, 0], costs, packs.packing)
@@ -174,7 +177,8 @@ def test_the_codebook_is_stored_if_the_tokenizer_matches(
     other = pack_table(tokens)
     other.materialize(storage)
     assert not storage.exists(f"{other.folder}/{CODEBOOK}")
-    identity, num_codes = tokenizer_id(Nextscale()), checkpoint.read_settings().num_codes
+    identity = tokenizer_id(Nextscale())
+    num_codes = checkpoint.read_settings().num_codes
     metadata = tokens.metadata | {"tokenizer_id": identity, "num_codes": num_codes}
     own = pack_table(dataclasses.replace(tokens, metadata=metadata, fingerprint="e" * 32))
     own.materialize(storage)

@@ -27,7 +27,8 @@ from nextscale.pipelines.phases.pack import shuffle, write_shards
 from nextscale.pipelines.phases.pack.write_shards import ShardJob, estimate_requests
 from tests.schedules import first_scales
 
-PACKS_PER_SHARD, NUM_CODES = 4, 64
+PACKS_PER_SHARD = 4
+NUM_CODES = 64
 COST = Coefficients(per_token=2.0, per_pair=0.5, per_loss=10.0, per_pack=7.0)
 BARE = pa.schema([field.remove_metadata() for field in TOKENS])
 
@@ -53,7 +54,9 @@ def make_row(name: str, rng: np.random.Generator) -> dict[str, object]:
 def write_table(
     storage: Storage, name: str, seed: int, sizes: tuple[int, ...]
 ) -> tuple[TableRecord, list[pa.Table]]:
-    rng, parts, tables = np.random.default_rng(seed), [], []
+    rng = np.random.default_rng(seed)
+    parts = []
+    tables = []
     for number, size in enumerate(sizes):
         rows = [make_row(f"{name}{number}{i}", rng) for i in range(size)]
         table = pa.Table.from_pylist(rows, schema=BARE)
@@ -139,9 +142,11 @@ def expected_files(
         prompt = tuple(segment for segment in before if segment.kind == "text")
         return dataclasses.replace(document, segments=kept, first_segment=start, dropped=prompt)
 
-    files, index = {}, []
+    files = {}
+    index = []
     for start in range(0, len(packs), PACKS_PER_SHARD):
-        name, buffer = shard_name(start // PACKS_PER_SHARD), io.BytesIO()
+        name = shard_name(start // PACKS_PER_SHARD)
+        buffer = io.BytesIO()
         here = enumerate(packs[start : start + PACKS_PER_SHARD], start)
         documents = ((pack, [read(row) for row in rows]) for pack, rows in here)
         index.append(write_shard(buffer, name, documents, COST, NUM_CODES))
@@ -254,7 +259,8 @@ def test_the_estimated_requests_are_those_of_a_run(
     storage = Storage(f"{s3}/ws")
     job, _ = make_job(storage)
     num_documents = sum(len(storage.read_table(file)) for file in job.plan)
-    methods, call = [], S3Client._call_s3
+    methods = []
+    call = S3Client._call_s3
 
     def counted(client: S3Client, method: str, *arguments: Any, **options: Any) -> Any:
         methods.append(method)

@@ -89,7 +89,8 @@ def results(storage: Storage) -> list[tuple]:
 
 
 def record_calls(monkeypatch, module, name: str) -> list[tuple]:
-    calls, function = [], getattr(module, name)
+    calls = []
+    function = getattr(module, name)
     monkeypatch.setattr(module, name, lambda *a: calls.append(a) or function(*a))
     return calls
 
@@ -97,7 +98,8 @@ def record_calls(monkeypatch, module, name: str) -> list[tuple]:
 def test_the_subset_has_the_rows_with_low_ids_and_examples_of_all_reasons(large):
     rows = results(large.storage)
     with open_subset(large.storage, "d") as some:
-        random, examples = results(some.storage), results(some.examples)
+        random = results(some.storage)
+        examples = results(some.examples)
     assert random == [row for row in rows if int(row[1][:8], 16) < 0.2 * 2**32]
     assert some.num_rows == len(random)
     assert 160 < len(random) < 240

@@ -125,7 +125,9 @@ def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
     shown = {line[0]: line[1:] for line in table if len(line) == 9}
     for scale in (1, 7, NUM_SCALES):
         psnr: list[list[float]] = [[], []]
-        codes, flipped, drawn = [], 0, 0
+        codes = []
+        flipped = 0
+        drawn = 0
         for row in rows:
             for segment in images_of([row]):
                 schedule = parse_schedule(segment["schedule"])
@@ -186,7 +188,8 @@ def test_images_of_a_diffusion_decoder(
     coded: Recipe, tokenizer: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Train for one step on the dataset, and show the result next to the tokenizer's images."""
-    dataset, output = tmp_path / "dataset.yaml", tmp_path / "decoder"
+    dataset = tmp_path / "dataset.yaml"
+    output = tmp_path / "decoder"
     stored = config.as_dict(coded)
     settings = {name: stored[name] for name in ("dataset", "workspace", "sources")}
     dataset.write_text(yaml.safe_dump(settings | {"scores": [], "tokenize": {}}))
@@ -204,7 +207,8 @@ def test_images_of_a_diffusion_decoder(
     assert page.count("diffusion decoder, from inputs, ") == 1
     tokens = tokens_of(coded)
     assert tokens is not None
-    images, rng = TokenizedImages(coded, tokens), np.random.default_rng(0)
+    images = TokenizedImages(coded, tokens)
+    rng = np.random.default_rng(0)
     for _ in range(2):
         image = images.draw(rng, rng, 1)
         [drawn] = decode(tokenizer, image.codes[None], image.schedule)
@@ -255,7 +259,8 @@ def test_images_by_the_start_of_their_ids(coded: Recipe) -> None:
     assert tokens is not None
     find = (coded.storage, tokens, documents_of(coded), PAPER)
     every = find_images(*find, num_documents=50)
-    first, second = every[0], every[-1]
+    first = every[0]
+    second = every[-1]
     for words in ([first.doc_id, second.sample_id], [first.sample_id[:12], second.doc_id[:12]]):
         found = {image.doc_id for image in find_images(*find, words)}
         assert found == {first.doc_id, second.doc_id}
@@ -315,7 +320,8 @@ def test_noise_variants(coded: Recipe) -> None:
     assert coded.tokenize is not None
     coded = dataclasses.replace(coded, tokenize=Tokenize(noise_variants=3))
     materialize(coded.storage, token_phases(coded, documents_of(coded))[1])
-    first, second = inspect_codes(coded, [], 1), inspect_codes(coded, [], 1, noise_variant=1)
+    first = inspect_codes(coded, [], 1)
+    second = inspect_codes(coded, [], 1, noise_variant=1)
     assert not first[0].startswith("note")
     assert not second[0].startswith("note")
     assert first != second

@@ -59,7 +59,8 @@ def packs(tmp_path: Path, documents: list[list[Document]]) -> Storage:
 
 
 def write_packs(tmp_path: Path, documents: list[list[Document]], **other: Any) -> Storage:
-    storage, buffer = Storage(str(tmp_path / "workspace")), io.BytesIO()
+    storage = Storage(str(tmp_path / "workspace"))
+    buffer = io.BytesIO()
     index = write_shard(buffer, shard_name(0), list(enumerate(documents)), OF, 4096)
     storage.write(f"{FOLDER}/{shard_name(0)}", buffer.getvalue())
     storage.write_part(f"{FOLDER}/index.parquet", index, PACK_INDEX, "pack")

@@ -73,7 +73,8 @@ def test_waiting_in_every_micro_step_is_never_faster() -> None:
         for zero in (2, 3)
     )
     for rare, frequent in zip(zero_2.outcomes, zero_3.outcomes, strict=True):
-        before, after = rare.runs[4], frequent.runs[4]
+        before = rare.runs[4]
+        after = frequent.runs[4]
         assert before is not None
         assert after is not None
         assert after.throughput <= before.throughput * (1 + 1e-9)

@@ -117,7 +117,8 @@ def read_all(source, workspace):
 def test_a_class_lists_and_reads_samples(albums, photos, tmp_path):
     rows = read_all(make_source(albums, "Albums"), tmp_path / "workspace")
     assert rows.keys() == {"a.json#chelsea.png", "a.json#coffee.png", "a.json#gone.png"}
-    cat, gone = rows["a.json#chelsea.png"], rows["a.json#gone.png"]
+    cat = rows["a.json#chelsea.png"]
+    gone = rows["a.json#gone.png"]
     assert cat["bytes"] == (photos / "chelsea.png").read_bytes()
     assert (cat["caption"], json.loads(cat["metadata"])) == ("A cat.", {"album": "a.json"})
     assert (gone["bytes"], gone["error"]["type"]) == (None, "missing")
@@ -130,7 +131,8 @@ def test_a_class_reads_texts(albums, tmp_path):
 
 
 def test_a_file_that_is_removed_after_the_listing(albums, tmp_path):
-    source, storage = make_source(albums, "Albums"), Storage(str(tmp_path / "workspace"))
+    source = make_source(albums, "Albums")
+    storage = Storage(str(tmp_path / "workspace"))
     phase = index_phase(storage, source, list_source(source))
     (albums / "a.json").unlink()
     [row] = storage.read_table(materialize(storage, phase).path(0)).to_pylist()
@@ -153,7 +155,8 @@ def test_a_file_that_is_removed_after_the_listing(albums, tmp_path):
     ],
 )
 def test_a_mistake_in_a_class_is_reported_before_any_work(albums, tmp_path, class_, message):
-    storage, source = Storage(str(tmp_path / "workspace")), make_source(albums, class_)
+    storage = Storage(str(tmp_path / "workspace"))
+    source = make_source(albums, class_)
     with pytest.raises((ConfigError, PluginError), match=message) as raised:
         check_samples(storage, source, list_source(source), needs_captions=False)
     text = str(raised.value)

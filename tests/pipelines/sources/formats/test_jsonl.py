@@ -136,7 +136,8 @@ def test_pieces_of_any_size(tmp_path, small_pieces, data, piece_bytes, line_byte
     small_pieces(piece_bytes, line_bytes)
     content = b"".join(data)
     (tmp_path / "a.jsonl").write_bytes(content)
-    expected, at = [], 0
+    expected = []
+    at = 0
     for one in content.split(b"\n"):
         expected.append((at, one if len(one) <= line_bytes else None))
         at += len(one) + 1

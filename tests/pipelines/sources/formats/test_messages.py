@@ -33,7 +33,8 @@ def parts(row):
     return [(part.role[0], part.text or [part.image]) for part in page]
 
 
-Q, A = ("user", "Q?", True), ("assistant", "A.", True)
+Q = ("user", "Q?", True)
+A = ("assistant", "A.", True)
 SYSTEM = ("system", "S.", True)
 CHATS = [
     (chat(reasoning_content="Hm."), [Q, ("assistant", THOUGHT, True)]),
@@ -141,7 +142,8 @@ def test_a_text_that_mentions_a_mark_is_kept(text):
 
 DATA = "data:;base64," + base64.b64encode(b"file").decode()
 ASKED = [("u", ["a.jpg"]), ("u", "Q?"), ("a", "A.")]
-IMAGE_PART, TEXT_PART = {"type": "image", "text": None}, {"type": "text", "text": "Q?"}
+IMAGE_PART = {"type": "image", "text": None}
+TEXT_PART = {"type": "text", "text": "Q?"}
 
 
 @pytest.mark.parametrize(

@@ -174,7 +174,8 @@ def test_broken_parquet_files(put, tmp_path, jpegs, index, fetched, kinds):
 def test_a_file_whose_reading_ends_the_process(tmp_path):
     """The worker passes it again with an error, and its table must contain this error."""
     (tmp_path / "a.parquet").write_bytes(b"PAR1")
-    source, storage = Source(name="s", kind="parquet", path=str(tmp_path)), Storage(str(tmp_path))
+    source = Source(name="s", kind="parquet", path=str(tmp_path))
+    storage = Storage(str(tmp_path))
     phase = index_phase(storage, source, [SourceEntry("a.parquet", (), 4, "1")])
     phase.prepare(storage, phase, None)
     error = {"stage": "worker", "type": "crashed", "message": "m"}

@@ -18,7 +18,8 @@ def tar_of(members, format_=tarfile.GNU_FORMAT):
         for name, data in members.items():
             info = tarfile.TarInfo(name)
             if isinstance(data, str):  # a link
-                info.type, info.linkname = tarfile.LNKTYPE, data
+                info.type = tarfile.LNKTYPE
+                info.linkname = data
             else:
                 info.size = len(data)
             tar.addfile(info, io.BytesIO(data) if isinstance(data, bytes) else None)
@@ -184,7 +185,8 @@ def test_headers_that_request_any_size(read_tar, jpegs):
     for type_ in (tarfile.GNUTYPE_LONGNAME, tarfile.XHDTYPE, tarfile.GNUTYPE_SPARSE, b"0"):
         for size in (1 << 60, -(1 << 40), 300 << 20):
             header = tarfile.TarInfo("1.jpg")
-            header.type, header.size = type_, size
+            header.type = type_
+            header.size = size
             images, _ = read_tar(good + header.tobuf(tarfile.GNU_FORMAT) + os.urandom(5_000))
             assert images.pop("0") == jpegs[0]
             assert images, (type_, size)

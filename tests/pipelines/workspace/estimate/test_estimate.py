@@ -147,7 +147,8 @@ def test_requests_are_close_to_those_of_a_whole_run(
 ) -> None:
     """The sample has a tenth of the rows, and one part and few units instead of many."""
     monkeypatch.setattr(session, "MIN_SECONDS", math.inf)  # requests are counted in this process
-    rng, bucket = np.random.default_rng(0), Storage(s3)
+    rng = np.random.default_rng(0)
+    bucket = Storage(s3)
     for number in range(200):
         image = Image.fromarray(rng.integers(0, 256, (8, 8, 3), np.uint8)).resize((70, 70))
         image.save(tmp_path / "image.jpg")
@@ -166,7 +167,8 @@ def test_requests_are_close_to_those_of_a_whole_run(
     }
     recipe = build_recipe(tree)
     counted: Counter[str] = Counter()
-    tables, call = [""], S3Client._call_s3
+    tables = [""]
+    call = S3Client._call_s3
 
     def count(*arguments: Any, **options: Any) -> Any:
         counted[tables[-1]] += 1

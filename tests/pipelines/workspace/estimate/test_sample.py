@@ -98,7 +98,8 @@ def test_the_bootstrap_has_the_variance_of_a_mean() -> None:
 
 
 def test_samples_that_were_removed_on_request_are_left_out(tmp_path: Path) -> None:
-    source, workspace = write_tars(tmp_path / "tars", [5] * 3), Storage(str(tmp_path / "workspace"))
+    source = write_tars(tmp_path / "tars", [5] * 3)
+    workspace = Storage(str(tmp_path / "workspace"))
     removed, *others = sample_sources([source], 100, 0, workspace).ids
     forgotten.add(workspace, [removed])
     rows = sample_sources([source], 100, 0, workspace).tables[source.name].to_pylist()

@@ -185,7 +185,8 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
     derived = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
     for name in derived:
         storage.write(name, b"{}")
-    before, command = files_in(tmp_path), [*FORGET, recipe_file, "--ids", storage.path("ids.txt")]
+    before = files_in(tmp_path)
+    command = [*FORGET, recipe_file, "--ids", storage.path("ids.txt")]
 
     assert main([*command, "--dry-run"]) == 0
     listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]

@@ -137,7 +137,8 @@ def forget_and_search(storage, where, kinds):
 @pytest.mark.parametrize("modality", MODALITIES)
 def test_each_modality_with_all_kinds_of_files(modality, request, capsys, monkeypatch):
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # so that runs store a subset
-    recipe, add = write_recipe(modality), MODALITIES[modality][0]
+    recipe = write_recipe(modality)
+    add = MODALITIES[modality][0]
     storage = recipe.storage
     for name in "ab":  # the second file replaces the part of the first
         add(name, request)
@@ -179,7 +180,9 @@ def test_the_files_of_a_killed_run(monkeypatch):
     """Stop a first run after the first file of each folder, once the samples are complete."""
     pool = {"unit_rows": 1}
     scores = [{"name": "first", "operators": ["minhash"], "pool": pool}]
-    recipe, write, copies = write_recipe("text", scores=scores), Storage.write, {}
+    recipe = write_recipe("text", scores=scores)
+    write = Storage.write
+    copies = {}
     add_text("a", None)
 
     def copy_and_write(storage, path, data):
@@ -208,7 +211,8 @@ def test_the_files_of_a_killed_run(monkeypatch):
 def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
     """A copy of the workspace before a change is what kill -9 would leave."""
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)
-    storage, copies = write_recipe("conversation").storage, {}
+    storage = write_recipe("conversation").storage
+    copies = {}
     for name in "ab":
         add_conversation(name, None)
     update()
@@ -272,13 +276,16 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
         texts = (" ".join(digest(name, str(n), str(i)) for i in range(20)) for n in range(150))
         write_rows(name, *({"text": text} for text in texts))
     recipe = write_recipe("text", pack={"packing": {"tokens_per_pack": 4096}})
-    storage, root = recipe.storage, f"{recipe.storage.root}/"
+    storage = recipe.storage
+    root = f"{recipe.storage.root}/"
     update()
     remains = find_remains(
         storage, select_samples(storage, "table_row = 'c.jsonl#0'", [], with_copies=False)
     )
     before = {path: (size, version) for path, size, version in storage.find()}
-    read, whole, originals = Counter(), set(), (Storage.read, Storage.read_table)
+    read = Counter()
+    whole = set()
+    originals = (Storage.read, Storage.read_table)
 
     def open_counted(path):
         file = CountedFile(path)
@@ -343,7 +350,9 @@ def test_large_files_are_searched_in_pieces(monkeypatch, num_others):
     monkeypatch.setattr(proof, "PIECE_BYTES", 64)
     monkeypatch.setattr(proof, "_MARGIN_BYTES", 40)
     monkeypatch.setattr(proof, "TASK_BYTES", 1000)
-    storage, id_, nothing = Storage("workspace"), digest("sample"), frozenset()
+    storage = Storage("workspace")
+    id_ = digest("sample")
+    nothing = frozenset()
     for place in range(0, 140, 3):
         for name, text in (("id", id_), ("key", "a/1.jpg"), ("other", "aa/1.jpgs")):
             storage.write(f"{name}/{place}", b" " * place + text.encode() + b" " * 70)

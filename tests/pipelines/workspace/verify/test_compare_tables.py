@@ -28,7 +28,8 @@ def row(number: int) -> dict[str, Any]:
 
 
 def write(root: Path, parts: list[list[dict[str, Any]]], name: str = "tokens/photos-256") -> Path:
-    storage, made = Storage(str(root)), []
+    storage = Storage(str(root))
+    made = []
     for number, rows in enumerate(parts):
         file = f"v/part-{number:05d}.parquet"
         storage.write_part(f"{name}/{file}", pa.Table.from_pylist(rows, BARE), TOKENS, "doc_id")

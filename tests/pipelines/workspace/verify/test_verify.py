@@ -305,7 +305,8 @@ def test_packs_on_s3_are_verified(
     monkeypatch.setattr(
         "nextscale.pipelines.workspace.verify.verify.parallel_map", itertools.starmap
     )
-    local, remote = Storage(str(packed_once)), Storage(f"{s3}/workspace")
+    local = Storage(str(packed_once))
+    remote = Storage(f"{s3}/workspace")
     for path, *_ in local.find():
         remote.write(path, local.read(path))
     assert errors_of(remote) == []
