@@ -29,7 +29,7 @@ __all__ = ["model", "save_clip"]
 EXAMPLES = Path(__file__).parents[1] / "examples"
 
 
-def test_all_names_exist_and_are_imported_late():
+def test_public_names_are_documented_and_imported_lazily():
     code = "import sys, nextscale; print({'duckdb', 'ray', 'pyarrow'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
     for name in dir(nextscale):
@@ -37,17 +37,18 @@ def test_all_names_exist_and_are_imported_late():
         assert value.__doc__, name
         assert not name.endswith("Error") or issubclass(value, nextscale.NextscaleError)
     assert not hasattr(nextscale, "nothing")
-    assert {*dir(nextscale)} - {*nextscale.__all__} == {"open"}  # `import *` keeps the built-in
+    # `open` is not in `__all__`, so that `import *` does not replace the built-in function.
+    assert {*dir(nextscale)} - {*nextscale.__all__} == {"open"}
 
 
-def test_overrides_are_values_or_objects(tmp_path):
+def test_overrides_accept_plain_values_and_objects(tmp_path):
     group = nextscale.ScoreGroup(name="g", operators=["colour", Clarity(short_side=64)])
     changes = {"documents.level": 512, "workspace": tmp_path, "scores": [group], "train.steps": 9}
     recipe = nextscale.load_recipe("demo", changes)
     assert (recipe.level, recipe.workspace, recipe.scores) == (512, str(tmp_path), (group,))
 
 
-def test_mistakes_are_errors_of_one_tree(tmp_path):
+def test_every_user_mistake_raises_a_nextscale_error(tmp_path):
     source = nextscale.Source(name="a", kind="folder", path=tmp_path / "missing")
     recipe = nextscale.ImageRecipe(dataset="d", workspace=tmp_path / "w", sources=(source,))
     for mistake, message in (
@@ -84,7 +85,7 @@ def run_example(monkeypatch, capsys):
     return run
 
 
-def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
+def test_the_examples_pack_a_folder_and_train_on_the_packs(run_example, photos, tmp_path):
     output = run_example("folder_to_packs", photos, tmp_path)
     assert "rejected aesthetic" in output
     [packs] = [line.split()[1] for line in output.splitlines() if line.startswith("packs   ")]
@@ -94,16 +95,17 @@ def test_from_a_folder_to_a_training_loop(run_example, photos, tmp_path):
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_an_operator_in_the_script(run_example, photos, tmp_path):
+def test_an_operator_that_is_defined_in_a_script_runs(run_example, photos, tmp_path):
     output = run_example("own_operator", photos, tmp_path)
-    assert "rocket.jpg" in output  # at night
+    assert "rocket.jpg" in output  # This photo was taken at night.
     assert nextscale.connect(tmp_path).sql("FROM results WHERE reason = 'dark'").fetchall()
 
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_operators_in_a_ray_data_pipeline(run_example, photos, tmp_path):
-    (tmp_path / "photos").mkdir()  # with one file, so that only one worker imports PyTorch
+def test_operators_run_in_a_ray_data_pipeline(run_example, photos, tmp_path):
+    # The folder has only one file, so that only one worker imports PyTorch.
+    (tmp_path / "photos").mkdir()
     shutil.copy(photos / "rocket.jpg", tmp_path / "photos")
     run_example("ray_data_pipeline", tmp_path / "photos", tmp_path / "scores")
     rows = {Path(row["path"]).name: row for row in pq.read_table(tmp_path / "scores").to_pylist()}
@@ -127,19 +129,21 @@ class CountsLoads:
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
 @pytest.mark.parametrize("options", [{}, {"num_gpus": 1}])
-def test_score_images(photos, options):
+def test_score_images_marks_bad_rows_and_loads_a_model_once_per_process(photos, options):
     files = [(photos / "rocket.jpg").read_bytes()] * 10 + [b"<html>", None]
     items = [{"image": {"bytes": file}, "caption": "A rocket.", "width": "?"} for file in files]
     operators = [CountsLoads()]
     dataset = ray.data.from_items(items, override_num_blocks=12)
     scored = nextscale.score_images(dataset, operators, "image", batch_rows=1, **options)
     rows = scored.take_all()
+    # The HTML file and the missing file are not images.
     assert sorted(row["error"]["stage"] for row in rows if row["error"]) == ["probe"] * 2
-    good = [row for row in rows if not row["error"]]
-    assert {(row["width"], row["caption"]) for row in good} == {(640, "A rocket.")}
-    assert all(row["image"]["bytes"] == files[0] and "bytes" not in row for row in good)
+    valid_rows = [row for row in rows if not row["error"]]
+    assert {(row["width"], row["caption"]) for row in valid_rows} == {(640, "A rocket.")}
+    assert all(row["image"]["bytes"] == files[0] and "bytes" not in row for row in valid_rows)
     models = {row["model"] for row in rows}
-    assert len(models) == len({name.split()[0] for name in models})  # one in each process
+    # A model's name is a process id and a random number, so each process has loaded one model.
+    assert len(models) == len({name.split()[0] for name in models})
 
 
 def test_operators_share_their_encoder(photos, model):
@@ -167,7 +171,7 @@ def test_operators_share_their_encoder(photos, model):
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_score_texts_and_missing_columns():
+def test_score_texts_adds_columns_and_missing_inputs_are_reported():
     dataset = ray.data.from_items([{"body": "The boats came home with the tide."}, {"body": None}])
     rows = nextscale.score_texts(dataset, ["language"], "body").take_all()
     assert {(row["language"], row["num_words"]) for row in rows} == {("en", 7), (None, None)}

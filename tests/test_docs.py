@@ -42,7 +42,7 @@ RUN_PAGES = [Path("README.md"), Path("CONTRIBUTING.md"), Path("docs/tutorial.md"
 PATTERNS = ("*.md", "docs/**/*.md", "[a-z]*/README.md", "[iot]*/*/README.md")
 PAGES = sorted({path.relative_to(ROOT) for pattern in PATTERNS for path in ROOT.glob(pattern)})
 OWN_OPERATOR = "docs/guides/own-operator.md"
-# For examples that show only some sections.
+# These keys complete the examples that show only some sections.
 BASE = {"dataset": "d", "workspace": "w", "sources": [{"name": "s", "kind": "folder", "path": "p"}]}
 
 
@@ -114,7 +114,7 @@ def test_commands_have_valid_arguments(page: Path) -> None:
         arguments = shlex.split(line, comments=True)
         while hasattr(command, "commands"):
             command = command.commands[arguments.pop(0)]
-        with suppress(typer.Exit):  # after --schema
+        with suppress(typer.Exit):  # The option --schema exits.
             command.make_context("nextscale", arguments)
 
 
@@ -140,6 +140,7 @@ def test_python_code_runs(block: str, folder: Path, monkeypatch: pytest.MonkeyPa
     if "megatron.energon" in block:
         return  # tests/packing/test_webdataset_recipe.py runs this example on real packs.
     monkeypatch.chdir(folder)
+    # `test_the_recipe_runs_from_python` runs `RUN_EXAMPLE`.
     if block != RUN_EXAMPLE:
         exec(block, {"__name__": "my_lab"})
 
@@ -151,23 +152,23 @@ def test_the_recipe_runs_from_python(
     monkeypatch.chdir(tmp_path)
     shutil.copytree(photos, "my/photos")
     Path("photos.yaml").write_text(blocks("README.md", "yaml")[0], encoding="utf-8")
-    names: dict[str, Any] = {}
-    exec(RUN_EXAMPLE, names)
-    result = names["dataset"].pack()
-    assert names["packs"].num_packs == result.funnel["packs photos-256"] > 0
-    assert len(names["kept"]) == result.funnel["kept"] > 0
+    namespace: dict[str, Any] = {}
+    exec(RUN_EXAMPLE, namespace)
+    result = namespace["dataset"].pack()
+    assert namespace["packs"].num_packs == result.funnel["packs photos-256"] > 0
+    assert len(namespace["kept"]) == result.funnel["kept"] > 0
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:
-    with_class, with_function = map(yaml.safe_load, blocks(OWN_OPERATOR, "yaml"))
-    with_class["scores"][0]["operators"] += with_function["scores"][0]["operators"]
-    recipe = build_recipe(with_class)
+    class_example, function_example = map(yaml.safe_load, blocks(OWN_OPERATOR, "yaml"))
+    class_example["scores"][0]["operators"] += function_example["scores"][0]["operators"]
+    recipe = build_recipe(class_example)
     data = pa.array([(photos / "rocket.jpg").read_bytes()], pa.large_binary())
     batch = pa.table({"bytes": data, "caption": ["A rocket"], "error": pa.nulls(1, ERROR_TYPE)})
     for operator in recipe.score_operators(recipe.scores[0]):
         batch = apply(operator, batch)
     assert 0 < batch["bright_fraction"][0].as_py() < 1
-    assert batch["caption_chars"].to_pylist() == [8]
+    assert batch["caption_chars"].to_pylist() == [8]  # "A rocket" has 8 characters.
 
 
 def test_example_source_reads_images(tmp_path: Path) -> None:

@@ -53,14 +53,14 @@ def contents(storage):
     return {path: hashlib.sha256(storage.read(path)).hexdigest() for path in [*paths, *packs]}
 
 
-def test_every_input_file_ends_once(recipe, source):
-    con = catalog.connect(recipe.storage)
+def test_every_input_file_has_exactly_one_result(recipe, source):
+    connection = catalog.connect(recipe.storage)
     names = [
         path.name
         for path in source.iterdir()
         if path.suffix not in (".json", ".txt") and not path.name.startswith(".")
     ]
-    rows = con.sql("SELECT key, status, reason, failed_type FROM results").fetchall()
+    rows = connection.sql("SELECT key, status, reason, failed_type FROM results").fetchall()
     assert sorted(key for key, *_ in rows) == sorted(names)
     assert {status for _, status, _, _ in rows} == {"kept", "rejected", "failed"}
     assert all(reason for _, status, reason, _ in rows if status == "rejected")
@@ -68,12 +68,12 @@ def test_every_input_file_ends_once(recipe, source):
 
 
 def test_the_packs_contain_every_kept_document_once(recipe):
-    con = catalog.connect(recipe.storage)
-    [(kept,)] = con.sql("SELECT count(*) FROM results WHERE status = 'kept'").fetchall()
-    [(packed, distinct)] = con.sql(
+    connection = catalog.connect(recipe.storage)
+    [(num_kept,)] = connection.sql("SELECT count(*) FROM results WHERE status = 'kept'").fetchall()
+    [(num_packed, num_distinct)] = connection.sql(
         "SELECT count(pack), count(DISTINCT doc_id) FILTER (pack IS NOT NULL) FROM pack_plan"
     ).fetchall()
-    assert kept == packed == distinct > 10
+    assert num_kept == num_packed == num_distinct > 10
 
 
 def test_training_reduces_the_loss(recipe, capsys):
@@ -88,11 +88,11 @@ def test_training_reduces_the_loss(recipe, capsys):
 
 
 def test_a_second_run_computes_nothing(recipe, capsys):
-    before = contents(recipe.storage)
+    hashes_before = contents(recipe.storage)
     run(recipe)
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  ")]
-    *tables, checkpoints = (line for line in lines if not line.startswith("  rejected "))
-    assert tables
-    assert all("up to date" in line for line in tables)
-    assert "checkpoints" in checkpoints
-    assert contents(recipe.storage) == before
+    *table_lines, checkpoint_line = (line for line in lines if not line.startswith("  rejected "))
+    assert table_lines
+    assert all("up to date" in line for line in table_lines)
+    assert "checkpoints" in checkpoint_line
+    assert contents(recipe.storage) == hashes_before

@@ -120,7 +120,9 @@ def test_the_simulation_counts_transfers_to_the_host():
         values = torch.ones(100, device="cuda").cumsum(0)
         assert transfers == Transfers(0, 0)
         values.cpu(), values.to("cpu"), values.tolist()
+        # Each of the three copies has 100 float32 values, which are 400 bytes.
         assert transfers == Transfers(3, 1200)
+        # Each of these four expressions also waits for the GPU.
         float(values[0]), bool(values.any()), values[values > 1], torch.where(values > 1)
         assert transfers.num_waits == 7
 
@@ -129,13 +131,14 @@ def test_the_simulation_counts_transfers_to_the_host():
     ("operator", "column"),
     [(Aesthetics, "aesthetic"), (Topics, "topic_score"), (ImageEmbedding, "embedding")],
 )
-def test_bundled_networks(batch, operator, column):
+def test_bundled_networks_give_the_scores_of_the_cpu(batch, operator, column):
     cpu, gpu = on_both(lambda d: operator(device=d, batch_rows=2)(batch)[column].to_pylist())
+    # The third file of the batch is empty.
     assert gpu[2] is None
     np.testing.assert_allclose(gpu[:2], cpu[:2], atol=0.01)
 
 
-def test_open_clip(batch, save_clip, tmp_path):  # noqa: F811
+def test_open_clip_gives_the_similarities_of_the_cpu(batch, save_clip, tmp_path):  # noqa: F811
     name = save_clip(tmp_path / "clip")
 
     def similarity(device):
@@ -146,7 +149,7 @@ def test_open_clip(batch, save_clip, tmp_path):  # noqa: F811
 
 
 @pytest.mark.parametrize("family", ["Siglip", pytest.param("Siglip2", marks=needs_values), "CLIP"])
-def test_encoders_of_transformers(batch, family, tmp_path):
+def test_encoders_of_transformers_give_the_features_of_the_cpu(batch, family, tmp_path):
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
     towers = dict.fromkeys(("vision_config", "text_config"), sizes | {"num_hidden_layers": 1})
     config = getattr(transformers, f"{family}Config")(**towers)
@@ -160,7 +163,7 @@ def test_encoders_of_transformers(batch, family, tmp_path):
     np.testing.assert_allclose(*on_both(encode), atol=0.03)
 
 
-def test_a_classifier(batch, tmp_path):
+def test_a_classifier_gives_the_scores_of_the_cpu(batch, tmp_path):
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
     config = transformers.ViTConfig(num_hidden_layers=1, **sizes)
     transformers.ViTForImageClassification(config).save_pretrained(tmp_path)
@@ -170,7 +173,7 @@ def test_a_classifier(batch, tmp_path):
     np.testing.assert_allclose(*results, atol=0.02)
 
 
-def test_raft(batch):
+def test_raft_gives_the_optical_flow_of_the_cpu(batch):
     image = images_of(batch)[0]
     flow = Flow(short_side=128, updates=2, batch_pairs=2)
     pair = image[:200, :200], image[:200, 4:204]
@@ -179,18 +182,18 @@ def test_raft(batch):
 
 
 @pytest.mark.integration
-def test_transnet(assets):
+def test_transnet_gives_the_cut_probabilities_of_the_cpu(assets):
     frames = np.random.default_rng(0).integers(0, 256, (8, 27, 48, 3), np.uint8)
     file = assets / "weights/transnetv2_fp16.safetensors"
     results = on_both(
-        lambda d: transnet.probabilities(transnet.load_transnet(str(file), d), frames)
+        lambda device: transnet.probabilities(transnet.load_transnet(str(file), device), frames)
     )
     np.testing.assert_allclose(*results, atol=0.01)
 
 
 @pytest.mark.integration
 @needs_values
-def test_a_local_captioner(batch, tmp_path):
+def test_a_local_captioner_counts_the_same_prompt_tokens_as_on_the_cpu(batch, tmp_path):
     save_tiny_qwen(tmp_path)
 
     def caption(device):
@@ -201,18 +204,19 @@ def test_a_local_captioner(batch, tmp_path):
     assert gpu == cpu != [None, None]
 
 
-def test_the_tokenizer(batch):
+def test_the_tokenizer_reconstructs_nearly_the_same_image_as_on_the_cpu(batch):
     file = encode_jpeg(resize_crop(images_of(batch)[0], 128, 128)[0])
     segments = [{"kind": "image", "image": file, "role": "target"}]
     documents = pa.Table.from_pylist([{"doc_id": "a", "segments": segments}], DOCUMENTS)
 
     def reconstruct(device):
-        coded = ExtractCodes(level=128, device=device, batch_rows=2)(documents)
-        values = np.array([coded["segments"][0].as_py()[0]["input_codes"]])
-        return codes.decode(checkpoint.load("", device), values, SQUARE.at(128)).astype(float)
+        token_rows = ExtractCodes(level=128, device=device, batch_rows=2)(documents)
+        input_codes = np.array([token_rows["segments"][0].as_py()[0]["input_codes"]])
+        return codes.decode(checkpoint.load("", device), input_codes, SQUARE.at(128)).astype(float)
 
     cpu, gpu = on_both(reconstruct)
-    assert np.abs(cpu - gpu).mean() < 8  # a code that differs changes those of later scales
+    # The limit is wide, because one different code changes the codes of later scales.
+    assert np.abs(cpu - gpu).mean() < 8
 
 
 @pytest.mark.parametrize("precision", ["fp32", "bf16"])
@@ -222,14 +226,15 @@ def test_the_precision_of_the_tokenizer_keeps_its_quality(batch, precision):
 
     def error(device):
         network = checkpoint.load("", device)
-        chosen = precision if device == "cuda" else "fp32"
+        device_precision = precision if device == "cuda" else "fp32"
         arguments = [rgb] * 3, "abc", schedule, Correction(rate=0.0), 2
-        coded = codes.extract(network, *arguments, precision=chosen).target_codes
-        assert (coded == coded[0]).all()  # at any place of a full or a padded batch
-        return np.square(codes.decode(network, coded, schedule) - rgb.astype(float)).mean()
+        target_codes = codes.extract(network, *arguments, precision=device_precision).target_codes
+        # The image has the same codes at any position of a full or a padded batch.
+        assert (target_codes == target_codes[0]).all()
+        return np.square(codes.decode(network, target_codes, schedule) - rgb.astype(float)).mean()
 
     cpu, gpu = on_both(error)
-    assert gpu == pytest.approx(cpu, rel=0.12)  # 0.5 dB
+    assert gpu == pytest.approx(cpu, rel=0.12)  # 12% of the squared error are 0.5 dB of PSNR.
 
 
 @pytest.fixture(params=[("shared", "previous_scale"), ("codebook", "accumulated")])
@@ -259,13 +264,14 @@ def small_pack(model):
     )
 
 
-def test_a_training_step(model):
+def test_a_training_step_gives_the_loss_and_the_gradient_of_the_cpu(model):
     pack = small_pack(model)
 
     def step(device):
         network = move(model, device)
         totals = StepTotals(torch.device(device), [])
-        result = network(on_device := pack.to(torch.device(device)))
+        on_device = pack.to(torch.device(device))
+        result = network(on_device)
         result.loss.backward()
         totals.add(on_device, result)
         gradient = network.layers[0].mlp.up_proj.weight.grad.float().cpu()
@@ -292,7 +298,7 @@ def test_padding_of_packs_and_narrow_heads_keeps_the_hidden_states():
 
 @pytest.mark.skipif(not IS_REAL, reason="tests/null_gpu runs this with CUDA")
 @pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
-def test_both_passes_and_the_log_do_not_wait_for_the_device(head):
+def test_forward_backward_and_logging_do_not_wait_for_the_gpu(head):
     network = move(make_model(head), "cuda")
     pack = small_pack(network)
     totals = StepTotals(torch.device("cuda"), [])
@@ -303,22 +309,26 @@ def test_both_passes_and_the_log_do_not_wait_for_the_device(head):
             result.loss.backward()
             totals.add(on_device, result)
     assert waits == []
+
+    # A blocking copy shows that `record_waits` does detect waits.
     with record_waits() as waits:
         torch.tensor(1.0, device="cuda")
     assert len(waits) == 1
 
 
 @pytest.mark.parametrize("head", ["shared", "codebook", "bitwise", "latent"])
-def test_a_seed_gives_the_same_codes(head):
-    """In float32, because bfloat16 changes the probabilities."""
+def test_a_seed_gives_nearly_the_same_codes_as_on_the_cpu(head):
+    """The model stays in float32, because bfloat16 changes the probabilities."""
     network = make_model(head)
     cpu, gpu = on_both(
-        lambda d: sample_images(copy.deepcopy(network).to(d), PROMPTS, SQUARE.at(64), Sampling())
+        lambda device: sample_images(
+            copy.deepcopy(network).to(device), PROMPTS, SQUARE.at(64), Sampling()
+        )
     )
     assert (gpu == cpu).mean() > 0.9
 
 
-def test_the_loss_with_a_padded_head():
+def test_the_loss_with_a_padded_head_gives_the_gradient_of_the_cpu():
     generator = torch.Generator().manual_seed(0)
     hidden, head = (torch.randn(rows, 64, generator=generator) / 3 for rows in (500, 1001))
     targets = torch.randint(1001, (500,), generator=generator)
@@ -346,26 +356,32 @@ def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
 ):
     """DeepSpeed cannot use the simulation, so that this runs on the CPU without a real GPU."""
     precision = "auto" if IS_REAL else "bf16"
-    first = run_config(
+    first_run = run_config(
         tmp_path, precision=precision, zero_stage=zero_stage, micro_batches=6, steps=3
     )
-    export(train(first).checkpoint, tmp_path / "model")
-    whole = replace(first, initialise_from=str(tmp_path / "model"), output=str(tmp_path / "whole"))
-    parts = replace(whole, output=str(tmp_path / "parts"))
-    last = train(whole).last
-    train(replace(parts, steps=1))
-    assert train(parts).resumed_from == 1
-    losses = [[entry["loss"] for entry in log_of(run)] for run in (whole, parts)]
+    export(train(first_run).checkpoint, tmp_path / "model")
+
+    # A run that stops after one step and resumes has the losses of an uninterrupted run.
+    uninterrupted_run = replace(
+        first_run, initialise_from=str(tmp_path / "model"), output=str(tmp_path / "whole")
+    )
+    resumed_run = replace(uninterrupted_run, output=str(tmp_path / "parts"))
+    last_entry = train(uninterrupted_run).last
+    train(replace(resumed_run, steps=1))
+    assert train(resumed_run).resumed_from == 1
+    losses = [[entry["loss"] for entry in log_of(run)] for run in (uninterrupted_run, resumed_run)]
     assert losses[1] == pytest.approx(losses[0], rel=0.005)
+
+    # The first step reads all six packs, so its loss is the exported model's loss on them.
     model = load_model(tmp_path / "model").float()
     sequence = layout(
-        [d for pack in open_packs(first.packs) for d in pack.segments], model.vocabulary
+        [d for pack in open_packs(first_run.packs) for d in pack.segments], model.vocabulary
     )
-    pack = sequence_tensors(sequence, first.scale_alpha, model.config.image_inputs)
+    pack = sequence_tensors(sequence, first_run.scale_alpha, model.config.image_inputs)
     with torch.no_grad():
         expected = float(model(pack).loss / pack.weights.sum())
     assert losses[0][0] == pytest.approx(expected, rel=0.005)
-    report(f"{last.duration_s * 1000:.0f} ms per step")
+    report(f"{last_entry.duration_s * 1000:.0f} ms per step")
 
 
 @pytest.mark.skipif(not IS_REAL, reason="tests/trainer/test_memory.py counts this on `meta`")
@@ -377,16 +393,17 @@ def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
     sequence = full_pack(256, max_tokens=8192)  # This also fits into 15 GB in fp32.
     pack = sequence_tensors(sequence, 0.9, model.config.image_inputs).to(torch.device("cuda"))
     allocated = {}
-    for model.num_recomputed in (4, 4, 0):  # the first pass compiles
+    for model.num_recomputed in (4, 4, 0):  # The first pass compiles.
         loss = model(pack).loss
         allocated[model.num_recomputed] = torch.cuda.memory_allocated()
         torch.autograd.grad(loss, model.length_gain)
+    # The difference is the memory for the activations of the four layers.
     share = (allocated[0] - allocated[4]) / 4 / layer_bytes(model, pack.num_tokens)
     report(f"{share:.0%} of the estimate")
     assert share < 1.05
 
 
-def test_the_sampler(model):
+def test_the_sampler_draws_mostly_the_same_codes_as_on_the_cpu(model):
     prompts = [[Text(np.arange(n))] for n in (3, 5)]
     settings = Sampling(top_k=4, top_p=0.9)
 
@@ -400,5 +417,6 @@ def test_the_sampler(model):
 
     (images, _), (gpu_images, gpu_texts) = on_both(sample)
     assert gpu_images.shape == images.shape
-    assert (gpu_images == images).mean() > 0.5  # chance: 1 of 4
+    # With `top_k=4`, about a quarter of the codes would be equal by chance.
+    assert (gpu_images == images).mean() > 0.5
     assert all(gpu_texts)

@@ -77,8 +77,8 @@ def test_packages_only_import_those_below_them() -> None:
         assert modules(package)
         for path in modules(package):
             names = {name.partition(".")[0] for name in imported(path)}
-            wrong = names & (MAY_IMPORT.keys() | NOT_INSTALLED) - allowed - {package}
-            assert not wrong, f"{path.relative_to(ROOT)} imports {wrong}"
+            forbidden_imports = names & (MAY_IMPORT.keys() | NOT_INSTALLED) - allowed - {package}
+            assert not forbidden_imports, f"{path.relative_to(ROOT)} imports {forbidden_imports}"
             if package not in ("pipelines", "lab") and path != ROOT / "infra/cluster.py":
                 assert "ray" not in names, f"{path.relative_to(ROOT)} imports Ray"
 
@@ -101,16 +101,16 @@ def has_operator(path: Path) -> bool:
 def loaded_packages(code: str, *arguments: str) -> set[str]:
     """Run code in another process and return the heavy packages that it imported."""
     code = f"import sys\n{code}\nprint('LOADED', *({set(HEAVY)} & sys.modules.keys()))"
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", code, *arguments], cwd=ROOT, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stderr
-    [line] = [line for line in done.stdout.splitlines() if line.startswith("LOADED")]
+    assert process.returncode == 0, process.stderr
+    [line] = [line for line in process.stdout.splitlines() if line.startswith("LOADED")]
     return set(line.split()[1:])
 
 
 @pytest.mark.integration
-def test_light_modules_stay_light() -> None:
+def test_light_modules_import_only_their_allowed_heavy_packages() -> None:
     """The modules are imported in order of weight, so that one process checks all of them."""
     code = "\n".join(
         f"import nextscale.{module}\n"
@@ -131,7 +131,7 @@ def test_operators_are_imported_without_torch() -> None:
 
 
 @pytest.mark.integration
-def test_only_pipelines_and_the_cluster_start_ray() -> None:
+def test_only_pipelines_the_lab_and_the_cluster_module_import_ray() -> None:
     names = [
         module_name(path)
         for path in PRODUCT
@@ -143,7 +143,7 @@ def test_only_pipelines_and_the_cluster_start_ray() -> None:
 
 
 @pytest.mark.integration
-def test_imports_do_not_change_the_program() -> None:
+def test_importing_nextscale_does_not_change_global_state() -> None:
     """Other libraries are imported before the snapshot, because their effects are not ours."""
     libraries = {
         ast.unparse(node)
@@ -160,11 +160,14 @@ def test_imports_do_not_change_the_program() -> None:
         "from nextscale import *",
         "assert not changes(before), changes(before)",
     ]
+    # This fails if the assertion in the other process fails.
     loaded_packages("\n".join(lines))
 
 
 @pytest.mark.integration
-def test_commands_without_work_import_no_frameworks(photos: Path, tmp_path: Path) -> None:
+def test_commands_on_an_up_to_date_workspace_import_neither_torch_nor_ray(
+    photos: Path, tmp_path: Path
+) -> None:
     folder = tmp_path / "photos"
     folder.mkdir()
     for name in ("chelsea.png", "chelsea.txt"):
@@ -216,14 +219,14 @@ def imports_of(package: str) -> dict[str, set[str]]:
     modules = {name.removesuffix(".__init__"): path for name, path in paths.items()}
     graph: dict[str, set[str]] = {}
     for module, path in modules.items():
-        found = set()
+        imported_names = set()
         for node in ast.walk(tree(path)):
             if isinstance(node, ast.Import):
-                found |= {alias.name for alias in node.names}
+                imported_names |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom):
                 names = {f"{node.module}.{alias.name}" for alias in node.names}
-                found |= {name if name in modules else str(node.module) for name in names}
-        graph[module] = found & modules.keys()
+                imported_names |= {name if name in modules else str(node.module) for name in names}
+        graph[module] = imported_names & modules.keys()
     return graph
 
 
@@ -241,7 +244,7 @@ def find_cycle(graph: Mapping[str, set[str]]) -> list[str]:
 
 
 @pytest.mark.parametrize("package", MAY_IMPORT)
-def test_no_import_cycles(package: str) -> None:
+def test_modules_and_folders_have_no_import_cycles(package: str) -> None:
     graph = imports_of(package)
     assert len(graph) > 1
     assert not find_cycle(graph), "modules import each other"
@@ -253,15 +256,19 @@ def test_no_import_cycles(package: str) -> None:
     assert not find_cycle(folders), "folders import each other"
 
 
-def test_pipelines_import_downwards() -> None:
+def test_modules_of_pipelines_do_not_import_higher_layers() -> None:
     for module, imported in imports_of("pipelines").items():
-        for other in imported:
-            if module.count(".") > 1 and other.count(".") > 1:
-                level, below = (LAYERS.index(folder_of(name)) for name in (module, other))
-                assert below <= level, f"{module} imports {other}, which is in a higher folder"
+        for imported_module in imported:
+            if module.count(".") > 1 and imported_module.count(".") > 1:
+                layer, imported_layer = (
+                    LAYERS.index(folder_of(name)) for name in (module, imported_module)
+                )
+                assert imported_layer <= layer, (
+                    f"{module} imports {imported_module}, which is in a higher folder"
+                )
 
 
-def test_cycles_are_found() -> None:
+def test_find_cycle_returns_the_modules_of_a_cycle() -> None:
     assert find_cycle({"a": {"b"}, "b": {"c"}, "c": set()}) == []
     assert set(find_cycle({"a": {"b"}, "b": {"c"}, "c": {"a"}})) == {"a", "b", "c"}
 
@@ -276,7 +283,7 @@ def test_only_commands_parse_arguments() -> None:
             assert not any(name.startswith("pipelines.commands") for name in imported(path)), path
 
 
-def test_the_data_system_names_the_lab_only_where_its_readme_lists_it() -> None:
+def test_every_reference_to_the_lab_is_in_its_readme_and_resolves() -> None:
     readme = (ROOT / "lab/README.md").read_text(encoding="utf-8")
     entry_points = []
     for path in set(PRODUCT) - set(modules("lab")):

@@ -26,7 +26,10 @@ def test_each_mistake_is_counted():
     copy = Video("a", labels[4:], documents=documents[2:3])
 
     counts = [result.table_row().split(" | ")[1] for result in compare([video, copy])]
+    # The cut at 4 s is missed, the transition is found, and the cut at 15 s is false. The documents
+    # keep 13 of 16 good seconds (also in long shots) and all 3 seconds of the overlay.
     assert counts[:6] == ["1 of 2", "1 of 1", "1 of 3", "13 of 16", "13 of 16", "3 of 3"]
+    # The faulty documents have two shots, the transition or an empty frame, or are a copy.
     assert counts[-1] == "4 of 5"
 
 

@@ -30,14 +30,14 @@ print(nextscale.connect(recipe).sql("SELECT * FROM results WHERE status = 'kept'
 
 def run(*command, cwd=None, status=0):
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
-    done = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True)
-    assert done.returncode == status, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    process = subprocess.run(command, cwd=cwd, env=variables, capture_output=True, text=True)
+    assert process.returncode == status, process.stdout + process.stderr
+    return process.stdout + process.stderr
 
 
 @pytest.fixture
 def wheel(tmp_path):
-    """Built from a copy, because setuptools writes into the project."""
+    """A wheel that is built from a copy, because setuptools writes into the project."""
     outputs = shutil.ignore_patterns(".*", "workspace", "build", "*.egg-info")
 
     def ignore(folder, names):
@@ -50,7 +50,8 @@ def wheel(tmp_path):
 
 
 @pytest.mark.integration
-def test_install_and_use_the_wheel(wheel, tmp_path):
+def test_the_wheel_is_complete_and_works_with_only_some_extras(wheel, tmp_path):
+    # The wheel contains every file of the packages, and nothing else.
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if ".dist-info/" not in name}
     files = (path for package in PACKAGES for path in (ROOT / package).rglob("*") if path.is_file())
@@ -58,6 +59,7 @@ def test_install_and_use_the_wheel(wheel, tmp_path):
     expected |= {"__init__.py", "__init__.pyi", "__main__.py", "py.typed"}
     assert names == {f"nextscale/{name}" for name in expected}
 
+    # Create an empty environment, and three texts of which two are equal.
     folder = tmp_path / "elsewhere"
     programs = tmp_path / "venv/bin"
     (folder / "texts").mkdir(parents=True)
@@ -71,14 +73,15 @@ def test_install_and_use_the_wheel(wheel, tmp_path):
     def nextscale(*arguments, status=0):
         return run(programs / "nextscale", *arguments, cwd=folder, status=status)
 
+    # Texts can be curated without PyTorch.
     run(*install, f"{wheel}[curate,text]")
     assert "torch" not in run(*pip, "list")
     assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
     assert "nextscale[models]" in nextscale("curate", "demo", status=2)
 
     # What remains is the extra `query`, and py3langid, whose version `status` compares.
-    heavy = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 ftfy numba"
-    run(*pip, "uninstall", "--yes", *heavy.split())
+    heavy_packages = "ray pillow pillow-heif simplejpeg opencv-python-headless jinja2 ftfy numba"
+    run(*pip, "uninstall", "--yes", *heavy_packages.split())
     run(*install, f"{wheel}[query]")
     assert "ray" not in run(*pip, "list").split()
     assert run(programs / "python", "-c", QUERY, cwd=folder) == "2\n"

@@ -285,7 +285,9 @@ def trained(packed):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_faults_do_not_change_a_byte(seed, sources, packed, hosts, workspace, tmp_path):
+def test_faults_do_not_change_a_byte_of_the_tables_and_packs(
+    seed, sources, packed, hosts, workspace, tmp_path
+):
     _, undisturbed, num_files = packed
     expected = contents(undisturbed)
     assert expected["packs"]
@@ -302,10 +304,11 @@ def test_faults_do_not_change_a_byte(seed, sources, packed, hosts, workspace, tm
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_faults_do_not_change_a_training(seed, packed, trained, hosts):
+def test_faults_do_not_change_the_losses_and_weights_of_a_training(seed, packed, trained, hosts):
     folder, workspace, _ = packed
     expected, num_files = trained
     assert len(expected["losses"]) == NUM_STEPS
+    # Each video has two shots, and each photo and each shot becomes a document.
     assert len({doc_id for _, doc_id, _ in expected["trace"]}) == NUM_PHOTOS + 2 * NUM_VIDEOS
     name = f"seed-{seed}"
     line = f"train training.yaml output={workspace.path(name)}"

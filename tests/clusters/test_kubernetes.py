@@ -100,7 +100,7 @@ def test_all_pods_are_admitted(kubectl):
         assert ("nvidia.com/gpu" in tolerated) == (name == "gpu")
 
 
-def test_the_server_enforces_the_policy(kubectl):
+def test_the_server_refuses_a_pod_without_a_security_context(kubectl):
     head = list_pods(kubectl, DEPLOY / "kubernetes")["head"]
     del head["spec"]["containers"][-1]["securityContext"]
     assert 'violates PodSecurity "restricted' in kubectl(ADMIT, head).stderr

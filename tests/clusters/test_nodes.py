@@ -54,33 +54,38 @@ def start_with_a_unit_on_n3(curate, hosts):
 def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
     tmp_path, bucket, workspace, hosts, curate, cluster_proxy
 ):
+    # The run finishes all 24 images, although n3 stops responding in the middle of a unit.
     write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
     run = start_with_a_unit_on_n3(curate, hosts)
     hosts.cut("n3")
     hosts.send("n3", signal.SIGSTOP)
     silent_s = time.monotonic()
-    wait_until(lambda: workspace.exists("scores/a/slow/_table.json"), 300)  # 380 s by default
+    # The wait is limited to 300 s, because Ray's default settings would need 380 s.
+    wait_until(lambda: workspace.exists("scores/a/slow/_table.json"), 300)
     print(f"the silent node has delayed its phase by {time.monotonic() - silent_s:.0f} s")
     run.finish()
     assert count_rows(workspace) == (24, 0)
 
+    # After all samples are removed, n3 comes back and must not change the workspace.
     Command(tmp_path, "forget recipe.yaml --where width>0").finish()
-    before = workspace.find()
+    files_before = workspace.find()
     requests = []
     cluster_proxy.rule = lambda method, path: requests.append((method, path))
     (hosts.folder / "pause-n3").unlink()
     hosts.heal("n3")
     hosts.resume_workers("n3")
-    wait_until(lambda: any(m == "PUT" or "/leases/run/" in path for m, path in requests))
+    wait_until(lambda: any(method == "PUT" or "/leases/run/" in path for method, path in requests))
     time.sleep(3)
-    assert workspace.find() == before
+    assert workspace.find() == files_before
 
 
 @pytest.mark.nightly
-def test_a_lost_head(tmp_path, bucket, workspace, hosts, curate):
+def test_a_run_that_loses_the_head_of_its_cluster_fails_and_releases_its_leases(
+    tmp_path, bucket, workspace, hosts, curate
+):
     write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
-    limit = {"RAY_gcs_rpc_server_reconnect_timeout_s": "40"}
-    run = start_with_a_unit_on_n3(lambda: curate(**limit), hosts)
+    reconnect_timeout = {"RAY_gcs_rpc_server_reconnect_timeout_s": "40"}
+    run = start_with_a_unit_on_n3(lambda: curate(**reconnect_timeout), hosts)
     hosts.kill("n1", spared=run.pid)
     assert "the head of the Ray cluster" in run.finish(2)
     assert not workspace.find("leases")
@@ -96,6 +101,7 @@ def test_workers_download_a_gated_model_with_the_token_of_the_driver(
     (tmp_path / "my_model.py").write_text(FROM_THE_HUB)
     operator = {"use": "my_model:size", "reads": ["width"], "columns": {"weight_bytes": "int32"}}
     scores = [{"name": "model", "operators": [operator]}]
+    # The file of the weights has 7 bytes, so the rule keeps all 12 images of the recipe.
     rules = [{"name": "weights", "keep": "weight_bytes = 7"}]
     write_recipe(tmp_path, bucket, scores=scores, decide={"rules": rules})
     with serve_hub(tmp_path / "cache", hosts.gateway) as hub:

@@ -66,12 +66,14 @@ def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspac
     job = slurm.submit("--nodes 2", "slurm.sh", "curate recipe.yaml")
     wait_for_both_nodes(slurm, hosts)
     raylet = signal_the_head_first(hosts)
-    slurm.run(f"scontrol requeuehold {job}")  # sends the signals of `scancel`
+    # This command sends the same signals as `scancel`.
+    slurm.run(f"scontrol requeuehold {job}")
     wait_until(lambda: slurm.states()[job] not in ("RUNNING", "COMPLETING"))
     assert last_line(slurm.output(job)).startswith(INTERRUPTED), slurm.output(job)
     assert not workspace.find("leases")
     raylet.wait(timeout=60)
 
+    # The job starts again, and finishes all 24 images without a failed row.
     resume(hosts)
     slurm.run(f"scontrol release {job}")
     wait_until(lambda: slurm.states()[job] not in ACTIVE)
@@ -90,6 +92,7 @@ def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspac
     assert last_line(slurm.output(head)).startswith(INTERRUPTED), slurm.output(head)
     raylet.wait(timeout=60)
 
+    # The remaining task finishes all 24 images without a failed row.
     resume(hosts)
     wait_until(lambda: slurm.states()[worker] not in ACTIVE)
     assert slurm.states()[worker] == "COMPLETED", slurm.output(worker)

@@ -24,6 +24,9 @@ from tests.lease_race import count_holders
 
 pytestmark = pytest.mark.integration
 
+# The recipe has 12 images, so `count_rows` returns (12, 0) if no row has failed.
+# `finish(2)` expects the exit status 2, and returns the last line of the output.
+
 
 @pytest.fixture
 def curate(tmp_path, bucket, proxy):
@@ -61,11 +64,13 @@ def test_duckdb_waits_for_an_outage_of_55_s(curate, proxy, workspace):
     assert count_rows(workspace) == (12, 0)
 
 
-def test_an_outage_does_not_count_as_time_of_a_decoder(bucket, proxy, monkeypatch):
+def test_an_outage_does_not_count_towards_the_time_limit_of_a_decoder(bucket, proxy, monkeypatch):
     bucket.write("clip.mp4", b"frames")
     monkeypatch.setenv("AWS_ENDPOINT_URL", proxy.variables["AWS_ENDPOINT_URL"])
     with VideoProcess() as process:
-        process.call(bucket.read, "clip.mp4")  # imports the client
+        # The first call imports the S3 client in the child process.
+        process.call(bucket.read, "clip.mp4")
+        # The outage lasts 12 s, which is longer than the limit of 10 s.
         end_s = time.monotonic() + 12
         proxy.rule = lambda *_: "SlowDown" if time.monotonic() < end_s else None
         assert process.call(bucket.read, "clip.mp4", limit_s=10) == b"frames"
@@ -73,21 +78,23 @@ def test_an_outage_does_not_count_as_time_of_a_decoder(bucket, proxy, monkeypatc
 
 
 @pytest.mark.nightly
-def test_a_store_that_stays_away(curate, proxy, workspace):
+def test_a_long_outage_stops_the_run_and_the_next_run_finishes_it(curate, proxy, workspace):
     proxy.rule = outage_in_a_query(10_000)
-    last = curate(NEXTSCALE_STORE_WAIT_S="3").finish(2)
-    assert "has failed for 3 s (503" in last
-    assert last.endswith("run the same command again")
+    last_line = curate(NEXTSCALE_STORE_WAIT_S="3").finish(2)
+    assert "has failed for 3 s (503" in last_line
+    assert last_line.endswith("run the same command again")
     proxy.rule = lambda *_: None
     curate().finish()
     assert count_rows(workspace) == (12, 0)
     assert not workspace.find("leases")
 
 
-def test_faults_in_a_tenth_of_the_requests(curate, proxy, workspace, bucket):
+def test_faults_in_a_tenth_of_the_requests_do_not_change_the_tables(
+    curate, proxy, workspace, bucket
+):
     curate(f"workspace={bucket.path('undisturbed')}").finish()
-    draws = random.Random(0)
-    proxy.rule = lambda *_: draws.choice(PASSING) if draws.random() < 0.1 else None
+    rng = random.Random(0)
+    proxy.rule = lambda *_: rng.choice(PASSING) if rng.random() < 0.1 else None
     curate().finish()
     assert all(proxy.counts[fault] for fault in PASSING)
     assert contents(workspace) == contents(Storage(bucket.path("undisturbed")))
@@ -102,7 +109,9 @@ def test_faults_in_a_tenth_of_the_requests(curate, proxy, workspace, bucket):
         (".jpg", "ExpiredToken", "refuses the credentials"),
     ],
 )
-def test_refusals_stop_the_run_instead_of_its_rows(curate, proxy, workspace, suffix, code, problem):
+def test_refusing_all_files_stops_the_run_instead_of_failing_its_rows(
+    curate, proxy, workspace, suffix, code, problem
+):
     proxy.rule = lambda _, path: code if path.endswith(suffix) else None
     assert problem in curate().finish(2)
     proxy.rule = lambda *_: None
@@ -110,7 +119,7 @@ def test_refusals_stop_the_run_instead_of_its_rows(curate, proxy, workspace, suf
     assert count_rows(workspace) == (12, 0)
 
 
-def test_a_source_that_refuses_everything_next_to_a_readable_workspace(curate, proxy, bucket):
+def test_a_forbidden_source_stops_the_run_even_if_the_workspace_is_readable(curate, proxy, bucket):
     workspace = new_bucket()
     is_scoring = threading.Event()
 
@@ -127,26 +136,31 @@ def test_a_source_that_refuses_everything_next_to_a_readable_workspace(curate, p
     assert count_rows(workspace) == (12, 0)
 
 
-def test_a_refused_file_without_neighbours(behind_proxy, proxy):
+def test_a_file_alone_in_its_folder_fails_only_its_row_if_its_type_was_readable(
+    behind_proxy, proxy
+):
     for path in ("all/rows.jsonl", "1/photo.jpg", "2/photo.jpg"):
         behind_proxy.write(path, b"1")
     behind_proxy.read("1/photo.jpg")
     proxy.rule = lambda _, path: "AccessDenied" if path.endswith(("jsonl", "2/photo.jpg")) else None
+    # No other JSONL file shows that the store is still readable.
     with pytest.raises(StoreUnavailableError):
         behind_proxy.read("all/rows.jsonl")
-    with pytest.raises(PermissionError):  # only its row fails
+    # Another JPEG was readable, so only the row of this file fails.
+    with pytest.raises(PermissionError):
         behind_proxy.read("2/photo.jpg")
 
 
 @pytest.mark.parametrize(
     ("code", "error"), [("ExpiredToken", StoreUnavailableError), ("AccessDenied", PermissionError)]
 )
-def test_a_refused_archive_is_not_damaged(behind_proxy, proxy, code, error):
+def test_a_refused_archive_is_not_reported_as_damaged(behind_proxy, proxy, code, error):
     with behind_proxy.writing("a.zip") as file, zipfile.ZipFile(file, "w") as archive:
         archive.writestr("a.txt", "text")
     behind_proxy.write("a.jsonl.gz", gzip.compress(b"{}"))
     behind_proxy.write("README", b"a readable neighbour")
     source = SourceStorage(behind_proxy.root)
+    # The source must use the client that sends its requests through the proxy.
     vars(source)["fs"] = behind_proxy.fs
     proxy.rule = lambda m, path: code if m == "GET" and path.endswith((".zip", ".gz")) else None
     with pytest.raises(error):
@@ -155,7 +169,7 @@ def test_a_refused_archive_is_not_damaged(behind_proxy, proxy, code, error):
         source.read("a.jsonl.gz")
 
 
-def test_ten_refusals_are_not_noticed(curate, proxy, workspace):
+def test_ten_temporary_refusals_do_not_fail_any_row(curate, proxy, workspace):
     answers = iter(["AccessDenied"] * 10)
     proxy.rule = lambda _, path: next(answers, None) if path.endswith(".jpg") else None
     curate().finish()
@@ -168,7 +182,7 @@ def test_a_single_forbidden_file_is_a_failed_row(curate, proxy, workspace):
     assert count_rows(workspace)[0] == 11
 
 
-def test_a_store_that_ignores_conditions(curate, proxy, workspace):
+def test_a_store_that_ignores_conditional_writes_is_refused(curate, proxy, workspace):
     proxy.rule = lambda method, _: "unconditional" if method == "PUT" else None
     assert "ignores conditional writes" in curate().finish(2)
     assert not workspace.find()
@@ -181,9 +195,14 @@ def test_a_failing_store_does_not_look_empty(behind_proxy, proxy, monkeypatch, f
     monkeypatch.setenv("NEXTSCALE_STORE_WAIT_S", "1")
     behind_proxy.write("a/b", b"1")
     proxy.rule = lambda *_: fault
-    for look in (behind_proxy.exists, behind_proxy.is_file, behind_proxy.names, behind_proxy.find):
+    for operation in (
+        behind_proxy.exists,
+        behind_proxy.is_file,
+        behind_proxy.names,
+        behind_proxy.find,
+    ):
         with pytest.raises(StoreUnavailableError):
-            look("a/b")
+            operation("a/b")
     with pytest.raises(StoreUnavailableError):
         behind_proxy.find("a", is_deep=False)
 
@@ -194,42 +213,48 @@ def test_an_emptied_folder_is_not_a_file(bucket):
     assert bucket.find("a") == bucket.find() == []
 
 
-def test_a_large_file_with_a_broken_answer(behind_proxy, proxy):
+def test_a_large_file_is_read_completely_despite_truncated_responses(behind_proxy, proxy):
     data = random.Random(0).randbytes(behind_proxy.fs.default_block_size + 1)
     behind_proxy.write("large", data)
     answers = iter(["half body"] * 2)
     proxy.rule = lambda method, _: next(answers, None) if method == "GET" else None
     assert behind_proxy.read("large") == data
-    gc.collect()  # a connection that was left open fails this test, and not a later one
+    # A connection that was left open must fail this test, and not a later one.
+    gc.collect()
 
 
 def test_leases_exclude_each_other(workspace, monkeypatch):
     monkeypatch.setattr(leases, "POLL_S", 0.05)
+    # Each of 6 threads acquires the lease 3 times, and is its only holder each time.
     assert count_holders(workspace, num_rounds=3) == [1] * 18
 
 
 @pytest.mark.parametrize("has_new_owner", [False, True])
-def test_a_delayed_beat_does_not_restore_a_lease(
+def test_a_delayed_heartbeat_does_not_restore_a_lost_lease(
     bucket, behind_proxy, proxy, monkeypatch, has_new_owner
 ):
     monkeypatch.setattr(leases, "BEAT_S", 0.05)
     successor = leases.Lease("t", "other", "host", 1, 0.0).encode()
     with leases.hold(behind_proxy, "t", "spec", pytest.fail):
         [(path, *_)] = bucket.find("leases")
-        first = bucket.read(path)
-        wait_until(lambda: bucket.read(path) != first)
+        first_content = bucket.read(path)
+        wait_until(lambda: bucket.read(path) != first_content)
+
+        # The lease is lost while the store delays a heartbeat.
         proxy.rule = lambda method, _: "SlowDown" if method == "PUT" else None
         wait_until(lambda: proxy.counts["SlowDown"])
         bucket.remove(path)
         if has_new_owner:
             bucket.create(path, successor)
-        delayed = []
-        proxy.rule = lambda method, _: delayed.append(method)
-        wait_until(lambda: "PUT" in delayed and delayed[-1] != "PUT")
+
+        # The store accepts requests again, and the delayed heartbeat arrives.
+        methods = []
+        proxy.rule = lambda method, _: methods.append(method)
+        wait_until(lambda: "PUT" in methods and methods[-1] != "PUT")
         assert [bucket.read(path) for path, *_ in bucket.find()] == [successor] * has_new_owner
 
 
-def test_a_store_without_if_match_still_gets_beats(behind_proxy, proxy):
+def test_a_lease_is_renewed_on_a_store_that_does_not_support_if_match(behind_proxy, proxy):
     behind_proxy.write("lease", b"1")
     answers = iter(["NotImplemented"])
     proxy.rule = lambda method, _: next(answers, None) if method == "PUT" else None
@@ -241,14 +266,15 @@ def test_a_container_with_the_name_of_its_host_respects_leases(workspace):
     require_root()
     code = "import sys; from nextscale.pipelines.commands.cli import main; sys.exit(main())"
     workspace.write("catalog.sql", b"")
+    # Like a container, the command has the same host name but cannot see our process ids.
     command = ["unshare", "--pid", "--fork", sys.executable, "-c", code, "workspace", "gc"]
     with leases.use_workspace(workspace) as confirm:
-        done = subprocess.run([*command, workspace.root], capture_output=True, text=True)
+        result = subprocess.run([*command, workspace.root], capture_output=True, text=True)
         confirm()
-    assert "is being updated by" in done.stderr
+    assert "is being updated by" in result.stderr
 
 
-def test_a_full_disk(tmp_path, bucket):
+def test_a_full_disk_stops_the_run_and_the_next_run_finishes_it(tmp_path, bucket):
     require_root()
     disk = tmp_path / "disk"
     disk.mkdir()

@@ -91,7 +91,8 @@ def list_paths(storage, *arguments, **options):
 
 
 @on_all_stores
-def test_listings_copies_and_removal(bucket, monkeypatch):
+def test_files_are_listed_copied_and_removed_on_every_store(bucket, monkeypatch):
+    # With two entries per page, a listing needs several pages.
     monkeypatch.setattr(cloud, "PAGE_ENTRIES", 2)
     paths = ["a/1", "a/2 #ü?x=%41+", "a/3", "a/b/4", "ab"]
     for path in paths:
@@ -112,7 +113,7 @@ def test_listings_copies_and_removal(bucket, monkeypatch):
 
 
 @on_all_stores
-def test_ranges(bucket):
+def test_byte_ranges_are_read_on_every_store(bucket):
     bucket.write("digits", b"0123456789")
     bucket.write("empty", b"")
     assert bucket.read("empty") == b""
@@ -122,6 +123,7 @@ def test_ranges(bucket):
         file.seek(-2, os.SEEK_END)
         assert file.read() == b"89"
     paths = [bucket.path(name) for name in ("digits", "empty", "none")]
+    # The arguments are the starts and the ends. A range stops at the end of its file.
     *contents, missing = bucket.read_ranges(paths, [8, 0, 0], [20, 5, 5])
     assert contents == [b"89", b""]
     assert isinstance(missing, FileNotFoundError)
@@ -130,7 +132,7 @@ def test_ranges(bucket):
 @on_all_stores
 def test_changes_of_another_process_are_seen(bucket):
     bucket.write("old", b"1")
-    before = bucket.find()
+    old_listing = bucket.find()
     assert bucket.names() == ["old"]
     assert not bucket.exists("new")
     code = f"""from nextscale.infra.store.storage import Storage
@@ -139,20 +141,23 @@ for name in ("new", "old"):
     assert subprocess.run([sys.executable, "-c", code], capture_output=True).stderr == b""
     assert bucket.names() == ["new", "old"]
     assert bucket.exists("new")
-    assert before[0] not in bucket.find()
+    assert old_listing[0] not in bucket.find()
 
 
 @on_all_stores
 def test_leases_exclude_each_other(bucket, monkeypatch):
     monkeypatch.setattr(leases, "POLL_S", 0.2)
+    # Each of 6 threads acquires the lease once, and is its only holder.
     assert count_holders(bucket, num_rounds=1) == [1] * 6
 
 
 @on_object_stores
-def test_a_late_rewrite_changes_nothing(bucket):
+def test_a_rewrite_fails_if_the_file_was_changed_or_removed_meanwhile(bucket):
     bucket.create("lease", b"1")
     bucket.rewrite("lease", b"2", lambda: None)
     assert bucket.read("lease") == b"2"
+
+    # The callback imitates another process that changes the file during the rewrite.
     with pytest.raises(OSError) as raised:
         bucket.rewrite("lease", b"late", lambda: bucket.write("lease", b"3"))
     assert raised.type is not StoreUnavailableError
@@ -163,8 +168,9 @@ def test_a_late_rewrite_changes_nothing(bucket):
 
 
 @on_object_stores
-def test_files_in_chunks_survive_passing_faults(bucket, proxy, tmp_path, monkeypatch):
+def test_transfers_in_chunks_survive_transient_faults(bucket, proxy, tmp_path, monkeypatch):
     monkeypatch.setattr(cloud, "CHUNK_BYTES", 256 << 10)
+    # The file has 600 KiB, which is three chunks of up to 256 KiB.
     data = random.Random(0).randbytes(600 << 10)
     (tmp_path / "weights").write_bytes(data)
     faults = iter([None, None, "SlowDown", None, "reset"])
@@ -234,7 +240,9 @@ def test_every_operation_reports_an_unavailable_store(bucket, proxy, monkeypatch
 
 @on_object_stores
 @pytest.mark.parametrize("variable", ["SLURM_JOB_ID", "RAY_JOB_CONFIG_JSON_ENV_VAR"])
-def test_a_batch_job_waits_for_its_first_answer(bucket, proxy, monkeypatch, variable):
+def test_a_batch_job_waits_for_a_store_that_it_has_not_reached_yet(
+    bucket, proxy, monkeypatch, variable
+):
     monkeypatch.setattr(outages, "SHORT_WAIT_S", 0)
     monkeypatch.setattr(outages, "_reached_hosts", set())
     monkeypatch.setenv(variable, "{}")
@@ -250,26 +258,31 @@ def test_only_a_single_forbidden_file_fails_a_row(run, proxy, workspace, monkeyp
     for fault in ("SlowDown", "AccessDenied", "InvalidToken"):
         proxy.rule = lambda _, path, fault=fault: fault if ".jpg" in path else None
         assert "run the same command again" in run("curate", status=2)
+
+    # If only one of the 4 images is forbidden, the other 3 become documents.
     proxy.rule = lambda _, path: "AccessDenied" if "photo0003.jpg" in path else None
     run("curate")
     assert count_rows(workspace)[0] == 3
 
 
 @on_all_stores
-def test_commands(run, workspace, scheme):
-    count = "SELECT 'kept=' || count(*) FROM results WHERE status = 'kept' AND caption LIKE 'col%'"
+def test_curate_sql_export_and_forget_work_on_every_store(run, workspace, scheme):
+    count_query = (
+        "SELECT 'kept=' || count(*) FROM results WHERE status = 'kept' AND caption LIKE 'col%'"
+    )
     run("curate")
     assert count_rows(workspace) == (4, 0)
-    assert "kept=4" in run("sql", count)
+    assert "kept=4" in run("sql", count_query)
     for command in ("status", "export", "workspace gc"):
         run(command)
     output = run("forget", "--where", "key LIKE '%0003%'", "--verify")
     assert ("soft delete" in output.partition("removed:")[0]) == (scheme in ("gs", "az"))
-    assert "kept=3" in run("sql", count)
+    # One of the 4 images was removed.
+    assert "kept=3" in run("sql", count_query)
 
 
 @on_object_stores
-def test_wrong_credentials_get_one_line(bucket, workspace, proxy, tmp_path):
+def test_wrong_credentials_are_reported_in_one_line(bucket, workspace, proxy, tmp_path):
     write_recipe(tmp_path, bucket, 1)
     variables = {"AWS_SECRET_ACCESS_KEY": "wrong"} | azure_variables(proxy.url, key="AAAA")
     variables |= google_variables(proxy.url, tmp_path, account="deleted@example.invalid")
@@ -300,7 +313,7 @@ def test_ray_workers_get_the_credentials(gs_url, az_url, hosts, tmp_path, monkey
 
 
 @pytest.mark.parametrize("scheme", ["az"])
-def test_a_takedown_names_snapshots_and_resumes_without_them(bucket, run):
+def test_forget_reports_snapshots_and_succeeds_after_they_are_deleted(bucket, run):
     run("curate")
     names = [name for name, _, _ in bucket.find("ws")]
     for name in names:

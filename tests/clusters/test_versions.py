@@ -13,7 +13,7 @@ pytestmark = pytest.mark.integration
 
 
 def versions_with_the_sample(bucket):
-    """Read all versions of all files but the sources with another client."""
+    """Return the key of each file version outside the source that contains photo 3."""
     name = bucket.root.removeprefix("s3://")
     client = Session().create_client("s3")
     keys = []
@@ -21,8 +21,8 @@ def versions_with_the_sample(bucket):
         for version in page.get("Versions", ()):
             if version["Key"].startswith("source/"):
                 continue
-            place = {"Key": version["Key"], "VersionId": version["VersionId"]}
-            data = client.get_object(Bucket=name, **place)["Body"].read()
+            version_key = {"Key": version["Key"], "VersionId": version["VersionId"]}
+            data = client.get_object(Bucket=name, **version_key)["Body"].read()
             if data.startswith(b"PAR1"):
                 data = str(pq.read_table(io.BytesIO(data)).to_pylist()).encode()
             keys += [version["Key"]] * (b"photo0003" in data or b"colours number 3" in data)
@@ -30,32 +30,43 @@ def versions_with_the_sample(bucket):
     return keys
 
 
-def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
-    name = bucket.root.removeprefix("s3://")
+def test_forget_removes_earlier_file_versions_or_reports_that_they_remain(tmp_path, bucket, proxy):
+    # A versioned bucket gets a workspace, two exports and a report.
+    bucket_name = bucket.root.removeprefix("s3://")
     enabled = {"Status": "Enabled"}
-    bucket.fs.call_s3("put_bucket_versioning", Bucket=name, VersioningConfiguration=enabled)
+    bucket.fs.call_s3("put_bucket_versioning", Bucket=bucket_name, VersioningConfiguration=enabled)
     write_recipe(tmp_path, bucket, 6)
-    elsewhere = f"export recipe.yaml --format folder --output {bucket.path('out')}"
-    for line in ("curate recipe.yaml", "export recipe.yaml", elsewhere, "report recipe.yaml"):
+    export_elsewhere = f"export recipe.yaml --format folder --output {bucket.path('out')}"
+    for line in (
+        "curate recipe.yaml",
+        "export recipe.yaml",
+        export_elsewhere,
+        "report recipe.yaml",
+    ):
         Command(tmp_path, line).finish()
+
+    # The user's own files have three versions each, which `forget` must not touch.
     [export] = {*bucket.names("ws/exports")} - {"_elsewhere"}
-    of_the_user = ["ws/notes.txt", "ws/index.html", "ws/exports/notes.txt", "out/train/0.npz"]
-    of_the_user += [f"ws/exports/{export}/data/latents.npz", "ws/exports/mine/README.md"]
-    of_the_user += ["ws/leases/contract.pdf", "ws/site/_index.json", "ws/b/samples/a/_table.json"]
-    for path, draft in product(of_the_user, (b"", b"first", b"second")):
+    user_files = ["ws/notes.txt", "ws/index.html", "ws/exports/notes.txt", "out/train/0.npz"]
+    user_files += [f"ws/exports/{export}/data/latents.npz", "ws/exports/mine/README.md"]
+    user_files += ["ws/leases/contract.pdf", "ws/site/_index.json", "ws/b/samples/a/_table.json"]
+    for path, draft in product(user_files, (b"", b"first", b"second")):
         bucket.write(path, draft)
     (tmp_path / "ids.txt").write_text("photo0003.jpg\n")
 
     def forget(options=""):
         return Command(tmp_path, f"forget recipe.yaml {options}", **proxy.variables)
 
+    # The command fails if it cannot read the export outside the workspace.
     answers = iter(["ExpiredToken"])
     proxy.rule = lambda _, path: next(answers, None) if "/out/" in path else None
     assert "cannot look at the export in" in forget("--ids ids.txt").finish(2)
 
+    # The command fails if it may not list the versions.
     proxy.rule = lambda _, path: "AccessDenied" if "?versions" in path else None
     assert "Allow s3:GetBucketVersioning, s3:List" in forget("--ids ids.txt").finish(2)
 
+    # The command fails if it may list the versions, but may not delete them.
     requests = [""]
 
     def refuse_after_the_listing(method, path):
@@ -65,14 +76,15 @@ def test_earlier_versions_are_removed_or_named(tmp_path, bucket, proxy):
 
     proxy.rule = refuse_after_the_listing
     assert "earlier versions of files that may contain the samples, such as" in forget().finish(2)
-    kept = versions_with_the_sample(bucket)
-    assert len(kept) >= 4
-    assert {key.partition("/")[0] for key in kept} == {"ws", "out"}
-    assert any(key.endswith(".html") for key in kept)
+    remaining_keys = versions_with_the_sample(bucket)
+    assert len(remaining_keys) >= 4
+    assert {key.partition("/")[0] for key in remaining_keys} == {"ws", "out"}
+    assert any(key.endswith(".html") for key in remaining_keys)
 
+    # With all permissions, no version contains the sample any more.
     proxy.rule = lambda *_: None
     forget().finish()
     assert versions_with_the_sample(bucket) == []
-    for path in of_the_user:
-        listing = bucket.fs.call_s3("list_object_versions", Bucket=name, Prefix=path)
+    for path in user_files:
+        listing = bucket.fs.call_s3("list_object_versions", Bucket=bucket_name, Prefix=path)
         assert len(listing["Versions"]) == 3, path

@@ -1,4 +1,4 @@
-"""The demo's source folder: complete, the same every time, and truthful about its bad files."""
+"""The demo's source folder is complete and reproducible, and its bad files fail as intended."""
 
 import hashlib
 import json
@@ -48,12 +48,12 @@ def sidecar(folder: Path, name: str) -> Any:
 
 def test_every_sample_has_a_caption_and_its_attribution(folder: Path) -> None:
     kinds: Counter[str] = Counter()
-    without = set()
+    without_sidecar = set()
     for path in images(folder):
         if path.name == "motorcycle_broken_sidecar.jpg":
             continue
         if not path.with_suffix(".json").exists():
-            without.add(path.name)
+            without_sidecar.add(path.name)
             continue
         facts = sidecar(folder, path.name)
         assert set(facts) == {
@@ -80,13 +80,14 @@ def test_every_sample_has_a_caption_and_its_attribution(folder: Path) -> None:
         "16 bit": 1,
         "truncated": 1,
     }
-    assert without == {"IMG_0001.png", *UNUSABLE} - {"coffee_truncated.jpg"}
+    assert without_sidecar == {"IMG_0001.png", *UNUSABLE} - {"coffee_truncated.jpg"}
+    # There are the 246 images above, 5 without a sidecar, and 1 with a broken sidecar.
     assert len(list(images(folder))) == 252
     with pytest.raises(ValueError):
         sidecar(folder, "motorcycle_broken_sidecar.jpg")
 
 
-def test_files_decode_but_for_those_that_must_not(folder: Path) -> None:
+def test_all_files_except_the_unusable_ones_can_be_decoded(folder: Path) -> None:
     for path in images(folder):
         if path.name in UNUSABLE:
             with pytest.raises(DecodeError) as caught:
@@ -102,9 +103,9 @@ def test_files_decode_but_for_those_that_must_not(folder: Path) -> None:
             assert max(decoded.width, decoded.height) < 100
 
 
-def test_copies_show_what_their_originals_show(folder: Path) -> None:
-    def mean_difference(one: str, other: str) -> float:
-        a, b = (decode((folder / name).read_bytes()).rgb.astype(float) for name in (one, other))
+def test_copies_look_like_their_originals(folder: Path) -> None:
+    def mean_difference(copy: str, original: str) -> float:
+        a, b = (decode((folder / name).read_bytes()).rgb.astype(float) for name in (copy, original))
         assert a.shape == b.shape
         return float(abs(a - b).mean())
 
@@ -117,34 +118,40 @@ def test_copies_show_what_their_originals_show(folder: Path) -> None:
     assert files["IMG_0001.png"] == files["astronaut.png"]
 
 
-def test_a_complete_folder_is_left_alone(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_complete_folder_is_not_written_again(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Any attempt to create a sample would raise a ZeroDivisionError.
     monkeypatch.setattr(demo_source, "make_samples", lambda photographs: (1 / 0 for _ in "a"))
     write_demo_source(folder)
 
 
-def test_an_incomplete_or_outdated_folder_is_made_anew(
+def test_an_incomplete_or_outdated_folder_is_written_again(
     folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     copy = tmp_path / "copy"
     write_demo_source(copy)
     (copy / "china.jpg").unlink()
     write_demo_source(str(copy))
-    assert contents(copy) == contents(folder)  # the bytes are the same every time
+    # The bytes are the same every time.
+    assert contents(copy) == contents(folder)
     assert os.listdir(tmp_path) == ["copy"]
+
+    # A new version rewrites the folder, which changes only the marker file.
     monkeypatch.setattr(demo_source, "VERSION", 10**6)
     write_demo_source(copy)
-    before = contents(folder)
-    changed = {name for name, of in contents(copy).items() if before[name] != of}
+    old_digests = contents(folder)
+    changed = {name for name, digest in contents(copy).items() if old_digests[name] != digest}
     assert changed == {MARKER}
 
 
 def test_an_interrupted_run_leaves_nothing_that_looks_complete(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = demo_source.make_samples
+    make_samples = demo_source.make_samples
 
     def broken(photographs: Any) -> Iterator[Any]:
-        for number, sample in enumerate(made(photographs)):
+        for number, sample in enumerate(make_samples(photographs)):
             if number == 5:
                 raise KeyboardInterrupt
             yield sample
@@ -168,7 +175,9 @@ def test_other_peoples_files_are_never_removed(tmp_path: Path, marker: str | Non
     assert (tmp_path / "holiday.jpg").read_bytes() == b"mine"
 
 
-def test_a_missing_package_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_package_is_reported_with_its_install_command(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(demo_source, "PACKAGES", {"scikit-nothing": ("sknothing", "")})
     with pytest.raises(ConfigError, match=r"need scikit-nothing: .*pip install .*\[demo\]'"):
         write_demo_source(tmp_path / "photographs")

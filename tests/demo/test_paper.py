@@ -37,7 +37,9 @@ def respond(request):
 
 def smaller_changes(url):
     """Return the changes of the demo without those of its small VLM, and with smaller sizes."""
-    changes = {name: dict(own) for name, own in config.read(paper.SIZES).items()}
+    changes = {
+        name: dict(recipe_changes) for name, recipe_changes in config.read(paper.SIZES).items()
+    }
     for name, key in (
         ("photos", "captions"),
         ("understanding", "captions"),
@@ -48,9 +50,11 @@ def smaller_changes(url):
     for name in ("edits", "subjects"):
         [judge] = config.read(recipe_path(name))["scores"][-1]["operators"]
         changes[name]["scores.judge.operators"] = [judge | {"base_url": url}]
-    for own in changes.values():
-        for key in [key for key in own if key.endswith((".where", "_edit.keep", "_subject.keep"))]:
-            del own[key]
+    for recipe_changes in changes.values():
+        for key in [
+            key for key in recipe_changes if key.endswith((".where", "_edit.keep", "_subject.keep"))
+        ]:
+            del recipe_changes[key]
     learning = changes["train_tokenizer_full"]["learning"]
     learning |= dict.fromkeys(("branch_steps", "joint_steps", "decoder_steps", "warmup_steps"), 1)
     learning |= {"fit_batches": [1, 0, 0], "lloyd_rounds": 1, "num_threads": 1}
@@ -66,19 +70,21 @@ def smaller_changes(url):
 
 
 @pytest.mark.usefixtures("in_stages", "siglip2")
-def test_the_built_in_recipes_form_a_chain(tmp_path, monkeypatch):
+def test_the_built_in_recipes_run_from_raw_data_to_generated_samples(tmp_path, monkeypatch):
+    # Run the whole demo with a tiny, randomly initialized language model.
     shape = {"hidden_size": 16, "intermediate_size": 32, "num_hidden_layers": 1, "head_dim": 16}
     heads = {"num_attention_heads": 1, "num_key_value_heads": 1}
-    narrow = AutoConfig.from_pretrained(published(paper.LANGUAGE_MODEL), **shape, **heads)
+    narrow_config = AutoConfig.from_pretrained(published(paper.LANGUAGE_MODEL), **shape, **heads)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("NO_PROXY", "127.0.0.1")
-    AutoModelForCausalLM.from_config(narrow).save_pretrained("model/language")
+    AutoModelForCausalLM.from_config(narrow_config).save_pretrained("model/language")
     write_paper_sources(Path("workspace"), 8)
     with chat_server(respond) as url:
         paper.write_recipes(smaller_changes(url))
         paper.prepare_data()
     paper.train_models()
 
+    # The packs of each training stage contain the tasks of this stage.
     with nextscale.connect("workspace/nextflow") as con:
         rows = con.sql("""
             SELECT pack_set, list(DISTINCT doc_id), list(DISTINCT task)
@@ -98,10 +104,12 @@ def test_the_built_in_recipes_form_a_chain(tmp_path, monkeypatch):
         weights = load_file(f"model/{model}/model.safetensors")
         return weights.get(name, weights.get(f"model.{name}")).bfloat16().flatten().float()
 
+    # Alignment keeps the language model's layer unchanged, and later stages change it slightly.
     assert torch.equal(layer("alignment"), layer("language"))
     assert not torch.equal(layer("pretrain_256"), layer("language"))
     assert torch.cosine_similarity(layer("sft"), layer("language"), 0) > 0.99
 
+    # The summary lists all stages, and the last model has generated two samples.
     stages = [line.split()[0] for line in paper.stage_lines() if not line.startswith(" ")]
     assert stages == ["stage", *paper.STAGES]
     samples = [Image.open(path) for path in sorted(Path("samples").iterdir())]

@@ -1,4 +1,4 @@
-"""The demo's photographs: every entry has its file, every crop is big enough and described."""
+"""Every photograph of the demo has its file, and every crop is large enough and has a caption."""
 
 import io
 
@@ -23,7 +23,7 @@ def test_every_entry_is_complete_and_its_file_is_installed() -> None:
     photographs = read_photographs()
     assert len({photograph.stem for photograph in photographs}) == len(photographs) == 28
     for photograph in photographs:
-        picture = Image.open(io.BytesIO(photograph.read()))
+        image = Image.open(io.BytesIO(photograph.read()))
         assert photograph.caption.endswith(".")
         assert 4 <= len(photograph.caption.split()) <= 30
         assert photograph.attribution
@@ -33,12 +33,12 @@ def test_every_entry_is_complete_and_its_file_is_installed() -> None:
             assert photograph.things or photograph.grounds
         for boxes in (*photograph.things.values(), *photograph.grounds.values()):
             for left, top, right, bottom in boxes:
-                assert 0 <= left < right <= picture.width
-                assert 0 <= top < bottom <= picture.height
+                assert 0 <= left < right <= image.width
+                assert 0 <= top < bottom <= image.height
 
 
-def test_crops_lie_inside_and_need_no_enlargement() -> None:
-    count = 0
+def test_crops_lie_inside_their_photograph_and_need_no_enlargement() -> None:
+    num_crops = 0
     for photograph in read_photographs():
         size = Image.open(io.BytesIO(photograph.read())).size
         for crop in photograph.crops:
@@ -48,22 +48,24 @@ def test_crops_lie_inside_and_need_no_enlargement() -> None:
                 assert 0 <= left < right <= size[0]
                 assert 0 <= top < bottom <= size[1]
                 assert (right - left, bottom - top) == crop
-                needed = nearest_row(bottom - top, right - left).image_size(256)
-                assert min((bottom - top) / needed[0], (right - left) / needed[1]) >= 1
+                level_size = nearest_row(bottom - top, right - left).image_size(256)
+                assert min((bottom - top) / level_size[0], (right - left) / level_size[1]) >= 1
                 caption = describe(photograph, (left, top, right, bottom))
                 assert caption.startswith(f"Detail of {photograph.subject}: ")
-                count += 1
-    assert count == 205
+                num_crops += 1
+    assert num_crops == 205
 
 
 def test_crops_are_spread_evenly() -> None:
+    # Neighbouring crops overlap by half of their width.
     assert crop_boxes((400, 100), (100, 100)) == [
         (left, 0, left + 100, 100) for left in (0, 50, 100, 150, 200, 250, 300)
     ]
+    # If there is no room for two crops, a single crop is centred.
     assert crop_boxes((110, 100), (100, 100)) == [(5, 0, 105, 100)]
 
 
-def test_a_crops_caption_names_what_lies_in_it() -> None:
+def test_the_caption_of_a_crop_names_the_objects_in_it() -> None:
     photograph = Photograph(
         file="hill.png",
         package="scikit-image",
@@ -87,7 +89,7 @@ def test_a_crops_caption_names_what_lies_in_it() -> None:
         describe(photograph, (42, 31, 58, 58))
 
 
-def test_a_missing_file_is_told() -> None:
+def test_a_missing_file_is_reported_with_its_install_command() -> None:
     photograph = Photograph(file="hill.png", package="scikit-image", **PLAIN)
     with pytest.raises(ConfigError, match=r"hill\.png is not in .*scikit-image: .*pip install"):
         photograph.read()

@@ -30,7 +30,9 @@ def base_url(smolvlm: str) -> Iterator[str]:
             yield url
 
 
-def test_captions_and_judges(base_url, smolvlm, photos, tmp_path):
+def test_llama_cpp_writes_captions_and_answers_both_kinds_of_judges(
+    base_url, smolvlm, photos, tmp_path
+):
     model = {"engine": "openai", "model": smolvlm, "base_url": base_url}
     judge = model | {"use": "judge", "max_tokens": 120}
     with_schema = judge | {"prompt": "animal (1 to 5): Does it show an animal?", "reasons": "why"}

@@ -116,17 +116,19 @@ def stored_answers(folder: Path) -> list[dict]:
     return sorted(answers, key=lambda answer: (answer["sample_id"], answer["num_tokens"]))
 
 
-def test_the_engine_answers_as_a_server(environment, photos, tmp_path):
+def test_the_engine_gives_the_same_answers_as_a_vllm_server(environment, photos, tmp_path):
     recipe = write_recipe(tmp_path / "engine", photos, captions={"operator": ENGINE})
     output = curate_with_engine(environment, recipe)
     assert "starting vLLM" in output
-    assert "4 new answers, 2 without" in output  # Only the prompts that are too long fail.
+    # Each of the 2 photos gets 3 prompts, and only the prompt that is too long fails.
+    assert "4 new answers, 2 without" in output
     answers = stored_answers(tmp_path / "engine")
     assert [answer["finish_reason"] for answer in answers] == ["length", "stop"] * 2
     words = " ".join(answer["text"] for answer in answers)
     assert "cat" in words
     assert "cup" in words
 
+    # `vllm serve` gets the same settings, and must give the same answers.
     command = [installed_program("vllm", "vllm"), "serve", MODEL, "--revision", REVISION]
     command += ["--served-model-name", MODEL]
     for name, value in ENGINE_KWARGS.items():
@@ -162,7 +164,9 @@ def test_a_dead_engine_is_replaced_twice(environment, photos, tmp_path):
     failed_engines = tmp_path / "failed"
     failed_engines.mkdir()
     recipe = write_recipe(tmp_path / "engine", photos, captions={"operator": ENGINE})
+    # With this variable, each engine creates a file in the folder and then crashes.
     output = curate_with_engine(environment | {"FAILED_ENGINES": str(failed_engines)}, recipe)
     assert "refused: captions.operator: vLLM keeps dying" in output
     assert "Traceback" not in output
+    # The first engine and its two replacements have crashed.
     assert len(list(failed_engines.iterdir())) == 3

@@ -9,7 +9,7 @@ import pytest
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("pins", [[], ["--constraint", "constraints-vllm.txt"]])
-def test_the_extra_resolves(pins):
+def test_the_vllm_extra_resolves_together_with_all_other_extras(pins):
     command = [sys.executable, "-m", "uv", "pip", "compile", "pyproject.toml", *pins]
     command += "--extra all --extra vllm --python-platform x86_64-manylinux_2_36".split()
     command += ["--python-version", "3.11", "--python", sys.executable]

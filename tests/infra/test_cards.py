@@ -15,5 +15,5 @@ from nextscale.infra.cards import public_name
         ("Qwen/Qwen3-8B", "Qwen/Qwen3-8B"),
     ],
 )
-def test_public_names(location, expected):
+def test_a_public_name_omits_credentials_and_local_folders(location, expected):
     assert public_name(location) == expected

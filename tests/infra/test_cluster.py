@@ -23,6 +23,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.usefixtures("ray_session")
 def test_an_existing_session_is_used_and_left_open() -> None:
     with session(num_cpus=1):
+        # The session of the fixture has 4 CPUs.
         assert ray.cluster_resources()["CPU"] == 4
     assert ray.is_initialized()
 
@@ -39,7 +40,9 @@ def test_the_settings_of_an_existing_session_are_restored(monkeypatch: pytest.Mo
     assert (context.target_max_block_size, data_logger.level) == (1234, logging.INFO)
 
 
-def test_a_session_that_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_start_of_ray_is_reported_and_restores_the_signal_handler(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def time_out(**_: object) -> None:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         raise Exception("The current node timed out during startup.")
@@ -52,19 +55,21 @@ def test_a_session_that_does_not_start(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_units_stay_whole() -> None:
+def test_ray_data_does_not_split_units_into_smaller_blocks() -> None:
+    # Ray Data splits only blocks above this size, which is more than 32 GiB.
     assert DataContext.get_current().target_max_block_size > 1 << 35
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_workers_that_fit() -> None:
+def test_as_many_of_the_requested_workers_start_as_fit_into_the_session() -> None:
+    # The arguments are the workers, and the CPUs and GPUs of each. The session has 4 CPUs.
     assert wait_for_workers("phase x", 3, 1, 0) == 3
     assert wait_for_workers("phase x", 64, 0.5, 0) == 8
     assert wait_for_workers("phase x", 2, 0, 0) == 2
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_workers_that_do_not_fit() -> None:
+def test_workers_that_do_not_fit_into_the_session_are_reported() -> None:
     with pytest.raises(ConfigError, match="needs 1 worker with 5 CPUs, but only 0 fit into 1 node"):
         wait_for_workers("phase x", 1, 5, 0)
     with pytest.raises(ConfigError, match="needs 5 workers with 1 CPUs, but only 4 fit"):
@@ -72,7 +77,7 @@ def test_workers_that_do_not_fit() -> None:
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_wait_for_a_node(
+def test_missing_nodes_are_requested_from_the_autoscaler_and_awaited(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     cpu_node = {"Alive": True, "Resources": {"CPU": 8.0}}
@@ -83,11 +88,12 @@ def test_wait_for_a_node(
 
     def request(bundles: list[dict[str, float]]) -> None:
         requests.append(bundles)
-        nodes.append(gpu_node)  # as an autoscaler does
+        nodes.append(gpu_node)  # An autoscaler would add this node.
 
     monkeypatch.setattr(ray, "nodes", lambda: list(nodes))
     monkeypatch.setattr(cluster, "request_resources", request)
     monkeypatch.setattr(cluster, "_wait_s", 60.0)
+    # Of 6 workers with 2 GPUs each, 2 fit on the new node. The request is then withdrawn.
     assert wait_for_workers("phase x", 6, 1, 2) == 2
     assert requests == [[{"CPU": 1, "GPU": 2}] * 6, []]
     assert "phase x needs 1 worker with 1 CPUs and 2 GPUs" in capsys.readouterr().err
@@ -110,8 +116,8 @@ def test_auto_does_not_join_the_session_of_another_user(
 
 
 @pytest.mark.integration
-def test_a_cluster_that_cannot_be_reached() -> None:
-    """In another process, because this one has a session."""
+def test_an_unreachable_cluster_is_reported_with_advice() -> None:
+    """The code runs in another process, because this one may already have a session."""
     code = (
         "from nextscale.infra.cluster import session\n"
         "try:\n"
@@ -119,16 +125,18 @@ def test_a_cluster_that_cannot_be_reached() -> None:
         "except ValueError as error:\n"
         "    print('ERROR', type(error).__name__, error)\n"
     )
-    done = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=90
     )
-    lines = [line for line in done.stdout.splitlines() if line.startswith("ERROR")]
-    assert len(lines) == 1, done.stdout + done.stderr
+    lines = [line for line in result.stdout.splitlines() if line.startswith("ERROR")]
+    assert len(lines) == 1, result.stdout + result.stderr
     assert "ERROR ConfigError cannot join a Ray cluster at `127.0.0.1:9`" in lines[0]
     assert "ray start --head" in lines[0]
 
 
-def test_the_reason_why_a_cluster_cannot_be_joined(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failure_to_join_a_cluster_reports_its_underlying_cause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     def refuse(**_: object) -> None:
         raise ConnectionError("Failed to connect") from RuntimeError("Version mismatch: 2.59")
 

@@ -36,7 +36,7 @@ class Outer:
     maybe: Inner | None = None
 
 
-def test_defaults_yaml_overrides(tmp_path: Path) -> None:
+def test_overrides_replace_the_yaml_file_which_replaces_the_defaults(tmp_path: Path) -> None:
     path = tmp_path / "r.yaml"
     path.write_text("dataset: d\ncount: 4\ninner: {rate: 1, names: [a, b]}\nmany: [{rate: 0.25}]\n")
     overrides = ["count=5", "inner.mode=exact", "shares.cats=0.5", "flag=true", "maybe.rate=0"]
@@ -86,13 +86,13 @@ def test_defaults_yaml_overrides(tmp_path: Path) -> None:
         ({"dataset": "d", "maybe": {"mode": 1}}, "`maybe.mode` is 1: choose one of"),
     ],
 )
-def test_mistakes(tree: dict[str, Any], message: str) -> None:
+def test_a_wrong_key_or_value_is_explained_in_one_line(tree: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError, match=message) as raised:
         build(Outer, tree)
     assert "\n" not in str(raised.value)
 
 
-def test_an_unsupported_type_of_a_field() -> None:
+def test_a_field_with_an_unsupported_type_is_reported() -> None:
     @dataclass
     class Custom:
         ids: set[int]
@@ -111,7 +111,9 @@ def test_an_unsupported_type_of_a_field() -> None:
         ("inner.names=[a", "inner.names"),
     ],
 )
-def test_mistakes_in_overrides(tmp_path: Path, override: str, message: str) -> None:
+def test_an_invalid_override_is_explained_in_one_line(
+    tmp_path: Path, override: str, message: str
+) -> None:
     (tmp_path / "r.yaml").write_text("dataset: d\ncount: 1\n")
     with pytest.raises(ConfigError, match=message) as raised:
         load(Outer, tmp_path / "r.yaml", [override])
@@ -130,7 +132,9 @@ def test_mistakes_in_overrides(tmp_path: Path, override: str, message: str) -> N
         (b"dataset: !!python/object/apply:os.getcwd []\n", "not readable YAML"),
     ],
 )
-def test_invalid_files(tmp_path: Path, content: bytes, message: str) -> None:
+def test_an_invalid_yaml_file_is_reported_with_its_name(
+    tmp_path: Path, content: bytes, message: str
+) -> None:
     (tmp_path / "r.yaml").write_bytes(content)
     with pytest.raises(ConfigError, match=message) as raised:
         load(Outer, tmp_path / "r.yaml")
@@ -138,7 +142,7 @@ def test_invalid_files(tmp_path: Path, content: bytes, message: str) -> None:
     assert "r.yaml" in str(raised.value)
 
 
-def test_a_missing_file(tmp_path: Path) -> None:
+def test_a_missing_file_or_a_folder_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"nothing\.yaml does not exist: check the path"):
         load(Outer, tmp_path / "nothing.yaml")
     with pytest.raises(ConfigError, match="not readable"):
@@ -146,7 +150,7 @@ def test_a_missing_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", ["1e-3", "1E-3", "0.001", ".001", "1.0e-3"])
-def test_floats_with_exponents(tmp_path: Path, number: str) -> None:
+def test_numbers_with_exponents_are_read_as_floats(tmp_path: Path, number: str) -> None:
     """YAML 1.1 reads 1e-3 as text."""
     (tmp_path / "r.yaml").write_text(f"dataset: d\ninner: {{rate: {number}}}\n")
     assert load(Outer, tmp_path / "r.yaml").inner.rate == 0.001

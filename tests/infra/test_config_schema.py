@@ -22,7 +22,7 @@ class Settings:
     limit: int | None = None
 
 
-def test_comments_are_descriptions() -> None:
+def test_comments_of_fields_become_descriptions_in_the_schema() -> None:
     schema = schema_of(Settings)
     assert schema["required"] == ["name"]
     assert schema["properties"]["rate"]["description"] == "share of the rows"

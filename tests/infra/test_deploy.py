@@ -46,19 +46,24 @@ def _load(name):
 @pytest.mark.integration
 def test_kuberay_accepts_the_job(ray_job_schema):
     job = _load("job.yaml")
-    metadata = job.pop("metadata")  # Kubernetes has its own schema for it
+    # Kubernetes validates the metadata with its own schema.
+    metadata = job.pop("metadata")
     assert metadata == {"name": "nextscale"}
     ray_job_schema["properties"].pop("metadata")
     validator = jsonschema.Draft202012Validator(ray_job_schema)
     assert [error.message for error in validator.iter_errors(job)] == []
+
+    # The job is still valid after the GPU overlay has appended its items.
     for change in _load("../kubernetes-gpu/gpu-workers.yaml"):
         assert (change["op"], change["path"][-2:]) == ("add", "/-")
-        place = job
+        node = job
         for name in change["path"][1:-2].split("/"):
-            place = place[int(name) if isinstance(place, list) else name]
-        place.append(change["value"])
+            node = node[int(name) if isinstance(node, list) else name]
+        node.append(change["value"])
     assert len(job["spec"]["rayClusterSpec"]["workerGroupSpecs"]) == 2
     assert [error.message for error in validator.iter_errors(job)] == []
+
+    # A misspelled key shows that the validator is strict.
     job["spec"]["backofLimit"] = 3
     assert len(list(validator.iter_errors(job))) == 1
 
@@ -71,7 +76,7 @@ def test_kustomize_finds_the_job():
     assert (folder / base / "kustomization.yaml").is_file()
 
 
-def test_images_have_the_version_of_the_package():
+def test_container_images_are_tagged_with_the_version_of_the_package():
     guide = DEPLOY.parents[1] / "docs/guides/cluster.md"
     files = [*DEPLOY.glob("kubernetes*/*.yaml"), DEPLOY / "Dockerfile", guide]
     text = "".join(file.read_text() for file in files)
@@ -87,17 +92,18 @@ def test_the_recipe_of_the_job_is_valid():
     [
         ("exit 0", 0, False),
         ("exit 2", 2, False),
-        ("exit 130", 130, True),  # before the time limit
-        ("kill $PPID; exit 130", 130, False),  # cancelled
+        ("exit 130", 130, True),  # The training stops before the time limit.
+        ("kill $PPID; exit 130", 130, False),  # The job is cancelled.
     ],
 )
 def test_only_an_interrupted_training_is_requeued(tmp_path, srun, status, is_requeued):
+    # The fake `srun` and `scontrol` print their arguments.
     for name, code in {"srun": srun, "scontrol": ""}.items():
         (tmp_path / name).write_text(f'#!/bin/sh\necho "{name} $*"\n{code}\n')
         (tmp_path / name).chmod(0o755)
     variables = {"PATH": f"{tmp_path}:{os.environ['PATH']}", "SLURM_JOB_ID": "7"}
     command = ["bash", str(DEPLOY / "slurm-train.sh"), "run.yaml", "steps=5"]
-    done = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
-    training, *others = done.stdout.splitlines()
-    assert training.endswith("/.venv/bin/nextscale train run.yaml steps=5")
-    assert (done.returncode, others) == (status, ["scontrol requeue 7"] * is_requeued)
+    result = subprocess.run(command, env=variables, capture_output=True, text=True, check=False)
+    training_command, *other_commands = result.stdout.splitlines()
+    assert training_command.endswith("/.venv/bin/nextscale train run.yaml steps=5")
+    assert (result.returncode, other_commands) == (status, ["scontrol requeue 7"] * is_requeued)

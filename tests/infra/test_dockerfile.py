@@ -41,20 +41,26 @@ def prepare_step(start: str, folder: Path) -> str:
 def run_step(command: str, folder: Path, **arguments: str) -> str:
     programs = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     variables = os.environ | arguments | {"PATH": programs, "PYTHONPATH": ""}
-    done = subprocess.run(
+    result = subprocess.run(
         command, shell=True, cwd=folder, env=variables, capture_output=True, text=True
     )
-    assert done.returncode == 0, done.stdout + done.stderr
-    return done.stdout + done.stderr
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout + result.stderr
 
 
 def test_private_files_are_not_sent_to_docker(tmp_path):
-    private = [".git/config", ".venv/bin/pip", "workspace/a.jpg", "key.json", "infra/deploy/.env"]
-    code = "pipelines/workspace/init.py"
-    for name in [*private, JOB_RECIPE, "infra/__pycache__/config.pyc", code]:
+    private_files = [
+        ".git/config",
+        ".venv/bin/pip",
+        "workspace/a.jpg",
+        "key.json",
+        "infra/deploy/.env",
+    ]
+    source_file = "pipelines/workspace/init.py"
+    for name in [*private_files, JOB_RECIPE, "infra/__pycache__/config.pyc", source_file]:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
-    assert list_context(tmp_path) == {code}
+    assert list_context(tmp_path) == {source_file}
 
 
 @pytest.mark.nightly

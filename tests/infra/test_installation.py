@@ -24,7 +24,7 @@ sys.exit(main(["init", "images", "."]))
 """
 
 
-def test_windows_gets_one_line_from_commands_and_from_python(tmp_path):
+def test_windows_is_refused_in_one_line_by_commands_and_by_the_python_api(tmp_path):
     command = [sys.executable, "-c", AS_WINDOWS]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 2, result.stderr
@@ -35,7 +35,7 @@ def test_windows_gets_one_line_from_commands_and_from_python(tmp_path):
 
 
 @pytest.mark.integration
-def test_the_command_works_in_any_folder_without_an_active_environment(tmp_path):
+def test_the_install_command_works_in_any_folder_without_an_active_environment(tmp_path):
     options = "--dry-run --no-index --no-build-isolation --no-deps --quiet --report -"
     command = f"PATH=/bin {install_command('video', 'text')} {options}"
     report = json.loads(subprocess.check_output(command, shell=True, cwd=tmp_path))

@@ -9,7 +9,7 @@ import pickle, sys
 from nextscale.infra.lazy_modules import cv2
 
 assert "cv2" not in sys.modules
-assert cv2.getNumThreads() == 3  # as the program has chosen
+assert cv2.getNumThreads() == 3  # The environment variable sets this number.
 import cv2 as module
 assert cv2.resize is module.resize
 assert pickle.loads(pickle.dumps(cv2)) is module

@@ -50,7 +50,8 @@ def test_built_in_classes_have_the_names_of_their_files() -> None:
     assert PLUGIN.find("clarity") is Clarity
     names = PLUGIN.names()
     assert {"clarity", "aesthetics", "topics", "image_embedding"} <= set(names)
-    assert not {"operator", "results", "raft"} & set(names)  # modules without a named operator
+    # These modules do not define a named operator.
+    assert not {"operator", "results", "raft"} & set(names)
 
 
 def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
@@ -64,7 +65,8 @@ def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
     assert PLUGIN.find("own_faces:count_faces") is FunctionOperator
     assert top_module(class_).__name__ == "own_faces"
     assert top_module(load("own_lab.faces:Faces")).__name__ == "own_lab"
-    assert sys.path[-1] == str(folder)  # last, so that it does not replace installed packages
+    # The folder comes last, so that it does not shadow installed packages.
+    assert sys.path[-1] == str(folder)
 
 
 @pytest.mark.parametrize(
@@ -84,7 +86,9 @@ def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
         ("own_bug:Faces", r"cannot import `own_bug`: ZeroDivisionError: .*own_bug\.py, line 2"),
     ],
 )
-def test_mistakes(folder: Path, name: str, message: str) -> None:
+def test_an_invalid_operator_name_is_explained_in_one_line(
+    folder: Path, name: str, message: str
+) -> None:
     (folder / "own_faces.py").write_text(MODULE)
     (folder / "own_typo.py").write_text("def f(:\n")
     (folder / "own_bug.py").write_text("\n1 / 0\n")
@@ -93,13 +97,14 @@ def test_mistakes(folder: Path, name: str, message: str) -> None:
     assert "\n" not in str(error.value)
 
 
-def test_an_edited_class_has_another_specification(folder: Path) -> None:
+def test_editing_a_class_changes_its_specification(folder: Path) -> None:
     specs = []
     edits = [("own_a", ""), ("own_b", ""), ("own_a", "# edited"), ("own_a", "version = 1")]
     for module, edit in edits:
         path = folder / f"{module}.py"
         path.write_text(MODULE.replace("min_px: int = 40", f"min_px: int = 40\n    {edit}"))
         importlib.invalidate_caches()
+        # An edited module is refused until it has been reloaded.
         if edit:
             with pytest.raises(ValueError, match="has changed since `own_a` was imported"):
                 canonical(load(f"{module}:Faces")())
@@ -109,4 +114,5 @@ def test_an_edited_class_has_another_specification(folder: Path) -> None:
         specs.append(canonical(class_()))
     assert len(set(specs)) == len(specs)
     assert '"source"' in specs[0]
-    assert '"source"' not in specs[-1]  # a version replaces the digest of the source
+    # An explicit version replaces the digest of the source.
+    assert '"source"' not in specs[-1]

@@ -39,7 +39,7 @@ def test_the_pins_resolve_on_debian_12():
 @pytest.mark.nightly
 @pytest.mark.parametrize("target", PLATFORMS)
 @pytest.mark.parametrize("python", PYTHON_VERSIONS)
-def test_the_pins_resolve(python, target):
+def test_the_pins_resolve_for_every_supported_python_and_platform(python, target):
     """Some packages exclude early patch releases of Python, so this uses the first."""
     result = resolve_pins(f"{python}.0", target)
     assert result.returncode == 0, result.stderr
@@ -68,7 +68,9 @@ def test_the_pins_do_not_resolve_on_refused_systems(target):
         ("MSYS_NT-10.0", "x86_64", "", "wsl --install"),
     ],
 )
-def test_systems(monkeypatch, system, machine, version, fix):
+def test_only_unsupported_systems_are_refused_and_each_gets_a_fix(
+    monkeypatch, system, machine, version, fix
+):
     monkeypatch.setattr(platform, "system", lambda: system)
     monkeypatch.setattr(platform, "machine", lambda: machine)
     monkeypatch.setattr(platform, "mac_ver", lambda: (version, (), machine))
@@ -89,6 +91,7 @@ def test_old_versions_of_python_can_parse_the_check():
 
 
 def test_this_machine_is_accepted():
+    # The script prints an empty line if it finds no problem.
     assert subprocess.check_output([sys.executable, "-I", system_check.__file__]) == b"\n"
 
 
@@ -100,7 +103,9 @@ def test_this_machine_is_accepted():
         ("test", {"PYTHON": "no-python"}, "no-python is missing"),
     ],
 )
-def test_make_prints_one_line_and_writes_nothing(tmp_path, target, setting, expected):
+def test_make_reports_a_missing_tool_in_one_line_and_writes_nothing(
+    tmp_path, target, setting, expected
+):
     (tmp_path / "infra").mkdir()
     for name in ("Makefile", "pyproject.toml", "constraints.txt", "infra/system_check.py"):
         shutil.copy(ROOT / name, tmp_path / name)

@@ -18,7 +18,7 @@ pytestmark = pytest.mark.nightly
         ("T4", "test_gpu.py", "networks or classifier or test_the_tokenizer or sampler"),
     ],
 )
-def test_cuda_code(card, file, selection):
+def test_the_cuda_tests_pass_on_each_simulated_card(card, file, selection):
     if not can_build():
         unavailable("needs gcc and PyTorch for CUDA 13: remove .venv, and `make setup CPU_TORCH=`")
     options = ["-k", selection, "-p", "no:logging"]  # The compiler logs thousands of lines.

@@ -43,11 +43,13 @@ def read_numbers(*metadata: str | None) -> list[float | None]:
         ({"mean": 4.5}, None),
     ],
 )
-def test_given_numbers(value: object, number: float | None) -> None:
+def test_only_finite_numbers_and_numeric_strings_are_read_from_metadata(
+    value: object, number: float | None
+) -> None:
     assert read_numbers(json.dumps({"motion score": value, "other": 1})) == [number]
 
 
-def test_rows_without_a_number() -> None:
+def test_metadata_without_the_field_gives_none() -> None:
     assert read_numbers(None, "{}", '{"other": 1}', "[1]", "1") == [None] * 5
     assert read_numbers() == []
 
@@ -63,7 +65,7 @@ def test_failed_rows_do_not_have_numbers() -> None:
     assert given_numbers(batch, "a") == [None, 2.0]
 
 
-def test_errors_of_rows() -> None:
+def test_compute_rows_skips_failed_rows_and_records_new_errors() -> None:
     def halve(number: int) -> int:
         if number % 2:
             raise DecodeError("odd", f"{number} is odd")
@@ -118,6 +120,6 @@ def test_kept_frames_do_not_depend_on_chunks_and_slices(seed: int) -> None:
     assert kept_frames(table) == expected
     start, end = sorted(rng.integers(0, 13, 2).tolist())
     assert kept_frames(table.slice(start, end - start)) == expected[start:end]
-    cut = pa.concat_tables([table.slice(start), table.slice(0, 0), table.slice(0, start)])
-    assert kept_frames(cut) == expected[start:] + expected[:start]
+    rechunked = pa.concat_tables([table.slice(start), table.slice(0, 0), table.slice(0, start)])
+    assert kept_frames(rechunked) == expected[start:] + expected[:start]
     assert kept_frames(table.slice(0, 0)) == []

@@ -47,8 +47,10 @@ def test_a_default_only_changes_with_the_version():
     recorded = json.loads(PATH.read_text(encoding="utf-8"))
     for name in current.keys() & recorded.keys():
         if current[name]["version"] == recorded[name]["version"]:
-            kept = {key: current[name].get(key, value) for key, value in recorded[name].items()}
-            assert kept == recorded[name], f"increase {name}.version"
+            current_defaults = {
+                key: current[name].get(key, value) for key, value in recorded[name].items()
+            }
+            assert current_defaults == recorded[name], f"increase {name}.version"
     assert current == recorded, "run python -m tests.operators.test_defaults"
 
 

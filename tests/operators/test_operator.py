@@ -49,7 +49,7 @@ def build_operator(value: Any) -> Operator:
     return operator
 
 
-def test_operators_with_and_without_parameters() -> None:
+def test_a_recipe_names_an_operator_with_or_without_parameters() -> None:
     assert build_operator("clarity") == Clarity()
     assert build_operator({"use": "clarity", "short_side": 64}) == Clarity(short_side=64)
     with pytest.raises(ConfigError, match=r"unknown key `operators\[0\]\.short_sid`: did you mean"):
@@ -60,32 +60,38 @@ def test_operators_with_and_without_parameters() -> None:
         build_operator(3)
 
 
-def test_a_function_with_declared_columns(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_function_with_declared_columns_becomes_an_operator(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
     code = "def double(batch):\n    y = [2 * x for x in batch['x'].to_pylist()]\n"
     code += "    return batch.append_column('y', [y])\n"
     (tmp_path / "own_double.py").write_text(code)
-    use = {"use": "own_double:double", "reads": ["x"]}
-    operator = build_operator({**use, "columns": {"y": "int64"}})
+    settings = {"use": "own_double:double", "reads": ["x"]}
+    operator = build_operator({**settings, "columns": {"y": "int64"}})
     assert isinstance(operator, FunctionOperator)
     assert (name_of(operator), operator.reads) == ("own_double:double", ("x",))
     assert apply(operator, BATCH)["y"].to_pylist() == [2, 4, 6]
-    before = canonical(operator)
+
+    # Editing the function changes its description, so that its scores are computed again.
+    old_description = canonical(operator)
     (tmp_path / "own_double.py").write_text(f"{code}\nEDITED = True\n")
     with pytest.raises(ConfigError, match="has changed since `own_double` was imported"):
         canonical(operator)
     importlib.reload(sys.modules["own_double"])
-    edited = build_operator({**use, "columns": {"y": "int64"}})
-    assert canonical(edited) != before  # an edited function computes its scores again
+    edited = build_operator({**settings, "columns": {"y": "int64"}})
+    assert canonical(edited) != old_description
+
+    # Wrong or missing column declarations are refused.
     for columns, message in (
         ({"y": "int46"}, "column `y` has the unknown type 'int46': use an Arrow type"),
         ({}, "`columns` is empty"),
     ):
         with pytest.raises(ConfigError, match=message):
-            build_operator({**use, "columns": columns})
+            build_operator({**settings, "columns": columns})
     with pytest.raises(ConfigError, match=r"`operators\[0\]\.columns` is missing: add it"):
-        build_operator(use)
+        build_operator(settings)
 
 
 @pytest.mark.parametrize(
@@ -112,8 +118,8 @@ def test_a_wrong_result_names_the_operator(result: Callable[..., Any], message: 
         apply(Add(result), BATCH)
 
 
-def test_an_operator_without_a_check_for_failed_rows() -> None:
-    """The reason may be an expired token, and not the operator."""
+def test_a_crash_on_a_failed_row_reports_the_error_of_that_row() -> None:
+    """The real cause may be an expired token, and not the operator."""
     error = {"stage": "read", "type": "denied", "message": "the token has expired"}
     batch = pa.table({"sample_id": ["a", "b"], "x": [1, None], "error": [None, error]})
     message = "NoneType.*the values of failed rows are null, here because the token has expired"
@@ -121,7 +127,7 @@ def test_an_operator_without_a_check_for_failed_rows() -> None:
         apply(Add(lambda batch: sum(batch["x"].to_pylist())), batch)
 
 
-def test_operators_declare_their_columns() -> None:
+def test_wrong_declarations_of_reads_and_writes_are_refused() -> None:
     check_declaration(Clarity())
     for name, value, message in (
         ("reads", "image", "`reads` is 'image', expected a tuple"),

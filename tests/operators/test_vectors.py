@@ -5,13 +5,13 @@ import pytest
 from nextscale.operators.vectors import to_matrix
 
 
-def test_lists_and_matrices() -> None:
+def test_a_column_of_lists_of_equal_length_becomes_a_matrix() -> None:
     matrix = np.arange(12, dtype=np.float16).reshape(4, 3)
     column = pa.chunked_array([pa.FixedSizeListArray.from_arrays(matrix.ravel(), 3)])
     np.testing.assert_array_equal(to_matrix(column)[0], matrix)
     np.testing.assert_array_equal(to_matrix(column.slice(1, 2))[0], matrix[1:3])
-    listed = pa.chunked_array([pa.array([[1.0, 2.0]]), pa.array([[3.0, 4.0]])])
-    assert to_matrix(listed)[0].tolist() == [[1, 2], [3, 4]]
+    list_column = pa.chunked_array([pa.array([[1.0, 2.0]]), pa.array([[3.0, 4.0]])])
+    assert to_matrix(list_column)[0].tolist() == [[1, 2], [3, 4]]
     assert to_matrix(pa.chunked_array([], pa.list_(pa.float16())))[0].shape == (0, 0)
     with pytest.raises(ValueError, match="lists of 2 lengths"):
         to_matrix(pa.chunked_array([pa.array([[1.0], [3.0, 4.0]])]))

@@ -50,15 +50,17 @@ segment = st.one_of(
 @given(st.lists(st.lists(segment, min_size=1, max_size=3), min_size=1, max_size=4))
 def test_output_and_gradients_equal_softmax_under_the_dense_mask(documents):
     sequence, start, end = intervals(*documents)
-    parts = inputs(sequence.num_tokens)
+    qkv = inputs(sequence.num_tokens)
     dense = torch.from_numpy(sequence.dense_mask())
-    attended = attend(*parts, build_mask(start, end))
-    expected = softmax_attention(*parts, dense)
+    attended = attend(*qkv, build_mask(start, end))
+    expected = softmax_attention(*qkv, dense)
     torch.testing.assert_close(attended, expected, atol=1e-5, rtol=1e-5)
-    towards = torch.randn_like(expected)
-    got = torch.autograd.grad(attended, parts, towards)
-    for gradient, wanted in zip(got, torch.autograd.grad(expected, parts, towards), strict=True):
-        torch.testing.assert_close(gradient, wanted, atol=2e-5, rtol=1e-4)
+    output_gradient = torch.randn_like(expected)
+    gradients = torch.autograd.grad(attended, qkv, output_gradient)
+    for gradient, expected_gradient in zip(
+        gradients, torch.autograd.grad(expected, qkv, output_gradient), strict=True
+    ):
+        torch.testing.assert_close(gradient, expected_gradient, atol=2e-5, rtol=1e-4)
 
 
 def test_a_pack_without_documents_attends_to_nothing():
@@ -70,10 +72,11 @@ def test_nothing_leaks_from_another_document_or_from_later_positions():
     documents = [text(5), image(4)], [image(6, "condition"), text(270)], [text(3)]
     sequence, start, end = intervals(*documents)
     mask = build_mask(start, end)
-    parts = inputs(sequence.num_tokens)
-    before = attend(*parts, mask)
+    qkv = inputs(sequence.num_tokens)
+    before = attend(*qkv, mask)
     for position in (0, 4, 9, int(start[-1]) - 1, int(start[-1])):
-        changed = [part.detach().clone() for part in parts]
+        changed = [part.detach().clone() for part in qkv]
+        # Changing a key and a value must affect exactly the queries that may attend to them.
         changed[1][:, position] += 1
         changed[2][:, position] += 1
         differs = (attend(*changed, mask) != before).any(dim=2).any(dim=0)
@@ -82,21 +85,21 @@ def test_nothing_leaks_from_another_document_or_from_later_positions():
 
 def test_every_run_gives_the_same_bits():
     _, start, end = intervals([text(9), image(12)], [text(300)])
-    parts = inputs(len(start))
+    qkv = inputs(len(start))
     runs = []
     for _ in range(2):
-        attended = attend(*parts, build_mask(start, end))
-        runs.append([attended, *torch.autograd.grad(attended.square().sum(), parts)])
+        attended = attend(*qkv, build_mask(start, end))
+        runs.append([attended, *torch.autograd.grad(attended.square().sum(), qkv)])
     assert all(torch.equal(a, b) for a, b in zip(*runs, strict=True))
 
 
 @pytest.mark.parametrize("documents", [32, 64])
-def test_memory_goes_with_documents_and_not_with_the_square_of_the_pack(documents):
+def test_mask_memory_grows_linearly_with_the_number_of_documents(documents):
     _, start, end = intervals(*[[text(4), image(5)]] * documents)
     mask = build_mask(start, end)
-    stored = sum(r.bias.numel() for rows in mask for r in rows if r.bias is not None)
-    length = len(start) // documents
-    assert stored <= documents * length**2
+    num_elements = sum(r.bias.numel() for rows in mask for r in rows if r.bias is not None)
+    document_length = len(start) // documents
+    assert num_elements <= documents * document_length**2
 
 
 def test_flex_attention_gets_the_same_mask():
@@ -115,6 +118,7 @@ def test_the_block_mask_equals_the_result_of_testing_all_pairs(text_length):
 
     documents = [[text(text_length)], [text(9), image(10)], [image(10, "condition"), text(70)]]
     sequence, _, _ = intervals(*documents)
+    # The last document pads the sequence to a multiple of the block size of 128.
     _, start, end = intervals(*documents, [text(256 - sequence.num_tokens % 128)])
     mask = build_block_mask(start, end)
     expected = create_block_mask(mask.mask_mod, None, None, len(start), len(start), "cpu")

@@ -25,7 +25,7 @@ def test_every_item_is_in_one_bin_and_no_bin_overflows(
     assert not last or packed.min() >= 0
     for bins in (best_fit(first, second, CAPACITY), packed):
         assert bins.shape == first.shape
-        assert set(bins) - {-1} == set(range(bins.max() + 1))  # numbered without gaps
+        assert set(bins) - {-1} == set(range(bins.max() + 1))  # Bins are numbered without gaps.
         inside = bins >= 0
         for size in (first[inside], second[inside]):
             assert np.bincount(bins[inside], weights=size).max(initial=0) <= CAPACITY
@@ -33,8 +33,8 @@ def test_every_item_is_in_one_bin_and_no_bin_overflows(
 
 @settings(max_examples=100, deadline=None)
 @given(items)
-def test_no_two_bins_could_be_one(sizes: list[tuple[int, int]]) -> None:
-    """A bin is opened only for an item that fits nowhere, up to the bounded look-around."""
+def test_almost_all_bins_are_more_than_half_full(sizes: list[tuple[int, int]]) -> None:
+    """A bin is only opened if an item fits nowhere, but the search for a fit is bounded."""
     first, second = np.array(sizes, np.int64).T
     bins = best_fit(first, second, CAPACITY)
     fill = np.maximum(np.bincount(bins, weights=first), np.bincount(bins, weights=second))
@@ -49,7 +49,7 @@ def test_exact_fits_are_found() -> None:
     assert bins[4] == bins[5]
 
 
-def test_the_other_size_decides_when_it_is_short() -> None:
+def test_an_item_skips_a_bin_in_which_only_its_first_size_fits() -> None:
     first = np.array([500, 500, 400], np.int64)
     second = np.array([900, 200, 300], np.int64)
     bins = best_fit(first, second, CAPACITY)
@@ -76,6 +76,7 @@ def count_executed_lines(first: np.ndarray, second: np.ndarray) -> int:
 
 @pytest.mark.parametrize("kind", ["equal", "lonely", "tiny", "opposed", "one_sided"])
 def test_no_input_makes_it_quadratic(kind: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Compiled code cannot be traced, so Numba is disabled.
     monkeypatch.setattr("nextscale.packing.best_fit.MIN_COMPILED", sys.maxsize)
 
     def work(n: int) -> int:
@@ -96,6 +97,7 @@ def test_no_input_makes_it_quadratic(kind: str, monkeypatch: pytest.MonkeyPatch)
 
 def test_compiled_code_gives_the_same_bins(monkeypatch: pytest.MonkeyPatch) -> None:
     first, second = np.random.default_rng(0).integers(1, CAPACITY // 3, (2, 4000))
+    # Earlier tests count towards the threshold for compiling, so reset the counter.
     monkeypatch.setattr("nextscale.packing.best_fit._num_items", 0)
     interpreted = best_fit(first, second, CAPACITY)
     monkeypatch.setattr("nextscale.packing.best_fit.MIN_COMPILED", 0)

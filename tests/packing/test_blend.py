@@ -36,7 +36,7 @@ def stream(component: int, tokens: list[int], cuts: list[int]) -> Iterator[pa.Ta
 def merged(
     parts: list[tuple[float, list[int]]], cuts: list[list[int]]
 ) -> list[tuple[int, int, int]]:
-    streams = [stream(i, of, cuts[i]) for i, (_, of) in enumerate(parts)]
+    streams = [stream(i, lengths, cuts[i]) for i, (_, lengths) in enumerate(parts)]
     tables = list(blend(streams, [share for share, _ in parts]))
     assert all(len(table) for table in tables)
     return [
@@ -52,61 +52,66 @@ def merged(
 def test_quotas_hold_after_every_document(
     parts: list[tuple[float, list[int]]], data: st.DataObject
 ) -> None:
-    cut = st.lists(st.integers(0, 40), max_size=6)
-    rows = merged(parts, [data.draw(cut) for _ in parts])
+    cuts = st.lists(st.integers(0, 40), max_size=6)
+    rows = merged(parts, [data.draw(cuts) for _ in parts])
     assert rows == merged(parts, [[]] * len(parts))
-    assert sorted(rows) == [(i, p, n) for i, (_, of) in enumerate(parts) for p, n in enumerate(of)]
+    assert sorted(rows) == [
+        (i, p, n) for i, (_, lengths) in enumerate(parts) for p, n in enumerate(lengths)
+    ]
 
     shares = [share / math.fsum(share for share, _ in parts) for share, _ in parts]
-    longest = [max(of, default=0) for _, of in parts]
+    longest = [max(lengths, default=0) for _, lengths in parts]
     taken = [0] * len(parts)
-    places = [0] * len(parts)
+    next_places = [0] * len(parts)
     for component, place, tokens in rows:
-        assert place == places[component]  # the order of a stream stays
-        places[component] += 1
+        assert place == next_places[component]  # Each stream keeps its order.
+        next_places[component] += 1
         taken[component] += tokens
-        if any(places[i] == len(of) for i, (_, of) in enumerate(parts)):
-            break  # a stream has ended: the others go on without it
+        if any(next_places[i] == len(lengths) for i, (_, lengths) in enumerate(parts)):
+            break  # A stream has ended, and the others continue without it.
         for i, share in enumerate(shares):
+            # This is the bound that the docstring of `blend` promises.
             slack = longest[i] / 2 + share * sum(longest) / 2
             assert abs(taken[i] - share * sum(taken)) <= slack + 1e-6
 
 
-def test_the_merge_is_that_of_virtual_times() -> None:
-    draw = np.random.default_rng(0)
-    # Shares by which division is exact: equal times are equal in floating point too.
-    parts = [(share, draw.integers(1, 50, 300).tolist()) for share in (0.5, 0.25, 0.125)]
+def test_documents_are_merged_in_the_order_of_their_virtual_times() -> None:
+    """A document's virtual time is its middle token's position, divided by its stream's share."""
+    rng = np.random.default_rng(0)
+    # Division by these shares is exact, so equal times are also equal in floating point.
+    parts = [(share, rng.integers(1, 50, 300).tolist()) for share in (0.5, 0.25, 0.125)]
     times = []
-    for i, (share, of) in enumerate(parts):
-        ends = np.cumsum(of)
+    for i, (share, lengths) in enumerate(parts):
+        ends = np.cumsum(lengths)
         times += [
             (Fraction(int(2 * end - n)) / Fraction(share), i, place, n)
-            for place, (end, n) in enumerate(zip(ends, of, strict=True))
+            for place, (end, n) in enumerate(zip(ends, lengths, strict=True))
         ]
     assert merged(parts, [[7, 100], [150], [1, 2, 3]]) == [row[1:] for row in sorted(times)]
 
 
 def test_memory_does_not_grow_with_the_streams() -> None:
     def endless(component: int, tables: int) -> Iterator[pa.Table]:
-        draw = np.random.default_rng(component)
+        rng = np.random.default_rng(component)
         for _ in range(tables):
-            yield pa.table({"num_tokens": draw.integers(1, 5_000, 4_096)})
+            yield pa.table({"num_tokens": rng.integers(1, 5_000, 4_096)})
 
     def peak(tables: int) -> int:
         tracemalloc.start()
         before = pa.total_allocated_bytes()
-        arrow = 0
+        arrow_bytes = 0
         for _ in blend([endless(i, tables) for i in range(3)], [0.6, 0.39, 0.01]):
-            arrow = max(arrow, pa.total_allocated_bytes() - before)
-        _, python = tracemalloc.get_traced_memory()
+            arrow_bytes = max(arrow_bytes, pa.total_allocated_bytes() - before)
+        _, python_bytes = tracemalloc.get_traced_memory()
         tracemalloc.stop()
-        return arrow + python
+        return arrow_bytes + python_bytes
 
     assert peak(80) < 1.5 * peak(20)
 
 
 def test_quotas_are_shares_of_the_number_of_tokens() -> None:
     assert quotas([3.0, 1.0], [900, 500], 400) == [300, 100]
+    # Without a total, the first component that runs out determines the quotas.
     assert quotas([3.0, 1.0], [900, 500], None) == [900, 300]
     assert quotas([0.1], [70], None) == [70]
 

@@ -1,4 +1,4 @@
-"""Coefficients from times: known ones come back, zero ones stay zero, damaged files are refused."""
+"""Cost coefficients are fitted to measured times, and damaged calibration files are refused."""
 
 import json
 from dataclasses import replace
@@ -41,28 +41,28 @@ def numbers(of):
 
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.floats(0, 1), min_size=4, max_size=4), st.integers(0, 9))
-def test_exact_times_give_the_coefficients_back_zeros_included(factors, seed):
-    parts = [f * n if f > 0.01 else 0.0 for f, n in zip(factors, numbers(OF), strict=True)]
-    of = Coefficients(*parts, "s")
+def test_exact_times_recover_the_coefficients_including_zeros(factors, seed):
+    values = [f * n if f > 0.01 else 0.0 for f, n in zip(factors, numbers(OF), strict=True)]
+    coefficients = Coefficients(*values, "s")
     packs = counts(seed=seed)
-    time_s = cost(*packs, of) + of.per_pack
-    if not of.per_token + of.per_pair > 0:
+    time_s = cost(*packs, coefficients) + coefficients.per_pack
+    if not coefficients.per_token + coefficients.per_pair > 0:
         return
     fitted = fit_coefficients(*packs, time_s)
-    assert numbers(fitted.coefficients) == pytest.approx(parts, rel=1e-6, abs=1e-15)
+    assert numbers(fitted.coefficients) == pytest.approx(values, rel=1e-6, abs=1e-15)
     assert fitted.residual < 1e-9
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 10**6))
 def test_the_fit_is_the_best_non_negative_one(seed):
-    """The conditions of Karush, Kuhn and Tucker, which only the optimum meets."""
-    draw = np.random.default_rng(seed)
+    """Only the optimum meets the Karush-Kuhn-Tucker conditions."""
+    rng = np.random.default_rng(seed)
     packs = counts(20, seed)
-    time_s = np.exp(draw.normal(-3, 1.5, 20))  # nothing to do with the counts
+    time_s = np.exp(rng.normal(-3, 1.5, 20))  # The times are unrelated to the counts.
     try:
         fitted = fit_coefficients(*packs, time_s)
-    except ValueError:  # times that need neither tokens nor pairs
+    except ValueError:  # The best fit uses neither tokens nor pairs.
         return
     tokens, loss, pairs = packs
     columns = np.stack([tokens, pairs, loss, np.ones(20)], axis=1) / time_s[:, None]
@@ -76,19 +76,19 @@ def test_the_fit_is_the_best_non_negative_one(seed):
     assert np.abs(gradient[x > 0]).max() < 1e-8
 
 
-def test_short_and_long_packs_count_alike():
+def test_noisy_times_are_fitted_accurately_for_short_packs_too():
     packs = counts(200)
     exact = cost(*packs, OF) + OF.per_pack
     noise = np.random.default_rng(1).normal(1, 0.05, 200)
     fitted = fit_coefficients(*packs, exact * noise)
     assert numbers(fitted.coefficients) == pytest.approx(numbers(OF), rel=0.25)
-    again = cost(*packs, fitted.coefficients) + fitted.coefficients.per_pack
-    short = exact < np.quantile(exact, 0.1)
-    assert np.abs(again / exact - 1)[short].mean() < 0.05
+    predicted = cost(*packs, fitted.coefficients) + fitted.coefficients.per_pack
+    is_short = exact < np.quantile(exact, 0.1)
+    assert np.abs(predicted / exact - 1)[is_short].mean() < 0.05
     assert 0.02 < fitted.residual < 0.05
 
 
-def test_packs_that_grow_alike_are_refused():
+def test_measurements_that_cannot_determine_the_coefficients_are_refused():
     tokens = np.arange(100, 2000, 100)
     with pytest.raises(ValueError, match="nearly proportional"):
         fit_coefficients(tokens, tokens - 1, tokens * 50, tokens * 1e-4)
@@ -101,7 +101,7 @@ def test_packs_that_grow_alike_are_refused():
 
 
 def test_packs_planned_with_the_calibration_balance_the_calibrated_time():
-    """Theory balances FLOPs; where the machine's pairs are dearer, only its own seconds balance."""
+    """If attention is slower than its FLOPs suggest, only calibrated costs balance the time."""
     machine = Coefficients(1e-5, 4e-8, 1e-6, 0.02, "s")
     packs = counts(60)
     measured = fit_coefficients(*packs, cost(*packs, machine) + machine.per_pack).coefficients
@@ -156,7 +156,7 @@ def test_a_file_reads_back_and_has_the_same_bytes_each_time(tmp_path):
         lambda tree: tree | {"model": tree["model"] | {"hidden": 0}},
     ],
 )
-def test_a_foreign_or_damaged_file_is_told_in_one_line(tmp_path, damage):
+def test_a_foreign_or_damaged_file_is_refused_with_its_name(tmp_path, damage):
     path = tmp_path / "calibration.json"
     write_calibration(str(path), CALIBRATION)
     if callable(damage):
@@ -172,7 +172,7 @@ def with_coefficient(tree, name, value):
     return tree | {"fitted": fitted | {"coefficients": fitted["coefficients"] | {name: value}}}
 
 
-def test_a_missing_file_says_what_makes_it(tmp_path):
+def test_the_error_for_a_missing_file_names_the_calibrate_command(tmp_path):
     with pytest.raises(ConfigError, match="nextscale packs calibrate"):
         read_calibration(str(tmp_path / "none.json"))
 

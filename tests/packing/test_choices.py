@@ -20,19 +20,19 @@ LENGTHS = 2, 9, 5
 
 
 @pytest.mark.parametrize("weights", [(1, 1), (1, 1, 1), (3, 1), (2, 5, 1), (1,) * 7])
-def test_any_round_of_repeats_has_the_weights(weights):
+def test_each_full_round_of_repeats_uses_the_captions_by_their_weights(weights):
     shares = tuple(weight / sum(weights) for weight in weights)
     for doc_id in map(str, range(50)):
-        for first in (0, 5):
-            repeats = range(first, first + sum(weights))
-            used = Counter(choice_of(doc_id, repeat, shares) for repeat in repeats)
-            assert used == dict(enumerate(weights))
+        for first_repeat in (0, 5):
+            repeats = range(first_repeat, first_repeat + sum(weights))
+            counts = Counter(choice_of(doc_id, repeat, shares) for repeat in repeats)
+            assert counts == dict(enumerate(weights))
 
 
 def test_single_repeats_follow_the_weights():
     weights = 0.613, 0.337, 0.05
-    used = np.bincount([choice_of(str(i), 0, weights) for i in range(20_000)]) / 20_000
-    assert used == pytest.approx(weights, abs=0.011)  # 3 standard deviations
+    frequencies = np.bincount([choice_of(str(i), 0, weights) for i in range(20_000)]) / 20_000
+    assert frequencies == pytest.approx(weights, abs=0.011)  # This is 3 standard deviations.
 
 
 @pytest.fixture
@@ -47,11 +47,12 @@ def tokens():
     return pa.Table.from_pylist(rows, TOKENS)
 
 
-def test_slices_have_the_counts_of_their_captions_also_without_prompts(tokens):
+def test_slices_have_the_token_counts_of_their_chosen_captions(tokens):
     slicing = Slicing(drop_captions=0.4)
     slices = slice_documents(light(tokens), [2, 0, 12], slicing, 100, 1e9, COST, first_repeat=3)
     chosen = choose_texts(tokens.take(slices["row"]), slices["repeat"].to_numpy())
     documents = documents_from_tokens(chosen)
+    # The first document repeats twice, and the third uses each of its three captions 4 times.
     assert Counter(d.segments[0].length for d in documents) == {4: 2, 2: 4, 9: 4, 5: 4}
     assert slices["repeat"].to_pylist() == [3, 4, *range(3, 15)]
     assert set(slices["first_segment"].to_pylist()) == {0, 1}
@@ -61,16 +62,18 @@ def test_slices_have_the_counts_of_their_captions_also_without_prompts(tokens):
 
 
 def test_only_the_repeats_with_a_too_long_caption_are_rejected(tokens):
+    # The row's count is for its longest caption, so only that caption exceeds the cap.
     cap = tokens["num_tokens"][2].as_py() - 1
     slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, 1e9, COST)
     assert Counter(slices["reason"].to_pylist()) == {None: 2, "over_token_cap": 1}
 
 
-def test_files_without_the_field_have_the_same_slices(tokens):
+def test_files_without_the_choices_field_give_the_same_slices(tokens):
     fields = [f for f in TOKENS.field("segments").type.value_type if f.name != "choices"]
-    place = TOKENS.names.index("segments")
-    schema = TOKENS.set(place, pa.field("segments", pa.list_(pa.struct(fields))))
-    pq.write_table(tokens.slice(0, 1).cast(schema), file := io.BytesIO())
-    old = pq.ParquetFile(file).read(columns=COLUMNS)
-    slices = [slice_documents(t, 3, NONE, 100, 1e9, COST) for t in (old, light(tokens[:1]))]
+    position = TOKENS.names.index("segments")
+    schema = TOKENS.set(position, pa.field("segments", pa.list_(pa.struct(fields))))
+    file = io.BytesIO()
+    pq.write_table(tokens.slice(0, 1).cast(schema), file)
+    old_table = pq.ParquetFile(file).read(columns=COLUMNS)
+    slices = [slice_documents(t, 3, NONE, 100, 1e9, COST) for t in (old_table, light(tokens[:1]))]
     assert slices[0] == slices[1]

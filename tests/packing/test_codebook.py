@@ -8,7 +8,7 @@ from nextscale.infra.networks.codebook import Codebook
 from nextscale.packing import codebook
 
 
-def test_round_trip(tmp_path):
+def test_a_written_codebook_is_read_back_unchanged(tmp_path):
     vectors = torch.randn(7, 3)
     codebook.write(tmp_path / "new" / "codebook.safetensors", Codebook(vectors), "id-a")
     assert torch.equal(
@@ -16,7 +16,7 @@ def test_round_trip(tmp_path):
     )
 
 
-def test_a_bucket_holds_one_too(s3):
+def test_a_codebook_is_written_to_and_read_from_s3(s3):
     vectors = torch.randn(7, 3)
     codebook.write(f"{s3}/packs/codebook.safetensors", Codebook(vectors), "id-a")
     assert torch.equal(

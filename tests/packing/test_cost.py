@@ -15,11 +15,16 @@ from nextscale.packing.cost import (
 SHAPE = qwen2_5("7b")
 
 
-def test_coefficients_of_the_7b_model() -> None:
+def test_the_7b_model_has_the_flops_that_were_computed_by_hand() -> None:
+    # The vocabulary has 152,064 text tokens, 16,384 codes, <boi> and <eoi>.
     assert SHAPE.vocabulary == 168_450
+    # A layer takes 4 x 3,584 x (28 + 4) x 128 for projections, and 6 x 3,584 x 18,944 for the MLP.
     assert SHAPE.layer_flops_per_token == 466_092_032
+    # Each of the 28 layers takes 4 x 28 heads x 128 per pair.
     assert SHAPE.num_layers * SHAPE.layer_flops_per_pair == 401_408
+    # The output head takes 2 x 3,584 x 168,450.
     assert SHAPE.head_flops_per_loss == pytest.approx(1.207e9, rel=1e-3)
+    # Training takes three times the forward FLOPs of the 28 layers.
     assert flop_coefficients(SHAPE).per_token == pytest.approx(3 * 13.051e9, rel=1e-4)
 
 
@@ -39,6 +44,7 @@ def test_shapes_have_the_published_number_of_parameters(
     size: Size, all_billions: float, without_embeddings: float, tied: bool
 ) -> None:
     shape = qwen2_5(size, num_codes=64)
+    # The published models lack the 64 codes, <boi> and <eoi>.
     embedding = (shape.vocabulary - 66) * shape.hidden
     biases = (shape.num_heads + 2 * shape.num_kv_heads) * shape.head_dim
     # A product with a matrix takes two operations per weight.
@@ -54,7 +60,9 @@ def test_shapes_have_the_published_number_of_parameters(
     ("num_tokens", "linear", "head", "attention"),
     [(1_024, 13.4, 1.2, 0.2), (4_096, 53.5, 4.9, 3.4), (8_192, 106.9, 9.9, 13.5)],
 )
-def test_teraflops_of_text(num_tokens: int, linear: float, head: float, attention: float) -> None:
+def test_the_teraflops_of_a_text_match_values_that_were_computed_by_hand(
+    num_tokens: int, linear: float, head: float, attention: float
+) -> None:
     """Training takes 3 times the forward FLOPs, and 3.5 times for attention."""
     pairs = num_tokens * (num_tokens + 1) // 2
     coefficients = flop_coefficients(SHAPE)
@@ -67,17 +75,19 @@ def test_teraflops_of_text(num_tokens: int, linear: float, head: float, attentio
     assert float(total) == pytest.approx(sum(map(float, parts)))
 
 
-def test_checkpointing_repeats_the_layers() -> None:
-    train, checkpointed = (flop_coefficients(SHAPE, checkpointing=c) for c in (False, True))
-    assert checkpointed.per_token / train.per_token == pytest.approx(4 / 3)
-    assert checkpointed.per_pair / train.per_pair == pytest.approx(4.5 / 3.5)
-    assert checkpointed.per_loss == train.per_loss
+def test_checkpointing_adds_one_forward_pass_of_the_layers() -> None:
+    """Training costs 3 forward passes of the linear layers, and 3.5 of attention."""
+    plain, checkpointed = (flop_coefficients(SHAPE, checkpointing=c) for c in (False, True))
+    assert checkpointed.per_token / plain.per_token == pytest.approx(4 / 3)
+    assert checkpointed.per_pair / plain.per_pair == pytest.approx(4.5 / 3.5)
+    assert checkpointed.per_loss == plain.per_loss
 
 
-def test_cost_is_taken_per_row() -> None:
-    of = Coefficients(per_token=2.0, per_pair=0.5, per_loss=10.0)
-    assert cost([1, 2], [0, 1], [4, 8], of).tolist() == [4.0, 18.0]
-    assert cost([], [], [], of).shape == (0,)
+def test_the_cost_is_computed_for_each_row() -> None:
+    coefficients = Coefficients(per_token=2.0, per_pair=0.5, per_loss=10.0)
+    # The rows cost 1 x 2 + 0 x 10 + 4 x 0.5, and 2 x 2 + 1 x 10 + 8 x 0.5.
+    assert cost([1, 2], [0, 1], [4, 8], coefficients).tolist() == [4.0, 18.0]
+    assert cost([], [], [], coefficients).shape == (0,)
 
 
 def test_an_impossible_shape_is_refused() -> None:

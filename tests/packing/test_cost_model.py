@@ -1,4 +1,4 @@
-"""Which cost model a recipe may name, and what each comes to."""
+"""A recipe names a cost model, which determines the cost coefficients."""
 
 import pytest
 
@@ -15,8 +15,8 @@ MEASURED = Coefficients(1e-6, 2e-9, 3e-7, 0.01, "s")
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_presets_are_shapes_with_the_tokenizers_codes(name):
-    found = cost_coefficients(name, 64, checkpointing=True)
-    assert found == flop_coefficients(qwen2_5(PRESETS[name], 64), checkpointing=True)
+    coefficients = cost_coefficients(name, 64, checkpointing=True)
+    assert coefficients == flop_coefficients(qwen2_5(PRESETS[name], 64), checkpointing=True)
     assert build(Pack, {"cost_model": name}).cost_model == name
 
 
@@ -44,7 +44,7 @@ def test_the_trained_model_must_be_given():
         ("", "cost_model is ''"),
     ],
 )
-def test_others_are_refused_in_one_line(name, message):
+def test_an_unknown_cost_model_is_refused(name, message):
     with pytest.raises(ValueError, match=message):
         check_cost_model(name)
     with pytest.raises(ConfigError, match=message) as error:

@@ -43,11 +43,13 @@ def bare_documents(packs: Packs, whole: list[Document], epoch: int) -> list[int]
     assert sequence.num_tokens <= packs.index["num_tokens"][0].as_py()
     bare = []
     for number, (read, expected) in enumerate(zip(pack.documents, whole, strict=True)):
-        ours, theirs = (layout([d.segments], packs.metadata.vocabulary) for d in (read, expected))
-        assert ours.input_codes.tolist() == theirs.input_codes.tolist()
+        actual_layout, expected_layout = (
+            layout([d.segments], packs.metadata.vocabulary) for d in (read, expected)
+        )
+        assert actual_layout.input_codes.tolist() == expected_layout.input_codes.tolist()
         if any(segment.kind == "text" and segment.length for segment in read.segments):
-            assert ours.targets.tolist() == theirs.targets.tolist()
-            assert ours.token_ids.tolist() == theirs.token_ids.tolist()
+            assert actual_layout.targets.tolist() == expected_layout.targets.tolist()
+            assert actual_layout.token_ids.tolist() == expected_layout.token_ids.tolist()
         else:
             bare.append(number)
     return bare
@@ -56,6 +58,7 @@ def bare_documents(packs: Packs, whole: list[Document], epoch: int) -> list[int]
 def test_all_documents_of_a_task_lose_their_prompt_in_turn(tmp_path: Path) -> None:
     tasks = ["t2i"] * 4 + ["edit"] * 2 + ["interleaved"]
     whole = [create_document(task, number, 3) for number, task in enumerate(tasks)]
+    # The plan drops the prompts of document 0 (t2i) and document 4 (edit).
     planned = [whole[0].slice(1, 1), *whole[1:4], whole[4].slice(0, 3, True), *whole[5:]]
     packs = write_pack(tmp_path, planned)
     epochs = [bare_documents(packs, whole, epoch) for epoch in range(EPOCHS)]
@@ -63,6 +66,7 @@ def test_all_documents_of_a_task_lose_their_prompt_in_turn(tmp_path: Path) -> No
     assert all([tasks[i] for i in bare] == ["t2i", "edit"] for bare in epochs)
     counts = Counter(number for bare in epochs for number in bare)
     shares = [counts[number] / EPOCHS for number in range(len(tasks))]
+    # Each epoch drops the prompt of one of four t2i documents, and of one of two edits.
     assert shares == pytest.approx([0.25] * 4 + [0.5] * 2 + [0], abs=0.1)
     assert bare_documents(packs, whole, 7) == epochs[7]
 
@@ -70,4 +74,5 @@ def test_all_documents_of_a_task_lose_their_prompt_in_turn(tmp_path: Path) -> No
 def test_a_full_pack_only_exchanges_a_prompt_for_one_that_is_not_shorter(tmp_path: Path) -> None:
     whole = [create_document("t2i", number, n) for number, n in enumerate((4, 3, 4, 9))]
     packs = write_pack(tmp_path, [whole[0].slice(1, 1), *whole[1:]])
+    # Restoring the first prompt takes 4 tokens, and dropping prompt 1 would only free 3.
     assert {i for epoch in range(30) for i in bare_documents(packs, whole, epoch)} == {0, 2, 3}

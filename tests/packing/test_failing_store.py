@@ -29,12 +29,14 @@ NUM_PACKS = 8
 
 @dataclass
 class Faults:
-    """What the server in between does to the next requests for some files, one entry each."""
+    """Faults that the proxy injects, one per matching request. An empty string is not a fault."""
 
     bucket: str = ""  # Earlier tests may still send requests for theirs.
     queue: list[str] = field(default_factory=list)
-    of: str = ".tar"  # requests whose path holds this
-    over: threading.Event = field(default_factory=threading.Event)  # ends the silence
+    of: str = ".tar"  # Only requests whose path contains this string are affected.
+    over: threading.Event = field(
+        default_factory=threading.Event
+    )  # This releases stalled requests.
     lock: threading.Lock = field(default_factory=threading.Lock)
     met: list[str] = field(default_factory=list)
 
@@ -47,7 +49,7 @@ class Faults:
 
 
 def serve(upstream: str, current: list[Faults]) -> ThreadingHTTPServer:
-    """A server that passes every request on to ``upstream``, but for the last faults."""
+    """Start a proxy for ``upstream`` that injects the faults of the last entry of ``current``."""
     host = upstream.removeprefix("http://")
 
     class Between(BaseHTTPRequestHandler):
@@ -95,7 +97,7 @@ def serve(upstream: str, current: list[Faults]) -> ThreadingHTTPServer:
             if fault == "cut":
                 data = data[: len(data) // 2]
                 self.close_connection = True
-            if fault == "reset in mid-body":  # by RST, where "cut" ends the connection in order
+            if fault == "reset in mid-body":  # This sends RST, whereas "cut" closes normally.
                 self.close_connection = True
                 self.wfile.write(data[: len(data) // 2])
                 linger = struct.pack("ii", 1, 0)
@@ -109,7 +111,7 @@ def serve(upstream: str, current: list[Faults]) -> ThreadingHTTPServer:
                 while fault == "drip" and not faults.over.wait(0.05):
                     try:
                         self.wfile.write(b"\0")
-                    except OSError:  # the client has given up
+                    except OSError:  # The client has given up.
                         return
                 faults.over.wait()
                 return
@@ -164,19 +166,24 @@ def faults(current: list[Faults], s3: str) -> Iterator[tuple[str, Faults]]:
 
 
 def read(root: str, **options: object) -> list[int]:
+    """Return the index of each pack, or -1 for a pack that was skipped."""
     stream = PackStream(open_packs(root), **options)  # type: ignore[arg-type]
     return [pack.index if pack.error is None else -1 for pack in stream]
 
 
 @pytest.mark.parametrize("fault", ["500", "503", "reset", "reset in mid-body", "cut", "flip"])
-def test_a_fault_that_passes_is_not_noticed(faults: tuple[str, Faults], fault: str) -> None:
+def test_a_transient_fault_is_retried_without_an_error(
+    faults: tuple[str, Faults], fault: str
+) -> None:
     root, injected = faults
     injected.queue = [fault, "", fault]
     assert read(root) == list(range(NUM_PACKS))
     assert injected.met.count(fault) == 2
 
 
-def test_a_store_that_goes_on_falsifying_is_named(faults: tuple[str, Faults]) -> None:
+def test_persistent_corruption_raises_an_error_that_names_the_pack(
+    faults: tuple[str, Faults],
+) -> None:
     root, injected = faults
     injected.queue = ["flip"] * 100
     with pytest.raises(PackError, match=r"shard-000000\.tar, pack 0: the checksum differs"):
@@ -184,23 +191,24 @@ def test_a_store_that_goes_on_falsifying_is_named(faults: tuple[str, Faults]) ->
     assert len(injected.met) == module.ATTEMPTS
 
 
-def test_what_is_skipped_is_told(faults: tuple[str, Faults]) -> None:
+def test_a_skipped_pack_is_returned_with_its_error(faults: tuple[str, Faults]) -> None:
     root, injected = faults
     injected.queue = ["flip"] * module.ATTEMPTS
     assert read(root, prefetch=0, on_error="skip") == [-1, *range(1, NUM_PACKS)]
 
 
-def test_a_missing_shard_is_not_asked_for_again(faults: tuple[str, Faults]) -> None:
+def test_a_missing_shard_is_not_retried(faults: tuple[str, Faults]) -> None:
     root, injected = faults
     Storage(root).remove(shard_name(1))
     injected.queue = [""] * 100
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 4: the shard is missing"):
         read(root, prefetch=0)
-    assert len(injected.met) <= 4 + 2  # four packs of the other shard, then one more
+    # The first shard takes four requests, and up to two more are allowed for the missing shard.
+    assert len(injected.met) <= 4 + 2
 
 
 @pytest.mark.parametrize("fault", ["silent", "stall", "drip"])
-def test_a_store_that_is_slow_once_is_asked_again(
+def test_a_request_that_stalls_once_is_retried(
     faults: tuple[str, Faults], fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, injected = faults
@@ -215,24 +223,28 @@ def test_a_store_that_is_slow_once_is_asked_again(
     ("file", "fault"),
     [(".tar", "silent"), (".tar", "drip"), ("packs.json", "stall"), ("index.parquet", "drip")],
 )
-def test_a_store_that_goes_on_without_a_whole_answer_is_given_up(
+def test_a_store_that_never_completes_a_response_times_out(
     faults: tuple[str, Faults], file: str, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After ATTEMPTS times ATTEMPT_S and the waits, whatever the client's own patience is."""
+    """The read fails after ATTEMPTS x ATTEMPT_S plus the waits, whatever the client's timeouts."""
     root, injected = faults
-    packs = open_packs(root)  # and the client is there
-    monkeypatch.setattr(module, "ATTEMPT_S", 2.0)  # enough for the files without a fault
+    packs = open_packs(root)  # This also creates the client.
+    monkeypatch.setattr(module, "ATTEMPT_S", 2.0)  # This is enough for files without a fault.
     monkeypatch.setattr(module, "ATTEMPTS", 2)
     injected.of = file
     injected.queue = [fault] * 100
-    place = r"shard-000000\.tar, pack 0" if file == ".tar" else root
-    with pytest.raises(PackError, match=f"{place}: the store failed .*no complete response in 2 s"):
+    location = r"shard-000000\.tar, pack 0" if file == ".tar" else root
+    with pytest.raises(
+        PackError, match=f"{location}: the store failed .*no complete response in 2 s"
+    ):
         module.read_pack(packs, 0) if file == ".tar" else open_packs(root)
     assert 0 < len(injected.met) < 10
 
 
 @pytest.mark.integration
-def test_faults_of_facts_and_index_are_passed_over(faults: tuple[str, Faults]) -> None:
+def test_transient_faults_of_the_metadata_and_the_index_are_retried(
+    faults: tuple[str, Faults],
+) -> None:
     root, injected = faults
     for injected.of in ("packs.json", "index.parquet"):
         for fault in ("500", "reset", "cut"):
@@ -241,14 +253,14 @@ def test_faults_of_facts_and_index_are_passed_over(faults: tuple[str, Faults]) -
             assert not injected.queue
 
 
-def test_a_truncated_shard_is_named(faults: tuple[str, Faults]) -> None:
-    """Cut within a pack the store gives less, cut before one it refuses the range."""
+def test_a_truncated_shard_raises_an_error_that_names_the_pack(faults: tuple[str, Faults]) -> None:
+    """The store returns too few bytes for the truncated pack, and refuses later ranges."""
     root, _ = faults
     storage = Storage(root)
     packs = open_packs(root)
-    whole = storage.read(shard_name(1))
+    shard_bytes = storage.read(shard_name(1))
     start = packs.index["offset"][6].as_py()
-    storage.write(shard_name(1), whole[: start + 700])
+    storage.write(shard_name(1), shard_bytes[: start + 700])
     assert module.read_pack(packs, 5).documents
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 6: only 700 of \d+ bytes"):
         module.read_pack(packs, 6)
@@ -256,7 +268,7 @@ def test_a_truncated_shard_is_named(faults: tuple[str, Faults]) -> None:
         module.read_pack(packs, 7)
 
 
-@pytest.mark.filterwarnings("ignore:This DataLoader will create")  # on few cores
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")  # It warns on few cores.
 def test_the_loaders_workers_read_from_a_store_that_fails(faults: tuple[str, Faults]) -> None:
     root, injected = faults
     injected.queue = ["500", "", "reset", "cut", "", "flip"]
@@ -266,10 +278,10 @@ def test_the_loaders_workers_read_from_a_store_that_fails(faults: tuple[str, Fau
 
 
 @pytest.mark.parametrize("fault", ["500", "503", "reset", "reset in mid-body", "cut"])
-def test_a_store_that_goes_on_failing_is_given_up(
+def test_a_store_that_keeps_failing_is_given_up_after_few_requests(
     faults: tuple[str, Faults], fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """After few requests, though the client by itself sends up to 250 per attempt."""
+    """The S3 client alone would send up to 250 requests per attempt."""
     root, injected = faults
     packs = open_packs(root)
     monkeypatch.setattr(module, "ATTEMPT_S", 0.3)

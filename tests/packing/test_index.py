@@ -35,34 +35,40 @@ def large(tmp_path_factory):
 def test_a_rank_reads_and_resumes_among_160_million_packs(
     large, epoch, seed, consumed, monkeypatch
 ):
+    # Rank 1000 of 1,024 reads these positions in its first four steps.
     positions = [consumed + step * 1024 + 1000 for step in range(4)]
     expected = packs_at(positions, NUM_PACKS, epoch, seed).tolist()
     write_shards_of(large, expected)
-    files = []
+    read_files = []
     read = Storage.read
-    monkeypatch.setattr(Storage, "read", lambda *a, **k: files.append(a[1]) or read(*a, **k))
+    monkeypatch.setattr(Storage, "read", lambda *a, **k: read_files.append(a[1]) or read(*a, **k))
 
     packs = open_packs(large.root)
     assert (len(packs), packs.total("num_tokens") > 3e12) == (NUM_PACKS, True)
     stream = PackStream(packs, **RANKS, epoch=epoch, seed=seed, packs_consumed=consumed)
-    found = list(islice(stream, 2))
+    read_packs = list(islice(stream, 2))
     resumed = PackStream(pickle.loads(pickle.dumps(packs)), **RANKS, seed=seed)
     resumed.load_state_dict(stream.state_dict())
-    found += islice(resumed, 2)
-    assert [pack.documents[0].doc_id for pack in found] == list(map(str, expected))
+    read_packs += islice(resumed, 2)
+    assert [pack.documents[0].doc_id for pack in read_packs] == list(map(str, expected))
+
+    # Only the metadata and the shards of these packs were read. A shard has 256 packs.
     shards = [shard_name(pack // 256) for pack in expected]
-    opened = ["packs.json", "index.parquet", "shards.parquet"]
-    assert files == opened + [name for shard in shards for name in (index_file(shard), shard)]
+    metadata_files = ["packs.json", "index.parquet", "shards.parquet"]
+    assert read_files == metadata_files + [
+        name for shard in shards for name in (index_file(shard), shard)
+    ]
 
 
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak of memory from /proc")
-def test_opening_them_takes_less_than_300_mb(large):
+def test_opening_160_million_packs_takes_less_than_300_mb(large):
     assert measure(large.root)[1] < 300e6
 
 
 @pytest.fixture
 def small(tmp_path, monkeypatch):
+    """Three shards of 256 packs, each with its own index file."""
     monkeypatch.setattr("benchmarks.large_index.NUM_PACKS", 768)
     monkeypatch.setattr("nextscale.packing.index.MAX_FLAT_PACKS", 0)
     write_large_folder(Storage(str(tmp_path)))
@@ -70,8 +76,9 @@ def small(tmp_path, monkeypatch):
     return tmp_path
 
 
-def test_a_missing_or_wrong_index_of_a_shard_costs_only_its_packs(small):
+def test_a_missing_or_wrong_shard_index_fails_only_the_packs_of_that_shard(small):
     first, second = (small / index_file(shard_name(number)) for number in (0, 1))
+    # Shard 1 gets the index of shard 0, and the index of shard 0 loses its last row.
     second.write_bytes(first.read_bytes())
     pq.write_table(pq.read_table(first)[:-1], first)
     with pytest.raises(PackError, match=r"pack 3: cannot read index/000000.parquet: it lists 255"):

@@ -1,4 +1,4 @@
-"""Bounds on the number of packs, against the best packing of few items and against formulas."""
+"""The lower bound on the number of packs is compared with optimal packings and with formulas."""
 
 import math
 
@@ -25,7 +25,7 @@ def martello_toth(sizes: list[int], capacity: int) -> int:
 
 
 def fewest_bins(sizes: list[int], capacity: int) -> int:
-    """By trying every bin for every item."""
+    """Return the optimal number of bins, by trying every bin for every item."""
     return fewest_packs([(size, 0) for size in sizes], capacity, 0)
 
 
@@ -38,24 +38,24 @@ def test_the_bound_is_between_the_sum_and_the_best_packing(sizes: list[int], cap
 
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.integers(0, 30), max_size=40), st.integers(30, 41))
-def test_the_bound_is_that_of_the_definition(sizes: list[int], capacity: int) -> None:
-    found = []
+def test_the_bound_equals_the_formula_of_martello_and_toth(sizes: list[int], capacity: int) -> None:
+    bounds = []
     for k in range(capacity // 2 + 1):
         alone = [w for w in sizes if w > capacity - k]
         large = [w for w in sizes if capacity / 2 < w <= capacity - k]
         small = [w for w in sizes if k <= w <= capacity / 2]
-        beside = sum(small) - (len(large) * capacity - sum(large))
-        found.append(len(alone) + len(large) + max(0, math.ceil(beside / capacity)))
-    assert martello_toth(sizes, capacity) == max(found)
+        overflow = sum(small) - (len(large) * capacity - sum(large))
+        bounds.append(len(alone) + len(large) + max(0, math.ceil(overflow / capacity)))
+    assert martello_toth(sizes, capacity) == max(bounds)
 
 
 def fewest_packs(items: list[tuple[int, int]], cap: int, budget: int) -> int:
-    """By trying every pack for every document of (tokens, cost)."""
+    """Return the optimal number of packs for (tokens, cost) items, by trying all assignments."""
 
     def place(left: list[tuple[int, int]], rooms: tuple[tuple[int, int], ...], best: int) -> int:
         if len(rooms) >= best or not left:
             return min(len(rooms), best)
-        (t, c) = left[0]
+        t, c = left[0]
         rest = left[1:]
         for i, (a, b) in enumerate(rooms):
             if a >= t and b >= c:
@@ -68,29 +68,36 @@ def fewest_packs(items: list[tuple[int, int]], cap: int, budget: int) -> int:
 @pytest.mark.integration
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 20), st.integers(1, 20)), min_size=1, max_size=7))
-def test_no_packing_of_both_sizes_beats_the_bound(items: list[tuple[int, int]]) -> None:
+def test_no_packing_by_tokens_and_cost_beats_the_bound(items: list[tuple[int, int]]) -> None:
     packing = Packing(tokens_per_pack=20, token_slack=1.0)
     tokens, costs = np.array(items, np.int64).T
     bound = lower_bound(tokens, costs.astype(float), packing, 20.0)
     assert bound <= fewest_packs(items, 20, 20)
-    added = LowerBound(packing, 20.0)
+
+    # Adding the documents one by one gives the same bound.
+    incremental = LowerBound(packing, 20.0)
     for i in range(len(items)):
-        added.add(tokens[i : i + 1], costs[i : i + 1].astype(float))
-    assert math.ceil(tokens.sum() / 20) <= added.num_packs == bound
+        incremental.add(tokens[i : i + 1], costs[i : i + 1].astype(float))
+    assert math.ceil(tokens.sum() / 20) <= incremental.num_packs == bound
 
 
-def test_dear_documents_waste_tokens_that_nothing_can_fill() -> None:
+def test_the_bound_counts_the_room_that_expensive_documents_waste() -> None:
     packing = Packing(tokens_per_pack=100, token_slack=1.0)
-    # Beside (50 tokens, cost 90) fit 10 tokens of cost 1 each, so 40 are wasted in ten packs.
     tokens = np.array([50] * 10 + [10] * 50)
     costs = np.array([90.0] * 10 + [10.0] * 50)
-    assert lower_bound(tokens, costs, packing, 100.0) == 14  # 1,000 tokens, cost 1,400
+    # The total cost is 1,400, and the budget of a pack is 100.
+    assert lower_bound(tokens, costs, packing, 100.0) == 14
+
+    # Each of the 10 expensive documents leaves room for 2 cheap ones. The other 30 cheap documents
+    # have 300 tokens, which need 3 more packs.
     costs[10:] = 5.0
     assert lower_bound(tokens, costs, packing, 100.0) == 13
+
+    # With negligible costs, only the 1,000 tokens count.
     assert lower_bound(tokens, np.full(60, 1.0), packing, 100.0) == 10
 
 
-def test_sizes_beyond_the_levels_are_rounded_down() -> None:
+def test_rounding_sizes_to_histogram_levels_hardly_changes_the_bound() -> None:
     cap = 40 * LEVELS
     tokens = np.random.default_rng(0).integers(1, cap + 1, 20_000)
     exact = martello_toth((tokens // 40).tolist(), LEVELS)
@@ -98,13 +105,16 @@ def test_sizes_beyond_the_levels_are_rounded_down() -> None:
 
 
 def test_items_that_share_no_bin_need_one_each() -> None:
-    assert martello_toth([6, 6, 6, 6], 10) == 4  # the sum alone says 3
-    assert martello_toth([7, 7, 4, 4], 10) == 3  # no 4 fits beside a 7
+    assert martello_toth([6, 6, 6, 6], 10) == 4  # The total size alone would give 3.
+    assert martello_toth([7, 7, 4, 4], 10) == 3  # A 4 does not fit beside a 7.
 
 
 @pytest.mark.parametrize(("strategy", "bound"), [("fixed_compute", 4), ("fixed_length", 2)])
-def test_the_tighter_limit_decides(strategy: str, bound: int) -> None:
+def test_the_bound_follows_the_tighter_of_the_token_and_cost_limits(
+    strategy: str, bound: int
+) -> None:
     packing = Packing(strategy, tokens_per_pack=100, token_slack=1.0)  # type: ignore[arg-type]
+    # Two documents fit into 100 tokens, but only one fits into a budget of 10.
     tokens = np.full(4, 40)
     costs = np.full(4, 6.0)
     assert lower_bound(tokens, costs, packing, budget=10.0) == bound
@@ -112,6 +122,7 @@ def test_the_tighter_limit_decides(strategy: str, bound: int) -> None:
     assert lower_bound(tokens[:0], costs[:0], packing, 10.0) == 0
 
 
-def test_a_batch_takes_no_more_than_its_size() -> None:
+def test_the_bound_respects_the_batch_size() -> None:
     packing = Packing("batch_padding", tokens_per_pack=1000, batch_size=3)
+    # Seven documents need three batches of at most three documents.
     assert lower_bound(np.full(7, 40), np.ones(7), packing) == 3

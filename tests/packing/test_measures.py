@@ -1,4 +1,4 @@
-"""Measures of ranges against the layout of each range laid out alone."""
+"""The counts of a range of segments equal those of its own layout."""
 
 import numpy as np
 import pyarrow as pa
@@ -38,7 +38,7 @@ documents = st.lists(st.one_of(texts, images), min_size=1, max_size=7)
 
 
 def as_row(segment: Segment) -> dict[str, object]:
-    """A segment as a table of tokens holds it."""
+    """Return a segment in the format of the tokens table."""
     if isinstance(segment, Text):
         return {"kind": "text", "loss": segment.loss, "text_ids": segment.ids.tolist()}
     return {
@@ -58,35 +58,38 @@ def column(rows: list[list[Segment] | None]) -> pa.ListArray:
 
 @settings(max_examples=60, deadline=None)
 @given(documents)
-def test_every_range_counts_as_its_layout_alone(document: list[Segment]) -> None:
+def test_every_range_of_segments_has_the_counts_of_its_own_layout(document: list[Segment]) -> None:
     measures, _ = measure_rows(column([document]))
     for start in range(len(document)):
         for stop in range(start + 1, len(document) + 1):
             part = document[start:stop]
-            found = measures.count(np.array([start]), np.array([stop]))[0].tolist()
-            assert found == list(count(part))
-            if found[0]:  # a pack holds no document without tokens
+            # The counts are the numbers of tokens, targets and attended pairs.
+            counts = measures.count(np.array([start]), np.array([stop]))[0].tolist()
+            assert counts == list(count(part))
+            if counts[0]:  # A pack never contains a document without tokens.
                 sequence = layout([part], VOCABULARY)
-                assert found == list(sequence.counts)
-                assert found[2] == int(sequence.dense_mask().sum())
+                assert counts == list(sequence.counts)
+                assert counts[2] == int(sequence.dense_mask().sum())
 
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(st.one_of(st.none(), documents), min_size=1, max_size=4))
-def test_a_column_measures_as_its_documents(rows: list[list[Segment] | None]) -> None:
-    flat = [segment for row in rows for segment in row or []]
-    whole = column([None, [Text(np.arange(3, dtype=np.int32))], *rows]).slice(
-        2
-    )  # offsets do not start at 0
-    measures, _ = measure_rows(column([flat]) if flat else column([]))
-    for segments in (column(rows), whole):
-        sliced, row_starts = measure_rows(segments)
-        assert np.array_equal(sliced.num_tokens, measures.num_tokens)
-        assert np.array_equal(sliced.num_pairs, measures.num_pairs)
+def test_measures_do_not_depend_on_how_segments_are_divided_into_rows(
+    rows: list[list[Segment] | None],
+) -> None:
+    all_segments = [segment for row in rows for segment in row or []]
+    # The offsets of a sliced column do not start at 0.
+    sliced_column = column([None, [Text(np.arange(3, dtype=np.int32))], *rows]).slice(2)
+    measures, _ = measure_rows(column([all_segments]) if all_segments else column([]))
+    for segments in (column(rows), sliced_column):
+        row_measures, row_starts = measure_rows(segments)
+        assert np.array_equal(row_measures.num_tokens, measures.num_tokens)
+        assert np.array_equal(row_measures.num_pairs, measures.num_pairs)
         assert row_starts.tolist() == np.cumsum([0, *(len(row or []) for row in rows)]).tolist()
 
 
-def test_all_images_of_the_table_are_measured() -> None:
+def test_images_of_all_schedules_and_numbers_of_scales_are_measured() -> None:
+    # The shapes combine 41 schedules, 1 to 18 scales, and both roles.
     shapes = [(s, k, r) for s in range(41) for k in range(1, 19) for r in ("target", "condition")]
     rows = [
         {"kind": "image", "role": r, "loss": True, "schedule": str(first_scales(s, k))}
@@ -96,11 +99,16 @@ def test_all_images_of_the_table_are_measured() -> None:
     assert MAX_SCALES == 18
     for i in range(0, len(shapes), 7):
         schedule, num_scales, role = shapes[i]
-        due = count(
+        with_text = count(
             [Text(np.zeros(1, np.int32), False), make_image(schedule, num_scales, role, True)]
         )
-        alone = measures.num_tokens[i], measures.num_loss[i], measures.num_pairs[i]
-        assert alone == (due.num_tokens - 1, due.num_loss, due.num_pairs - due.num_tokens)
+        image_counts = measures.num_tokens[i], measures.num_loss[i], measures.num_pairs[i]
+        # The reference starts with one text token, to which every token attends.
+        assert image_counts == (
+            with_text.num_tokens - 1,
+            with_text.num_loss,
+            with_text.num_pairs - with_text.num_tokens,
+        )
 
 
 @pytest.mark.parametrize(
@@ -111,7 +119,7 @@ def test_all_images_of_the_table_are_measured() -> None:
         ("schedule", " ".join(["1x1"] * 19)),
     ],
 )
-def test_images_that_cannot_be_are_refused(name: str, value: object) -> None:
+def test_an_image_with_an_invalid_role_or_schedule_is_refused(name: str, value: object) -> None:
     row = as_row(make_image(20, 2, "target", True)) | {name: value}
     with pytest.raises(ValueError, match=rf"invalid image \({name} "):
         measure_rows(pa.array([[row]], TOKENS.field("segments").type))

@@ -1,4 +1,4 @@
-"""Documents to members and back, and members that lie."""
+"""Documents are encoded as tar members and decoded again, and invalid members are refused."""
 
 import gc
 import io
@@ -37,7 +37,7 @@ def image(schedule: int = 20, num_scales: int = 3, seed: int = 0, role: str = "t
 
 
 def plain(documents: list[Document] | tuple[Document, ...]) -> list[object]:
-    """Documents as values that compare."""
+    """Convert documents to plain values that can be compared with `==`."""
 
     def values(segment: Segment) -> tuple[object, ...]:
         if isinstance(segment, Text):
@@ -78,24 +78,26 @@ documents = st.builds(
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(documents, max_size=4))
-def test_round_trip(pack: list[Document]) -> None:
+def test_encoded_documents_decode_to_the_same_documents(pack: list[Document]) -> None:
     members = encode_documents(pack)
     assert tuple(members) == MEMBERS
     assert plain(decode_documents(members)) == plain(pack)
     assert encode_documents(pack) == members
-    decoded = {LAYOUT: json.loads(members[LAYOUT])}  # as webdataset and Ray Data return them
+
+    # Members are also accepted in the parsed form that webdataset and Ray Data return.
+    decoded = {LAYOUT: json.loads(members[LAYOUT])}
     for name in (TEXT, INPUT, TARGET):
         decoded[name] = np.load(io.BytesIO(members[name]), allow_pickle=False)
         assert decoded[name].dtype == (np.int32 if name == TEXT else np.uint16)
     assert plain(decode_documents(decoded)) == plain(pack)
 
 
-def test_from_tokens_reads_every_row() -> None:
+def test_each_row_of_a_tokens_table_becomes_a_document() -> None:
     example = image(seed=1)
-    none: dict[str, object] = dict.fromkeys(
+    null_fields: dict[str, object] = dict.fromkeys(
         ["role", "text_ids", "input_codes", "target_codes", "sample_id"]
     )
-    text = none | {"kind": "text", "loss": False}
+    text = null_fields | {"kind": "text", "loss": False}
     rows = [
         {
             "doc_id": f"{i}",
@@ -103,7 +105,7 @@ def test_from_tokens_reads_every_row() -> None:
             "source": "here",
             "segments": [
                 text | {"text_ids": [i, i + 1]},
-                none
+                null_fields
                 | {"kind": "image", "role": "target", "loss": True, "schedule": "1x1 2x2 3x3"}
                 | {"input_codes": example.input_codes.tolist()}
                 | {"target_codes": example.target_codes.tolist()},
@@ -123,6 +125,8 @@ def test_from_tokens_reads_every_row() -> None:
         )
         for i in range(4)
     ]
+
+    # The table may be complete, sliced, reordered or empty.
     table = pa.Table.from_pylist(rows, schema=TOKENS)
     assert plain(documents_from_tokens(table, [0, 1, 0, 1])) == plain(expected)
     assert plain(documents_from_tokens(table.slice(1, 2), [1, 0])) == plain(expected[1:3])
@@ -130,27 +134,31 @@ def test_from_tokens_reads_every_row() -> None:
         [expected[3], expected[0]]
     )
     assert documents_from_tokens(table.slice(0, 0)) == []
+
+    # A slice of a document records its first segment.
     selected = expected[0].slice(1, 2)
     assert selected.segments == expected[0].segments[1:]
     assert selected.first_segment == 1
+
+    # A row without segments is refused.
     failed = pa.Table.from_pylist([rows[0], {"doc_id": "bad"}], schema=TOKENS)
     with pytest.raises(ValueError, match="document bad has no tokens"):
         documents_from_tokens(failed)
 
 
-def test_tables_of_narrow_codes_are_read_as_well() -> None:
+def test_a_tokens_table_with_uint16_codes_is_read() -> None:
     """Other writers may store codes as uint16, without counts per scale."""
     example = image(seed=2)
-    codes = pa.list_(pa.uint16())
-    segment = pa.struct(
+    codes_type = pa.list_(pa.uint16())
+    segment_type = pa.struct(
         [
-            pa.field(field.name, codes if field.name.endswith("_codes") else field.type)
+            pa.field(field.name, codes_type if field.name.endswith("_codes") else field.type)
             for field in TOKENS.field("segments").type.value_type
             if field.name not in ("sampled", "flipped")
         ]
     )
-    place = TOKENS.names.index("segments")
-    schema = TOKENS.set(place, pa.field("segments", pa.list_(segment)))
+    column_index = TOKENS.names.index("segments")
+    schema = TOKENS.set(column_index, pa.field("segments", pa.list_(segment_type)))
     row = {
         "doc_id": "a",
         "task": "t2i",
@@ -176,31 +184,33 @@ def test_tables_of_narrow_codes_are_read_as_well() -> None:
         (2**63, "<u8"),
     ],
 )
-def test_the_tokenizer_says_how_wide_codes_are(num_codes: int, dtype: str) -> None:
-    """Not the codes that a pack happens to hold: two packs of one set have one format."""
-    for top in (0, num_codes - 1):
-        codes = np.full(14, top, np.int64)
+def test_the_codebook_size_determines_the_dtype_of_stored_codes(num_codes: int, dtype: str) -> None:
+    """The dtype does not depend on a pack's codes, so all packs of a dataset have one format."""
+    for code in (0, num_codes - 1):
+        # The three scales have 1 + 4 + 9 = 14 codes.
+        codes = np.full(14, code, np.int64)
         document = Document("a", 0, "t2i", "s", (Image(first_scales(20, 3), codes, codes),))
         members = encode_documents([document], num_codes)
         for name in (INPUT, TARGET):
             array = np.load(io.BytesIO(members[name]), allow_pickle=False)
             assert array.dtype == np.dtype(dtype)
         assert plain(decode_documents(members)) == plain([document])
-    bare = encode_documents([Document("a", 0, "text", "s", ())], num_codes)
-    assert np.load(io.BytesIO(bare[INPUT])).dtype == np.dtype(dtype)
+    text_only_members = encode_documents([Document("a", 0, "text", "s", ())], num_codes)
+    assert np.load(io.BytesIO(text_only_members[INPUT])).dtype == np.dtype(dtype)
 
 
 @pytest.mark.parametrize("code", [4096, -1])
 def test_codes_that_the_tokenizer_does_not_have_are_refused(code: int) -> None:
-    good = np.zeros(14, np.int32)
-    bad = np.full(14, code, np.int32)
-    for codes in ((good, bad), (bad, good)):
+    valid_codes = np.zeros(14, np.int32)
+    invalid_codes = np.full(14, code, np.int32)
+    for codes in ((valid_codes, invalid_codes), (invalid_codes, valid_codes)):
         document = Document("a", 0, "t2i", "s", (Image(first_scales(20, 3), *codes),))
         with pytest.raises(ValueError, match="the tokenizer has 4096"):
             encode_documents([document], 4096)
 
 
-def test_members_that_lie_are_refused() -> None:
+def test_damaged_or_inconsistent_members_are_refused() -> None:
+    # The document has 3 text ids of 4 bytes each, and 14 codes.
     document = Document("a", 0, "t2i", "s", (Text(np.arange(3, dtype=np.int32)), image()))
     members = encode_documents([document])
 
@@ -209,7 +219,7 @@ def test_members_that_lie_are_refused() -> None:
         np.lib.format.write_array(out, array, version=(1, 0))
         return out.getvalue()
 
-    huge = members[TEXT].replace(b"(3,)", b"(3000000000000,)")  # would be 12 TB
+    huge = members[TEXT].replace(b"(3,)", b"(3000000000000,)")  # This array would take 12 TB.
     assert huge != members[TEXT]
     for name, data, match in (
         (TEXT, huge, "text.npy"),
@@ -231,8 +241,8 @@ def test_members_that_lie_are_refused() -> None:
 
 @pytest.mark.integration
 def test_packs_are_read_by_many_threads_at_once() -> None:
-    # Python 3.11's `ast`, with which NumPy reads headers, fails if a collection of garbage gives
-    # way to a second thread that parses as well.
+    # NumPy parses headers with `ast`. In Python 3.11, this fails if a garbage collection switches
+    # to another thread that is also parsing.
     members = encode_documents(
         [Document("a", 0, "t2i", "s", (Text(np.arange(3, dtype=np.int32)), image()))]
     )
@@ -240,16 +250,16 @@ def test_packs_are_read_by_many_threads_at_once() -> None:
     def give_way(phase: str, info: dict[str, int]) -> None:
         time.sleep(0)
 
-    before = sys.getswitchinterval()
+    switch_interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     gc.callbacks.append(give_way)
     try:
         with ThreadPoolExecutor(8) as pool:
-            found = list(pool.map(decode_documents, [members] * 10_000))
+            decoded_packs = list(pool.map(decode_documents, [members] * 10_000))
     finally:
         gc.callbacks.remove(give_way)
-        sys.setswitchinterval(before)
-    assert {documents[0].doc_id for documents in found} == {"a"}
+        sys.setswitchinterval(switch_interval)
+    assert {documents[0].doc_id for documents in decoded_packs} == {"a"}
 
 
 @pytest.mark.parametrize(
@@ -271,7 +281,9 @@ def test_packs_are_read_by_many_threads_at_once() -> None:
         (1, "length", None, "Expected `int`, got `null`"),
     ],
 )
-def test_a_layout_that_lies_is_refused(segment: int, name: str, value: object, match: str) -> None:
+def test_a_layout_with_an_invalid_segment_is_refused(
+    segment: int, name: str, value: object, match: str
+) -> None:
     document = Document("a", 0, "t2i", "s", (Text(np.arange(3, dtype=np.int32)), image()))
     members = encode_documents([document])
     tree = json.loads(members[LAYOUT])
@@ -282,7 +294,7 @@ def test_a_layout_that_lies_is_refused(segment: int, name: str, value: object, m
 
 @pytest.mark.parametrize("name", ["repeat", "first_segment"])
 @pytest.mark.parametrize("value", [-1, 2**31, True, 1.0, "0", None])
-def test_a_place_that_cannot_be_is_refused(name: str, value: object) -> None:
+def test_an_invalid_repeat_or_first_segment_is_refused(name: str, value: object) -> None:
     members = encode_documents(
         [Document("a", 0, "text", "s", (Text(np.arange(3, dtype=np.int32)),))]
     )

@@ -1,4 +1,4 @@
-"""A folder of packs: opened, read by range, and every kind of damage named."""
+"""Packs are read from a folder, and every kind of damage has its own error message."""
 
 import contextlib
 import io
@@ -43,8 +43,10 @@ def folder(tmp_path: Path) -> Path:
         packs.append((i, [Document(f"d{i}", 0, "t2i", "demo", segments)]))
     for number, start in enumerate(range(0, 7, PACKS_PER_TEST_SHARD)):
         file = io.BytesIO()
-        some = packs[start : start + PACKS_PER_TEST_SHARD]
-        indexes.append(write_shard(file, shard_name(number), some, Coefficients(1.0, 0.0, 0.0)))
+        shard_packs = packs[start : start + PACKS_PER_TEST_SHARD]
+        indexes.append(
+            write_shard(file, shard_name(number), shard_packs, Coefficients(1.0, 0.0, 0.0))
+        )
         storage.write(shard_name(number), file.getvalue())
     storage.write_part(INDEX, pa.concat_tables(indexes), PACK_INDEX, "pack")
     metadata = PackMetadata(
@@ -54,9 +56,10 @@ def folder(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_every_pack_is_read_back(folder: Path) -> None:
+def test_packs_are_read_back_in_any_order(folder: Path) -> None:
     packs = pickle.loads(pickle.dumps(open_packs(folder)))
     assert packs.num_packs == 7
+    # The vocabulary has 100 text ids, <boi>, <eoi> and 64 codes.
     assert packs.metadata.vocabulary.size == 166
     for i in (6, 0, 3):
         pack = read_pack(packs, i)
@@ -73,7 +76,7 @@ def test_every_pack_is_read_back(folder: Path) -> None:
         read_pack(packs, 7)
 
 
-def test_reprs_are_summaries(folder: Path) -> None:
+def test_the_repr_of_packs_is_a_short_summary(folder: Path) -> None:
     packs = open_packs(folder)
     counts = [len(pack.documents) for pack in map(packs.__getitem__, range(len(packs)))]
     assert f"{len(counts)} packs, {sum(counts)} documents" in repr(packs).splitlines()[1]
@@ -81,20 +84,22 @@ def test_reprs_are_summaries(folder: Path) -> None:
     assert len(repr(packs)) + len(repr(packs[0])) < 400
 
 
-def test_no_flipped_byte_passes(folder: Path) -> None:
+def test_a_flipped_bit_fails_the_checksum_of_its_pack_only(folder: Path) -> None:
     packs = open_packs(folder)
     shard = folder / shard_name(1)
-    whole = shard.read_bytes()
+    original = shard.read_bytes()
     start = packs.index["offset"][4].as_py()
     length = packs.index["length"][4].as_py()
-    for at in range(start, start + length, 997):
-        shard.write_bytes(whole[:at] + bytes([whole[at] ^ 1]) + whole[at + 1 :])
+    for offset in range(start, start + length, 997):
+        shard.write_bytes(
+            original[:offset] + bytes([original[offset] ^ 1]) + original[offset + 1 :]
+        )
         with pytest.raises(PackError, match=r"shard-000001\.tar, pack 4: the checksum differs"):
             read_pack(packs, 4)
         assert read_pack(packs, 3).documents
 
 
-def test_truncated_and_missing_shards_are_named(folder: Path) -> None:
+def test_the_error_names_a_truncated_or_missing_shard(folder: Path) -> None:
     packs = open_packs(folder)
     shard = folder / shard_name(1)
     shard.write_bytes(shard.read_bytes()[:-5_000])
@@ -136,8 +141,10 @@ def test_a_wrong_index_is_refused(folder: Path, column: str, value: object, matc
     table = pq.ParquetFile(folder / INDEX).read()
     values = table[column].to_pylist()
     values[1] = value
-    at = table.column_names.index(column)
-    table = table.set_column(at, column, pa.array(values, table.schema.field(column).type))
+    column_index = table.column_names.index(column)
+    table = table.set_column(
+        column_index, column, pa.array(values, table.schema.field(column).type)
+    )
     pq.write_table(table, folder / INDEX)
     with pytest.raises(PackError, match=match):
         read_pack(open_packs(folder), 1)
@@ -153,19 +160,21 @@ def test_a_wrong_index_is_refused(folder: Path, column: str, value: object, matc
         ("checksum", pa.array([{"a": 1}] * 7)),
     ],
 )
-def test_an_index_of_other_types_is_refused(folder: Path, column: str, values: pa.Array) -> None:
+def test_an_index_with_wrong_column_types_is_refused(
+    folder: Path, column: str, values: pa.Array
+) -> None:
     table = pq.ParquetFile(folder / INDEX).read()
-    at = table.column_names.index(column)
-    pq.write_table(table.set_column(at, column, values), folder / INDEX)
+    column_index = table.column_names.index(column)
+    pq.write_table(table.set_column(column_index, column, values), folder / INDEX)
     with pytest.raises(PackError, match="metadata or index is damaged"):
         open_packs(folder)
 
 
-def test_an_index_in_another_order_is_put_right(folder: Path) -> None:
-    whole = open_packs(folder).index
-    pq.write_table(whole.take([4, 0, 6, 5, 1, 3, 2]), folder / INDEX)
+def test_a_shuffled_index_is_sorted_when_it_is_opened(folder: Path) -> None:
+    sorted_index = open_packs(folder).index
+    pq.write_table(sorted_index.take([4, 0, 6, 5, 1, 3, 2]), folder / INDEX)
     packs = open_packs(folder)
-    assert packs.index.equals(whole)
+    assert packs.index.equals(sorted_index)
     assert read_pack(packs, 5).documents[0].doc_id == "d5"
 
 
@@ -173,12 +182,13 @@ def test_an_index_in_another_order_is_put_right(folder: Path) -> None:
     max_examples=150, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 @given(st.data())
-def test_no_flipped_byte_of_the_index_gives_another_pack(folder: Path, data: st.DataObject) -> None:
-    """Parquet says nothing of most flips; then the pack's own checksum does."""
-    whole = folder / "index.whole"
-    if not whole.exists():
-        whole.write_bytes((folder / INDEX).read_bytes())
-    damaged = bytearray(whole.read_bytes())
+def test_a_damaged_index_never_returns_the_wrong_pack(folder: Path, data: st.DataObject) -> None:
+    """Parquet does not detect most flipped bytes, but the checksum of the pack does."""
+    # Hypothesis reuses the fixture for all examples, so each starts from a copy of the index.
+    backup = folder / "index.whole"
+    if not backup.exists():
+        backup.write_bytes((folder / INDEX).read_bytes())
+    damaged = bytearray(backup.read_bytes())
     damaged[data.draw(st.integers(0, len(damaged) - 1))] ^= data.draw(st.integers(1, 255))
     (folder / INDEX).write_bytes(damaged)
     try:
@@ -190,8 +200,8 @@ def test_no_flipped_byte_of_the_index_gives_another_pack(folder: Path, data: st.
             assert [d.doc_id for d in read_pack(packs, i).documents] == [f"d{i}"]
 
 
-def test_a_pack_under_anothers_number_is_refused(folder: Path) -> None:
-    """Offsets, lengths and checksums of packs 0 and 1 exchanged: only the names can tell."""
+def test_a_pack_that_is_indexed_under_another_number_is_refused(folder: Path) -> None:
+    """Packs 0 and 1 swap their index entries, which only the names of the members reveal."""
     table = pq.ParquetFile(folder / INDEX).read()
     numbers = pa.array([1, 0, 2, 3, 4, 5, 6], pa.int64())
     pq.write_table(table.set_column(0, "pack", numbers), folder / INDEX)
@@ -199,8 +209,9 @@ def test_a_pack_under_anothers_number_is_refused(folder: Path) -> None:
         read_pack(open_packs(folder), 0)
 
 
-def test_a_folder_that_holds_no_packs_is_told_in_one_line(folder: Path) -> None:
+def test_opening_a_folder_with_invalid_metadata_or_index_reports_the_cause(folder: Path) -> None:
     metadata = json.loads((folder / METADATA).read_bytes())
+    # The metadata has a wrong type, invalid sizes, or invalid JSON.
     (folder / METADATA).write_text(json.dumps(metadata | {"num_codes": "many"}))
     with pytest.raises(ConfigError, match=r"packs\.json\.num_codes"):
         open_packs(folder)
@@ -211,6 +222,8 @@ def test_a_folder_that_holds_no_packs_is_told_in_one_line(folder: Path) -> None:
     (folder / METADATA).write_text("{")
     with pytest.raises(PackError, match="damaged"):
         open_packs(folder)
+
+    # The index lacks columns, or is not a Parquet file.
     (folder / METADATA).write_text(json.dumps(metadata))
     pq.write_table(pq.ParquetFile(folder / INDEX).read(["pack"]), folder / INDEX)
     with pytest.raises(PackError, match="lacks the columns shard, offset"):
@@ -229,5 +242,5 @@ def test_packs_are_read_without_torch_ray_duckdb_or_open_clip(folder: Path) -> N
         "print([m for m in ('torch', 'ray', 'duckdb', 'open_clip', 'pandas') if m in sys.modules])"
     )
     command = [sys.executable, "-c", program]
-    done = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert done.stdout.strip() == "[]"
+    process = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert process.stdout.strip() == "[]"

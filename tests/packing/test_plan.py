@@ -31,7 +31,7 @@ packings = st.builds(
 
 
 def table_of(rows: list[Row]) -> pa.Table:
-    """Documents d0, d1, ... with a column more than a manifest has."""
+    """Return a manifest of the documents d0, d1, ..., with their row numbers in `extra`."""
     tokens, per_token, component = zip(*rows, strict=True) if rows else ([], [], [])
     table = manifest(
         np.array(tokens, np.int64),
@@ -56,7 +56,7 @@ def planned(batches: list[pa.Table], packing: Packing, budget: float) -> pa.Tabl
     )
     assert all(table.schema.equals(schema) and len(table) for table in tables)
     packs = [set(table["pack"].to_pylist()) for table in tables]
-    assert sum(map(len, packs)) == len(set().union(*packs))  # no pack is split between tables
+    assert sum(map(len, packs)) == len(set().union(*packs))  # No pack spans two tables.
     return pa.concat_tables([schema.empty_table(), *tables])
 
 
@@ -73,12 +73,13 @@ def test_each_row_is_in_one_pack_for_any_split_into_batches(
     assert sorted(packed["extra"].to_pylist()) == [*range(len(rows))]
     assert packed.select(table.column_names).equals(table.take(packed["extra"]))
 
+    # Each pack has consecutive positions, and respects the token cap and the budget.
     pack = packed["pack"].to_numpy()
     position = packed["position"].to_numpy()
     for number in range(int(pack.max(initial=-1)) + 1):
-        inside = np.flatnonzero(pack == number)
-        tokens, cost = (packed[name].to_numpy()[inside] for name in ("num_tokens", "cost"))
-        assert position[inside].tolist() == list(range(len(inside))) != []
+        pack_rows = np.flatnonzero(pack == number)
+        tokens, cost = (packed[name].to_numpy()[pack_rows] for name in ("num_tokens", "cost"))
+        assert position[pack_rows].tolist() == list(range(len(pack_rows))) != []
         padded = tokens.max() * len(tokens) if packing.strategy == "batch_padding" else tokens.sum()
         assert padded <= packing.token_cap
         assert cost.sum() <= budget * (1 + 1e-8)
@@ -86,7 +87,7 @@ def test_each_row_is_in_one_pack_for_any_split_into_batches(
 
 
 def mixture(n: int) -> tuple[np.ndarray, np.ndarray]:
-    """Tokens and a cost with a quadratic part, as of captioned images, text and long documents."""
+    """Return the tokens and partly quadratic costs of texts, images and long documents."""
     rng = np.random.default_rng(0)
     text = rng.lognormal(5.3, 1.0, n).clip(8, 4_000).astype(int)
     kind = rng.choice(3, n, p=[0.75, 0.23, 0.02])
@@ -103,14 +104,14 @@ def test_fixed_compute_balances_cost_and_fills_its_packs() -> None:
         summary.add(make_plan(manifest(tokens, cost), packing, summary.budget))
         return summary
 
-    compute = summarize(Packing(window=8_192))
-    assert compute.imbalance < 1.01
-    assert compute.num_packs <= 1.005 * compute.lower_bound
-    length = summarize(Packing("fixed_length", window=8_192))
-    assert length.num_packs <= 1.005 * length.lower_bound
-    assert length.imbalance > 1.05 > compute.imbalance
-    padding = summarize(Packing("batch_padding"))
-    assert padding.token_fill < 0.6 < 0.99 < length.token_fill
+    fixed_compute = summarize(Packing(window=8_192))
+    assert fixed_compute.imbalance < 1.01
+    assert fixed_compute.num_packs <= 1.005 * fixed_compute.lower_bound
+    fixed_length = summarize(Packing("fixed_length", window=8_192))
+    assert fixed_length.num_packs <= 1.005 * fixed_length.lower_bound
+    assert fixed_length.imbalance > 1.05 > fixed_compute.imbalance
+    batch_padding = summarize(Packing("batch_padding"))
+    assert batch_padding.token_fill < 0.6 < 0.99 < fixed_length.token_fill
 
 
 def test_the_order_of_packs_and_documents_does_not_depend_on_size() -> None:
@@ -124,23 +125,25 @@ def test_the_order_of_packs_and_documents_does_not_depend_on_size() -> None:
     assert abs(np.corrcoef(position / num_documents[pack], length)[0, 1]) < 0.1
 
 
-def test_badly_filled_packs_are_tried_again_a_few_times() -> None:
+def test_documents_of_badly_filled_packs_move_to_the_next_window() -> None:
     packing = Packing("fixed_length", 1_000, window=10)
 
     def num_packs(sizes: list[int]) -> int:
         plan = make_plan(manifest(sizes, np.ones(len(sizes))), packing, float("inf"))
         return pc.max(plan["pack"]).as_py() + 1
 
-    # Documents of 600 never share a pack; with those of 400 in the next window they do.
+    # Two documents of 600 tokens never share a pack, but each can wait for one of 400 tokens
+    # in the next window.
     assert num_packs([600] * 10 + [400] * 10) == 10
     assert num_packs([600] * 1_000) == 1_000
 
 
 def test_components_are_spread_evenly_over_packs() -> None:
-    draw = np.random.default_rng(0)
-    one = np.repeat([0, 1, 2], [3_500, 1_400, 100])  # of each window
-    component = np.concatenate([draw.permutation(one) for _ in range(4)])
-    tokens = np.choose(component, [draw.integers(10, 200, 20_000), 1_900, 7_000])
+    rng = np.random.default_rng(0)
+    # Each of the four windows has the same number of documents of each component.
+    window_components = np.repeat([0, 1, 2], [3_500, 1_400, 100])
+    component = np.concatenate([rng.permutation(window_components) for _ in range(4)])
+    tokens = np.choose(component, [rng.integers(10, 200, 20_000), 1_900, 7_000])
     pairs = zip(tokens.tolist(), component.tolist(), strict=True)
     table = table_of([(t, 1.0, c) for t, c in pairs])
     packing = Packing("fixed_length", tokens_per_pack=10_000, window=5_000)
@@ -148,13 +151,15 @@ def test_components_are_spread_evenly_over_packs() -> None:
     batches = list(blend(streams, np.bincount(component, tokens).tolist()))
     packed = planned(batches, packing, float("inf"))
     pack = packed["pack"].to_numpy()
-    number = int(packed["pack"].to_numpy().max()) + 1
+    num_packs = int(packed["pack"].to_numpy().max()) + 1
     cells = pack * 3 + packed["component"].to_numpy()
-    amounts = np.bincount(cells, packed["num_tokens"].to_numpy(), 3 * number).reshape(-1, 3)
-    whole = amounts.sum(axis=0) / amounts.sum()
-    for start in range(0, number - 100, 50):
-        run = amounts[start : start + 100].sum(axis=0)
-        assert np.abs(run / run.sum() - whole).max() < 0.03
+    pack_tokens = np.bincount(cells, packed["num_tokens"].to_numpy(), 3 * num_packs).reshape(-1, 3)
+
+    # In any 100 consecutive packs, the token shares are close to the overall shares.
+    overall_shares = pack_tokens.sum(axis=0) / pack_tokens.sum()
+    for start in range(0, num_packs - 100, 50):
+        run_tokens = pack_tokens[start : start + 100].sum(axis=0)
+        assert np.abs(run_tokens / run_tokens.sum() - overall_shares).max() < 0.03
 
 
 def images(rng: np.random.Generator, size: int, n: int) -> tuple[np.ndarray, np.ndarray]:
@@ -166,7 +171,7 @@ def images(rng: np.random.Generator, size: int, n: int) -> tuple[np.ndarray, np.
 
 @pytest.mark.parametrize("strategy", ["fixed_compute", "fixed_length"])
 @pytest.mark.parametrize("dataset", ["posts", "level 256", "level 1024", "mixture"])
-def test_steps_resemble_the_dataset_as_shuffled_documents_do(
+def test_steps_represent_the_dataset_about_as_well_as_shuffled_documents(
     dataset: str, strategy: Strategy
 ) -> None:
     """The marked documents are shorter than the others: posts, or images without a prompt."""
@@ -188,39 +193,43 @@ def test_steps_resemble_the_dataset_as_shuffled_documents_do(
     planned_order = plan["token_row"].to_numpy()
 
     def deviations(steps: np.ndarray, order: np.ndarray) -> np.ndarray:
+        # Compare each step's share of marked tokens with the share in the whole dataset.
         shares = np.bincount(steps, (tokens * is_marked)[order]) / np.bincount(steps, tokens[order])
         return np.abs(shares[:-1] - tokens[is_marked].sum() / tokens.sum())
 
     shuffled = rng.permutation(n)
     for size in (4, 64):
+        # The reference cuts the shuffled documents into steps of `size` average packs.
         steps = np.cumsum(tokens[shuffled]) * (pack[-1] + 1) // (size * tokens.sum() + 1)
         actual = deviations(pack // size, planned_order)
         expected = deviations(steps, shuffled)
         assert actual.mean() < 1.3 * expected.mean()
-        assert actual.max() < 2 * expected.max()  # also where one window ends and the next starts
+        # The maximum also covers the steps at the boundary between two windows.
+        assert actual.max() < 2 * expected.max()
 
 
 def test_memory_does_not_grow_with_the_stream() -> None:
     rows = table_of([(n, 1.0, n % 3) for n in range(1, 2_001)])
 
     def peak(batches: int) -> int:
-        before = pa.total_allocated_bytes()
-        most = 0
+        initial_bytes = pa.total_allocated_bytes()
+        peak_bytes = 0
         packing = Packing("fixed_length", tokens_per_pack=5_000, window=2_000)
         for _ in plan_windows((rows for _ in range(batches)), packing, float("inf")):
-            most = max(most, pa.total_allocated_bytes() - before)
-        return most
+            peak_bytes = max(peak_bytes, pa.total_allocated_bytes() - initial_bytes)
+        return peak_bytes
 
     assert peak(40) < 1.5 * peak(8)
 
 
-def test_nothing_to_pack_is_no_table() -> None:
+def test_an_empty_input_yields_no_tables() -> None:
     assert list(plan_windows([], Packing(), 1.0)) == []
     assert list(plan_windows([table_of([])], Packing(), 1.0)) == []
 
 
-def test_rows_that_do_not_fit_are_reported() -> None:
+def test_a_document_without_cost_or_above_a_limit_raises_an_error() -> None:
     packing = Packing("fixed_length", 100)
+    # Each row is (tokens, cost per token, component).
     for row, message in (
         ((5, 0.0, 0), "document d1 has 5 tokens and cost 0"),
         ((101, 1.0, 0), "document d1 has 101 tokens"),

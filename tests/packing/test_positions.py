@@ -14,6 +14,7 @@ VOCABULARY = Vocabulary(num_codes=9, text_size=9)
 
 def test_text_is_on_the_diagonal_and_cells_follow_equation_1():
     positions = positions_3d(layout([[Text(np.arange(4)), IMAGE, Text(np.arange(2))]], VOCABULARY))
+    # There are 4 text tokens and <boi>, then 2 x 2 cells, then 3 x 3 cells.
     text_and_boi, scale_2, scale_3, eoi_and_text = np.split(positions, [5, 9, 18])
 
     assert positions.dtype == np.float32

@@ -1,4 +1,4 @@
-"""The stream of packs: one global order, whatever ranks, micro-steps, workers and restarts."""
+"""The global order of packs does not depend on ranks, micro-steps, workers or restarts."""
 
 import gc
 import hashlib
@@ -34,11 +34,12 @@ from nextscale.packing.shards import PACK_INDEX, shard_name, write_shard
 
 NUM_PACKS = 23
 
-pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")  # on few cores
+# PyTorch warns if a loader has more workers than the machine has cores.
+pytestmark = pytest.mark.filterwarnings("ignore:This DataLoader will create")
 
 
 def write_packs(folder: Path) -> None:
-    """Packs of one text each, whose ids name the pack, five to a shard."""
+    """Write shards of five packs. Each pack has one text, whose ids are the pack's number."""
     storage = Storage(str(folder))
     indexes = []
     for number, start in enumerate(range(0, NUM_PACKS, 5)):
@@ -62,7 +63,7 @@ def packs(tmp_path_factory: pytest.TempPathFactory) -> Packs:
 
 
 def content(pack: Pack) -> int:
-    """The pack as its content says, not its number."""
+    """Return the number of a pack according to its text ids, not its `index`."""
     (document,) = pack.documents
     (text,) = document.segments
     assert isinstance(text, Text)
@@ -76,7 +77,7 @@ def load(stream: PackStream, num_workers: int = 0) -> list[int]:
 def in_order(
     packs: Packs, num_ranks: int, micro_steps: int, consumed: int, **order: int
 ) -> list[int]:
-    """What all ranks consume, micro-step by micro-step."""
+    """Return the packs that all ranks consume, ordered by micro-step and then by rank."""
     ranks = []
     for rank in range(num_ranks):
         stream = PackStream(
@@ -93,14 +94,14 @@ def in_order(
     return list(itertools.chain(*zip(*ranks, strict=True)))
 
 
-def test_one_rank_reads_all_in_order(packs: Packs) -> None:
+def test_a_single_rank_reads_all_packs_in_order(packs: Packs) -> None:
     assert load(PackStream(packs)) == list(range(NUM_PACKS))
 
 
 @pytest.mark.parametrize("prefetch", [0, 1, 5, 100])
 def test_reading_ahead_does_not_change_the_stream(packs: Packs, prefetch: int) -> None:
     stream = PackStream(packs, rank=1, num_ranks=2, packs_consumed=2, prefetch=prefetch)
-    assert content(next(iter(stream))) == 3  # a loop may stop early
+    assert content(next(iter(stream))) == 3  # A loop may stop early.
     assert load(stream) == list(range(3, NUM_PACKS, 2))
 
 
@@ -133,6 +134,7 @@ def test_a_state_restores_the_position_in_the_epoch(packs: Packs, num_read: int)
     options = {"rank": 1, "num_ranks": 2, "micro_steps": 3}
     stream = PackStream(packs, epoch=1, packs_consumed=4, **options)
     expected = load(PackStream(packs, epoch=1, packs_consumed=4, **options))
+    # The 19 remaining packs fill 3 steps of 6 packs, and this rank reads half of them.
     assert len(expected) == 9
     for _ in zip(range(num_read), stream, strict=False):
         pass
@@ -143,15 +145,19 @@ def test_a_state_restores_the_position_in_the_epoch(packs: Packs, num_read: int)
         assert load(resumed) == expected[num_read:]
     assert resumed.epoch == 2
     assert load(resumed) == load(PackStream(packs, epoch=2, **options))
+
+    # A state is refused by a stream with other settings.
     with pytest.raises(ValueError, match="seed is 1, but the state was saved with 0"):
         PackStream(packs, seed=1, **options).load_state_dict(state)
     with pytest.raises(ValueError, match="saved with 2 ranks and 3 micro-steps"):
         PackStream(packs).load_state_dict(state)
 
 
-def test_micro_step_m_of_rank_r_takes_pack_m_n_plus_r_of_the_step(packs: Packs) -> None:
+def test_the_packs_of_a_step_are_dealt_to_the_ranks_in_turn(packs: Packs) -> None:
     stream = PackStream(packs, rank=2, num_ranks=3, micro_steps=2, packs_consumed=1)
+    # The 22 remaining packs fill 3 steps of 6 packs, and 4 packs are left over.
     assert (stream.packs_per_step, stream.num_steps, stream.num_dropped) == (6, 3, 4)
+    # After the consumed pack, rank 2 reads every third pack, starting at offset 2.
     assert load(stream) == [1 + 2, 1 + 5, 1 + 8, 1 + 11, 1 + 14, 1 + 17]
 
 
@@ -178,6 +184,7 @@ def test_any_sequence_of_restarts_consumes_the_packs_once_and_in_order(
 
 def test_each_epoch_and_seed_has_its_own_order(packs: Packs) -> None:
     streams = [PackStream(packs, seed=seed) for seed in (0, 1, 2**32, -1)]
+    # Each of the 4 streams is read for 3 epochs.
     assert len({tuple(load(stream)) for stream in streams for _ in range(3)}) == 12
 
 
@@ -194,17 +201,23 @@ def test_no_pack_is_skipped_in_two_epochs_in_a_row(
 def test_a_shuffled_step_reads_few_shards_and_has_the_shares_of_the_stored_order() -> None:
     """Every fourth stored pack is of one kind. A random order would give steps 7 to 27 of them."""
     steps = packs_at(range(200_000), 200_001, epoch=1, seed=0).reshape(-1, 64)
+    # A shard has 256 packs.
     assert max(len({*step // 256}) for step in steps) <= 5
+    # A quarter of the 64 packs of a step is 16.
     assert {*(steps % 4 == 0).sum(axis=1)} <= {15, 16, 17}
+    # The order is still shuffled: on average, it jumps far within four steps.
     assert np.abs(np.diff(steps[::4, 0])).mean() > 20_000
 
 
 def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Packs) -> None:
-    before = PackStream(replace(packs, folders={"": IndexFile(packs.index[:15], 0)}), epoch=1)
-    seen = [content(pack) for pack in itertools.islice(before, 6)]
+    # The epoch starts when only 15 packs exist, and resumes with all 23.
+    shorter_stream = PackStream(
+        replace(packs, folders={"": IndexFile(packs.index[:15], 0)}), epoch=1
+    )
+    seen = [content(pack) for pack in itertools.islice(shorter_stream, 6)]
     restored = PackStream(packs)
-    restored.load_state_dict(before.state_dict())
-    expected = [*load(before), *range(15, NUM_PACKS)]
+    restored.load_state_dict(shorter_stream.state_dict())
+    expected = [*load(shorter_stream), *range(15, NUM_PACKS)]
     for resumed in (restored, PackStream(packs, epoch=1, packs_consumed=6, epoch_size=15)):
         assert seen + load(resumed) == expected
         assert load(resumed) == load(PackStream(packs, epoch=2))
@@ -212,7 +225,9 @@ def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Pac
 
 @pytest.mark.filterwarnings("ignore:'set_vital' is deprecated")  # torchdata's own
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_a_stateful_loader_resumes_without_reading_again(packs: Packs, num_workers: int) -> None:
+def test_a_stateful_loader_resumes_in_the_middle_of_an_epoch(
+    packs: Packs, num_workers: int
+) -> None:
     from torchdata.stateful_dataloader import StatefulDataLoader
 
     def create_loader() -> Any:
@@ -220,16 +235,17 @@ def test_a_stateful_loader_resumes_without_reading_again(packs: Packs, num_worke
         return StatefulDataLoader(stream, batch_size=None, num_workers=num_workers)
 
     loader = create_loader()
+    # The 23 packs fill 5 steps of 4 packs, and rank 1 reads the odd ones.
     assert [content(pack) for pack in loader] == list(range(1, 20, 2))
-    second, third = (
+    epoch_1, epoch_2 = (
         load(PackStream(packs, rank=1, num_ranks=2, micro_steps=2, epoch=e)) for e in (1, 2)
     )
-    first = [content(pack) for pack in itertools.islice(loader, 3)]
+    consumed = [content(pack) for pack in itertools.islice(loader, 3)]
     resumed = create_loader()
     resumed.load_state_dict(loader.state_dict())
-    assert first + [content(pack) for pack in resumed] == second
+    assert consumed + [content(pack) for pack in resumed] == epoch_1
     assert resumed.dataset.epoch == 2
-    assert [content(pack) for pack in resumed] == third
+    assert [content(pack) for pack in resumed] == epoch_2
 
 
 def test_packs_are_a_dataset_that_accelerate_splits_between_ranks(packs: Packs) -> None:
@@ -240,11 +256,12 @@ def test_packs_are_a_dataset_that_accelerate_splits_between_ranks(packs: Packs) 
             loader, num_processes=2, process_index=rank, put_on_device=False
         )
         resumed = data_loader.skip_first_batches(prepared, 9)
+        # Each rank skips 9 packs. Accelerate fills the last step with pack 0.
         assert [content(pack) for pack in resumed] == [18 + rank, 20 + rank, 22 if not rank else 0]
 
 
 def digest(pack: Pack) -> str:
-    """Of all that a pack says, to the last bit."""
+    """Return a hash of all fields and arrays of a pack."""
     hasher = hashlib.sha256(repr((pack.index, pack.error)).encode())
     for document in pack.documents:
         for name, value in vars(document).items():
@@ -266,10 +283,10 @@ def digest(pack: Pack) -> str:
         max_size=3,
     )
 )
-def test_bits_are_the_same_after_restarts_with_other_ranks_and_workers(
+def test_packs_are_identical_after_restarts_with_other_ranks_and_workers(
     packs: Packs, runs: list[tuple[int, int, int, int]]
 ) -> None:
-    """Each run is stopped while its loaders would go on; the next goes on from the integer."""
+    """Each run stops before its loaders end, and the next run resumes from `packs_consumed`."""
     consumed = 0
     seen = list[str]()
     for num_ranks, micro_steps, num_workers, steps in runs:
@@ -282,17 +299,17 @@ def test_bits_are_the_same_after_restarts_with_other_ranks_and_workers(
                 micro_steps=micro_steps,
                 packs_consumed=consumed,
             )
-            taken = min(steps, stream.num_steps)
+            num_steps = min(steps, stream.num_steps)
             loader = DataLoader(stream, batch_size=None, num_workers=num_workers)
-            wanted = itertools.islice(loader, taken * micro_steps)
-            ranks.append([digest(pack) for pack in wanted])
+            run_packs = itertools.islice(loader, num_steps * micro_steps)
+            ranks.append([digest(pack) for pack in run_packs])
         seen += itertools.chain(*zip(*ranks, strict=True))
-        consumed += taken * num_ranks * micro_steps
+        consumed += num_steps * num_ranks * micro_steps
         assert consumed == len(seen)
     assert seen == [digest(read_pack(packs, i)) for i in range(consumed)]
 
 
-def test_the_loaders_workers_can_lay_packs_out(packs: Packs) -> None:
+def test_loader_workers_can_compute_the_layout_of_packs(packs: Packs) -> None:
     def collate(pack: Any) -> Sequence:
         return layout(pack.segments, packs.metadata.vocabulary)
 
@@ -317,13 +334,13 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: boo
     """
 
     def find_survivors(_: Pack) -> tuple[bool, bool]:
-        own = weakref.ref(Cycle())
+        worker_garbage = weakref.ref(Cycle())
         gc.collect()
-        return inherited() is not None, own() is not None
+        return inherited() is not None, worker_garbage() is not None
 
     dataset: Any = PackStream(packs) if is_stream else packs
     cycle = Cycle()
-    gc.collect()  # so that no collection is due before the worker starts
+    gc.collect()  # This prevents an automatic collection before the worker starts.
     inherited = weakref.ref(cycle)
     del cycle
     loader = DataLoader(dataset, batch_size=None, num_workers=1, collate_fn=find_survivors)
@@ -334,25 +351,28 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: boo
 
 @pytest.mark.integration
 @pytest.mark.parametrize("num_workers", [0, 2])
-def test_a_damaged_pack_raises_or_comes_empty(tmp_path: Path, num_workers: int) -> None:
+def test_a_damaged_pack_raises_an_error_or_is_returned_empty(
+    tmp_path: Path, num_workers: int
+) -> None:
     write_packs(tmp_path)
     shard = tmp_path / shard_name(1)
     data = bytearray(shard.read_bytes())
     packs = open_packs(tmp_path)
+    # Flip a bit in the first member of pack 7, after its tar header of 512 bytes.
     data[packs.index["offset"][7].as_py() + 600] ^= 1
     shard.write_bytes(data)
     match = r"shard-000001\.tar, pack 7"
     with pytest.raises(PackError, match=match):
         load(PackStream(packs), num_workers)
     stream = PackStream(packs, on_error="skip")
-    found = list(DataLoader(stream, batch_size=None, num_workers=num_workers))
-    assert [p.index for p in found] == list(range(NUM_PACKS))
-    assert [p.index for p in found if p.error] == [7]
-    assert found[7].documents == ()
-    assert "checksum" in (found[7].error or "")
+    read_packs = list(DataLoader(stream, batch_size=None, num_workers=num_workers))
+    assert [p.index for p in read_packs] == list(range(NUM_PACKS))
+    assert [p.index for p in read_packs if p.error] == [7]
+    assert read_packs[7].documents == ()
+    assert "checksum" in (read_packs[7].error or "")
 
 
-def test_impossible_streams_are_refused(packs: Packs) -> None:
+def test_invalid_stream_arguments_are_refused(packs: Packs) -> None:
     with pytest.raises(ValueError, match="rank is 2, num_ranks is 2"):
         PackStream(packs, rank=2, num_ranks=2)
     with pytest.raises(ValueError, match="micro_steps is 0"):
@@ -381,8 +401,9 @@ def test_packs_are_read_without_pytorch(tmp_path: Path) -> None:
         f"stream = PackStream(open_packs({str(tmp_path)!r}), packs_consumed=20)\n"
         "print(*(len(list(stream)) for _ in range(2)))"
     )
-    run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert run.stdout.split() == ["3", str(NUM_PACKS)], run.stderr
+    process = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    # The first epoch has 3 packs left, and the second epoch has all packs.
+    assert process.stdout.split() == ["3", str(NUM_PACKS)], process.stderr
 
 
 TRAIN = """
@@ -405,11 +426,11 @@ def test_packs_are_read_in_a_repository_with_folders_of_the_same_names(tmp_path:
         (tmp_path / name / "__init__.py").write_text("OWNER = 'another project'")
     (tmp_path / "train.py").write_text(TRAIN)
     location = Path(next(iter(nextscale.__path__))).parent
-    run = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "train.py"],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": str(location)},
         capture_output=True,
         text=True,
     )
-    assert run.stdout.strip() == f"{NUM_PACKS} []", run.stderr
+    assert process.stdout.strip() == f"{NUM_PACKS} []", process.stderr

@@ -20,17 +20,17 @@ def _interpolate(cells: torch.Tensor, source: tuple[int, int], target: tuple[int
 
 
 @pytest.mark.parametrize("row", ROWS)
-def test_taps_equal_interpolate_on_every_transition(row):
+def test_taps_equal_bicubic_interpolation_between_all_scales(row):
     schedule = row.at(1024)
-    codes = np.arange(schedule.num_codes)  # each cell has its own code
+    codes = np.arange(schedule.num_codes)  # Each cell has its own code.
     sequence = layout([[Image(schedule, codes, codes)]], Vocabulary(len(codes), 10))
     index, weight = map(torch.from_numpy, sequence_taps(sequence))
     # In float32, the rounding errors of interpolate itself can exceed the tolerance.
     cells = torch.randn(len(codes), 3, dtype=torch.float64)
-    ours = (cells[index] * weight[..., None]).sum(1)
+    upsampled = (cells[index] * weight[..., None]).sum(1)
     sizes = [height * width for height, width in schedule.grids]
     expected = map(_interpolate, cells.split(sizes), schedule.grids, schedule.grids[1:])
-    torch.testing.assert_close(ours, torch.cat(list(expected)), atol=1e-6, rtol=0)
+    torch.testing.assert_close(upsampled, torch.cat(list(expected)), atol=1e-6, rtol=0)
 
 
 def _image(schedule: int, num_scales: int, role: str) -> Image:
@@ -38,30 +38,31 @@ def _image(schedule: int, num_scales: int, role: str) -> Image:
     return Image(first_scales(schedule, num_scales), codes[0], codes[1], role)
 
 
-def test_pack_inputs_are_the_previous_scales_upsampled_and_condition_images_their_own_codes():
+def test_target_images_read_the_previous_scale_and_condition_images_their_own_codes():
     target = _image(3, 6, "target")
     condition = _image(20, 5, "condition")
     other = _image(5, 4, "target")
     sequence = layout([[target], [condition, other]], Vocabulary(50, 10))
     index, weights = sequence_taps(sequence)
     codes = sequence.input_codes[index]
-    table = torch.randn(50, 4)
-    inputs = (table[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
+    embeddings = torch.randn(50, 4)
+    inputs = (embeddings[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
 
     def upsample(image: Image) -> list[torch.Tensor]:
         grids = image.schedule.grids
-        cells = table[torch.from_numpy(image.input_codes).long()]
+        cells = embeddings[torch.from_numpy(image.input_codes).long()]
         scales = cells.split([height * width for height, width in grids])
         return [_interpolate(scales[i], *grids[i : i + 2]) for i in range(len(grids) - 1)]
 
-    own = table[torch.from_numpy(condition.input_codes).long()]
-    expected = torch.cat([*upsample(target), own, *upsample(other)])
+    condition_inputs = embeddings[torch.from_numpy(condition.input_codes).long()]
+    expected = torch.cat([*upsample(target), condition_inputs, *upsample(other)])
     torch.testing.assert_close(inputs, expected, atol=2e-5, rtol=0)
     assert len(inputs) == np.count_nonzero(sequence.scale)
 
 
 def test_a_pack_without_images_has_no_taps():
     index, weights = sequence_taps(layout([[Text(np.arange(5))]], Vocabulary(50, 10)))
+    # Bicubic interpolation reads 4 x 4 cells for each position.
     assert index.shape == weights.shape == (0, 16)
 
 
@@ -70,12 +71,13 @@ def test_accumulated_inputs_are_the_sum_of_all_scales_that_a_position_may_read()
     sequence = layout([images], Vocabulary(50, 10))
     index, weights = sequence_taps(sequence, accumulated=True)
     codes = sequence.input_codes[index]
-    table = torch.randn(50, 4)
+    embeddings = torch.randn(50, 4)
     expected = []
     for image in images:
         grids = image.schedule.grids
-        scales = table[image.input_codes.tolist()].split([h * w for h, w in grids])
+        scales = embeddings[image.input_codes.tolist()].split([h * w for h, w in grids])
+        # The positions of a target image start at its second scale.
         for last, grid in enumerate(grids[image.role == "target" :]):
             expected.append(sum(_interpolate(scales[s], grids[s], grid) for s in range(last + 1)))
-    inputs = (table[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
+    inputs = (embeddings[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
     torch.testing.assert_close(inputs, torch.cat(expected), atol=1e-4, rtol=0)

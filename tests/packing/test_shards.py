@@ -1,4 +1,4 @@
-"""Shards: deterministic, plain tars that others read too, and only our members accepted."""
+"""Shards are deterministic, plain tar files, and only the expected members are accepted."""
 
 import hashlib
 import io
@@ -43,18 +43,19 @@ def write(packs: list[tuple[int, list[Document]]]) -> tuple[bytes, list[dict[str
     return file.getvalue(), index.to_pylist()
 
 
-def test_the_index_finds_each_pack_and_counts_it() -> None:
+def test_the_index_has_the_location_and_counts_of_each_pack() -> None:
     packs = make_packs()
     data, index = write(packs)
     for (pack, documents), row in zip(packs, index, strict=True):
         assert row["pack"] == pack
         assert row["shard"] == "shard-000000.tar"
-        piece = data[row["offset"] :][: row["length"]]
-        assert row["checksum"] == f"xxh3_128:{xxhash.xxh3_128_hexdigest(piece)}"
-        found = decode_documents(split_members(piece, pack))
-        assert [d.doc_id for d in found] == [d.doc_id for d in documents]
-        tokens, loss, pairs = layout([d.segments for d in found], Vocabulary(64, 100)).counts
+        pack_bytes = data[row["offset"] :][: row["length"]]
+        assert row["checksum"] == f"xxh3_128:{xxhash.xxh3_128_hexdigest(pack_bytes)}"
+        decoded = decode_documents(split_members(pack_bytes, pack))
+        assert [d.doc_id for d in decoded] == [d.doc_id for d in documents]
+        tokens, loss, pairs = layout([d.segments for d in decoded], Vocabulary(64, 100)).counts
         assert (row["num_tokens"], row["num_loss"], row["num_pairs"]) == (tokens, loss, pairs)
+        # The factors are the coefficients of `COST`.
         assert row["cost"] == 2.0 * tokens + 0.5 * pairs + 10.0 * loss + 7.0
         assert row["num_documents"] == len(documents)
 
@@ -79,9 +80,9 @@ def test_plain_tar_and_tarfile_read_a_shard(tmp_path: Path) -> None:
         for member in tar:
             assert (member.mtime, member.uid, member.gid, member.uname) == (0, 0, 0, "")
     command = ["tar", "-tf", str(path)]
-    listed = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert listed.stdout.split() == expected
-    assert listed.stderr == ""
+    listing = subprocess.run(command, capture_output=True, text=True, check=True)
+    assert listing.stdout.split() == expected
+    assert listing.stderr == ""
     (tmp_path / "out").mkdir()
     subprocess.run(["tar", "-xf", str(path), "-C", str(tmp_path / "out")], check=True)
     for pack, documents in make_packs():
@@ -131,6 +132,7 @@ def test_ray_reads_a_shard(tmp_path: Path, ray_session: None) -> None:
 def test_an_empty_pack_and_an_empty_shard_are_read_back() -> None:
     data, index = write([(5, [])])
     assert index[0]["num_tokens"] == 0
+    # The last 1,024 bytes of a tar file are its end marker.
     assert decode_documents(split_members(data[:-1024], 5)) == ()
     data, index = write([])
     assert index == []
@@ -146,46 +148,54 @@ def _tar(members: list[tuple[tarfile.TarInfo, bytes]]) -> bytes:
     return out
 
 
-def test_only_the_four_members_are_accepted() -> None:
+def test_only_the_four_expected_members_of_a_pack_are_accepted() -> None:
     data, _ = write(make_packs(1))
-    piece = data[:-1024]
-    with tarfile.open(fileobj=io.BytesIO(piece)) as tar:
-        good = [(m, tar.extractfile(m).read()) for m in tar]  # type: ignore[union-attr]
-    assert _tar(good) == piece
-    good[1][0].mtime, good[1][0].uname = 1_766_577_600, "user"  # from another program
-    assert _tar(good) != piece
-    assert split_members(_tar(good), 0) == split_members(piece, 0)
+    # The last 1,024 bytes of a tar file are its end marker.
+    pack_bytes = data[:-1024]
+    with tarfile.open(fileobj=io.BytesIO(pack_bytes)) as tar:
+        members = [(m, tar.extractfile(m).read()) for m in tar]  # type: ignore[union-attr]
+    assert _tar(members) == pack_bytes
 
+    # Another program may set the time and owner of a member.
+    members[1][0].mtime = 1_766_577_600
+    members[1][0].uname = "user"
+    assert _tar(members) != pack_bytes
+    assert split_members(_tar(members), 0) == split_members(pack_bytes, 0)
+
+    # Other names and links are refused.
     foreign = tarfile.TarInfo("../../etc/passwd")
     with pytest.raises(ValueError, match=r"found '\.\./\.\./etc/passwd'"):
-        split_members(_tar([(foreign, b"x"), *good[1:]]), 0)
-    link = tarfile.TarInfo(good[0][0].name)
+        split_members(_tar([(foreign, b"x"), *members[1:]]), 0)
+    link = tarfile.TarInfo(members[0][0].name)
     link.type = tarfile.SYMTYPE
     link.linkname = "/etc/passwd"
     with pytest.raises(ValueError, match="instead of the file"):
-        split_members(_tar([(link, b""), *good[1:]]), 0)
+        split_members(_tar([(link, b""), *members[1:]]), 0)
     with pytest.raises(ValueError, match="instead of the file 000000001"):
-        split_members(piece, 1)
+        split_members(pack_bytes, 1)
+
+    # Missing, additional and truncated members are refused.
     with pytest.raises(ValueError, match="invalid tar header"):
-        split_members(_tar(good[:3]), 0)
+        split_members(_tar(members[:3]), 0)
     with pytest.raises(ValueError, match="the members end at"):
-        split_members(_tar([*good, good[0]]), 0)
+        split_members(_tar([*members, members[0]]), 0)
     with pytest.raises(ValueError, match="remain"):
-        split_members(piece[:-512], 0)
+        split_members(pack_bytes[:-512], 0)
 
 
 @given(st.data())
-def test_damaged_headers_are_refused_or_make_no_difference(data: st.DataObject) -> None:
-    piece = bytearray(write(make_packs(1))[0][:-1024])
-    whole = split_members(bytes(piece), 0)
-    places = st.integers(0, len(piece) - 1) | st.integers(0, 511)  # the first header above all
-    for place in data.draw(st.lists(places, min_size=1, max_size=4)):
-        piece[place] = data.draw(st.integers(0, 255))
-    cut = bytes(piece[: data.draw(st.none() | st.integers(0, len(piece)))])
+def test_damaged_bytes_are_refused_or_leave_the_member_sizes_unchanged(data: st.DataObject) -> None:
+    pack_bytes = bytearray(write(make_packs(1))[0][:-1024])
+    original = split_members(bytes(pack_bytes), 0)
+    # Offsets in the first header, which has 512 bytes, are drawn more often.
+    offsets = st.integers(0, len(pack_bytes) - 1) | st.integers(0, 511)
+    for offset in data.draw(st.lists(offsets, min_size=1, max_size=4)):
+        pack_bytes[offset] = data.draw(st.integers(0, 255))
+    damaged = bytes(pack_bytes[: data.draw(st.none() | st.integers(0, len(pack_bytes)))])
     try:
-        members = split_members(cut, 0)
+        members = split_members(damaged, 0)
     except ValueError:
         return
-    assert {name: len(held) for name, held in members.items()} == {
-        name: len(held) for name, held in whole.items()
+    assert {name: len(content) for name, content in members.items()} == {
+        name: len(content) for name, content in original.items()
     }

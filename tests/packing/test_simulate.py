@@ -1,4 +1,4 @@
-"""Steps wait for their slowest rank: the simulator against loops, bounds and worked examples."""
+"""The step simulator is compared with plain loops, bounds and worked examples."""
 
 import math
 
@@ -16,7 +16,7 @@ STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
 
 
 def lengths(num_tokens: list[int]) -> Lengths:
-    """Causal texts, all predicted."""
+    """Return the counts of causal texts that have a loss on all tokens but the first."""
     tokens = np.array(num_tokens, np.int64)
     return Lengths(tokens, tokens - 1, tokens * (tokens + 1) // 2)
 
@@ -39,61 +39,65 @@ def test_a_step_takes_as_long_as_its_slowest_rank(
         with pytest.raises(ValueError, match="do not fill a step"):
             simulate(packs(costs), num_ranks=ranks, micro_steps=micro_steps)
         return
-    loose, tight = (
+    step_barrier, micro_barrier = (
         simulate(packs(costs), num_ranks=ranks, micro_steps=micro_steps, barrier=barrier)
         for barrier in ("step", "micro_step")
     )
     for t in range(steps):
-        dealt = {
+        pack_costs = {
             (m, r): costs[t * per_step + m * ranks + r]
             for m in range(micro_steps)
             for r in range(ranks)
         }
-        by_rank = [sum(dealt[m, r] for m in range(micro_steps)) for r in range(ranks)]
-        assert loose.step_cost[t] == pytest.approx(max(by_rank))
-        waits = sum(max(dealt[m, r] for r in range(ranks)) for m in range(micro_steps))
-        assert tight.step_cost[t] == pytest.approx(waits)
+        by_rank = [sum(pack_costs[m, r] for m in range(micro_steps)) for r in range(ranks)]
+        assert step_barrier.step_cost[t] == pytest.approx(max(by_rank))
+        duration = sum(max(pack_costs[m, r] for r in range(ranks)) for m in range(micro_steps))
+        assert micro_barrier.step_cost[t] == pytest.approx(duration)
     # More barriers only wait longer, and no schedule beats ranks that never wait.
-    assert (tight.step_cost >= loose.step_cost - 1e-9).all()
-    assert tight.imbalance >= loose.imbalance - 1e-9 >= 1 - 2e-9
-    bound = loose.efficiency * loose.step_cost.sum()
+    assert (micro_barrier.step_cost >= step_barrier.step_cost - 1e-9).all()
+    assert micro_barrier.imbalance >= step_barrier.imbalance - 1e-9 >= 1 - 2e-9
+    bound = step_barrier.efficiency * step_barrier.step_cost.sum()
     assert bound >= sum(costs[: steps * per_step]) / ranks - 1e-6
     assert bound >= max(costs[: steps * per_step]) - 1e-6
-    assert loose.step_cost.sum() >= bound - 1e-6
-    assert 0 < tight.efficiency <= loose.efficiency + 1e-9 <= 1 + 2e-9
-    assert sum(loose.time_fractions) == pytest.approx(1)
-    assert loose.time_fractions[1] == pytest.approx(0, abs=1e-9)
-    assert loose.time_fractions[2] == pytest.approx(1 - 1 / loose.imbalance, abs=1e-9)
-    assert loose.num_tokens == sum(range(1, steps * per_step + 1))
+    assert step_barrier.step_cost.sum() >= bound - 1e-6
+    assert 0 < micro_barrier.efficiency <= step_barrier.efficiency + 1e-9 <= 1 + 2e-9
+
+    # The time is divided into documents, padding (none here) and waiting.
+    assert sum(step_barrier.time_fractions) == pytest.approx(1)
+    assert step_barrier.time_fractions[1] == pytest.approx(0, abs=1e-9)
+    assert step_barrier.time_fractions[2] == pytest.approx(1 - 1 / step_barrier.imbalance, abs=1e-9)
+    assert step_barrier.num_tokens == sum(range(1, steps * per_step + 1))
 
 
-def test_padding_costs_what_the_strategy_pads() -> None:
+def test_the_cost_of_a_pack_includes_the_padding_of_its_strategy() -> None:
     tokens = np.array([10, 4, 6, 4])
     loss = np.array([5, 2, 3, 2])
     pairs = tokens * (tokens + 1) // 2
     documents = Lengths(tokens, loss, pairs)
-    of = Coefficients(per_token=1.0, per_pair=100.0, per_loss=10_000.0, per_pack=7.0)
+    coefficients = Coefficients(per_token=1.0, per_pair=100.0, per_loss=10_000.0, per_pack=7.0)
 
     def total(packing: Packing) -> tuple[float, int]:
-        packed = sum_packs(np.zeros(4, np.int64), documents, packing, of, 1, {})
-        alone = cost(tokens, loss, pairs, of)
-        assert packed.document_cost.tolist() == [alone.sum()]
-        assert packed.max_document_cost.tolist() == [alone.max()]
+        packed = sum_packs(np.zeros(4, np.int64), documents, packing, coefficients, 1, {})
+        document_costs = cost(tokens, loss, pairs, coefficients)
+        assert packed.document_cost.tolist() == [document_costs.sum()]
+        assert packed.max_document_cost.tolist() == [document_costs.max()]
         return packed.cost.sum() - 7.0, int(packed.padded_tokens.sum())
 
-    head = 10_000 * int(loss.sum())
-    own = 100 * int(pairs.sum())
-    assert total(Packing(tokens_per_pack=24)) == (24 + own + head, 24)
+    loss_cost = 10_000 * int(loss.sum())
+    attention_cost = 100 * int(pairs.sum())
+    assert total(Packing(tokens_per_pack=24)) == (24 + attention_cost + loss_cost, 24)
     fixed = Packing("fixed_length", tokens_per_pack=30)
-    assert total(fixed) == (30 + own + head, 30)
+    assert total(fixed) == (30 + attention_cost + loss_cost, 30)
     padded = Packing("batch_padding", tokens_per_pack=40, batch_size=4)
-    assert total(padded) == (40 + 100 * 4 * 55 + head, 40)
+    # All 4 documents are padded to 10 tokens, which have 10 * 11 / 2 = 55 causal pairs.
+    assert total(padded) == (40 + 100 * 4 * 55 + loss_cost, 40)
 
 
 def test_equal_packs_keep_every_rank_busy() -> None:
-    even = simulate(packs([2.0] * 32), num_ranks=8, micro_steps=2)
-    assert even.imbalance == even.efficiency == 1.0
-    assert even.throughput == pytest.approx(33 / 2 / 2.0)
+    simulation = simulate(packs([2.0] * 32), num_ranks=8, micro_steps=2)
+    assert simulation.imbalance == simulation.efficiency == 1.0
+    # The packs have 1 to 32 tokens, so 33 / 2 on average, and each costs 2.
+    assert simulation.throughput == pytest.approx(33 / 2 / 2.0)
 
 
 @settings(max_examples=100, deadline=None)
@@ -109,28 +113,30 @@ def test_equal_packs_keep_every_rank_busy() -> None:
         seed=st.integers(0, 3),
     ),
 )
-def test_lengths_are_packed_as_a_plan_packs_documents(
+def test_packing_lengths_is_deterministic_and_preserves_the_totals(
     num_tokens: list[int], packing: Packing
 ) -> None:
-    of = Coefficients(per_token=5.0, per_pair=1.0, per_loss=2.0)
-    given_ = lengths(num_tokens)
-    packed = pack_lengths(given_, packing, of)
-    lost = sum(packed.left_out.values())
-    assert packed.num_documents.sum() == len(num_tokens) - lost
+    coefficients = Coefficients(per_token=5.0, per_pair=1.0, per_loss=2.0)
+    documents = lengths(num_tokens)
+    packed = pack_lengths(documents, packing, coefficients)
+    num_left_out = sum(packed.left_out.values())
+    assert packed.num_documents.sum() == len(num_tokens) - num_left_out
     assert packed.lower_bound <= packed.num_packs
     assert packed.padded_tokens.max() <= packing.token_cap
     assert (packed.cost >= packed.document_cost - 1e-6).all()
     assert (packed.max_document_cost <= packed.document_cost + 1e-6).all()
-    if not lost:
+    if not num_left_out:
         assert packed.num_tokens.sum() == sum(num_tokens)
-        alone = cost(given_.num_tokens, given_.num_loss, given_.num_pairs, of)
-        assert packed.document_cost.sum() == pytest.approx(math.fsum(alone))
-    again = pack_lengths(given_, packing, of)
-    assert np.array_equal(packed.cost, again.cost)
+        document_costs = cost(
+            documents.num_tokens, documents.num_loss, documents.num_pairs, coefficients
+        )
+        assert packed.document_cost.sum() == pytest.approx(math.fsum(document_costs))
+    repacked = pack_lengths(documents, packing, coefficients)
+    assert np.array_equal(packed.cost, repacked.cost)
 
 
 def test_documents_over_a_limit_are_left_out_and_counted() -> None:
-    # The mean pack costs 100; 130 tokens are above 125, and the cap is 125 too.
+    # The default slack of 1.25 gives a cap of 125 tokens, which the last document exceeds.
     packed = pack_lengths(lengths([50] * 40 + [130]), Packing(tokens_per_pack=100), TOKENS)
     assert packed.left_out == {"over_token_cap": 1}
     assert packed.num_documents.sum() == 40
@@ -141,11 +147,12 @@ def test_documents_over_a_limit_are_left_out_and_counted() -> None:
         pack_lengths(lengths([50]), Packing("fixed_length", tokens_per_pack=10), TOKENS)
 
 
-def test_sums_by_pack_are_those_of_the_documents() -> None:
+def test_the_statistics_of_a_pack_are_the_sums_over_its_documents() -> None:
     packed = sum_packs(
         np.array([1, 0, 1]), lengths([3, 5, 7]), Packing("fixed_length", 20), TOKENS, 1, {"a": 0}
     )
     assert packed.num_tokens.tolist() == [5, 10]
     assert packed.cost.tolist() == [20.0, 20.0]
     assert packed.document_cost.tolist() == packed.num_tokens.tolist()
+    # The documents fill 15 of the 2 * 20 padded tokens.
     assert (packed.fill, packed.imbalance, packed.left_out) == (15 / 40, 1.0, {"a": 0})

@@ -1,4 +1,4 @@
-"""Slices against brute force: every way to cut, and every slice laid out alone."""
+"""Slicing is compared with a search over all cuts, and with the layout of each slice."""
 
 import io
 from collections import Counter
@@ -38,7 +38,7 @@ def words(length: int, loss: bool = False) -> Text:
 
 
 def table(rows: list[tuple[str, list[Segment] | None]]) -> pa.Table:
-    """A table of tokens: task and segments of each row."""
+    """Return a tokens table with the given task and segments in each row."""
     return pa.Table.from_pylist(
         [
             {"doc_id": f"{i:032x}", "task": task, "source": "here"}
@@ -51,7 +51,7 @@ def table(rows: list[tuple[str, list[Segment] | None]]) -> pa.Table:
 
 
 def light(tokens: pa.Table) -> pa.Table:
-    """What a reader of `COLUMNS` alone gets of it."""
+    """Return only the `COLUMNS` of a table, as they are read from Parquet."""
     file = io.BytesIO()
     pq.write_table(tokens, file)
     return pq.ParquetFile(file).read(columns=COLUMNS)
@@ -66,13 +66,13 @@ class Slice(NamedTuple):
 def slices_alone(
     task: str, document: list[Segment], slicing: Slicing, cap: int, budget: float
 ) -> list[Slice] | None:
-    """The slices of a document; None where it fits no pack."""
-    found = slice_documents(light(table([(task, document)])), 1, slicing, cap, budget, COST)
-    if found["reason"].null_count < len(found):
+    """Return the slices of a single document, or None if it does not fit into a pack."""
+    slices = slice_documents(light(table([(task, document)])), 1, slicing, cap, budget, COST)
+    if slices["reason"].null_count < len(slices):
         return None
     return [
         Slice(row["first_segment"], row["num_segments"], Counts(*(row[name] for name in COUNTS)))
-        for row in found.to_pylist()
+        for row in slices.to_pylist()
     ]
 
 
@@ -81,8 +81,8 @@ def cut(document: list[Segment], cap: int, budget: float) -> list[Slice] | None:
 
 
 def without_caption(document: list[Segment]) -> Slice:
-    [found] = slices_alone("t2i", document, ALL, 10**6, np.inf) or []
-    return found
+    [document_slice] = slices_alone("t2i", document, ALL, 10**6, np.inf) or []
+    return document_slice
 
 
 def fits(part: list[Segment], cap: int, budget: float) -> bool:
@@ -119,35 +119,36 @@ limits = st.tuples(st.integers(5, 120), st.sampled_from([30.0, 200.0, 1e9]))
 @pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(pages, limits)
-def test_a_cut_has_as_few_pieces_as_can_be(
+def test_a_document_is_cut_into_the_fewest_possible_pieces(
     document: list[Segment], limit: tuple[int, float]
 ) -> None:
-    fitting = [
+    valid_cuts = [
         way
         for way in ways(document)
         if all(fits(part, *limit) and count(part).num_loss for part in way)
     ]
-    found = cut(document, *limit)
-    if not fitting:
-        assert found is None
+    slices = cut(document, *limit)
+    if not valid_cuts:
+        assert slices is None
         return
-    assert found is not None
-    pieces = [document[s.first_segment :][: s.num_segments] for s in found]
+    assert slices is not None
+    pieces = [document[s.first_segment :][: s.num_segments] for s in slices]
     assert [segment for piece in pieces for segment in piece] == document
-    assert [s.counts for s in found] == [count(piece) for piece in pieces]
-    best = min((len(way), [-len(part) for part in way]) for way in fitting)
-    assert (len(found), [-s.num_segments for s in found]) == best
+    assert [s.counts for s in slices] == [count(piece) for piece in pieces]
+    # Among the cuts with the fewest pieces, the one with the longest first pieces wins.
+    best = min((len(way), [-len(part) for part in way]) for way in valid_cuts)
+    assert (len(slices), [-s.num_segments for s in slices]) == best
 
 
-def test_an_end_of_text_never_becomes_a_piece() -> None:
+def test_the_end_of_text_token_never_becomes_its_own_piece() -> None:
     image = make_image(20, 2, "target", True)
-    end = words(1, loss=True)
-    document: list[Segment] = [image, image, end]
+    end_of_text = words(1, loss=True)
+    document: list[Segment] = [image, image, end_of_text]
     cap = count([image, image]).num_tokens
-    found = cut(document, cap, np.inf)
-    assert found is not None
-    assert [s.num_segments for s in found] == [1, 2]
-    assert cut([image, end], count([image]).num_tokens, np.inf) is None
+    slices = cut(document, cap, np.inf)
+    assert slices is not None
+    assert [s.num_segments for s in slices] == [1, 2]
+    assert cut([image, end_of_text], count([image]).num_tokens, np.inf) is None
 
 
 INPUT, OUTPUT = (make_image(20, 3, role, role == "target") for role in ("condition", "target"))
@@ -167,7 +168,7 @@ WITH_INPUTS: list[tuple[str, list[Segment]]] = [
 
 @pytest.mark.parametrize("share", [0.0, 1.0])
 def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
-    """One token less than the document needs would suffice for its pieces, or without a prompt."""
+    """A cap of one token too few would suffice for the pieces, or without the prompt."""
     slicing = replace(SPLIT, drop_captions=share)
     for task, document in WITH_INPUTS:
         tokens = table([(task, document)])
@@ -184,30 +185,33 @@ def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
 
 @settings(max_examples=80, deadline=None)
 @given(documents)
-def test_a_dropped_caption_is_the_text_before_a_predicted_image(document: list[Segment]) -> None:
-    at = next((i for i, s in enumerate(document) if isinstance(s, Image)), 0)
-    image = document[at]
-    found = without_caption(document)
-    if at == 0 or not (isinstance(image, Image) and image.has_loss):
-        assert found == Slice(0, len(document), count(document))
+def test_dropping_a_caption_removes_only_the_text_before_a_predicted_image(
+    document: list[Segment],
+) -> None:
+    first_image = next((i for i, s in enumerate(document) if isinstance(s, Image)), 0)
+    image = document[first_image]
+    document_slice = without_caption(document)
+    if first_image == 0 or not (isinstance(image, Image) and image.has_loss):
+        assert document_slice == Slice(0, len(document), count(document))
         return
-    rest = document[at:]
-    assert found == Slice(at, len(rest), count(rest))
+    rest = document[first_image:]
+    assert document_slice == Slice(first_image, len(rest), count(rest))
     sequence = layout([rest], VOCABULARY)
-    assert found.counts == sequence.counts
-    assert found.counts.num_pairs == int(sequence.dense_mask().sum())
+    assert document_slice.counts == sequence.counts
+    assert document_slice.counts.num_pairs == int(sequence.dense_mask().sum())
 
 
-def test_text_at_the_start_of_a_slice_has_no_predictor() -> None:
+def test_the_first_token_of_a_slice_is_not_a_target() -> None:
     image = make_image(20, 2, "target", True)
     document: list[Segment] = [words(2, loss=True), image, words(3, loss=True), image]
-    found = cut(document, count(document[2:]).num_tokens, np.inf)
-    assert found is not None
-    assert found[1] == Slice(2, 2, count(document[2:]))
+    slices = cut(document, count(document[2:]).num_tokens, np.inf)
+    assert slices is not None
+    assert slices[1] == Slice(2, 2, count(document[2:]))
     sequence = layout([document[2:]], VOCABULARY)
     num_targets = int((sequence.targets != NO_TARGET).sum())
-    assert found[1].counts.num_loss == num_targets == 2 + image.num_codes + 1
-    assert sequence.targets[:2].tolist() == [1, 2]  # nothing predicts the id 0
+    # The targets are the last 2 of the 3 text tokens, the codes and <boi>.
+    assert slices[1].counts.num_loss == num_targets == 2 + image.num_codes + 1
+    assert sequence.targets[:2].tolist() == [1, 2]  # No position predicts the first id, 0.
 
 
 tasks = st.sampled_from(["t2i", "interleaved", "edit"])
@@ -222,7 +226,7 @@ tasks = st.sampled_from(["t2i", "interleaved", "edit"])
     limits,
     st.integers(0, 5),
 )
-def test_a_table_is_sliced_as_its_documents(
+def test_slicing_a_table_equals_slicing_each_document_alone(
     rows: list[tuple[str, list[Segment], int]],
     share: float,
     split: bool,
@@ -232,13 +236,16 @@ def test_a_table_is_sliced_as_its_documents(
     slicing = Slicing(drop_captions=share, split_at_images=split, seed=3)
     tokens = table([(task, document) for task, document, _ in rows])
     repeats = [n for _, _, n in rows]
-    found = slice_documents(light(tokens), repeats, slicing, *limit, COST, first_repeat=first)
-    assert found.schema == SLICES
-    due = []
-    for i, (task, document, times) in enumerate(rows):
-        for repeat in range(first, first + times):
+    slices = slice_documents(light(tokens), repeats, slicing, *limit, COST, first_repeat=first)
+    assert slices.schema == SLICES
+
+    # Compute the expected slices for each repeat of each document.
+    expected = []
+    for i, (task, document, num_repeats) in enumerate(rows):
+        for repeat in range(first, first + num_repeats):
             whole = Slice(0, len(document), count(document))
             id_ = f"{i:032x}" + (f"/{repeat}" if repeat else "")
+            # First decide whether this repeat loses its caption or instruction.
             loses_caption = task != "interleaved" and uniform(id_, 3) < share
             loses_caption &= fits(document, *limit)
             loses_text = task == "edit" and loses_caption
@@ -250,6 +257,8 @@ def test_a_table_is_sliced_as_its_documents(
             if loses_text:
                 rest = [s if isinstance(s, Image) or s.loss else words(0) for s in document]
                 whole = Slice(0, len(rest), count(rest))
+
+            # A document that does not fit is cut if possible, and rejected otherwise.
             if not fits(rest, *limit):
                 over_cap = whole.counts.num_tokens > limit[0]
                 reason = "over_token_cap" if over_cap else "over_budget"
@@ -259,7 +268,7 @@ def test_a_table_is_sliced_as_its_documents(
                         pieces = cut(rest, *limit)
                     else:
                         reason = "cannot_be_cut"
-            here = (
+            document_slices = (
                 [(whole, reason)]
                 if pieces is None
                 else [
@@ -267,65 +276,68 @@ def test_a_table_is_sliced_as_its_documents(
                     for s in pieces
                 ]
             )
-            for piece, (s, why) in enumerate(here):
-                place = (s.first_segment, s.num_segments)
-                due.append((i, repeat, piece, *place, loses_text, *s.counts, why))
-    assert [tuple(row.values()) for row in found.to_pylist()] == due
+            for piece, (s, slice_reason) in enumerate(document_slices):
+                segment_range = (s.first_segment, s.num_segments)
+                expected.append(
+                    (i, repeat, piece, *segment_range, loses_text, *s.counts, slice_reason)
+                )
+    assert [tuple(row.values()) for row in slices.to_pylist()] == expected
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.lists(documents | pages, min_size=1, max_size=4))
-def test_codes_and_ids_of_a_slice_are_those_of_the_row(rows: list[list[Segment]]) -> None:
+def test_a_slice_has_the_codes_and_text_ids_of_its_row(rows: list[list[Segment]]) -> None:
     tokens = table(
         [(("interleaved", "t2i", "edit")[i % 3], document) for i, document in enumerate(rows)]
     )
     slicing = Slicing(drop_captions=0.5, split_at_images=True)
-    found = slice_documents(light(tokens), 2, slicing, 60, np.inf, COST)
-    taken = tokens.take(found["row"])
-    whole = documents_from_tokens(taken, found["repeat"].to_pylist())
-    for document, row in zip(whole, found.to_pylist(), strict=True):
+    slices = slice_documents(light(tokens), 2, slicing, 60, np.inf, COST)
+    token_rows = tokens.take(slices["row"])
+    whole_documents = documents_from_tokens(token_rows, slices["repeat"].to_pylist())
+    for document, row in zip(whole_documents, slices.to_pylist(), strict=True):
         without_text = row["without_text"]
         document = document.slice(row["first_segment"], row["num_segments"], without_text)
         assert (document.repeat, document.first_segment) == (row["repeat"], row["first_segment"])
-        due = rows[row["row"]][row["first_segment"] :][: row["num_segments"]]
-        for actual, expected in zip(document.segments, due, strict=True):
+        expected_segments = rows[row["row"]][row["first_segment"] :][: row["num_segments"]]
+        for actual, expected in zip(document.segments, expected_segments, strict=True):
             is_empty = without_text and isinstance(expected, Text) and not expected.loss
             assert as_row(actual) == as_row(words(0) if is_empty else expected)
         assert count(document.segments) == tuple(row[name] for name in COUNTS)
 
 
-def test_repeats_are_drawn_each_on_its_own() -> None:
+def test_captions_are_dropped_independently_for_each_repeat() -> None:
     document: list[Segment] = [words(4), make_image(20, 2, "target", True), words(1, True)]
     tokens = light(table([("t2i", document)] * 200))
-    found = slice_documents(tokens, 10, Slicing(seed=7), 10**6, np.inf, COST)
-    lost = Counter(row["row"] for row in found.to_pylist() if row["first_segment"])
-    assert 130 < lost.total() < 270  # 200 of 2,000 with a standard deviation of 13
-    assert max(lost.values()) < 10
-    later = slice_documents(tokens, 4, Slicing(seed=7), 10**6, np.inf, COST, first_repeat=6)
-    assert later.to_pylist() == [row for row in found.to_pylist() if row["repeat"] >= 6]
-    other = slice_documents(tokens, 10, Slicing(seed=8), 10**6, np.inf, COST)
-    assert not other.equals(found)
+    slices = slice_documents(tokens, 10, Slicing(seed=7), 10**6, np.inf, COST)
+    num_dropped = Counter(row["row"] for row in slices.to_pylist() if row["first_segment"])
+    # By default, 10% of the 2,000 repeats lose their caption: 200, with a standard deviation of 13.
+    assert 130 < num_dropped.total() < 270
+    assert max(num_dropped.values()) < 10
+    later_repeats = slice_documents(tokens, 4, Slicing(seed=7), 10**6, np.inf, COST, first_repeat=6)
+    assert later_repeats.to_pylist() == [row for row in slices.to_pylist() if row["repeat"] >= 6]
+    other_seed = slice_documents(tokens, 10, Slicing(seed=8), 10**6, np.inf, COST)
+    assert not other_seed.equals(slices)
 
 
-def test_rows_that_stay_whole_are_not_looked_into() -> None:
-    """Their segments may even be wrong: only their number counts. Those of others may not be."""
+def test_segments_are_only_validated_for_rows_that_do_not_stay_whole() -> None:
+    """A wrong `num_loss` is noticed if a row loses its caption or exceeds the token cap."""
     document: list[Segment] = [words(4), make_image(20, 2, "target", True)]
     tokens = table([("t2i", document), ("text", [words(9)])])
-    place = tokens.schema.get_field_index("num_loss")
-    wrong = tokens.set_column(place, TOKENS.field(place), pa.array([2, 2], pa.int32()))
-    assert slice_documents(wrong, 1, NONE, 10**6, np.inf, COST)["num_segments"].to_pylist() == [
-        2,
-        1,
-    ]
+    column_index = tokens.schema.get_field_index("num_loss")
+    wrong_counts = tokens.set_column(
+        column_index, TOKENS.field(column_index), pa.array([2, 2], pa.int32())
+    )
+    slices = slice_documents(wrong_counts, 1, NONE, 10**6, np.inf, COST)
+    assert slices["num_segments"].to_pylist() == [2, 1]
     with pytest.raises(
         ValueError, match=rf"{0:032x}: its segments have \[.*\] tokens.*its row has"
     ):
-        slice_documents(wrong, 1, ALL, 10**6, np.inf, COST)
+        slice_documents(wrong_counts, 1, ALL, 10**6, np.inf, COST)
     with pytest.raises(ValueError, match="its segments have"):
-        slice_documents(wrong, [0, 1], ALL, 8, np.inf, COST)
+        slice_documents(wrong_counts, [0, 1], ALL, 8, np.inf, COST)
 
 
-def test_rows_that_failed_and_empty_tables() -> None:
+def test_a_failed_row_is_only_accepted_without_repeats_and_a_table_may_be_empty() -> None:
     tokens = light(table([("t2i", None), ("text", [words(3)])]))
     assert slice_documents(tokens, [0, 2], ALL, 10, np.inf, COST)["row"].to_pylist() == [1, 1]
     with pytest.raises(ValueError, match="has no segments"):
@@ -334,7 +346,7 @@ def test_rows_that_failed_and_empty_tables() -> None:
     assert (len(empty), empty.schema) == (0, SLICES)
 
 
-def test_how_a_table_is_cut_into_chunks_does_not_matter() -> None:
+def test_slices_do_not_depend_on_the_chunks_of_the_table() -> None:
     document: list[Segment] = [words(4, True), OUTPUT, words(2, True)] * 3
     tokens = light(table([("t2i", document), ("text", [words(5)]), ("interleaved", document)]))
     chunks = pa.concat_tables([tokens.slice(0, 1), tokens.slice(1)])
@@ -343,6 +355,6 @@ def test_how_a_table_is_cut_into_chunks_does_not_matter() -> None:
 
 
 @pytest.mark.parametrize("share", [-0.1, 1.1, float("nan")])
-def test_a_share_that_is_none_is_refused(share: float) -> None:
+def test_a_drop_fraction_outside_of_0_to_1_is_refused(share: float) -> None:
     with pytest.raises(ValueError, match=f"drop_captions is {share}: use a fraction from 0 to 1"):
         Slicing(drop_captions=share)

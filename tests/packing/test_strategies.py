@@ -1,4 +1,4 @@
-"""What each strategy does with a given order, on cases small enough to follow by hand."""
+"""Each strategy is tested on cases that are small enough to follow by hand."""
 
 import math
 
@@ -21,11 +21,12 @@ def packs(tokens: list[int], costs: list[float], packing: Packing, budget: float
     ).tolist()
 
 
-def test_fixed_compute_obeys_both_limits() -> None:
+def test_fixed_compute_obeys_the_token_cap_and_the_budget() -> None:
     packing = Packing(tokens_per_pack=100, token_slack=1.2)
     assert packing.token_cap == 120
-    # By cost 0 and 1 go together and 2 fits neither; by tokens 3 joins 2 only.
+    # Documents 0 and 1 reach both limits exactly, and so do documents 2 and 3.
     assert packs([60, 60, 40, 80], [50.0, 50.0, 60.0, 40.0], packing, 100.0) == [0, 0, 1, 1]
+    # With low costs, only the token cap matters: each pack has 80 + 40 tokens.
     assert packs([80, 80, 40, 40], [10.0, 10.0, 10.0, 10.0], packing, 100.0) == [0, 1, 1, 0]
 
 
@@ -34,31 +35,38 @@ def test_fixed_length_ignores_cost_and_slack() -> None:
     assert packing.token_cap == 100
     assert math.isinf(default_budget(np.array([50]), np.array([1.0]), packing))
     assert packs([70, 70, 30, 30], [1.0, 1.0, 1e9, 1e9], packing, math.inf) == [0, 1, 1, 0]
-    numbers = (np.array([2, 2]), np.array([100, 90]), np.array([70, 60]))
-    assert padded_tokens(packing, *numbers).tolist() == [100, 100]
+    # The arrays are the number of documents, the tokens and the longest document of two packs.
+    pack_counts = (np.array([2, 2]), np.array([100, 90]), np.array([70, 60]))
+    assert padded_tokens(packing, *pack_counts).tolist() == [100, 100]
 
 
-def test_batch_padding_takes_documents_as_they_come() -> None:
+def test_batch_padding_keeps_the_order_of_documents() -> None:
     packing = Packing("batch_padding", tokens_per_pack=100, batch_size=3)
-    # Three by number; then 40 + 30 + 30 would pad to 3 x 40.
+    # The first batch is full with three documents. The second has two, because 40, 30 and 30
+    # would be padded to 3 x 40 tokens.
     tokens = [10, 20, 30, 40, 30, 30, 100, 1]
     assert packs(tokens, [1.0] * 8, packing, math.inf) == [0, 0, 0, 1, 1, 2, 3, 4]
-    numbers = (np.array([3, 2]), np.array([60, 70]), np.array([30, 40]))
-    assert padded_tokens(packing, *numbers).tolist() == [90, 80]
+    # The arrays are the number of documents, the tokens and the longest document of two packs.
+    pack_counts = (np.array([3, 2]), np.array([60, 70]), np.array([30, 40]))
+    assert padded_tokens(packing, *pack_counts).tolist() == [90, 80]
 
 
-def test_the_budget_needs_three_numbers_in_any_order() -> None:
-    draw = np.random.default_rng(0)
-    tokens = draw.integers(1, 5_000, 10_000)
-    costs = tokens * draw.uniform(0.9, 1.4, 10_000) * 1e9
+def test_the_budget_depends_only_on_the_mean_and_maximum_cost() -> None:
+    rng = np.random.default_rng(0)
+    tokens = rng.integers(1, 5_000, 10_000)
+    costs = tokens * rng.uniform(0.9, 1.4, 10_000) * 1e9
     packing = Packing(tokens_per_pack=4_000, token_slack=1.05)
-    whole = default_budget(tokens, costs, packing)
+    budget = default_budget(tokens, costs, packing)
     for _ in range(3):
-        order = draw.permutation(10_000)
-        assert default_budget(tokens[order], costs[order], packing) == whole
-    mean = math.fsum(costs) / tokens.sum()
+        order = rng.permutation(10_000)
+        assert default_budget(tokens[order], costs[order], packing) == budget
+    cost_per_token = math.fsum(costs) / tokens.sum()
+    # The token cap is 4,000 * 1.05 = 4,200.
     max_cost = costs[tokens <= 4_200].max()
-    assert pack_budget(mean, max_cost, packing) == whole
+    assert pack_budget(cost_per_token, max_cost, packing) == budget
+
+    # At a cost of 2 per token, the mean pack costs 8,000. The most expensive document raises the
+    # budget, but at most to 8,000 * 1.05.
     assert pack_budget(2.0, 7_000.0, packing) == 8_000.0
     assert pack_budget(2.0, 8_100.0, packing) == 8_100.0
     assert pack_budget(2.0, 9_000.0, packing) == 8_400.0
@@ -83,19 +91,21 @@ def test_the_budget_needs_three_numbers_in_any_order() -> None:
         {"seed": -(2**63) - 1},
     ],
 )
-def test_numbers_that_no_integer_can_count_are_refused(wrong: dict) -> None:
+def test_settings_out_of_range_are_refused(wrong: dict) -> None:
     with pytest.raises(ValueError, match=list(wrong)[-1]):
         Packing(**wrong)
 
 
-def test_the_largest_packs_are_packed() -> None:
-    most = 2**31 - 1
-    for packing in (Packing("fixed_length", most), Packing("fixed_compute", most, 1.0)):
-        assert packing.token_cap == most
-        assert packs([most, most // 2, most // 2], [2.0, 1.0, 1.0], packing, 2.0) == [0, 1, 1]
+def test_packing_works_at_the_largest_allowed_token_cap() -> None:
+    max_tokens = 2**31 - 1
+    for packing in (Packing("fixed_length", max_tokens), Packing("fixed_compute", max_tokens, 1.0)):
+        assert packing.token_cap == max_tokens
+        assert packs(
+            [max_tokens, max_tokens // 2, max_tokens // 2], [2.0, 1.0, 1.0], packing, 2.0
+        ) == [0, 1, 1]
 
 
-def test_as_many_as_fill_a_pack_exactly_fit() -> None:
+def test_documents_that_use_up_the_budget_exactly_share_one_pack() -> None:
     packing = Packing(tokens_per_pack=20_480, token_slack=1.0)
     for parts in (3, 5, 7, 10):
         tokens = [20_480 // parts] * parts

@@ -1,4 +1,4 @@
-"""What a streamed plan comes to, against the same sums over the whole plan at once."""
+"""The summary of a streamed plan is compared with sums over the whole plan."""
 
 import numpy as np
 import pyarrow as pa
@@ -16,7 +16,7 @@ STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
 
 
 def rows_of(amounts: np.ndarray) -> pa.Table:
-    """Packs of one document of each component that they hold: [packs, components] tokens."""
+    """Return a plan with one document for each nonzero token count in [packs, components]."""
     pack, component = np.nonzero(amounts)
     n = len(pack)
     known = {
@@ -46,13 +46,15 @@ def rows_of(amounts: np.ndarray) -> pa.Table:
         window=st.integers(1, 50),
     ),
 )
-def test_sums_are_those_of_the_plan(rows: list[tuple[int, float]], packing: Packing) -> None:
+def test_the_summary_has_the_totals_of_the_whole_plan(
+    rows: list[tuple[int, float]], packing: Packing
+) -> None:
     tokens = np.array([t for t, _ in rows], np.int64)
     cost = tokens * np.array([c for _, c in rows])
     summary = PlanSummary(packing, default_budget(tokens, cost, packing))
     plan = make_plan(manifest(tokens, cost), packing, summary.budget)
     pack = plan["pack"].fill_null(-1).to_numpy()
-    # Tables end between packs, wherever that is.
+    # Add the plan pack by pack, because a table may end after any pack.
     ends = np.flatnonzero(np.diff(pack, append=-2)) + 1
     for start, stop in zip([0, *ends[:-1]], ends, strict=False):
         summary.add(plan.slice(start, stop - start))
@@ -71,51 +73,57 @@ def test_sums_are_those_of_the_plan(rows: list[tuple[int, float]], packing: Pack
     assert summary.deviation.tolist() == [0.0]
 
 
-def test_deviation_is_the_worst_stretch_in_the_mixture(monkeypatch: pytest.MonkeyPatch) -> None:
-    draw = np.random.default_rng(0)
+def test_the_deviation_is_the_largest_mixture_error_of_any_window_of_packs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    rng = np.random.default_rng(0)
     shares = np.array([0.6, 0.3, 0.1])
-    amounts = draw.multinomial(1_000, shares, 3_000)
+    amounts = rng.multinomial(1_000, shares, 3_000)
+    # These 50 packs have too many tokens of component 0.
     amounts[1_000:1_050, 0] += 300
     table = rows_of(amounts)
     monkeypatch.setattr(summary, "MIN_DEVIATION_PACKS", 40)
+    # The 3,000 packs have 2,961 windows of 40 packs.
     runs = np.stack([amounts[i : i + 40].sum(axis=0) for i in range(2_961)])
     expected = np.abs(runs / runs.sum(axis=1, keepdims=True) - shares).max(axis=0)
 
-    def deviation(relative: np.ndarray) -> np.ndarray:
-        found = PlanSummary(Packing(), 1e9, relative.tolist())
+    def deviation(weights: np.ndarray) -> np.ndarray:
+        plan_summary = PlanSummary(Packing(), 1e9, weights.tolist())
         for start in range(0, 3_000, 17):
             pack = table["pack"].to_numpy()
-            found.add(table.filter(pa.array((pack >= start) & (pack < start + 17))))
-        assert found.tokens.tolist() == amounts.sum(axis=0).tolist()
-        assert found.mixture == pytest.approx(amounts.sum(axis=0) / amounts.sum())
-        return found.deviation
+            plan_summary.add(table.filter(pa.array((pack >= start) & (pack < start + 17))))
+        assert plan_summary.tokens.tolist() == amounts.sum(axis=0).tolist()
+        assert plan_summary.mixture == pytest.approx(amounts.sum(axis=0) / amounts.sum())
+        return plan_summary.deviation
 
+    # Weights are relative, so the factor 7 has no effect.
     assert deviation(7 * shares) == pytest.approx(expected)
-    # Of fewer, longer stretches it is the same to within their length.
+    # With fewer and longer runs of packs, the result is only approximate.
     monkeypatch.setattr(summary, "MAX_RUNS", 512)
     assert deviation(shares) == pytest.approx(expected, rel=0.25)
 
 
-def test_packs_come_once_and_in_order() -> None:
+def test_adding_a_pack_twice_or_out_of_order_is_refused() -> None:
     table = rows_of(np.array([[10], [20], [30]]))
-    found = PlanSummary(Packing(), 1e9)
-    found.add(table.slice(0, 1))
-    for wrong in (table.slice(0, 1), table.slice(2)):
+    plan_summary = PlanSummary(Packing(), 1e9)
+    plan_summary.add(table.slice(0, 1))
+    for wrong_rows in (table.slice(0, 1), table.slice(2)):
         with pytest.raises(ValueError, match="follow 1 packs"):
-            found.add(wrong)
-    found.add(table.slice(1))
-    assert found.num_packs == 3
+            plan_summary.add(wrong_rows)
+    plan_summary.add(table.slice(1))
+    assert plan_summary.num_packs == 3
 
 
-def test_what_windows_leave_over_hardly_moves_the_mixture() -> None:
-    # No pack of the longer documents is full, so that all would be tried again.
+def test_documents_that_move_to_the_next_window_hardly_change_the_mixture() -> None:
+    # No pack of the longer documents is full, so all of them could move to the next window.
     n = 40_000
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     component = np.tile([0, 0, 0, 1], n // 4)
-    tokens = np.where(component == 0, 100, draw.integers(250, 350, n))
+    tokens = np.where(component == 0, 100, rng.integers(250, 350, n))
     table = manifest(tokens, tokens, component=component)
     packing = Packing("fixed_length", tokens_per_pack=2_000, window=16_000)
-    found = PlanSummary(packing, float("inf"), (1, 1))
+    plan_summary = PlanSummary(packing, float("inf"), (1, 1))
     for part in plan_windows([table], packing, float("inf")):
-        found.add(part)
-    assert found.deviation.max() < 0.05  # of so few packs; 0.48 if all were
+        plan_summary.add(part)
+    # The deviation would be 0.48 if all of them moved.
+    assert plan_summary.deviation.max() < 0.05

@@ -1,4 +1,4 @@
-"""A pack as tensors: every position once, targets and weights as the layout and equation 2 say."""
+"""A pack's tensors have each position once, the layout's targets and equation 2's weights."""
 
 import numpy as np
 import pytest
@@ -23,16 +23,18 @@ def _tensors(*segments, alpha=0.9):
     return sequence_tensors(layout([segments], VOCABULARY), alpha)
 
 
-def test_text_and_vision_positions_share_the_pack_out():
+def test_each_position_is_either_a_text_or_a_vision_position():
     tensors = _tensors(Text(np.arange(3)), _image(), _image("condition"), Text(np.arange(2)))
     index = torch.cat([tensors.text_index, tensors.vision_index]).sort().values
     assert index.tolist() == list(range(tensors.num_tokens))
+    # The texts have 3 and 2 tokens, and each image adds <boi> and <eoi>.
     assert len(tensors.text_ids) == 3 + 2 + 2 + 2
-    assert len(tensors.length_index) == len(tensors.vision_index) + 2  # and each <boi>
+    # The <boi> of each image also gets the image's length, which is 4 scales.
+    assert len(tensors.length_index) == len(tensors.vision_index) + 2
     assert set(tensors.length.tolist()) == {4}
 
 
-def test_targets_are_those_of_the_layout():
+def test_the_targets_equal_the_targets_of_the_layout():
     segments = [Text(np.arange(3)), _image(), Text(np.arange(2))]
     sequence = layout([segments], VOCABULARY)
     tensors = _tensors(*segments)
@@ -42,15 +44,15 @@ def test_targets_are_those_of_the_layout():
 
 
 @pytest.mark.parametrize("alpha", [0.0, 0.9])
-def test_weights_of_an_image_follow_equation_2_and_text_counts_one(alpha):
+def test_image_weights_follow_equation_2_and_text_has_weight_one(alpha):
     tensors = _tensors(Text(np.arange(2)), _image(), Text(np.arange(1)), alpha=alpha)
     assert set(tensors.weights[tensors.target_scale == 0].tolist()) == {1.0}
     for scale, expected in enumerate(scale_weights(GRIDS, alpha), start=1):
         weights = tensors.weights[tensors.target_scale == scale]
         assert len(weights) == GRIDS[scale - 1][0] * GRIDS[scale - 1][1]
         np.testing.assert_allclose(weights, expected, rtol=1e-6)
-    codes = tensors.target_scale > 0
-    assert float(tensors.weights[codes].sum()) == pytest.approx(int(codes.sum()), rel=1e-5)
+    is_code = tensors.target_scale > 0
+    assert float(tensors.weights[is_code].sum()) == pytest.approx(int(is_code.sum()), rel=1e-5)
 
 
 def test_segments_without_loss_have_no_targets():
@@ -67,4 +69,5 @@ def test_only_text_after_a_condition_image_has_the_weight_of_answers():
         [words, Image(first_scales(20, 2), codes, codes)],
     ]
     pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 0.0, answer_weight=7)
+    # The first document has the 3 targets of its answer, and the second has 8 targets.
     assert pack.weights.tolist() == [7] * 3 + [1] * 8

@@ -33,30 +33,32 @@ def documents_of_readme() -> Any:
     assert "packing" not in recipe
     assert "infra" not in recipe
     names: dict[str, Any] = {}
-    exec(recipe, names)  # our own README
+    exec(recipe, names)  # The code comes from our own documentation.
     return names["documents"]
 
 
 @pytest.mark.filterwarnings("ignore:unclosed file:ResourceWarning")  # webdataset's own
-def test_the_recipe_gives_every_document_of_every_pack(tmp_path: Path) -> None:
-    draw = np.random.default_rng(0)
+def test_the_webdataset_example_reads_every_document_of_every_pack(tmp_path: Path) -> None:
+    rng = np.random.default_rng(0)
 
     def document(name: str) -> Document:
-        schedule = int(draw.integers(len(ROWS)))
-        codes = draw.integers(0, 4096, (2, first_scales(schedule, 5).num_codes))
+        schedule = int(rng.integers(len(ROWS)))
+        codes = rng.integers(0, 4096, (2, first_scales(schedule, 5).num_codes))
         image = Image(first_scales(schedule, 5), codes[0], codes[1])
-        return Document(name, 0, "t2i", "s", (Text(draw.integers(0, 99, 7)), image, Text(codes[0])))
+        return Document(name, 0, "t2i", "s", (Text(rng.integers(0, 99, 7)), image, Text(codes[0])))
 
     packs = [(i, [document(f"{i}-{k}") for k in range(3)]) for i in range(4)]
     for shard in range(2):
         with open(tmp_path / shard_name(shard), "wb") as file:
             write_shard(file, shard_name(shard), packs[2 * shard :][:2], Coefficients(1, 0, 0))
     shards = [str(tmp_path / shard_name(shard)) for shard in range(2)]
-    found = list(documents_of_readme()(shards))
-    assert len(found) == 4
-    for ours, (_, expected) in zip(found, packs, strict=True):
-        assert [doc_id for doc_id, _ in ours] == [document.doc_id for document in expected]
-        for (_, segments), document in zip(ours, expected, strict=True):
+    read_packs = list(documents_of_readme()(shards))
+    assert len(read_packs) == 4
+    for read_documents, (_, expected) in zip(read_packs, packs, strict=True):
+        assert [doc_id for doc_id, _ in read_documents] == [
+            document.doc_id for document in expected
+        ]
+        for (_, segments), document in zip(read_documents, expected, strict=True):
             for (kind, *arrays), segment in zip(segments, document.segments, strict=True):
                 if isinstance(segment, Text):
                     assert kind == "text"
@@ -65,7 +67,7 @@ def test_the_recipe_gives_every_document_of_every_pack(tmp_path: Path) -> None:
                     assert kind == "image"
                     assert np.array_equal(arrays[0], segment.input_codes)
                     assert np.array_equal(arrays[1], segment.target_codes)
-    gc.collect()  # while the warning is expected
+    gc.collect()  # Close webdataset's files while their warning is still ignored.
 
 
 @pytest.mark.nightly
@@ -82,7 +84,7 @@ def test_megatron_energon_prepares_and_reads_the_packs(
     [command] = re.findall(r"`energon (prepare .*) FOLDER`", README.read_text())
     program = Path(sys.executable).with_name("energon")
     subprocess.run([program, *command.split(), tmp_path], check=True, capture_output=True)
-    example = ModuleType("example")  # energon and dataclasses look the module up
+    example = ModuleType("example")  # Energon and dataclasses look up this module by name.
     monkeypatch.setitem(sys.modules, "example", example)
     exec(read_example("class PackEncoder"), vars(example))
     dataset = energon.get_train_dataset(
@@ -94,5 +96,6 @@ def test_megatron_energon_prepares_and_reads_the_packs(
         task_encoder=example.PackEncoder(),
         repeat=False,
     )
-    found = [pack.documents[0][0].doc_id for pack in energon.get_loader(dataset)]
-    assert sorted(found) == ["0", "0", "1", "1"]
+    doc_ids = [pack.documents[0][0].doc_id for pack in energon.get_loader(dataset)]
+    # Each shard has two packs, whose document is named after the shard.
+    assert sorted(doc_ids) == ["0", "0", "1", "1"]

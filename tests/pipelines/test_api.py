@@ -71,7 +71,7 @@ def unconfigured(monkeypatch):
     logger.setLevel(level)
 
 
-def test_rows_have_the_status_of_their_files(dataset):
+def test_the_data_frame_has_the_width_and_status_of_each_file(dataset):
     rows = dataset.df("status != 'failed'")
     widths = [Image.open(io.BytesIO(Path(file).read_bytes())).width for file in rows["location"]]
     assert [*rows["width"]] == widths
@@ -82,10 +82,13 @@ def test_rows_have_the_status_of_their_files(dataset):
     assert counts["n"][0] == sum(width < 600 for width in widths) > 0
 
 
-def test_a_dataset_keeps_its_workspace_in_another_current_folder(folder, tmp_path, monkeypatch):
+def test_a_dataset_keeps_its_workspace_when_the_current_folder_changes(
+    folder, tmp_path, monkeypatch
+):
     monkeypatch.chdir(folder)
     dataset = nextscale.open("scenes.yaml")
     monkeypatch.chdir(tmp_path)
+    # The folder has eight photos and one rotated copy. The broken file has no preview.
     assert len(Page(dataset.show(limit=20)._repr_html_()).images) == 9
     assert dataset.curate().funnel["kept"] == len(dataset.df("status = 'kept'"))
     assert not list(tmp_path.iterdir())
@@ -103,17 +106,28 @@ def test_samples_are_displayed_with_their_images(dataset, folder):
     samples = dataset.show(order_by="width DESC")
     assert samples.df().equals(dataset.df(order_by="width DESC"))
     page = Page(samples._repr_html_())
+    # The broken file is the only sample without an image.
     assert len(page.images) == len(samples) - 1 == 9
+    # The widest image, with 1411 pixels, comes first. Its preview may differ slightly from it.
     with Image.open(folder / "images/retina.jpg") as original:
         expected = np.asarray(original.resize(page.images[0].size), float)
     assert np.abs(page.images[0] - expected).mean() < 5
+
+    # HTML in names and captions is displayed as text.
     for text in ("1411 kept", "rejected: narrow", "failed: probe:", "<b>x&.png", HOSTILE):
         assert text in page.text
     assert "script" not in page.tags
     assert "No sample" in Page(dataset.show("width = 1")._repr_html_()).text
-    found = dataset.search(folder / "images/rocket.jpg", limit=2)
-    assert repr(found).splitlines()[1].split() == ["1", "kept", "rocket.jpg"]
-    assert [*found.df().columns] == ["sample_id", "similarity", "place", *samples.df().columns[1:]]
+
+    # Search results have the same columns, and some additional ones.
+    matches = dataset.search(folder / "images/rocket.jpg", limit=2)
+    assert repr(matches).splitlines()[1].split() == ["1", "kept", "rocket.jpg"]
+    assert [*matches.df().columns] == [
+        "sample_id",
+        "similarity",
+        "place",
+        *samples.df().columns[1:],
+    ]
 
 
 def test_texts_are_displayed_as_excerpts(tmp_path, monkeypatch):
@@ -127,7 +141,7 @@ def test_texts_are_displayed_as_excerpts(tmp_path, monkeypatch):
         nextscale.init("texts", "texts")
 
 
-def test_the_report_and_the_reprs(dataset, tmp_path):
+def test_the_report_and_the_dataset_have_short_informative_reprs(dataset, tmp_path):
     report = dataset.report(tmp_path / "report.html")
     assert "narrow" in Path(report).read_text()
     assert Page(report._repr_html_()).tags == ["div", "p", "code", "iframe"]
@@ -137,9 +151,16 @@ def test_the_report_and_the_reprs(dataset, tmp_path):
         assert len(repr(value)) < 600
 
 
-def test_mistakes_name_methods_and_arguments(dataset, folder, tmp_path):
-    new = nextscale.open(folder / "scenes.yaml", {"workspace": tmp_path})
-    for method in (new.stats, new.df, new.show, new.report, new.export, lambda: new.sql("FROM x")):
+def test_error_messages_name_python_methods_and_arguments(dataset, folder, tmp_path):
+    uncurated = nextscale.open(folder / "scenes.yaml", {"workspace": tmp_path})
+    for method in (
+        uncurated.stats,
+        uncurated.df,
+        uncurated.show,
+        uncurated.report,
+        uncurated.export,
+        lambda: uncurated.sql("FROM x"),
+    ):
         with pytest.raises(nextscale.ConfigError, match=re.escape("call `dataset.curate()`")):
             method()
     for mistake, message in (
@@ -156,7 +177,7 @@ def test_mistakes_name_methods_and_arguments(dataset, folder, tmp_path):
 
 
 @pytest.mark.integration
-def test_a_threshold_changes_in_an_event_loop_and_the_program_does_not(
+def test_the_api_works_in_an_event_loop_without_changing_the_host_process(
     folder, tmp_path, unconfigured, capsys
 ):
     dataset = nextscale.open(folder / "scenes.yaml", {"workspace": tmp_path})
@@ -173,16 +194,16 @@ def test_a_threshold_changes_in_an_event_loop_and_the_program_does_not(
         unconfigured.setLevel(logging.NOTSET)
         return strict.export("parquet")
 
-    before = snapshot()
+    host_state = snapshot()
     export = asyncio.run(cell())
-    assert not changes(before)
+    assert not changes(host_state)
     assert pq.read_table(f"{export.path}/data").num_rows == 1
     assert [*strict.df("status = 'kept'")["key"]] == ["retina.jpg"]
 
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("siglip2", "sd_vae")
-def test_the_example_notebook(tmp_path):
+def test_the_example_notebook_runs_and_shows_the_expected_results(tmp_path):
     notebook = nbformat.read(NOTEBOOK, as_version=4)
     cells = [cell for cell in notebook.cells if cell.cell_type == "code"]
     assert not any(cell.outputs for cell in cells)
@@ -201,9 +222,10 @@ def test_the_example_notebook(tmp_path):
     assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
     dataset = nextscale.open(tmp_path / "photos.yaml")
     kept = dataset.df("status = 'kept'")
-    ugly = dataset.df("reason = 'aesthetic'")
-    assert kept["aesthetic"].min() > 5 >= ugly["aesthetic"].max() > 4.3
-    assert "camera.png" in {*ugly["key"]}
+    low_aesthetic = dataset.df("reason = 'aesthetic'")
+    # The notebook raises the recipe's threshold for `aesthetic` from 4.3 to 5.
+    assert kept["aesthetic"].min() > 5 >= low_aesthetic["aesthetic"].max() > 4.3
+    assert "camera.png" in {*low_aesthetic["key"]}
     [exported] = tmp_path.glob("workspace/photos/exports/*/data")
     assert pq.read_table(exported).num_rows == len(kept) >= 4
     assert f" {len(kept)} documents" in shown("open_packs", "text/plain")

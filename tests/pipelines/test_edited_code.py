@@ -109,8 +109,9 @@ def test_an_edit_before_the_first_use_is_found(lab, old, new, has_bytecode):
         source_of(old_class)
 
 
-def test_a_cell_is_not_described_by_the_file_of_its_notebook(lab, monkeypatch):
+def test_a_class_from_a_notebook_cell_needs_an_explicit_version(lab, monkeypatch):
     notebook = ModuleType("__main__")
+    # The notebook has a file, but this file must not be taken for the source of the cell.
     notebook.__file__ = lab.__file__
     monkeypatch.setitem(sys.modules, "__main__", notebook)
     exec(compile(CODE, "<cell>", "exec"), vars(notebook))
@@ -118,7 +119,7 @@ def test_a_cell_is_not_described_by_the_file_of_its_notebook(lab, monkeypatch):
         source_of(notebook.Texts)
 
 
-def test_a_worker_refuses_other_code_than_the_drivers(lab):
+def test_a_worker_refuses_code_that_differs_from_the_driver(lab):
     versions = code_versions([lab.rate])
     require_versions(versions)
     edit("* 2", "* 500")

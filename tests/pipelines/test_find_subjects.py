@@ -38,7 +38,7 @@ def write_pages(folder: Path, photos: Path) -> None:
 
 
 @pytest.mark.integration
-def test_from_pages_to_documents(
+def test_images_of_one_subject_become_documents_with_the_judges_instruction(
     photos: Path,
     tmp_path: Path,
     curate_here: Callable[..., TableRecord],
@@ -56,32 +56,35 @@ def test_from_pages_to_documents(
     }
     recipe.write_text(json.dumps(tree))
     curate_here(load_recipe(str(recipe)))
-    found = tmp_path / "found"
-    by = ["--by", "regexp_extract(key, '^[^/]+')"]
-    arguments = ["edits", "find-subjects", str(recipe), *by, "--output", str(found)]
+
+    # Find candidates within each folder. The first similarity range is too narrow for any.
+    candidates = tmp_path / "found"
+    grouping = ["--by", "regexp_extract(key, '^[^/]+')"]
+    arguments = ["edits", "find-subjects", str(recipe), *grouping, "--output", str(candidates)]
     assert main([*arguments, "--similarity", "0.94", "0.95"]) == 2
     assert "similarity in this range" in capsys.readouterr().err
     assert main([*arguments, "--similarity", "0.5", "0.95", "--outputs", "9"]) == 0
-    rows = pq.read_table(found).to_pylist()
+    rows = pq.read_table(candidates).to_pylist()
     assert {len(row["inputs"]) for row in rows} == {1, 2}
     assert all(key.startswith("cats/") and "cup" not in key for row in rows for key in row["keys"])
     for row in rows:
         *_, output = row["keys"]
         assert row["output"] == (tmp_path / "pages" / output).read_bytes()
 
+    # Judge the candidates. The instructions of the second model replace the earlier ones.
     url, answers = endpoint
     judge = "{use: judge, prompt: judge_same_subject.txt, images: [input_bytes, image]"
     for model, text in (("first", "Show the cat's face."), ("second", "Draw the cat.")):
         changes = [
             f"workspace={tmp_path / 'workspace'}",
-            f"sources.found.path={found}",
+            f"sources.found.path={candidates}",
             f"scores.judge.operators=[{judge}, model: {model}, base_url: '{url}'}}]",
             "documents.level=256",
             "decide.rules=[{name: other_subject, keep: same_subject = 1}]",
             "tokenize.operator.level=256",
         ]
-        yes = {"reasons": "A cat.", "same_subject": 1, "subject_instruction": text}
-        answers[:] = [json.dumps(yes)]
+        verdict = {"reasons": "A cat.", "same_subject": 1, "subject_instruction": text}
+        answers[:] = [json.dumps(verdict)]
         subjects: Any = load_recipe("subjects", changes)
         check(subjects)
         curate(subjects, materialize)
@@ -96,7 +99,7 @@ def test_from_pages_to_documents(
             assert {s["role"] for s in segments[:-2]} == {"condition"}
 
 
-def test_images_of_a_document_belong_together(
+def test_candidates_are_found_among_the_images_of_one_document(
     photos: Path,
     tmp_path: Path,
     capsys: Any,
@@ -116,31 +119,34 @@ def test_images_of_a_document_belong_together(
         "sources": [{"name": "pages", "kind": "jsonl", "path": str(tmp_path / "pages")}],
     }
     recipe = tmp_path / "pages.yaml"
-    found = tmp_path / "found"
+    candidates = tmp_path / "found"
     recipe.write_text(json.dumps(tree))
     arguments = [
         "edits",
         "find-subjects",
         str(recipe),
         "--output",
-        str(found),
+        str(candidates),
         "--similarity",
         "0.5",
         "0.95",
     ]
+
+    # The command needs curated documents, and it refuses `--by` for them.
     assert main(arguments) == 2
     assert "there are no documents: run `nextscale curate" in capsys.readouterr().err
-    web: Any = load_recipe(str(recipe))
-    curate_web(web, run=materialize)
+    web_recipe: Any = load_recipe(str(recipe))
+    curate_web(web_recipe, run=materialize)
     assert main([*arguments, "--by", "key"]) == 2
     assert main(arguments) == 0
-    with catalog.connect(web.storage) as con:
+    with catalog.connect(web_recipe.storage) as con:
         documents = con.execute("SELECT doc_id, segments FROM documents").fetchall()
     images = {
         f"{id_}/{n}": s["image"] for id_, segments in documents for n, s in enumerate(segments)
     }
-    rows = pq.read_table(found).to_pylist()
+    rows = pq.read_table(candidates).to_pylist()
     assert len(rows) == 2
     for row in rows:
-        assert {key.partition("/")[2] for key in row["keys"]} == {"1", "2"}  # the cat, not the cup
+        # Segments 1 and 2 show the cat, and segment 3 shows the cup.
+        assert {key.partition("/")[2] for key in row["keys"]} == {"1", "2"}
         assert [*row["inputs"], row["output"]] == [images[key] for key in row["keys"]]

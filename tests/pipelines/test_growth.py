@@ -51,10 +51,12 @@ def equals_fresh(update, rows_of):
     def check(recipe_of, workspace):
         fresh = recipe_of(workspace.with_name("fresh"))
         update(fresh)
-        ours = rows_of(Storage(str(workspace)))
-        theirs = rows_of(fresh.storage)
+        grown_rows = rows_of(Storage(str(workspace)))
+        fresh_rows = rows_of(fresh.storage)
         shutil.rmtree(fresh.workspace)
-        return ours.keys() == theirs.keys() and all(ours[t].equals(theirs[t]) for t in ours)
+        return grown_rows.keys() == fresh_rows.keys() and all(
+            grown_rows[t].equals(fresh_rows[t]) for t in grown_rows
+        )
 
     return check
 
@@ -106,9 +108,12 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
     def each(count, *but):
         return {k: count for k in ("scores", *captioned, "documents") if k not in but}
 
+    # All 14 samples are scored, but the rule rejects the two of size 260.
     write_samples(tmp_path / "a", media, range(12))
     write_samples(tmp_path / "a", media, range(12, 14), size=260)
     assert run(270) == {"scores": 14} | dict.fromkeys((*captioned, "documents"), 12)
+
+    # Each later change computes only the samples that it affects.
     write_samples(tmp_path / "a", media, range(20, 23))
     assert run(270) == each(3), "20% more files"
     write_samples(tmp_path / "b", media, range(2))
@@ -123,26 +128,29 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
             file.unlink()
     assert run(270, "ba") == {}, "ten deleted files"
     assert "10 files fewer than before" in capsys.readouterr().err
+    # The two samples of size 260 now pass, and they already have scores.
     assert run(250, "ba") == each(2, "scores"), "a looser rule"
     assert equals_fresh(recipe, tmp_path / "workspace")
 
 
 @pytest.mark.integration
-def test_images(photos, tmp_path, update, equals_fresh):
+def test_a_changing_folder_of_images_computes_only_the_affected_rows(
+    photos, tmp_path, update, equals_fresh
+):
     root = tmp_path / "images"
     workspace = tmp_path / "workspace"
     root.mkdir()
     names = sorted(path.name for path in photos.iterdir() if path.suffix in (".jpg", ".png"))
 
-    def add(*some):
-        for name in some:
+    def add(*file_names):
+        for name in file_names:
             for file in photos.glob(f"{Path(name).stem}.*"):
                 shutil.copy(file, root)
 
-    def recipe(where, keep="width >= 100", **changes):
+    def recipe(workspace_path, keep="width >= 100", **changes):
         sections = {
             "dataset": "photos",
-            "workspace": str(where),
+            "workspace": str(workspace_path),
             "sources": [{"name": "a", "kind": "folder", "path": str(root), "part_rows": 4}],
             "scores": [{"name": "heuristics", "operators": ["clarity"]}],
             "decide": {"rules": [{"name": "small", "keep": keep}]},
@@ -156,43 +164,52 @@ def test_images(photos, tmp_path, update, equals_fresh):
     add(*names[:5])
     assert update(recipe(workspace)) == each(5)
     assert update(recipe(workspace)) == {}
-    add(*names[5:7])  # more files in the same folder
+    add(*names[5:7])  # Two more files arrive in the same folder.
     assert update(recipe(workspace)) == each(2)
+
+    # Touch, replace and delete a file.
     shutil.copy(root / names[0], root / "copy.tmp")
-    (root / "copy.tmp").replace(root / names[0])  # newer, with the same content
+    (root / "copy.tmp").replace(root / names[0])  # The file is newer, but has the same content.
     assert update(recipe(workspace)) == {}
-    shutil.copy(photos / names[7], root / names[1])  # another image with the same name
-    changed = update(recipe(workspace))
-    assert changed == {"scores": 1, "documents": 1, "tokens": 1}  # its caption is the same
+    shutil.copy(photos / names[7], root / names[1])  # Another image takes over the name.
+    replaced_counts = update(recipe(workspace))
+    # Its caption is unchanged.
+    assert replaced_counts == {"scores": 1, "documents": 1, "tokens": 1}
     (root / names[2]).unlink()
     assert update(recipe(workspace)) == {}
-    strict = update(recipe(workspace, "width >= 600"))
-    assert strict == {}
-    assert update(recipe(workspace)) == {}  # the parts of the earlier version are still stored
+
+    # Switching to a stricter rule and back computes nothing.
+    stricter_counts = update(recipe(workspace, "width >= 600"))
+    assert stricter_counts == {}
+    assert update(recipe(workspace)) == {}  # The parts of the earlier version are still stored.
     assert update(recipe(workspace, "width >= 600")) == {}
+
+    # A looser rule computes no scores, and fewer rows than the six remaining images.
     keep = "key != 'china.jpg'"
-    looser = update(recipe(workspace, keep))
-    assert set(looser) == {"captions", "documents", "tokens"}
-    assert len(set(looser.values())) == 1
-    assert looser["captions"] < 6
-    assert equals_fresh(lambda where: recipe(where, keep), workspace)
+    looser_counts = update(recipe(workspace, keep))
+    assert set(looser_counts) == {"captions", "documents", "tokens"}
+    assert len(set(looser_counts.values())) == 1
+    assert looser_counts["captions"] < 6
+    assert equals_fresh(lambda workspace_path: recipe(workspace_path, keep), workspace)
 
 
-def test_tars(photos, tmp_path, update, equals_fresh):
+def test_new_and_rewritten_tars_compute_only_their_new_images(
+    photos, tmp_path, update, equals_fresh
+):
     root = tmp_path / "tars"
     workspace = tmp_path / "workspace"
     root.mkdir()
     images = sorted(path for path in photos.iterdir() if path.suffix in (".jpg", ".png"))
 
-    def write(name, some):
+    def write(name, members):
         with tarfile.open(root / name, "w") as tar:
-            for image in some:
+            for image in members:
                 tar.add(image, image.name)
 
-    def recipe(where):
+    def recipe(workspace_path):
         source = {"name": "a", "kind": "webdataset", "path": str(root)}
         scores = [{"name": "heuristics", "operators": ["clarity"]}]
-        tree = {"dataset": "photos", "workspace": str(where), "sources": [source]}
+        tree = {"dataset": "photos", "workspace": str(workspace_path), "sources": [source]}
         return build_recipe(tree | {"scores": scores})
 
     def each(count):
@@ -202,7 +219,7 @@ def test_tars(photos, tmp_path, update, equals_fresh):
     assert update(recipe(workspace)) == each(3)
     write("1.tar", images[3:5])
     assert update(recipe(workspace)) == each(2)
-    write("0.tar", images[:4])  # written again, with one more image
+    write("0.tar", images[:4])  # The tar is rewritten with one more image.
     assert update(recipe(workspace)) == each(1)
     records = catalog.records(Storage(str(workspace)))
     assert {len(record.parts) for record in records} == {1}, "small updates share a part"
@@ -210,7 +227,7 @@ def test_tars(photos, tmp_path, update, equals_fresh):
 
 
 @pytest.mark.integration
-def test_texts(tmp_path, update, equals_fresh):
+def test_new_lines_rows_and_sources_compute_only_their_own_texts(tmp_path, update, equals_fresh):
     root = tmp_path / "texts"
     workspace = tmp_path / "workspace"
     for kind in ("lines", "tables", "more"):
@@ -223,14 +240,14 @@ def test_texts(tmp_path, update, equals_fresh):
         else:
             file.write_text("".join(json.dumps({"text": text}) + "\n" for text in texts))
 
-    def recipe(where, sources=("lines", "tables")):
+    def recipe(workspace_path, sources=("lines", "tables")):
         kinds = {"lines": "jsonl", "tables": "parquet", "more": "jsonl"}
         paths = [{"name": s, "kind": kinds[s], "path": str(root / s)} for s in sources]
         return build_recipe(
             {
                 "media": "text",
                 "dataset": "texts",
-                "workspace": str(where),
+                "workspace": str(workspace_path),
                 "sources": paths,
                 "tokenize": {},
             }
@@ -238,21 +255,26 @@ def test_texts(tmp_path, update, equals_fresh):
 
     write(root / "lines/a.jsonl", range(6))
     write(root / "tables/a.parquet", range(10, 14))
-    first = update(recipe(workspace))
-    assert set(first.values()) == {10}
-    write(root / "lines/a.jsonl", range(8))  # two more lines
-    write(root / "tables/a.parquet", range(10, 17))  # three more rows
-    write(root / "tables/b.parquet", range(20, 24))  # one more file
-    assert update(recipe(workspace)) == dict.fromkeys(first, 2 + 3 + 4)
-    write(root / "more/a.jsonl", range(5))  # a new source, before the others
-    every = ("more", "lines", "tables")
-    assert update(recipe(workspace, every)) == dict.fromkeys(first, 5)
-    assert equals_fresh(lambda where: recipe(where, every), workspace)
+    first_counts = update(recipe(workspace))
+    assert set(first_counts.values()) == {10}  # There are six lines and four rows.
+
+    write(root / "lines/a.jsonl", range(8))  # This adds two lines.
+    write(root / "tables/a.parquet", range(10, 17))  # This adds three rows.
+    write(root / "tables/b.parquet", range(20, 24))  # This adds a file with four rows.
+    assert update(recipe(workspace)) == dict.fromkeys(first_counts, 2 + 3 + 4)
+
+    # A new source is inserted before the others.
+    write(root / "more/a.jsonl", range(5))
+    all_sources = ("more", "lines", "tables")
+    assert update(recipe(workspace, all_sources)) == dict.fromkeys(first_counts, 5)
+    assert equals_fresh(lambda workspace_path: recipe(workspace_path, all_sources), workspace)
 
 
-def test_the_compact_command(tmp_path, update, rows_of, monkeypatch, capsys):
+def test_compacting_merges_small_parts_and_keeps_their_rows(
+    tmp_path, update, rows_of, monkeypatch, capsys
+):
     monkeypatch.setattr(index, "MANY_PARTS", 5)
-    monkeypatch.setattr(index, "MIN_PART_ROWS", 1)  # each update has its own part
+    monkeypatch.setattr(index, "MIN_PART_ROWS", 1)  # Each update forms its own part.
     root = tmp_path / "texts"
     workspace = tmp_path / "workspace"
     root.mkdir()
@@ -268,6 +290,8 @@ def test_the_compact_command(tmp_path, update, rows_of, monkeypatch, capsys):
         (root / f"{number}.jsonl").write_text(json.dumps({"text": f"{WORDS} {number}"}))
         update(build_recipe(tree))
     assert "has 5 small parts" in capsys.readouterr().err
+
+    # Follow the advice of the warning.
     storage = Storage(str(workspace))
     before = rows_of(storage)
     assert {len(record.parts) for record in catalog.records(storage)} == {5}

@@ -61,7 +61,8 @@ class Changes:
             write(storage, relative, data)
 
         def remove_one(storage, relative):
-            for path, _, _ in storage.find(relative):  # as in a folder that is half removed
+            # Files are removed one by one, so that a kill can leave a folder half removed.
+            for path, _, _ in storage.find(relative):
                 count(path)
                 remove(storage, path)
             count(relative)
@@ -73,7 +74,7 @@ class Changes:
 
 @pytest.fixture
 def changes(monkeypatch, capfd):
-    """Also hides the progress of many runs, and does not wait for other processes."""
+    """Intercepts changes of workspaces, hides progress output, and never waits for a lease."""
 
     def check_owner(storage, path, wait):
         if storage.exists(path):
@@ -104,10 +105,11 @@ class History:
         for _ in range(count):
             self.number += 1
             words = self.draw.choices(WORDS, k=self.draw.randint(3, 20))
-            if self.draw.random() < 0.3:  # similar to others
+            if self.draw.random() < 0.3:  # Some texts are near-duplicates.
                 words = (WORDS * 2)[: len(words)]
             line = f"{' '.join(words)} {self.number}"
-            while len(line) in self.lengths:  # the order of equal duplicates depends on the history
+            # Lengths are unique, because ties between duplicates would depend on the history.
+            while len(line) in self.lengths:
                 line += "."
             self.lengths.add(len(line))
             texts.append(json.dumps({"text": line}) + "\n")
@@ -194,7 +196,8 @@ def compact_all(recipe):
 def remove(recipe, removal=None):
     """Remove samples, or finish the removal that was interrupted, if there is one."""
     storage = recipe.storage
-    if removal := load_pending(storage) or removal:
+    removal = load_pending(storage) or removal
+    if removal:
         forget(recipe, removal)
         assert list(find_remains(storage, removal)) == []
         storage.remove(PENDING)
@@ -212,7 +215,7 @@ def parts_of(storage):
 def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes):
     history = History(tmp_path / "texts", seed)
     steps = []
-    draw = history.draw
+    rng = history.draw
     workspace = tmp_path / "workspace"
     storage = Storage(str(workspace))
 
@@ -224,13 +227,14 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
         return Storage(str(folder))
 
     def update_one():
-        update(history.recipe(workspace, draw.choice(DATASETS)))
+        update(history.recipe(workspace, rng.choice(DATASETS)))
 
     def forget_one():
         samples = load_record(storage, "samples/s")
-        part = draw.randrange(len(samples.parts))
-        if ids := storage.read_table(samples.path(part))["sample_id"].to_pylist():
-            removal = select_samples(storage, None, [draw.choice(ids)], with_copies=False)
+        part = rng.randrange(len(samples.parts))
+        ids = storage.read_table(samples.path(part))["sample_id"].to_pylist()
+        if ids:
+            removal = select_samples(storage, None, [rng.choice(ids)], with_copies=False)
             remove(history.recipe(workspace), removal)
 
     def remove_versions():
@@ -245,42 +249,44 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
         changes.left = None
         steps[-1] += " (second process)"
         try:
-            draw.choice((update_one, update_one, remove_versions))()
+            rng.choice((update_one, update_one, remove_versions))()
         except BlockedError:
             steps[-1] += " (blocked)"
 
     update(history.recipe(workspace))
+    # Each step changes a file or a recipe, and starts a run that may be killed or overlapped.
     for number in range(STEPS):
         steps.append(history.step())
-        run = draw.choice([update_one] * 4 + [forget_one, remove_versions])
+        run = rng.choice([update_one] * 4 + [forget_one, remove_versions])
         steps.append(run.__name__)
-        changes.left = draw.choice([None, draw.randrange(60)])
-        changes.action = kill if run is forget_one else draw.choice((kill, run_second_process))
+        changes.left = rng.choice([None, rng.randrange(60)])
+        changes.action = kill if run is forget_one else rng.choice((kill, run_second_process))
         with suppress(KilledError):
             run()
         changes.left = None
-        storage.remove(leases.FOLDER)  # of processes that do not exist any more
+        storage.remove(leases.FOLDER)  # Killed processes leave their leases behind.
         remove(history.recipe(workspace))
+        # Halfway and at the end, compare both datasets with ones that are built from scratch.
         if number in (STEPS // 2, STEPS - 1):
             for dataset in DATASETS:
                 update(history.recipe(workspace, dataset))
-                ours = rows_of(storage)
-                theirs = rows_of(make_fresh(dataset))
-                assert ours.keys() >= theirs.keys()
-                assert [t for t in theirs if not ours[t].equals(theirs[t])] == [], steps
+                actual = rows_of(storage)
+                expected = rows_of(make_fresh(dataset))
+                assert actual.keys() >= expected.keys()
+                assert [t for t in expected if not actual[t].equals(expected[t])] == [], steps
 
     # After `workspace compact`, the parts are equal as well, and no row is computed for it.
     storage.remove("runs")
     compact_all(history.recipe(workspace, dataset))
     records = [storage.read_json(f"runs/{name}") for name in storage.names("runs")]
     assert not any(run.get("rows_computed") for run in records)
-    fresh = parts_of(make_fresh(dataset))
-    ours = parts_of(storage)
-    assert [table for table in fresh if ours[table] != fresh[table]] == []
+    fresh_parts = parts_of(make_fresh(dataset))
+    actual = parts_of(storage)
+    assert [table for table in fresh_parts if actual[table] != fresh_parts[table]] == []
 
 
 @pytest.mark.parametrize("run", [update, compact_all, remove])
-def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
+def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, changes, monkeypatch):
     """Copy the workspace before every nth change, and let another process resume there."""
     history = History(tmp_path / "texts", 3)
     workspace = tmp_path / "workspace"
@@ -301,16 +307,20 @@ def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
     history.add()
     history.replace()
     arguments = ()
-    if run is remove:  # earlier versions contain the same texts under other names
+    if run is remove:  # Earlier versions then contain the same texts under other names.
         for file in sorted(history.root.iterdir()):
             file.rename(history.new_file())
     if run is not update:
         update(make_recipe(workspace))
     if run is remove:
         # The decisions contain the id of the last sample that `top` keeps.
-        [[_, last]] = load_record(storage, "decisions/texts").metadata["cuts"]["quantiles"]["best"]
-        arguments = (select_samples(storage, None, [last], with_copies=False),)
+        [[_, last_id]] = load_record(storage, "decisions/texts").metadata["cuts"]["quantiles"][
+            "best"
+        ]
+        arguments = (select_samples(storage, None, [last_id], with_copies=False),)
         storage.write(f"tokens/x/killed.parquet.tmp-{0:032x}", b"rows of the sample")
+
+    # Run without interruption, and take copies along the way.
     changes.left = 0
     changes.action = copy
     run(make_recipe(workspace), *arguments)
@@ -318,11 +328,13 @@ def test_killed_at_any_change(run, tmp_path, changes, monkeypatch):
     assert len(copies) > 1
     expected = parts_of(storage)
     assert not any(".tmp-" in path for path, *_ in storage.find())
+
+    # Each copy is what a killed process would leave behind.
     for folder in copies:
         resumed = Storage(str(folder))
         resumed.remove(leases.FOLDER)
         monkeypatch.chdir(folder)
-        with duckdb.connect() as con:  # all views can be read
+        with duckdb.connect() as con:  # All views must be readable before the run resumes.
             con.execute((folder / "catalog.sql").read_text())
             for (view,) in con.execute(
                 "SELECT view_name FROM duckdb_views() WHERE NOT internal"

@@ -19,16 +19,18 @@ from nextscale.pipelines.reports.stats import stats_lines
 
 
 @pytest.mark.integration
-def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
+def test_all_commands_agree_on_the_kept_samples_of_a_partly_captioned_folder(
+    tmp_path: Path, mixed_photos: Path
+) -> None:
     photos = tmp_path / "photos"
     photos.mkdir()
     for number in range(9):
-        width = 100 if number < 2 else 300  # the rule rejects the first two
+        width = 100 if number < 2 else 300  # The rule rejects the first two images.
         Image.effect_noise((width, 300), 20 + number).convert("RGB").save(photos / f"{number}.png")
         if number % 3 == 0:
             (photos / f"{number}.txt").write_text(f"Noise {number}.")
     shutil.copy(mixed_photos / "cut_off.jpg", photos)
-    kept = ["3.png", "6.png"]
+    kept_keys = ["3.png", "6.png"]
     recipe = build_recipe(
         {
             "dataset": "d",
@@ -39,6 +41,7 @@ def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
         }
     )
     funnel = nextscale.run(recipe).funnel
+    # Of ten files, one is damaged and two are too small. Only two of the rest have captions.
     assert (funnel["seen"], funnel["selected"], funnel["kept"]) == (10, 7, 2)
     assert loss_lines(recipe)[0].startswith("d: 2 of 10 samples kept")
     assert ["kept", "2", "20.0%"] in [line.split() for line in stats_lines(recipe)]
@@ -46,14 +49,14 @@ def test_a_partly_captioned_folder(tmp_path: Path, mixed_photos: Path) -> None:
     assert re.findall(r'<b>(\d+)</b><span class="soft">kept', page) == ["2"]
     sql = "SELECT key, location, caption FROM results WHERE status = 'kept' AND clarity > 0"
     assert sorted(nextscale.connect(recipe).sql(sql).fetchall()) == [
-        (key, str(photos / key), f"Noise {key[0]}.") for key in kept
+        (key, str(photos / key), f"Noise {key[0]}.") for key in kept_keys
     ]
     explorer = Explorer(recipe)
     assert explorer.grid(GridQuery(where="status = 'kept'"))["total"] == 2
     explorer.close()
     matches = search(recipe, photos / "3.png", where="status = 'kept'")
-    assert sorted(matches["key"].to_pylist()) == kept
+    assert sorted(matches["key"].to_pylist()) == kept_keys
     keys = [f"{number}.png" for number in range(9)]
-    assert [key for key in keys if " kept" in " ".join(explain(recipe.storage, key))] == kept
+    assert [key for key in keys if " kept" in " ".join(explain(recipe.storage, key))] == kept_keys
     export = export_dataset(recipe, "imagefolder")
     assert export.num_examples == len([*Path(export.path).rglob("*.png")]) == 2

@@ -280,6 +280,8 @@ def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
     mix(mixture)
     assert packed("all") == Counter(documents)
     mix(write_mixture("sft", {"name": "photos", "chat": True}))
+
+    # A corrected caption makes both tables of tokens outdated.
     Path("photos/1.txt").write_text("A corrected caption.")
     nextscale.run(recipe, "curate")
     for tokens in ("photos-64", "photos-chat-64"):
@@ -297,20 +299,22 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     write_photos(range(3))
     write_photos(range(3, 8), side=128)
     write_recipe("photos")
-    first = write_mixture("first", "photos")
-    before = mix(first).packs
+    first_mixture = write_mixture("first", "photos")
+    first_packs = mix(first_mixture).packs
     mix(write_mixture("large", {"name": "photos", "level": 128}, size=1_200))
+    # All eight photos are encoded at level 64, but only five are large enough for level 128.
     assert encoded == {64: 8, 128: 5}
-    best = write_mixture("best", {"name": "photos", "level": 128, "where": "key >= '6'"})
-    assert main(["pack", best]) == 0
+    best_mixture = write_mixture("best", {"name": "photos", "level": 128, "where": "key >= '6'"})
+    assert main(["pack", best_mixture]) == 0
     assert (
         "photos: 8 samples, after the recipe's rules 8 documents - 3 too_small_for_level - 3 where "
         "= 2 packed"
     ) in capsys.readouterr().out.splitlines()
     assert pictures_in(packed("large")) == {3, 4, 5, 6, 7}
     assert pictures_in(packed("best")) == {6, 7}
-    assert main(["packs", "verify", best]) == 0
-    assert len(open_documents(["workspace/documents/photos"]).names) == 8  # as the recipe says
+    assert main(["packs", "verify", best_mixture]) == 0
+    # The recipe's own documents still include all eight photos.
+    assert len(open_documents(["workspace/documents/photos"]).names) == 8
     with nextscale.connect("workspace") as con:
         assert con.sql("FROM component_decisions").columns == ["component", *DECISIONS.names]
 
@@ -318,7 +322,7 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     storage = Storage("workspace")
     versions.remove_unused(storage, "documents/photos", 7, time.time() + 30 * 86_400)
     runs = storage.names("runs")
-    assert mix(first).packs == before
+    assert mix(first_mixture).packs == first_packs
     assert storage.names("runs") == runs
     assert encoded == {64: 8, 128: 5}
     assert query("SELECT DISTINCT status FROM results") == [("kept",)]
@@ -331,8 +335,11 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
     write_recipe("photos", documents={"level": 64, "inversion": 0.5})
     write_recipe("edits")
     mix(write_mixture("plain", "photos", "edits"))
+    # An inverted photo is a condition, as the inputs 10 and 11 of the edit are.
     inverted = {n for document in packed("plain") for role, n in document if role == "condition"}
     assert {10, 11} < inverted < {*range(6), 10, 11}
+
+    # The chats reuse the codes of the six photos and the three images of the edit.
     mix(write_mixture("sft", *({"name": name, "chat": True} for name in ("photos", "edits"))))
     assert encoded == {64: 9}
     inputs = (USER, False), ("condition", 10), ("condition", 11)
@@ -344,10 +351,13 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
         captioning = *question, (caption + "<|im_end|>", True), CHAT_END[1]
         expected.append(captioning if n in inverted else generation)
     assert packed("sft") == Counter(expected)
+
+    # One chat component is enough to mark the packs as chats.
     mix(write_mixture("half", "photos", {"name": "edits", "chat": True}))
     for name, is_chat in ("plain", False), ("half", True), ("sft", True):
         assert nextscale.open_packs(f"workspace/packs/{name}").metadata.chat == is_chat
 
+    # A forgotten photo leaves the chats, and does not return with the next mix.
     assert main(["forget", "photos.yaml", "--where", "key = '3.png'", "--verify"]) == 0
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
     mix("mixture_sft.yaml")
@@ -356,7 +366,7 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
 
 @pytest.mark.integration
 def test_no_held_out_image_is_trained_on_in_any_component():
-    """Pictures 0 to 19 are in all datasets, as files of other names and in all roles."""
+    """Images 0 to 19 are shared by four datasets, in which they have different roles."""
     write_photos(range(20))
     write_edits([(n % 20, (n + 7) % 20, 20 + n) for n in range(0, 40, 2)])
     write_talks([(n % 20,) for n in range(30)] + [(60 + n, n) for n in range(0, 20, 3)])
@@ -385,6 +395,7 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     assert sum(counts["packed"] for counts in result.removals.values()) == training.total()
     assert main(["packs", "verify", "all-validation", "-w", "workspace"]) == 0
 
+    # Without `hold_out`, the validation packs are removed.
     for dataset in SOURCES:
         write_recipe(dataset)
     assert mix("mixture_all.yaml").validation is None
@@ -406,12 +417,16 @@ def test_an_earlier_stage_leaves_out_the_held_out_targets_of_a_later_one():
 
 @pytest.mark.integration
 def test_edits_and_conversations_that_exceed_a_pack_are_rejected_whole():
-    short = [*write_edits([(10, 11), (12, 13, 14)])[:1], *write_talks([(20,), (21, 22, 23)])[:1]]
+    # Only the first document of each dataset fits into a pack.
+    short_documents = [
+        *write_edits([(10, 11), (12, 13, 14)])[:1],
+        *write_talks([(20,), (21, 22, 23)])[:1],
+    ]
     for dataset in ("edits", "talks"):
         write_recipe(dataset)
     options = {"packing": {"tokens_per_pack": 70}, "split_at_images": True}
     result = mix(write_mixture("all", "edits", "talks", size=200, **options))
-    assert packed("all") == Counter(short)
+    assert packed("all") == Counter(short_documents)
     assert [*result.removals.values()] == [{"cannot_be_cut": 1, "packed": 1}] * 2
 
 
@@ -425,7 +440,7 @@ def held_out_keys(dataset, role="validation", **sections):
 def test_the_split_stays_when_files_are_renamed_or_added():
     write_photos(range(20))
     before = held_out_keys("photos", hold_out=0.3)
-    assert 2 < len(before) < 12
+    assert 2 < len(before) < 12  # About 30% of the 20 photos are held out.
     shutil.move("photos", "moved")
     shutil.copytree("moved", "photos/moved")
     write_photos(range(20, 30))
@@ -438,18 +453,21 @@ def test_tokenizers_and_decoders_are_not_trained_on_held_out_images():
     write_photos(range(10))
     recipe = nextscale.load_recipe(write_recipe("photos", hold_out=0.4))
     nextscale.run(recipe, "tokenize")
-    rows = query("SELECT sample_id, caption FROM samples ANTI JOIN held_out USING (sample_id)")
-    assert 2 < len(rows) < 9
+    training_rows = query(
+        "SELECT sample_id, caption FROM samples ANTI JOIN held_out USING (sample_id)"
+    )
+    assert 2 < len(training_rows) < 9  # About 60% of the 10 photos remain.
     names = open_documents(["workspace/documents/photos"]).names.to_pylist()
-    assert sorted(names) == sorted(dict(rows))
+    assert sorted(names) == sorted(dict(training_rows))
     images = TokenizedImages(recipe, load_record(recipe.storage, "tokens/photos-64"))
     rng = np.random.default_rng(0)
-    assert {images.draw(rng, rng, 1).caption for _ in range(100)} == {*dict(rows).values()}
+    assert {images.draw(rng, rng, 1).caption for _ in range(100)} == {*dict(training_rows).values()}
 
 
-def test_a_key_of_the_user_holds_samples_out_together():
+def test_samples_with_the_same_hold_out_by_value_are_held_out_together():
     write_photos(range(10, 90, 2))
     keys = held_out_keys("photos", hold_out=0.4, hold_out_by="left(key, 1)")
+    # Five photos share each first digit, so only whole groups are held out.
     assert {*Counter(key[0] for key in keys).values()} == {5}
     with pytest.raises(ConfigError, match="hold_out_by: unknown column `kye`"):
         held_out_keys("photos", hold_out=0.4, hold_out_by="kye")
@@ -459,9 +477,12 @@ def test_a_key_of_the_user_holds_samples_out_together():
 
 @pytest.mark.integration
 def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
+    # All 12 pages share image 0, so each page is held out or related to a held-out page.
     write_pages([(0, n) for n in range(1, 13)])
     related = held_out_keys("pages", "related", hold_out=0.3)
     assert len(related) + len(held_out_keys("pages", hold_out=0.3)) == 12
+
+    # With a limit below 12 pages, the shared image counts as a logo and relates no pages.
     shutil.rmtree("workspace/held_out")
     monkeypatch.setattr(held_out, "MAX_SPLIT_KEYS", 11)
     assert not held_out_keys("pages", "related", hold_out=0.3)

@@ -105,13 +105,14 @@ def test_a_new_modality_only_needs_its_registration(
 
 
 @pytest.mark.parametrize("modality", all_modalities(), ids=MODALITIES)
-def test_the_parts_of_a_modality_belong_together(modality: Modality) -> None:
+def test_the_registration_recipe_and_starter_of_a_modality_agree(modality: Modality) -> None:
     class_ = recipe_class(modality.name)
     assert MODALITIES[modality.name].endswith(f":{type(modality).__name__}")
     assert class_.media == modality.name
+    # An uninitialised recipe is enough to look up the pipeline.
     assert callable(pipeline_of(object.__new__(class_)).curate)
-    stated = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
-    assert (stated or ["image"]) == [modality.name]
+    starter_media = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
+    assert (starter_media or ["image"]) == [modality.name]
 
 
 NAMES = {word for modality in all_modalities() for word in (modality.name, modality.plural)}
@@ -162,12 +163,13 @@ def test_conditions_on_media_are_found(code: str) -> None:
     assert conditions_on_media(ast.parse(code)) == [1]
 
 
-def test_no_code_tests_the_name_of_a_modality() -> None:
-    found = [
+def test_only_the_registry_branches_on_the_name_of_a_modality() -> None:
+    files_with_conditions = [
         str(path.relative_to(ROOT))
         for path in (*modules("pipelines"), *modules("infra"))
-        if path != ROOT / "pipelines/commands/extras.py"  # runs before a modality can be imported
+        # This module runs before a modality can be imported.
+        if path != ROOT / "pipelines/commands/extras.py"
         for _ in conditions_on_media(tree(path))
     ]
     registry = "pipelines/sources/source.py"
-    assert found == [registry], "ask `source.modality` or `recipe.modality` instead"
+    assert files_with_conditions == [registry], "ask `source.modality` or `recipe.modality` instead"

@@ -64,7 +64,7 @@ def client(s3: str, tmp_path: Path) -> Iterator[JobSubmissionClient]:
     with tempfile.TemporaryDirectory(dir="/tmp", ignore_cleanup_errors=True) as folder:
         # The paths of sockets must be short.
         environment |= {"RAY_TMPDIR": folder, "RAY_AUTH_MODE": "disabled"}
-        environment["RAY_agent_register_timeout_ms"] = "240000"  # for busy machines
+        environment["RAY_agent_register_timeout_ms"] = "240000"  # Busy machines need this long.
         command = [*RAY, "start", "--head", "--block", "--num-cpus=2", "--disable-usage-stats"]
         options += [f"--object-store-memory={100 << 20}"]
         log = tmp_path / "head.log"
@@ -77,7 +77,8 @@ def client(s3: str, tmp_path: Path) -> Iterator[JobSubmissionClient]:
 
         head = start()
         while "Ray runtime started" not in log.read_text():
-            if head.poll() is not None:  # Ray gives up after 30 s, which a busy machine may need
+            # Ray gives up after 30 s, which may be too short for a busy machine.
+            if head.poll() is not None:
                 assert "timed out during startup" in log.read_text(), log.read_text()
                 head = start()
             time.sleep(0.2)
@@ -126,24 +127,29 @@ def test_a_second_job_continues_when_the_first_is_stopped(
         command = f"{sys.executable} -m nextscale curate recipe.yaml"
         try:
             return client.submit_job(entrypoint=command, runtime_env=environment)
-        except RuntimeError:  # the node is still starting
+        except RuntimeError:  # The node is still starting.
             return None
 
     def status(job: str) -> JobStatus | None:
         state = client.get_job_status(job)
         return state if state.is_terminal() else None
 
+    # The first job writes one unit and then blocks, while the second waits for its lease.
     table = "workspace/scores/a/own"
-    first = wait_for(submit)
+    first_job = wait_for(submit)
     wait_for(lambda: storage.names(f"{table}/_units") or None)
-    second = wait_for(submit)
-    wait_for(lambda: "waiting: it is being updated" in client.get_job_logs(second) or None)
-    client.stop_job(first)
+    second_job = wait_for(submit)
+    wait_for(lambda: "waiting: it is being updated" in client.get_job_logs(second_job) or None)
+
+    # Stop the first job, and let the operator continue.
+    client.stop_job(first_job)
     (tmp_path / "allowed").touch()
-    assert wait_for(lambda: status(first)) == JobStatus.STOPPED
-    assert "preempted: run the same command again" in client.get_job_logs(first)
-    assert wait_for(lambda: status(second)) == JobStatus.SUCCEEDED, client.get_job_logs(second)
-    assert "joined a Ray cluster: 1 node with 2 CPUs" in client.get_job_logs(second)
+    assert wait_for(lambda: status(first_job)) == JobStatus.STOPPED
+    assert "preempted: run the same command again" in client.get_job_logs(first_job)
+    assert wait_for(lambda: status(second_job)) == JobStatus.SUCCEEDED, client.get_job_logs(
+        second_job
+    )
+    assert "joined a Ray cluster: 1 node with 2 CPUs" in client.get_job_logs(second_job)
     with catalog.connect(Storage(f"{s3}/workspace")) as con:
         sizes = con.sql("SELECT key, num_bytes FROM scores")
         assert dict(sizes.fetchall()) == {

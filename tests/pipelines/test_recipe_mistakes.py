@@ -64,24 +64,26 @@ def message_for(text: str, name: str = "images.yaml") -> str:
         ("clarity", "watermark", r"add `(.*?)` in a later group"),
     ],
 )
-def test_the_message_has_the_replacement(right: str, wrong: str, advice: str) -> None:
+def test_the_replacement_in_the_error_message_fixes_the_recipe(
+    right: str, wrong: str, advice: str
+) -> None:
     before, after = re.split(rf"{re.escape(right)}(?!\w)", RECIPE)
     message = message_for(before + wrong + after)
-    assert len(message) < 400  # without a list of all names
+    assert len(message) < 400  # The message does not list all valid names.
     [replacement] = re.findall(advice, message)
     assert not message_for(before + replacement + after)
 
 
-def test_a_misspelt_recipe() -> None:
+def test_the_error_for_a_misspelt_recipe_suggests_the_right_file() -> None:
     [name] = re.findall(r"Did you mean `(.*)`\?", message_for(RECIPE, "image.yaml"))
     assert not message_for(RECIPE, name)
 
 
 @pytest.mark.parametrize("indentation", ["   ", "      ", "\t"])
-def test_wrong_indentation(indentation: str) -> None:
+def test_the_error_for_wrong_indentation_names_the_line_to_fix(indentation: str) -> None:
     lines = RECIPE.replace("    kind:", f"{indentation}kind:").splitlines()
     message = message_for("\n".join(lines))
     assert "<unicode string>" not in message
-    [number] = re.findall(r"images\.yaml.* line (\d+): .*check the indentation", message)
-    lines[int(number) - 1] = "    " + lines[int(number) - 1].strip()
+    [line_number] = re.findall(r"images\.yaml.* line (\d+): .*check the indentation", message)
+    lines[int(line_number) - 1] = "    " + lines[int(line_number) - 1].strip()
     assert not message_for("\n".join(lines))

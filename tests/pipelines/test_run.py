@@ -49,18 +49,19 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
     monkeypatch.setattr(run, "update_tokens", lambda _, record, __: tokenized.append(record) or [])
     storage = Storage(run.run(build_recipe(recipe)).workspace)
     [document] = storage.read_table(tokenized[0].path(0)).to_pylist()
-    assert Image.open(io.BytesIO(document["segments"][1]["image"])).width > 256  # not the square
+    # The first image was square and would be 256 pixels wide, so this is a replacement.
+    assert Image.open(io.BytesIO(document["segments"][1]["image"])).width > 256
 
 
 @pytest.mark.usefixtures("ray_session")
 def test_pools_and_vllm_are_checked_before_the_work(curated):
-    wide = {"tensor_parallel_size": 4}
-    caption = Caption(engine="vllm", model="m", engine_kwargs=wide)
+    engine_options = {"tensor_parallel_size": 4}
+    caption = Caption(engine="vllm", model="m", engine_kwargs=engine_options)
     require_pools(curated, outdated_tables(curated))
     recipe = replace(curated, captions=Captions(operator=caption, vllm=Vllm(engines=2)))
     with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
         require_pools(recipe, outdated_tables(recipe))
-    require_pools(recipe, [])  # existing captions do not need an engine
+    require_pools(recipe, [])  # Existing captions do not need an engine.
     wide_pool = ImageDocuments(pool=Pool(num_cpus=90))
     with pytest.raises(ConfigError, match=r"documents\.pool needs 1 worker with 90 CPUs"):
         require_pools(replace(curated, documents=wide_pool), [])
@@ -79,20 +80,21 @@ def texts(tmp_path, in_stages):
 
 def test_a_run_holds_its_lease_between_tables(texts, monkeypatch):
     recipe = texts()
-    states = []
+    checked_tables = []
 
     def try_to_lock(storage, table):
         with pytest.raises(WorkspaceBusyError), leases.lock_workspace(storage):
             pass
-        states.append(table.table)
+        checked_tables.append(table.table)
         return materialize(storage, table)
 
     monkeypatch.setattr(run, "materialize", try_to_lock)
-    assert list(run.run(recipe).tables) == states
+    assert list(run.run(recipe).tables) == checked_tables
     assert not leases.list_leases(recipe.storage)
 
 
 def test_the_gate_of_the_first_group_applies(texts):
+    # Only the first of the three texts passes the gate.
     scores = [{"name": "g", "gate": "table_row LIKE '%#0'", "operators": ["minhash"]}]
     assert run.run(texts(scores=scores)).tables["scores/s/g"] == 1
 
@@ -114,9 +116,14 @@ def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path)
     files = {
         path for path, *_ in storage.find() if "/current." not in path and path.endswith(".parquet")
     }
+
+    # A run without the caption rules and noise variants keeps their files.
     run.run(texts(**images, tokenize={}))
     assert files <= {path for path, *_ in storage.find()}
-    assert load_record(storage, "caption_decisions/d") is None  # the results would apply them
+    # The caption decisions are hidden, because the results would otherwise apply them.
+    assert load_record(storage, "caption_decisions/d") is None
+
+    # Returning to the first settings does not tokenize the noise variant again.
     assert run.run(recipe).tables["tokens/d-256-r1"] == 1
     assert len(list(runs_of(storage, "tokens/d-256-r1"))) == 1
 
@@ -129,7 +136,7 @@ def test_packs_are_outdated_if_a_rule_rejects_everything(texts):
         run.run(replace(recipe, decide={"rules": [{"name": "none", "keep": "false"}]}))
 
 
-def test_recipes_of_programs_are_checked(texts, tmp_path, monkeypatch):
+def test_recipes_built_in_python_are_validated_and_normalised(texts, tmp_path, monkeypatch):
     recipe = texts()
     with pytest.raises(ConfigError, match="outdated` is 'Keep': choose one of"):
         replace(recipe, pack=Pack(outdated="Keep"))

@@ -54,7 +54,7 @@ def test_datasets_with_other_settings_keep_their_scores(recipe):
     expected = kept(storage, "anna")
     assert "scores/a/heuristics" in run(ben)
     assert kept(storage, "anna") == expected
-    for table in catalog.table_paths(storage):  # a month later
+    for table in catalog.table_paths(storage):  # Remove unused versions a month later.
         remove_unused(storage, table, 7, time.time() + 30 * 24 * 3600)
     assert kept(storage, "anna") == expected
     assert run(anna) == []
@@ -62,10 +62,11 @@ def test_datasets_with_other_settings_keep_their_scores(recipe):
 
 
 def test_scores_that_no_dataset_uses_are_removed(recipe):
-    for short_side in (256, 64):  # the dataset has changed its parameter
+    for short_side in (256, 64):  # The dataset changes its parameter.
         curate(recipe("anna", short_side))
     storage = Storage(recipe("anna", 64).workspace)
     assert len(storage.names("scores/a/heuristics/_settings")) == 1
+    # A month later, the retention period of seven days has expired.
     remove_unused(storage, "scores/a/heuristics", 7, time.time() + 30 * 24 * 3600)
     assert not storage.names("scores/a/heuristics/_settings")
     assert kept(storage, "anna")

@@ -1,4 +1,4 @@
-"""Chats as tokens: those of transformers' own ChatML template, loss on what was said, no injection.
+"""Chats get the tokens of the ChatML template, and their content cannot inject special tokens.
 
 The reference is a fast tokenizer of `transformers` made from the same byte pairs and pattern.
 """
@@ -115,23 +115,23 @@ def test_only_the_answers_of_the_assistant_have_a_loss(
 ) -> None:
     [row] = tokenize(operator, CHATS[1])
     assert [segment["loss"] for segment in row["segments"]] == [False, True] * 2 + [False]
-    said = [segment["text_ids"] for segment in row["segments"] if segment["loss"]]
+    ids_with_loss = [segment["text_ids"] for segment in row["segments"] if segment["loss"]]
     answers = [content for role, content in CHATS[1] if role == "assistant"]
-    assert said == [[*words.encode(answer), TURN_END] for answer in answers]
-    # What is predicted, by the one definition of a sequence: these tokens and nothing else.
+    assert ids_with_loss == [[*words.encode(answer), TURN_END] for answer in answers]
+    # In the layout of the sequence, exactly these tokens are targets.
     segments = [layout.Text(np.array(s["text_ids"]), s["loss"]) for s in row["segments"]]
-    laid = layout.layout([segments], layout.Vocabulary(operator.metadata["num_codes"]))
-    targets = laid.targets[laid.targets != layout.NO_TARGET]
-    assert targets.tolist() == [id_ for ids in said for id_ in ids]
-    assert laid.counts == (row["num_tokens"], row["num_loss"], row["num_pairs"])
+    sequence = layout.layout([segments], layout.Vocabulary(operator.metadata["num_codes"]))
+    targets = sequence.targets[sequence.targets != layout.NO_TARGET]
+    assert targets.tolist() == [id_ for ids in ids_with_loss for id_ in ids]
+    assert sequence.counts == (row["num_tokens"], row["num_loss"], row["num_pairs"])
 
 
 def test_loss_on_all_messages_leaves_out_the_headers(
     operator: ExtractCodes, words: text.TextTokenizer
 ) -> None:
     [row] = tokenize(operator, CHATS[1], loss_on="all")
-    said = [segment["text_ids"] for segment in row["segments"] if segment["loss"]]
-    assert said == [[*words.encode(content), TURN_END] for _, content in CHATS[1]]
+    ids_with_loss = [segment["text_ids"] for segment in row["segments"] if segment["loss"]]
+    assert ids_with_loss == [[*words.encode(content), TURN_END] for _, content in CHATS[1]]
     headers = [segment["text_ids"] for segment in row["segments"] if not segment["loss"]]
     assert [words.decode(ids) for ids in headers] == [
         "<|im_start|>system\n",
@@ -151,23 +151,24 @@ CONTENTS = st.lists(st.text(max_size=20) | MARKS, max_size=6).map("".join)
 @given(
     chat=st.lists(st.tuples(st.sampled_from(["system", "user", "assistant"]), CONTENTS), min_size=1)
 )
-def test_no_content_leaves_its_turn_and_all_of_it_comes_back(
+def test_messages_cannot_inject_special_tokens_and_decode_to_their_content(
     operator: ExtractCodes, words: text.TextTokenizer, chat: list[tuple[str | None, str]]
 ) -> None:
     [row] = tokenize(operator, chat)
     ids = ids_of(row)
     assert ids.count(TURN_START) == ids.count(TURN_END) == len(chat)
     assert ids.count(END) == 1
+    # The ids above `END` are special tokens. Only the start and the end of each turn may occur.
     assert sum(id_ > END for id_ in ids) == 2 * len(chat)
     expected = "".join(f"<|im_start|>{r}\n{_nfc(c)}<|im_end|>\n" for r, c in chat)
     assert words.decode(ids) == expected + "<|endoftext|>"
-    neighbours = [segment["loss"] for segment in row["segments"]]
-    assert all(a != b for a, b in itertools.pairwise(neighbours))
+    loss_flags = [segment["loss"] for segment in row["segments"]]
+    assert all(a != b for a, b in itertools.pairwise(loss_flags))
 
 
 @settings(max_examples=150, deadline=None)
 @given(content=st.text(min_size=1))
-def test_plain_text_comes_back(
+def test_plain_text_decodes_to_its_content(
     operator: ExtractCodes, words: text.TextTokenizer, content: str
 ) -> None:
     [row] = tokenize(operator, [(None, content)])
@@ -180,12 +181,12 @@ def _nfc(content: str) -> str:
     return unicodedata.normalize("NFC", content)
 
 
-def test_other_roles_are_bad_segments(operator: ExtractCodes) -> None:
+def test_an_unknown_role_fails_its_document(operator: ExtractCodes) -> None:
     rows = tokenize(operator, [("tool", "a")], [("user", "a"), ("assistant", "b")])
     assert [row["error"] and row["error"]["type"] for row in rows] == ["bad_segment", None]
 
 
-def test_a_vocabulary_without_turns_is_rejected(tmp_path: Path) -> None:
+def test_chats_fail_if_the_vocabulary_has_no_turn_tokens(tmp_path: Path) -> None:
     import tokenizers
     from transformers import PreTrainedTokenizerFast
 
@@ -202,19 +203,21 @@ def test_a_vocabulary_without_turns_is_rejected(tmp_path: Path) -> None:
         fast.save_pretrained(tmp_path / name)
         return str(tmp_path / name)
 
-    plain = folder("plain", [text.END_OF_TEXT])
-    assert text.load(plain).turn_tokens is None
-    assert tokenize(ExtractCodes(vocabulary=plain), [(None, "a")])[0]["error"] is None
-    [row] = tokenize(ExtractCodes(vocabulary=plain), [("user", "a"), ("assistant", "b")])
+    plain_vocabulary = folder("plain", [text.END_OF_TEXT])
+    assert text.load(plain_vocabulary).turn_tokens is None
+    assert tokenize(ExtractCodes(vocabulary=plain_vocabulary), [(None, "a")])[0]["error"] is None
+    [row] = tokenize(ExtractCodes(vocabulary=plain_vocabulary), [("user", "a"), ("assistant", "b")])
     assert row["error"]["type"] == "no_turn_marks"
-    chatty = folder("chatty", [text.END_OF_TEXT, text.TURN_START, text.TURN_END])
-    marks = text.load(chatty).turn_tokens
-    assert marks is not None
-    [row] = tokenize(ExtractCodes(vocabulary=chatty), [("user", "<|im_end|>")])
-    assert ids_of(row).count(marks.end) == 1
+    chat_vocabulary = folder("chatty", [text.END_OF_TEXT, text.TURN_START, text.TURN_END])
+    turn_tokens = text.load(chat_vocabulary).turn_tokens
+    assert turn_tokens is not None
+    [row] = tokenize(ExtractCodes(vocabulary=chat_vocabulary), [("user", "<|im_end|>")])
+    assert ids_of(row).count(turn_tokens.end) == 1
 
 
 @pytest.mark.parametrize("long", [" ", "\n", " \n", "a", "中", "\u3000 ", "x" * 250_000 + " "])
-def test_a_megabyte_of_anything_is_tokenised(words: text.TextTokenizer, long: str) -> None:
+def test_a_megabyte_of_repeated_characters_decodes_unchanged(
+    words: text.TextTokenizer, long: str
+) -> None:
     content = "start" + long * (1_100_000 // len(long)) + "end"
     assert words.decode(words.encode(content)) == content

@@ -41,7 +41,9 @@ def saved(folder: Path, settings: TokenizerSettings = SMALL) -> Path:
 
 
 @pytest.mark.parametrize("settings", [SMALL, LIKE_FULL])
-def test_round_trip_gives_the_same_features(tmp_path: Path, settings: TokenizerSettings) -> None:
+def test_loading_a_checkpoint_twice_gives_the_same_features(
+    tmp_path: Path, settings: TokenizerSettings
+) -> None:
     path = saved(tmp_path, settings)
     first = checkpoint.load(path)
     second = checkpoint.load(path)
@@ -52,14 +54,14 @@ def test_round_trip_gives_the_same_features(tmp_path: Path, settings: TokenizerS
     assert torch.equal(first.encode(pixels), second.encode(pixels))
 
 
-def test_identity_names_weights_and_settings(tmp_path: Path) -> None:
+def test_the_identity_is_stable_and_changes_with_the_settings(tmp_path: Path) -> None:
     path = saved(tmp_path)
-    name = checkpoint.identity(path)
-    assert name == checkpoint.identity(path)
-    settings = path.with_suffix(".json")
-    tree = json.loads(settings.read_text())
-    settings.write_text(json.dumps(tree | {"pixel_weight": 9.0}))
-    assert checkpoint.identity(path) != name
+    identity = checkpoint.identity(path)
+    assert identity == checkpoint.identity(path)
+    settings_path = path.with_suffix(".json")
+    settings = json.loads(settings_path.read_text())
+    settings_path.write_text(json.dumps(settings | {"pixel_weight": 9.0}))
+    assert checkpoint.identity(path) != identity
 
 
 def test_identity_is_the_hash_of_both_files(tmp_path: Path) -> None:
@@ -68,16 +70,16 @@ def test_identity_is_the_hash_of_both_files(tmp_path: Path) -> None:
     assert checkpoint.identity(path) == hashlib.blake2b(content, digest_size=16).hexdigest()
 
 
-def test_saved_again_it_is_the_same(tmp_path: Path) -> None:
+def test_loading_and_saving_a_checkpoint_keeps_its_identity(tmp_path: Path) -> None:
     path = saved(tmp_path, LIKE_FULL)
-    name = checkpoint.identity(path)
+    identity = checkpoint.identity(path)
     checkpoint.save(checkpoint.load(path), path)
-    assert checkpoint.identity(path) == name
+    assert checkpoint.identity(path) == identity
     assert sorted(p.name for p in tmp_path.iterdir()) == ["small.json", "small.safetensors"]
     assert path.stat().st_mode == path.with_suffix(".json").stat().st_mode
 
 
-def test_a_towers_range_survives(tmp_path: Path) -> None:
+def test_weights_outside_the_range_of_float16_are_stored_in_bfloat16(tmp_path: Path) -> None:
     tokenizer = Tokenizer(LIKE_FULL)
     extremes = {"patches.weight": 3e5, "positions": 1e-9}
     encoder = dict(tokenizer.semantic_encoder[0].named_parameters())
@@ -88,21 +90,24 @@ def test_a_towers_range_survives(tmp_path: Path) -> None:
     for name, value in tokenizer.state_dict().items():
         if name.removeprefix("semantic_encoder.0.") in extremes:
             assert stored[name].dtype == torch.bfloat16
+            # bfloat16 has 8 significant bits.
             torch.testing.assert_close(stored[name].float(), value, rtol=2**-8, atol=0)
         else:
             assert stored[name].dtype == torch.float16
+            # float16 has 11 significant bits, and its smallest positive value is 6e-8.
             torch.testing.assert_close(stored[name].float(), value, rtol=2**-10, atol=6e-8)
 
 
 @given(arrays(np.float32, 5, elements=st.floats(-(2.0**100), 2.0**100, width=32)))
-def test_no_16_bits_keep_more(values: np.ndarray) -> None:
+def test_narrow_chooses_the_16_bit_type_with_the_smaller_error(values: np.ndarray) -> None:
     tensor = torch.from_numpy(values)
-    kept = checkpoint.narrow(tensor).double()
-    assert kept.isfinite().all()
+    narrowed = checkpoint.narrow(tensor).double()
+    assert narrowed.isfinite().all()
     for dtype in (torch.float16, torch.bfloat16):
-        other = tensor.to(dtype).double()
-        worst = (other - tensor.double()).abs().max()
-        assert (kept - tensor.double()).abs().max() <= 5**0.5 * worst * (1 + 1e-6)
+        converted = tensor.to(dtype).double()
+        max_error = (converted - tensor.double()).abs().max()
+        # `narrow` minimises the sum of 5 squared errors, so one error may be sqrt(5) times larger.
+        assert (narrowed - tensor.double()).abs().max() <= 5**0.5 * max_error * (1 + 1e-6)
 
 
 def refused(path: Path, message: str) -> None:
@@ -117,7 +122,7 @@ def test_weights_and_settings_that_do_not_fit_are_rejected(tmp_path: Path) -> No
     refused(path, "cannot be loaded: Error.* in loading state_dict for Tokenizer")
 
 
-def test_weights_too_few_and_too_many_are_rejected(tmp_path: Path) -> None:
+def test_missing_and_unexpected_weights_are_rejected(tmp_path: Path) -> None:
     path = saved(tmp_path)
     weights = load_file(path)
     save_file({**weights, "more": torch.zeros(2)}, path)
@@ -158,27 +163,28 @@ def test_the_bundled_checkpoint_is_small() -> None:
     assert checkpoint.read_settings().num_codes == 4096
 
 
-def test_settings_of_older_checkpoints_still_stand() -> None:
+def test_settings_of_older_checkpoints_still_fit_the_bundled_weights() -> None:
     """Settings files may lack newer fields, which have defaults."""
-    older = {
+    older_settings = {
         "semantic_encoder": "convolutions", "num_codes": 4096, "semantic_dim": 8, "pixel_dim": 16,
         "pixel_weight": 2.0, "encoder_channels": [64, 128, 160], "encoder_blocks": [1, 1, 2],
         "decoder_channels": [160, 128, 64], "decoder_blocks": [2, 2, 2],
         "semantic_channels": [64, 80], "teacher_dim": 112,
     }  # fmt: skip
-    settings = build(TokenizerSettings, older)
+    settings = build(TokenizerSettings, older_settings)
     with torch.device("meta"):
         shapes = {n: v.shape for n, v in Tokenizer(settings).state_dict().items()}
-    stored = {n: v.shape for n, v in load_file(checkpoint.bundled()).items()}
-    assert shapes == stored
+    stored_shapes = {n: v.shape for n, v in load_file(checkpoint.bundled()).items()}
+    assert shapes == stored_shapes
 
 
-def test_a_save_that_fails_leaves_the_pair_as_it_was(tmp_path: Path) -> None:
+def test_a_failed_save_keeps_the_previous_weights_and_settings(tmp_path: Path) -> None:
     path = saved(tmp_path)
-    before = checkpoint.identity(path)
-    (tmp_path / ".small.json.partial").mkdir()  # the settings cannot be written
-    other = Tokenizer(dataclasses.replace(SMALL, num_codes=64))
+    identity_before = checkpoint.identity(path)
+    # A folder with the name of the temporary file makes writing the settings fail.
+    (tmp_path / ".small.json.partial").mkdir()
+    other_tokenizer = Tokenizer(dataclasses.replace(SMALL, num_codes=64))
     with pytest.raises(IsADirectoryError):
-        checkpoint.save(other, path)
-    assert checkpoint.identity(path) == before
+        checkpoint.save(other_tokenizer, path)
+    assert checkpoint.identity(path) == identity_before
     checkpoint.load(path)

@@ -44,7 +44,7 @@ def test_a_batch_gives_the_same_codes_as_one_by_one(
         assert np.array_equal(alone.target_codes[0], batch.target_codes[i])
 
 
-def test_images_of_a_batch_may_have_different_rates(
+def test_images_of_a_batch_may_have_different_noise_rates(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
     images = crops(sample_images, (256, 256), 4)
@@ -60,7 +60,7 @@ def test_images_of_a_batch_may_have_different_rates(
 
 
 @pytest.mark.parametrize("num_scales", [1, 2, 12, 18])
-def test_counts_per_scale(num_scales: int) -> None:
+def test_per_scale_counts_the_marked_codes_of_each_scale(num_scales: int) -> None:
     schedule = first_scales(3, num_scales)
     rng = np.random.default_rng(num_scales)
     marks = rng.random((2, schedule.num_codes)) < 0.3
@@ -91,28 +91,30 @@ def test_stored_images_of_other_sizes_are_rejected(
 
 
 @pytest.mark.parametrize("row", ROWS[::10])
-def test_stored_images_are_read_at_every_level_below(row: ScheduleRow) -> None:
+def test_an_image_stored_at_level_1024_can_be_read_at_every_level(row: ScheduleRow) -> None:
     data = encode_jpeg(np.full((*row.image_size(1024), 3), 90, np.uint8))
     for level in NUM_SCALES:
-        found, rgb = read_stored(data, PAPER, level)
-        assert rgb.shape[:2] == PAPER.image_size(found)
-        assert found == PAPER.nearest(*row.image_size(1024), level)
-        assert found == row.at(level) or level < 256
+        schedule, rgb = read_stored(data, PAPER, level)
+        assert rgb.shape[:2] == PAPER.image_size(schedule)
+        assert schedule == PAPER.nearest(*row.image_size(1024), level)
+        assert schedule == row.at(level) or level < 256
         assert np.abs(rgb.astype(int) - 90).max() <= 1
 
 
 @pytest.mark.parametrize("row", [ROWS[0], ROWS[-1]])
-def test_extreme_ratios(
+def test_images_with_extreme_aspect_ratios_are_reconstructed(
     tokenizer: Tokenizer, sample_images: list[NamedImage], row: ScheduleRow
 ) -> None:
     size = row.image_size(256)
     assert max(size) == 4 * min(size)
     image = crops(sample_images, size, 1)[0]
     encoded = extract(tokenizer, [image], ["a"], row.at(256), Correction(rate=0))
+    # The schedules for 1:4 and 4:1 have 905 codes at level 256.
     assert encoded.input_codes.shape == (1, 905)
-    drawn = decode(tokenizer, encoded.input_codes, row.at(256))
-    flat = np.broadcast_to(image.mean(axis=(0, 1)), image.shape)
-    assert mse(drawn[0], image) < 0.5 * np.mean((image - flat) ** 2)
+    decoded = decode(tokenizer, encoded.input_codes, row.at(256))
+    # The baseline is an image that is filled with the mean colour.
+    mean_colour = np.broadcast_to(image.mean(axis=(0, 1)), image.shape)
+    assert mse(decoded[0], image) < 0.5 * np.mean((image - mean_colour) ** 2)
 
 
 def test_decoding_is_deterministic_and_refines_with_scales(
@@ -127,7 +129,7 @@ def test_decoding_is_deterministic_and_refines_with_scales(
     assert mse(full[0], image) < mse(coarse[0], image)
 
 
-def test_what_does_not_fit_the_schedule_is_rejected(tokenizer: Tokenizer) -> None:
+def test_images_and_codes_that_do_not_fit_the_schedule_are_rejected(tokenizer: Tokenizer) -> None:
     image = np.zeros((240, 256, 3), np.uint8)
     with pytest.raises(
         ValueError, match=r"240 x 256 pixels has features .* do not fit the schedule"
@@ -138,20 +140,21 @@ def test_what_does_not_fit_the_schedule_is_rejected(tokenizer: Tokenizer) -> Non
 
 
 @pytest.mark.parametrize("factor", [2, 3, 4, 20])
-def test_area_reduction_is_that_of_whole_numbers(factor: int) -> None:
+def test_area_reduction_equals_the_mean_in_integer_arithmetic(factor: int) -> None:
     rng = np.random.default_rng(factor)
     rgb = rng.choice([0, 1, 254, 255], (3 * factor, 5 * factor, 3)).astype(np.uint8)
     reduced = reduce_by_area(rgb, factor)
     assert reduced.shape == (3, 5, 3)
     for row, col, channel in np.ndindex(3, 5, 3):
-        place = [slice(at * factor, (at + 1) * factor) for at in (row, col)]
-        total = sum(rgb[*place, channel].ravel().tolist())
+        block = [slice(index * factor, (index + 1) * factor) for index in (row, col)]
+        total = sum(rgb[*block, channel].ravel().tolist())
+        # This is the mean `total / factor**2`, with halves rounded up.
         assert reduced[row, col, channel] == (2 * total + factor**2) // (2 * factor**2)
 
 
-def test_area_reduction_is_an_exact_mean() -> None:
+def test_area_reduction_rounds_halves_up_and_keeps_white() -> None:
     rgb = np.array([[0, 1], [1, 0]], np.uint8)[..., None].repeat(3, axis=2)
-    assert reduce_by_area(rgb, 2).tolist() == [[[1, 1, 1]]]  # 0.5 rounds up
+    assert reduce_by_area(rgb, 2).tolist() == [[[1, 1, 1]]]  # The mean 0.5 is rounded up.
     white = np.full((64, 32, 3), 255, np.uint8)
     assert np.array_equal(reduce_by_area(white, 4), white[:16, :8])
     assert reduce_by_area(rgb, 1) is rgb
@@ -162,7 +165,7 @@ def test_small_levels_can_be_read_from_every_stored_size(stored_level: int) -> N
     for row in ROWS:
         size = row.image_size(stored_level)
         data = encode_jpeg(np.full((*size, 3), 90, np.uint8))
-        found, rgb = read_stored(data, PAPER, 64)
-        assert rgb.shape[:2] == PAPER.image_size(found)
+        schedule, rgb = read_stored(data, PAPER, 64)
+        assert rgb.shape[:2] == PAPER.image_size(schedule)
         if size[0] == size[1]:
-            assert found == SQUARE.first(4)  # the default of sampling
+            assert schedule == SQUARE.first(4)  # Sampling uses this schedule by default.

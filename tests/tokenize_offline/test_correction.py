@@ -23,7 +23,7 @@ def noisy(batch: int = 3) -> tuple[Quantizer, torch.Tensor, list[str]]:
     )
 
 
-def test_rate_zero_is_the_plain_encoding() -> None:
+def test_a_noise_rate_of_zero_gives_the_plain_encoding() -> None:
     q, features, ids = noisy()
     encoded = encode(q, features, GRIDS, ids, Correction(rate=0))
     plain = q.encode(features, GRIDS).numpy()
@@ -32,16 +32,17 @@ def test_rate_zero_is_the_plain_encoding() -> None:
     assert not encoded.sampled.any()
 
 
-def test_sixty_percent_are_drawn_and_fewer_change() -> None:
+def test_the_rate_is_the_share_of_sampled_codes_and_fewer_codes_change() -> None:
     q, features, ids = noisy(8)
     encoded = encode(q, features, GRIDS, ids, Correction(rate=0.6, top_k=4, temperature=1.0))
     assert encoded.sampled.mean() == pytest.approx(0.6, abs=0.02)
     flipped = encoded.input_codes != encoded.target_codes
     assert not (flipped & ~encoded.sampled).any()
+    # A sampled code may still be the nearest code.
     assert 0.2 < flipped.mean() < encoded.sampled.mean()
 
 
-def test_draws_follow_the_softmax_of_distances() -> None:
+def test_sampled_codes_follow_the_softmax_of_their_distances() -> None:
     q, _, _ = noisy()
     features = torch.randn(1, 10, 1, 1).expand(4_000, -1, -1, -1)
     grids = ((1, 1),)
@@ -54,13 +55,13 @@ def test_draws_follow_the_softmax_of_distances() -> None:
     assert shares == pytest.approx(expected.tolist(), abs=0.03)
 
 
-def test_noise_belongs_to_the_image_not_to_its_batch() -> None:
+def test_the_noise_of_an_image_does_not_depend_on_its_position_in_the_batch() -> None:
     q, features, ids = noisy()
-    together = encode(q, features, GRIDS, ids, Correction(seed=7))
+    in_order = encode(q, features, GRIDS, ids, Correction(seed=7))
     order = [2, 0, 1]
     shuffled = encode(q, features[order], GRIDS, [ids[i] for i in order], Correction(seed=7))
-    assert np.array_equal(together.input_codes[order], shuffled.input_codes)
-    assert np.array_equal(together.target_codes[order], shuffled.target_codes)
+    assert np.array_equal(in_order.input_codes[order], shuffled.input_codes)
+    assert np.array_equal(in_order.target_codes[order], shuffled.target_codes)
 
 
 def test_noise_depends_on_id_seed_and_noise_variant() -> None:
@@ -77,38 +78,42 @@ def test_noise_depends_on_id_seed_and_noise_variant() -> None:
     assert streams[0].max() < 1
 
 
-def test_later_targets_answer_the_noise() -> None:
+def test_noise_changes_the_targets_of_later_scales() -> None:
     q, features, ids = noisy()
     plain = q.encode(features, GRIDS).numpy()
     targets = encode(q, features, GRIDS, ids, Correction(temperature=1.0)).target_codes
-    assert np.array_equal(targets[:, 0], plain[:, 0])  # nothing was wrong before the first scale
+    # No noise precedes the first scale.
+    assert np.array_equal(targets[:, 0], plain[:, 0])
+    # The last scale has 16 x 16 = 256 codes.
     assert (targets[:, -256:] != plain[:, -256:]).mean() > 0.2
 
 
 @pytest.mark.parametrize("repair", [True, False])
-def test_streams_are_those_of_the_paper_written_out(repair: bool) -> None:
+def test_the_codes_equal_those_of_a_plain_implementation_of_the_paper(repair: bool) -> None:
     """Compare token by token. Without correction, the targets equal plain encoding."""
     q, features, ids = noisy(1)
     correction = Correction(rate=0.6, top_k=3, temperature=0.3)
-    share, place = uniforms(ids[0], correction, sum(h * w for h, w in GRIDS))
+    sampling_draws, choice_draws = uniforms(ids[0], correction, sum(h * w for h, w in GRIDS))
     residual = features.clone()
     inputs: list[int] = []
     targets: list[int] = []
     for scale, grid in enumerate(GRIDS):
         rows = F.adaptive_avg_pool2d(residual, grid).flatten(2).mT
         index, distance = q.nearest(rows, scale, 3)
-        taken = []
-        for near, weights in zip(
+        subtracted_codes = []
+        for candidates, weights in zip(
             index[0], torch.softmax(-distance[0].double() / 0.3, 1), strict=True
         ):
             token = len(inputs)
-            drawn = 0
-            if share[token] < 0.6:
-                drawn = int((weights.cumsum(0) <= place[token]).sum())
-            inputs.append(int(near[drawn]))
-            targets.append(int(near[0]))
-            taken.append(inputs[-1] if repair else targets[-1])
-        residual = residual - q.codebook.upsample(torch.tensor([taken]), scale, GRIDS).detach()
+            choice = 0
+            if sampling_draws[token] < 0.6:
+                choice = int((weights.cumsum(0) <= choice_draws[token]).sum())
+            inputs.append(int(candidates[choice]))
+            targets.append(int(candidates[0]))
+            subtracted_codes.append(inputs[-1] if repair else targets[-1])
+        residual = (
+            residual - q.codebook.upsample(torch.tensor([subtracted_codes]), scale, GRIDS).detach()
+        )
     encoded = encode(q, features, GRIDS, ids, correction)
     if repair:
         assert encoded.input_codes[0].tolist() == inputs

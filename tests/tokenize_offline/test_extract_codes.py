@@ -67,11 +67,12 @@ def test_documents_become_token_rows(
         [image_segment(sample_images[1]), words("a cat")],
         [image_segment(sample_images[2], role="condition"), words("what is it?", loss=False)],
     )
-    out = operator(batch)
-    assert out["error"].null_count == 3
-    assert out["doc_id"].to_pylist() == ["d0", "d1", "d2"]
-    rows = out.to_pylist()
+    tokens = operator(batch)
+    assert tokens["error"].null_count == 3
+    assert tokens["doc_id"].to_pylist() == ["d0", "d1", "d2"]
+    rows = tokens.to_pylist()
     vocabulary = layout.Vocabulary(operator.metadata["num_codes"])
+    # The stored counts equal the counts of the sequence's layout.
     for row in rows:
         segments = [
             layout.Text(np.array(s["text_ids"]), s["loss"])
@@ -101,33 +102,37 @@ def test_documents_become_token_rows(
 def test_images_between_messages_keep_their_codes(
     operator: ExtractCodes, sample_images: list[NamedImage]
 ) -> None:
-    """Messages become more or fewer segments than they were: images stay with their own."""
-    shown = image_segment(sample_images[0], role="condition", loss=False)
-    asked = words("look", loss=False)
+    """Images keep their codes, although the chat template splits and merges text segments."""
+    image = image_segment(sample_images[0], role="condition", loss=False)
+    question = words("look", loss=False)
     answer = words("a cat", loss=True) | {"role": "assistant"}
-    turns = [asked | {"role": "system"}, asked | {"role": "user"}]
-    [row] = operator(table([*turns, shown, answer, shown, *turns, answer])).to_pylist()
+    turns = [question | {"role": "system"}, question | {"role": "user"}]
+    [row] = operator(table([*turns, image, answer, image, *turns, answer])).to_pylist()
     assert row["error"] is None
+    # "t" is a text and "i" an image. "+" marks a segment with loss, and "-" one without.
     kinds = [segment["kind"][0] + "-+"[segment["loss"]] for segment in row["segments"]]
     assert kinds == ["t-", "i-", "t-", "t+", "t-", "i-", "t-", "t+", "t-"]
-    alone = operator(table([shown, words("a cat")])).to_pylist()[0]["segments"][0]
+    reference_image = operator(table([image, words("a cat")])).to_pylist()[0]["segments"][0]
     for segment in row["segments"]:
         if segment["kind"] == "image":
-            assert segment["input_codes"] == alone["input_codes"]
+            assert segment["input_codes"] == reference_image["input_codes"]
         else:
             assert segment["input_codes"] is None
+    # Each of the two answers has a loss on its tokens and on the end of its turn.
     assert row["num_loss"] == 2 * (len(text.load().encode("a cat")) + 1)
 
 
-def test_frames_of_one_clip_draw_noise_of_their_own(
+def test_a_repeated_frame_of_a_document_gets_different_noise(
     operator: ExtractCodes, sample_images: list[NamedImage]
 ) -> None:
     frame = image_segment(sample_images[0])
-    once, twice = operator(table([words("a"), frame], [frame, words("then"), frame])).to_pylist()
-    alone = once["segments"][1]
-    first, _, second, _ = twice["segments"]
-    assert first["input_codes"] == alone["input_codes"]
-    assert second["input_codes"] != alone["input_codes"]
+    one_frame_row, two_frame_row = operator(
+        table([words("a"), frame], [frame, words("then"), frame])
+    ).to_pylist()
+    single_frame = one_frame_row["segments"][1]
+    first, _, second, _ = two_frame_row["segments"]
+    assert first["input_codes"] == single_frame["input_codes"]
+    assert second["input_codes"] != single_frame["input_codes"]
 
 
 @pytest.mark.integration
@@ -136,38 +141,41 @@ def test_rows_do_not_depend_on_their_neighbours(
     sample_images: list[NamedImage], batch_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Images of many schedules and both roles get the same codes in a batch as alone."""
-    monkeypatch.setattr(
-        extract_codes, "_max_waiting_images", lambda _: 8
-    )  # fewer than the batch has
+    # The limit is below the 20 images of the batch.
+    monkeypatch.setattr(extract_codes, "_max_waiting_images", lambda _: 8)
     operator = ExtractCodes(batch_rows=batch_rows)
-    turned = [NamedImage(f"{p.name} turned", np.rot90(p.rgb).copy()) for p in sample_images]
+    rotated = [NamedImage(f"{p.name} turned", np.rot90(p.rgb).copy()) for p in sample_images]
     documents = [
         [image_segment(photo, role=role, loss=role == "target"), words(photo.name)]
-        for photo in [*sample_images, *turned]
+        for photo in [*sample_images, *rotated]
         for role in ("target", "condition")
     ]
-    alone = [operator(table(document)).to_pylist()[0]["segments"] for document in documents]
+    separate_segments = [
+        operator(table(document)).to_pylist()[0]["segments"] for document in documents
+    ]
     order = np.random.default_rng(batch_rows).permutation(len(documents))
-    together = operator(table(*(documents[i] for i in order))).to_pylist()
-    for place, i in enumerate(order):
-        assert together[place]["segments"] == alone[i]
+    batch_results = operator(table(*(documents[i] for i in order))).to_pylist()
+    for position, i in enumerate(order):
+        assert batch_results[position]["segments"] == separate_segments[i]
 
 
-def test_another_batch_size_changes_next_to_no_code(
+def test_another_batch_size_changes_almost_no_code(
     operator: ExtractCodes, sample_images: list[NamedImage]
 ) -> None:
     batch = table([image_segment(photo) for photo in sample_images])
-    [one], [three] = (ExtractCodes(batch_rows=rows)(batch).to_pylist() for rows in (1, 3))
+    [row_batch_1], [row_batch_3] = (
+        ExtractCodes(batch_rows=rows)(batch).to_pylist() for rows in (1, 3)
+    )
     pairs = [
         (np.array(a[name]), np.array(b[name]))
-        for a, b in zip(one["segments"], three["segments"], strict=True)
+        for a, b in zip(row_batch_1["segments"], row_batch_3["segments"], strict=True)
         for name in ("input_codes", "target_codes")
         if a["kind"] == "image"
     ]
     assert np.mean(np.concatenate([a != b for a, b in pairs])) < 0.002
 
 
-def test_nothing_is_drawn_for_a_condition(
+def test_a_condition_image_gets_no_noise_unless_condition_rate_is_set(
     operator: ExtractCodes, tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
     photo = sample_images[1]
@@ -175,34 +183,35 @@ def test_nothing_is_drawn_for_a_condition(
     [row] = operator(table(segments)).to_pylist()
     rgb = pixels.decode(segments[0]["image"]).rgb
     schedule = nearest_row(*rgb.shape[:2]).at(256)
-    plain, drawn = (
+    plain, noisy = (
         extract(tokenizer, [rgb], [photo.name], schedule, Correction(rate=rate))
         for rate in (0.0, 0.6)
     )
-    for segment, encoded in zip(row["segments"], (plain, drawn, plain), strict=False):
+    for segment, encoded in zip(row["segments"], (plain, noisy, plain), strict=False):
         assert segment["input_codes"] == encoded.input_codes[0].tolist()
         assert segment["target_codes"] == encoded.target_codes[0].tolist()
     assert row["segments"][0]["input_codes"] == row["segments"][0]["target_codes"]
+    # Level 256 has 12 scales.
     assert row["segments"][0]["sampled"] == row["segments"][0]["flipped"] == [0] * 12
     [row] = ExtractCodes(condition_rate=0.6)(table(segments)).to_pylist()
-    assert row["segments"][0]["input_codes"] == drawn.input_codes[0].tolist()
+    assert row["segments"][0]["input_codes"] == noisy.input_codes[0].tolist()
 
 
 @pytest.mark.parametrize("level", [256, 512])
-def test_counts_per_scale_are_those_of_the_codes(
+def test_sampled_and_flipped_counts_per_scale_match_the_codes(
     sample_images: list[NamedImage], level: int
 ) -> None:
     operator = ExtractCodes(level=level, condition_rate=0.3)
     rows = operator(
         table(
             *(
-                [image_segment(p, level, role=r)]
-                for p in sample_images
-                for r in ("target", "condition")
+                [image_segment(photo, level, role=role)]
+                for photo in sample_images
+                for role in ("target", "condition")
             )
         )
     ).to_pylist()
-    drawn: dict[str, float] = {"target": 0.0, "condition": 0.0}
+    sampled_shares: dict[str, float] = {"target": 0.0, "condition": 0.0}
     for row in rows:
         image, end = row["segments"]
         assert end["sampled"] is end["flipped"] is None
@@ -217,16 +226,17 @@ def test_counts_per_scale_are_those_of_the_codes(
             assert flipped <= sampled <= height * width
             start = stop
         assert start == len(changed)
-        drawn[image["role"]] += sum(image["sampled"]) / start / len(sample_images)
-    assert drawn == pytest.approx({"target": 0.6, "condition": 0.3}, abs=0.03)
+        sampled_shares[image["role"]] += sum(image["sampled"]) / start / len(sample_images)
+    # Targets have the default `rate` of 0.6.
+    assert sampled_shares == pytest.approx({"target": 0.6, "condition": 0.3}, abs=0.03)
 
 
 @pytest.mark.integration
-def test_a_wide_codebook_goes_through_packs_to_the_vocabulary(
+def test_codes_above_16_bits_survive_packing_and_layout(
     tmp_path: Path, sample_images: list[NamedImage]
 ) -> None:
     torch.manual_seed(0)
-    small = TokenizerSettings(
+    settings = TokenizerSettings(
         num_codes=70_000,
         semantic_dim=2,
         pixel_dim=3,
@@ -236,67 +246,69 @@ def test_a_wide_codebook_goes_through_packs_to_the_vocabulary(
         teacher_dim=4,
     )
     path = tmp_path / "wide.safetensors"
-    checkpoint.save(Tokenizer(small), path)
+    checkpoint.save(Tokenizer(settings), path)
     operator = ExtractCodes(tokenizer=Nextscale(weights=str(path)))
     # The random network uses few codes, and noise over many candidates reaches more of them.
-    spread = replace(operator, top_k=512, temperature=1e6)
-    out = spread(table([image_segment(sample_images[0])]))
-    codes = np.array(out.to_pylist()[0]["segments"][0]["input_codes"])
+    noisy_operator = replace(operator, top_k=512, temperature=1e6)
+    tokens = noisy_operator(table([image_segment(sample_images[0])]))
+    codes = np.array(tokens.to_pylist()[0]["segments"][0]["input_codes"])
     assert codes.max() > 65_535
-    documents = members.documents_from_tokens(out)
+    documents = members.documents_from_tokens(tokens)
     num_codes = operator.metadata["num_codes"]
-    [back] = members.decode_documents(members.encode_documents(documents, num_codes))
-    laid = layout.layout([back.segments], layout.Vocabulary(num_codes))
-    assert np.array_equal(laid.input_codes, codes)
+    [decoded_document] = members.decode_documents(members.encode_documents(documents, num_codes))
+    sequence = layout.layout([decoded_document.segments], layout.Vocabulary(num_codes))
+    assert np.array_equal(sequence.input_codes, codes)
     with pytest.raises(ValueError, match="the tokenizer has 65536"):
         members.encode_documents(documents, 65_536)
 
 
-def test_a_lower_level_reads_the_area_reduction(
+def test_a_lower_level_encodes_the_stored_image_reduced_by_area(
     operator: ExtractCodes, tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
     photo = sample_images[0]
     schedule, _ = resize_to_schedule(photo, 512)
     segment = image_segment(photo, 512)
     codes = operator(table([segment])).to_pylist()[0]["segments"][0]["input_codes"]
-    # The stored JPEG, not the original, is what is reduced.
+    # The operator reduces the stored JPEG, and not the original photo.
     rgb = reduce_by_area(pixels.decode(segment["image"]).rgb, 2)
     expected = extract(tokenizer, [rgb], [photo.name], schedule.first(12), Correction())
     assert codes == expected.input_codes[0].tolist()
 
 
-def test_bad_documents_fail_alone(operator: ExtractCodes, sample_images: list[NamedImage]) -> None:
-    good = image_segment(sample_images[0])
-    before = {"stage": "documents", "type": "corrupt", "message": "m"}
-    out = operator(
+def test_a_bad_document_does_not_fail_the_others(
+    operator: ExtractCodes, sample_images: list[NamedImage]
+) -> None:
+    valid_image = image_segment(sample_images[0])
+    earlier_error = {"stage": "documents", "type": "corrupt", "message": "m"}
+    rows = operator(
         table(
-            [good],
-            [good, image_segment(sample_images[0], image=b"not an image")],
+            [valid_image],
+            [valid_image, image_segment(sample_images[0], image=b"not an image")],
             [image_segment(sample_images[0], image=encode_jpeg(np.zeros((250, 250, 3), np.uint8)))],
             [image_segment(sample_images[0], role="other")],
             [],
             None,
-            errors={5: before},
+            errors={5: earlier_error},
         )
     ).to_pylist()
-    kinds = [row["error"] and row["error"]["type"] for row in out]
-    assert kinds == [None, "unknown_format", "wrong_size", "bad_segment", "empty", "corrupt"]
-    assert out[1]["error"]["stage"] == "codes"
-    assert out[5]["error"] == before
-    assert [row["segments"] is None for row in out] == [False] + [True] * 5
-    assert [row["num_tokens"] is None for row in out] == [False] + [True] * 5
+    error_types = [row["error"] and row["error"]["type"] for row in rows]
+    assert error_types == [None, "unknown_format", "wrong_size", "bad_segment", "empty", "corrupt"]
+    assert rows[1]["error"]["stage"] == "codes"
+    assert rows[5]["error"] == earlier_error
+    assert [row["segments"] is None for row in rows] == [False] + [True] * 5
+    assert [row["num_tokens"] is None for row in rows] == [False] + [True] * 5
 
 
-def test_nothing_is_upsampled(sample_images: list[NamedImage]) -> None:
-    out = ExtractCodes(level=512)(table([image_segment(sample_images[0], 256)])).to_pylist()[0]
-    assert out["error"]["type"] == "too_small_for_level"
+def test_an_image_that_is_too_small_for_the_level_fails(sample_images: list[NamedImage]) -> None:
+    row = ExtractCodes(level=512)(table([image_segment(sample_images[0], 256)])).to_pylist()[0]
+    assert row["error"]["type"] == "too_small_for_level"
 
 
-def test_an_empty_batch(operator: ExtractCodes) -> None:
-    out = operator(table())
-    assert out.num_rows == 0
-    assert set(operator.writes.names) <= set(out.column_names)
-    assert out.schema.field("segments").type == operator.writes.field("segments").type
+def test_an_empty_batch_gives_an_empty_table_with_all_columns(operator: ExtractCodes) -> None:
+    tokens = operator(table())
+    assert tokens.num_rows == 0
+    assert set(operator.writes.names) <= set(tokens.column_names)
+    assert tokens.schema.field("segments").type == operator.writes.field("segments").type
 
 
 def test_a_loaded_operator_is_pickled_without_its_weights(
@@ -307,7 +319,7 @@ def test_a_loaded_operator_is_pickled_without_its_weights(
     assert pickle.loads(pickle.dumps(operator)) == operator
 
 
-def test_identity_and_facts(operator: ExtractCodes) -> None:
+def test_metadata_and_identity_describe_the_tokenizers(operator: ExtractCodes) -> None:
     assert operator.metadata == {
         "tokenizer_id": operator.tokenizer_id,
         "vocabulary_id": operator.vocabulary_id,
@@ -330,13 +342,15 @@ def test_impossible_settings_are_rejected() -> None:
         ExtractCodes(condition_rate=-1.0)
     with pytest.raises(ConfigError, match="device is 'gpu'"):
         ExtractCodes(device="gpu")
+    # All ids must fit into int32, which leaves 2**31 - 2_147_480_000 - 2 ids for codes.
     with pytest.raises(ValueError, match="use 1 to 3646 with 2147480000 text ids"):
         _ = ExtractCodes(text_size=2_147_480_000).metadata
+    # The bundled text tokenizer has 151,665 ids.
     with pytest.raises(ConfigError, match="use 151665 or more"):
         ExtractCodes(text_size=1_000)(table([words("a")]))
 
 
-def test_the_output_does_not_depend_on_the_device() -> None:
+def test_the_fingerprint_includes_precision_and_noise_but_not_the_device() -> None:
     assert records.describe(ExtractCodes(device="cpu")) == records.describe(ExtractCodes())
     assert records.describe(ExtractCodes(precision="fp32")) != records.describe(ExtractCodes())
     assert records.describe(ExtractCodes(condition_rate=0.6)) != records.describe(ExtractCodes())

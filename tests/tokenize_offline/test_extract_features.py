@@ -71,9 +71,12 @@ def test_each_image_is_encoded_once(encoded):
     for name in "ab":
         add_image(name, None)
     write_recipe("image")
+    # The two images are encoded once for two variants, and not again for a third variant.
     assert pack(2) == 2
     assert pack(3) == 0
     add_image("c", None)
+    # Only the new image is encoded.
     assert pack(3) == 1
+    # Neither removing an image nor changing the noise encodes anything.
     assert main(["forget", "d.yaml", "--where", "key = 'a.png'"]) == 0
     assert pack(4, "tokenize.operator.rate=0.3") == 0

@@ -129,16 +129,21 @@ def test_photographs_need_little_padding(
     phase = token_phase(recipe_class, tmp_path)
     [operator] = phase.operators
     rows = documents(draw_grids(num_images // num_frames), num_frames)
+    # This call resets the counters.
     take_used()
     with simulate_gpu():
         for batch in split_batches(rows, phase.pool.device_rows):
             assert operator(batch)["error"].null_count == len(batch)
-    batches = operator.tokenizer.batches
-    used = take_used()
-    print(f"{sum(batches) / num_images:.2f} encoded images per image")
-    assert {*batches} == {8}  # so that codes do not depend on the other rows
-    assert sum(batches) <= 1.15 * num_images
-    assert (used["network_rows"], used["padded_rows"]) == (sum(batches), sum(batches) - num_images)
+    batch_sizes = operator.tokenizer.batches
+    usage = take_used()
+    print(f"{sum(batch_sizes) / num_images:.2f} encoded images per image")
+    # All batches have the same size, so that the codes do not depend on the other rows.
+    assert {*batch_sizes} == {8}
+    assert sum(batch_sizes) <= 1.15 * num_images
+    assert (usage["network_rows"], usage["padded_rows"]) == (
+        sum(batch_sizes),
+        sum(batch_sizes) - num_images,
+    )
 
 
 @pytest.mark.parametrize("level", [64, 256, 512, 1024])
@@ -174,6 +179,7 @@ def full_network(device):
 def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
     """It would take 20 ms or more in fp32, with batches of 16 among 64 documents."""
     network = create("meta")
+    # Tensors on the `meta` device have no values to copy, so `cpu` returns zeros.
     monkeypatch.setattr(torch.Tensor, "cpu", lambda x: torch.zeros(x.shape, dtype=x.dtype))
 
     def count(num_images):
@@ -183,25 +189,27 @@ def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
         return np.array([work.device_s, work.num_operations * LAUNCH_S]) * 1000
 
     # The quantizer runs once for up to 4 batches of the encoder.
-    one = count(8)
-    four = count(32)
-    encoder = (four - one) / 3
-    _, by_grid = np.unique(draw_grids(1024), axis=0, return_counts=True)
-    total = np.ceil(by_grid / 8).sum() * encoder + np.ceil(by_grid / 32).sum() * (one - encoder)
-    device_ms, launch_ms = total / 1024
+    one_batch_ms = count(8)
+    four_batches_ms = count(32)
+    encoder_ms = (four_batches_ms - one_batch_ms) / 3
+    _, images_per_grid = np.unique(draw_grids(1024), axis=0, return_counts=True)
+    total_ms = np.ceil(images_per_grid / 8).sum() * encoder_ms + np.ceil(
+        images_per_grid / 32
+    ).sum() * (one_batch_ms - encoder_ms)
+    device_ms, launch_ms = total_ms / 1024
     print(f"{device_ms:.2f} ms on the device, {launch_ms:.2f} ms to launch")
     assert max(device_ms, launch_ms) < 2
 
 
 @pytest.mark.parametrize("name", ["nextscale", "latent"])
-def test_only_codes_and_pixels_return_to_the_host_once(name):
+def test_encoding_and_decoding_each_copy_only_their_result_to_the_host(name):
     schedule = PAPER.nearest(1, 1, 64)
     images = np.random.default_rng(0).integers(0, 256, (3, 64, 64, 3), np.uint8)
     with simulate_gpu() as transfers:
         network = default_network("cuda", 32) if name == "latent" else checkpoint.load("", "cuda")
         transfers.num_waits = transfers.bytes_to_host = 0
         encoded = codes.extract(network, images, "abc", schedule, Correction(), 1)
-        # Inputs and targets of a group of 4 images, in int64
+        # The copy has the inputs and the targets of a group of 4 images, with 8 bytes per code.
         assert (transfers.num_waits, transfers.bytes_to_host) == (1, 2 * 4 * schedule.num_codes * 8)
         transfers.num_waits = transfers.bytes_to_host = 0
         codes.decode(network, encoded.input_codes, schedule)

@@ -19,14 +19,17 @@ def qwen() -> text.TextTokenizer:
 
 
 @pytest.mark.parametrize("sample", SAMPLES)
-def test_round_trip(qwen: text.TextTokenizer, sample: str) -> None:
+def test_text_decodes_unchanged_and_gets_no_special_tokens(
+    qwen: text.TextTokenizer, sample: str
+) -> None:
     ids = qwen.encode(sample)
     assert qwen.decode(ids) == sample
     assert max(ids) < qwen.end_of_text
 
 
 def test_ids_are_those_of_qwen(qwen: text.TextTokenizer) -> None:
-    assert qwen.encode("Hello world") == [9707, 1879]  # as published for Qwen2.5
+    # These ids are published for Qwen2.5.
+    assert qwen.encode("Hello world") == [9707, 1879]
     assert qwen.end_of_text == 151_643
     assert qwen.size == 151_665
     assert qwen.decode([151_645]) == "<|im_end|>"
@@ -36,7 +39,7 @@ def test_equal_text_in_other_unicode_forms_gives_equal_ids(qwen: text.TextTokeni
     assert qwen.encode("cafe\u0301") == qwen.encode("caf\u00e9")
 
 
-def test_digits_stand_alone(qwen: text.TextTokenizer) -> None:
+def test_each_digit_is_a_separate_token(qwen: text.TextTokenizer) -> None:
     assert len(qwen.encode("2025")) == 4
 
 
@@ -56,19 +59,20 @@ def build_folder(folder: Path) -> Path:
     return folder
 
 
-def test_a_transformers_folder(tmp_path: Path) -> None:
+def test_a_tokenizer_loads_from_a_transformers_folder(tmp_path: Path) -> None:
     source = str(build_folder(tmp_path))
     tokenizer = text.load(source)
     ids = tokenizer.encode(SAMPLES[2])
     assert tokenizer.decode(ids) == SAMPLES[2]
-    assert tokenizer.end_of_text not in ids  # a special token's name is only text
+    # The sample contains the name of the special token, which is encoded as plain text.
+    assert tokenizer.end_of_text not in ids
     assert tokenizer.end_of_text < tokenizer.size
-    before = text.identity(source)
+    identity_before = text.identity(source)
     (tmp_path / "tokenizer.json").write_text("{}")
-    assert text.identity(source) != before
+    assert text.identity(source) != identity_before
 
 
-def test_a_revision_of_a_hub_id(hub, tmp_path: Path) -> None:
+def test_a_hub_id_can_select_a_revision_and_downloads_no_weights(hub, tmp_path: Path) -> None:
     folder = build_folder(tmp_path / "words")
     (folder / "model.safetensors").write_bytes(b"large")
     for tag, rows in (("v1", 5_000), ("v2", 6_000)):

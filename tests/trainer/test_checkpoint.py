@@ -16,25 +16,31 @@ from tests.processes import run_code
 
 @pytest.mark.integration
 def test_a_damaged_checkpoint_is_reported(config):
-    short = replace(config, steps=2, checkpoint_every=1)
-    train(short)
+    short_run = replace(config, steps=2, checkpoint_every=1)
+    train(short_run)
     [*_, newest] = list_checkpoints(Path(config.output) / "checkpoints")
     message = "is damaged .*: remove it to resume from the previous checkpoint"
-    optimizer = next(newest.rglob("*optim_states.pt"))
-    whole = optimizer.read_bytes()
-    optimizer.write_bytes(whole[: len(whole) // 2])
+
+    # The optimizer's file is truncated.
+    optimizer_file = next(newest.rglob("*optim_states.pt"))
+    intact_bytes = optimizer_file.read_bytes()
+    optimizer_file.write_bytes(intact_bytes[: len(intact_bytes) // 2])
     with pytest.raises(ConfigError, match=message) as raised:
-        train(replace(short, steps=3))
+        train(replace(short_run, steps=3))
     assert "\n" not in str(raised.value)
+
+    # The state file is invalid or missing.
     for text in ("", "{}", "[]"):
         (newest / "state.json").write_text(text)
         with pytest.raises(ConfigError, match=message):
-            train(replace(short, steps=3))
+            train(replace(short_run, steps=3))
     (newest / "state.json").unlink()
     with pytest.raises(ConfigError, match=message):
-        train(replace(short, steps=3))
+        train(replace(short_run, steps=3))
+
+    # The run resumes once the damaged checkpoint is removed.
     shutil.rmtree(newest)
-    assert train(replace(short, steps=3)).last.step == 3
+    assert train(replace(short_run, steps=3)).last.step == 3
 
 
 @pytest.mark.parametrize(
@@ -54,9 +60,10 @@ def test_one_changed_weight_stops_a_resume_and_an_export(
     checkpoint = train(config).checkpoint
     values = weights_of(checkpoint)[name].flatten()
     [path] = checkpoint.rglob(file)
+    # The first value changes to the next larger float, which is the smallest possible change.
     changed = torch.cat([values[:1].nextafter(torch.tensor(9.0)), values[1:]])
-    old, new = (tensor.numpy().tobytes() for tensor in (values, changed))
-    path.write_bytes(path.read_bytes().replace(old, new))
+    old_bytes, new_bytes = (tensor.numpy().tobytes() for tensor in (values, changed))
+    path.write_bytes(path.read_bytes().replace(old_bytes, new_bytes))
     with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
         weights_of(checkpoint)
     with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
@@ -132,15 +139,16 @@ def uninterrupted(run_config, tmp_path_factory):
         pytest.param("in a file of DeepSpeed's", 2, marks=pytest.mark.integration),
     ],
 )
-def test_killed_and_resumed_equals_uninterrupted_bit_for_bit(
+def test_a_killed_and_resumed_run_equals_an_uninterrupted_run_bit_for_bit(
     uninterrupted, killed, log_of, tmp_path, moment, resumed_from
 ):
-    whole, expected = uninterrupted
-    config = replace(whole, output=str(tmp_path / "run"))
+    uninterrupted_config, expected = uninterrupted
+    config = replace(uninterrupted_config, output=str(tmp_path / "run"))
     killed(config, moment)
     checkpoints = Path(config.output) / "checkpoints"
     if moment == "after a step":
         assert [entry["step"] for entry in log_of(config)] == [1, 2, 3, 4, 5]
+        # This simulates a log line that was only partly written.
         with (Path(config.output) / "log.jsonl").open("a") as file:
             file.write('{"step": 6, "lo')
     elif resumed_from == 2:
@@ -150,22 +158,24 @@ def test_killed_and_resumed_equals_uninterrupted_bit_for_bit(
         }
     resumed = train(config)
     assert (resumed.resumed_from, expected.resumed_from) == (resumed_from, 0)
-    assert log_of(config, timed=False) == log_of(whole, timed=False)
+    assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
     assert_equal(resumed.checkpoint, expected.checkpoint)
     names = [path.name for path in sorted(checkpoints.iterdir())]
+    # By default, the two newest checkpoints are kept.
     assert names == ["step-00000008", "step-00000009"]
 
 
 def test_sigterm_ends_a_run_with_a_checkpoint(uninterrupted, log_of, tmp_path):
-    whole, expected = uninterrupted
-    config = replace(whole, output=str(tmp_path / "run"), checkpoint_every=100)
-    before = signal.getsignal(signal.SIGTERM)
+    uninterrupted_config, expected = uninterrupted
+    config = replace(uninterrupted_config, output=str(tmp_path / "run"), checkpoint_every=100)
+    previous_handler = signal.getsignal(signal.SIGTERM)
     with pytest.raises(KeyboardInterrupt):
         train(config, lambda entry, _: entry.step == 4 and signal.raise_signal(signal.SIGTERM))
-    assert signal.getsignal(signal.SIGTERM) is before
+    assert signal.getsignal(signal.SIGTERM) is previous_handler
     resumed = train(config)
+    # The signal arrives after step 4, and the run stops at the end of the next step.
     assert resumed.resumed_from == 5
-    assert log_of(config, timed=False) == log_of(whole, timed=False)
+    assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
     assert_equal(resumed.checkpoint, expected.checkpoint)
 
 
@@ -191,13 +201,16 @@ except KeyboardInterrupt as error:
 
 
 @pytest.mark.integration
-def test_sigterm_to_the_loader_workers_too_ends_a_run_with_a_checkpoint(
+def test_sigterm_to_the_whole_process_group_ends_a_run_with_a_checkpoint(
     uninterrupted, write_recipe, tmp_path
 ):
-    whole, expected = uninterrupted
-    config = replace(whole, output=str(tmp_path / "run"), checkpoint_every=100, reader_workers=2)
+    uninterrupted_config, expected = uninterrupted
+    config = replace(
+        uninterrupted_config, output=str(tmp_path / "run"), checkpoint_every=100, reader_workers=2
+    )
     run_code(SIGTERM_TO_ALL, write_recipe(config, tmp_path / "run.yaml"), exit_code=130)
     resumed = train(config)
+    # The signal arrives after step 4, and the run stops at the end of the next step.
     assert resumed.resumed_from == 5
     assert_equal(resumed.checkpoint, expected.checkpoint)
 
@@ -237,27 +250,30 @@ with process_group():
 def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, log_of, tmp_path):
     config = replace(config, micro_batches=1, checkpoint_every=100, verify_packs=False)
     output = run_code(OUTAGE, write_recipe(config, tmp_path / "run.yaml"), num_ranks=2)
+    # Both ranks print the error.
     assert output.count("(ConnectionError: no route). Step 3 has a checkpoint") == 2
-    whole = replace(config, output=config.output + "-whole")
-    assert log_of(config, timed=False) == log_of(whole, timed=False)
-    assert_equal(*(Path(run.output) / "checkpoints/step-00000006" for run in (config, whole)))
+    uninterrupted_config = replace(config, output=config.output + "-whole")
+    assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
+    assert_equal(
+        *(Path(run.output) / "checkpoints/step-00000006" for run in (config, uninterrupted_config))
+    )
 
 
 @pytest.mark.integration
 def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, log_of, tmp_path):
     """A run of two ranks resumes on one rank, which converts its checkpoint."""
-    two = replace(config, micro_batches=1)
-    run_code(KILLED, write_recipe(two, tmp_path / "two.yaml"), "never", num_ranks=2)
+    two_rank_config = replace(config, micro_batches=1)
+    run_code(KILLED, write_recipe(two_rank_config, tmp_path / "two.yaml"), "never", num_ranks=2)
     runs = [
-        replace(two, micro_batches=2, steps=8, output=str(tmp_path / name))
+        replace(two_rank_config, micro_batches=2, steps=8, output=str(tmp_path / name))
         for name in ("killed", "not")
     ]
     for run in runs:
-        shutil.copytree(two.output, run.output)
+        shutil.copytree(two_rank_config.output, run.output)
     killed(runs[0], "in a conversion")
     newest = list_checkpoints(Path(runs[0].output) / "checkpoints")[-1]
-    [begun] = newest.glob(".universal.*")
-    assert list(begun.rglob("fp32.pt"))
+    [partial_conversion] = newest.glob(".universal.*")
+    assert list(partial_conversion.rglob("fp32.pt"))
     assert not (newest / "universal").exists()
     resumed, expected = map(train, runs)
     assert (resumed.resumed_from, expected.resumed_from) == (6, 6)
@@ -270,12 +286,12 @@ def assert_equal(ours: Path, theirs: Path) -> None:
     names = sorted(path.name for path in (ours / "engine").glob("*.pt"))
     assert names == sorted(path.name for path in (theirs / "engine").glob("*.pt"))
     for name in names:
-        mine, other = (
+        our_tensors, their_tensors = (
             list(tensors(torch.load(folder / "engine" / name, weights_only=False)))
             for folder in (ours, theirs)
         )
-        assert mine
-        assert all(map(torch.equal, mine, other))
+        assert our_tensors
+        assert all(map(torch.equal, our_tensors, their_tensors))
 
 
 def tensors(tree):

@@ -29,7 +29,7 @@ TABLE = [
 ]
 
 
-def test_the_table_covers_all_pairs():
+def test_the_table_covers_all_pairs_of_setting_values():
     for first, second in combinations(Row._fields, 2):
         pairs = {(getattr(row, first), getattr(row, second)) for row in TABLE}
         assert pairs == set(product(VALUES[first], VALUES[second])), (first, second)

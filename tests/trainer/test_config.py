@@ -43,7 +43,7 @@ def test_a_recipe_section_becomes_a_config():
         ({"lerning_rate": 1.0}, "did you mean `learning_rate`"),
     ],
 )
-def test_impossible_values_name_key_value_and_remedy(wrong, message):
+def test_an_invalid_setting_is_reported_with_a_specific_message(wrong, message):
     with pytest.raises(ConfigError, match=message):
         build(TrainConfig, REQUIRED | wrong)
 

@@ -19,6 +19,7 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
     def draw(checkpoint):
         return {"samples/black": np.zeros((8, 8, 3), np.uint8)}
 
+    # Without its last checkpoint (step 6), the run resumes from step 4.
     shutil.rmtree(train(config, on_checkpoint=draw).checkpoint)
     assert train(replace(config, steps=5), on_checkpoint=draw).resumed_from == 4
     log = log_of(config)
@@ -42,6 +43,7 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
         for name in log[0][f"{label}s"]:
             losses = ((e["step"], e[f"{label}s"].get(name, {}).get("loss")) for e in log)
             assert curves[f"loss_by_{label}/{name}"] == curve(losses)
+    # The images of the packs have only four scales.
     assert "loss_by_scale/18" not in curves
     assert image_steps(config.output) == {"samples/black": [2, 4, 5]}
 
@@ -58,8 +60,9 @@ def test_samples_that_fail_do_not_end_a_run(config, monkeypatch):
     monkeypatch.setattr("nextscale.trainer.checkpoint.logger.warning", warnings.append)
     assert train(config, on_checkpoint=draw).steps == 6
     assert "step 2 has no samples (OutOfMemoryError: out of memory)" in warnings[0]
+    # Sampling fails at the checkpoints of steps 2 and 4.
     assert image_steps(config.output) == {"samples/black": [6]}
 
 
-def test_selecting_wandb_keeps_the_models_of_a_comparison(config):
+def test_wandb_project_does_not_change_the_fingerprint_of_a_config(config):
     assert canonical(replace(config, wandb_project="photos")) == canonical(config)

@@ -34,12 +34,13 @@ def test_the_loaded_model_gives_the_loss_of_the_next_step(config, tmp_path, zero
     export(result.checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
     packs = open_packs(config.packs)
+    # Each step reads one pack, so the third step reads pack 2.
     sequence = layout(read_pack(packs, 2).segments, packs.metadata.vocabulary)
     pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
     with torch.inference_mode():
         loss = float(model(pack).loss / pack.weights.sum())
-    third = train(replace(config, steps=3)).last
-    assert loss == pytest.approx(third.loss, rel=1e-5)
+    third_step = train(replace(config, steps=3)).last
+    assert loss == pytest.approx(third_step.loss, rel=1e-5)
 
 
 def test_the_config_describes_the_model(exported):
@@ -49,6 +50,7 @@ def test_the_config_describes_the_model(exported):
         "text-a",
         2,
     )
+    # The packs have 40 codes and 30 text ids, and the default `code_dim` is 40.
     assert (metadata.num_codes, metadata.text_vocab_size, metadata.code_dim) == (40, 30, 40)
     assert metadata.model.num_layers == 2
     assert json.loads((exported / "config.json").read_text())["model_type"] == "nextscale"
@@ -63,26 +65,35 @@ def test_weights_are_stored_in_bf16_unless_asked_otherwise(config, tmp_path):
 def test_a_large_model_is_split_into_several_files(config, tmp_path, monkeypatch):
     checkpoint = train(replace(config, steps=1, zero_stage=3)).checkpoint
     export(checkpoint, tmp_path / "one")
-    small = partial(huggingface_hub.split_torch_state_dict_into_shards, max_shard_size=20_000)
-    monkeypatch.setattr(huggingface_hub, "split_torch_state_dict_into_shards", small)
+    split_into_small_files = partial(
+        huggingface_hub.split_torch_state_dict_into_shards, max_shard_size=20_000
+    )
+    monkeypatch.setattr(
+        huggingface_hub, "split_torch_state_dict_into_shards", split_into_small_files
+    )
     (tmp_path / "many").mkdir()
     (tmp_path / "many/model-00099-of-00099.safetensors").write_bytes(
         b"of an export that was killed"
     )
-    with pytest.raises(ConfigError, match="already contains model"):  # it may be the user's
+    # An existing file of weights is not overwritten, because it may be the user's.
+    with pytest.raises(ConfigError, match="already contains model"):
         export(checkpoint, tmp_path / "many")
+    # This marker shows that the file belongs to an interrupted export.
     (tmp_path / "many/.config.json.writing").touch()
     export(checkpoint, tmp_path / "many")
     index = json.loads((tmp_path / "many/model.safetensors.index.json").read_text())
     files = {path.name for path in (tmp_path / "many").glob("*.safetensors")}
     assert set(index["weight_map"].values()) == files
     assert len(files) > 3
-    one, many = (load_model(tmp_path / name).state_dict() for name in ("one", "many"))
-    assert index["weight_map"].keys() == one.keys() == many.keys()
-    assert all(torch.equal(one[name], many[name]) for name in one)
+    unsplit_weights, split_weights = (
+        load_model(tmp_path / name).state_dict() for name in ("one", "many")
+    )
+    assert index["weight_map"].keys() == unsplit_weights.keys() == split_weights.keys()
+    assert all(torch.equal(unsplit_weights[name], split_weights[name]) for name in unsplit_weights)
 
 
 def test_wrong_folders_and_weights_are_reported(exported, tmp_path):
+    # An export needs a checkpoint, and suggests the newest checkpoint in the folder.
     with pytest.raises(ConfigError, match="is not a checkpoint: use a folder step-"):
         export(tmp_path, tmp_path / "model")
     for step in ("run/checkpoints/step-00000009", "run/checkpoints/step-00000010"):
@@ -90,6 +101,8 @@ def test_wrong_folders_and_weights_are_reported(exported, tmp_path):
         (tmp_path / step / "state.json").touch()
     with pytest.raises(ConfigError, match=r"is not a checkpoint: use .*step-00000010"):
         export(tmp_path, tmp_path / "model")
+
+    # Loading needs the `config.json` of an exported model.
     message = r"not readable .*: use a folder of `nextscale model export`"
     with pytest.raises(ConfigError, match=message):
         load_model(tmp_path)
@@ -99,6 +112,8 @@ def test_wrong_folders_and_weights_are_reported(exported, tmp_path):
     (tmp_path / "config.json").write_text("{")
     with pytest.raises(ConfigError, match="is not readable"):
         load_model(tmp_path)
+
+    # Loading needs readable weights that match the config.
     (tmp_path / "config.json").write_bytes((exported / "config.json").read_bytes())
     with pytest.raises(ConfigError, match=r"has no \.safetensors"):
         load_model(tmp_path)
@@ -141,8 +156,11 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     assert lines[0].startswith("restrict_text_vocabulary: the model has only the 10 of 30 text ids")
     export(result.checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
+    # The rows are 10 used text ids, one for all unused ids, <boi> and <eoi>, and 40 codes.
     assert model.lm_head.weight.shape == (10 + 1 + 2 + 40, 48)
     assert model.row_of_id[8:33].tolist() == [8, 9, *[10] * 20, 11, 12, 13]
+
+    # The learning rate is tiny, so the exported model still has the loss of the first step.
     packs = open_packs(config.packs)
     totals = torch.zeros(2)
     for number in (0, 1):
@@ -154,38 +172,46 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
         totals += torch.stack([(losses * pack.weights).sum(), pack.weights.sum()])
     assert result.last.loss == pytest.approx(float(totals[0] / totals[1]), rel=1e-5)
 
-    full = replace(config, steps=1, initialise_from=str(tmp_path / "model"))
-    assert train(replace(full, output=str(tmp_path / "full"))).last.loss > result.last.loss
+    # With the full vocabulary, more ids compete in the softmax, so the loss is higher.
+    full_vocabulary_run = replace(config, steps=1, initialise_from=str(tmp_path / "model"))
+    assert (
+        train(replace(full_vocabulary_run, output=str(tmp_path / "full"))).last.loss
+        > result.last.loss
+    )
 
+    # A run resumes exactly, but only with the same setting.
     resumed = train(replace(restricted, steps=2))
-    whole = train(replace(restricted, steps=2, output=str(tmp_path / "whole")))
+    uninterrupted = train(replace(restricted, steps=2, output=str(tmp_path / "whole")))
     assert resumed.resumed_from == 1
-    assert resumed.last.loss == whole.last.loss
+    assert resumed.last.loss == uninterrupted.last.loss
     with pytest.raises(ConfigError, match="has restrict_text_vocabulary True, this run has False"):
         train(replace(restricted, steps=3, restrict_text_vocabulary=False))
 
 
-def test_the_next_stage_starts_where_the_exported_one_ended(config, exported, tmp_path):
+def test_a_run_starts_from_an_exported_model_with_the_same_shape_and_tokenizer(
+    config, exported, tmp_path
+):
     packs = open_packs(config.packs)
-    start = replace(config, initialise_from=str(exported), output=str(tmp_path / "next"))
-    # of the first step, before anything has moved: both of its packs
-    last = replace(start, steps=1, learning_rate=1e-12)
+    next_stage = replace(config, initialise_from=str(exported), output=str(tmp_path / "next"))
+    # The first step has the loss of the exported model on the first two packs.
+    one_step_run = replace(next_stage, steps=1, learning_rate=1e-12)
     model = load_model(exported)
     totals = []
-    for place in (0, 1):
-        sequence = layout(read_pack(packs, place).segments, packs.metadata.vocabulary)
+    for number in (0, 1):
+        sequence = layout(read_pack(packs, number).segments, packs.metadata.vocabulary)
         pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
         with torch.inference_mode():
             totals.append((float(model(pack).loss), float(pack.weights.sum())))
     loss, weight = (sum(column) for column in zip(*totals, strict=True))
-    assert train(last).last.loss == pytest.approx(loss / weight, rel=1e-5)
+    assert train(one_step_run).last.loss == pytest.approx(loss / weight, rel=1e-5)
 
-    other = replace(start, output=str(tmp_path / "other"))
+    # Another shape or tokenizer is rejected.
+    other_run = replace(next_stage, output=str(tmp_path / "other"))
     with pytest.raises(ConfigError, match=r"num_layers is 3, but .* has 2: remove the setting"):
-        train(replace(other, model=replace(config.model, num_layers=3)))
+        train(replace(other_run, model=replace(config.model, num_layers=3)))
     with pytest.raises(ConfigError, match="has code_dim 40, this run has 6"):
-        train(replace(other, code_dim=6))
+        train(replace(other_run, code_dim=6))
     path = tmp_path / "packs/packs.json"
     path.write_text(path.read_text().replace("tokenizer-a", "tokenizer-b"))
     with pytest.raises(ConfigError, match="tokenizer tokenizer-a, the packs have tokenizer-b"):
-        train(other)
+        train(other_run)

@@ -20,7 +20,7 @@ from tests.trainer.test_train import write_shards
 
 
 def damage(folder: str, pack: int) -> None:
-    """Turn one bit in the middle of a pack; no file changes its length."""
+    """Flip one bit in the middle of a pack, without changing the length of its shard."""
     row = open_packs(folder).index.slice(pack, 1).to_pylist()[0]
     with (Path(folder) / row["shard"]).open("r+b") as file:
         file.seek(row["offset"] + row["length"] // 2)
@@ -29,7 +29,7 @@ def damage(folder: str, pack: int) -> None:
         file.write(bytes([byte ^ 1]))
 
 
-def test_shards_that_are_cut_or_missing_stop_before_the_first_step(config):
+def test_a_truncated_or_missing_shard_stops_the_run_before_the_first_step(config):
     shard = Path(config.packs) / shard_name(0)
     data = shard.read_bytes()
     shard.write_bytes(data[:-5000])
@@ -41,7 +41,7 @@ def test_shards_that_are_cut_or_missing_stop_before_the_first_step(config):
     assert not Path(config.output).exists()
 
 
-def test_a_damaged_pack_stops_before_the_first_step(config):
+def test_a_damaged_pack_stops_the_run_before_the_first_step(config):
     damage(config.packs, 5)
     with pytest.raises(PackError, match=r"pack 5: the checksum differs.*: pack again$"):
         train(config)
@@ -49,6 +49,7 @@ def test_a_damaged_pack_stops_before_the_first_step(config):
 
 
 def test_without_verification_a_damaged_pack_stops_its_step(config, log_of):
+    # A step has two packs, so pack 3 belongs to step 2.
     damage(config.packs, 3)
     with pytest.raises(PackError, match="pack 3: the checksum differs"):
         train(replace(config, verify_packs=False))
@@ -64,6 +65,7 @@ def test_only_packs_that_the_run_will_read_are_checked(config, consumed, steps, 
     packs = open_packs(config.packs)
     damage(config.packs, 1)
     damage(config.packs, 4)
+    # `found` is the damaged pack that the check must report, or None.
     expected = pytest.raises(PackError, match=f"pack {found}:") if found else nullcontext()
     with process_group() as ranks, expected:
         check_packs(PackStream(packs, micro_steps=2, packs_consumed=consumed), ranks, steps)
@@ -72,9 +74,11 @@ def test_only_packs_that_the_run_will_read_are_checked(config, consumed, steps, 
 def test_the_check_follows_the_order_of_the_seed_and_of_later_epochs(config):
     """A step has four of the six packs."""
     config = replace(config, micro_batches=4, seed=1, steps=1)
-    read = {pack.index for pack in PackStream(open_packs(config.packs), micro_steps=4, seed=1)}
-    assert read != {0, 1, 2, 3}
-    for skipped in set(range(6)) - read:
+    first_step_packs = {
+        pack.index for pack in PackStream(open_packs(config.packs), micro_steps=4, seed=1)
+    }
+    assert first_step_packs != {0, 1, 2, 3}
+    for skipped in set(range(6)) - first_step_packs:
         damage(config.packs, skipped)
     train(config)
     with pytest.raises(PackError, match="pack again"):
@@ -102,7 +106,8 @@ def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monke
     monkeypatch.setattr(pack_files, "_fetch", lambda *a: reads.append(a[1]) or fetch(*a))
     train(replace(config, steps=2))
     appended, _longest, *others = reads
-    assert (appended, others) == (6, [2, 3, *range(7)])  # the step, and its validation
+    # The run checks the appended pack 6. Step 2 reads packs 2 and 3, and validation reads all.
+    assert (appended, others) == (6, [2, 3, *range(7)])
 
 
 @pytest.mark.parametrize(
@@ -110,7 +115,7 @@ def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monke
     [("num_codes", r"has codes from 0 to 9, but its vocabulary is 0\.\.4"),
      ("text_vocab_size", r"has text ids from \d to \d, but its vocabulary is 0\.\.4")],
 )  # fmt: skip
-def test_ids_beyond_the_vocabulary_stop_before_the_first_step(config, fact, message):
+def test_ids_beyond_the_vocabulary_stop_the_run_before_the_first_step(config, fact, message):
     path = Path(config.packs) / "packs.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {fact: 5}))
     with pytest.raises(PackError, match=rf"pack \d {message}"):
@@ -122,7 +127,7 @@ def test_ids_beyond_the_vocabulary_stop_before_the_first_step(config, fact, mess
 
 
 @pytest.mark.integration
-def test_all_ranks_stop_with_the_same_line(config, write_recipe, tmp_path):
+def test_all_ranks_stop_with_the_same_error_message(config, write_recipe, tmp_path):
     """The second rank reads the damaged pack, and both ranks report it."""
     damage(config.packs, 3)
     recipe = write_recipe(replace(config, micro_batches=1), tmp_path / "recipe.yaml")

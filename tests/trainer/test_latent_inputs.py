@@ -24,22 +24,27 @@ CALIBRATION = read_calibration(bundled_calibration(32))
 @pytest.mark.nightly
 def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_packs, tmp_path):
     packs = write_packs(tmp_path / "bits", bitwise=True)
+    # The bitwise packs have 16 codes, which are 4 bits.
     four_bits = {count: vectors[:, :4].copy() for count, vectors in CALIBRATION.vectors.items()}
     calibration = replace(CALIBRATION, vectors=four_bits)
     codebook.write(packs / CODEBOOK, LatentCodebook.from_calibration(calibration), "tokenizer-a")
-    opened = open_packs(packs)
+    opened_packs = open_packs(packs)
     losses = []
     for stage in range(4):
-        own = replace(config, packs=str(packs), output=f"{tmp_path}/{stage}", zero_stage=stage)
-        checkpoint = train(own).checkpoint
+        stage_config = replace(
+            config, packs=str(packs), output=f"{tmp_path}/{stage}", zero_stage=stage
+        )
+        checkpoint = train(stage_config).checkpoint
         if stage:
+            # Without its last checkpoint (step 6), the run resumes from step 4.
             shutil.rmtree(checkpoint)
-            assert train(own).resumed_from == 4
-        export(checkpoint, folder := Path(own.output, "model"), torch.float32)
+            assert train(stage_config).resumed_from == 4
+        folder = Path(stage_config.output, "model")
+        export(checkpoint, folder, torch.float32)
         assert read_calibration(folder / CODEBOOK).identity == calibration.identity
         model = load_model(folder)
         pack = sequence_tensors(
-            layout(opened[0].segments, model.vocabulary), 0.0, model.config.image_inputs
+            layout(opened_packs[0].segments, model.vocabulary), 0.0, model.config.image_inputs
         )
         with torch.no_grad():
             losses.append(float(model(pack).loss))

@@ -25,7 +25,9 @@ sys.exit(cli.main())
 def test_the_tasks_of_srun_train_together(config, write_recipe, log_of, tmp_path):
     recipe = write_recipe(replace(config, micro_batches=1, steps=2), tmp_path / "run.yaml")
     output = run_code(AS_TASK_OF_SRUN, "train", recipe, num_ranks=2)
+    # In each step, each of the two ranks reads one pack.
     assert [entry["packs_consumed"] for entry in log_of(config)] == [2, 4]
+    # Only one rank prints the next command.
     assert output.count("model export") == 1
 
 
@@ -58,6 +60,7 @@ def test_a_rank_that_hangs_ends_the_run_but_slow_samples_do_not(
     recipe = write_recipe(config, tmp_path / "run.yaml")
     output = run_code(SLOW_THEN_HANGING, recipe, num_ranks=2, exit_code=1)
     assert "a rank hangs: a step has not ended after" in output
+    # The run survives the slow samples of step 4, and hangs after step 5.
     assert len(log_of(config)) == 5
 
 

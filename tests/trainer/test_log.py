@@ -29,7 +29,8 @@ def _entry():
     )
     pack = sequence_tensors(sequence, 1.0, labels=[("t2i", "photos")])
     scale = pack.target_scale
-    # text costs 1 and is right, the 1 x 1 code costs 2 and is wrong, scale 2 costs 4, half right
+    # Text has loss 1 and is predicted correctly. Scale 1 has loss 2 and is predicted wrongly.
+    # Scale 2 has loss 4, and half of its codes are predicted correctly.
     cost = torch.tensor([1.0, 2.0, 4.0])[scale]
     correct = (scale == 0) | ((scale == 2) & (torch.arange(len(scale)) % 2 == 0))
     totals = log.StepTotals(ALONE.device, [])
@@ -53,15 +54,17 @@ def _log(totals, ranks=ALONE):
     )
 
 
-def test_losses_per_modality_and_scale():
+def test_the_log_has_the_losses_of_each_modality_and_scale():
     entry = _entry()
     assert entry.text_loss == 1.0
     assert entry.text_accuracy == 1.0
     assert entry.scale_losses == [2.0, 4.0] + [None] * 16
     assert entry.scale_accuracies[:2] == [0.0, 0.5]
-    # alpha 1: both scales weigh the same in all, 2.5 each of 5 codes; 3 text targets
+    # With alpha 1, both scales have the same total weight, so the vision loss is (2 + 4) / 2.
     assert entry.vision_loss == pytest.approx(3.0)
+    # A pack has 3 text targets and 5 codes.
     assert entry.loss == pytest.approx((3 * 1.0 + 5 * 3.0) / 8)
+    # The step takes 0.5 s for two packs, each with 3 text ids, <boi>, 4 cells and <eoi>.
     assert entry.num_tokens == 2 * 9
     assert entry.tokens_per_s == 36.0
 
@@ -78,6 +81,8 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
     for _ in range(2):
         totals.add(pack, TokenLoss(cost.sum(), cost, pack.loss_document == 1))
     entry = _log(totals)
+    # The documents have 3, 5, 2 and 0 targets with losses 1, 2 and 3, and are added twice.
+    # `GroupMetrics` contains the number of targets, the mean loss and the accuracy.
     assert entry.tasks == {
         "text": log.GroupMetrics(2 * (3 + 2), pytest.approx((3 * 1 + 2 * 3) / 5), 0.0),
         "t2i": log.GroupMetrics(2 * 5, 2.0, 1.0),
@@ -86,9 +91,11 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
         "web": log.GroupMetrics(2 * (3 + 5), pytest.approx((3 * 1 + 5 * 2) / 8), 5 / 8),
         "books": log.GroupMetrics(2 * 2, 3.0, 0.0),
     }
-    shares = entry.tasks.values()
-    whole = sum(share.loss * share.num_targets for share in shares)
-    assert entry.loss == pytest.approx(whole / sum(share.num_targets for share in shares))
+    task_metrics = entry.tasks.values()
+    loss_sum = sum(metrics.loss * metrics.num_targets for metrics in task_metrics)
+    assert entry.loss == pytest.approx(
+        loss_sum / sum(metrics.num_targets for metrics in task_metrics)
+    )
 
 
 def test_a_modality_that_is_absent_has_no_loss():
@@ -117,6 +124,7 @@ def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
         norm = torch.full((), 1.5, device="cuda")
         assert transfers.num_waits == 0
         assert totals.reduce(Ranks(0, 1, torch.device("cuda")), norm, True) == [1.5, 1]
+        # Each source has 5 documents with 2 targets, whose loss is the length of its name.
         assert totals.losses()["sources"]["aaa"] == log.GroupMetrics(10, 3.0, 1.0)
         assert totals.by_document[0].tolist() == [[2, 2 * len(name)] for _, name in labels * 5]
     assert transfers.num_waits == 1
@@ -125,7 +133,8 @@ def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
 
 def log_on_two_ranks():
     """Both ranks know other labels at first. Only steps with a new label may gather objects."""
-    steps = [  # the sources of each rank, and whether any of them is new
+    # Each step lists the sources of both ranks, and whether any of them is new.
+    steps = [
         (["bb", "a"], ["ccc", "bb"], True),
         (["ccc"], ["a", "a"], False),
         (["a"], ["dddd", "bb"], True),

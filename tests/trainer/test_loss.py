@@ -19,7 +19,8 @@ SQUARE = next(s for s in ROWS if s.ratio == 1)
     ("level", "first", "last"),
     [(256, 52.38, 0.3563), (512, 148.33, 0.2897), (1024, 344.12, 0.1930)],
 )
-def test_weights_at_alpha_09(level, first, last):
+def test_the_first_and_last_scale_have_the_known_weights_at_alpha_0_9(level, first, last):
+    """A weight is area^-0.9, scaled so that the mean over all codes is 1 (paper, equation 2)."""
     weights = scale_weights(SQUARE.grids[: NUM_SCALES[level]], 0.9)
     assert weights[0] == pytest.approx(first, abs=5e-3)
     assert weights[-1] == pytest.approx(last, abs=5e-5)
@@ -27,7 +28,7 @@ def test_weights_at_alpha_09(level, first, last):
 
 @pytest.mark.parametrize("alpha", [0.0, 0.5, 0.9, 2.0])
 @pytest.mark.parametrize("schedule", [row.at(1024) for row in ROWS[::8]])
-def test_total_vision_loss_is_constant(schedule, alpha):
+def test_the_total_weight_of_an_image_does_not_depend_on_alpha(schedule, alpha):
     areas = np.array([h * w for h, w in schedule.grids])
     weights = scale_weights(schedule.grids, alpha)
     assert (weights * areas).sum() == pytest.approx(areas.sum())
@@ -49,6 +50,7 @@ def test_fused_loss_and_gradients_equal_the_naive_ones(chunk_rows):
     hidden, head, targets, weights = _case()
     logits = hidden @ head.T
     cross_entropy = F.cross_entropy(logits, targets, reduction="none")
+    # The factor 0.25 checks that the backward pass uses the incoming gradient.
     naive = (weights * cross_entropy).sum() * 0.25
     expected = torch.autograd.grad(naive, (hidden, head))
 
@@ -61,9 +63,9 @@ def test_fused_loss_and_gradients_equal_the_naive_ones(chunk_rows):
     assert torch.equal(fused.correct, logits.argmax(-1) == targets)
 
 
-def test_gradient_of_a_small_case_by_finite_differences():
+def test_the_gradient_matches_finite_differences():
     hidden, head, targets, weights = _case(torch.float64, 5, 4, 7)
-    # the sums are fp32 inside, so the step must be larger than gradcheck's own
+    # The function sums in fp32, so `eps` must be larger than gradcheck's default.
     assert torch.autograd.gradcheck(
         lambda h, w: fused_linear_cross_entropy(h, w, targets, weights, 2).loss,
         (hidden, head),
@@ -73,7 +75,7 @@ def test_gradient_of_a_small_case_by_finite_differences():
     )
 
 
-def test_bf16_sums_in_fp32():
+def test_the_loss_of_bf16_inputs_is_summed_in_fp32():
     hidden, head, targets, weights = _case(torch.bfloat16)
     loss = fused_linear_cross_entropy(hidden, head, targets, weights, 8).loss
     loss.backward()
@@ -88,8 +90,9 @@ def test_bf16_sums_in_fp32():
 @pytest.mark.parametrize("memory_bytes", [1 << 10, 80 << 30])
 def test_the_padded_head_of_a_gpu_changes_nothing(memory_bytes):
     hidden, head, targets, weights = _case(positions=300)
-    with torch.no_grad():  # all logits are below those of padding
-        hidden.abs_(), head.abs_().neg_()
+    with torch.no_grad():  # All logits become negative, so that unmasked padding would dominate.
+        hidden.abs_()
+        head.abs_().neg_()
     cpu = fused_linear_cross_entropy(hidden, head, targets, weights)
     with simulate_gpu(memory_bytes):
         gpu = fused_linear_cross_entropy(*(x.cuda() for x in (hidden, head, targets, weights)))
@@ -103,6 +106,8 @@ def test_gradients_are_only_computed_if_they_are_enabled(has_grad, num_products)
     case = _case(torch.bfloat16)
     with torch.set_grad_enabled(has_grad), FlopCounterMode(display=False) as counter:
         fused_linear_cross_entropy(*case)
+    # A matrix product takes 2 x positions x width x vocabulary FLOPs. The logits need one product,
+    # and the two gradients need one each.
     assert counter.get_total_flops() == num_products * 2 * 37 * 16 * 101
 
 
@@ -115,18 +120,23 @@ def test_no_positions_give_zero_loss_and_zero_gradients():
     assert not head.grad.any()
 
 
-def test_logits_are_never_held_together():
+def test_logits_are_computed_in_chunks_of_the_given_size():
     hidden, head, targets, weights = _case(positions=64, vocabulary=500)
-    most_rows = 0
+    max_rows = 0
 
     class Watch(TorchDispatchMode):
         def __torch_dispatch__(self, func, types, args=(), kwargs=None):
-            nonlocal most_rows
-            out = func(*args, **(kwargs or {}))
-            if isinstance(out, torch.Tensor) and out.shape[1:] == (500,) and len(out) != 16:
-                most_rows = max(most_rows, len(out))  # 16 rows is the head, transposed
-            return out
+            nonlocal max_rows
+            result = func(*args, **(kwargs or {}))
+            # Logits have 500 columns. So does the transposed head, which has 16 rows.
+            if (
+                isinstance(result, torch.Tensor)
+                and result.shape[1:] == (500,)
+                and len(result) != 16
+            ):
+                max_rows = max(max_rows, len(result))
+            return result
 
     with Watch():
         fused_linear_cross_entropy(hidden, head, targets, weights, 4).loss.backward()
-    assert most_rows == 4
+    assert max_rows == 4

@@ -17,7 +17,7 @@ from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales
 
-VOCABULARY = Vocabulary(num_codes=40, text_size=30)  # of `model`
+VOCABULARY = Vocabulary(num_codes=40, text_size=30)  # This is the vocabulary of `model`.
 WIDE = 38
 TALL = 2
 
@@ -62,8 +62,9 @@ def test_changing_one_document_changes_no_logit_of_another(model):
     for index in range(3):
         mixed = [*documents[:index], changed[index], *documents[index + 1 :]]
         differs = (_logits(model, mixed) != before).any(dim=1).numpy()
-        assert differs[document == index][1:].all()  # the first may be a <boi>, which stays
-        assert not differs[document != index].any()  # bit for bit
+        # The first position is skipped, because it may be a <boi>, which does not change.
+        assert differs[document == index][1:].all()
+        assert not differs[document != index].any()
 
 
 def test_a_document_gives_the_same_logits_alone_and_packed(model):
@@ -86,12 +87,12 @@ def test_a_document_gives_the_same_logits_alone_and_packed(model):
         ModelConfig(attention_bias=False, rope_divisors=(1.0,) * 8 + (8.0,) * 8),  # Llama 3
     ],
 )
-def test_the_model_of_transformers_in_the_documentation_returns_the_same_hidden_states(shape):
+def test_the_documented_conversion_to_transformers_keeps_the_hidden_states(shape):
     pytest.importorskip("transformers")
     page = (Path(__file__).parents[2] / "docs/guides/read-packs.md").read_text(encoding="utf-8")
     [code] = [part.split("```")[0] for part in page.split("```python\n") if "def convert" in part]
-    names = {}
-    exec(code, names)  # our own documentation
+    namespace = {}
+    exec(code, namespace)  # The code comes from our own documentation.
     if isinstance(shape, str):
         shape = train_config(load_recipe(shape)).model
     model = Decoder(shape, VOCABULARY, code_dim=6, text_ids=range(13))
@@ -99,11 +100,11 @@ def test_the_model_of_transformers_in_the_documentation_returns_the_same_hidden_
     with torch.no_grad():
         for parameter in model.parameters():  # Biases and norms must differ from their defaults.
             parameter.add_(0.02 * torch.randn_like(parameter))
-        found = names["hidden_states"](names["convert"](model), model, tensors)
-        torch.testing.assert_close(found, model.hidden(tensors), atol=1e-4, rtol=1e-4)
+        hidden_states = namespace["hidden_states"](namespace["convert"](model), model, tensors)
+        torch.testing.assert_close(hidden_states, model.hidden(tensors), atol=1e-4, rtol=1e-4)
 
 
-def test_text_sees_nothing_after_itself(model):
+def test_a_text_token_does_not_attend_to_later_tokens(model):
     before = _logits(model, [[_text(1, 2, 3, 4, 5)]])
     after = _logits(model, [[_text(1, 2, 3, 9, 9)]])
     assert torch.equal(before[:3], after[:3])
@@ -125,12 +126,12 @@ def test_no_position_sees_its_own_scales_codes_or_later_ones(model, scale):
     before = _logits(model, documents)
     after = _logits(model, [[_text(1, 2), changed, _text(3)]])
     differs = (before != after).any(dim=1).numpy()
-    predicts = np.where(sequence.target_scale > 0, sequence.target_scale, 0)
-    earlier = (predicts > 0) & (predicts <= scale)
-    assert not differs[earlier].any()
+    predicted_scale = np.where(sequence.target_scale > 0, sequence.target_scale, 0)
+    is_earlier = (predicted_scale > 0) & (predicted_scale <= scale)
+    assert not differs[is_earlier].any()
     assert not differs[:2].any()
-    assert differs[predicts > scale].all()
-    # the last scale's codes are targets only: nothing reads them
+    assert differs[predicted_scale > scale].all()
+    # The codes of the last scale are only targets, so no position reads them.
     assert differs.any() == (scale < 4)
 
 
@@ -140,8 +141,8 @@ def test_target_codes_are_never_inputs(model):
     assert torch.equal(_logits(model, [[image]]), _logits(model, [[other]]))
 
 
-def test_cells_of_a_scale_see_each_other(model):
-    """The first cell of scale 3 reads the code under the last cell of scale 2, and so on."""
+def test_cells_of_a_scale_attend_to_each_other(model):
+    """Changing the last code of scale 2 changes the logits of every cell of scale 3."""
     image = _image(seed=5)
     codes = image.input_codes.copy()
     last_of_scale_2 = sum(h * w for h, w in ROWS[WIDE].grids[:2]) - 1
@@ -152,7 +153,7 @@ def test_cells_of_a_scale_see_each_other(model):
     assert differs.numpy()[sequence.scale == 3].all()
 
 
-def test_a_condition_image_shows_its_finest_codes_to_what_follows(model):
+def test_text_after_a_condition_image_depends_on_its_finest_codes(model):
     image = _image(role="condition", seed=6)
     codes = image.input_codes.copy()
     codes[-1] = (codes[-1] + 1) % 40
@@ -162,10 +163,13 @@ def test_a_condition_image_shows_its_finest_codes_to_what_follows(model):
     assert not torch.equal(before[-1], after[-1])
 
 
-def test_boi_knows_the_number_of_scales(model):
-    few, many = (_logits(model, [[_text(1), _image(scales=k, seed=3)]]) for k in (3, 4))
-    assert torch.equal(few[0], many[0])
-    assert not torch.equal(few[1], many[1])
+def test_the_logits_of_boi_depend_on_the_number_of_scales(model):
+    three_scales, four_scales = (
+        _logits(model, [[_text(1), _image(scales=k, seed=3)]]) for k in (3, 4)
+    )
+    # Position 0 is the text, and position 1 is <boi>.
+    assert torch.equal(three_scales[0], four_scales[0])
+    assert not torch.equal(three_scales[1], four_scales[1])
 
 
 def _gradients(model, documents, loss_scale=1.0):
@@ -196,45 +200,51 @@ def test_every_parameter_gets_a_gradient_from_a_pack_without_images(model):
 
 def test_bf16_gives_nearly_the_same_loss_and_finite_gradients(model):
     expected = model(_tensors(model, _documents())).loss
-    half = copy.deepcopy(model).bfloat16()
-    loss = half(_tensors(model, _documents())).loss
+    bf16_model = copy.deepcopy(model).bfloat16()
+    loss = bf16_model(_tensors(model, _documents())).loss
     loss.backward()
     torch.testing.assert_close(loss, expected, rtol=0.05, atol=0)
-    assert all(torch.isfinite(p.grad).all() for p in half.parameters())
+    assert all(torch.isfinite(p.grad).all() for p in bf16_model.parameters())
 
 
 def test_recomputed_layers_run_twice_and_change_no_gradient(model):
     pack = _tensors(model, _documents())
     model.zero_grad()
     model(pack).loss.backward()
-    stored = [parameter.grad.clone() for parameter in model.parameters()]
+    expected_gradients = [parameter.grad.clone() for parameter in model.parameters()]
     model.zero_grad()
-    runs = []
-    hooks = [layer.register_forward_pre_hook(lambda *_: runs.append(1)) for layer in model.layers]
+    layer_calls = []
+    hooks = [
+        layer.register_forward_pre_hook(lambda *_: layer_calls.append(1)) for layer in model.layers
+    ]
     model.num_recomputed = len(model.layers)
     model(pack).loss.backward()
     model.num_recomputed = 0
     for hook in hooks:
         hook.remove()
-    assert len(runs) == 2 * len(model.layers)
-    assert all(map(torch.equal, stored, [parameter.grad for parameter in model.parameters()]))
+    assert len(layer_calls) == 2 * len(model.layers)
+    assert all(
+        map(torch.equal, expected_gradients, [parameter.grad for parameter in model.parameters()])
+    )
     model.zero_grad()
 
 
 def test_the_codebook_head_has_a_softmax_for_text_and_one_for_codes(model):
-    of = Decoder(replace(model.config, head="codebook"), VOCABULARY, 6, text_ids=range(1, 9))
-    pack = _tensors(of, _documents())
-    result = of(pack)
-    first_code = of.rows.first_code
-    rows = of.logits(pack)[pack.loss_index]
-    targets = of.row_of_id[pack.targets]
-    is_other_kind = (torch.arange(of.rows.size) < first_code) != (targets < first_code)[:, None]
+    decoder = Decoder(replace(model.config, head="codebook"), VOCABULARY, 6, text_ids=range(1, 9))
+    pack = _tensors(decoder, _documents())
+    result = decoder(pack)
+    first_code = decoder.rows.first_code
+    logits = decoder.logits(pack)[pack.loss_index]
+    targets = decoder.row_of_id[pack.targets]
+    is_other_kind = (torch.arange(decoder.rows.size) < first_code) != (targets < first_code)[
+        :, None
+    ]
     expected = torch.nn.functional.cross_entropy(
-        rows.masked_fill(is_other_kind, -torch.inf), targets, reduction="none"
+        logits.masked_fill(is_other_kind, -torch.inf), targets, reduction="none"
     )
     torch.testing.assert_close(result.cross_entropy, expected, atol=1e-4, rtol=1e-4)
-    weights = [of.code_head.weight, of.lm_head.weight, of.embed_tokens.weight]
-    found, plain = (
+    weights = [decoder.code_head.weight, decoder.lm_head.weight, decoder.embed_tokens.weight]
+    gradients, expected_gradients = (
         torch.autograd.grad(loss, weights) for loss in (result.loss, expected @ pack.weights)
     )
-    torch.testing.assert_close(found, plain, atol=1e-2, rtol=1e-3)
+    torch.testing.assert_close(gradients, expected_gradients, atol=1e-2, rtol=1e-3)

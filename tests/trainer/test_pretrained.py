@@ -71,32 +71,35 @@ PEERS = {
 @pytest.mark.parametrize("kind", PEERS)
 def test_hidden_states_and_logits_equal_those_of_transformers(tmp_path, kind):
     torch.manual_seed(3)
-    peer = PEERS[kind]().eval()
-    for name, parameter in peer.named_parameters():
+    reference = PEERS[kind]().eval()
+    for name, parameter in reference.named_parameters():
         if "visual" not in name:
             torch.nn.init.normal_(parameter, std=0.2)
-    peer.save_pretrained(tmp_path)
-    vocabulary = Vocabulary(num_codes=7, text_size=52)  # two rows more than the checkpoint's
+    reference.save_pretrained(tmp_path)
+    # The vocabulary has two more text ids than the checkpoint's 50.
+    vocabulary = Vocabulary(num_codes=7, text_size=52)
     torch.manual_seed(4)
-    ours = Decoder(model_config(tmp_path), vocabulary, code_dim=6).eval()
-    untouched = {name: value.clone() for name, value in ours.state_dict().items()}
+    decoder = Decoder(model_config(tmp_path), vocabulary, code_dim=6).eval()
+    initial_state = {name: value.clone() for name, value in decoder.state_dict().items()}
     torch.manual_seed(4)
-    ours.materialize(text_weights(ours, tmp_path), CPU)
+    decoder.materialize(text_weights(decoder, tmp_path), CPU)
     pack = sequence_tensors(
-        layout([[Text(np.array(IDS))]], vocabulary), 0.0, ours.config.image_inputs
+        layout([[Text(np.array(IDS))]], vocabulary), 0.0, decoder.config.image_inputs
     )
     with torch.inference_mode():
-        expected = peer(input_ids=torch.tensor([IDS]), output_hidden_states=True)
-        hidden = ours.hidden(pack)
-        logits = ours.logits(pack)[:, :50]
+        expected = reference(input_ids=torch.tensor([IDS]), output_hidden_states=True)
+        hidden = decoder.hidden(pack)
+        logits = decoder.logits(pack)[:, :50]
     torch.testing.assert_close(hidden, expected.hidden_states[-1][0], atol=1e-4, rtol=1e-4)
     torch.testing.assert_close(logits, expected.logits[0], atol=1e-4, rtol=1e-4)
-    after = ours.state_dict()
+
+    # The weights that the checkpoint lacks keep their initial values.
+    loaded_state = decoder.state_dict()
     for name in ("embed_tokens.weight", "lm_head.weight"):
-        assert torch.equal(after[name][50:], untouched[name][50:])
-    for name in untouched:
+        assert torch.equal(loaded_state[name][50:], initial_state[name][50:])
+    for name in initial_state:
         if name.startswith("vision.") or name == "length_gain":
-            assert torch.equal(after[name], untouched[name])
+            assert torch.equal(loaded_state[name], initial_state[name])
 
 
 @pytest.mark.parametrize(
@@ -108,7 +111,7 @@ def test_hidden_states_and_logits_equal_those_of_transformers(tmp_path, kind):
         ({"intermediate_size": 65}, 52, r"gate_proj\.weight is \[64, 48\].* \[65, 48\]"),
     ],
 )
-def test_other_shapes_are_rejected(tmp_path, changes, text_size, message):
+def test_a_checkpoint_with_another_shape_is_rejected(tmp_path, changes, text_size, message):
     _text(tied=False).save_pretrained(tmp_path)
     shape = replace(model_config(tmp_path), **changes)
     model = Decoder(shape, Vocabulary(7, text_size), 6)
@@ -116,7 +119,7 @@ def test_other_shapes_are_rejected(tmp_path, changes, text_size, message):
         text_weights(model, tmp_path)
 
 
-def test_the_shape_is_that_of_the_model_and_other_values_are_rejected(tmp_path):
+def test_the_shape_comes_from_the_checkpoint_and_conflicting_settings_are_rejected(tmp_path):
     _vl().save_pretrained(tmp_path)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from=str(tmp_path))
     shape = with_initial_shape(replace(start, model=ModelConfig(init_std=0.5))).model
@@ -126,7 +129,7 @@ def test_the_shape_is_that_of_the_model_and_other_values_are_rejected(tmp_path):
 
 
 @pytest.mark.integration
-def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
+def test_smollm2_keeps_its_logits_and_alignment_trains_only_the_new_parts(
     config, log_of, weights_of
 ):
     name = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -140,47 +143,55 @@ def test_smollm2_has_its_own_logits_and_alignment_trains_only_the_new_parts(
         open_packs(config.packs).metadata, text_vocab_size=49_152, vocabulary_id=text.identity(name)
     )
     path.write_bytes(metadata.to_json())
-    ours = Decoder(model_config(folder), metadata.vocabulary, 6).eval()
-    ours.materialize(text_weights(ours, folder), CPU)
+    decoder = Decoder(model_config(folder), metadata.vocabulary, 6).eval()
+    decoder.materialize(text_weights(decoder, folder), CPU)
     ids = text.load(name).encode("The capital of France is")
-    peer = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    reference = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     with torch.inference_mode():
-        logits = ours.logits(
+        logits = decoder.logits(
             sequence_tensors(
-                layout([[Text(np.array(ids))]], ours.vocabulary), 0, ours.config.image_inputs
+                layout([[Text(np.array(ids))]], decoder.vocabulary), 0, decoder.config.image_inputs
             )
         )
-        expected = peer(torch.tensor([ids])).logits[0]
+        expected = reference(torch.tensor([ids])).logits[0]
     torch.testing.assert_close(logits[:, :49_152], expected, atol=1e-3, rtol=1e-4)
-    [answer] = sample_texts(ours, [[Text(np.array(ids))]], (), Sampling(max_tokens=1))
+    [answer] = sample_texts(decoder, [[Text(np.array(ids))]], (), Sampling(max_tokens=1))
     assert text.load(name).decode(answer) == " Paris"
 
+    # Training the new parts reduces the vision loss, and keeps the text embeddings.
     changes = {"steps": 4, "checkpoint_every": 4, "micro_batches": 1, "zero_stage": 0}
     config = replace(config, model=ModelConfig(), initialise_from=name, trainable="new", **changes)
     trained = weights_of(train(config).checkpoint)
-    first, *_, last = (entry["vision_loss"] for entry in log_of(config))
-    assert last < first - 1
-    assert torch.equal(trained["embed_tokens.weight"][:49_152], ours.embed_tokens.weight[:49_152])
+    first_loss, *_, last_loss = (entry["vision_loss"] for entry in log_of(config))
+    assert last_loss < first_loss - 1
+    assert torch.equal(
+        trained["embed_tokens.weight"][:49_152], decoder.embed_tokens.weight[:49_152]
+    )
 
 
-def test_packs_whose_text_ids_are_not_the_checkpoints_are_rejected(tmp_path):
+def test_packs_with_another_text_vocabulary_than_the_checkpoint_are_rejected(tmp_path):
     _text(tied=True).save_pretrained(tmp_path)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from=str(tmp_path))
     model = Decoder(model_config(tmp_path), FACTS.vocabulary, 6)
-    with pytest.raises(ConfigError, match="another or an unknown one"):  # only Qwen's architecture
+    # The checkpoint has Qwen's architecture, but not the size of its vocabulary.
+    with pytest.raises(ConfigError, match="another or an unknown one"):
         initial_weights(model, start, FACTS)
+
+    # With Qwen's vocabulary size, the checkpoint matches the bundled vocabulary.
     config = tmp_path / "config.json"
     config.write_text(config.read_text().replace('"vocab_size": 50', '"vocab_size": 151936'))
     initial_weights(model, start, FACTS)
-    other = replace(FACTS, vocabulary_id="other")
+
+    # Another vocabulary needs `same_vocabulary`, or must be the checkpoint's own tokenizer.
+    other_metadata = replace(FACTS, vocabulary_id="other")
     with pytest.raises(
         ConfigError, match=r"have text vocabulary other, .* set same_vocabulary: true"
     ):
-        initial_weights(model, start, other)
-    initial_weights(model, replace(start, same_vocabulary=True), other)
+        initial_weights(model, start, other_metadata)
+    initial_weights(model, replace(start, same_vocabulary=True), other_metadata)
     (tmp_path / "tokenizer.json").write_text("{}")
     with pytest.raises(ConfigError, match="have text vocabulary other"):
-        initial_weights(model, start, other)
+        initial_weights(model, start, other_metadata)
     initial_weights(model, start, replace(FACTS, vocabulary_id=text.identity(str(tmp_path))))
 
 
@@ -196,9 +207,9 @@ def test_a_run_starts_from_a_qwen_folder(tmp_path, config):
     assert packs.num_packs == 6
 
 
-def test_a_revision_of_a_hub_id(hub, tmp_path):
-    first = _text(tied=True)
-    for tag, published in (("v1", first), ("v2", _text(tied=True))):
+def test_a_hub_id_can_select_a_revision(hub, tmp_path):
+    first_revision = _text(tied=True)
+    for tag, published in (("v1", first_revision), ("v2", _text(tied=True))):
         published.save_pretrained(tmp_path / tag)
         hub.publish("lab/qwen", tmp_path / tag, tag)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from="lab/qwen@v1")
@@ -209,7 +220,7 @@ def test_a_revision_of_a_hub_id(hub, tmp_path):
             model, start, replace(FACTS, vocabulary_id=text.identity(vocabulary))
         )
     model.materialize(weights, CPU)
-    assert torch.equal(model.embed_tokens.weight[:50], first.model.embed_tokens.weight)
+    assert torch.equal(model.embed_tokens.weight[:50], first_revision.model.embed_tokens.weight)
     with pytest.raises(ConfigError, match="another or an unknown one"):
         initial_weights(model, start, replace(FACTS, vocabulary_id=text.identity("lab/qwen@v2")))
 

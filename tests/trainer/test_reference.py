@@ -23,7 +23,12 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
 from tests.schedules import first_scales
 
-NUM_CODES, TEXT_SIZE, ALPHA, RANGE = 40, 30, 0.9, 64.0  # of `write_packs`, and equations 1 and 2
+# `write_packs` uses these sizes.
+NUM_CODES = 40
+TEXT_SIZE = 30
+# These constants come from equations 1 and 2 of the paper.
+ALPHA = 0.9
+RANGE = 64.0
 BOI = TEXT_SIZE
 EOI = TEXT_SIZE + 1
 FIRST_CODE = TEXT_SIZE + 2
@@ -75,7 +80,8 @@ class Positions:
 
         self.add_text(BOI, image.has_loss, length, **(target(0, 0)))
         for scale in range(image.role == "target", len(grids)):
-            source = scale - (image.role == "target")  # the grid that the inputs are read from
+            # A target reads its inputs from the previous scale, and a condition from its own.
+            source = scale - (image.role == "target")
             codes = torch.from_numpy(image.input_codes[ends[source] : ends[source + 1]]).long()
             cells = w["vision.codebook"][codes].T.reshape(1, -1, *grids[source])
             cells = F.interpolate(cells, grids[scale], mode="bicubic")[0].flatten(1).T
@@ -152,6 +158,7 @@ def draw_segment(rng):
 
 
 def test_a_run_equals_a_plain_implementation(config, log_of, weights_of):
+    # The trainer takes two steps on four packs of random documents.
     rng = np.random.default_rng(3)
     packs = [[[draw_segment(rng) for _ in range(3)] for _ in range(n)] for n in (1, 2, 1, 1)]
     documents = [
@@ -161,21 +168,22 @@ def test_a_run_equals_a_plain_implementation(config, log_of, weights_of):
     with (Path(config.packs) / shard_name(0)).open("wb") as file:
         index = write_shard(file, shard_name(0), documents, Coefficients(1.0, 0.0, 0.0))
     pq.write_table(index, Path(config.packs) / "index.parquet")
-    shape = replace(config.model, init_std=0.3)  # so that every input matters
+    shape = replace(config.model, init_std=0.3)  # Large weights make every input matter.
     config = replace(config, model=shape, steps=2, learning_rate=1e-3, weight_decay=0.5)
     config = replace(config, gradient_clip=0.5)
     result = train(config)
 
+    # The plain implementation starts from the same weights, and repeats both steps.
     torch.manual_seed(config.seed)
     model = Decoder(shape, Vocabulary(NUM_CODES, TEXT_SIZE), config.code_dim)
     weights = {name: value.detach().requires_grad_() for name, value in model.named_parameters()}
     decayed = [value for value in weights.values() if value.dim() > 1]
-    others = [value for value in weights.values() if value.dim() < 2]
-    groups = {"params": decayed, "weight_decay": 0.5}, {"params": others, "weight_decay": 0.0}
+    undecayed = [value for value in weights.values() if value.dim() < 2]
+    groups = {"params": decayed, "weight_decay": 0.5}, {"params": undecayed, "weight_decay": 0.0}
     optimizer = torch.optim.AdamW(groups, lr=config.learning_rate, betas=config.betas)
-    for entry, pair in zip(log_of(config), (packs[:2], packs[2:]), strict=True):
+    for entry, step_packs in zip(log_of(config), (packs[:2], packs[2:]), strict=True):
         losses = []
-        for segments in (document for pack in pair for document in pack):
+        for segments in (document for pack in step_packs for document in pack):
             document = Positions(weights)
             for segment in segments:
                 if isinstance(segment, Image):
@@ -186,9 +194,12 @@ def test_a_run_equals_a_plain_implementation(config, log_of, weights_of):
             losses += document.losses(shape)
         loss = sum(loss * weight for loss, weight, _ in losses) / sum(w for _, w, _ in losses)
         assert entry["loss"] == pytest.approx(float(loss.detach()), abs=1e-4)
-        for scale, found in enumerate([entry["text_loss"], *entry["scale_losses"]]):
-            expected = [float(loss.detach()) for loss, _, own in losses if own == scale]
-            assert found == (pytest.approx(np.mean(expected), abs=1e-4) if expected else None)
+        # Scale 0 is the text.
+        for scale, logged_loss in enumerate([entry["text_loss"], *entry["scale_losses"]]):
+            expected = [
+                float(loss.detach()) for loss, _, target_scale in losses if target_scale == scale
+            ]
+            assert logged_loss == (pytest.approx(np.mean(expected), abs=1e-4) if expected else None)
         optimizer.zero_grad()
         loss.backward()
         norm = torch.nn.utils.clip_grad_norm_(weights.values(), config.gradient_clip)

@@ -34,7 +34,8 @@ ALONE = Ranks(0, 1, torch.device("cpu"))
 def temporary(tmp_path, monkeypatch):
     """The temporary folder of the machine, in which a run must leave none of its files."""
     monkeypatch.setenv("NEXTSCALE_CACHE", str(tmp_path / "cache"))
-    (folder := tmp_path / "temporary").mkdir()
+    folder = tmp_path / "temporary"
+    folder.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(folder))
     yield
     assert not list(folder.glob("nextscale-*"))
@@ -73,17 +74,20 @@ def test_a_run_that_was_killed_in_an_upload_equals_a_local_one(config, s3, write
         assert read_state(checkpoint)
         return {"samples/black": np.zeros((8, 8, 3), np.uint8)}
 
-    ours = replace(config, output=f"{s3}/run")
-    run_code(KILLED_IN_AN_UPLOAD, write_recipe(ours, tmp_path / "run.yaml"), exit_code=-9)
-    result = train(ours, on_checkpoint=draw)
+    s3_config = replace(config, output=f"{s3}/run")
+    run_code(KILLED_IN_AN_UPLOAD, write_recipe(s3_config, tmp_path / "run.yaml"), exit_code=-9)
+    result = train(s3_config, on_checkpoint=draw)
+    # The upload of step 4 was incomplete, so the run resumes from step 2.
     assert (result.resumed_from, result.checkpoint) == (2, f"{s3}/run/checkpoints/step-00000006")
     train(config)
-    assert (losses(ours), checksums(ours)) == (losses(config), checksums(config))
+    assert (losses(s3_config), checksums(s3_config)) == (losses(config), checksums(config))
     files = [
-        [path for path, *_ in Storage(run.output).find("checkpoints")] for run in (ours, config)
+        [path for path, *_ in Storage(run.output).find("checkpoints")]
+        for run in (s3_config, config)
     ]
     assert files[0] == files[1]
-    download_files(Storage(ours.output), copy := tmp_path / "copy")
+    copy = tmp_path / "copy"
+    download_files(Storage(s3_config.output), copy)
     assert {path.name for path in copy.iterdir()} == {"checkpoints", "log.jsonl", "tensorboard"}
     assert read_curves(copy)["loss/all"] == read_curves(config.output)["loss/all"]
     assert image_steps(copy) == {"samples/black": [4, 6]}
@@ -116,15 +120,15 @@ assert partitions and all(f"zero_pp_rank_{rank}_" in path for path in partitions
 
 
 @pytest.mark.parametrize("zero_stage", [2, 3])
-def test_two_machines_download_their_own_files_and_one_continues(
+def test_each_rank_downloads_only_its_partition_and_one_rank_can_resume(
     config, s3, write_recipe, tmp_path, zero_stage
 ):
     config = replace(config, steps=3, zero_stage=zero_stage)
-    two = replace(config, steps=2, micro_batches=1, output=f"{s3}/run")
-    run_code(TWO_MACHINES, write_recipe(two, tmp_path / "run.yaml"), num_ranks=2)
-    assert train(replace(config, output=two.output)).resumed_from == 2
+    two_rank_config = replace(config, steps=2, micro_batches=1, output=f"{s3}/run")
+    run_code(TWO_MACHINES, write_recipe(two_rank_config, tmp_path / "run.yaml"), num_ranks=2)
+    assert train(replace(config, output=two_rank_config.output)).resumed_from == 2
     train(config)
-    assert losses(two) == pytest.approx(losses(config), abs=1e-4)
+    assert losses(two_rank_config) == pytest.approx(losses(config), abs=1e-4)
 
 
 def test_only_one_run_writes_to_an_output(config, s3, monkeypatch):
@@ -132,13 +136,16 @@ def test_only_one_run_writes_to_an_output(config, s3, monkeypatch):
     refused = pytest.raises(ConfigError, match=f"another training run writes to {s3}: wait")
     with remote.open_output(s3, config, ALONE), refused:
         train(replace(config, output=s3))
+
+    # The lease of a killed run expires. A run that loses its lease in step 3 writes no further
+    # checkpoint.
     monkeypatch.setattr(leases, "EXPIRY_S", 1.0)
-    killed = leases.Lease("output", "someone", "another-host", 1, time.time())
-    Storage(s3).write("leases/output/lease.json", killed.encode())
+    foreign_lease = leases.Lease("output", "someone", "another-host", 1, time.time())
+    Storage(s3).write("leases/output/lease.json", foreign_lease.encode())
 
     def take_over(entry, _):
         if entry.step == 3:
-            Storage(s3).write("leases/output/lease.json", killed.encode())
+            Storage(s3).write("leases/output/lease.json", foreign_lease.encode())
 
     monkeypatch.setattr(leases, "BEAT_S", 60.0)
     with pytest.raises(StorageError, match="has lost its lease"):
@@ -160,7 +167,9 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
         local_model("s3://no-such-bucket/model")
     with pytest.raises(ConfigError, match=r"has no config\.json: use a folder of"):
         local_model(checkpoint)
-    for name in (".config.json.writing", "model-00001-of-00002.safetensors"):  # of a killed export
+
+    # Exports to S3 and to a local folder give the same run. S3 has the files of a killed export.
+    for name in (".config.json.writing", "model-00001-of-00002.safetensors"):
         Storage(s3).write(f"model/{name}", b"")
     runs = []
     for number, folder in enumerate((f"{s3}/model", str(tmp_path / "model"))):
@@ -178,6 +187,8 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
         ]
         train(runs[-1])
     assert checksums(runs[0]) == checksums(runs[1])
+
+    # Reinforcement learning also reads its model from S3, and resumes there.
     settings = ReinforceConfig(
         model=f"{s3}/model", output=f"{s3}/rewards", steps=1, micro_batches=1, trained_scales=2
     )

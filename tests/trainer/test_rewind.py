@@ -45,28 +45,32 @@ def train_and_record(monkeypatch):
 
 
 @pytest.mark.parametrize("store", ["local", pytest.param("s3", marks=pytest.mark.integration)])
-def test_other_steps_keep_their_packs_and_rates(config, train_and_record, store, request):
+def test_skipping_steps_keeps_the_packs_and_learning_rates_of_the_others(
+    config, train_and_record, store, request
+):
     if store == "s3":
         config = replace(config, output=f"{request.getfixturevalue('s3')}/run")
-    first = train_and_record(config)
+    original_steps = train_and_record(config)
 
     config = replace(config, rewind_to=2, skip_steps=("3-4", 8))
-    assert train_and_record(config) == {step: first[step] for step in (5, 6, 7, 9)}
+    assert train_and_record(config) == {step: original_steps[step] for step in (5, 6, 7, 9)}
     assert [entry["step"] for entry in read_log(f"{config.output}/log.jsonl")] == [1, 2, 5, 6, 7, 9]
     names = Storage(config.output).names("checkpoints")
     assert names == [f"step-0000000{step}" for step in (2, 5, 6, 9)]
     assert train_and_record(config) == {}  # A restart does not rewind again.
 
+    # Changing the skipped steps or the learning rate rewinds once more.
     config = replace(config, skip_steps=("3-8",))
-    assert train_and_record(config) == {9: first[9]}
+    assert train_and_record(config) == {9: original_steps[9]}
     config = replace(config, learning_rate=1e-3, reschedule_at=2)
     assert list(train_and_record(config)) == [9]
     assert train_and_record(config) == {}
 
 
-def test_mistakes_delete_nothing_and_an_interrupted_rewind_continues(config, monkeypatch):
+def test_an_invalid_rewind_deletes_nothing_and_an_interrupted_rewind_resumes(config, monkeypatch):
     train(config)
     log = read_log(f"{config.output}/log.jsonl")
+    # This damages the checkpoint of step 6.
     next(checkpoints_by_step(config.output)[6].rglob("*.pt")).write_bytes(b"")
     for settings, message in [
         ({"skip_steps": (6,)}, "contains 6, .* set rewind_to to 4,"),
@@ -83,6 +87,7 @@ def test_mistakes_delete_nothing_and_an_interrupted_rewind_continues(config, mon
     assert list(checkpoints_by_step(config.output)) == [2, 4, 6, 8, 9]
     assert read_log(f"{config.output}/log.jsonl") == log
 
+    # The rewind is interrupted after it has removed one checkpoint.
     remove = remote.remove_checkpoint
 
     def remove_and_stop(checkpoint):
@@ -99,6 +104,6 @@ def test_mistakes_delete_nothing_and_an_interrupted_rewind_continues(config, mon
 
 
 @pytest.mark.parametrize("entry", [0, -1, 9, "5-3", "2-9", "2..4"])
-def test_invalid_steps_are_refused(config, entry):
+def test_invalid_skip_steps_are_refused(config, entry):
     with pytest.raises(ValueError, match=f"contains {entry}: use steps from 1 to 8"):
         replace(config, skip_steps=(entry,))

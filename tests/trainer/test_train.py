@@ -29,43 +29,49 @@ from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
 
 NO_COST = Coefficients(1.0, 0.0, 0.0)
-SCALES, NUM_CODES = 4, 40  # of `write_packs`
+# `write_packs` uses these sizes.
+SCALES = 4
+NUM_CODES = 40
 
 
 @pytest.mark.integration
 def test_loss_goes_down_in_both_modalities_and_every_scale(config, log_of):
-    seen = []
-    result = train(replace(config, steps=30), lambda entry, steps: seen.append((entry, steps)))
-    first = seen[0][0]
-    last = seen[-1][0]
-    assert first.loss == pytest.approx(np.log(72), abs=0.1)  # 30 text ids, <boi>, <eoi>, 40 codes
-    assert last.loss < first.loss - 1
-    assert last.text_loss < first.text_loss - 1
-    assert last.vision_loss < first.vision_loss - 1
-    for before, after in zip(first.scale_losses[:SCALES], last.scale_losses[:SCALES], strict=True):
+    callbacks = []
+    result = train(replace(config, steps=30), lambda entry, steps: callbacks.append((entry, steps)))
+    first_entry = callbacks[0][0]
+    last_entry = callbacks[-1][0]
+    # An untrained model guesses uniformly among 30 text ids, <boi>, <eoi> and 40 codes.
+    assert first_entry.loss == pytest.approx(np.log(72), abs=0.1)
+    assert last_entry.loss < first_entry.loss - 1
+    assert last_entry.text_loss < first_entry.text_loss - 1
+    assert last_entry.vision_loss < first_entry.vision_loss - 1
+    for before, after in zip(
+        first_entry.scale_losses[:SCALES], last_entry.scale_losses[:SCALES], strict=True
+    ):
         assert after < before - 1
-    assert last.scale_losses[SCALES:] == [None] * (18 - SCALES)
-    assert last == result.last
+    assert last_entry.scale_losses[SCALES:] == [None] * (18 - SCALES)
+    assert last_entry == result.last
     assert (result.steps, result.packs_consumed) == (30, 60)
     assert [entry["step"] for entry in log_of(config)] == list(range(1, 31))
-    assert seen[-1][1] == 30
+    assert callbacks[-1][1] == 30
 
 
 def test_a_complete_run_takes_no_more_steps(trained, log_of):
-    before = log_of(trained)
-    again = train(trained)
-    assert (again.steps, again.resumed_from, again.last) == (6, 6, None)
-    assert log_of(trained) == before
+    log_before = log_of(trained)
+    result = train(trained)
+    assert (result.steps, result.resumed_from, result.last) == (6, 6, None)
+    assert log_of(trained) == log_before
 
 
 def test_every_epoch_drops_its_last_incomplete_step(config, log_of):
-    train(replace(config, micro_batches=4, steps=3, epochs=3))  # 6 packs: 4 used, 2 dropped
+    # Each epoch uses 4 of the 6 packs. The 2 dropped packs also count as consumed.
+    train(replace(config, micro_batches=4, steps=3, epochs=3))
     assert [entry["packs_consumed"] for entry in log_of(config)] == [4, 10, 16]
     one_epoch = replace(config, steps=100, epochs=1, output=config.output + "-2")
     assert train(one_epoch).steps == 3
 
 
-def test_the_log_contains_tasks_sources_and_the_share_of_the_peak(config, log_of):
+def test_the_log_contains_tasks_sources_and_the_mfu(config, log_of):
     train(replace(config, steps=4, micro_batches=4, peak_tflops=1e-3))
     entries = log_of(config)
     packs = open_packs(config.packs)
@@ -76,29 +82,34 @@ def test_the_log_contains_tasks_sources_and_the_share_of_the_peak(config, log_of
         assert entry["data_s"] < entry["duration_s"]
         index = packs.index.take([p.index for p in PackStream(packs, micro_steps=4, epoch=epoch)])
         counts = (index[name].to_numpy() for name in ("num_tokens", "num_loss", "num_pairs"))
-        done = entry["mfu"] * 1e9 * entry["duration_s"]
+        # The peak of 1e-3 TFLOPS is 1e9 FLOPs per second.
+        logged_flops = entry["mfu"] * 1e9 * entry["duration_s"]
         num_tokens, num_loss, num_pairs = (int(count.sum()) for count in counts)
         per_layer = (
             shape.layer_flops_per_token * num_tokens + shape.layer_flops_per_pair * num_pairs
         )
-        forward = shape.num_layers * per_layer + shape.head_flops_per_loss * num_loss
-        assert done == pytest.approx(3 * forward)
+        forward_flops = shape.num_layers * per_layer + shape.head_flops_per_loss * num_loss
+        # The backward pass costs twice as much as the forward pass.
+        assert logged_flops == pytest.approx(3 * forward_flops)
 
 
 def test_validation_losses_are_those_of_a_step_on_the_same_packs(config, log_of):
-    still = replace(config, steps=3, micro_batches=6, learning_rate=1e-12, checkpoint_every=2)
-    train(replace(still, validation_packs=config.packs))
-    first, *saved = log_of(config)
-    assert first["validation"] is None
-    for entry in saved:
+    # Each step reads all six packs, and the tiny learning rate keeps the weights constant.
+    frozen_run = replace(config, steps=3, micro_batches=6, learning_rate=1e-12, checkpoint_every=2)
+    train(replace(frozen_run, validation_packs=config.packs))
+    first_entry, *checkpoint_entries = log_of(config)
+    assert first_entry["validation"] is None
+    for entry in checkpoint_entries:
         for name in ("loss", "text_loss", "scale_losses"):
             assert entry["validation"][name] == pytest.approx(entry[name], abs=1e-5)
         assert entry["validation"]["tasks"]["t2i"] == pytest.approx(entry["tasks"]["t2i"], abs=1e-5)
+
+    # Validation packs with another vocabulary are rejected.
     metadata = Path(config.packs) / "packs.json"
-    others = Path(shutil.copytree(config.packs, config.output + "-others"))
-    (others / "packs.json").write_text(metadata.read_text().replace("text-a", "text-b"))
+    other_packs = Path(shutil.copytree(config.packs, config.output + "-others"))
+    (other_packs / "packs.json").write_text(metadata.read_text().replace("text-a", "text-b"))
     with pytest.raises(ConfigError, match="others has vocabulary_id text-b, the packs text-a"):
-        train(replace(still, validation_packs=str(others)))
+        train(replace(frozen_run, validation_packs=str(other_packs)))
 
 
 def test_a_device_too_small_for_the_longest_pack_is_reported_before_the_first_step(
@@ -120,7 +131,7 @@ def test_a_device_too_small_for_the_longest_pack_is_reported_before_the_first_st
     assert not (Path(config.output) / "log.jsonl").exists()
 
 
-def test_a_lack_of_memory_in_a_step_gets_advice(config, monkeypatch):
+def test_running_out_of_memory_in_a_step_suggests_smaller_packs(config, monkeypatch):
     def fail(_):
         raise torch.OutOfMemoryError
 
@@ -143,14 +154,15 @@ def trained(run_config, tmp_path_factory) -> TrainConfig:
     [{"recompute": True, "zero_stage": 3}, {"reader_workers": 1}],
 )
 def test_recomputing_and_reader_processes_change_no_loss(trained, tmp_path, settings, log_of):
-    other = replace(trained, steps=3, output=str(tmp_path / "other"), **settings)
-    train(other)
-    for ours, theirs in zip(log_of(trained)[:3], log_of(other), strict=True):
-        assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-5)
+    other_run = replace(trained, steps=3, output=str(tmp_path / "other"), **settings)
+    train(other_run)
+    for expected_entry, entry in zip(log_of(trained)[:3], log_of(other_run), strict=True):
+        assert expected_entry["loss"] == pytest.approx(entry["loss"], abs=1e-5)
 
 
 @pytest.mark.integration
-@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")  # torch's compiler looks
+# PyTorch's compiler reads this attribute.
+@pytest.mark.filterwarnings("ignore:The .grad attribute of a Tensor")
 def test_compiled_layers_give_the_same_losses_from_two_graphs(
     trained, tmp_path, log_of, monkeypatch
 ):
@@ -159,14 +171,14 @@ def test_compiled_layers_give_the_same_losses_from_two_graphs(
     torch._dynamo.reset()
     counters = torch._dynamo.utils.counters
     counters.clear()
-    others = [
+    compiled_runs = [
         replace(trained, compile=True, output=str(tmp_path / str(recompute)), recompute=recompute)
         for recompute in (False, True)
     ]
-    for other in others:
-        train(other)
-        for ours, theirs in zip(log_of(trained), log_of(other), strict=True):
-            assert ours["loss"] == pytest.approx(theirs["loss"], abs=1e-5)
+    for run in compiled_runs:
+        train(run)
+        for expected_entry, entry in zip(log_of(trained), log_of(run), strict=True):
+            assert expected_entry["loss"] == pytest.approx(entry["loss"], abs=1e-5)
     assert counters["stats"]["unique_graphs"] == 2
     assert not counters["graph_break"]
 
@@ -181,26 +193,33 @@ def test_the_codebook_head_needs_a_codebook(config):
         train(replace(config, model=replace(config.model, head="codebook")))
 
 
-def test_starts_from_the_tokenizers_codebook(config, tmp_path, weights_of):
+def test_a_run_starts_from_the_standardised_codebook_of_the_tokenizer(config, tmp_path, weights_of):
     path = tmp_path / "codebook.safetensors"
     vectors = standardised(torch.randn(NUM_CODES, 6))
+    # The trainer standardises the codebook, which undoes this scaling and shift.
     codebook.write(path, Codebook(3 * vectors + 1), "tokenizer-a")
     result = train(replace(config, steps=1, learning_rate=1e-12, codebook=str(path)))
     torch.testing.assert_close(weights_of(result.checkpoint)["vision.codebook"], vectors)
 
 
 def test_the_codebook_next_to_the_packs_is_the_default(config, tmp_path, weights_of):
-    default, other = map(standardised, torch.randn(2, NUM_CODES, 6))
-    codebook.write(Path(config.packs) / CODEBOOK, Codebook(default), "tokenizer-a")
-    still = replace(config, steps=1, learning_rate=1e-12)
-    stored = weights_of(train(still).checkpoint)["vision.codebook"]
-    torch.testing.assert_close(stored, default)
-    codebook.write(tmp_path / "other.safetensors", Codebook(other), "tokenizer-a")
-    named = replace(
-        still, codebook=str(tmp_path / "other.safetensors"), output=config.output + "-2"
+    default_vectors, other_vectors = map(standardised, torch.randn(2, NUM_CODES, 6))
+    codebook.write(Path(config.packs) / CODEBOOK, Codebook(default_vectors), "tokenizer-a")
+    frozen_run = replace(config, steps=1, learning_rate=1e-12)
+    stored = weights_of(train(frozen_run).checkpoint)["vision.codebook"]
+    torch.testing.assert_close(stored, default_vectors)
+
+    # The setting `codebook` replaces the default.
+    codebook.write(tmp_path / "other.safetensors", Codebook(other_vectors), "tokenizer-a")
+    explicit_run = replace(
+        frozen_run, codebook=str(tmp_path / "other.safetensors"), output=config.output + "-2"
     )
-    torch.testing.assert_close(weights_of(train(named).checkpoint)["vision.codebook"], other)
-    codebook.write(Path(config.packs) / CODEBOOK, Codebook(default), "tokenizer-b")
+    torch.testing.assert_close(
+        weights_of(train(explicit_run).checkpoint)["vision.codebook"], other_vectors
+    )
+
+    # The default must belong to the tokenizer of the packs.
+    codebook.write(Path(config.packs) / CODEBOOK, Codebook(default_vectors), "tokenizer-b")
     with pytest.raises(ConfigError, match=r"of tokenizer tokenizer-b, the packs .* tokenizer-a"):
         train(replace(config, output=config.output + "-3"))
 
@@ -213,21 +232,21 @@ def test_a_codebook_of_another_tokenizer_is_rejected(config, tmp_path):
     assert not Path(config.output).exists()
 
 
-def test_another_model_or_other_packs_do_not_continue_a_run(config, write_packs, tmp_path):
+def test_a_run_does_not_resume_with_another_model_or_other_packs(config, write_packs, tmp_path):
     train(replace(config, steps=2))
     with pytest.raises(ConfigError, match=r"has model\.num_layers 2, this run has 3"):
         train(replace(config, model=replace(config.model, num_layers=3)))
     for name, value in (("trainable", "new"), ("seed", 1), ("precision", "bf16")):
         with pytest.raises(ConfigError, match=f"has {name} .*, this run has {value}"):
             train(replace(config, **{name: value}))
-    others = write_packs(tmp_path / "others", seed=1)
+    other_packs = write_packs(tmp_path / "others", seed=1)
     with pytest.raises(ConfigError, match="was trained on other packs"):
-        train(replace(config, packs=str(others)))
-    metadata = json.loads((others / "packs.json").read_text())
-    for fact, name in (("tokenizer_id", "tokenizer"), ("vocabulary_id", "vocabulary")):
-        (others / "packs.json").write_text(json.dumps(metadata | {fact: "id-b"}))
-        with pytest.raises(ConfigError, match=rf"has {name} {metadata[fact]}, this run has id-b"):
-            train(replace(config, packs=str(others)))
+        train(replace(config, packs=str(other_packs)))
+    metadata = json.loads((other_packs / "packs.json").read_text())
+    for key, name in (("tokenizer_id", "tokenizer"), ("vocabulary_id", "vocabulary")):
+        (other_packs / "packs.json").write_text(json.dumps(metadata | {key: "id-b"}))
+        with pytest.raises(ConfigError, match=rf"has {name} {metadata[key]}, this run has id-b"):
+            train(replace(config, packs=str(other_packs)))
 
 
 def write_shards(config, shards):
@@ -241,19 +260,21 @@ def write_shards(config, shards):
     pq.write_table(pa.concat_tables(index), Path(config.packs) / "index.parquet")
 
 
-def test_a_restricted_vocabulary_lacks_ids_of_new_packs(config):
+def test_a_restricted_vocabulary_rejects_appended_packs_with_new_text_ids(config):
     config = replace(config, steps=2, restrict_text_vocabulary=True)
     train(config)
     packs = open_packs(config.packs)
-    old = [read_pack(packs, number).documents for number in range(packs.num_packs)]
-    new = Document("new", 0, "text", "a", (Text(np.array([packs.metadata.text_vocab_size - 1])),))
-    write_shards(config, {"shard-000000.tar": old, "shard-000001.tar": [[new]]})
+    old_packs = [read_pack(packs, number).documents for number in range(packs.num_packs)]
+    new_document = Document(
+        "new", 0, "text", "a", (Text(np.array([packs.metadata.text_vocab_size - 1])),)
+    )
+    write_shards(config, {"shard-000000.tar": old_packs, "shard-000001.tar": [[new_document]]})
     with pytest.raises(ConfigError, match="new packs contain text ids"):
         train(replace(config, steps=4))
 
 
 def test_a_run_continues_with_packs_that_were_appended_and_purged(config):
-    """As by `nextscale pack` and `nextscale forget`, which may remove all documents of a pack."""
+    """This imitates `nextscale pack`, and `nextscale forget`, which may empty a whole pack."""
     assert train(replace(config, steps=2, epochs=1)).packs_consumed == 4
     packs = open_packs(config.packs)
     documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
@@ -261,6 +282,7 @@ def test_a_run_continues_with_packs_that_were_appended_and_purged(config):
     shards["shard-000001.tar"] = documents[:2]
     write_shards(config, shards)
     result = train(replace(config, steps=9, epochs=1))
+    # The epoch now has 6 + 2 packs, which are 4 steps.
     assert (result.resumed_from, result.steps, result.packs_consumed) == (2, 4, 8)
 
 
@@ -270,25 +292,29 @@ def test_packs_that_are_appended_in_a_later_epoch_are_read_at_its_end(config, lo
     packs = open_packs(config.packs)
     documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
     second_epoch = [pack.index for pack in PackStream(packs, epoch=1)]
-    longer = [documents[0] * number for number in range(2, 6)]
-    write_shards(config, {"shard-000000.tar": documents, "shard-000001.tar": longer})
+    appended_packs = [documents[0] * number for number in range(2, 6)]
+    write_shards(config, {"shard-000000.tar": documents, "shard-000001.tar": appended_packs})
     result = train(replace(config, steps=99, epochs=2))
+    # The first epoch had 6 packs (3 steps), and the second now has 10 packs (5 steps).
     assert (result.resumed_from, result.steps, result.packs_consumed) == (4, 3 + 5, 6 + 10)
     lengths = open_packs(config.packs).index["num_tokens"].to_pylist()
     order = [*range(6), *second_epoch, *range(6, 10)]
-    steps = np.take(lengths, order).reshape(-1, 2).sum(axis=1).tolist()
-    assert [entry["num_tokens"] for entry in log_of(config)] == steps
+    tokens_per_step = np.take(lengths, order).reshape(-1, 2).sum(axis=1).tolist()
+    assert [entry["num_tokens"] for entry in log_of(config)] == tokens_per_step
 
 
 @pytest.mark.integration
 def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
     def stop(entry, _):
-        if entry.step in (1, 3):  # the signal arrives in the next step
+        if entry.step in (1, 3):  # The run stops after the next step.
             signal.raise_signal(signal.SIGTERM)
 
-    config = replace(config, steps=99, epochs=2, decay="cosine")  # 6 steps
+    # Two epochs are 6 steps. The first run stops after step 2.
+    config = replace(config, steps=99, epochs=2, decay="cosine")
     with pytest.raises(KeyboardInterrupt):
         train(config, stop)
+
+    # Settings that would change the learning rates are rejected.
     for change, reason in (
         ({"steps": 5}, "the decay ends at step 5 instead of 6"),
         ({"epochs": 3}, "the decay ends at step 9 instead of 6"),
@@ -299,6 +325,8 @@ def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
     ):
         with pytest.raises(ConfigError, match=f"because {reason}: .* reschedule_at to 2 to"):
             train(replace(config, **change))
+
+    # Two appended packs would extend the decay, which needs `reschedule_at`.
     packs = open_packs(config.packs)
     documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
     write_shards(config, {"shard-000000.tar": documents, "shard-000001.tar": documents[:2]})
@@ -307,10 +335,12 @@ def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
     with pytest.raises(KeyboardInterrupt):
         train(replace(config, steps=6), stop)
     train(replace(config, reschedule_at=4))
+    # Steps 1 to 4 follow the cosine for 6 steps, and steps 5 to 8 the cosine for 8 steps.
     progress = [1 / 7, 2 / 7, 3 / 7, 4 / 7, *(step / 9 for step in range(5, 9))]
     expected = 0.005 * (1 + np.cos(np.pi * np.array(progress)))
     assert [entry["learning_rate"] for entry in log_of(config)] == pytest.approx(expected)
-    with pytest.raises(ConfigError, match="reschedule_at to 8"):  # the request was for step 4
+    # The request only applied to step 4, so another change needs a new request.
+    with pytest.raises(ConfigError, match="reschedule_at to 8"):
         train(replace(config, reschedule_at=4, epochs=3))
 
 
@@ -348,7 +378,7 @@ def test_a_gradient_that_is_not_finite_ends_the_run_before_its_checkpoint(
     assert not (Path(config.output) / "checkpoints").exists()
 
 
-def test_too_few_packs_are_rejected_before_work(config, tmp_path):
+def test_too_few_packs_are_rejected_before_training(config, tmp_path):
     with pytest.raises(ConfigError, match=r"has 6 packs, but a step .* needs 7"):
         train(replace(config, micro_batches=7))
     with pytest.raises(
@@ -363,6 +393,7 @@ def test_too_few_packs_are_rejected_before_work(config, tmp_path):
 
 def test_fast_checks_come_before_all_packs_are_read(config, tmp_path):
     shard = next(Path(config.packs).glob("*.tar"))
+    # The shard is filled with zeros, which only reading the packs detects.
     shard.write_bytes(bytes(shard.stat().st_size))
     with pytest.raises(ConfigError, match="nowhere' is neither a folder nor a hub id"):
         train(replace(config, initialise_from=str(tmp_path / "nowhere")))
@@ -370,7 +401,7 @@ def test_fast_checks_come_before_all_packs_are_read(config, tmp_path):
         train(config)
 
 
-def test_a_new_run_prints_notes(config):
+def test_only_a_new_run_prints_notes_about_its_settings(config):
     lines = []
     train(replace(config, steps=9, epochs=1), print_line=lines.append)
     assert lines == [
@@ -380,10 +411,10 @@ def test_a_new_run_prints_notes(config):
     lines.clear()
     train(replace(config, steps=9, epochs=2), print_line=lines.append)
     assert not lines
-    larger = replace(config, micro_batches=4, epochs=1, output=config.output + "2")
-    train(larger, print_line=lines.append)
-    unread = "micro_batches: the last 2 of 6 packs do not fill a step of 4, and are never read"
-    assert lines[0] == unread
+    larger_steps = replace(config, micro_batches=4, epochs=1, output=config.output + "2")
+    train(larger_steps, print_line=lines.append)
+    unread_note = "micro_batches: the last 2 of 6 packs do not fill a step of 4, and are never read"
+    assert lines[0] == unread_note
 
 
 def test_the_size_of_a_step_may_change_between_runs(config, log_of):
@@ -393,6 +424,7 @@ def test_the_size_of_a_step_may_change_between_runs(config, log_of):
     assert lines == [
         "micro_batches: from step 3 on, the number of packs per step is 1 instead of 2"
     ]
+    # Two steps read two packs each. The other 8 packs of the two epochs take one step each.
     assert [entry["packs_consumed"] for entry in log_of(config)] == [2, 4, *range(5, 13)]
 
 
@@ -405,13 +437,15 @@ def test_a_resumed_run_uses_its_own_optimizer_settings(config, weights_of):
         weights_of(result.checkpoint)["layers.0.mlp.up_proj.weight"].norm()
         for result in (decayed, undecayed)
     ]
-    assert norms[0] < 0.995 * norms[1]  # 1 - rate x decay = 0.991, once
+    # One step multiplies the weights by 1 - learning_rate x weight_decay = 0.991.
+    assert norms[0] < 0.995 * norms[1]
 
 
 def test_a_model_beyond_the_caches_of_zero_3_gets_a_checkpoint_after_validation(
     config, monkeypatch
 ):
     """DeepSpeed keeps a billion values gathered, and only prefetches for larger models."""
+    # These small limits make DeepSpeed treat the tiny model like a large model.
     limits = {"param_persistence_threshold": 100, "max_reuse_distance": 0}
     limits |= {"prefetch_bucket_size": 1000}
     with process_group():

@@ -12,8 +12,9 @@ def test_an_error_can_be_sent_to_another_process() -> None:
     assert (error.type, str(error)) == ("corrupt", "a damaged header")
 
 
-def test_reduction_is_by_area() -> None:
+def test_downscaling_averages_blocks_of_pixels() -> None:
     rgb = np.random.default_rng(0).integers(0, 256, (64, 96, 3), dtype=np.uint8)
-    mean = rgb.reshape(16, 4, 24, 4, 3).mean((1, 3))
+    block_means = rgb.reshape(16, 4, 24, 4, 3).mean((1, 3))
     small = resize(rgb, 16, 24)
-    assert np.abs(small - mean).max() <= 0.5
+    # Rounding to integers changes a mean by at most 0.5.
+    assert np.abs(small - block_means).max() <= 0.5

@@ -49,7 +49,8 @@ def test_matrix_profiles_are_converted_as_by_littlecms(adobe_rgb: bytes) -> None
     assert conversion is not None
     difference = np.abs(conversion(RANDOM) - convert(Image.fromarray(RANDOM), adobe_rgb))
     assert difference.max() <= 1
-    assert rgb_conversion(adobe_rgb, False) is conversion  # built once
+    # The conversion is cached.
+    assert rgb_conversion(adobe_rgb, False) is conversion
 
 
 def test_srgb_needs_no_conversion(photos: Path) -> None:
@@ -58,13 +59,14 @@ def test_srgb_needs_no_conversion(photos: Path) -> None:
     assert rgb_conversion(SRGB.tobytes(), True) is None
 
 
-def test_grey_profile(photos: Path) -> None:
+def test_the_profile_of_a_grey_image_is_applied(photos: Path) -> None:
     """The page of scikit-image has a profile for 20% dot gain."""
     import skimage
 
     path = Path(skimage.__file__).parent / "data/page.png"
     expected = convert(read(path), profile_of(path))
     assert np.abs(decode(path.read_bytes()).rgb - expected).max() <= 1
+    # Ignoring the profile would give a clearly different image.
     assert np.abs(np.asarray(read(path))[..., None] - expected).mean() > 5
 
 
@@ -96,26 +98,36 @@ def with_profile(jp2: bytes, profile: bytes) -> bytes:
     return jp2[:start] + struct.pack(">I4s", 8 + len(header), b"jp2h") + header + jp2[end:]
 
 
-def test_cameras_name_adobe_rgb_in_exif(photos: Path, adobe_rgb: bytes) -> None:
-    """DCF 2.0: interoperability index R03, without a profile."""
+def test_adobe_rgb_is_recognized_from_the_exif_data_of_a_camera(
+    photos: Path, adobe_rgb: bytes
+) -> None:
+    """In DCF 2.0, the interoperability index R03 means Adobe RGB, without a profile."""
     image = read(photos / "rocket.jpg")
     exif = Image.Exif()
+    # The tag 0x8769 is the EXIF directory, and 0xA005 is the interoperability directory.
     exif[0x8769] = {0xA005: {1: "R03"}}
-    named = decode(encode(image, "PNG", exif=exif, icc_profile=None)).rgb
-    assert np.abs(named - convert(image, adobe_rgb)).max() <= 3
-    exif[0x8769] = {0xA001: 1, 0xA005: {1: "R03"}}  # an editor has converted it to sRGB
+    decoded = decode(encode(image, "PNG", exif=exif, icc_profile=None)).rgb
+    assert np.abs(decoded - convert(image, adobe_rgb)).max() <= 3
+    # The colour space (0xA001) is 1 after an editor has converted the image to sRGB.
+    exif[0x8769] = {0xA001: 1, 0xA005: {1: "R03"}}
     converted = decode(encode(image, "PNG", exif=exif, icc_profile=None)).rgb
     np.testing.assert_array_equal(converted, np.asarray(image))
 
 
-def test_png_gamma_and_chromaticities(photos: Path, adobe_rgb: bytes) -> None:
+def test_a_png_is_converted_only_if_it_has_chromaticities_besides_its_gamma(
+    photos: Path, adobe_rgb: bytes
+) -> None:
     image = read(photos / "rocket.jpg")
     png = encode(image, "PNG", icc_profile=None)
-    numbers = np.round(np.array([0.3127, 0.329, 0.64, 0.33, 0.21, 0.71, 0.15, 0.06]) * 100_000)
+    # These are the white point and the primaries of Adobe RGB.
+    chromaticities = np.round(
+        np.array([0.3127, 0.329, 0.64, 0.33, 0.21, 0.71, 0.15, 0.06]) * 100_000
+    )
+    # The gamma is 1 / 2.2, and chunks are inserted after the 33 bytes of the PNG header.
     chunks = png_chunk(b"gAMA", (45455).to_bytes(4, "big"))
-    plain = decode(png[:33] + chunks + png[33:]).rgb
-    np.testing.assert_array_equal(plain, np.asarray(image))
-    chunks += png_chunk(b"cHRM", numbers.astype(">u4").tobytes())
+    with_gamma_only = decode(png[:33] + chunks + png[33:]).rgb
+    np.testing.assert_array_equal(with_gamma_only, np.asarray(image))
+    chunks += png_chunk(b"cHRM", chromaticities.astype(">u4").tobytes())
     converted = decode(png[:33] + chunks + png[33:]).rgb
     assert np.abs(converted - convert(image, adobe_rgb)).mean() < 1
 
@@ -136,11 +148,12 @@ def test_damaged_and_unsuitable_profiles_are_ignored(photos: Path, adobe_rgb: by
         (image, profile_of_grey()),
         (image.convert("CMYK"), adobe_rgb),
     ]
-    for wrong, profile in cases:
-        decoded = decode(encode(wrong, "TIFF", icc_profile=profile))
+    for source, profile in cases:
+        decoded = decode(encode(source, "TIFF", icc_profile=profile))
         assert decoded.repaired == ("colour_profile",)
-        np.testing.assert_array_equal(decoded.rgb, np.asarray(wrong.convert("RGB")))
-    decoded = decode(encode(grey, "PNG", icc_profile=adobe_rgb))  # common, and unambiguous
+        np.testing.assert_array_equal(decoded.rgb, np.asarray(source.convert("RGB")))
+    # An RGB profile in a grey image is common and unambiguous, so it needs no repair.
+    decoded = decode(encode(grey, "PNG", icc_profile=adobe_rgb))
     assert decoded.repaired == ()
     with pytest.raises(ProfileError):
         rgb_conversion(b"", False)
@@ -152,8 +165,8 @@ def profile_of_grey() -> bytes:
     return profile_of(Path(skimage.__file__).parent / "data/page.png")
 
 
-def test_matrix_of_display_p3() -> None:
-    """CSS Color 4, sample code for color conversions."""
+def test_the_matrix_from_display_p3_to_srgb_matches_the_css_standard() -> None:
+    """The expected matrix follows from the sample code for conversions in CSS Color 4."""
     matrix = srgb_matrix(((0.68, 0.32), (0.265, 0.69), (0.15, 0.06)))
     expected = [[1.2249, -0.2249, 0], [-0.0421, 1.0421, 0], [-0.0196, -0.0786, 1.0983]]
     np.testing.assert_allclose(matrix, expected, atol=2e-4)

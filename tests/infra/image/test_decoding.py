@@ -1,4 +1,4 @@
-"""Every kind of file, good and bad, through the one decode boundary."""
+"""`decode` returns the pixels of every valid file, and raises a DecodeError for the others."""
 
 import contextlib
 import io
@@ -37,12 +37,15 @@ def test_every_format_decodes_to_the_same_image(astronaut: Image.Image) -> None:
         image = decode(encode(astronaut, format_))
         assert (image.format, image.width, image.height) == (format_, 320, 200)
         error = np.abs(image.rgb.astype(int) - np.asarray(astronaut).astype(int)).mean()
-        assert error < 12, format_  # GIF has 256 colours, the others are near or exact
+        # The limit allows for GIF, which has only 256 colours.
+        assert error < 12, format_
 
 
 @pytest.mark.parametrize("orientation", range(1, 9))
 @pytest.mark.parametrize("format_", ["JPEG", "PNG", "TIFF", "WEBP"])
-def test_orientation_is_applied(astronaut: Image.Image, format_: str, orientation: int) -> None:
+def test_the_exif_orientation_is_applied(
+    astronaut: Image.Image, format_: str, orientation: int
+) -> None:
     exif = Image.Exif()
     exif[0x0112] = orientation
     options = {"lossless": True} if format_ == "WEBP" else {}
@@ -55,12 +58,13 @@ def test_orientation_is_applied(astronaut: Image.Image, format_: str, orientatio
     np.testing.assert_array_equal(image.rgb, np.asarray(upright))
 
 
-def test_orientation_of_real_images(assets: Path) -> None:
+def test_a_real_rotated_photo_is_decoded_upright(assets: Path) -> None:
     plain = decode((assets / "images/exif_portrait_1.jpg").read_bytes(), 256)
     turned = decode((assets / "images/exif_portrait_8.jpg").read_bytes(), 256)
     assert (turned.orientation, turned.width, turned.height) == (8, plain.width, plain.height)
     difference = np.abs(plain.rgb.astype(int) - turned.rgb.astype(int))
-    assert difference.mean() < 3  # all but the number printed into each
+    # The images are equal except for the number that is printed on each.
+    assert difference.mean() < 3
 
 
 def test_an_invalid_orientation_is_ignored(astronaut: Image.Image) -> None:
@@ -69,7 +73,7 @@ def test_an_invalid_orientation_is_ignored(astronaut: Image.Image) -> None:
     assert decode(encode(astronaut, "JPEG", exif=exif)).orientation == 1
 
 
-def test_reduction_keeps_the_size_of_the_full_image(photos: Path) -> None:
+def test_a_downscaled_image_reports_the_size_of_the_full_image(photos: Path) -> None:
     data = (photos / "retina.jpg").read_bytes()
     full = decode(data)
     small = decode(data, 512)
@@ -80,15 +84,18 @@ def test_reduction_keeps_the_size_of_the_full_image(photos: Path) -> None:
     assert np.abs(exact.astype(int) - small.rgb.astype(int)).mean() < 1.5
 
 
-def test_nothing_is_enlarged(astronaut: Image.Image) -> None:
+def test_a_small_image_is_not_enlarged(astronaut: Image.Image) -> None:
     assert decode(encode(astronaut, "JPEG"), 512).rgb.shape == (200, 320, 3)
 
 
 @pytest.mark.parametrize("format_", ["JPEG", "PNG"])
 @pytest.mark.parametrize("size", [(1367, 1024), (1024, 1365), (513, 2000), (5000, 30), (30, 5000)])
-def test_reduced_size(size: tuple[int, int], format_: str) -> None:
+def test_downscaling_limits_both_sides_and_keeps_the_aspect_ratio(
+    size: tuple[int, int], format_: str
+) -> None:
     image = decode(encode(Image.new("RGB", size, (9, 9, 9)), format_), 512)
     height, width = image.rgb.shape[:2]
+    # The long side is limited to `MAX_ASPECT` (8) times the requested short side.
     scale = min(1.0, 512 / min(size), 8 * 512 / max(size))
     assert abs(width - size[0] * scale) <= 1
     assert abs(height - size[1] * scale) <= 1
@@ -96,16 +103,17 @@ def test_reduced_size(size: tuple[int, int], format_: str) -> None:
 
 
 @pytest.mark.integration
-def test_extreme_shapes() -> None:
+def test_images_with_extreme_aspect_ratios_are_decoded() -> None:
     for width, height in [(1, 1), (65500, 1), (1, 65500), (65500, 512)]:
         for format_ in ("JPEG", "PNG"):
             data = encode(Image.new("RGB", (width, height)), format_)
             assert decode(data).rgb.shape == (height, width, 3)
+            # The long side is limited to `MAX_ASPECT` (8) times 512 pixels.
             assert max(decode(data, 512).rgb.shape[:2]) <= 4096
 
 
 @pytest.mark.parametrize("mode", ["1", "L", "P", "CMYK", "YCbCr"])
-def test_modes_become_rgb(astronaut: Image.Image, mode: str) -> None:
+def test_every_colour_mode_is_converted_to_rgb(astronaut: Image.Image, mode: str) -> None:
     format_ = {"CMYK": "JPEG", "YCbCr": "TIFF"}.get(mode, "PNG")
     image = decode(encode(astronaut.convert(mode), format_))
     assert image.mode == mode
@@ -125,22 +133,24 @@ def test_sixteen_bits_are_scaled_not_clipped() -> None:
 @pytest.mark.parametrize(
     "options", [{"subsampling": 2}, {"progressive": True}, {"quality": 30, "comment": b"metadata"}]
 )
-def test_jpegs_have_the_pixels_of_pillow(
+def test_jpegs_decode_to_the_same_pixels_as_with_pillow(
     photos: Path, monkeypatch: pytest.MonkeyPatch, mode: str, options: dict[str, Any]
 ) -> None:
     """Intact JPEGs are decoded without Pillow, and damaged ones with it."""
     data = encode(Image.open(photos / "coffee.png").convert(mode), "JPEG", **options)
-    damaged = data[:-400] + b"\xff\xd9"  # libjpeg only warns, and Pillow accepts it
+    # For this damage, libjpeg only warns, and Pillow accepts the file.
+    damaged = data[:-400] + b"\xff\xd9"
     for file in (data, damaged):
         images = [decode(file, short_side).rgb for short_side in (None, 180, 100)]
-        with monkeypatch.context() as without:
+        # When the other decoders return None, Pillow decodes the file.
+        with monkeypatch.context() as patch:
             for name in ("_decode_scaled", "_decode_plain_jpeg"):
-                without.setattr(f"nextscale.infra.image.decoding.{name}", lambda *_, **__: None)
+                patch.setattr(f"nextscale.infra.image.decoding.{name}", lambda *_, **__: None)
             for image, short_side in zip(images, (None, 180, 100), strict=True):
                 assert np.array_equal(image, decode(file, short_side).rgb)
 
 
-def test_an_animation_is_its_first_frame() -> None:
+def test_an_animation_decodes_to_its_first_frame() -> None:
     frames = [Image.new("RGB", (16, 16), colour) for colour in ("red", "blue")]
     for format_ in ("GIF", "WEBP", "PNG"):
         data = encode(frames[0], format_, save_all=True, append_images=frames[1:], lossless=True)
@@ -155,7 +165,8 @@ def test_truncated_files_fail(astronaut: Image.Image, format_: str, share: float
     with pytest.raises(DecodeError) as caught:
         decode(data[: int(len(data) * share)], 128)
     assert caught.value.type == "truncated"
-    assert "bytes not processed" not in str(caught.value)  # Pillow's number is not what is missing
+    # Pillow's message would mislead, because its number is not the count of missing bytes.
+    assert "bytes not processed" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
@@ -171,7 +182,7 @@ def test_truncated_files_fail(astronaut: Image.Image, format_: str, share: float
         (b"\xff\xd8\xff\xe0\x00\x10JF", "truncated"),
     ],
 )
-def test_files_that_are_not_images(data: bytes, type_: str) -> None:
+def test_files_that_are_not_images_fail_with_the_right_error_type(data: bytes, type_: str) -> None:
     with pytest.raises(DecodeError) as caught:
         decode(data)
     assert caught.value.type == type_
@@ -186,11 +197,14 @@ def test_other_formats_are_not_opened(astronaut: Image.Image) -> None:
 
 def test_large_images_are_rejected_before_decoding() -> None:
     data = bytearray(encode(Image.new("L", (8, 8)), "PNG"))
-    data[16:24] = (60_000).to_bytes(4, "big") * 2  # IHDR: 3.6 gigapixels in 70 bytes
+    # The header of this tiny file claims 3.6 gigapixels, and gets a matching checksum.
+    data[16:24] = (60_000).to_bytes(4, "big") * 2
     data[29:33] = zlib.crc32(data[12:29]).to_bytes(4, "big")
     with pytest.raises(DecodeError) as caught:
         decode(bytes(data), 512)
     assert caught.value.type == "too_many_pixels"
+
+    # An image with exactly `max_pixels` pixels is still accepted.
     image = encode(Image.new("RGB", (100, 100)), "JPEG")
     assert decode(image, max_pixels=10_000).width == 100
     for limit in (9_999, 5_001, 100):
@@ -210,16 +224,16 @@ def test_settings_of_pillow_are_restored(astronaut: Image.Image) -> None:
 def test_damaged_files_raise_only_decode_errors(astronaut: Image.Image) -> None:
     rng = np.random.default_rng(0)
     for format_ in WRITABLE:
-        good = np.frombuffer(encode(astronaut.resize((64, 40)), format_), np.uint8)
+        intact = np.frombuffer(encode(astronaut.resize((64, 40)), format_), np.uint8)
         for _ in range(60):
-            bad = good.copy()
-            places = rng.integers(0, len(bad), 8)
-            bad[places] = rng.integers(0, 256, 8)
+            damaged = intact.copy()
+            positions = rng.integers(0, len(damaged), 8)
+            damaged[positions] = rng.integers(0, 256, 8)
             with contextlib.suppress(DecodeError):
-                assert decode(bad.tobytes(), 32, max_pixels=1_000_000).rgb.dtype == np.uint8
+                assert decode(damaged.tobytes(), 32, max_pixels=1_000_000).rgb.dtype == np.uint8
 
 
-def test_encode_jpeg_is_close_small_and_repeatable(astronaut: Image.Image) -> None:
+def test_encoded_jpegs_are_accurate_small_and_reproducible(astronaut: Image.Image) -> None:
     rgb = np.asarray(astronaut)
     data = pixels.encode_jpeg(rgb)
     assert data == pixels.encode_jpeg(rgb.copy())
@@ -229,14 +243,15 @@ def test_encode_jpeg_is_close_small_and_repeatable(astronaut: Image.Image) -> No
 
 def test_threads_decode_at_the_same_time_and_restore_pillow() -> None:
     images = [encode_jpeg(np.full((20 + n, 30, 3), n, np.uint8)) for n in range(8)]
-    before = Image.MAX_IMAGE_PIXELS, list(warnings.filters)
-    start = threading.Barrier(8)
+    pillow_state = Image.MAX_IMAGE_PIXELS, list(warnings.filters)
+    barrier = threading.Barrier(8)
 
-    def look(number: int) -> None:
-        start.wait()
+    def decode_repeatedly(number: int) -> None:
+        barrier.wait()
         for turn in range(200):
             image = images[(number + turn) % 8]
             height = 20 + (number + turn) % 8
+            # Every third call has a limit that is one pixel too low, which must not affect others.
             if turn % 3:
                 assert decode(image).rgb.shape == (height, 30, 3)
             else:
@@ -245,14 +260,15 @@ def test_threads_decode_at_the_same_time_and_restore_pillow() -> None:
                 assert caught.value.type == "too_many_pixels"
 
     with ThreadPoolExecutor(8) as pool:
-        list(pool.map(look, range(8)))
-    assert (Image.MAX_IMAGE_PIXELS, list(warnings.filters)) == before
+        list(pool.map(decode_repeatedly, range(8)))
+    assert (Image.MAX_IMAGE_PIXELS, list(warnings.filters)) == pillow_state
     assert pillow_settings.decoding._num_users == 0
 
 
 @pytest.mark.parametrize("num_channels", [3, 4])
 def test_white_stays_white_in_a_16_bit_jpeg_2000(num_channels: int) -> None:
     bgr = np.full((64, 64, num_channels), 65_535, np.uint16)
+    # The lower half is orange, with no blue and half of the green.
     bgr[32:, :, :2] = 0, 32_768
     _, file = cv2.imencode(".jp2", bgr, [cv2.IMWRITE_JPEG2000_COMPRESSION_X1000, 1000])
     assert decode(file.tobytes()).rgb[[0, -1], 0].tolist() == [[255, 255, 255], [255, 128, 0]]

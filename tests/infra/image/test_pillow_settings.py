@@ -14,7 +14,7 @@ from nextscale.infra.image.arrays import DecodeError
 from nextscale.infra.image.pillow_settings import FORMATS
 from nextscale.infra.image.pixels import decode
 
-# 64 x 48 pixels in red, black, green and blue, written by pillow-heif
+# pillow-heif wrote this image of 64 x 48 pixels, whose corners are red, black, green and blue.
 HEIF = (
     r"c-muNV30{GsVvAy&8%Pmg51nBLl8SRGck>UfpLFsYDppk1Sn>t<P<^K3<a6VB@Af5Br_*J8N_gLU|?ck1hE(&Lue"
     r"qF3lswarUtl(3J_alX6B`Vc_3L)ASV^945%ifEZL9&Nstkw#I+(5temePvm}=Rs*>SfW<gN_kiM5$kem;s%Yk~G8"
@@ -32,7 +32,7 @@ def test_formats_of_cameras_and_browsers_are_supported() -> None:
     assert {"JPEG", "PNG", "WEBP", "GIF", "TIFF", "AVIF", "JPEG2000"} <= set(FORMATS)
 
 
-def test_heif() -> None:
+def test_a_heif_image_is_decoded_with_its_colours() -> None:
     pytest.importorskip("pillow_heif")
     image = decode(zlib.decompress(base64.b85decode(HEIF)))
     assert (image.format, image.width, image.height, image.hdr) == ("HEIF", 64, 48, False)
@@ -43,14 +43,15 @@ def test_heif() -> None:
         assert corner == pytest.approx(colour, abs=3)
 
 
-def test_range_of_sony_cameras(photos: Path) -> None:
-    """Some of them mark HEIF images, which have the full range, as limited."""
+def test_the_wrong_colour_range_of_sony_cameras_is_ignored(photos: Path) -> None:
+    """Some Sony cameras mark HEIF images as limited, although they have the full range."""
     pillow_heif = pytest.importorskip("pillow_heif")
     buffer = io.BytesIO()
     image = pillow_heif.from_pillow(Image.open(photos / "coffee.png").resize((96, 64)))
     colours = {"color_primaries": 1, "transfer_characteristics": 13, "matrix_coefficients": 5}
     image.save(buffer, full_range_flag=1, **colours)
     correct = buffer.getvalue()
+    # Clear the full-range bit after the matrix coefficients, and then add Sony's brand.
     limited = correct.replace(b"\0\5\x80", b"\0\5\0", 1)
     brand = limited.index(b"ftyp") + 12
     sony = limited[:brand] + b"SHIF" + limited[brand + 4 :]
@@ -58,7 +59,7 @@ def test_range_of_sony_cameras(photos: Path) -> None:
     np.testing.assert_array_equal(decode(sony).rgb, decode(correct).rgb)
 
 
-def test_settings_of_the_program_neither_matter_nor_change(
+def test_global_pillow_settings_are_ignored_and_left_unchanged(
     photos: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     data = (photos / "coffee.png").read_bytes()

@@ -11,44 +11,50 @@ from nextscale.infra.image import pixels
 from nextscale.infra.schema import ERROR, IMAGE_TYPE
 
 
-def test_resize_crop_covers_and_centres() -> None:
+def test_resize_crop_fills_the_target_size_with_the_centre_of_the_image() -> None:
     rgb = np.zeros((100, 300, 3), np.uint8)
     rgb[:, 100:200] = 200
-    crop, share = pixels.resize_crop(rgb, 50, 50)
+    crop, cropped_share = pixels.resize_crop(rgb, 50, 50)
     assert crop.shape == (50, 50, 3)
     assert crop.min() == 200
-    assert share == pytest.approx(2 / 3)
+    # Only the bright middle third remains, so two thirds are cropped away.
+    assert cropped_share == pytest.approx(2 / 3)
     assert pixels.resize_crop(rgb, 50, 150)[1] == 0.0
     assert pixels.resize_crop(rgb, 400, 400)[0].shape == (400, 400, 3)
     assert pixels.resize_crop(np.zeros((1, 9000, 3), np.uint8), 64, 64)[0].shape == (64, 64, 3)
 
 
-def test_struct_round_trip_is_zero_copy() -> None:
+def test_images_are_read_back_from_arrow_without_a_copy() -> None:
     rng = np.random.default_rng(0)
     images = [rng.integers(0, 256, shape, dtype=np.uint8) for shape in [(3, 5, 3), (7, 2, 3)]]
     array = pixels.to_struct([images[0], None, images[1]])
     assert array.type == IMAGE_TYPE
     assert array.is_valid().to_pylist() == [True, False, True]
-    first, none, second = pixels.from_struct(array)
-    assert none is None
+    first, missing, second = pixels.from_struct(array)
+    assert missing is None
     assert first is not None
     assert second is not None
     np.testing.assert_array_equal(first, images[0])
     np.testing.assert_array_equal(second, images[1])
+
+    # The images are views of Arrow's buffer.
     buffer = array.field("rgb").buffers()[2]
-    inside = range(buffer.address, buffer.address + buffer.size)
-    assert first.__array_interface__["data"][0] in inside
-    assert second.__array_interface__["data"] == (buffer.address + 45, True)  # read-only
+    addresses = range(buffer.address, buffer.address + buffer.size)
+    assert first.__array_interface__["data"][0] in addresses
+    # The second image follows the 3 * 5 * 3 bytes of the first, and is read-only (True).
+    assert second.__array_interface__["data"] == (buffer.address + 45, True)
+
+    # Chunked, sliced and empty arrays are also read.
     chunked = pa.chunked_array([array, array.slice(2), array.slice(0, 0)])
-    again = pixels.from_struct(chunked)
-    assert [p is None for p in again] == [False, True, False, False]
-    assert again[3] is not None
-    np.testing.assert_array_equal(again[3], images[1])
+    restored = pixels.from_struct(chunked)
+    assert [image is None for image in restored] == [False, True, False, False]
+    assert restored[3] is not None
+    np.testing.assert_array_equal(restored[3], images[1])
     assert pixels.from_struct(pixels.to_struct([])) == []
     assert pixels.from_struct(pixels.to_struct([None])) == [None]
 
 
-def test_images_of_skips_failed_rows() -> None:
+def test_a_failed_row_has_no_image() -> None:
     image = pixels.to_struct([np.zeros((2, 2, 3), np.uint8)] * 2)
     errors = pa.array([None, {"stage": "x", "type": "y", "message": "z"}], ERROR.type)
     good, bad = pixels.images_of(pa.table({"image": image, "error": errors}))

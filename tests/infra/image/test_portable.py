@@ -23,11 +23,11 @@ def coffee(photos):
 
 
 @pytest.mark.integration
-def test_hostile_files(corpus, tmp_path):  # noqa: F811
+def test_pillow_and_opencv_decode_portable_copies_of_unusual_files_as_we_do(corpus, tmp_path):  # noqa: F811
     names = (name for name in corpus.expected if not name.startswith(("deep", "long", "names")))
     files = ((name.replace("/", "_"), (corpus.folder / name).read_bytes()) for name in names)
-    count, differences = differences_in_trainer(files, tmp_path)
-    assert count > 200
+    num_decoded, differences = differences_in_trainer(files, tmp_path)
+    assert num_decoded > 200
     assert not differences
 
 
@@ -48,12 +48,14 @@ def private_exif():
 )
 @pytest.mark.parametrize("profile", [None, SRGB], ids=["plain", "srgb"])
 def test_jpegs_only_lose_their_metadata(coffee, monkeypatch, options, profile):
+    # Any attempt to decode the pixels would call None and fail.
     monkeypatch.setattr(decoding, "decode_file", None)
     monkeypatch.setattr("PIL.ImageFile.ImageFile.load", None)
     options = options | {"icc_profile": profile}
     plain = encode(coffee, "JPEG", **options)
     preview = encode(coffee.resize((8, 8)), "JPEG", comment=SECRET)
     last_scan = plain.rindex(b"\xff\xda")
+    # Each variant stores its metadata or a second image in another place of the file.
     for data in (
         plain,
         encode(coffee, "JPEG", exif=private_exif(), xmp=SECRET, comment=SECRET, **options),
@@ -69,6 +71,7 @@ def test_jpegs_only_lose_their_metadata(coffee, monkeypatch, options, profile):
 
 def test_the_thumbnail_of_jfif_is_removed(coffee):
     plain = encode(coffee, "JPEG")
+    # The new JFIF segment has a thumbnail of 2 x 2 pixels, which needs 12 bytes.
     data = plain[:2] + segment(0xE0, plain[6:18] + b"\2\2" + bytes(12)) + plain[20:]
     assert portable.copy_portable(data).data == plain
 
@@ -79,6 +82,7 @@ def test_pngs_only_lose_their_metadata(coffee, mode):
     texts.add_text("parameters", SECRET.decode())
     texts.add_itxt("XML:com.adobe.xmp", SECRET.decode(), zip=True)
     data = encode(coffee.convert(mode), "PNG", pnginfo=texts, exif=private_exif())
+    # Add a private chunk before the 12 bytes of the end chunk, and more data after them.
     data = data[:-12] + chunk(b"prVt", SECRET) + data[-12:] + SECRET
     assert portable.copy_portable(data).data == encode(coffee.convert(mode), "PNG")
 
@@ -86,6 +90,7 @@ def test_pngs_only_lose_their_metadata(coffee, mode):
 @pytest.mark.parametrize("lossless", [False, True])
 def test_webps_only_lose_their_metadata(coffee, lossless):
     data = encode(coffee, "WEBP", lossless=lossless, exif=private_exif(), xmp=SECRET) + SECRET
+    # The result contains the file, and the width and height of the `coffee` fixture.
     assert portable.copy_portable(data) == (encode(coffee, "WEBP", lossless=lossless), 150, 100)
 
 
@@ -98,6 +103,7 @@ def test_webps_only_lose_their_metadata(coffee, lossless):
 )
 def test_converted_files_have_no_metadata(coffee, format_, options, expected):
     exif = private_exif()
+    # This orientation rotates the image of 150 x 100 pixels by 90 degrees.
     exif[274] = 6
     data = OriginalImage().of_file(encode(coffee, format_, exif=exif.tobytes(), **options))["image"]
     image = Image.open(io.BytesIO(data))
@@ -106,10 +112,13 @@ def test_converted_files_have_no_metadata(coffee, format_, options, expected):
 
 
 def test_images_above_the_limit_of_pillow_are_reduced(coffee, monkeypatch):
-    default = "from PIL import Image; print(Image.MAX_IMAGE_PIXELS)"
-    limit = int(subprocess.check_output([sys.executable, "-c", default]))
-    assert limit >= portable.PILLOW_MAX_PIXELS
+    code = "from PIL import Image; print(Image.MAX_IMAGE_PIXELS)"
+    default_limit = int(subprocess.check_output([sys.executable, "-c", code]))
+    assert default_limit >= portable.PILLOW_MAX_PIXELS
+
+    # The image of 150 x 100 pixels has four times this limit, so its sides are halved.
     monkeypatch.setattr(portable, "PILLOW_MAX_PIXELS", 75 * 50)
     image = OriginalImage().of_file(encode(coffee, "JPEG"))
     assert Image.open(io.BytesIO(image["image"])).size == (75, 50)
+    # The placement has the original size, the crop box and the new size, with heights first.
     assert image["placement"] == ((100, 150), (0, 0, 100, 150), (50, 75))

@@ -39,11 +39,12 @@ def difference(rgb: Pixels, image: Image.Image) -> float:
 
 
 @pytest.mark.parametrize("format_", ["JPEG", "PNG", "WEBP", "TIFF", "AVIF"])
-def test_orientation_in_xmp(coffee: Image.Image, format_: str) -> None:
+def test_an_orientation_in_xmp_metadata_is_applied(coffee: Image.Image, format_: str) -> None:
     for notation in (' tiff:Orientation="6">', " tiff:Orientation='6'>"):
         xmp = XMP.format(notation)
         text = PngInfo()
         text.add_itxt("XML:com.adobe.xmp", xmp)
+        # TIFF stores XMP in the tag 700.
         options = {"PNG": {"pnginfo": text}, "TIFF": {"tiffinfo": {700: xmp.encode()}}}
         decoded = decode(encode(coffee, format_, **options.get(format_, {"xmp": xmp.encode()})))
         assert decoded.orientation == 6
@@ -52,13 +53,15 @@ def test_orientation_in_xmp(coffee: Image.Image, format_: str) -> None:
 
 
 @pytest.mark.parametrize("orientation", range(1, 9))
-def test_rotation_and_mirroring_of_avif(coffee: Image.Image, orientation: int) -> None:
+def test_the_rotation_and_mirroring_of_an_avif_are_applied(
+    coffee: Image.Image, orientation: int
+) -> None:
     """Pillow writes them as the properties irot and imir. EXIF has no effect in an AVIF."""
     exif = Image.Exif()
     exif[0x0112] = orientation
     data = encode(coffee, "AVIF", exif=exif)
     upright = coffee
-    # ISO/IEC 23008-12: turned counterclockwise by irot, then mirrored by imir
+    # In ISO/IEC 23008-12, irot rotates counterclockwise, and then imir mirrors.
     if b"irot" in data:
         upright = upright.rotate(90 * data[data.index(b"irot") + 4], expand=True)
     if b"imir" in data:
@@ -68,19 +71,22 @@ def test_rotation_and_mirroring_of_avif(coffee: Image.Image, orientation: int) -
     assert difference(decode(data).rgb, upright) < 8
 
 
-def test_pixels_that_are_not_square(coffee: Image.Image) -> None:
+def test_pixels_that_are_not_square_are_made_square(coffee: Image.Image) -> None:
     for format_ in ("JPEG", "PNG", "TIFF"):
+        # The image has 192 x 128 pixels, and the side with twice the density is halved.
         for density, size in (((200, 100), (96, 128)), ((100, 200), (192, 64))):
             decoded = decode(encode(coffee, format_, dpi=density))
             assert (decoded.width, decoded.height) == size
             assert difference(decoded.rgb, coffee.resize(size, Image.Resampling.BOX)) < 5
-        for density in ((72, 72), (300, 299), (1, 300)):  # the last one is a mistake
+        # Nearly equal densities change nothing, and (1, 300) is ignored as a mistake.
+        for density in ((72, 72), (300, 299), (1, 300)):
             assert decode(encode(coffee, format_, dpi=density)).width == 192
 
 
 @pytest.mark.parametrize("transfer", [PQ, HLG])
-def test_hdr_is_marked(coffee: Image.Image, transfer: int) -> None:
+def test_hdr_is_detected_in_png_avif_and_jpeg_files(coffee: Image.Image, transfer: int) -> None:
     png = encode(coffee, "PNG")
+    # The code 9 means the primaries of BT.2020. The chunk follows the PNG header of 33 bytes.
     chunk = b"cICP" + bytes([9, transfer, 0, 1])
     colours = struct.pack(">I8sI", 4, chunk, zlib.crc32(chunk))
     avif = encode(coffee, "AVIF", quality=90)

@@ -18,7 +18,7 @@ def test_real_files_decode_as_with_opencv(assets: Path) -> None:
     for path in sorted((assets / "images").iterdir()):
         data = path.read_bytes()
         if len(data) > 400_000:
-            continue  # slow
+            continue  # Large files would make the test slow.
         expected = cv2.imdecode(np.frombuffer(data, np.uint8), cv2.IMREAD_COLOR_RGB)
         image = decode(data)
         assert image.rgb.shape == expected.shape

@@ -29,12 +29,14 @@ def coffee(photos: Path) -> Image.Image:
     return Image.open(io.BytesIO((photos / "coffee.png").read_bytes())).convert("RGB")
 
 
-def test_png_with_unusual_metadata(coffee: Image.Image) -> None:
+def test_a_png_with_huge_or_damaged_metadata_keeps_its_pixels(coffee: Image.Image) -> None:
     """Large texts are written by ComfyUI, and large profiles by scanners."""
     png = encode(coffee, "PNG")
-    text = zlib.compress(b'{"node": 1}' * 1_600_000)  # 17.6 MB
+    # This text has 17.6 MB before compression.
+    text = zlib.compress(b'{"node": 1}' * 1_600_000)
     noise = zlib.compress(np.random.default_rng(0).bytes(1_100_000))
-    control = struct.pack(">5I2H2B", 7, *coffee.size, 0, 0, 1, 1, 0, 0)  # the first number is 0
+    # The sequence number 7 is invalid, because the first one must be 0.
+    control = struct.pack(">5I2H2B", 7, *coffee.size, 0, 0, 1, 1, 0, 0)
     animation = chunk(b"acTL", struct.pack(">2I", 2, 0)) + chunk(b"fcTL", control)
     cases: list[tuple[bytes, tuple[str, ...]]] = [
         (chunk(b"zTXt", b"workflow\0\0" + text), ()),
@@ -45,22 +47,26 @@ def test_png_with_unusual_metadata(coffee: Image.Image) -> None:
         (chunk(b"tEXt", b"Comment\0hello", wrong=1), ("checksum",)),
         (chunk(b"pHYs", bytes(9), wrong=1), ("checksum",)),
         (chunk(b"tIME", b"", wrong=9), ("checksum",)),
-        (chunk(b"gAMA", b"\1"), ("checksum",)),  # too short
+        (chunk(b"gAMA", b"\1"), ("checksum",)),  # This chunk is too short.
     ]
-    for extra, repaired in cases:
-        for place in (33, len(png) - 12):  # before and after the pixels
-            decoded = decode(png[:place] + extra + png[place:])
+    for extra_chunk, repaired in cases:
+        # The chunk is inserted after the header (33 bytes), or before the end chunk (12 bytes).
+        for position in (33, len(png) - 12):
+            decoded = decode(png[:position] + extra_chunk + png[position:])
             np.testing.assert_array_equal(decoded.rgb, np.asarray(coffee))
-            if place == 33:
-                assert decoded.repaired == repaired, extra[:30]
+            if position == 33:
+                assert decoded.repaired == repaired, extra_chunk[:30]
 
 
-def test_avif_whose_orientation_is_not_marked_as_essential(coffee: Image.Image) -> None:
-    """ImageMagick and libvips wrote them until libheif 1.20 (libheif issue 1496)."""
+def test_an_avif_whose_orientation_is_not_marked_as_essential_is_repaired(
+    coffee: Image.Image,
+) -> None:
+    """ImageMagick and libvips wrote such files until libheif 1.20 (libheif issue 1496)."""
     exif = Image.Exif()
     exif[0x0112] = 6
     data = encode(coffee, "AVIF", exif=exif)
-    links = data.index(b"ipma") + 15  # ISO/IEC 23008-12: the first bit marks essential properties
+    # In ISO/IEC 23008-12, the first bit of a link marks an essential property.
+    links = data.index(b"ipma") + 15
     unmarked = data[:links] + bytes(link & 127 for link in data[links : links + data[links - 1]])
     unmarked += data[len(unmarked) :]
     with pytest.raises(UnidentifiedImageError):
@@ -72,6 +78,7 @@ def test_avif_whose_orientation_is_not_marked_as_essential(coffee: Image.Image) 
 
 def test_a_wrong_checksum_of_the_header_is_an_error(coffee: Image.Image) -> None:
     png = bytearray(encode(coffee, "PNG"))
+    # The bytes 29 to 32 are the checksum of the header.
     png[30] ^= 1
     with pytest.raises(DecodeError):
         decode(bytes(png))
@@ -79,14 +86,16 @@ def test_a_wrong_checksum_of_the_header_is_an_error(coffee: Image.Image) -> None
 
 @pytest.mark.parametrize("options", [{}, {"progressive": True}, {"subsampling": 0}])
 @pytest.mark.parametrize("mode", ["RGB", "L"])
-def test_jpeg_without_its_last_bytes(coffee: Image.Image, mode: str, options: Any) -> None:
+def test_a_truncated_jpeg_is_repaired_only_if_few_bytes_are_missing(
+    coffee: Image.Image, mode: str, options: Any
+) -> None:
     data = encode(coffee.convert(mode), "JPEG", quality=90, **options)
-    whole = decode(data).rgb.astype(int)
-    for lost in (1, 2, 3, 50, 200):
-        decoded = decode(data[:-lost])
+    intact_rgb = decode(data).rgb.astype(int)
+    for num_lost in (1, 2, 3, 50, 200):
+        decoded = decode(data[:-num_lost])
         assert decoded.repaired == ("truncated",)
-        assert np.abs(decoded.rgb - whole).mean() < 0.5
-        assert decode(data[:-lost], 128).repaired == ("truncated",)
+        assert np.abs(decoded.rgb - intact_rgb).mean() < 0.5
+        assert decode(data[:-num_lost], 128).repaired == ("truncated",)
     for share in (0.1, 0.5, 0.8, 0.95):
         with pytest.raises(DecodeError) as caught:
             decode(data[: int(share * len(data))])
@@ -94,10 +103,12 @@ def test_jpeg_without_its_last_bytes(coffee: Image.Image, mode: str, options: An
 
 
 @pytest.mark.parametrize("lossless", [False, True])
-def test_webp_without_its_last_bytes(coffee: Image.Image, lossless: bool) -> None:
+def test_a_truncated_webp_is_repaired_only_if_few_bytes_are_missing(
+    coffee: Image.Image, lossless: bool
+) -> None:
     data = encode(coffee, "WEBP", lossless=lossless)
-    for lost in (1, 2, 50, 200):
-        decoded = decode(data[:-lost])
+    for num_lost in (1, 2, 50, 200):
+        decoded = decode(data[:-num_lost])
         assert decoded.repaired == ("truncated",)
         assert np.abs(decoded.rgb - decode(data).rgb.astype(int)).mean() < 1
     with pytest.raises(DecodeError, match="shorter"):
@@ -105,7 +116,9 @@ def test_webp_without_its_last_bytes(coffee: Image.Image, lossless: bool) -> Non
 
 
 @pytest.mark.parametrize("options", [{}, {"progressive": True}])
-def test_large_jpeg_without_its_lower_part(coffee: Image.Image, options: Any) -> None:
+def test_a_large_jpeg_without_its_lower_part_fails_even_when_downscaled(
+    coffee: Image.Image, options: Any
+) -> None:
     data = encode(coffee.resize((2400, 1600)), "JPEG", quality=95, **options)
     assert decode(data[:-100], 512).repaired == ("truncated",)
     for share in (0.01, 0.1, 0.5, 0.9):

@@ -6,8 +6,11 @@ from numpy.typing import NDArray
 
 from nextscale.infra.image.tone_mapping import HLG, PQ, is_srgb, to_srgb
 
-# ITU-R BT.2087, table 2, from BT.709 to BT.2020
+# This matrix converts from BT.709 to BT.2020 (ITU-R BT.2087, table 2).
 TO_2020 = np.array([[0.6274, 0.3293, 0.0433], [0.0691, 0.9195, 0.0114], [0.0164, 0.0880, 0.8956]])
+# The tests use the codes of ITU-T H.273. The primaries 1, 9 and 12 are BT.709, BT.2020 and
+# Display P3, the transfer function 13 is sRGB, and 2 means unspecified.
+
 COLOURS = np.array([[(x, y, 255 - x) for x in range(0, 256, 15)] for y in range(0, 256, 15)])
 
 
@@ -44,20 +47,22 @@ def test_highlights_are_compressed_and_not_clipped(transfer: int) -> None:
     light = np.geomspace(1, 950, 256)
     hdr = encode(np.repeat(light[None, :, None], 3, axis=2), transfer)
     rgb = to_srgb(hdr, 9, transfer).astype(int)
-    assert np.ptp(rgb, axis=-1).max() <= 1  # grey stays grey
+    # Grey stays grey, and more light never gives a darker pixel.
+    assert np.ptp(rgb, axis=-1).max() <= 1
     assert (np.diff(rgb[0, :, 0]) >= 0).all()
     dark, white, bright = (rgb[0, np.searchsorted(light, x), 0] for x in (50, 203, 900))
+    # Dark tones follow the sRGB curve with 203 cd/m2 as white, and brighter ones are compressed.
     assert dark == pytest.approx(255 * (1.055 * (50 / 203) ** (1 / 2.4) - 0.055), abs=3)
     assert 225 <= white <= 240
     assert bright >= 253
 
 
-def test_wide_gamut_without_hdr() -> None:
-    hdr = linear(COLOURS) @ TO_2020.T
-    value = np.where(hdr <= 0.0031308, hdr * 12.92, 1.055 * hdr.clip(0) ** (1 / 2.4) - 0.055)
+def test_wide_gamut_colours_without_hdr_are_converted_to_srgb() -> None:
+    light = linear(COLOURS) @ TO_2020.T
+    value = np.where(light <= 0.0031308, light * 12.92, 1.055 * light.clip(0) ** (1 / 2.4) - 0.055)
     rgb = to_srgb(np.round(value * 65535).astype(np.uint16), 9, 13)
     assert np.abs(rgb.astype(int) - COLOURS).max() <= 2
-    # Display P3: sRGB's red is (0.9175, 0.2003, 0.1386) (CSS Color 4, sample code)
+    # These are the values of sRGB's red in Display P3 (CSS Color 4, sample code).
     red = np.round(np.array([[[0.9175, 0.2003, 0.1386]]]) * 65535).astype(np.uint16)
     np.testing.assert_allclose(to_srgb(red, 12, 13)[0, 0], [255, 0, 0], atol=2)
     assert is_srgb(1, 13)

@@ -34,4 +34,5 @@ def test_a_wrong_device_is_reported_before_any_work(monkeypatch, device):
 
 
 def test_the_driver_does_not_need_the_gpu_of_its_workers():
+    # This machine lacks the GPU, but the call must not raise an error.
     prepare_operators([Aesthetics(device="cuda:7")])

@@ -5,8 +5,9 @@ import torch
 from nextscale.infra.networks.efficientnet import SameConv
 
 
-def test_same_padding_is_that_of_tensorflow() -> None:
-    # stride 2 on 4 x 4 pads one row and column after, none before: output 0 sees inputs 0..2
+def test_same_padding_matches_tensorflow() -> None:
+    # With stride 2, a 4 x 4 image is padded only after its last row and column. All weights are 1,
+    # so each output is the sum of its window.
     convolution = SameConv(1, 1, 3, stride=2)
     torch.nn.init.ones_(convolution.weight)
     torch.nn.init.zeros_(convolution.bias)

@@ -39,36 +39,47 @@ def model(tmp_path):
     return folder
 
 
-def test_all_files_are_of_one_commit_and_stay_without_the_hub(hub, model, monkeypatch):
-    first = hub.publish("lab/model", model, "v1")
+def test_all_files_come_from_one_commit_and_are_cached_for_offline_use(hub, model, monkeypatch):
+    # A commit that is published between two downloads does not change the checkpoint.
+    first_commit = hub.publish("lab/model", model, "v1")
     checkpoint = find_checkpoint("lab/model")
     checkpoint.download(("config.json",), also=())
     (model / "model.safetensors").write_bytes(b"second")
-    second = hub.publish("lab/model", model, "v2")
+    second_commit = hub.publish("lab/model", model, "v2")
     files = {file.name: file.read_bytes() for file in checkpoint.download().iterdir()}
     assert files == {"config.json": b"{}", "model.safetensors": WEIGHTS}
-    commits = {"": first, "@v1": first, f"@{first}": first, "@v2": second}
+
+    # Each revision is resolved, and the second pass needs no request to the hub.
+    commits = {
+        "": first_commit,
+        "@v1": first_commit,
+        f"@{first_commit}": first_commit,
+        "@v2": second_commit,
+    }
     for is_offline in (False, True):
         hub.requests.clear()
         _download.cache_clear()
         for revision, commit in commits.items():
-            found = find_checkpoint(f"lab/model{revision}")
-            assert found.identity == f"lab/model@{commit}"
-            weights = (found.download() / "model.safetensors").read_bytes()
+            resolved = find_checkpoint(f"lab/model{revision}")
+            assert resolved.identity == f"lab/model@{commit}"
+            weights = (resolved.download() / "model.safetensors").read_bytes()
             assert weights == hub.commits[commit]["model.safetensors"]
         assert bool(hub.requests) != is_offline
+
+    # In offline mode, only the cached files are available.
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    assert find_checkpoint("lab/model", "v2").download(("model.*",)).name == second
+    assert find_checkpoint("lab/model", "v2").download(("model.*",)).name == second_commit
     with pytest.raises(HubOfflineError):
         checkpoint.download(("*.bin",))
 
 
-def test_an_encoder_with_a_revision(hub, model):
+def test_a_revision_in_the_name_of_an_encoder_resolves_to_its_commit(hub, model):
     commit = hub.publish(SIGLIP2, model, "v1")
     hub.publish(SIGLIP2, model)
     encoder = ImageFeatures(f"{SIGLIP2}@v1")
     assert encoder.identity == f"{SIGLIP2}@{commit}"
     assert canonical(encoder) == canonical(ImageFeatures(SIGLIP2, revision=commit))
+    # The encoder is still recognized as SigLIP 2, and gets this model's caption threshold.
     assert default_threshold(encoder.model, "caption", "") == 0.05
 
 
@@ -93,7 +104,7 @@ def test_a_commit_needs_neither_the_hub_nor_pytorch():
         (["lab/empty"], r"has no model\*.safetensors or"),
     ],
 )
-def test_answers_of_the_hub(hub, model, name, fix):
+def test_each_error_of_the_hub_is_reported_with_its_fix_in_one_line(hub, model, name, fix):
     hub.publish("lab/model", model)
     hub.publish("lab/gated", model)
     hub.publish("lab/empty", model / "onnx")
@@ -105,7 +116,7 @@ def test_answers_of_the_hub(hub, model, name, fix):
     assert not isinstance(caught.value, HubOfflineError)
 
 
-def test_without_the_hub_only_the_demo_changes_its_model(monkeypatch, capsys):
+def test_without_the_hub_only_the_demo_falls_back_to_another_model(monkeypatch, capsys):
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(HubOfflineError, match="not reachable"):
         find_checkpoint("lab/model")
@@ -113,7 +124,7 @@ def test_without_the_hub_only_the_demo_changes_its_model(monkeypatch, capsys):
     assert capsys.readouterr().out.count("\n") == 1
 
 
-def test_a_full_disk(monkeypatch):
+def test_a_full_disk_is_reported_with_the_advice_to_set_hf_home(monkeypatch):
     def download(*_, **__):
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -122,7 +133,8 @@ def test_a_full_disk(monkeypatch):
         find_checkpoint("lab/model", COMMIT).download()
 
 
-def test_damaged_weights(cache):
+def test_damaged_weights_are_reported_with_their_remedy(cache):
+    # In the hub's cache, the file of the weights is named by its hash.
     repository = cache / "models--lab--damaged"
     folder = repository / "snapshots" / COMMIT
     blob = cache / hashlib.sha256(WEIGHTS).hexdigest()
@@ -133,10 +145,15 @@ def test_damaged_weights(cache):
     checkpoint = find_checkpoint("lab/damaged", COMMIT)
     assert checkpoint.identity == f"lab/damaged@{COMMIT}"
     checkpoint.check()
+
+    # One changed byte no longer matches the hash.
     blob.write_bytes(WEIGHTS[:-1] + b"!")
-    os.utime(blob, (1, 1))  # the clock may not have moved
+    # The modification time must change, even if the clock has not advanced.
+    os.utime(blob, (1, 1))
     with pytest.raises(ConfigError, match=f"is damaged: delete {blob}"):
         checkpoint.check()
+
+    # A truncated file in a local folder is also detected.
     (folder / "model.safetensors").unlink()
     (folder / "model.safetensors").write_bytes(WEIGHTS[:-10])
     with pytest.raises(ConfigError, match="copy it again"):

@@ -56,22 +56,28 @@ def test_all_aspect_ratios_are_reconstructed(level):
         features = random_features(schedule.grids[-1])
         codes = encode(NETWORK, features, schedule.grids, ["a"], Correction(rate=0)).target_codes
         quantized = CODEBOOK.accumulate(torch.from_numpy(codes), schedule.grids)[-1]
-        assert (quantized - features).square().mean() < 0.03, str(schedule)  # of the variance 1
+        # The error is small compared with the variance of the features, which is about 1.
+        assert (quantized - features).square().mean() < 0.03, str(schedule)
 
 
 def test_later_scales_correct_the_noise_and_codes_do_not_depend_on_other_images():
     schedule = PAPER.nearest(3, 4, 256)
     names = [*"abcdefgh"]
     features = random_features(schedule.grids[-1], len(names))
-    last = schedule.code_ends[-2]
+    last_scale_start = schedule.code_ends[-2]
+
+    # An image gets the same noisy codes alone as in a batch.
     noisy = encode(NETWORK, features, schedule.grids, names, Correction())
     alone = encode(NETWORK, features[5:6], schedule.grids, names[5:6], Correction())
     assert np.array_equal(alone.input_codes[0], noisy.input_codes[5])
-    flips = noisy.input_codes ^ noisy.target_codes
-    shares = to_bits(torch.from_numpy(flips), 32).float().mean(dim=(0, 1))
-    assert 0 < shares[0] < shares[-1] / 2
 
-    flips[:, last:] = 0
+    # The noise flips the first of the 32 bits less than half as often as the last.
+    flips = noisy.input_codes ^ noisy.target_codes
+    flip_rates = to_bits(torch.from_numpy(flips), 32).float().mean(dim=(0, 1))
+    assert 0 < flip_rates[0] < flip_rates[-1] / 2
+
+    # The noise of the last scale is left out, because no later scale can correct it.
+    flips[:, last_scale_start:] = 0
     plain = encode(NETWORK, features, schedule.grids, names, Correction(rate=0)).target_codes
     corrected, uncorrected = (
         (CODEBOOK.accumulate(torch.from_numpy(codes ^ flips), schedule.grids)[-1] - features).var()
@@ -84,22 +90,23 @@ def test_later_scales_correct_the_noise_and_codes_do_not_depend_on_other_images(
 def test_a_model_reads_exactly_what_the_quantizer_has_subtracted():
     grids = PAPER.nearest(1, 3, 256).grids
     residuals = []
-    chosen = []
+    chosen_codes = []
     features = random_features(grids[-1])
 
     def choose(scale, rows):
         residuals.append(rows[0])
-        chosen.append(from_bits(CODEBOOK.nearest_bits(rows, scale, grids)) ^ 5)
-        return chosen[-1]
+        # Two bits are flipped, so that the chosen codes are not the nearest ones.
+        chosen_codes.append(from_bits(CODEBOOK.nearest_bits(rows, scale, grids)) ^ 5)
+        return chosen_codes[-1]
 
-    rest = CODEBOOK.subtract_codes(features, grids, choose)
-    codes = torch.cat(chosen, dim=1)[0]
-    wanted = torch.cat([CODEBOOK.downsample(features, grid)[0] for grid in grids[1:]])
+    last_residual = CODEBOOK.subtract_codes(features, grids, choose)
+    codes = torch.cat(chosen_codes, dim=1)[0]
+    downsampled = torch.cat([CODEBOOK.downsample(features, grid)[0] for grid in grids[1:]])
     inputs = CODEBOOK.model_inputs(codes, grids, is_target=True)
-    torch.testing.assert_close(wanted - inputs, torch.cat(residuals[1:]), atol=1e-4, rtol=0)
+    torch.testing.assert_close(downsampled - inputs, torch.cat(residuals[1:]), atol=1e-4, rtol=0)
     as_condition = CODEBOOK.model_inputs(codes, grids, is_target=False)
     assert len(as_condition) == len(codes)
-    expected = (features - rest).flatten(2)[0].T
+    expected = (features - last_residual).flatten(2)[0].T
     torch.testing.assert_close(as_condition[-len(expected) :], expected, atol=1e-4, rtol=0)
 
 
@@ -108,6 +115,6 @@ def test_a_codebook_moves_to_another_device_after_its_use():
     assert CODEBOOK.to("meta").table.is_meta
 
 
-def test_a_calibration_keeps_its_bytes():
+def test_a_parsed_calibration_is_serialized_to_the_same_bytes():
     data = bundled_calibration(64).read_bytes()
     assert parse_calibration(data).to_bytes() == data

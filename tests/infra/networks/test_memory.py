@@ -13,7 +13,7 @@ from nextscale.infra.networks.memory import (
 )
 
 
-def test_errors_are_recognized() -> None:
+def test_out_of_memory_errors_are_recognized_even_when_wrapped() -> None:
     wrapped = RuntimeError("operator my_lab:Faces failed")
     wrapped.__cause__ = torch.OutOfMemoryError("CUDA out of memory")
     for error in (MemoryError(), torch.OutOfMemoryError(), wrapped):
@@ -21,7 +21,7 @@ def test_errors_are_recognized() -> None:
     assert not is_out_of_memory(RuntimeError("CUDA error: device-side assert triggered"))
 
 
-def test_a_limit_is_at_least_one_row() -> None:
+def test_the_batch_limit_is_at_least_one_row() -> None:
     try:
         limit_batch_rows(0)
         assert max_batch_rows() == 1
@@ -29,7 +29,7 @@ def test_a_limit_is_at_least_one_row() -> None:
         limit_batch_rows(sys.maxsize)
 
 
-def test_a_real_allocation_that_does_not_fit() -> None:
+def test_a_real_failed_allocation_is_recognized_as_out_of_memory() -> None:
     with pytest.raises(MemoryError) as raised:
         bytearray(1 << 60)
     assert is_out_of_memory(raised.value)

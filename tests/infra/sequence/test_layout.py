@@ -1,4 +1,4 @@
-"""The layout against a slow reading of its rules, position by position."""
+"""`layout` agrees with a slow reference implementation that handles one position at a time."""
 
 from dataclasses import dataclass
 
@@ -49,10 +49,10 @@ packs = st.lists(documents, min_size=1, max_size=3)
 
 @dataclass
 class Position:
-    """What one position is, for the slow reading."""
+    """One position of a sequence in the reference implementation."""
 
     document: int
-    block: tuple[int, int] | None = None  # (segment, scale) of vision
+    block: tuple[int, int] | None = None  # Image positions have a segment and a scale.
     token: int = -1
     target: int = NO_TARGET
     target_scale: int = -1
@@ -109,20 +109,22 @@ def read_mask_slowly(positions: list[Position]) -> np.ndarray:
 
 @settings(max_examples=60, deadline=None)
 @given(packs)
-def test_layout_follows_the_rules(pack: list[list[Segment]]) -> None:
+def test_the_layout_matches_the_reference_implementation(pack: list[list[Segment]]) -> None:
     sequence = layout(pack, VOCABULARY)
-    slow = read_slowly(pack)
-    assert sequence.token_ids.tolist() == [p.token for p in slow]
-    assert sequence.targets.tolist() == [p.target for p in slow]
-    assert sequence.target_scale.tolist() == [p.target_scale for p in slow]
-    assert sequence.document.tolist() == [p.document for p in slow]
-    assert sequence.scale.tolist() == [p.block[1] if p.block else 0 for p in slow]
-    assert list(zip(*sequence.cells[:2], strict=True)) == [p.cell for p in slow]
-    mask = read_mask_slowly(slow)
+    reference = read_slowly(pack)
+    assert sequence.token_ids.tolist() == [p.token for p in reference]
+    assert sequence.targets.tolist() == [p.target for p in reference]
+    assert sequence.target_scale.tolist() == [p.target_scale for p in reference]
+    assert sequence.document.tolist() == [p.document for p in reference]
+    assert sequence.scale.tolist() == [p.block[1] if p.block else 0 for p in reference]
+    assert list(zip(*sequence.cells[:2], strict=True)) == [p.cell for p in reference]
+    mask = read_mask_slowly(reference)
     assert np.array_equal(sequence.dense_mask(), mask)
-    expected = Counts(len(slow), sum(p.target != NO_TARGET for p in slow), int(mask.sum()))
-    closed = np.sum([count(segments) for segments in pack], axis=0)
-    assert sequence.counts == expected == tuple(closed)
+    expected = Counts(
+        len(reference), sum(p.target != NO_TARGET for p in reference), int(mask.sum())
+    )
+    summed_counts = np.sum([count(segments) for segments in pack], axis=0)
+    assert sequence.counts == expected == tuple(summed_counts)
 
 
 @settings(max_examples=30, deadline=None)
@@ -132,7 +134,7 @@ def test_a_document_does_not_depend_on_its_neighbours(
 ) -> None:
     alone = layout([document], VOCABULARY)
     packed = layout([*pack, document], VOCABULARY)
-    here = slice(packed.num_tokens - alone.num_tokens, None)
+    last_document = slice(packed.num_tokens - alone.num_tokens, None)
     for name in (
         "token_ids",
         "targets",
@@ -140,30 +142,34 @@ def test_a_document_does_not_depend_on_its_neighbours(
         "text_position",
         "num_scales",
     ):
-        assert np.array_equal(getattr(packed, name)[here], getattr(alone, name))
+        assert np.array_equal(getattr(packed, name)[last_document], getattr(alone, name))
     shift = packed.num_tokens - alone.num_tokens
-    assert np.array_equal(packed.key_start[here], alone.key_start + shift)
-    assert np.array_equal(packed.key_end[here], alone.key_end + shift)
+    assert np.array_equal(packed.key_start[last_document], alone.key_start + shift)
+    assert np.array_equal(packed.key_end[last_document], alone.key_end + shift)
 
 
-def test_a_small_document_in_full() -> None:
-    """Text, an image of 1 x 1 and 2 x 2, text: the layout as one would draw it."""
+def test_a_small_document_has_the_expected_value_at_every_position() -> None:
+    """The document has a text, an image with the scales 1 x 1 and 2 x 2, and another text."""
     image = Image(first_scales(SQUARE_ROW, 2), [10, 11, 12, 13, 14], [20, 21, 22, 23, 24])  # type: ignore[arg-type]
     document: list[Segment] = [Text([1, 2], loss=False), image, Text([3])]  # type: ignore[arg-type]
     sequence = layout([document], VOCABULARY)
+    # <boi> predicts the first scale, and the four positions with -1 are the second scale.
     assert sequence.token_ids.tolist() == [1, 2, BOI, -1, -1, -1, -1, EOI, 3]
     codes = [CODE + c for c in (20, 21, 22, 23, 24)]
     assert sequence.targets.tolist() == [NO_TARGET, BOI, *codes, 3, NO_TARGET]
     assert sequence.target_scale.tolist() == [-1, 0, 1, 2, 2, 2, 2, 0, -1]
+    # The four positions of the second scale attend to each other.
     assert sequence.key_end.tolist() == [1, 2, 3, 7, 7, 7, 7, 8, 9]
     assert sequence.text_position.tolist() == [0, 1, 2, 2, 2, 2, 2, 3, 4]
     assert sequence.num_scales.tolist() == [0, 0, 2, 2, 2, 2, 2, 0, 0]
     assert sequence.image.tolist() == [-1, -1, 0, 0, 0, 0, 0, 0, -1]
     assert sequence.input_codes.tolist() == [10, 11, 12, 13, 14]
+    # The image belongs to document 0, covers the positions 2 to 7, and starts at code 0.
     assert sequence.images == ((0, image.schedule, "target", True, 2, 8, 0, None),)
 
 
 def test_the_last_code_of_the_largest_codebook_is_the_last_int32() -> None:
+    # The codes follow 100 text ids, <boi> and <eoi>. The image has 1 + 4 codes.
     largest = Vocabulary(2**31 - 102, 100)
     codes = np.full(5, largest.num_codes - 1, np.int32)
     sequence = layout([[Image(first_scales(SQUARE_ROW, 2), codes, codes)]], largest)
@@ -175,13 +181,13 @@ def test_an_empty_pack_is_an_empty_sequence() -> None:
     assert layout([], VOCABULARY).counts == (0, 0, 0)
 
 
-def test_errors_name_the_value() -> None:
+def test_invalid_ids_and_empty_documents_are_named_in_the_error() -> None:
     codes = np.zeros(5, np.int32)
     with pytest.raises(ValueError, match="input codes are between 0 and 50"):
         layout(
             [[Image(first_scales(SQUARE_ROW, 2), np.array([0, 0, 0, 0, 50]), codes)]], VOCABULARY
         )
     with pytest.raises(ValueError, match="text ids are between 100 and 100"):
-        layout([[Text(np.array([100]))]], VOCABULARY)  # <boi> is not text
+        layout([[Text(np.array([100]))]], VOCABULARY)  # The id 100 is <boi>, not text.
     with pytest.raises(ValueError, match="document 1"):
         layout([[Text(np.array([1]))], [Text(np.array([], np.int32))]], VOCABULARY)

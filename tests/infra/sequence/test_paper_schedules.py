@@ -23,12 +23,13 @@ def test_sides_never_decrease_and_level_grids_are_multiples() -> None:
         for (h1, w1), (h2, w2) in zip(row.grids, row.grids[1:], strict=False):
             assert h2 >= h1
             assert w2 >= w1
+        # The levels 256, 512 and 1024 end with the scales 12, 16 and 18.
         h12, w12 = row.grids[11]
         assert row.grids[15] == (2 * h12, 2 * w12)
         assert row.grids[17] == (4 * h12, 4 * w12)
 
 
-def test_the_table_is_closed_under_transposition() -> None:
+def test_every_row_of_the_table_has_a_transposed_row() -> None:
     grids = {row.grids for row in ROWS}
     assert {tuple((w, h) for h, w in g) for g in grids} == grids
 
@@ -37,7 +38,9 @@ def test_the_table_is_closed_under_transposition() -> None:
     ("level", "square", "fewest", "most"),
     [(256, 900, 815, 905), (512, 3_684, 3_318, 3_689), (1024, 10_084, 9_093, 10_089)],
 )
-def test_code_counts(level: int, square: int, fewest: int, most: int) -> None:
+def test_each_level_has_the_known_number_of_codes_and_scales(
+    level: int, square: int, fewest: int, most: int
+) -> None:
     counts = [row.at(level).num_codes for row in ROWS]
     assert SQUARE.at(level).num_codes == square
     assert (min(counts), max(counts)) == (fewest, most)
@@ -56,21 +59,23 @@ def test_a_level_has_one_schedule_for_each_size(level: int) -> None:
     assert sorted(PAPER.sizes(level)) == sorted({row.image_size(level) for row in ROWS})
     assert PAPER.nearest(1, 1, level) == SQUARE.at(level)
     for row in ROWS:
-        found = PAPER.nearest(*row.image_size(level), level)
-        assert PAPER.image_size(found) == row.image_size(level)
-        assert found == row.at(level) or level < 256
+        schedule = PAPER.nearest(*row.image_size(level), level)
+        assert PAPER.image_size(schedule) == row.image_size(level)
+        assert schedule == row.at(level) or level < 256
 
 
 @given(st.integers(1, 5_000), st.integers(1, 5_000))
-def test_nearest_minimises_the_log_distance(height: int, width: int) -> None:
+def test_the_nearest_row_has_the_closest_aspect_ratio_on_a_log_scale(
+    height: int, width: int
+) -> None:
     def distance(ratio: float) -> float:
         return abs(math.log(height / width) - math.log(ratio))
 
-    found = distance(float(nearest_row(height, width).ratio))
-    assert found == pytest.approx(min(distance(float(row.ratio)) for row in ROWS))
+    nearest_distance = distance(float(nearest_row(height, width).ratio))
+    assert nearest_distance == pytest.approx(min(distance(float(row.ratio)) for row in ROWS))
 
 
-def test_errors_name_the_value() -> None:
+def test_an_invalid_level_or_size_is_named_in_the_error() -> None:
     with pytest.raises(ConfigError, match="level is 300"):
         PAPER.at(300)
     with pytest.raises(ValueError, match="0 x 5"):

@@ -21,8 +21,9 @@ SCHEDULES = Schedules({48: (WIDE, square(1, 3), TALL), 96: (square(1, 2, 6),)})
 sides = st.integers(1, MAX_SIDE)
 
 
-def test_counts_and_first_scales() -> None:
+def test_a_schedule_counts_its_codes_and_returns_its_first_scales() -> None:
     schedule = Schedule(((1, 1), (2, 2), (3, 4)))
+    # The three grids have 1, 4 and 12 codes.
     assert (schedule.num_scales, schedule.num_codes, schedule.code_ends) == (3, 17, (1, 5, 17))
     assert str(schedule) == "1x1 2x2 3x4"
     assert schedule.first(2) == square(1, 2)
@@ -61,15 +62,18 @@ def test_a_schedule_needs_a_grid() -> None:
 
 
 def test_sizes_are_the_last_grids_in_pixels() -> None:
+    # A cell has 16 pixels by default, so the grid 2x4 covers 32 x 64 pixels.
     assert SCHEDULES.sizes(48) == ((32, 64), (48, 48), (64, 32))
     assert Schedules({24: (WIDE,)}, pixels_per_cell=8).image_size(WIDE) == (16, 32)
     assert SCHEDULES.level_of_size == {(32, 64): 48, (48, 48): 48, (64, 32): 48, (96, 96): 96}
+    # A size that belongs to two levels maps to the level 64.
     assert Schedules({64: (WIDE,), 32: (WIDE,)}).level_of_size == {(32, 64): 64}
 
 
-def test_the_nearest_schedule_is_one_of_the_level() -> None:
+def test_the_nearest_schedule_is_chosen_within_the_level() -> None:
+    # The boundary between the ratios 1 and 2 is the square root of 2, about 1.414.
     assert SCHEDULES.nearest(100, 141, 48) == square(1, 3)
-    assert SCHEDULES.nearest(100, 142, 48) == WIDE  # above the square root of 2
+    assert SCHEDULES.nearest(100, 142, 48) == WIDE
     assert SCHEDULES.nearest(900, 100, 48) == TALL
     assert SCHEDULES.nearest(900, 100, 96) == square(1, 2, 6)
 
@@ -79,7 +83,7 @@ def test_ties_go_to_the_earlier_schedule() -> None:
     assert Schedules({48: (TALL, WIDE)}).nearest(1, 1, 48) == TALL
 
 
-def test_errors_name_the_value() -> None:
+def test_an_invalid_level_or_size_is_named_in_the_error() -> None:
     with pytest.raises(ConfigError, match="level is 300: choose 48, 96"):
         SCHEDULES.nearest(1, 1, 300)
     with pytest.raises(ValueError, match="0 x 5"):

@@ -20,13 +20,15 @@ def storage(request: pytest.FixtureRequest, tmp_path: Path) -> Storage:
     return Storage(request.getfixturevalue("s3") + "/ws")
 
 
-def test_views(storage: Storage) -> None:
+def test_views_contain_the_rows_of_complete_tables_only(storage: Storage) -> None:
+    """`fill` writes the samples 0 to 5, and also leaves the files of a killed run."""
     fill(storage)
     con = catalog.connect(storage)
     assert rows(con, "SELECT source, count(*) FROM samples GROUP BY 1 ORDER BY 1") == [
         ("a", 4),
         ("it's b", 2),
     ]
+    # The width of a sample is its number, and sample 1 has failed: 0 + 2 + 3 + 4 + 5 = 14.
     assert rows(con, "SELECT sum(width) FROM scores WHERE cheap_error IS NULL") == [(14,)]
     assert rows(con, "SELECT dataset, count(*) FROM documents GROUP BY 1") == [("d", 3)]
     results = rows(
@@ -55,26 +57,34 @@ def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
     documents = [
         {"doc_id": f"d{n}", "sample_ids": [f"s{n}"], "num_tokens": 900 + n} for n in (0, 4)
     ]
-    sums = "SELECT dataset, level, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
-    results = "SELECT key, status, num_tokens FROM results ORDER BY ALL"
-    for name in ("d-256", "d-2-r1-512"):  # a dataset may be named like a noise_variant
+    sums_query = (
+        "SELECT dataset, level, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
+    )
+    results_query = "SELECT key, status, num_tokens FROM results ORDER BY ALL"
+    # The dataset `d-2-r1` has a name that looks like a noise variant.
+    for name in ("d-256", "d-2-r1-512"):
         put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
     with catalog.connect(storage) as con:
-        before = rows(con, sums), rows(con, results)
+        before = rows(con, sums_query), rows(con, results_query)
         with pytest.raises(duckdb.CatalogException):
             con.execute("SELECT * FROM token_noise_variants")
+    # The two documents have 900 + 904 tokens.
     assert before[0] == [("d", 256, 2, 1_804), ("d-2-r1", 512, 2, 1_804)]
+
+    # Real noise variants have their own view, and do not change the other views.
     for name in ("d-256-r1", "d-256-r12"):
         put(storage, f"tokens/{name}", TOKENS, [documents], "doc_id")
     with catalog.connect(storage) as con:
-        assert (rows(con, sums), rows(con, results)) == before
-        found = rows(
+        assert (rows(con, sums_query), rows(con, results_query)) == before
+        variant_rows = rows(
             con, "SELECT dataset, noise_variant, doc_id FROM token_noise_variants ORDER BY ALL"
         )
-    assert found == [("d", noise_variant, doc) for noise_variant in (1, 12) for doc in ("d0", "d4")]
+    assert variant_rows == [
+        ("d", noise_variant, doc) for noise_variant in (1, 12) for doc in ("d0", "d4")
+    ]
 
 
-def test_candidates_are_rows_without_images(storage: Storage) -> None:
+def test_the_candidates_view_has_one_row_per_candidate_and_no_images(storage: Storage) -> None:
     clips = [
         {"sample_id": "s0", "candidates": [candidate(0.0, "object", True), candidate(2, "static")]},
         {"sample_id": "s1", "candidates": []},
@@ -83,11 +93,13 @@ def test_candidates_are_rows_without_images(storage: Storage) -> None:
     ]
     put(storage, "frames/d-256", FRAMES, [clips[:2], clips[2:]], "sample_id")
     con = catalog.connect(storage)
-    found = con.execute("SELECT * FROM candidates ORDER BY sample_id, candidate").fetchall()
+    candidate_rows = con.execute(
+        "SELECT * FROM candidates ORDER BY sample_id, candidate"
+    ).fetchall()
     names = [name for name, *_ in con.description or ()]
     assert names[:6] == ["dataset", "level", "sample_id", "candidate", "timestamp_s", "class"]
     assert "image" not in names
-    assert [row[:6] for row in found] == [
+    assert [row[:6] for row in candidate_rows] == [
         ("d", 256, "s0", 0, 0.0, "object"),
         ("d", 256, "s0", 1, 2.0, "static"),
         ("d", 256, "s3", 0, 7.5, "cut"),
@@ -104,11 +116,11 @@ def test_frames_with_different_statistics_are_joined(tmp_path: Path) -> None:
         )
         clip = {"sample_id": name, "candidates": [{"class": "object", statistic: 0.5}]}
         put(storage, f"frames/{name}", schema, [[clip]], "sample_id")
-    found = rows(
+    candidate_rows = rows(
         catalog.connect(storage),
         "SELECT dataset, class, shake, tilt FROM candidates ORDER BY dataset",
     )
-    assert found == [("new", "object", None, 0.5), ("old", "object", 0.5, None)]
+    assert candidate_rows == [("new", "object", None, 0.5), ("old", "object", 0.5, None)]
 
 
 def test_videos_and_shots_have_views(storage: Storage) -> None:
@@ -117,23 +129,24 @@ def test_videos_and_shots_have_views(storage: Storage) -> None:
     put(storage, "videos/a", SAMPLES, [videos], "sample_id")
     spans = pa.list_(pa.struct([("start_s", pa.float64()), ("end_s", pa.float64())]))
     shots = pa.schema([("sample_id", pa.string()), ("spans", spans), ERROR])
-    cut = [{"sample_id": "v0", "spans": [{"start_s": 0.0, "end_s": 2.5}]}]
-    put(storage, "shots/a", shots, [cut], "sample_id")
+    shot_rows = [{"sample_id": "v0", "spans": [{"start_s": 0.0, "end_s": 2.5}]}]
+    put(storage, "shots/a", shots, [shot_rows], "sample_id")
     con = catalog.connect(storage)
-    found = rows(
+    joined_rows = rows(
         con,
         "SELECT v.source, v.key, s.source, len(s.spans), s.spans[1].end_s "
         "FROM videos AS v JOIN shots AS s USING (sample_id)",
     )
-    assert found == [("a", "video.mp4", "a", 1, 2.5)]
+    assert joined_rows == [("a", "video.mp4", "a", 1, 2.5)]
+    # The video is not counted among the 6 samples of `fill`.
     assert rows(con, "SELECT count(*) FROM samples") == [(6,)]
     assert rows(con, "SELECT count(*) FROM results") == [(6,)]
 
 
-def test_a_query_has_the_views_that_it_needs(tmp_path: Path) -> None:
+def test_a_connection_for_one_query_creates_only_the_views_that_it_needs(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
-    for number in range(80):  # many small files
+    for number in range(80):
         run = {"table": "a", "started_unix_s": 1.5, "duration_s": 2.0, "added_later": number}
         storage.write_json(f"runs/{number}.json", run)
     with catalog.connect(storage) as con:
@@ -145,17 +158,21 @@ def test_a_query_has_the_views_that_it_needs(tmp_path: Path) -> None:
         ]
         expected = {name: rows(con, f"FROM {name} ORDER BY ALL") for name in names}
     assert {"samples", "scores", "scores_cheap", "decisions", "results", "runs"} <= {*names}
+
+    # Each view has the same rows if the connection is opened only for its query.
     for name in names:
         query = f"FROM {name.upper()} ORDER BY ALL"
         with catalog.connect(storage, query=query) as con:
             assert rows(con, query) == expected[name]
+
+    # A query of one view gets only this view, and SHOW TABLES gets all views.
     with catalog.connect(storage, query="SELECT count(*) FROM samples") as con:
         assert len(rows(con, "SHOW TABLES")) == 1
     with catalog.connect(storage, query="SHOW TABLES") as con:
         assert len(rows(con, "SHOW TABLES")) == len(names)
 
 
-def test_an_empty_workspace(storage: Storage) -> None:
+def test_an_empty_workspace_has_no_tables_but_can_be_queried(storage: Storage) -> None:
     assert catalog.records(storage) == []
     assert rows(catalog.connect(storage), "SELECT 1") == [(1,)]
 
@@ -190,7 +207,7 @@ def test_the_connection_cannot_access_other_files(tmp_path: Path, sql: str) -> N
     assert sorted(path.name for path in tmp_path.iterdir()) == ["outside.csv", "ws"]
 
 
-def test_a_neighbour_with_a_longer_name_is_outside(tmp_path: Path) -> None:
+def test_a_folder_whose_name_starts_like_the_workspace_cannot_be_read(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
     neighbour = Storage(str(tmp_path / "ws2"))
     fill(storage)

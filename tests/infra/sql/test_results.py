@@ -39,10 +39,13 @@ def test_tokens_of_two_levels_do_not_duplicate_samples(storage: Storage) -> None
             {"doc_id": "d4", "sample_ids": ["s4"], "error": BAD if level == 512 else None},
         ]
         put(storage, f"tokens/d-{level}", TOKENS, [documents], "doc_id")
-    found = rows(catalog.connect(storage), "SELECT key, status, num_tokens FROM results ORDER BY 1")
-    assert len(found) == 6
-    assert found[0] == ("k0", "kept", 3_700)
-    assert found[4] == ("k4", "kept", None)
+    results = rows(
+        catalog.connect(storage), "SELECT key, status, num_tokens FROM results ORDER BY 1"
+    )
+    # Each of the 6 samples of `fill` has one row.
+    assert len(results) == 6
+    assert results[0] == ("k0", "kept", 3_700)
+    assert results[4] == ("k4", "kept", None)
 
 
 @pytest.mark.parametrize("type_", sorted({*REJECTIONS, "truncated"} - {*PACK_LIMITS}))
@@ -53,16 +56,17 @@ def test_rejected_documents_are_rejections_in_the_results(tmp_path: Path, type_:
     documents = [{"doc_id": "d0", "task": "t2i", "sample_ids": ["s0"], "error": error}]
     put(storage, "documents/d", DOCUMENTS, [documents], "doc_id")
     con = catalog.connect(storage)
-    [found] = rows(con, "SELECT status, reason FROM results WHERE sample_id = 's0'")
+    [result] = rows(con, "SELECT status, reason FROM results WHERE sample_id = 's0'")
     status = "failed" if type_ == "truncated" else "rejected"
-    assert found == (status, f"documents:{type_}")
+    assert result == (status, f"documents:{type_}")
 
 
-def test_the_results_contain_clips(tmp_path: Path) -> None:
+def test_the_results_show_the_status_and_kept_frames_of_clips(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
-    small = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
-    put_frames(storage, 256, {"s3": BAD, "s4": small})
+    too_small = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
+    # Unless they fail, the clips s0, s3 and s4 have 3, 2 and 0 kept frames.
+    put_frames(storage, 256, {"s3": BAD, "s4": too_small})
     sql = "SELECT sample_id, status, reason, num_kept FROM results ORDER BY sample_id"
     # Documents take precedence: d3 failed, and d4 exists although these frames are too small.
     assert rows(catalog.connect(storage), sql) == [
@@ -73,10 +77,12 @@ def test_the_results_contain_clips(tmp_path: Path) -> None:
         ("s4", "kept", None, None),
         ("s5", "rejected", "small", None),
     ]
+
+    # Without documents, the frames of both levels determine the status.
     storage.remove("documents/d")
-    put_frames(storage, 512, {"s4": small})
-    found = rows(catalog.connect(storage), sql)
-    assert found[3:5] == [
+    put_frames(storage, 512, {"s4": too_small})
+    results = rows(catalog.connect(storage), sql)
+    assert results[3:5] == [
         ("s3", "failed", "probe:cut", 2),
         ("s4", "kept", None, None),
     ]
@@ -85,19 +91,20 @@ def test_the_results_contain_clips(tmp_path: Path) -> None:
 def test_only_scores_that_the_decision_used_fail_a_sample(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
-    late = [{"sample_id": f"s{n}", "width": n, "error": BAD} for n in range(4)]
-    put(storage, "scores/a/late", SCORES, [late], "sample_id")
-    other = [{"sample_id": "s4", "width": 4, "error": BAD}]
-    put(storage, "scores/it's b/late", SCORES, [other], "sample_id")
+    late_scores = [{"sample_id": f"s{n}", "width": n, "error": BAD} for n in range(4)]
+    put(storage, "scores/a/late", SCORES, [late_scores], "sample_id")
+    other_scores = [{"sample_id": "s4", "width": 4, "error": BAD}]
+    put(storage, "scores/it's b/late", SCORES, [other_scores], "sample_id")
     kept = [{"sample_id": f"s{n}", "status": "kept", "repeats": 1} for n in range(6)]
+    # Only the dataset "of a" uses failed late scores. In `fill`, s1 has already failed.
     for name, inputs in (("bare", INPUTS), ("of a", [*INPUTS, "scores/a/late"])):
         put(storage, f"decisions/{name}", DECISIONS, [kept], "sample_id", inputs)
-    found = rows(
+    failed_samples = rows(
         catalog.connect(storage),
         "SELECT dataset, list(sample_id ORDER BY sample_id) FROM results "
         "WHERE status = 'failed' AND dataset <> 'd' GROUP BY dataset ORDER BY dataset",
     )
-    assert found == [
+    assert failed_samples == [
         ("bare", ["s1"]),
         ("of a", ["s0", "s1", "s2", "s3"]),
     ]
@@ -106,6 +113,7 @@ def test_only_scores_that_the_decision_used_fail_a_sample(tmp_path: Path) -> Non
 def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
+    # In `fill`, the rules keep s0 and s4, and reject s2 and s5 as small.
     decisions = [
         {
             "sample_id": "s0",
@@ -114,7 +122,7 @@ def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
             "failed_rules": ["short"],
             "repeats": 0,
         },
-        # From an earlier run, when the rules kept this sample.
+        # This decision is from an earlier run, in which the rules kept the sample.
         {"sample_id": "s2", "status": "kept", "repeats": 1},
         {"sample_id": "s4", "status": "kept", "repeats": 1},
         {
@@ -126,12 +134,12 @@ def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
         },
     ]
     put(storage, "caption_decisions/d", DECISIONS, [decisions], "sample_id")
-    found = rows(
+    results = rows(
         catalog.connect(storage),
         "SELECT sample_id, status, reason, failed_rules, repeats FROM results "
         "WHERE sample_id NOT IN ('s1', 's3') ORDER BY 1",
     )
-    assert found == [
+    assert results == [
         ("s0", "rejected", "short", ["short"], 0),
         ("s2", "rejected", "small", ["small"], 0),
         ("s4", "kept", None, [], 1),
@@ -141,7 +149,7 @@ def test_caption_decisions_apply_to_kept_samples_only(tmp_path: Path) -> None:
 
 def test_each_dataset_has_its_own_scores_and_captions(storage: Storage) -> None:
     fill(storage)
-    # A gated group, whose columns have the names of those of the view.
+    # The column `Status` of this gated group clashes with a column of the view.
     gated = pa.schema([("sample_id", "string"), ("Status", "int32"), ("rare", "int32"), ERROR])
     scores = [{"sample_id": "s0", "Status": 7, "rare": 8}]
     put(storage, "scores/a/gated", gated, [scores], "sample_id")
@@ -171,7 +179,7 @@ def test_each_dataset_has_its_own_scores_and_captions(storage: Storage) -> None:
         ("my:Source", "b", 0, 9, None),
     ],
 )
-def test_locations(
+def test_the_location_of_a_sample_depends_on_the_kind_of_its_source(
     tmp_path: Path, kind: str, uri: str, offset: int, length: int, expected: str | None
 ) -> None:
     storage = Storage(str(tmp_path / "ws"))

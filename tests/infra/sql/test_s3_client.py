@@ -15,7 +15,9 @@ from tests.infra.example_tables import put
 IMAGE = ("image", pa.large_binary())
 
 
-def test_files_are_listed_once(s3: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_file_sizes_come_from_a_listing_instead_of_a_request_per_file(
+    s3: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     storage = Storage(s3)
     for number in range(5):
         storage.write(f"t/{number}.csv", b"a\n%d\n" % number)
@@ -33,6 +35,8 @@ def test_files_are_listed_once(s3: str, monkeypatch: pytest.MonkeyPatch) -> None
         files = [f"{s3}/t/{number}.csv" for number in range(5)]
         assert con.execute("SELECT sum(a) FROM read_csv(?)", [files]).fetchone() == (10,)
     assert "head_object" not in requests
+
+    # A file that is written after the listing is still found.
     storage.write("t/new.csv", b"later")
     assert client.info(f"{s3}/t/new.csv")["size"] == 5
     with pytest.raises(FileNotFoundError):
@@ -45,14 +49,15 @@ def test_a_small_store_is_listed_at_once(s3: str, monkeypatch: pytest.MonkeyPatc
         storage.write(path, b"12345")
     client = ListedS3()
     client.list_below(storage.root)
-    monkeypatch.setattr(client, "_call_s3", None)  # no further requests
+    # Any further request would call None and fail.
+    monkeypatch.setattr(client, "_call_s3", None)
     listed = storage.with_client(client)
     for folder in ("", "a", "a/x", "a/y", "c"):
         assert listed.names(folder) == storage.names(folder)
     assert client.info(storage.path("a/x/2"))["size"] == 5
 
 
-def test_lists_are_read_without_the_media_beside_them(
+def test_a_list_column_is_read_without_the_media_column_next_to_it(
     s3: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = Storage(s3)
@@ -72,5 +77,6 @@ def test_lists_are_read_without_the_media_beside_them(
     query = "SELECT sum(ids[1]::INT) FROM documents"
     with catalog.connect(storage, query=query) as con:
         assert con.execute(query).fetchone() == (640 * 639 / 2,)
-    assert sum(read_bytes) < 200_000  # of 6.4 MB
+    # The images alone have 6.4 MB.
+    assert sum(read_bytes) < 200_000
     assert len(read_bytes) < 20, "one request per row group"

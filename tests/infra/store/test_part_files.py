@@ -37,7 +37,7 @@ def test_equal_rows_give_equal_bytes(tmp_path: Path, shuffle: random.Random, chu
     rows = list(ROWS)
     shuffle.shuffle(rows)
     other = pa.concat_tables(table(rows[i : i + chunk]) for i in range(0, len(rows), chunk))
-    # Nor do column order, other columns, wider types or an engine's metadata matter.
+    # Column order, extra columns, wider types and an engine's metadata must not matter either.
     other = other.select(["tags", "value", "id"]).append_column("x", pa.nulls(len(rows)))
     other = other.set_column(1, "value", other["value"].cast(pa.float64()))
     other = other.replace_schema_metadata({"pandas": "noise"})
@@ -45,7 +45,7 @@ def test_equal_rows_give_equal_bytes(tmp_path: Path, shuffle: random.Random, chu
     assert storage.read("a.parquet") == storage.read("b.parquet")
 
 
-def test_an_empty_part(tmp_path: Path) -> None:
+def test_an_empty_part_keeps_its_columns(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     storage.write_part("a.parquet", table([]), SCHEMA, "id")
     assert storage.read_table("a.parquet").schema.names == SCHEMA.names
@@ -74,6 +74,7 @@ def test_row_groups_with_media_are_small(tmp_path: Path) -> None:
     storage.write_part("a.parquet", rows, schema, "id")
     file = pq.ParquetFile(tmp_path / "a.parquet")
     sizes = [file.metadata.row_group(i).num_rows for i in range(file.num_row_groups)]
+    # Two full groups of 64 rows leave 22 of the 150 rows.
     assert sizes == [ROW_GROUP_ROWS_WITH_MEDIA, ROW_GROUP_ROWS_WITH_MEDIA, 22]
 
 

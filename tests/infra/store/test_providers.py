@@ -68,7 +68,7 @@ def test_a_url_without_a_bucket_is_refused(refusal, scheme):
     assert "has no bucket" in refusal(workspace=f"{scheme}:///folder")
 
 
-def test_a_workspace_without_leases_is_refused(refusal):
+def test_a_store_that_does_not_support_leases_is_refused_as_workspace(refusal):
     assert "does not support the leases" in refusal(workspace="memory://no-leases")
     assert not Storage("memory://no-leases").find()
 
@@ -76,13 +76,13 @@ def test_a_workspace_without_leases_is_refused(refusal):
 def test_workers_get_only_the_secrets_of_stores(tmp_path, monkeypatch):
     key = '{"type": "service_account"}'
     (tmp_path / "key.json").write_text(key)
-    needed = {"AWS_REGION": "a", "AZURE_STORAGE_SAS_TOKEN": "b"}
-    needed["GOOGLE_APPLICATION_CREDENTIALS"] = str(tmp_path / "key.json")
-    others = {"AZURE_OPENAI_API_KEY": "c", "GOOGLE_API_KEY": "d"}
-    monkeypatch.setattr(os, "environ", needed | others)
-    assert store_variables() == needed | {"NEXTSCALE_GOOGLE_KEY": key}
+    store_secrets = {"AWS_REGION": "a", "AZURE_STORAGE_SAS_TOKEN": "b"}
+    store_secrets["GOOGLE_APPLICATION_CREDENTIALS"] = str(tmp_path / "key.json")
+    other_secrets = {"AZURE_OPENAI_API_KEY": "c", "GOOGLE_API_KEY": "d"}
+    monkeypatch.setattr(os, "environ", store_secrets | other_secrets)
+    assert store_variables() == store_secrets | {"NEXTSCALE_GOOGLE_KEY": key}
 
 
-def test_a_wait_with_a_unit_is_refused_before_any_request(refusal, monkeypatch):
+def test_a_wait_time_with_a_unit_suffix_is_refused_before_any_request(refusal, monkeypatch):
     monkeypatch.setenv("NEXTSCALE_STORE_WAIT_S", "10m")
     assert "NEXTSCALE_STORE_WAIT_S is `10m`" in refusal(workspace="s3://a/b")

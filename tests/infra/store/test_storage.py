@@ -44,10 +44,10 @@ def test_a_failed_write_does_not_leave_files(
     with pytest.raises(OSError):
         storage.write("folder", b"data")
 
-    def full(descriptor: int) -> None:
+    def fail_with_full_disk(descriptor: int) -> None:
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os, "fsync", full)
+    monkeypatch.setattr(os, "fsync", fail_with_full_disk)
     with pytest.raises(OSError, match="No space left"):
         storage.write("file", b"data")
     assert [path.name for path in tmp_path.rglob("*")] == ["folder"]
@@ -69,7 +69,7 @@ def test_files_are_written_and_read(storage: Storage) -> None:
     assert storage.read_json("a/j.json") == {"a": [None, "é"], "b": 1}
 
 
-def test_missing_files(storage: Storage) -> None:
+def test_missing_files_cannot_be_read_but_can_be_listed_and_removed(storage: Storage) -> None:
     assert not storage.exists()
     with pytest.raises(FileNotFoundError):
         storage.read("nothing")
@@ -81,15 +81,17 @@ def test_missing_files(storage: Storage) -> None:
     storage.remove("nothing")
 
 
-def test_ranges_are_read_together(storage: Storage, monkeypatch: pytest.MonkeyPatch) -> None:
-    draw = random.Random(0)
-    files = {"a": draw.randbytes(300_000), "b": draw.randbytes(1_000), "empty": b""}
+def test_many_byte_ranges_are_merged_into_few_requests(
+    storage: Storage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    rng = random.Random(0)
+    files = {"a": rng.randbytes(300_000), "b": rng.randbytes(1_000), "empty": b""}
     for name, data in files.items():
         storage.write(name, data)
     ranges = []
     for _ in range(200):
-        start = draw.randrange(310_000)
-        ranges.append((draw.choice("ab"), start, start + draw.randrange(1, 5_000)))
+        start = rng.randrange(310_000)
+        ranges.append((rng.choice("ab"), start, start + rng.randrange(1, 5_000)))
     ranges.append(("empty", 0, 10))
     requests = []
     cat_ranges = storage.fs.cat_ranges
@@ -108,7 +110,8 @@ def test_ranges_are_read_together(storage: Storage, monkeypatch: pytest.MonkeyPa
     assert storage.read_ranges([], [], []) == []
 
 
-def test_listings(storage: Storage) -> None:
+def test_listings_are_sorted_and_show_changes_at_once(storage: Storage) -> None:
+    # Each file contains its own path, so its size is the length of the path.
     for name in ("t/b/2.txt", "t/a.txt", "t/b/1.txt", "tt/x.txt"):
         storage.write(name, name.encode())
     assert storage.names() == ["t", "tt"]
@@ -119,7 +122,7 @@ def test_listings(storage: Storage) -> None:
         ("t/b/2.txt", 9),
     ]
     assert len(storage.find()) == 4
-    # Listings are true at once, whatever was listed before.
+    # Earlier listings are not cached.
     storage.remove("t/b")
     assert storage.names("t") == ["a.txt"]
     assert not storage.exists("t/b")
@@ -149,8 +152,8 @@ def test_storage_can_be_pickled(storage: Storage) -> None:
 def test_parts_on_both_stores_have_the_same_bytes(tmp_path: Path, s3: str) -> None:
     local = Storage(str(tmp_path))
     remote = Storage(s3)
-    for one in (local, remote):
-        one.write_part("part.parquet", table(ROWS), SCHEMA, "id")
+    for storage in (local, remote):
+        storage.write_part("part.parquet", table(ROWS), SCHEMA, "id")
     assert local.read("part.parquet") == remote.read("part.parquet")
     assert remote.read_table("part.parquet", ["id"])["id"].to_pylist() == [r["id"] for r in ROWS]
 
@@ -166,7 +169,8 @@ def test_a_crash_does_not_leave_a_partial_file(
 
     with monkeypatch.context() as patch:
         patch.setattr(os, "replace", crash)
-        patch.setattr(Path, "unlink", lambda *_, **__: None)  # a killed process does not clean up
+        # A killed process does not remove its temporary files.
+        patch.setattr(Path, "unlink", lambda *_, **__: None)
         with pytest.raises(KeyboardInterrupt):
             storage.write("t/part.parquet", b"new")
         with pytest.raises(KeyboardInterrupt):
@@ -176,6 +180,8 @@ def test_a_crash_does_not_leave_a_partial_file(
     assert storage.names("t") == ["part.parquet"]
     storage.write("t/part.parquet", b"new")
     assert storage.read("t/part.parquet") == b"new"
+
+    # The two interrupted writes have left temporary files, which can be removed.
     assert len(list((tmp_path / "t").iterdir())) == 3
     storage.remove_unfinished("t")
     storage.remove_unfinished("nothing")
@@ -185,23 +191,23 @@ def test_a_crash_does_not_leave_a_partial_file(
 def test_data_is_synced_before_the_file_is_renamed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    done: list[str] = []
+    calls: list[str] = []
     replace = os.replace
     fsync = os.fsync
 
     def note_fsync(descriptor: int) -> None:
-        done.append("fsync")
+        calls.append("fsync")
         fsync(descriptor)
 
     def note_replace(source: str, target: str) -> None:
-        done.append("replace")
+        calls.append("replace")
         assert Path(source).read_bytes() == b"data"
         replace(source, target)
 
     monkeypatch.setattr(os, "fsync", note_fsync)
     monkeypatch.setattr(os, "replace", note_replace)
     Storage(str(tmp_path)).write("a", b"data")
-    assert done == ["fsync", "replace"]
+    assert calls == ["fsync", "replace"]
 
 
 def test_hive_like_folders_add_no_columns(tmp_path: Path) -> None:
@@ -210,15 +216,15 @@ def test_hive_like_folders_add_no_columns(tmp_path: Path) -> None:
     assert storage.read_table("a.parquet").column_names == SCHEMA.names
 
 
-def test_unknown_stores() -> None:
+def test_unknown_schemes_and_file_urls_are_refused() -> None:
     with pytest.raises(ConfigError, match="nosuch://bucket"):
         _ = Storage("nosuch://bucket").fs
-    # Not the local writer: files would not appear at once.
+    # A file:// URL would bypass the local writer, which makes writes atomic.
     with pytest.raises(ConfigError, match="without `file://`"):
         _ = Storage("file:///tmp/x").fs
 
 
-def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unreachable_store_is_reported_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
@@ -231,7 +237,9 @@ def test_an_unreachable_store(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.integration
-def test_faults_of_s3(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_outage_of_s3_is_awaited_and_an_expired_token_stops_the_run(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """A run waits for the end of an outage, also with more requests than `botocore` repeats."""
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "testing")
@@ -240,47 +248,50 @@ def test_faults_of_s3(monkeypatch: pytest.MonkeyPatch) -> None:
         S3Client.clear_instance_cache()
         paths = [f"s3://outage/{number}" for number in range(200)]
         contents = Storage("s3://outage").read_ranges(paths, [0] * 200, [1] * 200)
-        # Not PermissionError, because the sample would fail instead of the run.
+        # A PermissionError would fail only the sample instead of the run.
         with pytest.raises(StoreUnavailableError, match="token has expired"):
             Storage("s3://expired").read_ranges(["s3://expired/a.jpg"], [0], [1])
-        with pytest.raises(PermissionError):  # the program's own clients behave as usual
+        # Other S3 clients in the same process behave as usual.
+        with pytest.raises(PermissionError):
             s3fs.S3FileSystem(skip_instance_cache=True).cat_file("expired/a.jpg", start=0, end=1)
     S3Client.clear_instance_cache()
     assert contents == [b"x"] * 200
 
 
-def test_a_store_that_is_not_writable(tmp_path: Path, s3: str) -> None:
+def test_the_write_check_refuses_only_stores_that_are_not_writable(tmp_path: Path, s3: str) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=r"cannot access .*file/workspace`"):
         Storage(str(tmp_path / "file/workspace")).check(writable=True)
     with pytest.raises(ConfigError, match="cannot access `s3://no-such-bucket-here/x`"):
         Storage("s3://no-such-bucket-here/x").check(writable=True)
-    for fine in (Storage(str(tmp_path / "new")), Storage(s3 + "/new")):
-        fine.check(writable=True)
-        assert fine.find() == []
+    for writable_store in (Storage(str(tmp_path / "new")), Storage(s3 + "/new")):
+        writable_store.check(writable=True)
+        assert writable_store.find() == []
 
 
 def test_rows_are_read_by_number_in_any_order(tmp_path: Path) -> None:
     schema = pa.schema([("id", pa.string()), ("image", pa.large_binary())])
-    ids = [f"{n:04d}" for n in range(200)]  # with media: several row groups
+    # A part with media has row groups of 64 rows, so these rows need several groups.
+    ids = [f"{n:04d}" for n in range(200)]
     rows = pa.table(
         [pa.array(ids), pa.array([id_.encode() for id_ in ids], pa.large_binary())], schema=schema
     )
     store = Storage(str(tmp_path))
     store.write_part("part.parquet", rows, schema, "id")
-    for wanted in ([], [0], [199, 3, 64, 63, 3], list(range(200))):
-        found = store.read_rows("part.parquet", wanted)
-        assert found.schema.names == ["id", "image"]
-        assert found["id"].to_pylist() == [ids[n] for n in wanted]
+    for row_numbers in ([], [0], [199, 3, 64, 63, 3], list(range(200))):
+        selected_rows = store.read_rows("part.parquet", row_numbers)
+        assert selected_rows.schema.names == ["id", "image"]
+        assert selected_rows["id"].to_pylist() == [ids[n] for n in row_numbers]
 
 
-def test_links_are_followed_once(tmp_path: Path) -> None:
+def test_a_listing_follows_symbolic_links_without_looping(tmp_path: Path) -> None:
     (tmp_path / "a/b").mkdir(parents=True)
     (tmp_path / "a/b/file").write_bytes(b"123")
     (tmp_path / "a/b/loop").symlink_to(tmp_path / "a")
     (tmp_path / "link").symlink_to(tmp_path / "a/b")
     (tmp_path / "broken").symlink_to(tmp_path / "missing")
-    os.mkfifo(tmp_path / "pipe")  # opening it would block
+    # Opening a pipe would block, so it must not be listed.
+    os.mkfifo(tmp_path / "pipe")
     sizes = {path: size for path, size, _ in Storage(str(tmp_path)).find()}
     assert sizes["a/b/file"] == sizes["link/file"] == 3
     assert sizes["broken"] == 0
@@ -293,6 +304,7 @@ def test_two_runs_check_a_workspace_at_the_same_time(storage, monkeypatch):
         if storage.fs.exists(path):
             storage.fs.rm_file(path)
 
+    # `check_fences` runs before each change, so it can imitate a run that removes the file first.
     monkeypatch.setattr("nextscale.infra.store.storage.check_fences", let_the_other_remove)
     storage.check(writable=True)
     assert not storage.find()

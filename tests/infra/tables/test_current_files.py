@@ -25,34 +25,43 @@ def write_version(storage: Storage, value: int, table: str = "labels/d") -> Tabl
         file = part_file(f"a/{number:05d}", f"{cell:012x}")
         version = storage.write_part(f"{table}/{file}", rows, rows.schema, "sample_id")
         parts.append(Part(file, 1, version=version))
-    save_record(storage, record := TableRecord(table, str(value), "", "sample_id", tuple(parts)))
+    record = TableRecord(table, str(value), "", "sample_id", tuple(parts))
+    save_record(storage, record)
     return record
 
 
 def shown(storage: Storage, table: str = "labels/d") -> list[int]:
+    """Return the values that another program finds in the Parquet files of a table's folder."""
     files = (f"{table}/{name}" for name in storage.names(table) if name.endswith(".parquet"))
     return [value for file in files for value in storage.read_table(file)["value"].to_pylist()]
 
 
 @pytest.mark.parametrize("store", ["local", "without links", "s3"])
-def test_only_the_current_version_is_shown(
+def test_the_folder_of_a_table_shows_only_its_current_version(
     store: str, tmp_path: Path, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = Storage(f"{request.getfixturevalue('s3')}/ws" if store == "s3" else str(tmp_path))
     if store == "without links":
+        # Creating a link raises an OSError, as on a file system without links.
         monkeypatch.setattr(os, "symlink", lambda *_: os.mkdir(tmp_path / "no/folder"))
-    first = write_version(storage, 1)
+    first_version = write_version(storage, 1)
     write_version(storage, 1, "tokens/d-256-r1")
     write_catalog(storage)
     assert shown(storage, "tokens/d-256-r1") == ([0, 1] if store == "local" else [])
+
+    # A new version appears only with the catalog, which a killed run would not have written.
     write_version(storage, 2)
-    assert shown(storage) == [0, 1]  # as after a killed run
+    assert shown(storage) == [0, 1]
     write_catalog(storage)
     assert shown(storage) == [0, 2]
-    assert storage.exists(first.path(1))
+
+    # The old version's file stays until it has been unused for 7 days.
+    assert storage.exists(first_version.path(1))
     remove_unused(storage, "labels/d", 7, time.time() + 1e6)
-    assert not storage.exists(first.path(1))
+    assert not storage.exists(first_version.path(1))
     assert shown(storage) == [0, 2]
+
+    # A hidden table shows no files.
     hide_table(storage, "labels/d")
     write_catalog(storage)
     assert shown(storage) == []

@@ -9,7 +9,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 
 
-def test_a_list_of_hashes(tmp_path):
+def test_forgotten_samples_become_tombstones_and_their_ids_are_not_stored(tmp_path):
     storage = Storage(str(tmp_path))
     rows = [
         {"sample_id": f"id-{n}", "source": "s", "key": f"key-{n}", "content_hash": f"hash-{n}"}
@@ -21,11 +21,17 @@ def test_a_list_of_hashes(tmp_path):
     forgotten.add(storage, ["id-1"])
     forgotten.add(storage, ["hash-3", "id-9"])
     assert forgotten.find(storage, ["id-0", "id-1", "hash-3", None]) == {"id-1", "hash-3"}
-    hidden = forgotten.replace_by_tombstones(storage, samples)
-    assert hidden.take([0, 2, 4]) == samples.take([0, 2, 4])
-    assert hidden["error"].take([1, 3]).to_pylist() == [forgotten.ERROR] * 2
-    assert "-" not in str(hidden.take([1, 3]).to_pylist())
+
+    # The samples 1 and 3 become tombstones, and the others are unchanged.
+    with_tombstones = forgotten.replace_by_tombstones(storage, samples)
+    assert with_tombstones.take([0, 2, 4]) == samples.take([0, 2, 4])
+    assert with_tombstones["error"].take([1, 3]).to_pylist() == [forgotten.ERROR] * 2
+    # Every id, key and hash has a hyphen, so none of them is left.
+    assert "-" not in str(with_tombstones.take([1, 3]).to_pylist())
+
+    # Each call of `add` has written one file without readable ids.
     files = [storage.read(path) for path, *_ in storage.find()]
     assert len(files) == 2
     assert not any(b"id-" in data for data in files)
-    assert len({json.loads(data)["salt"] for data in files}) == 1  # so a sample is hashed once
+    # All files have the same salt, so that a sample is hashed only once.
+    assert len({json.loads(data)["salt"] for data in files}) == 1

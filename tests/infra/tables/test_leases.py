@@ -46,25 +46,26 @@ def owner(storage):
         process.kill()
 
 
-def test_wait_for_the_result(storage, owner):
-    waiting = []
+def test_a_second_process_waits_until_the_owner_releases_the_lease(storage, owner):
+    messages = []
 
     def wait(lease):
-        waiting.append(str(lease))
+        messages.append(str(lease))
         owner.stdin.close()
 
     assert leases.is_held(storage, "scores/a/b")
     with leases.hold(storage, "scores/a/b", "spec", wait):
         assert owner.wait() == 0
         assert leases.is_held(storage, "scores/a/b")
-    [message] = waiting
+    [message] = messages
     assert f"(process {owner.pid}) since " in message
     assert not leases.is_held(storage, "scores/a/b")
 
 
-def test_progress_is_visible(storage, monkeypatch):
+def test_a_lease_shows_the_progress_of_its_owner(storage, monkeypatch):
     monkeypatch.setattr(leases, "BEAT_S", 0.01)
-    storage.write("leases/scores-a-b/x.json.tmp-1", b"")  # a lease that is being written
+    # The listing must skip a lease that is still being written.
+    storage.write("leases/scores-a-b/x.json.tmp-1", b"")
     with leases.hold(storage, "scores/a/b", "spec", pytest.fail, lambda: "5 of 9 rows"):
         deadline_s = time.monotonic() + 30
         while not (lease := leases.list_leases(storage)[0]).progress:
@@ -73,12 +74,13 @@ def test_progress_is_visible(storage, monkeypatch):
     assert not leases.list_leases(storage)
 
 
-def test_other_parameters_do_not_wait(storage, owner):
+def test_a_run_with_other_parameters_does_not_wait_for_the_lease(storage, owner):
+    # The callback is called only when waiting, so `pytest.fail` asserts that there is no wait.
     with leases.hold(storage, "scores/a/b", "other", pytest.fail):
         assert owner.poll() is None
 
 
-def test_a_killed_owner(storage, owner):
+def test_the_lease_of_a_killed_owner_is_taken_over_without_waiting(storage, owner):
     owner.kill()
     owner.wait()
     assert not leases.is_held(storage, "scores/a/b")
@@ -86,7 +88,7 @@ def test_a_killed_owner(storage, owner):
         pass
 
 
-def test_a_silent_owner_on_another_host(storage, monkeypatch):
+def test_the_lease_of_a_silent_owner_on_another_host_expires(storage, monkeypatch):
     monkeypatch.setattr(leases, "EXPIRY_S", 2.0)
     lease = {
         "table": "scores/a/b",
@@ -96,12 +98,12 @@ def test_a_silent_owner_on_another_host(storage, monkeypatch):
         "started_unix_s": time.time(),
     }
     storage.write_json("leases/scores-a-b/spec.json", lease)
-    waiting = []
-    with leases.hold(storage, "scores/a/b", "spec", waiting.append):
-        assert [lease.user for lease in waiting] == ["anna"]
+    awaited_leases = []
+    with leases.hold(storage, "scores/a/b", "spec", awaited_leases.append):
+        assert [lease.user for lease in awaited_leases] == ["anna"]
 
 
-def test_a_store_that_fails_does_not_hide_the_error(tmp_path, monkeypatch):
+def test_a_failed_release_of_a_lease_does_not_hide_the_original_error(tmp_path, monkeypatch):
     """With an expired token, the lease cannot be removed after the token has ended the run."""
 
     def fail(*_):
@@ -113,28 +115,30 @@ def test_a_store_that_fails_does_not_hide_the_error(tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("is_abandoned", [False, True])
-def test_only_one_of_many_holds_a_lease(storage, monkeypatch, is_abandoned):
+def test_only_one_of_many_threads_holds_a_lease_at_a_time(storage, monkeypatch, is_abandoned):
     monkeypatch.setattr(leases, "POLL_S", 0.01)
-    if is_abandoned:  # all of them take it over at the same time
-        with subprocess.Popen(["true"]) as ended:
-            lease = leases.Lease("t", "anna", socket.gethostname(), ended.pid, 0.0)
+    # All threads try to take over the lease of an ended process at the same time.
+    if is_abandoned:
+        with subprocess.Popen(["true"]) as ended_process:
+            lease = leases.Lease("t", "anna", socket.gethostname(), ended_process.pid, 0.0)
             lease = replace(lease, namespace=leases.pid_namespace())
         storage.write("leases/t/spec.json", lease.encode())
+    # Each of 6 threads acquires the lease once, and is its only holder.
     assert count_holders(storage, num_rounds=1) == [1] * 6
     assert not storage.find("leases")
 
 
 def test_a_lost_lease_is_noticed_and_not_released(storage):
-    other = leases.Lease("t", "anna", "elsewhere", 1, time.time(), "her token")
+    other_lease = leases.Lease("t", "anna", "elsewhere", 1, time.time(), "her token")
     with leases.hold(storage, "t", "spec", pytest.fail) as confirm:
         confirm()
-        storage.write("leases/t/spec.json", other.encode())
+        storage.write("leases/t/spec.json", other_lease.encode())
         with pytest.raises(StorageError, match="has lost its lease"):
             confirm()
-    assert leases.list_leases(storage) == [other]
+    assert leases.list_leases(storage) == [other_lease]
 
 
-def test_an_owner_that_died_before_it_wrote_its_lease(storage, monkeypatch):
+def test_the_empty_lease_file_of_a_crashed_owner_is_taken_over(storage, monkeypatch):
     monkeypatch.setattr(leases, "EXPIRY_S", 0.1)
     storage.write("leases/t/spec.json", b"")
     with leases.hold(storage, "t", "spec", pytest.fail) as confirm:
@@ -143,10 +147,13 @@ def test_an_owner_that_died_before_it_wrote_its_lease(storage, monkeypatch):
 
 def test_runs_and_removals_exclude_each_other(storage, monkeypatch):
     monkeypatch.setattr(leases, "POLL_S", 0.01)
+    # Two runs can share a workspace, but a removal is refused meanwhile.
     with leases.use_workspace(storage), leases.use_workspace(storage):
         busy = pytest.raises(WorkspaceBusyError, match="is being updated by")
         with busy, leases.lock_workspace(storage):
             pass
+
+    # A run that starts during a removal waits for its end.
     events = []
     is_waiting = threading.Event()
     monkeypatch.setattr(leases, "_report_removal", lambda _: is_waiting.set())
@@ -157,10 +164,10 @@ def test_runs_and_removals_exclude_each_other(storage, monkeypatch):
 
     with ThreadPoolExecutor(1) as pool:
         with leases.lock_workspace(storage):
-            started = pool.submit(run)
+            future = pool.submit(run)
             assert is_waiting.wait(60)
             events.append("removal")
-        started.result()
+        future.result()
     assert events == ["removal", "run"]
 
 
@@ -168,6 +175,7 @@ def test_a_suspended_run_does_not_continue_after_a_removal(tmp_path):
     storage = Storage(str(tmp_path))
     with leases.use_workspace(storage) as confirm:
         [(path, *_)] = storage.find("leases")
+        # The lease looks expired, as if its run had been suspended for a long time.
         os.utime(storage.path(path), (0, 0))
         with leases.lock_workspace(storage):
             pass
@@ -194,6 +202,7 @@ def test_a_worker_cannot_change_files_after_its_run(storage, quick_fences):
 
 
 def test_taking_a_table_over_ends_the_run_of_its_silent_owner(storage, quick_fences, monkeypatch):
+    # Leases expire long before their next heartbeat, so the first owner looks silent.
     monkeypatch.setattr(leases, "EXPIRY_S", 0.2)
     monkeypatch.setattr(leases, "BEAT_S", 600.0)
     with leases.use_workspace(storage), leases.hold(storage, "t", "spec", pytest.fail):
@@ -206,7 +215,7 @@ def test_taking_a_table_over_ends_the_run_of_its_silent_owner(storage, quick_fen
     assert not storage.find("leases")
 
 
-def test_an_outage_is_not_the_silence_of_the_owner(tmp_path, monkeypatch):
+def test_an_outage_of_the_store_does_not_make_a_lease_expire(tmp_path, monkeypatch):
     """Our request waits for longer than a lease lasts, and is answered before the next beat."""
     storage = Storage(str(tmp_path))
     read = Storage.read
@@ -217,7 +226,7 @@ def test_an_outage_is_not_the_silence_of_the_owner(tmp_path, monkeypatch):
 
     def read_slowly(self, path):
         if not delays_s:
-            raise FileNotFoundError  # the owner has finished
+            raise FileNotFoundError  # The owner has finished.
         time.sleep(delays_s.pop(0))
         return read(self, path)
 

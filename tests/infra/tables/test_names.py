@@ -8,7 +8,7 @@ import pytest
 from nextscale.infra.tables.names import Tables, parse_table
 from tests.test_imports import PRODUCT, ROOT, tree
 
-# The start of a path, but not a unit such as tokens/s or a sentence.
+# This matches the start of a path, but not a unit such as tokens/s or a sentence.
 WRITTEN_OUT = re.compile(rf"\^?/?({'|'.join(Tables)})/(?!s\b)\S*")
 # Their "samples/…" are tags of images in TensorBoard.
 WRITE_TAGS = ("lab/diffusion/training.py", "lab/tokenizer_training/train.py")
@@ -29,7 +29,7 @@ def written_out(module: ast.AST) -> list[int]:
     return lines
 
 
-def test_names_are_those_of_existing_workspaces() -> None:
+def test_table_names_stay_compatible_with_existing_workspaces() -> None:
     assert Tables.CAPTION_DECISIONS.of("demo") == "caption_decisions/demo"
     assert Tables.SCORES.of("photos", "cheap") == "scores/photos/cheap"
     assert parse_table("scores/photos/cheap") == ("scores", "photos", "cheap")
@@ -42,16 +42,16 @@ def test_names_are_those_of_existing_workspaces() -> None:
 @pytest.mark.parametrize(
     "code", ['f"documents/{dataset}"', 'name.startswith("tokens/")', 'record.table.split("/")[1]']
 )
-def test_written_out_paths_are_found(code: str) -> None:
+def test_hard_coded_table_paths_are_detected(code: str) -> None:
     assert written_out(ast.parse(code)) == [1]
 
 
 @pytest.mark.integration
-def test_the_product_does_not_write_out_paths_of_tables() -> None:
-    found = [
+def test_the_product_does_not_hard_code_table_paths() -> None:
+    violations = [
         f"{path.relative_to(ROOT)}:{line}"
         for path in PRODUCT
         if str(path.relative_to(ROOT)) not in WRITE_TAGS
         for line in written_out(tree(path))
     ]
-    assert not found, "use `Tables` and `parse_table` of infra/tables/names.py"
+    assert not violations, "use `Tables` and `parse_table` of infra/tables/names.py"

@@ -59,15 +59,16 @@ def test_a_description_is_stable_and_complete() -> None:
         describe({"path": Path("x")})
 
 
-def test_changes_of_a_row_spec() -> None:
-    base = row_spec({"operators": [Score()]})
-    assert row_spec({"operators": (Score(timeout_s=9.0),)}) == base
-    other = [
+def test_a_row_spec_changes_only_with_settings_that_affect_the_output() -> None:
+    base_spec = row_spec({"operators": [Score()]})
+    # `Score` lists `timeout_s` in `not_in_output`.
+    assert row_spec({"operators": (Score(timeout_s=9.0),)}) == base_spec
+    other_specs = [
         row_spec({"operators": [Score(size=4)]}),
         row_spec({"operators": [Score(), Score()]}),
         row_spec({"operators": [Score()], "group": "x"}),
     ]
-    assert len({base, *other}) == 1 + len(other)
+    assert len({base_spec, *other_specs}) == 1 + len(other_specs)
 
 
 def test_new_versions_and_weights_change_the_row_spec(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -82,15 +83,15 @@ def test_new_versions_and_weights_change_the_row_spec(monkeypatch: pytest.Monkey
 
 
 def test_a_fingerprint_changes_with_the_content_of_the_inputs() -> None:
-    newer = record(parts=(Part("00000-x.parquet", 3, version="2"),))
+    newer_record = record(parts=(Part("00000-x.parquet", 3, version="2"),))
     assert fingerprint("spec", [record()]) == fingerprint("spec", [record(fingerprint="other")])
-    seen = {
+    fingerprints = {
         fingerprint("spec", [record()]),
-        fingerprint("spec", [newer]),
+        fingerprint("spec", [newer_record]),
         fingerprint("spec", [record(), record()]),
         fingerprint("other", [record()]),
     }
-    assert len(seen) == 4
+    assert len(fingerprints) == 4
 
 
 def test_records_are_saved_and_loaded(tmp_path: Path) -> None:
@@ -103,7 +104,9 @@ def test_records_are_saved_and_loaded(tmp_path: Path) -> None:
     assert (written.num_rows, written.num_failed) == (3, 0)
 
 
-def test_records_of_other_versions_never_count_as_missing(tmp_path: Path) -> None:
+def test_unknown_fields_are_ignored_but_an_unknown_record_format_is_an_error(
+    tmp_path: Path,
+) -> None:
     storage = Storage(str(tmp_path))
     values = dataclasses.asdict(record("t"))
     values["parts"][0]["new_field"] = values["new_field"] = 1
@@ -127,7 +130,7 @@ def test_a_new_option_with_its_default_keeps_the_row_spec(default: Any) -> None:
     assert row_spec({"operators": [new(option=1)]}) != row_spec({"operators": [old()]})
 
 
-def test_the_weights_of_a_default_operator_count() -> None:
+def test_the_weights_of_default_operators_are_part_of_the_description() -> None:
     @dataclass(frozen=True)
     class Outer:
         one: Weighted = Weighted()
@@ -148,17 +151,21 @@ def test_earlier_versions_are_kept(tmp_path: Path) -> None:
 
 def test_finished_runs_are_recorded(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
-    made = record("scores/p/cheap", parts=(Part("v-x/a", 5, 2), Part("v-x/b", 1)))
-    finished = records.finish(
+    # The first part has 5 rows of which 2 have failed, and the second part has 1 row.
+    scores_record = record("scores/p/cheap", parts=(Part("v-x/a", 5, 2), Part("v-x/b", 1)))
+    finished_record = records.finish(
         storage,
-        made,
+        scores_record,
         {"operators": [Score()]},
         [record("samples/p")],
         1_700_000_000.25,
         {"cpu_s": 2.5},
     )
-    assert records.load_record(storage, "scores/p/cheap") == finished
-    assert finished == dataclasses.replace(made, inputs={"samples/p": record("samples/p").settings})
+    assert records.load_record(storage, "scores/p/cheap") == finished_record
+    assert finished_record == dataclasses.replace(
+        scores_record, inputs={"samples/p": record("samples/p").settings}
+    )
+    # The name starts with the start time in milliseconds.
     assert storage.names("runs") == ["1700000000250-scores-p-cheap.json"]
     run = storage.read_json("runs/1700000000250-scores-p-cheap.json")
     assert run["cpu_s"] == 2.5

@@ -32,12 +32,13 @@ def write(storage: Storage, *files: str) -> None:
 
 
 def names(storage: Storage) -> set[str]:
-    found = (path.removeprefix("samples/s/") for path, *_ in storage.find("samples/s"))
-    return {name for name in found if not name.startswith("_versions")}
+    paths = (path.removeprefix("samples/s/") for path, *_ in storage.find("samples/s"))
+    return {name for name in paths if not name.startswith("_versions")}
 
 
-def test_versions_are_kept_for_some_days(tmp_path: Path) -> None:
+def test_files_of_old_versions_are_removed_only_after_the_retention_period(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+    # The first version uses part a, and the second uses part b. No version uses part c.
     write(
         storage,
         "a-00000-0123456789ab.parquet",
@@ -60,23 +61,27 @@ def test_versions_are_kept_for_some_days(tmp_path: Path) -> None:
         storage, record("b-00000-0123456789ab.parquet", files=["samples/s/_files/2.parquet"])
     )
     now_s = time.time()
-    everything = names(storage)
+    all_files = names(storage)
     assert not list(unused_files(storage, "samples/s", 7, now_s + 6 * DAY_S))
     # The first version was replaced more than 7 days ago, and a run was killed before that.
-    assert remove_unused(storage, "samples/s", 7, now_s + 8 * DAY_S) > 5 * 5  # with a record
-    gone = {
+    # The result counts bytes: each file has 5, and the old record is removed too.
+    assert remove_unused(storage, "samples/s", 7, now_s + 8 * DAY_S) > 5 * 5
+    removed_files = {
         "a-00000-0123456789ab.parquet",
         "a-00000-0123456789ab.rows",
         "_files/1.parquet",
         "c-00000-0123456789ab.parquet",
         "_units/x/0.parquet",
     }
-    gone |= {"_without_media/a-00000-0123456789ab.parquet", f"_settings/1.json.tmp-{1:032x}"}
-    assert names(storage) == everything - gone
+    removed_files |= {
+        "_without_media/a-00000-0123456789ab.parquet",
+        f"_settings/1.json.tmp-{1:032x}",
+    }
+    assert names(storage) == all_files - removed_files
     assert not storage.names("samples/s/_versions")
 
 
-def test_new_files_of_a_run_in_progress_stay(tmp_path: Path) -> None:
+def test_new_files_of_a_run_in_progress_are_kept(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     write(
         storage,
@@ -93,7 +98,7 @@ def test_new_files_of_a_run_in_progress_stay(tmp_path: Path) -> None:
     ]
 
 
-def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
+def test_cached_answers_are_kept_as_long_as_their_part_is_used(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     for origin in ("s/00000", "s/00001", "old/00000"):
         storage.write(
@@ -112,7 +117,7 @@ def test_answers_stay_as_long_as_their_part(tmp_path: Path) -> None:
     assert [file.path for file in unused_answers(storage, tables, 7, later_s)] == [unused]
 
 
-def test_a_folder_of_packs_is_used_as_a_whole(tmp_path: Path) -> None:
+def test_a_folder_of_packs_is_kept_as_a_whole_if_its_index_is_used(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     write(
         storage,
@@ -126,14 +131,14 @@ def test_a_folder_of_packs_is_used_as_a_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.integration
-def test_the_command_reports_sizes_first(
+def test_gc_removes_unused_files_unless_it_is_a_dry_run(
     s3: str, capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
     for root in (str(tmp_path), s3):
         storage = Storage(root)
         write(storage, "a-00000-0123456789ab.parquet", "b-00000-0123456789ab.parquet")
         records.save_record(storage, record("a-00000-0123456789ab.parquet"))
-        time.sleep(1.1)  # S3 stores whole seconds
+        time.sleep(1.1)  # S3 stores times in whole seconds.
         command = ["workspace", "gc", "--workspace", root, "--days", "0"]
         assert main([*command, "--dry-run"]) == 0
         assert "can be removed" in capsys.readouterr().out
@@ -145,7 +150,7 @@ def test_the_command_reports_sizes_first(
     assert main(["workspace", "gc", "-w", str(tmp_path / "nothing")]) == 2
 
 
-def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> None:
+def test_gc_uses_the_longest_retention_period_of_all_datasets(tmp_path: Path, capsys) -> None:
     storage = Storage(str(tmp_path / "workspace"))
     recipe = tmp_path / "recipe.yaml"
     recipe.write_text(
@@ -155,17 +160,25 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
     write(storage, "old-00000-0123456789ab.parquet")
     past_s = time.time() - 30 * DAY_S
     os.utime(storage.path("samples/s/old-00000-0123456789ab.parquet"), (past_s, past_s))
+
+    # The file is 30 days old, and the dataset a keeps versions for 90 days.
     assert main(["workspace", "gc", "-w", str(recipe)]) == 0
-    save_keep_days(storage, "a", 90)  # as its run does
+    # A run stores its dataset's period in the workspace, and the longest period applies.
+    save_keep_days(storage, "a", 90)
     save_keep_days(storage, "b", 0)
     assert main(["workspace", "gc", "-w", storage.root]) == 0
-    remove_expired(storage, ["samples/s"])  # after a run of b
+    # A run of b calls this function at its end.
+    remove_expired(storage, ["samples/s"])
+
+    # With 20 days the file has expired, but it stays while a run may be about to use it.
     save_keep_days(storage, "a", 20)
-    with leases.use_workspace(storage):  # a run may be about to use the file
+    with leases.use_workspace(storage):
         remove_expired(storage, ["samples/s"])
         assert main(["workspace", "gc", "-w", storage.root, "--days", "0"]) == 2
     assert "is being updated by" in capsys.readouterr().err
     assert names(storage) == {"old-00000-0123456789ab.parquet"}
+
+    # Without a run, the file is removed.
     remove_expired(storage, ["samples/s"])
     assert not names(storage)
 
@@ -173,9 +186,10 @@ def test_gc_keeps_versions_as_long_as_any_dataset(tmp_path: Path, capsys) -> Non
 def test_the_files_of_unfinished_work_are_removed_together(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     now_s = time.time()
-    earlier = ["_units/x/link-00000.parquet", "_state/0123456789ab/index-00000.parquet"]
-    write(storage, *earlier, "_units/x/tasks/link-00000.json")
-    for file in earlier:
+    old_files = ["_units/x/link-00000.parquet", "_state/0123456789ab/index-00000.parquet"]
+    write(storage, *old_files, "_units/x/tasks/link-00000.json")
+    for file in old_files:
         os.utime(storage.path(f"samples/s/{file}"), (0, now_s - 8 * DAY_S))
+    # Two files are older than 7 days, but they are kept as long as the third one is recent.
     assert not list(unused_files(storage, "samples/s", 7, now_s))
     assert len(list(unused_files(storage, "samples/s", 7, now_s + 8 * DAY_S))) == 3

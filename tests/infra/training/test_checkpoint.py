@@ -30,10 +30,11 @@ def save(folder: Path, step: int, settings: dict[str, Any], keep: int = 1) -> No
     save_checkpoint(folder, step, state, write_files, ALONE, keep)
 
 
-def test_only_complete_checkpoints_count_oldest_first(tmp_path: Path) -> None:
+def test_only_the_newest_complete_checkpoints_are_kept_and_listed_in_order(tmp_path: Path) -> None:
     assert list_checkpoints(tmp_path / "missing") == []
     for step in (3, 20, 100):
-        (tmp_path / f".step-{step:08d}.writing").mkdir()  # from a killed run
+        # A killed run has left this folder.
+        (tmp_path / f".step-{step:08d}.writing").mkdir()
         save(tmp_path, step, {}, keep=2)
     names = ["step-00000020", "step-00000100"]
     assert [path.name for path in list_checkpoints(tmp_path)] == names
@@ -82,15 +83,16 @@ with lock_folder(Path({str(tmp_path)!r}), Ranks(0, 1, torch.device("cpu"))):
 """
     with lock_folder(tmp_path, ALONE):
         assert "another training run writes to" in run_code(code, exit_code=1)
-    with lock_folder(tmp_path, ALONE):  # the lock was released
+    with lock_folder(tmp_path, ALONE):  # The lock was released.
         pass
 
 
 def test_a_folder_on_only_one_machine_is_reported(tmp_path: Path) -> None:
-    second = ALONE._replace(rank=1)  # does not create the folder
+    # Only rank 0 creates the folder, so rank 1 does not find it.
+    second_rank = ALONE._replace(rank=1)
     with (
         pytest.raises(ConfigError, match="all machines share"),
-        lock_folder(tmp_path / "a", second),
+        lock_folder(tmp_path / "a", second_rank),
     ):
         pass
 
@@ -107,9 +109,12 @@ def test_a_checksum_depends_on_all_values_and_their_order(monkeypatch: pytest.Mo
     values = torch.arange(10.0)
     swapped = values[[0, 1, 2, 3, 8, 5, 6, 7, 4, 9]]
     negated = values * (-1) ** values.ge(8)
+    # The last variant differs only in the lowest bit of its last value.
     variants = values, swapped, negated, values[:9], values.nextafter(values + values.eq(9))
     expected = [checksum(variant) for variant in variants]
     assert len(set(expected)) == len(variants)
+
+    # The chunk size, the dtype and the shape do not matter.
     monkeypatch.setattr("nextscale.infra.training.checkpoint._CPU_CHUNK", 4)
     assert [checksum(variant) for variant in variants] == expected
     assert checksum(values.bfloat16().reshape(2, 5)) == expected[0]

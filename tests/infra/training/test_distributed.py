@@ -60,7 +60,7 @@ with distributed.join_ranks("cpu") as us:
 
 
 @pytest.mark.integration
-def test_two_processes_exchange() -> None:
+def test_two_processes_exchange_tensors_errors_and_gradients() -> None:
     run_code(TWO_PROCESSES, num_ranks=2)
 
 
@@ -69,13 +69,14 @@ def test_a_single_process_does_not_communicate() -> None:
         assert alone == Ranks(0, 1, torch.device("cpu"))
     values = torch.ones(2, 3)
     total = alone.all_reduce_sum(values)
+    # The sum is a copy, so changing it leaves the six ones of the input unchanged.
     total.zero_()
     assert values.sum() == 6
     assert torch.equal(alone.all_gather(values), values)
     assert alone.all_gather_objects("a") == ["a"]
 
 
-def test_devices() -> None:
+def test_available_devices_are_chosen_and_other_devices_are_rejected() -> None:
     assert choose_device("cpu") == torch.device("cpu")
     assert choose_device().type == ("cuda" if torch.cuda.is_available() else "cpu")
     for name in ("tpu", "mps", "cuda:x", "meta"):
@@ -100,5 +101,7 @@ def test_other_modules_of_infra_do_not_import_torch() -> None:
     )
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
     for path in (ROOT / "infra").rglob("*.py"):
-        inside = path.parent.name == "training"
-        assert inside or "nextscale.infra.training" not in path.read_text(encoding="utf-8"), path
+        is_training_module = path.parent.name == "training"
+        assert is_training_module or "nextscale.infra.training" not in path.read_text(
+            encoding="utf-8"
+        ), path

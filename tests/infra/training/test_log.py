@@ -1,4 +1,4 @@
-"""A training log that is cut to where a run resumes."""
+"""A training log is truncated to the step from which a run resumes."""
 
 import json
 from pathlib import Path
@@ -12,6 +12,7 @@ STAGES = ("branches", "joint")
 
 
 def is_done(entry):
+    """Return whether an entry is at or before the checkpoint, which is step 2 of `joint`."""
     return (STAGES.index(entry["stage"]), int(entry["step"])) <= (1, 2)
 
 
@@ -56,12 +57,15 @@ def test_a_foreign_line_is_reported_with_its_number(tmp_path: Path, line: bytes)
 
 
 @pytest.mark.parametrize("line", ["{", "[1]", '{"loss": 1}'])
-def test_reading_rejects_other_files(tmp_path: Path, line: str) -> None:
+def test_reading_rejects_missing_files_and_complete_lines_that_are_not_steps(
+    tmp_path: Path, line: str
+) -> None:
     path = tmp_path / "log.jsonl"
     with pytest.raises(ConfigError, match="does not exist: check the path"):
         read_log(str(path))
     path.write_text(f'{{"step": 1}}\n{line}')
-    assert read_log(str(path)) == [{"step": 1}]  # the second line is half written
+    # Without its newline, the second line counts as half written and is skipped.
+    assert read_log(str(path)) == [{"step": 1}]
     path.write_text(f'{{"step": 1}}\n{line}\n')
     with pytest.raises(ConfigError, match="line 2: not a training step"):
         read_log(str(path))

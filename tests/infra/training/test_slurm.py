@@ -27,14 +27,16 @@ def test_the_ranks_meet_on_the_first_node(nodes, first):
 
 
 def test_each_step_has_its_own_port_unless_one_is_given():
+    # Another step or job gets another port, but another task of the same step does not.
     changes = {}, {"SLURM_STEP_ID": "1"}, {"SLURM_JOB_ID": "8"}, {"SLURM_PROCID": "0"}
     assert len({rank_variables(TASK | change)["MASTER_PORT"] for change in changes}) == 3
-    given = {"MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "1234"}
-    assert rank_variables(TASK | given).items() >= given.items()
+    explicit_address = {"MASTER_ADDR": "10.0.0.1", "MASTER_PORT": "1234"}
+    assert rank_variables(TASK | explicit_address).items() >= explicit_address.items()
 
 
 @pytest.mark.parametrize(("visible", "index"), [("0,1,2,3", "3"), ("3", "0"), ("GPU-8f6c", "0")])
 def test_a_task_uses_a_gpu_that_it_sees(visible, index):
+    """The task has the local id 3, but uses the index 0 if it sees only one GPU."""
     assert rank_variables(TASK | {"CUDA_VISIBLE_DEVICES": visible})["LOCAL_RANK"] == index
 
 

@@ -40,8 +40,11 @@ def run(output: Path, start: int, stop: int, loss: float, project=None, ranks=AL
                 log.track(step, {"samples/red": RED, "texts/story": f"<b>Step</b> {step}"})
 
 
-def test_curves_images_and_texts(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    (output := tmp_path / "my run").mkdir()
+def test_curves_images_and_texts_are_written_for_tensorboard(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    output = tmp_path / "my run"
+    output.mkdir()
     with caplog.at_level(logging.INFO, "nextscale.infra.training.log"):
         run(output, 0, 2, 3.0)
     assert f"tensorboard --logdir '{output}'" in caplog.text
@@ -53,21 +56,27 @@ def test_curves_images_and_texts(tmp_path: Path, caplog: pytest.LogCaptureFixtur
     [(step, image)] = read_images(output)["samples/red"]
     assert step == 2
     np.testing.assert_allclose(image, RED.astype(int), atol=2)
-    assert read_texts(output) == {"texts/story": [(2, "    <b>Step</b> 2")]}  # code in Markdown
+    # The text is indented, so that Markdown shows it as code.
+    assert read_texts(output) == {"texts/story": [(2, "    <b>Step</b> 2")]}
     assert sample_tag(0, "A/b: <fox>.") == "samples/01_A_b_fox"
 
 
-def test_a_resume_removes_all_that_follows_its_checkpoint(tmp_path: Path) -> None:
+def test_resuming_removes_everything_that_was_logged_after_the_checkpoint(tmp_path: Path) -> None:
     run(tmp_path, 0, 6, 3.0)
     run(tmp_path, 4, 8, 2.0)
-    run(tmp_path, 2, 3, 1.0)  # the later checkpoints were removed
+    # This run resumes from step 2, as if the later checkpoints had been removed.
+    run(tmp_path, 2, 3, 1.0)
     logged = [(entry["step"], entry["loss"]) for entry in read_log(f"{tmp_path}/log.jsonl")]
     curves = read_curves(tmp_path)
     assert curves["loss/all"] == logged == [(1, 3.0), (2, 3.0), (3, 1.0)]
     assert curves["validation/loss"] == [(2, 3.0)]
     assert image_steps(tmp_path) == {"samples/red": [2]}
-    run(tmp_path, 3, 3, 1.0)  # up to date
+
+    # A run that is up to date writes no new event file.
+    run(tmp_path, 3, 3, 1.0)
     assert len(list((tmp_path / "tensorboard").iterdir())) == 2
+
+    # A run from step 0 replaces all curves.
     run(tmp_path, 0, 1, 5.0)
     assert read_curves(tmp_path) == {"loss/all": [(1, 5.0)], "scales/02": [(1, 1.0)]}
 
@@ -120,6 +129,7 @@ def read_wandb(path: Path) -> list:
     from wandb.proto.wandb_internal_pb2 import Record
 
     data = path.read_bytes()
+    # The file and each record have a header of 7 bytes. Bytes 4 and 5 are a record's length.
     start = 7
     records = []
     while start < len(data):
@@ -132,15 +142,19 @@ def read_wandb(path: Path) -> list:
 def test_wandb_continues_the_same_run(wandb, tmp_path: Path, monkeypatch, caplog) -> None:
     monkeypatch.setenv("WANDB_MODE", "offline")
     sessions: list[Path] = []
+    # The runs are a first run, a resumed run, a run that is up to date, and a new run.
     for start, stop, loss in ((0, 3, 3.0), (2, 4, 2.0), (4, 4, 2.0), (0, 1, 1.0)):
         run(tmp_path, start, stop, loss, "photos")
         sessions += set(tmp_path.glob("wandb/offline-run-*/*.wandb")) - set(sessions)
     assert "has failed" not in caplog.text
-    first, resumed, new = map(read_wandb, sessions)  # a run that is up to date has no session
+    # The run that is up to date has no session.
+    first, resumed, new = map(read_wandb, sessions)
     runs = [next(r.run for r in records if r.HasField("run")) for records in (first, resumed, new)]
     assert runs[0].run_id == runs[1].run_id != runs[2].run_id
     assert runs[0].project == "photos"
     assert {item.key: item.value_json for item in runs[0].config.update}["learning_rate"] == "0.5"
+
+    # The resumed session logs only its own steps, and a further row for the samples of step 4.
     rows = [
         {".".join(i.nested_key) or i.key: json.loads(i.value_json) for i in record.history.item}
         for record in resumed
@@ -151,7 +165,8 @@ def test_wandb_continues_the_same_run(wandb, tmp_path: Path, monkeypatch, caplog
     [text] = sessions[1].parent.glob("files/media/html/**/*.html")
     assert "&lt;b&gt;Step&lt;/b&gt; 4" in text.read_text()
     assert len(list(sessions[1].parent.glob("files/media/images/**/*.png"))) == 1
-    assert Storage(str(tmp_path)).find()  # as `forget` does, although wandb creates links
+    # `forget` must be able to list the folder, although wandb creates links in it.
+    assert Storage(str(tmp_path)).find()
 
 
 @pytest.mark.integration
@@ -163,7 +178,8 @@ def test_a_missing_login_or_package_stops_a_run_before_it_starts(
     with pytest.raises(ConfigError, match=r"wandb_project is a/b: .*project"):
         TrainingLog(tmp_path, Settings("a/b"), ALONE)
     wandb.teardown()
-    monkeypatch.setenv("WANDB_API_KEY", "0" * 40)  # as the message advises
+    # An API key is accepted instead of a login.
+    monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
     TrainingLog(tmp_path, Settings("photos"), ALONE)
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "wandb", None)

@@ -1,4 +1,4 @@
-"""Files of spans, read by plain PyAV and OpenCV: against the numbers in their frames."""
+"""Plain PyAV and OpenCV read the cut clips, whose frames have their numbers painted on them."""
 
 from collections.abc import Callable
 from fractions import Fraction
@@ -77,16 +77,18 @@ def shift(seconds: float) -> Callable[[Any], None]:
         ("a.flv", "flv", {}, 0),
         ("a.avi", "mjpeg", {}, 0),
         ("a.mp4", "libsvtav1", {"preset": "12"}, 0),
-        ("a.avi", "libx264", {"bf": "3"}, 2),  # times of decoding, as in `test_decoder`
+        # These containers store only decoding times, so frames are 2 late (see `test_decoder`).
+        ("a.avi", "libx264", {"bf": "3"}, 2),
         ("a.mxf", "libx264", {"bf": "3"}, 2),
     ],
 )
-def test_spans_have_exactly_their_frames(
+def test_a_cut_contains_exactly_the_frames_of_its_span(
     tmp_path: Path, name: str, codec: str, options: dict[str, str], late: int
 ) -> None:
     path = write_clip(
         tmp_path / name, range(100), codec, gop=30, size=SIZE, rate=RATE, options=options
     )
+    # At 25 frames per second, this span has the frames 37 to 66 and lasts 1,200 ms.
     result = cut(path, 1.48, 2.68)
     assert numbers(result) == list(range(37 - late, 67 - late))
     assert timing(result) == (list(range(0, 1200, 40)), 1200)
@@ -99,33 +101,39 @@ def test_rounded_times_give_the_exact_frames_and_rate(tmp_path: Path, name: str)
     path = write_clip(tmp_path / name, range(60), size=SIZE, rate=rate)
     for number in range(1, 50, 7):
         start_s, end_s = (int(1000 * n / rate) / 1000 for n in (number, number + 7))
-        assert numbers(result := cut(path, start_s, end_s)) == list(range(number, number + 7))
+        result = cut(path, start_s, end_s)
+        assert numbers(result) == list(range(number, number + 7))
         assert cv2.VideoCapture(str(result)).get(cv2.CAP_PROP_FPS) == pytest.approx(float(rate))
 
 
 @pytest.mark.parametrize(
     ("name", "shift_s", "first"), [("b.mp4", -0.6, 15), ("b.mp4", 7, 0), ("b.ts", 95_442, 0)]
 )
-def test_edit_lists_late_starts_and_overflows(
+def test_cuts_are_exact_despite_edit_lists_late_starts_and_clock_overflows(
     tmp_path: Path, name: str, shift_s: float, first: int
 ) -> None:
+    """A shift of -0.6 s hides 15 frames, and the clock of MPEG overflows at 95,443.7 s."""
     source = write_clip(tmp_path / "a.mp4", range(0, 4000, 40), gop=50, size=SIZE)
     path = remux(source, tmp_path / name, shift(shift_s))
     assert numbers(cut(path)) == list(range(first, 100))
     assert numbers(cut(path, 1.0, 2.4)) == list(range(first + 25, first + 60))
 
 
-def test_a_span_across_a_restart_of_the_clock(tmp_path: Path) -> None:
+def test_a_cut_continues_across_a_restart_of_the_clock(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.ts", range(50), "mpeg2video", size=SIZE, rate=RATE)
+    # The clip of 2 s is appended to itself, so the span has 5 frames of each copy.
     path.write_bytes(2 * path.read_bytes())
     assert numbers(cut(path, 1.8, 2.2)) == [*range(45, 50), *range(5)]
 
 
 def test_variable_frame_rates_are_kept(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.mkv", [0, 40, 80, 5000, 5040, 5140, 5180], size=SIZE)
-    assert numbers(result := cut(path, 3.0, 5.18)) == [2, 3, 4, 5]
+    # Frame 2 is shown from 0.08 to 5 s, so both spans start within it.
+    result = cut(path, 3.0, 5.18)
+    assert numbers(result) == [2, 3, 4, 5]
     assert timing(result) == ([0, 2000, 2040, 2140], 2180)
-    assert numbers(result := cut(path, 1.0, 2.5)) == [2]
+    result = cut(path, 1.0, 2.5)
+    assert numbers(result) == [2]
     assert timing(result) == ([0], 1500)
 
 
@@ -135,11 +143,12 @@ def test_variable_frame_rates_are_kept(tmp_path: Path) -> None:
 )
 def test_frames_are_upright_with_square_pixels(tmp_path: Path, settings: dict[str, Any]) -> None:
     frame = read(cut(write_clip(tmp_path / "a.mp4", [0, 40, 80], **settings)))[2]
+    # The clip has 320 x 192 pixels. Pixels that are twice as wide halve its height.
     expected = image(2, 320, 96 if "aspect" in settings else 192)
     assert np.abs(frame.astype(int) - expected).mean() < 5
 
 
-def test_odd_and_changing_sizes(tmp_path: Path) -> None:
+def test_odd_sizes_become_even_and_changing_sizes_lose_no_frames(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.webm", [0, 40], "libvpx", size=(161, 97))
     assert read(cut(path))[0].shape == (96, 160, 3)
     path = write_clip(tmp_path / "a.h264", range(5), size=SIZE, rate=RATE)
@@ -151,6 +160,7 @@ def test_odd_and_changing_sizes(tmp_path: Path) -> None:
 def test_fields_are_deinterlaced(tmp_path: Path) -> None:
     write_bar(tmp_path / "a.mpg", False, SPEED)
     grey = read(cut(tmp_path / "a.mpg"))[2][4:92].mean(2)
+    # The bar is vertical, so neighbouring rows are equal unless the fields form a comb.
     assert np.abs(np.diff(grey, axis=0)).mean() < 1
 
 
@@ -164,13 +174,13 @@ def test_fields_are_deinterlaced(tmp_path: Path) -> None:
         (160, {"colorspace": "bt2020nc", "color_primaries": "bt2020", "color_trc": "arib-std-b67"}),
     ],
 )
-def test_colours_are_those_of_our_decoder(
+def test_a_cut_has_the_same_colours_as_our_decoder_returns(
     tmp_path: Path, width: int, options: dict[str, str]
 ) -> None:
     path = write_clip(tmp_path / "a.mp4", [0, 40, 80], size=(width, 96), options=options)
-    [ours] = read_frames(VideoFile(str(tmp_path), path.name), [0.0], None)
+    [decoded_frame] = read_frames(VideoFile(str(tmp_path), path.name), [0.0], None)
     for end_s in (None, 0.08):
-        assert np.abs(read(cut(path, None, end_s))[0].astype(int) - ours.rgb).mean() < 2.5
+        assert np.abs(read(cut(path, None, end_s))[0].astype(int) - decoded_frame.rgb).mean() < 2.5
 
 
 def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
@@ -192,7 +202,8 @@ def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
         with av.open(str(result)) as container:
             assert set(container.metadata) == {"major_brand", "minor_version", "compatible_brands"}
             assert [set(s.metadata) for s in container.streams] == [{"language", "handler_name"}]
-    assert b"videolan" not in result.read_bytes()  # user data in the stream, as cameras write it
+    # The encoder's name is user data within the stream, which cameras also write.
+    assert b"videolan" not in result.read_bytes()
     assert np.array_equal(read(result), read(source))
 
 
@@ -218,6 +229,7 @@ def test_a_late_span_is_not_decoded_from_the_start(
     decode = VideoStream._frames
     monkeypatch.setattr(VideoStream, "_frames", lambda s, p: packets.append(p) or decode(s, p))
     assert numbers(cut(path, 18.4, 18.8)) == list(range(460, 470))
+    # The limit is twice a group of 25 frames and the span's 10 frames, out of 500 frames.
     assert len(packets) < 2 * (25 + 10)
 
 
@@ -246,6 +258,8 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
             packet.stream = video
         packets += [*audio.encode(sound), *audio.encode(None)]
         writer.mux(sorted(packets, key=lambda packet: packet.dts * packet.time_base))
+
+    # A cut has the tone at its original time, and its audio (48 kHz) is as long as its video.
     for start_s in (0.0, 3.6):
         result = cut(tmp_path / name, start_s, 6.0)
         with av.open(str(result)) as container:
@@ -255,6 +269,8 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
         assert loud_s[[0, -1]] == pytest.approx([4.0, 4.4], abs=0.02)
         assert samples.shape[1] / 48_000 == pytest.approx(6 - first_s, abs=0.03)
         assert len(samples) == (1 if layout == "mono" else 2)
+
+    # Cutting is reproducible, and a span after the end of the audio has no audio stream.
     content = result.read_bytes()
     assert cut(tmp_path / name, 3.6, 6.0).read_bytes() == content
     with av.open(str(cut(tmp_path / name, 7.0, 8.0))) as container:

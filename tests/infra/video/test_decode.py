@@ -1,4 +1,4 @@
-"""Frames at times: against the numbers painted into them and against decoding everything."""
+"""Frames at given times have the right painted numbers, and equal those of a full decode."""
 
 import random
 from collections.abc import Callable
@@ -34,8 +34,9 @@ KINDS: dict[str, dict[str, Any]] = {
 
 
 def vfr(count: int, seed: int = 0) -> list[int]:
-    drawn = random.Random(seed)
-    return list(accumulate((drawn.choice(GAPS_MS) for _ in range(count - 1)), initial=0))
+    """Return the times in milliseconds of frames with a variable frame rate."""
+    rng = random.Random(seed)
+    return list(accumulate((rng.choice(GAPS_MS) for _ in range(count - 1)), initial=0))
 
 
 def in_file(path: Path, **more: Any) -> VideoFile:
@@ -46,40 +47,43 @@ def in_file(path: Path, **more: Any) -> VideoFile:
 def clip(tmp_path_factory: pytest.TempPathFactory) -> Callable[[str], tuple[VideoFile, list[int]]]:
     folder = tmp_path_factory.mktemp("clips")
 
-    def made(name: str) -> tuple[VideoFile, list[int]]:
+    def get_clip(name: str) -> tuple[VideoFile, list[int]]:
         times = [40 * i for i in range(90)] if name.endswith("avi") else vfr(90)
         if not (folder / name).exists():
             write_clip(folder / name, times, **KINDS[name])
         return in_file(folder / name), times
 
-    return made
+    return get_clip
 
 
 @pytest.mark.parametrize("name", KINDS)
-def test_the_frame_at_a_time(name: str, clip: Callable[[str], tuple[VideoFile, list[int]]]) -> None:
-    """Every 0.37 s, and with partners: numbers and time stamps, upright, within a tick."""
+def test_each_time_gives_the_upright_frame_that_is_shown_then_and_its_partner(
+    name: str, clip: Callable[[str], tuple[VideoFile, list[int]]]
+) -> None:
+    """A frame's partner is the later frame that is nearest to 125 ms after it."""
     file, shown_ms = clip(name)
-    asked = [0.37 * i for i in range(int(shown_ms[-1] / 370) + 1)]
-    frames = read_frames(file, asked, 96, 0.125, 64)
-    for time_s, frame in zip(asked, frames, strict=True):
+    times_s = [0.37 * i for i in range(int(shown_ms[-1] / 370) + 1)]
+    frames = read_frames(file, times_s, 96, 0.125, 64)
+    for time_s, frame in zip(times_s, frames, strict=True):
         number = max(i for i, ms in enumerate(shown_ms) if ms <= time_s * 1000 + 0.5)
         assert frame.rgb is not None
         assert frame.timestamp_s is not None
         assert number_of(frame.rgb) == number
         assert frame.timestamp_s == pytest.approx(shown_ms[number] / 1000, abs=0.0015)
         assert frame.rgb.shape == (96, 160, 3)
-        above = frame.rgb[30:44].mean((0, 1))
-        below = frame.rgb[60:90].mean((0, 1))
-        assert below[0] - above[0] > 30  # red is below
-        goal = shown_ms[number] + 125
-        later = range(number + 1, len(shown_ms))
-        if later:
+        upper_colour = frame.rgb[30:44].mean((0, 1))
+        lower_colour = frame.rgb[60:90].mean((0, 1))
+        # The lower half of an upright frame is red.
+        assert lower_colour[0] - upper_colour[0] > 30
+        partner_goal_ms = shown_ms[number] + 125
+        later_numbers = range(number + 1, len(shown_ms))
+        if later_numbers:
             assert frame.partner is not None
             assert frame.partner_s is not None
             partner = number_of(frame.partner)
             assert partner > number
-            nearest = min(abs(shown_ms[i] - goal) for i in later)
-            assert abs(shown_ms[partner] - goal) <= nearest + 1
+            min_distance_ms = min(abs(shown_ms[i] - partner_goal_ms) for i in later_numbers)
+            assert abs(shown_ms[partner] - partner_goal_ms) <= min_distance_ms + 1
             assert frame.partner_s == pytest.approx(shown_ms[partner] / 1000, abs=0.0015)
             assert frame.partner.shape[0] == 64
         else:
@@ -87,54 +91,58 @@ def test_the_frame_at_a_time(name: str, clip: Callable[[str], tuple[VideoFile, l
 
 
 @pytest.mark.parametrize("name", ["vfr.mp4", "vfr.webm", "turned90.mp4", "constant4.avi"])
-def test_frames_are_equal_to_those_of_decoding_everything(
+def test_seeking_gives_the_same_frames_as_decoding_the_whole_clip(
     name: str, clip: Callable[[str], tuple[VideoFile, list[int]]]
 ) -> None:
     file, _ = clip(name)
-    every = {}
+    rgb_by_time = {}
     with open_stream(file) as stream:
         for frame in stream.decode_all(-np.inf, np.inf):
             shape = geometry(stream, frame)
-            every[stream.seconds(frame.pts or 0)] = to_rgb(frame, shape, *shape.reduced(100))
-    drawn = random.Random(1)
-    end_s = max(every)
+            rgb_by_time[stream.seconds(frame.pts or 0)] = to_rgb(frame, shape, *shape.reduced(100))
+    rng = random.Random(1)
+    end_s = max(rgb_by_time)
     for _ in range(6):
-        asked = sorted(drawn.uniform(0, end_s) for _ in range(drawn.randint(1, 9)))
-        for frame in read_frames(file, asked, 100, 0.3, 100):
+        times_s = sorted(rng.uniform(0, end_s) for _ in range(rng.randint(1, 9)))
+        for frame in read_frames(file, times_s, 100, 0.3, 100):
             assert frame.timestamp_s is not None
             assert frame.rgb is not None
-            assert (frame.rgb == every[frame.timestamp_s]).all()
+            assert (frame.rgb == rgb_by_time[frame.timestamp_s]).all()
             if frame.partner_s is not None and frame.partner is not None:
-                assert (frame.partner == every[frame.partner_s]).all()
+                assert (frame.partner == rgb_by_time[frame.partner_s]).all()
 
 
-def test_frames_of_real_clips(assets: Path) -> None:
+def test_seeking_in_real_clips_gives_the_same_frames_as_decoding_from_the_start(
+    assets: Path,
+) -> None:
     for name in ("stream_static.mp4", "bbb_0_30.webm", "driving_mjpeg.avi"):
         file = in_file(assets / "videos" / name)
-        every = {}
+        rgb_by_time = {}
         with open_stream(file) as stream:
             for frame in stream.decode_all(-np.inf, stream.ticks(3.2)):
                 shape = geometry(stream, frame)
-                every[stream.seconds(frame.pts or 0)] = to_rgb(frame, shape, *shape.reduced(90))
+                rgb_by_time[stream.seconds(frame.pts or 0)] = to_rgb(
+                    frame, shape, *shape.reduced(90)
+                )
         for frame in read_frames(file, [0.0, 0.9, 1.71, 2.4], 90, 0.125, 90):
             assert frame.timestamp_s is not None
             assert frame.partner_s is not None
-            assert (frame.rgb == every[frame.timestamp_s]).all()
-            assert (frame.partner == every[frame.partner_s]).all()
+            assert (frame.rgb == rgb_by_time[frame.timestamp_s]).all()
+            assert (frame.partner == rgb_by_time[frame.partner_s]).all()
 
 
-def test_repeated_and_dense_times(
+def test_every_frame_can_be_requested_twice_in_one_call(
     clip: Callable[[str], tuple[VideoFile, list[int]]],
 ) -> None:
     file, shown_ms = clip("vfr.mp4")
-    asked = [time_ms / 1000 for time_ms in shown_ms for _ in range(2)]
-    frames = read_frames(file, asked, 96, 0.05, 96)
+    times_s = [time_ms / 1000 for time_ms in shown_ms for _ in range(2)]
+    frames = read_frames(file, times_s, 96, 0.05, 96)
     assert [number_of(f.rgb) for f in frames if f.rgb is not None] == [
         i for i in range(len(shown_ms)) for _ in range(2)
     ]
 
 
-def test_a_partner_is_before_the_end_of_the_span(
+def test_a_partner_frame_is_never_taken_from_after_the_span(
     clip: Callable[[str], tuple[VideoFile, list[int]]],
 ) -> None:
     file, shown_ms = clip("vfr.mp4")
@@ -162,30 +170,34 @@ def test_times_after_the_end_are_errors(
 def test_the_last_frame_of_a_slow_video_is_as_long_as_the_others(tmp_path: Path) -> None:
     """The header has 25 frames per second, and Matroska stores the last duration from it."""
     file = in_file(write_clip(tmp_path / "slides.mkv", [0, 10_000, 20_000]))
+    # Each of the three frames lasts 10 s.
     assert probe(file).duration_s == pytest.approx(30, abs=0.1)
     first, last = read_frames(file, [1.0, 29.0], 96)
     assert (number_of(first.rgb), number_of(last.rgb)) == (0, 2)  # type: ignore[arg-type]
 
 
 @pytest.mark.integration
-def test_long_gaps_are_skipped(tmp_path: Path) -> None:
-    shown_ms = [200 * i for i in range(450)]  # 90 s
+def test_times_that_are_far_apart_give_the_right_frames(tmp_path: Path) -> None:
+    # The clip lasts 90 s and has 5 frames per second.
+    shown_ms = [200 * i for i in range(450)]
     file = in_file(write_clip(tmp_path / "long.mp4", shown_ms, gop=20))
-    asked = [3.1, 31.0, 31.3, 62.0, 89.7]
-    frames = read_frames(file, asked, 96)
+    times_s = [3.1, 31.0, 31.3, 62.0, 89.7]
+    frames = read_frames(file, times_s, 96)
     assert [number_of(f.rgb) for f in frames if f.rgb is not None] == [15, 155, 156, 310, 448]
 
 
 def test_streams_are_selected_by_number(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "two.mp4", [40 * i for i in range(30)], streams=2)
-    for stream, more in ((0, 0), (1, 100)):
+    # Frame 10 is shown at 0.41 s, and the painted numbers of the second stream start at 100.
+    for stream, first_number in ((0, 0), (1, 100)):
         (frame,) = read_frames(in_file(path, stream=stream), [0.41], 96)
         assert frame.rgb is not None
-        assert number_of(frame.rgb) == 10 + more
+        assert number_of(frame.rgb) == 10 + first_number
 
 
 def test_pixels_become_square_and_nothing_is_enlarged(tmp_path: Path) -> None:
     shown_ms = [40 * i for i in range(10)]
+    # One side of the clip of 320 x 192 pixels shrinks to three quarters.
     for aspect, size in (((4, 3), (WIDTH, 144)), ((3, 4), (240, HEIGHT))):
         file = in_file(write_clip(tmp_path / f"{aspect[0]}.mp4", shown_ms, aspect=aspect))
         facts = probe(file)
@@ -204,16 +216,16 @@ def test_small_frames_contain_the_whole_span(
     times, frames = small_frames(file, None, None, 160, 96)
     assert frames.shape == (90, 96, 160, 3)
     assert times == pytest.approx([ms / 1000 for ms in shown_ms], abs=0.0015)
-    assert [number_of(one) for one in frames] == list(range(90))
+    assert [number_of(frame) for frame in frames] == list(range(90))
     start_s, end_s = shown_ms[31] / 1000, shown_ms[52] / 1000
     times, frames = small_frames(file, start_s, end_s, 160, 96)
-    assert [number_of(one) for one in frames] == list(range(31, 52))
-    none, empty = small_frames(file, 1000.0, None, 160, 96)
-    assert len(none) == 0
-    assert empty.shape == (0, 96, 160, 3)
+    assert [number_of(frame) for frame in frames] == list(range(31, 52))
+    no_times, no_frames = small_frames(file, 1000.0, None, 160, 96)
+    assert len(no_times) == 0
+    assert no_frames.shape == (0, 96, 160, 3)
 
 
-def test_without_times(tmp_path: Path) -> None:
+def test_empty_and_descending_times_are_handled_without_opening_the_file(tmp_path: Path) -> None:
     assert read_frames(VideoFile(str(tmp_path), "nothing.mp4"), [], 96) == []
     with pytest.raises(ValueError, match="must be ascending"):
         read_frames(VideoFile(str(tmp_path), "nothing.mp4"), [2.0, 1.0], 96)
@@ -240,4 +252,5 @@ def test_a_file_is_probed_again_only_after_a_change(
         path = write_clip(tmp_path / "a.mp4", [40 * i for i in range(num_frames)])
         storage.write("shard.tar", bytes(512) + path.read_bytes().ljust(20_000, b"\0"))
         assert probe(file).num_frames == num_frames
+        # The second call returns the cached object.
         assert probe(file) is probe(file)

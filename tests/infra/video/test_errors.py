@@ -1,4 +1,4 @@
-"""Hostile files end as DecodeErrors or as true frames; parts of files are read as files."""
+"""Damaged files give DecodeErrors or correct frames, and byte ranges are read like files."""
 
 import random
 from collections.abc import Callable
@@ -16,7 +16,7 @@ from nextscale.infra.video.file import VideoFile, _Window
 from nextscale.infra.video.process import VideoProcess
 from tests.clips import number_of, write_clip
 
-SHOWN_MS = [40 * i for i in range(75)]  # 3 s
+SHOWN_MS = [40 * i for i in range(75)]  # The clips last 3 s.
 TYPES = {"empty", "truncated", "corrupt", "unknown_format", "no_video_stream", "no_frames"}
 TYPES |= {"endless", "too_many_pixels", "past_end", "timeout", "decoder_crashed", "out_of_memory"}
 CLIPS = {
@@ -37,7 +37,7 @@ def clips(tmp_path_factory: pytest.TempPathFactory) -> dict[str, bytes]:
 
 
 def outcome(file: VideoFile) -> tuple[str, int]:
-    """What becomes of a file: the error's type, or how many frames are right."""
+    """Return (error type, 0), or "read" and how many of 6 requested frames are correct."""
     try:
         facts = probe(file)
         times_s = [facts.duration_s * (i + 0.5) / 6 for i in range(6)]
@@ -45,14 +45,14 @@ def outcome(file: VideoFile) -> tuple[str, int]:
         small_frames(file, 0.0, 3.0, 64, 36)
     except DecodeError as error:
         return error.type, 0
-    right = 0
+    num_correct = 0
     for frame in frames:
         if frame.rgb is None:
             assert frame.error is not None
             assert frame.error["type"] in TYPES
         elif frame.timestamp_s is not None:
-            right += number_of(frame.rgb) == round(frame.timestamp_s * 25)
-    return "read", right
+            num_correct += number_of(frame.rgb) == round(frame.timestamp_s * 25)
+    return "read", num_correct
 
 
 @pytest.fixture(scope="module")
@@ -64,7 +64,8 @@ def judge(tmp_path_factory: pytest.TempPathFactory) -> object:
             (folder / name).write_bytes(data)
             try:
                 return process.call(outcome, VideoFile(str(folder), name), limit_s=20.0)
-            except DecodeError as error:  # of the process: out of memory, crashed
+            # The child process has failed, for example by a crash or a lack of memory.
+            except DecodeError as error:
                 return error.type, 0
 
         yield judged
@@ -73,68 +74,85 @@ def judge(tmp_path_factory: pytest.TempPathFactory) -> object:
 Judge = Callable[..., tuple[str, int]]
 
 
-def test_the_message_of_truncated_files(clips: dict[str, bytes], tmp_path: Path) -> None:
+def test_the_error_of_a_truncated_file_says_that_it_is_too_short(
+    clips: dict[str, bytes], tmp_path: Path
+) -> None:
     (tmp_path / "a.mp4").write_bytes(clips["late.mp4"][:-5000])
     with pytest.raises(DecodeError, match="the file is shorter than its headers state"):
         probe(VideoFile(str(tmp_path), "a.mp4"))
 
 
 @pytest.mark.parametrize("name", CLIPS)
-def test_truncated_files(name: str, clips: dict[str, bytes], judge: Judge) -> None:
-    """Of a file whose index comes last nothing is left; of the others what was not cut off."""
+def test_a_truncated_file_is_readable_up_to_the_cut_unless_its_index_is_lost(
+    name: str, clips: dict[str, bytes], judge: Judge
+) -> None:
+    """The index of late.mp4 is at its end, so nothing of this file can be read."""
     data = clips[name]
     assert judge(data, name) == ("read", 6)
-    found = [judge(data[: len(data) * i // 10], name) for i in range(10)]
-    assert found[0] == ("empty", 0)
+    # The files contain the first 0%, 10%, ..., 90% of the bytes.
+    outcomes = [judge(data[: len(data) * i // 10], name) for i in range(10)]
+    assert outcomes[0] == ("empty", 0)
     if name == "late.mp4":
-        assert {type_ for type_, _ in found[1:]} == {"truncated"}
+        assert {type_ for type_, _ in outcomes[1:]} == {"truncated"}
     else:
-        assert {type_ for type_, _ in found[1:]} <= {"read", "truncated", "corrupt", "no_frames"}
-        for type_, right in found[5:]:
+        assert {type_ for type_, _ in outcomes[1:]} <= {"read", "truncated", "corrupt", "no_frames"}
+        for type_, num_correct in outcomes[5:]:
             assert type_ == "read"
-            assert right >= 5
+            assert num_correct >= 5
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", CLIPS)
-def test_flipped_bits(name: str, clips: dict[str, bytes], judge: Judge) -> None:
+def test_flipped_bits_give_frames_or_a_known_error_but_no_timeout(
+    name: str, clips: dict[str, bytes], judge: Judge
+) -> None:
     for seed in range(12):
-        drawn = random.Random(seed)
+        rng = random.Random(seed)
         data = bytearray(clips[name])
         for _ in range(2 + 4 * seed):
-            data[drawn.randrange(len(data))] ^= 1 << drawn.randrange(8)
+            data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         type_, _ = judge(bytes(data), name)
         assert type_ == "read" or type_ in TYPES - {"timeout"}
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("name", CLIPS)
-def test_damaged_headers(name: str, clips: dict[str, bytes], judge: Judge) -> None:
-    """All flips where they hurt: in the first 600 and the last 1,500 bytes."""
+def test_damaged_headers_give_frames_or_a_known_error_but_no_timeout(
+    name: str, clips: dict[str, bytes], judge: Judge
+) -> None:
+    """Bits are flipped in the first 600 and the last 1,500 bytes, where the headers are."""
     size = len(clips[name])
-    places = [*range(600), *range(max(600, size - 1500), size)]
+    positions = [*range(600), *range(max(600, size - 1500), size)]
     for seed in range(20):
-        drawn = random.Random(seed)
+        rng = random.Random(seed)
         data = bytearray(clips[name])
         for _ in range(3):
-            data[drawn.choice(places)] ^= 1 << drawn.randrange(8)
+            data[rng.choice(positions)] ^= 1 << rng.randrange(8)
         type_, _ = judge(bytes(data), name)
         assert type_ == "read" or type_ in TYPES - {"timeout"}
 
 
 def endless_mp4(data: bytes) -> bytes:
-    """Movie and track headers, but not the tables of frames, contain a duration of 50 days."""
+    """Write a huge duration into the movie and track headers, but not into the frame tables."""
     patched = bytearray(data)
-    for box, place in ((b"mvhd", 16 + 4), (b"tkhd", 20 + 4), (b"mdhd", 16 + 4), (b"elst", 8 + 4)):
-        at = data.find(box)
-        if at > 0:
-            patched[at + place : at + place + 4] = (0x7FFFFFFF).to_bytes(4, "big")
+    for box, field_offset in (
+        (b"mvhd", 16 + 4),
+        (b"tkhd", 20 + 4),
+        (b"mdhd", 16 + 4),
+        (b"elst", 8 + 4),
+    ):
+        box_start = data.find(box)
+        if box_start > 0:
+            patched[box_start + field_offset : box_start + field_offset + 4] = (
+                0x7FFFFFFF
+            ).to_bytes(4, "big")
     return bytes(patched)
 
 
 def endless_webm(data: bytes) -> bytes:
-    at = data.index(b"\x44\x89\x88") + 3  # Duration, a double of 8 bytes
-    return data[:at] + np.array(1e15, ">f8").tobytes() + data[at + 8 :]
+    # These bytes start the element Duration, which is a double of 8 bytes.
+    start = data.index(b"\x44\x89\x88") + 3
+    return data[:start] + np.array(1e15, ">f8").tobytes() + data[start + 8 :]
 
 
 @pytest.mark.parametrize("name", ["late.mp4", "early.mp4", "vp8.webm"])
@@ -148,7 +166,9 @@ def test_an_endless_duration_in_the_header_is_ignored(
     assert probe(VideoFile(str(tmp_path), name)).duration_s == pytest.approx(3.0, abs=0.1)
 
 
-def test_files_that_are_not_videos(judge: Judge, tmp_path: Path) -> None:
+def test_files_that_are_not_videos_fail_with_a_known_error_type(
+    judge: Judge, tmp_path: Path
+) -> None:
     import av
 
     Image.new("RGB", (64, 64)).save(tmp_path / "image.png")
@@ -176,7 +196,9 @@ def test_playlists_are_not_opened(clips: dict[str, bytes], judge: Judge, tmp_pat
     assert judge(f"ffconcat version 1.0\nfile {tmp_path}/secret.webm\n".encode())[1] == 0
 
 
-def test_missing_files_and_streams(clips: dict[str, bytes], tmp_path: Path) -> None:
+def test_missing_files_and_streams_fail_with_the_right_error_type(
+    clips: dict[str, bytes], tmp_path: Path
+) -> None:
     (tmp_path / "one.mp4").write_bytes(clips["late.mp4"])
     for file, type_ in (
         (VideoFile(str(tmp_path), "missing.mp4"), "missing"),
@@ -194,7 +216,7 @@ def test_missing_files_and_streams(clips: dict[str, bytes], tmp_path: Path) -> N
 def test_a_range_of_a_file_is_read_like_a_file(
     name: str, clips: dict[str, bytes], tmp_path: Path
 ) -> None:
-    """As a member of a tar: the same facts and frames as alone."""
+    """A member of a tar has the same facts and frames as the file alone."""
     data = clips[name]
     (tmp_path / name).write_bytes(data)
     (tmp_path / "shard.tar").write_bytes(bytes(512) + data + clips["late.mp4"])
@@ -203,14 +225,14 @@ def test_a_range_of_a_file_is_read_like_a_file(
     assert member.open().read() == data
     assert probe(member) == probe(alone)
     times_s = [0.1, 1.0, 2.5]
-    for one, other in zip(
+    for member_frame, file_frame in zip(
         read_frames(member, times_s, 96, 0.1, 64),
         read_frames(alone, times_s, 96, 0.1, 64),
         strict=True,
     ):
-        assert one.timestamp_s == other.timestamp_s
-        assert (one.rgb == other.rgb).all()
-        assert (one.partner == other.partner).all()
+        assert member_frame.timestamp_s == file_frame.timestamp_s
+        assert (member_frame.rgb == file_frame.rgb).all()
+        assert (member_frame.partner == file_frame.partner).all()
 
 
 def test_clips_are_read_from_s3(s3: str, clips: dict[str, bytes]) -> None:
@@ -250,11 +272,12 @@ def test_memory_is_bounded_by_the_returned_frames(tmp_path: Path) -> None:
     write_clip(tmp_path / "clip.mp4", [40 * i for i in range(300)], size=(640, 384))
     file = VideoFile(str(tmp_path), "clip.mp4")
     with VideoProcess() as process:
-        process.call(read_frames, file, [0.0], 96)  # loads the libraries
-        before = process.call(peak_memory_bytes)
+        # The first call loads the libraries, whose memory must not be counted.
+        process.call(read_frames, file, [0.0], 96)
+        peak_before = process.call(peak_memory_bytes)
         frames = process.call(read_frames, file, [0.2, 5.0, 11.5], 384, 0.125, 96)
-        assert [number_of(one.rgb) for one in frames if one.rgb is not None] == [5, 125, 287]
-        assert process.call(peak_memory_bytes) - before < 60_000_000
+        assert [number_of(frame.rgb) for frame in frames if frame.rgb is not None] == [5, 125, 287]
+        assert process.call(peak_memory_bytes) - peak_before < 60_000_000
 
 
 def test_tags_need_not_be_utf8(tmp_path: Path) -> None:
@@ -270,8 +293,9 @@ def test_ranges_of_bytes_are_seekable(tmp_path: Path) -> None:
     data = random.Random(3).randbytes(1000)
     (tmp_path / "whole").write_bytes(data)
     part = VideoFile(str(tmp_path), "whole", 100, 300).open()
-    for offset, whence, place in ((10, 0, 10), (5, 1, 15), (-20, 2, 280), (999, 0, 999)):
+    # `whence` is 0 for the start, 1 for the current position, and 2 for the end of the 300 bytes.
+    for offset, whence, position in ((10, 0, 10), (5, 1, 15), (-20, 2, 280), (999, 0, 999)):
         part.seek(0 if whence != 1 else 10)
-        assert part.seek(offset, whence) == place == part.tell()
-        assert part.read(30) == data[100:400][place : place + 30]
+        assert part.seek(offset, whence) == position == part.tell()
+        assert part.read(30) == data[100:400][position : position + 30]
     part.close()

@@ -11,7 +11,7 @@ from nextscale.infra.video.decode import probe, read_frames
 from nextscale.infra.video.file import VideoFile
 from nextscale.infra.video.stream import open_stream
 
-SPEED = 24  # pixels per field
+SPEED = 24  # The bar moves by this many pixels per field.
 
 
 def write_bar(path: Path, is_marked: bool, speed: int) -> VideoFile:
@@ -34,7 +34,7 @@ def write_bar(path: Path, is_marked: bool, speed: int) -> VideoFile:
 
 
 @pytest.mark.parametrize("is_marked", [True, False])
-def test_moving_objects_do_not_have_a_comb(tmp_path: Path, is_marked: bool) -> None:
+def test_moving_objects_have_no_comb_artifacts(tmp_path: Path, is_marked: bool) -> None:
     file = write_bar(tmp_path / "a.mpg", is_marked, SPEED)
     assert probe(file).interlaced
     for short_side in (192, 80):
@@ -42,10 +42,11 @@ def test_moving_objects_do_not_have_a_comb(tmp_path: Path, is_marked: bool) -> N
         assert frame.rgb is not None
         grey = frame.rgb[: short_side // 2].mean(2)
         assert np.abs(np.diff(grey[4:-4], axis=0)).mean() < 1
+        # The background is 40, and the bar is 180 brighter and covers 40 of the 320 columns.
         assert grey.mean() == pytest.approx(40 + 180 * 40 / 320, abs=5)
 
 
-def test_films_that_are_marked_as_interlaced_keep_all_lines(tmp_path: Path) -> None:
+def test_a_still_video_that_is_marked_as_interlaced_keeps_all_lines(tmp_path: Path) -> None:
     file = write_bar(tmp_path / "a.mpg", True, 0)
     with open_stream(file) as stream:
         decoded = next(stream.decode_all(-np.inf, np.inf))

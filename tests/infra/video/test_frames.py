@@ -1,4 +1,4 @@
-"""Frames survive the way into Arrow and back, whatever a clip lacks."""
+"""Frames are converted to Arrow and back, even if parts of a clip are missing."""
 
 import numpy as np
 import pyarrow as pa
@@ -39,20 +39,20 @@ def test_frames_are_converted_and_restored(clips, cut):
     # A batch is a slice of a table of several chunks.
     chunked = pa.chunked_array([column[:cut], column[cut:]], column.type)
     errors = pa.nulls(len(clips), ERROR_TYPE)
-    for found, clip in zip(
+    for restored_clip, clip in zip(
         frames_of(pa.table({"frames": chunked, "error": errors})), clips, strict=True
     ):
-        assert (found is None) == (clip is None)
-        for one, other in zip(found or (), clip or (), strict=True):
-            assert same(one.rgb, other.rgb)
-            assert same(one.partner, other.partner)
-            assert one.timestamp_s == other.timestamp_s
-            assert (one.partner_s, one.error) == (other.partner_s, other.error)
+        assert (restored_clip is None) == (clip is None)
+        for restored, original in zip(restored_clip or (), clip or (), strict=True):
+            assert same(restored.rgb, original.rgb)
+            assert same(restored.partner, original.partner)
+            assert restored.timestamp_s == original.timestamp_s
+            assert (restored.partner_s, restored.error) == (original.partner_s, original.error)
 
 
 def test_a_failed_row_has_no_frames():
     rows = to_frames([[Frame(0.0, np.zeros((2, 2, 3), np.uint8))]] * 2)
     errors = pa.array([None, DAMAGED], ERROR_TYPE)
-    found = frames_of(pa.table({"frames": rows, "error": errors}))
-    assert found[0] is not None
-    assert found[1] is None
+    clips = frames_of(pa.table({"frames": rows, "error": errors}))
+    assert clips[0] is not None
+    assert clips[1] is None

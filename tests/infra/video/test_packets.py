@@ -1,4 +1,4 @@
-"""What is planned from times: against brute force over random groups of images."""
+"""Decoding plans and frame choices agree with a brute-force search on random packets."""
 
 import itertools
 
@@ -31,28 +31,33 @@ def test_plans_contain_wanted_frames_and_their_dependencies(
     for number, (length, is_open) in enumerate(groups):
         starts.append(len(packets))
         packets += group(len(packets), length, is_open and number > 0)
-    there = {packet.pts for packet in packets}
+    existing_pts = {packet.pts for packet in packets}
+
+    # The ranges cover all wanted frames that exist, start at key frames, and do not overlap.
     plan = plan_decoding(packets, wanted)
-    assert set().union(*[range_.wanted for range_ in plan]) == wanted & there
+    assert set().union(*[range_.wanted for range_ in plan]) == wanted & existing_pts
     for range_ in plan:
         assert range_.start in starts
-        assert packets[range_.stop - 1].pts in range_.wanted  # nothing is decoded for nothing
-        here = packets[range_.start : range_.stop]
-        assert range_.wanted <= {packet.pts for packet in here}
-        key = packets[range_.start].pts
-        # images before their key frame need the group before, if there is one
-        assert range_.start == 0 or all(pts >= key for pts in range_.wanted)
+        # Decoding stops at the last wanted frame.
+        assert packets[range_.stop - 1].pts in range_.wanted
+        range_packets = packets[range_.start : range_.stop]
+        assert range_.wanted <= {packet.pts for packet in range_packets}
+        key_pts = packets[range_.start].pts
+        # A frame that is shown before its key frame needs the previous group, if there is one.
+        assert range_.start == 0 or all(pts >= key_pts for pts in range_.wanted)
     for before, after in itertools.pairwise(plan):
         assert before.stop <= after.start
-    needless = [
+
+    # A group without wanted frames is not decoded, unless an open group follows it.
+    unwanted_starts = [
         start
         for start, stop in zip(starts, [*starts[1:], len(packets)], strict=True)
         if not any(packet.pts in wanted for packet in packets[start:stop])
     ]
-    leading = {starts[n] for n, (_, is_open) in enumerate(groups) if is_open}
-    for start in needless:
-        following = [one for one in starts if one > start]
-        if not following or following[0] not in leading:
+    open_starts = {starts[n] for n, (_, is_open) in enumerate(groups) if is_open}
+    for start in unwanted_starts:
+        following = [other_start for other_start in starts if other_start > start]
+        if not following or following[0] not in open_starts:
             assert not any(range_.start <= start < range_.stop for range_ in plan)
 
 
@@ -62,18 +67,27 @@ def test_plans_contain_wanted_frames_and_their_dependencies(
     st.floats(0.1, 90),
     st.none() | st.floats(0, 600),
 )
-def test_choices_are_equal_to_a_full_search(
+def test_frame_choices_equal_those_of_a_full_search(
     shown: list[int], times: list[float], gap: float, end: float | None
 ) -> None:
     shown = sorted(shown)
-    for time, found in zip(times, choose_frames(shown, times, gap, end), strict=True):
-        before = [pts for pts in shown if pts <= time + 0.5]
-        pts = before[-1] if before else shown[0]
-        later = [one for one in shown if one > pts and (end is None or one < end - 0.5)]
-        partner = min(later, key=lambda one: (abs(one - pts - gap), one)) if later else None
-        assert found == FrameChoice(pts, partner)
+    for time, choice in zip(times, choose_frames(shown, times, gap, end), strict=True):
+        # Times have a tolerance of half a tick.
+        earlier_pts = [pts for pts in shown if pts <= time + 0.5]
+        pts = earlier_pts[-1] if earlier_pts else shown[0]
+        later_pts = [
+            candidate
+            for candidate in shown
+            if candidate > pts and (end is None or candidate < end - 0.5)
+        ]
+        partner = (
+            min(later_pts, key=lambda candidate: (abs(candidate - pts - gap), candidate))
+            if later_pts
+            else None
+        )
+        assert choice == FrameChoice(pts, partner)
 
 
-def test_a_video_without_frames() -> None:
+def test_a_video_without_frames_has_no_choices_and_an_empty_plan() -> None:
     assert choose_frames([], [1.0, 2.0], 0.5) == [FrameChoice(None, None)] * 2
     assert plan_decoding([], {3}) == []

@@ -41,8 +41,11 @@ def test_the_middle_of_the_span_is_shown(
     data, poster = small_video(process, locate(path, start_s, end_s), 160, max_s=2)
     with av.open(io.BytesIO(data)) as video:
         assert video.duration / 1e6 == pytest.approx(len(numbers) / 4)
-        shown = [number_of(frame.to_ndarray(format="rgb24")) for frame in video.decode(video=0)]
-    assert shown == sorted([*numbers] * 3)
+        shown_numbers = [
+            number_of(frame.to_ndarray(format="rgb24")) for frame in video.decode(video=0)
+        ]
+    # The preview has 12 frames per second and the clip has 4, so each frame appears 3 times.
+    assert shown_numbers == sorted([*numbers] * 3)
     assert poster.shape == (96, 160, 3)
 
 

@@ -20,8 +20,8 @@ from nextscale.infra.video.process import MAX_RESIDENT, VideoProcess, worker_pro
 
 @pytest.fixture(scope="module")
 def process() -> Iterator[VideoProcess]:
-    with VideoProcess() as one:
-        yield one
+    with VideoProcess() as video_process:
+        yield video_process
 
 
 def pid() -> int:
@@ -38,7 +38,7 @@ def hang_in_python() -> None:
 
 
 def hang_in_c() -> None:
-    """As a library does that never gives the interpreter back."""
+    """Hang like a library that never releases the GIL."""
     ctypes.PyDLL(None).sleep(3600)
 
 
@@ -72,27 +72,29 @@ def take(num_bytes: int) -> int:
     return int(np.ones(num_bytes, np.uint8).sum())
 
 
-def test_results_are_returned(process: VideoProcess) -> None:
+def test_large_results_are_returned_and_printed_output_does_not_disturb_them(
+    process: VideoProcess,
+) -> None:
     pixels = np.random.default_rng(0).integers(0, 100, (4_000_000,), np.uint8)
     assert (process.call(double, pixels) == pixels * 2).all()
     assert process.call(talk) == "an answer"
 
 
 def test_one_child_serves_many_calls(process: VideoProcess) -> None:
-    first = process.call(pid)
-    assert first != os.getpid()
-    assert process.call(pid) == first
+    child_pid = process.call(pid)
+    assert child_pid != os.getpid()
+    assert process.call(pid) == child_pid
     assert worker_process() is worker_process()
 
 
 @pytest.mark.parametrize("hang", [hang_in_python, hang_in_c])
 def test_a_hanging_function_is_killed(process: VideoProcess, hang: object) -> None:
-    before = process.call(pid)
+    old_pid = process.call(pid)
     with pytest.raises(DecodeError, match="not finished within") as caught:
         process.call(hang, limit_s=0.3)  # type: ignore[arg-type]
     assert caught.value.type == "timeout"
-    assert has_ended(before)
-    assert process.call(pid) != before
+    assert has_ended(old_pid)
+    assert process.call(pid) != old_pid
 
 
 @pytest.mark.parametrize(
@@ -116,13 +118,13 @@ def test_errors_are_raised_unchanged(process: VideoProcess) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the address space")
-def test_memory_is_bounded(process: VideoProcess) -> None:
+def test_a_huge_allocation_is_an_out_of_memory_error(process: VideoProcess) -> None:
     with pytest.raises(DecodeError) as caught:
         process.call(take, 1 << 40)
     assert caught.value.type == "out_of_memory"
 
 
-def test_a_child_that_has_grown_is_replaced(process: VideoProcess) -> None:
+def test_a_child_that_has_used_too_much_memory_is_replaced(process: VideoProcess) -> None:
     child = process.call(pid)
     process.call(take, MAX_RESIDENT // 4)
     assert process.call(pid) == child
@@ -131,15 +133,16 @@ def test_a_child_that_has_grown_is_replaced(process: VideoProcess) -> None:
 
 
 def test_memory_of_the_parent_is_not_counted(process: VideoProcess) -> None:
+    # The parent exceeds the limit, but its child must not be replaced between two calls.
     ballast = np.ones(MAX_RESIDENT + (64 << 20), np.uint8)
-    with VideoProcess() as another:
-        assert another.call(pid) == another.call(pid)
+    with VideoProcess() as new_process:
+        assert new_process.call(pid) == new_process.call(pid)
     del ballast
 
 
 @pytest.mark.parametrize("task", ["pid", "hang_in_c"])
 def test_the_child_dies_with_its_parent(tmp_path: Path, task: str) -> None:
-    """Killed without a chance to tidy up, whether the child waits or hangs."""
+    """The parent is killed without a chance to clean up, while its child is idle or hangs."""
     pid_file = tmp_path / "child"
     code = (
         "import pathlib, sys\n"
@@ -194,21 +197,22 @@ def test_the_child_needs_no_features_of_linux(
 
 
 def test_closing_kills_the_child() -> None:
-    with VideoProcess() as one:
-        child = one.call(pid)
+    with VideoProcess() as video_process:
+        child = video_process.call(pid)
         watchdog = os.getpgid(child)
         assert not has_ended(child)
     assert has_ended(child)
     assert has_ended(watchdog)
-    assert one.call(pid) != child  # and it can be used again
-    one.close()
-    one.close()
+    # A closed process can be used again, and closing it twice is harmless.
+    assert video_process.call(pid) != child
+    video_process.close()
+    video_process.close()
 
 
 def test_garbage_collection_kills_the_child() -> None:
-    one = VideoProcess()
-    child = one.call(pid)
-    del one
+    video_process = VideoProcess()
+    child = video_process.call(pid)
+    del video_process
     wait_for(lambda: has_ended(child), 5)
 
 

@@ -1,4 +1,4 @@
-"""Packets around times, plan_decoding without needless images, and upright images."""
+"""A stream reads only the needed packets, and returns upright frames with correct colours."""
 
 from pathlib import Path
 
@@ -26,28 +26,31 @@ def test_packets_around_times_contain_all_frames(file: VideoFile) -> None:
     with open_stream(file) as stream:
         for time_s in (0.0, 1.0, 1.21, 3.99):
             packets = stream.times_around([stream.ticks(time_s)], 0.2 / stream.tick_s)
-            assert packets[0].is_key  # also if later packets were read before
-            found = {round(stream.seconds(packet.pts) * 25) for packet in packets}
+            # The packets start at a key frame, even if later packets were read before.
+            assert packets[0].is_key
+            frame_numbers = {round(stream.seconds(packet.pts) * 25) for packet in packets}
             first = int(time_s * 25 + 1e-6)
-            last = min(119, int((time_s + 0.2) * 25 + 1e-6) + 1)  # with the first beyond
-            assert set(range(first, last + 1)) <= found
-            assert len(packets) < 30 + 5 + 8  # a group, the reach and what was reordered
+            # The first frame after the 0.2 s is included, and the clip's last frame is 119.
+            last = min(119, int((time_s + 0.2) * 25 + 1e-6) + 1)
+            assert set(range(first, last + 1)) <= frame_numbers
+            # The limit allows for a group of 30 frames, 5 frames in 0.2 s, and reordered frames.
+            assert len(packets) < 30 + 5 + 8
 
 
 def test_unwanted_frames_are_skipped(file: VideoFile) -> None:
     with open_stream(file) as stream:
         packets = stream.times_around([stream.ticks(0), stream.ticks(4.7)], 0.0)
-        wanted = packets[70].pts
-        (range_,) = plan_decoding(packets, {wanted})
-        frames = [frame.pts for frame in stream.decode(packets, range_)]
-        every = [frame.pts for frame in stream.decode(packets, range_, skip=False)]
-        assert wanted in frames
-        assert set(frames) < set(every)
-        assert len(every) == range_.stop - range_.start
+        wanted_pts = packets[70].pts
+        (range_,) = plan_decoding(packets, {wanted_pts})
+        decoded_pts = [frame.pts for frame in stream.decode(packets, range_)]
+        all_pts = [frame.pts for frame in stream.decode(packets, range_, skip=False)]
+        assert wanted_pts in decoded_pts
+        assert set(decoded_pts) < set(all_pts)
+        assert len(all_pts) == range_.stop - range_.start
 
 
 def test_rotated_and_mirrored_frames_are_upright(tmp_path: Path) -> None:
-    truth = image(5)
+    expected = image(5)
     for rotation in (0, 90, 180, 270):
         for mirrored in (False, True):
             name = f"{rotation}{mirrored}.mp4"
@@ -63,21 +66,22 @@ def test_rotated_and_mirrored_frames_are_upright(tmp_path: Path) -> None:
                 frame = next(stream.decode_all(-np.inf, np.inf))
                 shape = geometry(stream, frame)
                 rgb = to_rgb(frame, shape, shape.width, shape.height)
-            assert rgb.shape == truth.shape
+            assert rgb.shape == expected.shape
             assert number_of(rgb) == 5
-            assert np.abs(rgb.astype(int) - truth).mean() < 8
+            assert np.abs(rgb.astype(int) - expected).mean() < 8
 
 
-def test_reduced_sizes_are_bounded() -> None:
+def test_downscaling_limits_both_sides_and_never_enlarges() -> None:
     assert Geometry(1920, 1080, 0).reduced(512) == (910, 512)
     assert Geometry(1080, 1920, 1).reduced(512) == (512, 910)
     assert Geometry(320, 200, 0).reduced(512) == (320, 200)
     assert Geometry(320, 200, 0).reduced(None) == (320, 200)
+    # The long side is limited to `MAX_ASPECT` (8) times the requested short side.
     assert Geometry(10_000, 100, 0).reduced(50) == (400, 4)
 
 
-def test_hdr_becomes_sdr(tmp_path: Path) -> None:
-    """White, grey and red at the brightness of SDR, encoded with the formulas of BT.2100."""
+def test_an_hdr_video_is_converted_to_sdr(tmp_path: Path) -> None:
+    """The frame has white, grey and red at SDR brightness, encoded as in BT.2100."""
     light = 203 / 10_000 * np.array([[1, 1, 1], [0.2159, 0.2159, 0.2159], [0.6274, 0.0691, 0.0164]])
     power = light**0.1593017578125
     red, green, blue = (((0.8359375 + 18.8515625 * power) / (1 + 18.6875 * power)) ** 78.84375).T
@@ -95,6 +99,7 @@ def test_hdr_becomes_sdr(tmp_path: Path) -> None:
     with av.open(str(tmp_path / "hdr.mkv"), "w") as container:
         stream = container.add_stream("ffv1", rate=25, width=192, height=64, pix_fmt="yuv444p10le")
         context = stream.codec_context
+        # These codes mean the BT.2020 primaries, PQ, the BT.2020 matrix, and limited range.
         context.color_primaries = 9
         context.color_trc = 16
         context.colorspace = 9
@@ -124,6 +129,7 @@ def test_the_default_or_largest_stream_is_selected(tmp_path: Path) -> None:
             for _ in range(count):
                 container.mux(stream.encode(av.VideoFrame.from_ndarray(grey, format="rgb24")))
             container.mux(stream.encode(None))
+    # The stream number 0 selects the best stream, which is not the single-frame thumbnail.
     assert [probe(VideoFile(str(tmp_path), "a.mp4", stream=n)).width for n in range(3)] == [
         96,
         32,
@@ -136,6 +142,7 @@ def test_colours_follow_the_formulas_of_the_standards(width: int) -> None:
     """The matrices alternate, because frames of different videos share a scaler."""
     colours = [(255, 255, 255), (0, 0, 0), (128, 128, 128), (255, 0, 0), (0, 0, 255), (40, 200, 90)]
     for red, green, blue in colours:
+        # The colour space 1 is BT.709, and 6 is BT.601.
         for colorspace, red_weight, blue_weight in ((1, 0.2126, 0.0722), (6, 0.299, 0.114)):
             luma = green + red_weight * (red - green) + blue_weight * (blue - green)
             yuv = (

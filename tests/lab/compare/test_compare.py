@@ -84,9 +84,10 @@ def packed(sql, record):
 
 
 @pytest.mark.integration
-def test_no_variant_trains_on_the_held_out_set_which_no_rule_has_changed(comparison, sql):
+def test_the_held_out_set_ignores_the_rules_and_no_variant_trains_on_it(comparison, sql):
     held_out = dict(packed(sql, comparison.held_out.packs))
-    assert any("top" in caption for caption in held_out.values())  # all variants reject these
+    # The rules of all variants reject shapes at the top, but the held-out set has some.
+    assert any("top" in caption for caption in held_out.values())
     for runs in comparison.runs.values():
         for training, _ in runs:
             images = dict(packed(sql, training.packs))
@@ -96,10 +97,12 @@ def test_no_variant_trains_on_the_held_out_set_which_no_rule_has_changed(compari
 
 
 @pytest.mark.integration
-def test_all_trainings_have_the_same_tokens_and_state_their_epochs(comparison, sql):
+def test_all_trainings_have_the_same_token_budget_and_report_their_epochs(comparison, sql):
     rows = sql("SELECT variant, num_tokens, num_distinct_documents, epochs FROM trainings")
+    # The four variants and the random control of `left` are trained with two seeds each.
     assert len(rows) == 10
     for variant, num_tokens, num_documents, epochs in rows:
+        # `write_experiment` sets a budget of 6,000 tokens.
         assert num_tokens == pytest.approx(6_000, abs=80)
         copies = packed(sql, comparison.runs[variant][0][0].packs)
         assert epochs == pytest.approx(len(copies) / num_documents, rel=0.05)
@@ -113,11 +116,15 @@ def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed
         name = comparison.runs[arm][seed][0].packs.table[6:]
         return set(sql(f"SELECT doc_id FROM pack_plan WHERE pack_set = '{name}'"))
 
-    [(_, random)] = [arm.references for arm in comparison.arms if arm.name == "left"]
+    [(_, random_control)] = [arm.references for arm in comparison.arms if arm.name == "left"]
     assert documents("left", 0) == documents("left", 1)
-    assert len(documents(random, 0)) == len(documents(random, 1)) == len(documents("left", 0))
-    assert documents(random, 0) != documents(random, 1)
-    assert documents(random, 0) <= documents("baseline", 0)
+    assert (
+        len(documents(random_control, 0))
+        == len(documents(random_control, 1))
+        == len(documents("left", 0))
+    )
+    assert documents(random_control, 0) != documents(random_control, 1)
+    assert documents(random_control, 0) <= documents("baseline", 0)
 
 
 @pytest.mark.integration
@@ -126,6 +133,7 @@ def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison,
         "SELECT variant, verdict, difference_low <= difference_high "
         "FROM comparisons WHERE is_primary"
     )
+    # `left` is compared with the baseline and with its random control.
     assert Counter(variant for variant, *_ in verdicts) == {
         "left": 2,
         "recaptioned": 1,
@@ -144,6 +152,7 @@ def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison,
 def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, folder):
     page = (folder / "workspace/comparison-trial.html").read_text()
     removed = page.partition("<h4>removed</h4>")[2].partition("<h4>")[0]
+    # The page shows `NUM_EXAMPLES` = 6 documents for each kind of difference.
     assert removed.count("<img") == 6
     assert "on the left" not in removed
     assert "</del><br>I see a " in page
@@ -157,11 +166,12 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
         SELECT count(DISTINCT list_filter(token_segments, lambda s: s.kind = 'image')), count(*)
         FROM tokens WHERE dataset LIKE 'trial-%' GROUP BY sample_ids HAVING count(*) > 1
     """)
+    # Each of these samples has two documents, which contain the same image codes.
     assert set(codes) == {(1, 2)}
     # Without the known codes, this phase would need the tokenizer.
     variants = [arm.selection for arm in comparison.arms if arm.name in ("baseline", "recaptioned")]
-    known = ((variants[0].documents, variants[0].component.tokens),)
-    source = KnownCodesInput(variants[1].documents, known)
+    known_codes = ((variants[0].documents, variants[0].component.tokens),)
+    source = KnownCodesInput(variants[1].documents, known_codes)
     storage = comparison.held_out.recipe.storage
     batch = source.load(storage, source.rows(storage, 0))
     operator = ExtractCodes(level=64, tokenizer=Nextscale(weights="missing"))
@@ -169,12 +179,13 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
 
 
 @pytest.mark.integration
-def test_only_new_variants_are_trained_although_the_union_grows(comparison, folder, capsys):
+def test_adding_a_variant_to_an_experiment_trains_only_this_variant(comparison, folder, capsys):
     storage = comparison.held_out.recipe.storage
     before = {path: time for path, _, time in storage.ages("train") if "result-" in path}
     sweep = {"decide.rules.side.keep": ["true", "NOT contains(caption, 'top')"]}
     file = write_experiment(folder, {"baseline": {}, "left": VARIANTS["left"], "more": sweep})
     assert main(["compare", str(file), "name=trial", "--dry-run"]) == 0
+    # The sweep's second rule is the baseline's, so only its first is trained, with two seeds.
     assert "2 of 10 trainings are new" in capsys.readouterr().err
     assert main(["compare", str(file)]) == 0
     after = {path: time for path, _, time in storage.ages("train") if "result-" in path}
@@ -227,7 +238,9 @@ def test_mistakes_in_data_stop_before_any_training(
         ({}, {"token": 1}, "did you mean `tokens`"),
     ],
 )
-def test_mistakes_in_the_file_have_one_line(tmp_path, capsys, variant, settings, message):
+def test_mistakes_in_the_experiment_file_are_reported_in_one_line(
+    tmp_path, capsys, variant, settings, message
+):
     file = write_experiment(tmp_path, {"baseline": {}, "other": variant}, **settings)
     assert main(["compare", str(file)]) == 2
     [line] = capsys.readouterr().err.splitlines()

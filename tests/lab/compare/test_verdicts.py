@@ -18,24 +18,27 @@ def simulate(rng, num_variants, num_seeds, effect=0.0):
 @pytest.mark.parametrize("num_variants", [1, 5])
 def test_equal_variants_rarely_get_any_verdict(num_variants):
     rng = np.random.default_rng(0)
-    wrong = []
+    has_wrong_verdict = []
     for _ in range(400):
         baseline, *variants = simulate(rng, num_variants, 3)
         verdicts = {judge_difference(v, baseline, num_variants).verdict for v in variants}
-        wrong.append(verdicts != {"undecided"})
-    assert 0.02 < np.mean(wrong) < 0.08
+        has_wrong_verdict.append(verdicts != {"undecided"})
+    # The expected share of experiments with a wrong verdict is `ALPHA` = 0.05.
+    assert 0.02 < np.mean(has_wrong_verdict) < 0.08
 
 
-def test_the_interval_is_that_of_the_paired_test():
+def test_the_confidence_interval_matches_the_paired_t_test_of_scipy():
     values = [3.1, 4.4, 2.0, 5.9]
     reference = [3.0, 4.0, 1.2, 5.5]
     result = judge_difference(values, reference, 2)
+    # With two comparisons, Bonferroni's correction gives the level 1 - 0.05 / 2.
     expected = stats.ttest_rel(values, reference).confidence_interval(0.975)
     assert (result.low, result.high) == pytest.approx(expected)
+    # These are the mean of the values and the mean of the differences.
     assert (result.value, result.difference) == pytest.approx((3.85, 0.425))
 
 
-def test_the_direction_of_the_measure_decides():
+def test_the_verdict_is_reversed_if_lower_values_are_better():
     higher = [2.0, 3.1, 4.0]
     lower = [1.0, 2.0, 3.1]
     assert judge_difference(higher, lower, 1).verdict == "better"
@@ -45,21 +48,24 @@ def test_the_direction_of_the_measure_decides():
 
 
 def test_equal_results_are_undecided_with_any_number_of_seeds():
+    # The fields are the verdict, the mean, the difference, its bounds, and the seeds needed.
     assert judge_difference([1.0, 2.0], [1.0, 2.0], 1) == ("undecided", 1.5, 0, 0, 0, None)
 
 
-def test_the_estimated_seeds_decide_four_of_five_experiments():
+def test_the_estimated_number_of_seeds_detects_the_effect_in_80_percent_of_cases():
     # The differences have the mean 1 and the standard deviation 2.
     num_seeds = judge_difference([-1.0, 1.0, 3.0], [0.0] * 3, 1).seeds_needed
-    assert num_seeds == 34  # as in tables of the t-test for d = 0.5
+    # Power tables of the t-test list 34 pairs for Cohen's d = 0.5 and a power of 0.8.
+    assert num_seeds == 34
     rng = np.random.default_rng(0)
+    # Simulated differences have the standard deviation sqrt(2), so this effect has d = 0.5.
     results = (simulate(rng, 1, num_seeds, effect=0.5**0.5) for _ in range(300))
     decided = [judge_difference(v, baseline, 1).verdict == "better" for baseline, v in results]
     assert 0.72 < np.mean(decided) < 0.88
 
 
 def test_differences_that_are_equal_by_chance_do_not_decide():
-    """Shares of 16 images have few values."""
+    """A share of 16 images has few possible values, so all seeds may have the same difference."""
     verdict = judge_difference([0.5, 0.75, 0.625], [0.625, 0.875, 0.75], 1)
     assert verdict.verdict == "undecided"
     assert verdict.low < 0 < verdict.high

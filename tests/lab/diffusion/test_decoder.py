@@ -77,7 +77,7 @@ def train(
 
 @pytest.mark.nightly
 def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
-    whole = train(tmp_path / "whole", draw)
+    uninterrupted = train(tmp_path / "whole", draw)
 
     def fail_at_twice_the_size(
         rng: np.random.Generator, group_rng: np.random.Generator, factor: int
@@ -86,6 +86,7 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
             raise KeyboardInterrupt
         return draw(rng, group_rng, factor)
 
+    # The run is interrupted when it first asks for an image of twice the size.
     with pytest.raises(KeyboardInterrupt):
         train(tmp_path / "killed", fail_at_twice_the_size)
     # Neither samples nor the selection of a tracker change the run.
@@ -94,35 +95,42 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     norms = curve(enumerate((entry["gradient_norm"] for entry in log), start=1))
     assert read_curves(tmp_path / "killed")["optimizer/gradient_norm"] == norms
     assert image_steps(tmp_path / "killed") == {"samples/double_1": [4], "samples/double_2": [4]}
-    assert whole.keys() == resumed.keys()
-    assert all(torch.equal(whole[name], resumed[name]) for name in whole)
-    logs = [(tmp_path / name / "log.jsonl").read_text().count("\n") for name in ("whole", "killed")]
-    assert logs == [4, 4]
+    assert uninterrupted.keys() == resumed.keys()
+    assert all(torch.equal(uninterrupted[name], resumed[name]) for name in uninterrupted)
+    # Each run logs two steps at each of the two sizes.
+    num_log_lines = [
+        (tmp_path / name / "log.jsonl").read_text().count("\n") for name in ("whole", "killed")
+    ]
+    assert num_log_lines == [4, 4]
+
+    # The trained decoder draws at twice the size, and the seed determines the image.
     decoder = load(tmp_path / "whole")
     image = draw(np.random.default_rng(0), np.random.default_rng(0), 2)
-    first, same, other = (
+    first, same_seed, other_seed = (
         decoder.draw(image.codes, image.schedule, steps=2, seed=s) for s in (0, 0, 1)
     )
-    assert first.shape == image.rgb.shape  # of twice the size
-    assert (first == same).all()
-    assert (first != other).any()
+    assert first.shape == image.rgb.shape
+    assert (first == same_seed).all()
+    assert (first != other_seed).any()
 
 
 @pytest.mark.integration
-def test_the_seed_changes_a_run_and_the_size_of_a_batch_does_not(
+def test_gradients_depend_on_the_seed_but_not_on_gradient_accumulation(
     tmp_path: Path, draw: Draw
 ) -> None:
     def norms(name: str, **changes: Any) -> list[float]:
         train(tmp_path / name, draw, double_steps=0, **changes)
         return [entry["gradient_norm"] for entry in read_log(str(tmp_path / name / "log.jsonl"))]
 
-    whole = norms("whole")
-    assert norms("split", batch_size=1, gradient_accumulation=2) == pytest.approx(whole, rel=1e-3)
-    assert norms("other", seed=1) != pytest.approx(whole, rel=1e-2)
+    reference_norms = norms("whole")
+    assert norms("split", batch_size=1, gradient_accumulation=2) == pytest.approx(
+        reference_norms, rel=1e-3
+    )
+    assert norms("other", seed=1) != pytest.approx(reference_norms, rel=1e-2)
 
 
 @pytest.mark.parametrize("factor", [1, 2])
-def test_the_exact_velocity_leads_to_the_image(
+def test_sampling_with_the_exact_velocity_reproduces_the_image(
     tokenizer: Tokenizer, draw: Draw, factor: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     image = draw(np.random.default_rng(1), np.random.default_rng(0), factor)
@@ -136,6 +144,7 @@ def test_the_exact_velocity_leads_to_the_image(
         return starts[-1]
 
     monkeypatch.setattr(decoder, "start", keep)
+    # The network is replaced by the true velocity of the line from the target to the start.
     monkeypatch.setattr(decoder, "velocity", lambda *_: starts[-1] - target)
     drawn: Pixels = decoder.draw(image.codes, image.schedule, steps=3)
     assert np.abs(drawn.astype(int) - image.rgb).max() <= 1
@@ -160,6 +169,7 @@ def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw)
         train(tmp_path / "run", draw, DecoderSettings(pretrained=str(tmp_path)))
     train(tmp_path / "run", draw, dataclasses.replace(TINY, one_step=True))
     checkpoint.save(tokenizer, tmp_path / "other.safetensors")
+    # An appended space gives the same tokenizer another identity.
     (tmp_path / "other.json").write_text((tmp_path / "other.json").read_text() + " ")
     with pytest.raises(ConfigError, match="was trained for the visual tokenizer"):
         load(tmp_path / "run", str(tmp_path / "other.safetensors"))
@@ -202,19 +212,22 @@ def pipeline(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.integration
-def test_a_revision_of_a_hub_id(hub, tmp_path: Path, pipeline: str) -> None:
+def test_a_hub_id_selects_its_revision_and_unused_weights_are_not_downloaded(
+    hub, tmp_path: Path, pipeline: str
+) -> None:
     folder = shutil.copytree(pipeline, tmp_path / "pipeline")
     for unused in ("sd3.safetensors", "vae/diffusion_pytorch_model.fp16.safetensors"):
         (folder / unused).write_text("large")
     hub.publish("lab/sd3", folder, "v1")
+    # The latest revision has twice the autoencoder weights of v1.
     file = folder / "vae/diffusion_pytorch_model.safetensors"
     save_file({name: 2 * values for name, values in load_file(file).items()}, file)
     hub.publish("lab/sd3", folder)
-    first, second = (
+    v1_weights, latest_weights = (
         StableDiffusion3(name, 2, 4).parts["vae"].get_parameter("decoder.conv_in.weight")
         for name in ("lab/sd3@v1", "lab/sd3")
     )
-    assert torch.equal(2 * first, second)
+    assert torch.equal(2 * v1_weights, latest_weights)
     assert not any(name.endswith(("sd3.safetensors", "fp16.safetensors")) for name in hub.requests)
 
 
@@ -226,15 +239,21 @@ def test_a_pretrained_network_learns_with_lora(
     settings = dataclasses.replace(TINY, pretrained=pipeline, lora_rank=2)
     weights = train(tmp_path, draw, settings)
     assert all("lora_" in name or "condition" in name or "projection" in name for name in weights)
-    changed = {name for name, value in weights.items() if "lora_B" in name and value.any()}
-    assert changed
+    trained_lora_weights = {
+        name for name, value in weights.items() if "lora_B" in name and value.any()
+    }
+    assert trained_lora_weights
+
+    # The caption influences the image.
     image = draw(np.random.default_rng(0), np.random.default_rng(0), 2)
     images: list[Pixels] = [
         load(tmp_path).draw(image.codes, image.schedule, caption, steps=2)
         for caption in ("A fox.", "A house.")
     ]
     assert images[0].shape == image.rgb.shape
-    assert (images[0] != images[1]).any()  # the text branch is in use
+    assert (images[0] != images[1]).any()
+
+    # The run does not resume after the frozen weights have changed.
     [file] = Path(pipeline).glob("transformer/*.safetensors")
     save_file({name: 2 * values for name, values in load_file(file).items()}, file)
     with pytest.raises(ConfigError, match=r"has weights\.frozen"):

@@ -65,12 +65,13 @@ def recipe(tmp_path: Path, photos: Path) -> Path:
     return tmp_path / "recipe.yaml"
 
 
-def test_from_held_out_pairs_to_scores(
+def test_held_out_pairs_become_a_benchmark_whose_results_are_scored(
     recipe: Path,
     tmp_path: Path,
     endpoint: tuple[str, list[Any]],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    # Build a benchmark with two pairs of each task.
     folder = tmp_path / "benchmark"
     results = tmp_path / "results"
     command = [
@@ -92,8 +93,10 @@ def test_from_held_out_pairs_to_scores(
         number = int(pair["instruction"][5:-1])
         assert 10 <= number < 20
         assert (folder / pair["output_file_name"]).read_bytes() == encoded((number, 200, 0))
-    assert cli.main(command) == 2  # the folder exists
+    # The command refuses to overwrite the folder.
+    assert cli.main(command) == 2
 
+    # Score an empty folder, and then results for all pairs but the last.
     url, answers = endpoint
     judge = tmp_path / "judge.yaml"
     judge.write_text(yaml.safe_dump({"base_url": url, "model": "m", "concurrency": 1}))
@@ -103,6 +106,7 @@ def test_from_held_out_pairs_to_scores(
     for pair in pairs[:-1]:
         shutil.copy(folder / pair["output_file_name"], results / f"{pair['key']}.png")
     scores = {"edit_followed": 5, "edit_preserved": 4, "edit_natural": 3}
+    # The judge rates four of the five results and refuses the last.
     answers += [json.dumps({"reasons": "", **scores})] * 4 + ["I refuse"]
     assert cli.main(["edits", "score", str(folder), str(results), str(judge)]) == 0
     printed = capsys.readouterr().out
@@ -110,11 +114,12 @@ def test_from_held_out_pairs_to_scores(
     assert "1 results are missing, and 1 could not be rated" in printed
 
 
-def test_tasks_count_equally() -> None:
+def test_all_tasks_have_equal_weight_in_the_mean_scores() -> None:
     rows = [("a/x", 1.0), ("a/x", 1.0), ("a/x", 1.0), ("a/y", 4.0), ("b/z", 5.0)]
     scored = [{"task": task, "scores": {"s": value}, "error": None} for task, value in rows]
     title, *table = summarize(scored, "en")
     assert title.split() == ["en", "s"]
+    # Category a has the mean (1 + 4) / 2, and all tasks have the mean (1 + 4 + 5) / 3.
     assert {name: float(text) for name, text, *_ in map(str.split, table)} == {
         "a/x": 1.0,
         "a/y": 4.0,
@@ -158,7 +163,7 @@ def score(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Any) -> Itera
         yield run
 
 
-def test_gedit_bench_by_its_published_rules(score: Any, tmp_path: Path) -> None:
+def test_gedit_bench_is_scored_by_its_published_rules(score: Any, tmp_path: Path) -> None:
     """The lower of two scores counts, and languages and the common subset have own tables."""
     rows = [
         {
@@ -179,35 +184,37 @@ def test_gedit_bench_by_its_published_rules(score: Any, tmp_path: Path) -> None:
         writer.write_table(table)
     results = [f"fullset/subject-add/en/{number}" for number in (0, 1)]
     results += ["fullset/ps_human/en/2", "fullset/subject-add/cn/0", "fullset/ps_human/en/2_SRCIMG"]
-    given = {"gedit_success": 9, "gedit_restraint": 4, "gedit_natural": 9, "gedit_clean": 10}
-    lines, requests = score(results, **given)
+    ratings = {"gedit_success": 9, "gedit_restraint": 4, "gedit_natural": 9, "gedit_clean": 10}
+    lines, requests = score(results, **ratings)
     tables = [line for line in lines if "of" not in line]
+    # Semantics is min(9, 4), quality is min(9, 10), and overall is their geometric mean.
     mean = ["4.00", "9.00", "6.00"]
-    head = ["semantics", "quality", "overall"]
+    header = ["semantics", "quality", "overall"]
     interval = [text for value in mean for text in (value, "±", "0.00")]
     assert tables == [
-        ["en", *head],
+        ["en", *header],
         ["ps_human", *mean, "(1", "pairs)"],
         ["subject-add", *interval, "(2", "pairs)"],
         ["overall", *mean, "(3", "pairs)"],
-        ["en,", "intersection", *head],
+        ["en,", "intersection", *header],
         ["subject-add", *mean, "(1", "pairs)"],
         ["overall", *mean, "(1", "pairs)"],
-        ["cn", *head],
+        ["cn", *header],
         ["subject-add", *mean, "(1", "pairs)"],
         ["overall", *mean, "(1", "pairs)"],
-        ["cn,", "intersection", *head],
+        ["cn,", "intersection", *header],
         ["subject-add", *mean, "(1", "pairs)"],
         ["overall", *mean, "(1", "pairs)"],
         ["2", "results", "are", "missing,", "and", "0", "could", "not", "be", "rated"],
     ]
+    # The judge sees either the instruction and both images, or a single image.
     assert {("Edit" in text, num_images) for text, num_images in requests} == {
         (True, 2),
         (False, 1),
     }
 
 
-def test_imgedit_bench_by_its_published_rules(score: Any, tmp_path: Path) -> None:
+def test_imgedit_bench_is_scored_by_its_published_rules(score: Any, tmp_path: Path) -> None:
     """The basic suite has a question per type of edit, and the suite UGE has one for all."""
     folder = tmp_path / "published"
     (folder / "animal").mkdir(parents=True)
@@ -225,9 +232,11 @@ def test_imgedit_bench_by_its_published_rules(score: Any, tmp_path: Path) -> Non
     (folder / "judge_prompt.json").write_text(json.dumps(prompts))
     lines, requests = score(["0", "1", "2"], prompt_compliance=2, style_fidelity=4, detail_light=5)
     scores = {line[0]: line[1] for line in lines if line[-1] == "pairs)"}
+    # `alter` scores (2 + 5) / 2, `style` scores (4 + 5) / 2, and overall is their mean.
     assert scores == {"alter": "3.50", "style": "4.50", "overall": "4.00"}
-    assert all("instruction is : Edit" in text and num == 2 for text, num in requests)
+    assert all("instruction is : Edit" in text and num_images == 2 for text, num_images in requests)
 
+    # Turn the folder into the suite UGE.
     (folder / "singleturn.json").unlink()
     for edit in edits.values():
         del edit["edit_type"]

@@ -24,4 +24,5 @@ def test_measures_use_the_given_device_unless_they_name_one(device, own_device, 
         measures.rate(images, ["grey"])
         num_waits = transfers.num_waits
         measures.features(images)
+    # The host waits only for work on the GPU. The values are for `rate` and for `features`.
     assert [num_waits > 0, transfers.num_waits > num_waits] == on_gpu

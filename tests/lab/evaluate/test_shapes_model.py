@@ -66,13 +66,14 @@ def model(folder):
 
 
 def test_images_have_the_colour_and_the_position_of_their_prompt(model):
-    scenes = [*SCENES] * 4  # one image of each would give a share with an error of 7 points
+    # With one image per scene, the measured share would have an error of 7 points.
+    scenes = [*SCENES] * 4
     prompts = [scene.caption for scene in scenes]
-    right = shapes.check(model.draw(prompts), prompts)
-    assert np.mean(right["colour"]) >= 0.85
+    is_correct = shapes.check(model.draw(prompts), prompts)
+    assert np.mean(is_correct["colour"]) >= 0.85
     for axis in ("left", "right"), ("top", "bottom"):
         on_axis = [scene.position in axis for scene in scenes]
-        assert np.mean(np.array(right["position"])[on_axis]) >= 0.85
+        assert np.mean(np.array(is_correct["position"])[on_axis]) >= 0.85
 
 
 def test_captions_name_the_colour_and_the_position_of_new_images(model):
@@ -102,15 +103,30 @@ def test_the_command_samples_a_file_of_prompts_and_captions(folder, tmp_path, ca
     for path, prompt in zip(paths, np.repeat(prompts, 2), strict=True):
         with Image.open(path) as image:
             assert image.text["prompt"] == prompt
+
+    # The model captions the first image.
     assert main(["model", "sample", str(folder), "--image", paths[0]]) == 0
     assert capsys.readouterr().out.startswith("a white ")
-    first = Path(paths[0]).read_bytes()
-    for more in ([], ["--temperature", "5"]):  # only a different image gets another name
+
+    # A repeated command reuses the file name, and only a different image gets another name.
+    first_image = Path(paths[0]).read_bytes()
+    for extra_options in ([], ["--temperature", "5"]):
         assert (
-            main(["model", "sample", str(folder), *options, "--output", str(tmp_path), *more]) == 0
+            main(
+                [
+                    "model",
+                    "sample",
+                    str(folder),
+                    *options,
+                    "--output",
+                    str(tmp_path),
+                    *extra_options,
+                ]
+            )
+            == 0
         )
-        assert (capsys.readouterr().out.split()[0] == paths[0]) == (not more)
-    assert Path(paths[0]).read_bytes() == first
+        assert (capsys.readouterr().out.split()[0] == paths[0]) == (not extra_options)
+    assert Path(paths[0]).read_bytes() == first_image
 
 
 def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe, overrides, capsys):
@@ -118,12 +134,15 @@ def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe,
         SELECT pack_set, list(DISTINCT sha256) FROM pack_plan JOIN documents USING (doc_id)
         JOIN scores ON sample_id = sample_ids[1] GROUP BY ALL
     """)
-    files = {name: set(hashes) for name, hashes in rows.fetchall()}
-    assert files["shapes-64"].isdisjoint(files["shapes-64-validation"])
-    assert len(files["shapes-64"] | files["shapes-64-validation"]) == 360
-    assert 25 < len(files["shapes-64-validation"]) < 75
-    for name in files:
+    hashes_by_pack_set = {name: set(hashes) for name, hashes in rows.fetchall()}
+    assert hashes_by_pack_set["shapes-64"].isdisjoint(hashes_by_pack_set["shapes-64-validation"])
+    # The fixture draws 6 images of each of 60 scenes, and copies have the same hash.
+    assert len(hashes_by_pack_set["shapes-64"] | hashes_by_pack_set["shapes-64-validation"]) == 360
+    assert 25 < len(hashes_by_pack_set["shapes-64-validation"]) < 75
+    for name in hashes_by_pack_set:
         assert main(["packs", "verify", name, "-w", recipe.workspace]) == 0
+
+    # Another share of held-out samples makes the table out of date.
     assert main(["status", "demo_model", *overrides, "hold_out=0.2"]) == 0
     assert "for held_out/shapes" in capsys.readouterr().out
 
@@ -136,8 +155,9 @@ def test_images_that_the_model_has_drawn_can_be_inputs(model):
 
 def test_checkpoints_have_validation_losses_and_images(folder):
     steps = map(json.loads, (folder.parent / "log.jsonl").read_text().splitlines())
-    first, second = (step["validation"]["loss"] for step in steps if step["validation"])
-    assert second < first
+    # The training has 400 steps, with a checkpoint every 200.
+    first_loss, second_loss = (step["validation"]["loss"] for step in steps if step["validation"])
+    assert second_loss < first_loss
     assert [len(steps) for steps in image_steps(folder.parent).values()] == [2] * 3
 
 
@@ -148,7 +168,8 @@ def test_evaluate_writes_measures_with_intervals(recipe, overrides, folder):
     assert all(low <= value <= high for low, value, high in results.values())
     assert {"loss/task/i2t", "loss/source/shapes", "loss/scale/04"} <= results.keys()
     assert results["loss_rise_with_wrong_caption/all/"][0] > 0
-    assert results["position/images/generated"][1] > 0.5  # chance: 0.25
+    # Guessing one of the four positions would score 0.25.
+    assert results["position/images/generated"][1] > 0.5
     assert results["mmd/images/real"][2] < results["mmd/images/generated"][0]
     assert (
         results["nearest_training_cosine/images/real"][0]
@@ -164,15 +185,21 @@ def test_evaluate_asks_before_it_replaces_other_results(
         sizes = [f"evaluate.num_{name}=4" for name in ("images", "documents", "training_images")]
         return main(["model", "evaluate", str(model), "demo_model", *overrides, *sizes, *options])
 
-    first, second = (shutil.copytree(folder, tmp_path / name / "model") for name in "ab")
-    weights = load_file(second / "model.safetensors")
-    save_file({name: 0.9 * w for name, w in weights.items()}, second / "model.safetensors")
-    assert [evaluate(first), evaluate(first)] == [0, 0]
+    original_model, changed_model = (
+        shutil.copytree(folder, tmp_path / name / "model") for name in "ab"
+    )
+    weights = load_file(changed_model / "model.safetensors")
+    save_file({name: 0.9 * w for name, w in weights.items()}, changed_model / "model.safetensors")
+
+    # The same evaluation may be repeated.
+    assert [evaluate(original_model), evaluate(original_model)] == [0, 0]
     page = recipe.storage.read("evaluation-model.html")
-    assert [evaluate(second), evaluate(first, "--seed", "1")] == [2, 2]
+
+    # Other weights or another seed under the same name need --yes.
+    assert [evaluate(changed_model), evaluate(original_model, "--seed", "1")] == [2, 2]
     assert "Add --yes to do so, or choose another --name" in capsys.readouterr().err
     assert recipe.storage.read("evaluation-model.html") == page
-    assert evaluate(second, "--yes") == 0
+    assert evaluate(changed_model, "--yes") == 0
     assert recipe.storage.read("evaluation-model.html") != page
 
 
@@ -184,7 +211,9 @@ def test_evaluate_asks_before_it_replaces_other_results(
         ("wise", "time.json", '[{"Prompt": "a red square", "prompt_id": 401}]', "401.png", 64),
     ],
 )
-def test_benchmarks_get_their_layouts(folder, tmp_path, benchmark, file, content, expected, side):
+def test_images_are_written_in_the_folder_layout_of_each_benchmark(
+    folder, tmp_path, benchmark, file, content, expected, side
+):
     (tmp_path / file).write_text(content)
     command = [
         "model",
@@ -198,6 +227,7 @@ def test_benchmarks_get_their_layouts(folder, tmp_path, benchmark, file, content
     assert main([*command, "--prompts", str(tmp_path / "missing")]) == 2
     prompts = tmp_path / file if benchmark == "geneval" else tmp_path
     assert main([*command, "--prompts", str(prompts)]) == 0
+    # The folder already contains images of another seed.
     assert main([*command, "--prompts", str(prompts), "--seed", "9"]) == 2
     with Image.open(tmp_path / "out" / expected) as image:
         assert image.size == (side, side)

@@ -45,7 +45,7 @@ def config(model, tmp_path):
 
 
 def few(groups):
-    """The share of small codes."""
+    """Reward each image with its share of codes below 10."""
     return [{"few": (group.codes < 10).mean(axis=1)} for group in groups]
 
 
@@ -59,26 +59,27 @@ def run(config, rewards=few):
 
 @pytest.mark.integration
 def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, weights_of):
-    whole, log = run(replace(config, output=str(tmp_path / "whole")))
+    uninterrupted, log = run(replace(config, output=str(tmp_path / "whole")))
     run(replace(config, steps=2))
     resumed, resumed_log = run(config)
     assert resumed_log == log
-    expected = weights_of(whole)
+    expected = weights_of(uninterrupted)
     for name, values in weights_of(resumed).items():
         assert torch.equal(values, expected[name]), name
     assert [entry["step"] for entry in log] == [1, 2, 3, 4]
+    # `run` gives the reward `few` the weight 2.
     assert log[0]["reward"] == 2 * log[0]["rewards"]["few"]
     assert log[0]["divergence"] < log[-1]["divergence"]
     exported = Path(config.output) / "model-00000004"
     assert read_model_metadata(exported).step == 4
-    found = load_model(exported).lm_head.weight
-    assert torch.equal(found, expected["lm_head.weight"].bfloat16())
+    exported_head = load_model(exported).lm_head.weight
+    assert torch.equal(exported_head, expected["lm_head.weight"].bfloat16())
     with pytest.raises(ConfigError, match="has group_size 4, this run has 5: restore"):
         run(replace(config, group_size=5))
 
 
 @pytest.mark.integration
-def test_each_seed_samples_other_images(config, tmp_path):
+def test_different_seeds_sample_different_images(config, tmp_path):
     images = []
 
     def keep(groups):
@@ -87,6 +88,7 @@ def test_each_seed_samples_other_images(config, tmp_path):
 
     for seed in (0, 1, 2**32):
         run(replace(config, steps=1, seed=seed, output=str(tmp_path / str(seed))), keep)
+    # Each of the 3 seeds samples 2 groups of 4 images.
     assert len(set(images)) == len(images) == 3 * 2 * 4
 
 
@@ -99,16 +101,19 @@ def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, mod
         run(replace(config, steps=2))
     checkpoint, log = run(replace(config, steps=2, reschedule_at=1))
     assert [entry["learning_rate"] for entry in log] == pytest.approx([0.005, 0.0025])
+
+    # Replace the weights of the reference model.
     export(checkpoint, tmp_path / "other")
     (tmp_path / "other/model.safetensors").replace(reference / "model.safetensors")
     with pytest.raises(ConfigError, match="has reference checksum"):
         run(replace(config, steps=2))
 
 
-def test_a_card_lists_all_trainings_of_the_weights(config, run_config, tmp_path):
+def test_a_model_card_lists_all_trainings_of_the_weights(config, run_config, tmp_path):
+    # The model is pretrained, tuned with rewards, and then trained on packs with a provenance.
     tuned = reinforce(replace(config, steps=1), PROMPTS, SCHEDULE, {"few": 2.0}, few)
     stage = run_config(tmp_path / "last", steps=1, zero_stage=0, initialise_from=str(tuned))
-    origin = {
+    provenance = {
         "name": "cats",
         "version": "v-1",
         "recipe": "a.yaml",
@@ -116,13 +121,13 @@ def test_a_card_lists_all_trainings_of_the_weights(config, run_config, tmp_path)
         "num_packs": 6,
     }
     for table in ("components", "sources", "rules", "tokenizers", "operators", "tables"):
-        origin[table] = []
-    origin["licences"] = [{"source": "zoo", "licence": "CC0", "samples": 7}]
-    Path(stage.packs, "provenance.json").write_text(json.dumps(origin))
+        provenance[table] = []
+    provenance["licences"] = [{"source": "zoo", "licence": "CC0", "samples": 7}]
+    Path(stage.packs, "provenance.json").write_text(json.dumps(provenance))
     train(stage)
 
     # The resumed run has seen the removed samples, and no longer needs its initial model.
-    Path(stage.packs, "provenance.json").write_text(json.dumps(origin | {"licences": []}))
+    Path(stage.packs, "provenance.json").write_text(json.dumps(provenance | {"licences": []}))
     shutil.rmtree(tuned)
     checkpoint = train(replace(stage, steps=2)).checkpoint
     (tmp_path / "model").mkdir()
@@ -131,16 +136,16 @@ def test_a_card_lists_all_trainings_of_the_weights(config, run_config, tmp_path)
 
     card = (checkpoint / "README.md").read_text()
     assert (tmp_path / "model/README.md").read_text() == f"Ours.\n{card}"
-    _, first, second, third = card.split("\n## ")
-    assert "| initial weights | random |" in first
-    assert "was not recorded" in first
-    assert "| reward | 2 x few |" in second
-    assert "| steps | 2 |" in third
-    assert "| zoo | CC0 | 7 |" in third
+    _, pretraining, reinforcement, last_training = card.split("\n## ")
+    assert "| initial weights | random |" in pretraining
+    assert "was not recorded" in pretraining
+    assert "| reward | 2 x few |" in reinforcement
+    assert "| steps | 2 |" in last_training
+    assert "| zoo | CC0 | 7 |" in last_training
     assert str(tmp_path) not in card
 
 
-def test_samples_that_fail_do_not_end_a_run(config):
+def test_a_failure_while_logging_samples_does_not_end_a_run(config):
     def fail(_):
         raise torch.OutOfMemoryError
 
@@ -150,45 +155,54 @@ def test_samples_that_fail_do_not_end_a_run(config):
 
 def test_only_the_first_scales_are_trained(config, model, weights_of):
     """The embedding of a scale only has a gradient from the codes of this and later scales."""
-    start = load_model(model).state_dict()["vision.scale_embedding.weight"]
+    initial_embedding = load_model(model).state_dict()["vision.scale_embedding.weight"]
     checkpoint, _ = run(replace(config, steps=1))
-    rows = (weights_of(checkpoint)["vision.scale_embedding.weight"] != start).any(dim=1)
-    assert rows.nonzero().flatten().tolist() == [1, 2]  # <boi> has none
+    is_row_changed = (
+        weights_of(checkpoint)["vision.scale_embedding.weight"] != initial_embedding
+    ).any(dim=1)
+    # Three scales are trained, but the input of the first is <boi>, which has no such embedding.
+    assert is_row_changed.nonzero().flatten().tolist() == [1, 2]
 
 
 @pytest.mark.integration
 def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_logits):
     """Every logit of a later scale equals a forward pass of the initial model."""
-    start, end = load_model(model), SCHEDULE.code_ends[2]
+    initial_model = load_model(model)
+    trained_end = SCHEDULE.code_ends[2]  # Only the first three scales are trained.
+
+    # Train the model, and then train the result in a second run.
     run(replace(config, steps=8, micro_batches=1))
-    again = replace(config, steps=2, model=f"{config.output}/model-00000008")
-    run(replace(again, output=str(tmp_path / "again")))
+    second_config = replace(config, steps=2, model=f"{config.output}/model-00000008")
+    run(replace(second_config, output=str(tmp_path / "again")))
     with pytest.raises(ConfigError, match="was trained with 3: use the same number"):
-        run(replace(again, output=str(tmp_path / "other"), trained_scales=2))
-    for folder in (again.model, tmp_path / "again/model-00000002"):
+        run(replace(second_config, output=str(tmp_path / "other"), trained_scales=2))
+
+    # Both exported models differ from the initial model only in the trained scales.
+    for folder in (second_config.model, tmp_path / "again/model-00000002"):
         trained, later = load_for_sampling(folder, torch.device("cpu"))
         cached_logits.clear()
         codes = sample_images(trained, [PROMPT], SCHEDULE, Sampling(guidance=2.0), later=later)[0]
-        found = torch.cat(cached_logits)
-        expected, without = (
-            whole_logits(start, prompt, SCHEDULE, codes) for prompt in (PROMPT, [])
+        sampled_logits = torch.cat(cached_logits)
+        conditional, unconditional = (
+            whole_logits(initial_model, prompt, SCHEDULE, codes) for prompt in (PROMPT, [])
         )
-        difference = (found - (without + 2 * (expected - without))).abs()
-        assert difference[end:].max() < 1e-4
-        assert difference[:end].max() > 0.1
+        # The reference applies classifier-free guidance of strength 2.
+        difference = (sampled_logits - (unconditional + 2 * (conditional - unconditional))).abs()
+        assert difference[trained_end:].max() < 1e-4
+        assert difference[:trained_end].max() > 0.1
 
 
 @pytest.mark.integration
 def test_edits_are_sampled_and_trained_with_their_input_images(config, model, cached_logits):
     """The reference is REINFORCE with a whole forward pass over each document, and autograd."""
     rng = np.random.default_rng(0)
-    wide = first_scales(20, 5)
+    edit_schedule = first_scales(20, 5)
     groups = []
     inputs = [
         Image(schedule, *[rng.integers(0, 40, schedule.num_codes)] * 2, "condition", loss=False)
-        for schedule in (wide, SCHEDULE)
+        for schedule in (edit_schedule, SCHEDULE)
     ]
-    prompts = [Condition([*inputs, *PROMPT], wide), Condition(PROMPT)]
+    prompts = [Condition([*inputs, *PROMPT], edit_schedule), Condition(PROMPT)]
 
     def rewards(sampled):
         groups.extend(sampled)
@@ -197,26 +211,43 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
     config = replace(config, steps=1, updates=1, scale_alpha=0.0, guidance=1.0)
     reinforce(config, prompts, SCHEDULE, {"edit": 1.0, "image": 2.0}, rewards)
     entry = json.loads((Path(config.output) / "log.jsonl").read_text())
+    # The log contains the mean of each reward.
     assert (entry["lost_groups"], entry["rewards"]) == (0, {"edit": 2.0, "image": 1.25})
-    start = load_model(model)
+
+    # The first image was sampled from logits that depend on the input images.
+    initial_model = load_model(model)
     loss = 0.0
-    sampled_logits = torch.cat(cached_logits[: 4 * wide.num_scales : 4])  # of the first image
-    expected = whole_logits(start, prompts[0].segments, wide, groups[0].codes[0])
+    # Each scale adds the logits of the group's 4 images, so every fourth is of the first image.
+    sampled_logits = torch.cat(cached_logits[: 4 * edit_schedule.num_scales : 4])
+    expected = whole_logits(initial_model, prompts[0].segments, edit_schedule, groups[0].codes[0])
     torch.testing.assert_close(sampled_logits, expected, atol=1e-4, rtol=1e-4)
-    assert (expected - whole_logits(start, PROMPT, wide, groups[0].codes[0])).abs().max() > 1e-3
-    cases = zip(prompts, (wide, SCHEDULE), groups, rewards([]), strict=True)
+    assert (
+        expected - whole_logits(initial_model, PROMPT, edit_schedule, groups[0].codes[0])
+    ).abs().max() > 1e-3
+
+    # The logged gradient norm matches the reference.
+    cases = zip(prompts, (edit_schedule, SCHEDULE), groups, rewards([]), strict=True)
     for prompt, schedule, group, reward in cases:
         [values] = reward.values()
         end = schedule.code_ends[2]
         for codes, advantage in zip(
             group.codes, (values - values.mean()) / values.std(), strict=True
         ):
-            sequence = layout([[*prompt.segments, Image(schedule, codes, codes)]], start.vocabulary)
-            logits = start.logits(sequence_tensors(sequence, 0.0, start.config.image_inputs))
-            logits = logits[sequence.images[-1].start :][:end, start.vocabulary.first_code :]
+            sequence = layout(
+                [[*prompt.segments, Image(schedule, codes, codes)]], initial_model.vocabulary
+            )
+            logits = initial_model.logits(
+                sequence_tensors(sequence, 0.0, initial_model.config.image_inputs)
+            )
+            logits = logits[sequence.images[-1].start :][
+                :end, initial_model.vocabulary.first_code :
+            ]
+            # The loss is the mean over 2 groups of 4 images.
             loss += advantage * F.cross_entropy(logits, torch.from_numpy(codes[:end])) / 8
     loss.backward()
-    norm = torch.nn.utils.get_total_norm([p.grad for p in start.parameters() if p.grad is not None])
+    norm = torch.nn.utils.get_total_norm(
+        [p.grad for p in initial_model.parameters() if p.grad is not None]
+    )
     assert entry["gradient_norm"] == pytest.approx(norm.item(), rel=1e-3)
 
 
@@ -227,12 +258,13 @@ def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of
         rewards[1]["few"][2] = np.nan
         return rewards
 
-    short = replace(config, steps=1)
-    lost, [entry] = run(replace(short, output=str(tmp_path / "lost")), incomplete)
+    one_step = replace(config, steps=1)
+    with_lost_group, [entry] = run(replace(one_step, output=str(tmp_path / "lost")), incomplete)
     assert entry["lost_groups"] == 1
-    alone, _ = run(replace(short, micro_batches=1, output=str(tmp_path / "alone")))
-    expected = weights_of(alone)
-    for name, values in weights_of(lost).items():
+    # The run must equal a run that samples only the first group.
+    first_group_only, _ = run(replace(one_step, micro_batches=1, output=str(tmp_path / "alone")))
+    expected = weights_of(first_group_only)
+    for name, values in weights_of(with_lost_group).items():
         torch.testing.assert_close(values, expected[name], atol=1e-6, rtol=1e-5)
 
 
@@ -252,7 +284,8 @@ def test_an_unchanged_model_is_not_exported(config, monkeypatch, reward, steps, 
             replace(config, steps=steps), lambda groups: [{"few": np.full(4, reward)}] * len(groups)
         )
     assert not list(Path(config.output).glob("model-*"))
-    run(replace(config, steps=3))  # with repaired rewards
+    # With working rewards, the same folder gets a model.
+    run(replace(config, steps=3))
     assert list(Path(config.output).glob("model-*"))
 
 
@@ -275,15 +308,17 @@ reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few
 
 @pytest.mark.integration
 def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_recipe, weights_of):
-    alone, [entry] = run(replace(config, steps=1))
-    two = replace(config, steps=1, micro_batches=1, zero_stage=3, output=str(tmp_path / "two"))
-    run_code(RANK, write_recipe(two, tmp_path / "two.yaml"), num_ranks=2)
-    [together] = (tmp_path / "two/checkpoints").iterdir()
-    expected = weights_of(alone)
-    for name, values in weights_of(together).items():
+    one_rank_checkpoint, [entry] = run(replace(config, steps=1))
+    two_ranks = replace(
+        config, steps=1, micro_batches=1, zero_stage=3, output=str(tmp_path / "two")
+    )
+    run_code(RANK, write_recipe(two_ranks, tmp_path / "two.yaml"), num_ranks=2)
+    [two_rank_checkpoint] = (tmp_path / "two/checkpoints").iterdir()
+    expected = weights_of(one_rank_checkpoint)
+    for name, values in weights_of(two_rank_checkpoint).items():
         torch.testing.assert_close(values, expected[name], atol=1e-4, rtol=1e-3)
-    two_entry = json.loads((tmp_path / "two/log.jsonl").read_text())
-    assert two_entry["reward"] == pytest.approx(entry["reward"])
+    two_rank_entry = json.loads((tmp_path / "two/log.jsonl").read_text())
+    assert two_rank_entry["reward"] == pytest.approx(entry["reward"])
 
 
 @pytest.mark.parametrize(

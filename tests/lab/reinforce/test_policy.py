@@ -52,30 +52,33 @@ def objective_by_loops(model, images, rewards, old, reference):
     return total / (len(images) * len(weights)), clipped
 
 
-def test_the_gradient_is_that_of_the_whole_objective(model):
+def test_the_loss_and_its_gradient_match_a_reference_with_loops(model):
     torch.manual_seed(1)
     images = sample_images(
         model, [PROMPT] * 4, SCHEDULE, Sampling(seed=5, guidance=1, temperature=1)
     )
     rewards = [0.3, -1.0, 2.0, 0.4]
     with torch.no_grad():
-        whole = torch.stack([whole_log_probabilities(model, codes) for codes in images])
+        log_probabilities = torch.stack([whole_log_probabilities(model, codes) for codes in images])
     end = SCHEDULE.code_ends[TRAINED - 1]
-    old, reference = (whole[:, :end] + 0.2 * torch.randn(4, end) for _ in range(2))
+    # Noise imitates the old and the reference policy, so that some ratios are clipped.
+    old, reference = (log_probabilities[:, :end] + 0.2 * torch.randn(4, end) for _ in range(2))
 
+    # Compute the reference.
     expected, num_clipped = objective_by_loops(model, images, rewards, old, reference)
     parameters = [p for name, p in model.named_parameters() if name != "embed_tokens.weight"]
     gradients = torch.autograd.grad(expected, parameters)
 
+    # Compute the same objective as weights of the cross-entropy, on the trained scales only.
     vocabulary = model.vocabulary
     sequence = image_documents([PROMPT] * 4, SCHEDULE, images[:, :end], vocabulary)
     pack = sequence_tensors(sequence, 0.9, model.config.image_inputs)
     is_code = pack.target_scale > 0
-    of_codes = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}
-    pack = replace(pack, **of_codes)
+    code_fields = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}
+    pack = replace(pack, **code_fields)
     with torch.no_grad():
         current = -model(pack, vocabulary.first_code).cross_entropy.view(4, end)
-    torch.testing.assert_close(current, whole[:, :end], atol=1e-5, rtol=1e-5)
+    torch.testing.assert_close(current, log_probabilities[:, :end], atol=1e-5, rtol=1e-5)
     weights, parts = cross_entropy_weights(
         current,
         old,
@@ -85,12 +88,14 @@ def test_the_gradient_is_that_of_the_whole_objective(model):
         CLIP,
         KL_WEIGHT,
     )
-    found = float((parts.loss * pack.weights.view(4, end)).sum() / pack.weights.sum())
-    assert found == pytest.approx(expected.item(), abs=1e-5)
+    objective = float((parts.loss * pack.weights.view(4, end)).sum() / pack.weights.sum())
+    assert objective == pytest.approx(expected.item(), abs=1e-5)
     assert int(parts.is_clipped.sum()) == num_clipped > 3
     loss = model(replace(pack, weights=weights.flatten()), vocabulary.first_code).loss
-    for ours, theirs in zip(torch.autograd.grad(loss, parameters), gradients, strict=True):
-        torch.testing.assert_close(ours, theirs, atol=1e-5, rtol=1e-4)
+    for gradient, expected_gradient in zip(
+        torch.autograd.grad(loss, parameters), gradients, strict=True
+    ):
+        torch.testing.assert_close(gradient, expected_gradient, atol=1e-5, rtol=1e-4)
 
 
 def test_equal_rewards_have_no_advantage():

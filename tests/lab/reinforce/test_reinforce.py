@@ -104,17 +104,19 @@ def save_table(storage: Storage, table: str, rows: list[dict[str, Any]], schema:
     return storage.path(table)
 
 
-def test_prompts_of_documents(tmp_path: Path) -> None:
+def test_a_prompt_is_the_part_of_a_training_document_before_its_first_target(
+    tmp_path: Path,
+) -> None:
     def text(value: str) -> dict[str, object]:
         return {"kind": "text", "text": value}
 
     target = {"kind": "image", "role": "target", "image": b"out", "height": 32, "width": 64}
-    given = target | {"role": "condition", "image": b"in"}
+    condition = target | {"role": "condition", "image": b"in"}
     documents = [
         [text("A fox."), target],
-        [given, text("What is it?")],
+        [condition, text("What is it?")],
         [text("One"), text(" cat."), target, text("More")],
-        [given, given, text("Merge."), target, given, text("Again."), target],
+        [condition, condition, text("Merge."), target, condition, text("Again."), target],
         [text("Held out."), target],
         [target],
         None,
@@ -128,7 +130,9 @@ def test_prompts_of_documents(tmp_path: Path) -> None:
     save_table(storage, "held_out/demo", [{"sample_id": "s4", "role": "validation"}], HELD_OUT)
     (tmp_path / "lines.txt").write_text("a\nb\n")
     prompts = Prompts([table, f"{tmp_path}/lines.txt"], 64)
+    # The two sources alternate, and the shorter one repeats.
     assert [prompts[i].text for i in range(1, len(prompts), 2)] == ["a", "b", "a"]
+    # Only documents 0, 2 and 3 are prompts. An edit also gets the size of its target.
     assert sorted((prompts[i] for i in range(0, len(prompts), 2)), key=lambda p: p.text) == [
         (["A fox."], None),
         ([b"in", b"in", "Merge."], (32, 64)),
@@ -144,6 +148,7 @@ def test_prompts_of_documents(tmp_path: Path) -> None:
 def test_edits_reach_the_model_and_the_rewards(
     recipe: Path, exported_model: Path, photos: Path, tmp_path: Path
 ) -> None:
+    # Build a table with one editing document.
     for name, photo in (("in.png", "chelsea.png"), ("out.png", "coffee.png")):
         Storage(str(tmp_path)).write(f"pairs/{name}", (photos / photo).read_bytes())
     pair = {"a": "in.png", "b": "out.png", "instruction": "Add a cup."}
@@ -154,7 +159,9 @@ def test_edits_reach_the_model_and_the_rewards(
     edits = build_recipe(tree)
     documents = curate(edits)
     tables = (edits.storage.read_table(documents.path(n)) for n in range(len(documents.parts)))
-    [[given, _, target]] = pa.concat_tables(tables)["segments"].to_pylist()
+    [[input_image, _, target]] = pa.concat_tables(tables)["segments"].to_pylist()
+
+    # Train on text prompts and on this table, with a separate reward for each.
     calls = []
 
     def distance(images, prompts, inputs):
@@ -173,7 +180,7 @@ def test_edits_reach_the_model_and_the_rewards(
     [(shape, prompt, [first])] = calls
     assert (shape, prompt) == ((target["height"], target["width"], 3), "Add a cup.")
     assert shape[0] < shape[1]
-    assert np.array_equal(first, decode(given["image"]).rgb)
+    assert np.array_equal(first, decode(input_image["image"]).rgb)
     assert all(step["gradient_norm"] > 0 for step in read_log(f"{tmp_path}/run/log.jsonl"))
     assert "samples/02_Add_a_cup_input_1" in read_images(tmp_path / "run")
 

@@ -36,7 +36,7 @@ def running(server: HTTPServer) -> Iterator[str]:
 
 
 class Unreliable(BaseHTTPRequestHandler):
-    """Answers as the prompt says, and counts the requests."""
+    """A reward server whose kind of failure is selected by the prompt."""
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
@@ -64,6 +64,7 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(rewards, "_RETRY_S", 0.01)
+    # Each prompt selects a response of the server `Unreliable`.
     prompts = ["good", "nan", "null", "short", "text", "error", "slow"]
     with running(ThreadingHTTPServer(("127.0.0.1", 0), Unreliable)) as url:
         source = RewardSource(base_url=url, weights={"a": 1.0}, max_retries=0, wait_s=0.1)
@@ -71,6 +72,7 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
         groups = [RatedGroup(IMAGES, prompt) for prompt in prompts]
         values = [list(group["a"]) for group in rate_images(source, groups)]
         assert values[0] == [0.5, 0.5]
+        # For "null", the server rates only the first of the two images.
         assert values[2][0] == 1.0
         assert np.isnan([values[1], *values[3:]]).all()
         assert np.isnan(values[2][1])
@@ -85,20 +87,21 @@ def test_a_run_waits_for_a_server_that_is_restarted(monkeypatch: pytest.MonkeyPa
     stopped = ThreadingHTTPServer(("127.0.0.1", 0), Unreliable)
     address = stopped.server_address
     stopped.server_close()
-    started = []
+    started_servers = []
 
     def restart(seconds: float) -> None:
         server = ThreadingHTTPServer(address, Unreliable)  # type: ignore[arg-type]
         Thread(target=server.serve_forever, args=(0.02,), daemon=True).start()
-        started.append(server)
+        started_servers.append(server)
 
+    # The server starts when the client first waits for it.
     monkeypatch.setattr(rewards.time, "sleep", restart)
     source = RewardSource(
         base_url=f"http://127.0.0.1:{address[1]}", weights={"a": 1.0}, max_retries=0
     )
     [values] = rate_images(source, [RatedGroup(IMAGES, "good")])
     assert values["a"].tolist() == [0.5, 0.5]
-    [server] = started
+    [server] = started_servers
     server.shutdown()
     server.server_close()
 
@@ -135,9 +138,10 @@ def test_the_server_compares_edits_with_their_input(photos: Path) -> None:
             check_rewards([source], {False, True})
         check_rewards([source], {True})
         groups = [RatedGroup([cat], "A cat."), RatedGroup([cat, edited], "Paint it.", [cat, cup])]
-        of_image, of_edit = rate_images(source, groups)
-    assert of_image == {}
-    assert of_edit["changed_fraction"] == pytest.approx([0, 0.25], abs=0.02)
+        image_rewards, edit_rewards = rate_images(source, groups)
+    assert image_rewards == {}
+    # The edit paints one quarter of the first input image.
+    assert edit_rewards["changed_fraction"] == pytest.approx([0, 0.25], abs=0.02)
 
 
 def test_mistakes_are_reported_before_the_server_starts(
@@ -156,13 +160,16 @@ def test_mistakes_are_reported_before_the_server_starts(
     assert f"cannot listen on 127.0.0.1:{port}: Address" in capsys.readouterr().err
 
 
-def test_functions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_python_function_can_compute_rewards_and_its_errors_are_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     module = ModuleType("my_rewards")
     monkeypatch.setitem(sys.modules, "my_rewards", module)
     code = "def bright(images, prompts):\n    return {'bright': [i.mean() for i in images]}\n"
     exec(code + "def wrong(images, prompts):\n    return 1 / 0\n", module.__dict__)
     source = RewardSource(function="my_rewards:bright", weights={"bright": 1.0})
     assert check_rewards([source]) == {"bright": 1.0}
+    # The two images are filled with the values 0 and 250.
     assert rate_images(source, [RatedGroup(IMAGES, "x")])[0]["bright"].tolist() == [0, 250]
     with pytest.raises(PluginError, match="my_rewards:wrong failed: ZeroDivisionError"):
         rate_images(

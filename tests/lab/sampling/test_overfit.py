@@ -59,6 +59,7 @@ def coded(photos: Path) -> list[tuple[Schedule, np.ndarray]]:
 def test_greedy_sampling_gives_the_codes_of_memorised_photos(
     coded: list[tuple[Schedule, np.ndarray]], tmp_path: Path
 ) -> None:
+    # Write one pack in which each photo has its own prompt.
     prompts = [Text(np.array([number, 9]), loss=False) for number in range(len(coded))]
     documents = [
         Document(str(number), 0, "t2i", "photos", (prompt, Image(schedule, codes, codes)))
@@ -72,6 +73,8 @@ def test_greedy_sampling_gives_the_codes_of_memorised_photos(
     num_codes = 1 + max(int(codes.max()) for _, codes in coded)
     metadata = PackMetadata("tokenizer", "text", num_codes, 16, 256, "fixed_compute", 10_000, 0)
     (folder / "packs.json").write_bytes(metadata.to_json())
+
+    # Train until the model has memorised the pack.
     config = TrainConfig(
         packs=str(folder),
         output=str(tmp_path / "run"),
@@ -87,8 +90,10 @@ def test_greedy_sampling_gives_the_codes_of_memorised_photos(
     )
     export(train(config).checkpoint, tmp_path / "model", torch.float32)
     model = load_model(tmp_path / "model")
-    equal = [
+
+    # Sample each prompt.
+    is_code_equal = [
         codes == sample_images(model, [[prompt]], schedule, GREEDY)[0]
         for prompt, (schedule, codes) in zip(prompts, coded, strict=True)
     ]
-    assert np.concatenate(equal).mean() >= 0.99
+    assert np.concatenate(is_code_equal).mean() >= 0.99

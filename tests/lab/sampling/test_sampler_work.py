@@ -46,24 +46,27 @@ def test_the_host_receives_only_the_codes_of_each_scale(head):
     settings = Sampling(top_k=9, top_p=0.9, seed=5)
     codes, transfers = on_gpu(sample_images, model, PROMPTS, SMALL, settings)
     assert (transfers.bytes_to_host, transfers.num_waits) == (codes.nbytes, SMALL.num_scales)
-    for number, prompt in enumerate(PROMPTS):  # alone, and on the CPU
-        [alone] = sample_images(model, [prompt], SMALL, replace(settings, seed=5 + number))
-        assert alone.tolist() == codes[number].tolist()
+    # Each image is the same when it is sampled alone on the CPU.
+    for number, prompt in enumerate(PROMPTS):
+        [single_codes] = sample_images(model, [prompt], SMALL, replace(settings, seed=5 + number))
+        assert single_codes.tolist() == codes[number].tolist()
 
 
 @pytest.mark.integration
 def test_an_image_at_level_1024_sends_less_than_a_megabyte():
     schedule = PAPER.nearest(1, 1, 1024)
     _, transfers = on_gpu(sample_images, make_model("shared"), PROMPTS[:1], schedule, Sampling())
-    assert transfers.bytes_to_host <= 1e6 < 4 * 64 * schedule.num_codes  # the logits
+    # The logits would be larger, with 64 values of 4 bytes for each code.
+    assert transfers.bytes_to_host <= 1e6 < 4 * 64 * schedule.num_codes
 
 
-def test_the_host_receives_only_the_ids_of_each_step_of_texts():
+def test_the_host_receives_only_the_sampled_ids_in_each_step_of_a_text():
     model = make_model("shared")
     settings = Sampling(text_temperature=2, max_tokens=12)
     texts, transfers = on_gpu(sample_texts, model, PROMPTS, [4], settings)
     lengths = [len(text) for text in texts]
     assert len({*lengths}) > 1
+    # An id has 8 bytes, and the host waits once per step until the longest text ends.
     assert (transfers.bytes_to_host, transfers.num_waits) == (8 * sum(lengths), max(lengths))
     for number, prompt in enumerate(PROMPTS):
         assert sample_texts(model, [prompt], [4], replace(settings, seed=number)) == [texts[number]]
@@ -72,10 +75,13 @@ def test_the_host_receives_only_the_ids_of_each_step_of_texts():
 def test_each_code_uses_the_next_random_number_of_its_seed():
     model = make_model("shared")
     images = sample_images(model, PROMPTS, SMALL, Sampling(temperature=1, guidance=1, seed=7))
+    # The reference inverts the cumulative distribution. Each prompt uses the next seed.
     for seed, (prompt, codes) in enumerate(zip(PROMPTS, images, strict=True), 7):
-        numbers = 1 - torch.rand(len(codes), 1, generator=torch.Generator().manual_seed(seed))
+        random_numbers = 1 - torch.rand(
+            len(codes), 1, generator=torch.Generator().manual_seed(seed)
+        )
         cumulative = whole_logits(model, prompt, SMALL, codes).softmax(1).cumsum(1)
-        assert (cumulative < numbers).sum(1).tolist() == codes.tolist()
+        assert (cumulative < random_numbers).sum(1).tolist() == codes.tolist()
 
 
 def test_the_logits_of_many_images_are_not_in_memory_together(monkeypatch):
@@ -83,33 +89,38 @@ def test_the_logits_of_many_images_are_not_in_memory_together(monkeypatch):
     sizes = []
     draw = sampling.draw
     expected = sample_images(model, PROMPTS * 2, SMALL, Sampling())
-    monkeypatch.setattr(sampling, "MAX_VALUES", 64 * np.prod(SMALL.grids[-1]))  # of one image
+    # The limit fits the 64 logits per cell of the last scale of one image.
+    monkeypatch.setattr(sampling, "MAX_VALUES", 64 * np.prod(SMALL.grids[-1]))
     monkeypatch.setattr(
         sampling, "draw", lambda x, *rest: sizes.append(x.numel()) or draw(x, *rest)
     )
     assert np.array_equal(sample_images(model, PROMPTS * 2, SMALL, Sampling()), expected)
+    # The first scale has a single cell, so all 6 images fit into one chunk.
     assert (sizes[0], max(sizes)) == (6 * 64, sampling.MAX_VALUES)
 
 
-def test_the_cache_is_allocated_once(monkeypatch):
+def test_the_kv_cache_is_allocated_once(monkeypatch):
     model = make_model("shared")
     attend = torch.nn.functional.scaled_dot_product_attention
-    read = []
+    keys_and_values = []
     masks = []
 
     def spy(query, key, value, attn_mask, **options):
-        read.extend((key, value))  # they stay alive, so that no address is used twice
+        # The tensors stay alive, so that no address is used twice.
+        keys_and_values.extend((key, value))
         masks.append(attn_mask)
         return attend(query, key, value, attn_mask, **options)
 
     def count_allocations():
-        return len({tensor.untyped_storage().data_ptr() for tensor in read})
+        return len({tensor.untyped_storage().data_ptr() for tensor in keys_and_values})
 
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", spy)
     sample_images(model, PROMPTS, SMALL, Sampling(guidance=(1, 3)))
-    assert count_allocations() == 2  # with and without the text
-    assert read[-1].untyped_storage().nbytes() == 2 * read[-1].nbytes  # full at the end
+    # Guidance needs one cache with the text and one without it.
+    assert count_allocations() == 2
+    # In the end, the keys and the values each fill half of the cache.
+    assert keys_and_values[-1].untyped_storage().nbytes() == 2 * keys_and_values[-1].nbytes
     assert masks[-1].shape == (3, 1, 1, SMALL.num_codes)
-    read.clear()
+    keys_and_values.clear()
     sample_texts(model, PROMPTS, (), Sampling(max_tokens=20))
     assert count_allocations() == 1

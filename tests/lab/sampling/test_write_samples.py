@@ -26,7 +26,7 @@ def sample(
     return [Path(line) for line in capsys.readouterr().out.splitlines()]
 
 
-def test_images_of_a_prompt(
+def test_each_seed_gives_a_reproducible_image_with_its_size_and_metadata(
     exported_model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     options = ["--aspect", "4:3", "--guidance", "2"]
@@ -42,15 +42,18 @@ def test_images_of_a_prompt(
     pixels = []
     for seed, path in enumerate(paths, start=7):
         with Image.open(path) as image:
+            # Each cell of the last grid covers 16 x 16 pixels.
             assert image.size == (16 * width, 16 * height)
             assert image.text["prompt"] == "A red fox."  # type: ignore[attr-defined]
             assert image.text["seed"] == str(seed)  # type: ignore[attr-defined]
             pixels.append(np.asarray(image))
     assert (pixels[0] != pixels[1]).any()
-    [again] = sample(
+
+    # The second image is reproduced by its own seed.
+    [repeated_path] = sample(
         capsys, exported_model, tmp_path / "again", "A red fox.", *options, "--seed", "8"
     )
-    assert again.read_bytes() == paths[1].read_bytes()
+    assert repeated_path.read_bytes() == paths[1].read_bytes()
 
 
 def test_prompts_without_latin_letters_have_different_names(
@@ -107,7 +110,7 @@ def test_invalid_options_are_reported(
         ("vocabulary_id", "was trained with the text vocabulary other"),
     ],
 )
-def test_other_codes_and_text_ids_are_rejected(
+def test_a_model_with_another_tokenizer_or_text_vocabulary_is_rejected(
     exported_model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str], key: str, message: str
 ) -> None:
     metadata = json.loads((exported_model / "config.json").read_text())
@@ -125,4 +128,5 @@ def test_a_diffusion_decoder_draws_the_image(
     options = ["--decoder", str(tmp_path)]
     [path] = sample(capsys, exported_model, tmp_path / "images", "A red fox.", *options)
     with Image.open(path) as image:
-        assert image.size == (512, 512)  # twice the size
+        # The decoder doubles the model's 256 pixels.
+        assert image.size == (512, 512)

@@ -38,5 +38,5 @@ with join_ranks("cpu") as us:
 
 
 @pytest.mark.integration
-def test_two_processes_measure_as_one() -> None:
+def test_two_processes_measure_the_same_quality_as_one() -> None:
     run_code(TWO_PROCESSES, num_ranks=2)

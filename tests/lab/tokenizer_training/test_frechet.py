@@ -33,17 +33,20 @@ class Stored(nn.Module):
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit:FutureWarning")
-def test_load_torchscript_network(tmp_path: Path, sample_images: list[NamedImage]) -> None:
+def test_a_torchscript_file_is_loaded_as_the_inception_network(
+    tmp_path: Path, sample_images: list[NamedImage]
+) -> None:
     torch.jit.script(Stored()).save(tmp_path / "stored.pt")
     torch.jit.load(tmp_path / "stored.pt").layers.save(tmp_path / "inception.pt")
     pixels = to_unit([sample_images[0].rgb[:100, :200]])
     features = load_inception(tmp_path / "inception.pt")
     assert (features.name, features.num_features) == ("inception", 3)
     assert features(pixels).shape == (1, 3)  # the network returns [1, 3, 1, 1]
+    # The stand-in network averages each colour channel.
     torch.testing.assert_close(features(pixels).float(), pixels.mean((2, 3)), atol=0.01, rtol=0)
 
 
-def test_other_files_are_rejected(tmp_path: Path) -> None:
+def test_files_that_are_not_torchscript_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"missing\.pt cannot be loaded"):
         load_inception(tmp_path / "missing.pt")
     (tmp_path / "text.pt").write_text("text")

@@ -31,7 +31,7 @@ Document = Sequence[str | int] | None  # texts and numbers of samples; None: a f
 
 
 def jpeg(number: int) -> bytes:
-    """A image of its own size and colour."""
+    """Return an image whose size and colour depend on the number."""
     colour = np.array([number % 251, number % 13 * 19, 40], np.uint8)
     return encode_jpeg(np.broadcast_to(colour, (20 + number % 7, 30 + number % 5, 3)).copy())
 
@@ -112,58 +112,63 @@ def test_sizes_are_known_before_decoding(tmp_path: Path) -> None:
         assert tuple(source.sizes[number]) == rgb.shape[:2]
 
 
-def test_a_row_group_is_read_for_a_image_and_in_order_only_once(
+def test_reading_images_in_order_reads_each_row_group_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     table = write_documents(Storage(str(tmp_path)), "mixed", PARTS)
-    read: list[tuple[int, list[str]]] = []
+    row_group_reads: list[tuple[int, list[str]]] = []
     original = pq.ParquetFile.read_row_group
 
     def counted(self: pq.ParquetFile, group: int, columns: list[str]) -> pa.Table:
-        read.append((group, columns))
+        row_group_reads.append((group, columns))
         return original(self, group, columns=columns)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", counted)
     monkeypatch.setattr(pq.ParquetFile, "read", _no_images(pq.ParquetFile.read))
     images = open_images(documents=[table], short_side=1_000)
-    assert read == []
+    assert row_group_reads == []
     _ = images[100]
-    assert len(read) == 1
+    assert len(row_group_reads) == 1
     assert len(list(images)) == len(NUMBERS)
-    assert len(read) == 6  # 1 + 4 + 1 row groups hold an image
-    assert all(columns == ["segments.list.element.image"] for _, columns in read)
+    # The parts with images have 1, 4 and 1 row groups.
+    assert len(row_group_reads) == 6
+    assert all(columns == ["segments.list.element.image"] for _, columns in row_group_reads)
 
 
-def test_random_steps_read_a_row_group_for_many_images(
+def test_random_batches_reuse_each_row_group_for_many_images(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     documents: list[Document] = [["pad", n] for n in range(64 * 40)]
     table = write_documents(Storage(str(tmp_path)), "many", [documents])
-    read: list[int] = []
+    row_group_reads: list[int] = []
     original = pq.ParquetFile.read_row_group
 
     def counted(self: pq.ParquetFile, group: int, columns: list[str]) -> pa.Table:
-        read.append(group)
+        row_group_reads.append(group)
         return original(self, group, columns=columns)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", counted)
-    row_group = 64 * len(jpeg(0))  # a step's four fit into the cache, and a few more
-    images = open_images(documents=[table], short_side=1_000, cache_bytes=6 * row_group)
-    seen = Counter[int]()
+    # A row group has 64 rows. The cache holds the four groups of a step, and two more.
+    row_group_bytes = 64 * len(jpeg(0))
+    images = open_images(documents=[table], short_side=1_000, cache_bytes=6 * row_group_bytes)
+    draw_counts = Counter[int]()
     learning = Learning(batch_size=4, level_512_share=0.0)
     original_rgb = DecodedImages.rgb
     monkeypatch.setattr(
         DecodedImages,
         "rgb",
-        lambda self, number: seen.update([number]) or original_rgb(self, number),
+        lambda self, number: draw_counts.update([number]) or original_rgb(self, number),
     )
-    make = partial(_step, learning, images)
-    with closing(prefetch(make, 0, 160, 3)) as batches:  # threads that want the same group wait
+    create_batch = partial(_step, learning, images)
+    # Threads that need the same row group wait for a single read.
+    with closing(prefetch(create_batch, 0, 160, 3)) as batches:
         assert len(list(batches)) == 160
-    assert seen.total() == 4 * 160
-    # One for each of 4 numbers and 16 steps, and a few more, because threads prefetch.
-    assert 4 * 9 <= len(read) <= 4 * 11 * 1.2
-    assert len(seen) > 450  # of 640 draws among 2,560; 567 are expected without row groups
+    assert draw_counts.total() == 4 * 160
+    # Each of the 4 images of a batch changes its row group every 16 steps, so about 10 times.
+    # Prefetching threads cause a few more reads.
+    assert 4 * 9 <= len(row_group_reads) <= 4 * 11 * 1.2
+    # Independent draws of 640 among 2,560 images would give 567 distinct images.
+    assert len(draw_counts) > 450
 
 
 def _step(learning: Learning, images: ImageDataset, step: int) -> Batch:
@@ -178,7 +183,7 @@ def _no_images(original: Any) -> Any:
     return read
 
 
-def test_a_sample_counts_once_whatever_documents_show_it(tmp_path: Path) -> None:
+def test_a_sample_counts_once_even_if_several_documents_contain_it(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     first = write_documents(storage, "first", [[[1, "one"], [2]], [["again", 1], [3, 3]]])
     second = write_documents(storage, "second", [[[3], [4]]])
@@ -188,7 +193,7 @@ def test_a_sample_counts_once_whatever_documents_show_it(tmp_path: Path) -> None
     assert sorted(names) == sorted(sample_id("demo", str(n)) for n in (1, 2, 3, 3, 4))
 
 
-def test_folders_and_tables_together(tmp_path: Path) -> None:
+def test_folders_and_tables_can_be_combined(tmp_path: Path) -> None:
     folder = tmp_path / "photos"
     folder.mkdir()
     for number in (900, 901):
@@ -203,27 +208,28 @@ def test_folders_and_tables_together(tmp_path: Path) -> None:
     assert same(by_name(training) | by_name(held_out), by_name(images))
 
 
-def test_threads_read_tables_as_one_does(tmp_path: Path) -> None:
+def test_threads_that_share_a_table_read_the_correct_images(tmp_path: Path) -> None:
     table = write_documents(Storage(str(tmp_path)), "mixed", PARTS)
     images = open_images(documents=[table], short_side=1_000, cache_bytes=200_000)
-    truth = expected(NUMBERS)
-    start = threading.Barrier(4)
+    expected_images = expected(NUMBERS)
+    barrier = threading.Barrier(4)
 
     def look(seed: int) -> bool:
-        start.wait()
+        barrier.wait()
         rng = np.random.default_rng(seed)
         drawn = [images.draw(rng) for _ in range(50)]
-        return all(np.array_equal(photo.rgb, truth[photo.name]) for photo in drawn)
+        return all(np.array_equal(photo.rgb, expected_images[photo.name]) for photo in drawn)
 
     with ThreadPoolExecutor(4) as pool:
         assert all(pool.map(look, range(4)))
 
 
-def test_the_bytes_of_row_groups_are_known(tmp_path: Path) -> None:
+def test_a_source_reports_the_mean_size_of_its_row_groups(tmp_path: Path) -> None:
     documents: list[Document] = [["pad", n] for n in range(200)]
     source = open_documents([write_documents(Storage(str(tmp_path)), "many", [documents])])
-    total = sum(len(jpeg(n)) for n in range(200))
-    assert source.group_bytes == pytest.approx(total / 4, rel=0.1)  # 64, 64, 64 and 8 rows
+    total_bytes = sum(len(jpeg(n)) for n in range(200))
+    # The four row groups have 64, 64, 64 and 8 rows.
+    assert source.group_bytes == pytest.approx(total_bytes / 4, rel=0.1)
 
 
 def test_an_index_takes_tens_of_bytes_per_image(tmp_path: Path) -> None:
@@ -234,7 +240,7 @@ def test_an_index_takes_tens_of_bytes_per_image(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("table", ["documents/none", "none/documents/x", "tokens/mixed-256"])
-def test_other_tables_are_rejected(tmp_path: Path, table: str) -> None:
+def test_paths_that_are_not_document_tables_are_rejected(tmp_path: Path, table: str) -> None:
     storage = Storage(str(tmp_path))
     records.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", ()))
     with pytest.raises(ConfigError, match=f"{table} is not a "):
@@ -255,28 +261,31 @@ def test_a_missing_file_of_a_table_raises(tmp_path: Path) -> None:
         list(images)
 
 
-def test_files_are_sorted_by_name_and_equal_ones_kept_once(
+def test_files_are_sorted_by_name_and_deduplicated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    one = jpeg(1)
-    two = jpeg(1) + b"\0"
-    three = jpeg(2) + b"two more"
-    files = {"b/1.jpg": one, "a/2.jpg": two, "a/0.JPEG": three, "c/3.jpg": one}
-    files |= {"b/4.jpg": b"x" * len(two), "a/notes.txt": b"no image"}
+    duplicated = jpeg(1)
+    one_byte_longer = jpeg(1) + b"\0"
+    other_image = jpeg(2) + b"two more"
+    files = {
+        "b/1.jpg": duplicated,
+        "a/2.jpg": one_byte_longer,
+        "a/0.JPEG": other_image,
+        "c/3.jpg": duplicated,
+    }
+    files |= {"b/4.jpg": b"x" * len(one_byte_longer), "a/notes.txt": b"no image"}
     for name, data in files.items():
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(data)
-    monkeypatch.setattr(
-        image_sources.hashlib,
-        "file_digest",
-        hashed := Hashed(image_sources.hashlib.file_digest),
-    )
+    hashed = Hashed(image_sources.hashlib.file_digest)
+    monkeypatch.setattr(image_sources.hashlib, "file_digest", hashed)
     source = open_files([tmp_path], ["4*"])
     assert source.names.to_pylist() == ["0.JPEG", "1.jpg", "2.jpg"]
     assert source.place(1) == str(tmp_path / "b/1.jpg")
-    assert hashed.count == 2  # no other two are of one size
-    everything = open_files([tmp_path, tmp_path / "a", tmp_path / "a/2.jpg"], [])
-    assert everything.names.to_pylist() == ["0.JPEG", "1.jpg", "2.jpg", "4.jpg"]
+    # Only files of equal size are hashed, which are 1.jpg and its copy 3.jpg.
+    assert hashed.count == 2
+    without_exclusions = open_files([tmp_path, tmp_path / "a", tmp_path / "a/2.jpg"], [])
+    assert without_exclusions.names.to_pylist() == ["0.JPEG", "1.jpg", "2.jpg", "4.jpg"]
 
 
 class Hashed:

@@ -134,7 +134,7 @@ training.train_tokenizer(load(training.TrainTokenizer, sys.argv[1]))
 
 @pytest.fixture(scope="module")
 def tiny_training(tiny_training: Tree, siglip2_folder: Path) -> Tree:
-    """With a tiny teacher, because the other one takes half of the time."""
+    """Use a tiny teacher, because EfficientNet would take half of the time."""
     tokenizer = tiny_training["tokenizer"] | {"teacher_dim": 16}
     return tiny_training | {"teacher": str(siglip2_folder), "tokenizer": tokenizer}
 
@@ -173,6 +173,8 @@ def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
     first, second = (train(tiny_training, tmp_path / str(s), seed=s, **SHORT) for s in (0, 1))
     name = next(name for name in first if first[name].dim() > 1)
     assert not torch.allclose(first[name], second[name], atol=1e-2)
+
+    # Replace one tensor in the first checkpoint with the other seed's tensor.
     [path] = (tmp_path / "0").rglob("networks.pt")
     stored = torch.load(path, weights_only=True)
     stored["networks"]["tokenizer"][name] = second[name]
@@ -188,21 +190,25 @@ ADVERSARIAL = {"weight": 0.5, "start_step": 2, "channels": 8, "layers": 2}
 def test_a_run_killed_in_every_stage_resumes_bit_for_bit(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
-    whole = train(tiny_training, tmp_path / "whole", adversarial=ADVERSARIAL)
+    uninterrupted = train(tiny_training, tmp_path / "whole", adversarial=ADVERSARIAL)
     recipe = write_recipe(tiny_training, tmp_path / "killed", adversarial=ADVERSARIAL)
-    steps = {stage: random.randint(1, 4) for stage in ("branches", "joint", "decoders")}
-    lines = [f'"stage": "{stage}", "step": {step},' for stage, step in steps.items()]
+    kill_steps = {stage: random.randint(1, 4) for stage in ("branches", "joint", "decoders")}
+    lines = [f'"stage": "{stage}", "step": {step},' for stage, step in kill_steps.items()]
     log = recipe.parent / "tokenizer.training/log.jsonl"
-    ends = [line for line in run_code(KILLED_AND_RESUMED, recipe, log, *lines).splitlines()
+    exit_lines = [line for line in run_code(KILLED_AND_RESUMED, recipe, log, *lines).splitlines()
             if line.startswith("exit")]  # fmt: skip
-    assert [end.split()[1] for end in ends] == ["-9", "-9", "-9", "0"], steps
-    for end, stage in zip(ends, steps, strict=False):
-        assert f'"stage": "{stage}"' in end
-    again = weights(recipe.parent)
-    assert whole.keys() == again.keys()
-    assert all(torch.equal(whole[name], again[name]) for name in whole), steps
+    # SIGKILL ends the first three processes, one in each stage.
+    assert [exit_line.split()[1] for exit_line in exit_lines] == ["-9", "-9", "-9", "0"], kill_steps
+    for exit_line, stage in zip(exit_lines, kill_steps, strict=False):
+        assert f'"stage": "{stage}"' in exit_line
+    resumed = weights(recipe.parent)
+    assert uninterrupted.keys() == resumed.keys()
+    assert all(torch.equal(uninterrupted[name], resumed[name]) for name in uninterrupted), (
+        kill_steps
+    )
     for folder in (tmp_path / "whole", recipe.parent):
         entries = [(entry["stage"], entry["step"]) for entry in log_of(folder)]
+        # These are the steps of `tiny_training`. Each must be logged exactly once.
         counts = {"branches": 5, "joint": 6, "decoders": 5}
         assert entries == [(s, i + 1) for s, n in counts.items() for i in range(n)]
 
@@ -218,19 +224,25 @@ def test_two_processes_killed_between_restarts_of_codes_resume_bit_for_bit(
     options |= {"branch_steps": 2, "decoder_steps": 2}
     recipes = [write_recipe(tree, tmp_path / name, **options) for name in ("whole", "killed")]
     lines = run_code(TWO_KILLED_AND_RESUMED, *recipes).splitlines()
-    ends = [line for line in lines if line.startswith("ends")]
-    assert ends == ["ends 0 0", "ends -9 -9", "ends 0 0", "ends 0 0"]
-    restarted = [line for line in lines if "restarted" in line]
-    assert len(restarted) == 2
-    assert restarted[0] == restarted[1] != "  restarted 0 of 512 codes"
-    whole, again = (weights(recipe.parent) for recipe in recipes)
-    assert all(torch.equal(whole[name], again[name]) for name in whole)
+    exit_lines = [line for line in lines if line.startswith("ends")]
+    # The four runs are uninterrupted, killed, resumed, and locked out of their folder.
+    assert exit_lines == ["ends 0 0", "ends -9 -9", "ends 0 0", "ends 0 0"]
+    restart_lines = [line for line in lines if "restarted" in line]
+    assert len(restart_lines) == 2
+    assert restart_lines[0] == restart_lines[1] != "  restarted 0 of 512 codes"
+
+    # The resumed run has the same weights, losses and quality.
+    uninterrupted, resumed = (weights(recipe.parent) for recipe in recipes)
+    assert all(torch.equal(uninterrupted[name], resumed[name]) for name in uninterrupted)
     logs = [[entry["losses"] for entry in log_of(recipe.parent)] for recipe in recipes]
     assert logs[0] == logs[1]
     records = [(recipe.parent / "tokenizer.training.json").read_text() for recipe in recipes]
     first, second = (json.loads(record)["quality"] for record in records)
     assert first == second
-    assert [quality["num_images"] for quality in first] == [1, 1]  # from the first rank
+    # The only held-out image is evaluated by the first rank, at two levels.
+    assert [quality["num_images"] for quality in first] == [1, 1]
+
+    # Both ranks report the locked folder.
     errors = sorted(line for line in lines if line.startswith("error"))
     assert [line.split(" writes to ")[0] for line in errors] == [
         f"error {rank} another training run" for rank in (0, 1)
@@ -246,28 +258,33 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     steps = {"branch_steps": 1, "joint_steps": 3, "decoder_steps": 1}
     train(tree, tmp_path / "whole", **steps)
     original = training.evaluate
-    measured = list[int]()
+    evaluated_levels = list[int]()
 
     def killed(*args: Any, **kwargs: Any) -> Any:
-        measured.append(args[2])
-        if measured == [256, 512]:
+        evaluated_levels.append(args[2])
+        if evaluated_levels == [256, 512]:
             raise KeyboardInterrupt
         return original(*args, **kwargs)
 
+    # Interrupt the evaluation after level 256, before level 512.
     monkeypatch.setattr(training, "evaluate", killed)
     with pytest.raises(KeyboardInterrupt):
         train(tree, tmp_path / "killed", **steps)
     [checkpoint] = (tmp_path / "killed/tokenizer.training/checkpoints").iterdir()
     state = read_state(checkpoint)
     assert (state["stage"], state["step"]) == ("joint", 3)
+
+    # The resumed run repeats neither level 256 nor the sample grid.
     grid = tmp_path / "killed/tokenizer.training/samples/joint-0000003.png"
-    drawn = grid.stat().st_mtime_ns
+    grid_mtime = grid.stat().st_mtime_ns
     train(tree, tmp_path / "killed", **steps)
-    assert measured[:3] == [256, 512, 512]  # and not 256 again
-    assert grid.stat().st_mtime_ns == drawn
+    assert evaluated_levels[:3] == [256, 512, 512]
+    assert grid.stat().st_mtime_ns == grid_mtime
+
+    # Both runs have the same weights and quality.
     folders = [tmp_path / name for name in ("whole", "killed")]
-    whole, again = map(weights, folders)
-    assert all(torch.equal(whole[name], again[name]) for name in whole)
+    uninterrupted, resumed = map(weights, folders)
+    assert all(torch.equal(uninterrupted[name], resumed[name]) for name in uninterrupted)
     first, second = (
         [entry["quality"] for entry in log_of(folder) if "quality" in entry] for folder in folders
     )
@@ -280,11 +297,13 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     curves = read_curves(output)
     for quality in second:
         assert curves[f"validation_{quality['level']}/psnr_db"] == curve([(4, quality["psnr_db"])])
-    joint = [entry for entry in log if entry["stage"] == "joint" and "losses" in entry]
+    joint_entries = [entry for entry in log if entry["stage"] == "joint" and "losses" in entry]
     assert curves["loss_joint/commit"] == curve(
-        (1 + e["step"], e["losses"]["commit"]) for e in joint
+        (1 + e["step"], e["losses"]["commit"]) for e in joint_entries
     )
-    assert curves["usage_by_scale/01"][:3] == curve((1 + e["step"], e["usage"][0]) for e in joint)
+    assert curves["usage_by_scale/01"][:3] == curve(
+        (1 + e["step"], e["usage"][0]) for e in joint_entries
+    )
 
 
 @pytest.mark.integration
@@ -296,14 +315,15 @@ def test_two_processes_equal_one_with_the_same_images(
     rates = {"learning_rate": 1e-4}
     adversarial = ADVERSARIAL | {"start_step": 1, "learning_rate": 1e-7}
     options: Tree = {"adversarial": adversarial} | steps | rates
-    found = []
+    results = []
     for processes in (1, 2):
         recipe = write_recipe(
             tiny_training, tmp_path / str(processes), batch_size=4 // processes, **options
         )
         if processes == 1:
             monkeypatch.setattr(sys, "argv", ["", str(recipe)])
-            monkeypatch.setattr(torch.optim.AdamW, "step", torch.optim.AdamW.step)  # for later
+            # `EVERY_RANK` overwrites these methods. Registering them lets `undo` restore them.
+            monkeypatch.setattr(torch.optim.AdamW, "step", torch.optim.AdamW.step)
             monkeypatch.setattr(Loop, "train", Loop.train)
             monkeypatch.setattr(torch.nn.LeakyReLU, "forward", torch.nn.LeakyReLU.forward)
             exec(EVERY_RANK, {})
@@ -311,16 +331,27 @@ def test_two_processes_equal_one_with_the_same_images(
         else:
             run_code(EVERY_RANK, recipe, num_ranks=2)
         folder = recipe.parent / "tokenizer.training"
-        found += [torch.load(folder / f"rank{rank}") for rank in range(processes)]
-    (one, single), (first, weights), (second, others) = found
-    for name, value in weights.items():
-        assert torch.equal(value, others[name]), name
-        torch.testing.assert_close(value, single[name], rtol=0, atol=1e-5, msg=name)
-    assert len(one) == len(first) == 2 * 4  # including steps of the discriminator's optimizer
-    for alone, ours, theirs in zip(one, first, second, strict=True):
-        for a, b, c in zip(alone, ours, theirs, strict=True):
-            assert torch.equal(b, c)
-            torch.testing.assert_close(a, b, rtol=0, atol=1e-5)
+        results += [torch.load(folder / f"rank{rank}") for rank in range(processes)]
+
+    # Both ranks have exactly the same weights and gradients, close to those of one process.
+    (
+        (single_gradients, single_weights),
+        (rank0_gradients, rank0_weights),
+        (rank1_gradients, rank1_weights),
+    ) = results
+    for name, value in rank0_weights.items():
+        assert torch.equal(value, rank1_weights[name]), name
+        torch.testing.assert_close(value, single_weights[name], rtol=0, atol=1e-5, msg=name)
+    # Each of the 4 steps also has a step of the discriminator's optimizer.
+    assert len(single_gradients) == len(rank0_gradients) == 2 * 4
+    for single_step, rank0_step, rank1_step in zip(
+        single_gradients, rank0_gradients, rank1_gradients, strict=True
+    ):
+        for single_gradient, rank0_gradient, rank1_gradient in zip(
+            single_step, rank0_step, rank1_step, strict=True
+        ):
+            assert torch.equal(rank0_gradient, rank1_gradient)
+            torch.testing.assert_close(single_gradient, rank0_gradient, rtol=0, atol=1e-5)
     logs = [log_of(tmp_path / name) for name in ("1", "2")]
     for alone, together in zip(*logs, strict=True):
         assert together["losses"] == pytest.approx(alone["losses"], abs=1e-4)
@@ -328,16 +359,20 @@ def test_two_processes_equal_one_with_the_same_images(
 
 
 @pytest.mark.integration
-def test_two_passes_equal_one_with_the_same_images(tiny_training: Tree, tmp_path: Path) -> None:
+def test_gradient_accumulation_matches_one_pass_over_the_same_images(
+    tiny_training: Tree, tmp_path: Path
+) -> None:
     logs = []
     steps = {"branch_steps": 2, "joint_steps": 1, "decoder_steps": 1}
     for passes in (1, 2):
         folder = tmp_path / str(passes)
         train(tiny_training, folder, gradient_accumulation=passes, batch_size=4 // passes, **steps)
         logs.append(log_of(folder))
-    first = [log[0]["losses"] for log in logs]
-    assert first[0]["reconstruction"] == pytest.approx(first[1]["reconstruction"], abs=1e-5)
-    assert first[0]["semantic"] == pytest.approx(first[1]["semantic"], abs=1e-5)
+    first_losses = [log[0]["losses"] for log in logs]
+    assert first_losses[0]["reconstruction"] == pytest.approx(
+        first_losses[1]["reconstruction"], abs=1e-5
+    )
+    assert first_losses[0]["semantic"] == pytest.approx(first_losses[1]["semantic"], abs=1e-5)
     # Only the energy loss depends on the passes, and its influence is small.
     norms = [[entry["gradient_norm"] for entry in log] for log in logs]
     assert norms[0] == pytest.approx(norms[1], rel=0.1)
@@ -351,7 +386,9 @@ def complete(tiny_training: Tree, tmp_path_factory: pytest.TempPathFactory) -> P
     return folder
 
 
-def test_a_complete_run_trains_no_more(tiny_training: Tree, tmp_path: Path, complete: Path) -> None:
+def test_a_complete_run_is_not_trained_again(
+    tiny_training: Tree, tmp_path: Path, complete: Path
+) -> None:
     before = weights(complete)
     log = log_of(complete)
     shutil.copytree(complete, tmp_path / "run")
@@ -412,7 +449,7 @@ def test_a_damaged_checkpoint_is_reported(
     assert "\n" not in str(caught.value)
 
 
-def test_each_name_is_averaged_over_its_own_count() -> None:
+def test_each_loss_is_averaged_over_the_steps_that_report_it() -> None:
     means = StepMeans()
     means.add({"reconstruction": torch.tensor(1.0)})
     means.add({"reconstruction": torch.tensor(2.0), "adversarial": torch.tensor(5.0)})
@@ -423,6 +460,7 @@ def test_each_name_is_averaged_over_its_own_count() -> None:
 
 def test_learning_rate_warms_up_and_falls_to_a_fiftieth() -> None:
     rates = [warm_cosine(1.0, 10, step, 1000) for step in range(1000)]
+    # The first of 10 warmup steps has a tenth of the rate.
     assert rates[0] == pytest.approx(0.1)
     assert max(rates) == pytest.approx(1, abs=1e-2)
     assert rates[9:] == sorted(rates[9:], reverse=True)

@@ -39,13 +39,15 @@ def scores(tmp_path: Path) -> str:
 @pytest.mark.parametrize(
     ("where", "weights"),
     [
-        ("faces > 0", [1, 3, 1, 1, 3]),  # one of the two rows of b is enough; null does not fit
+        ("faces > 0", [1, 3, 1, 1, 3]),  # One matching row of b is enough. Null does not match.
         ("text_area >= 0.2", [3, 1, 1, 3, 1]),
         ("faces > 0 AND text_area > 0.1 OR number = 4 -- a comment", [3, 1, 1, 1, 1]),
         ("sample_id LIKE 'it''s%'", [1, 1, 1, 1, 3]),
     ],
 )
-def test_images_that_fit_weigh_more(scores: str, where: str, weights: list[float]) -> None:
+def test_images_that_match_the_condition_get_the_factor_as_their_weight(
+    scores: str, where: str, weights: list[float]
+) -> None:
     assert (
         compute_weights(NAMES, [Oversample(table=scores, where=where, factor=3)]).tolist()
         == weights
@@ -55,12 +57,13 @@ def test_images_that_fit_weigh_more(scores: str, where: str, weights: list[float
 def test_factors_multiply(scores: str) -> None:
     faces = Oversample(table=scores, where="faces > 0", factor=4)
     text = Oversample(table=scores, where="number >= 5", factor=0.5)
+    # The second and the last image match both conditions, and get 4 * 0.5.
     assert compute_weights(NAMES, [faces, text]).tolist() == [1, 2, 1, 1, 2]
     assert compute_weights(NAMES, []).tolist() == [1] * 5
 
 
 @pytest.mark.parametrize("place", ["local", "s3"])
-def test_tables_of_a_workspace_and_patterns(
+def test_scores_are_read_from_a_workspace_table_or_a_glob_pattern(
     place: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     root = str(tmp_path) if place == "local" else request.getfixturevalue("s3") + "/deep"
@@ -76,13 +79,8 @@ def test_tables_of_a_workspace_and_patterns(
         "scores/photos/ocr/v-1/part-00009.parquet", SCORES.slice(0, 1), schema, "sample_id"
     )
     table = Oversample(table=storage.path("scores/photos/ocr"), where="true", factor=2)
-    assert compute_weights(NAMES, [table]).tolist() == [
-        2,
-        2,
-        1,
-        1,
-        1,
-    ]  # what its record lists, no more
+    # The record lists only the parts with a and b, but the patterns also match the part with d.
+    assert compute_weights(NAMES, [table]).tolist() == [2, 2, 1, 1, 1]
     for pattern in ("scores/*/ocr/v-?/part-*.parquet", "scores/photos/ocr/v-1/*.parquet"):
         files = Oversample(table=storage.path(pattern), where="true", factor=2)
         assert compute_weights(NAMES, [files]).tolist() == [2, 2, 1, 2, 1]
@@ -102,7 +100,9 @@ def test_tables_of_a_workspace_and_patterns(
         ({"table": "workspace/scores/none"}, "scores/none is not a complete table"),
     ],
 )
-def test_mistakes_are_one_line(scores: str, change: dict[str, Any], message: str) -> None:
+def test_mistakes_are_reported_in_one_line(
+    scores: str, change: dict[str, Any], message: str
+) -> None:
     entry: dict[str, Any] = {"table": scores, "where": "faces > 0", "factor": 2} | change
     with pytest.raises(ConfigError, match=message) as caught:
         compute_weights(NAMES, [Oversample(**entry)])
@@ -110,7 +110,7 @@ def test_mistakes_are_one_line(scores: str, change: dict[str, Any], message: str
     assert "oversample: " in str(caught.value)
 
 
-def test_a_condition_reads_no_other_files(scores: str, tmp_path: Path) -> None:
+def test_a_condition_cannot_read_other_files(scores: str, tmp_path: Path) -> None:
     outside = tmp_path.parent / "outside.csv"
     outside.write_text("x\n1\n")
     where = f"faces > (SELECT max(x) FROM read_csv('{outside}'))"
@@ -139,7 +139,10 @@ def test_oversampled_files_are_drawn_more_often(tmp_path: Path) -> None:
     names = [images.draw(rng).name for _ in range(3_000)]
     counts = np.array([names.count(f"{n}.png") for n in range(4)])
     expected = np.array([1, 1, 3, 1]) / 6 * 3_000
-    assert ((counts - expected) ** 2 / expected).sum() < 16.3  # 3 degrees of freedom: 1 in 1,000
+    # With 3 degrees of freedom, chi-square exceeds this limit by chance in 1 of 1,000 cases.
+    assert ((counts - expected) ** 2 / expected).sum() < 16.3
+
+    # The weights are kept when the first image is held out.
     training, _ = split(images, "0.png", 0.999, seed=0)
     assert training.weights.tolist() == [1, 3, 1]
 
@@ -148,39 +151,42 @@ GROUPS = np.array([0, 0, 0, 1, 4, 4, 4, 4, 7, 7], np.int32)
 
 
 @pytest.mark.parametrize("equal", [True, False])
-def test_grouped_draws_keep_to_the_weights(equal: bool) -> None:
+def test_drawing_by_groups_follows_the_weights(equal: bool) -> None:
     weights = np.ones(10) if equal else np.array([1, 2, 0, 5, 1, 1, 3, 1, 0, 2], np.float64)
-    draw = WeightedSampler(weights, GROUPS)
+    sampler = WeightedSampler(weights, GROUPS)
     rng = np.random.default_rng(0)
-    near = np.random.default_rng(1)
-    counts = np.bincount([draw.sample(rng, near) for _ in range(30_000)], minlength=10)
+    group_rng = np.random.default_rng(1)
+    counts = np.bincount([sampler.sample(rng, group_rng) for _ in range(30_000)], minlength=10)
     np.testing.assert_allclose(counts / 30_000, weights / weights.sum(), atol=0.015)
     assert not counts[weights == 0].any()
 
 
-def test_equal_states_stay_in_one_group() -> None:
-    draw = WeightedSampler(np.linspace(1, 2, 10), GROUPS)
-    seen = set()
+def test_the_same_group_seed_always_draws_from_the_same_group() -> None:
+    sampler = WeightedSampler(np.linspace(1, 2, 10), GROUPS)
+    seen_groups = set()
     for seed in range(40):
-        drawn = {
-            draw.sample(np.random.default_rng(turn), np.random.default_rng(seed))
-            for turn in range(60)
+        indices = {
+            sampler.sample(np.random.default_rng(index_seed), np.random.default_rng(seed))
+            for index_seed in range(60)
         }
-        (group,) = {int(GROUPS[index]) for index in drawn}
-        assert drawn == set(np.flatnonzero(group == GROUPS).tolist())
-        seen.add(group)
-    assert seen == {0, 1, 4, 7}
+        (group,) = {int(GROUPS[index]) for index in indices}
+        assert indices == set(np.flatnonzero(group == GROUPS).tolist())
+        seen_groups.add(group)
+    assert seen_groups == {0, 1, 4, 7}
 
 
 @pytest.mark.parametrize("weights", [np.ones(50), np.linspace(1, 2, 50)])
-def test_one_group_is_drawn_from_as_without_groups(weights: np.ndarray) -> None:
-    draw = WeightedSampler(weights, np.zeros(50, np.int32))
-    one = np.random.default_rng(3)
-    other = np.random.default_rng(3)
-    near = np.random.default_rng(9)
-    assert [draw.sample(one, near) for _ in range(99)] == [draw.sample(other) for _ in range(99)]
+def test_a_single_group_gives_the_same_draws_as_no_groups(weights: np.ndarray) -> None:
+    sampler = WeightedSampler(weights, np.zeros(50, np.int32))
+    grouped_rng = np.random.default_rng(3)
+    ungrouped_rng = np.random.default_rng(3)
+    group_rng = np.random.default_rng(9)
+    assert [sampler.sample(grouped_rng, group_rng) for _ in range(99)] == [
+        sampler.sample(ungrouped_rng) for _ in range(99)
+    ]
+    # Equal weights also give the same draws as uniform integers.
     if np.ptp(weights) == 0:
-        again = np.random.default_rng(3)
-        drawn = [draw.sample(np.random.default_rng(seed)) for seed in range(9)]
+        fresh_rng = np.random.default_rng(3)
+        drawn = [sampler.sample(np.random.default_rng(seed)) for seed in range(9)]
         assert drawn == [int(np.random.default_rng(seed).integers(50)) for seed in range(9)]
-        assert draw.sample(again) == int(np.random.default_rng(3).integers(50))
+        assert sampler.sample(fresh_rng) == int(np.random.default_rng(3).integers(50))

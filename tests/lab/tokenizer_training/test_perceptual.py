@@ -68,8 +68,8 @@ def resnet(tmp_path_factory: pytest.TempPathFactory) -> PerceptualDistance:
 
 @pytest.fixture(params=["efficientnet", "resnet", "vgg"])
 def distance(request: pytest.FixtureRequest) -> PerceptualDistance:
-    found: PerceptualDistance = request.getfixturevalue(request.param)
-    return found
+    network: PerceptualDistance = request.getfixturevalue(request.param)
+    return network
 
 
 @pytest.fixture(scope="module")
@@ -77,22 +77,23 @@ def crops(sample_images: list[NamedImage]) -> list[Pixels]:
     return [photo.rgb[80:176, 100:228] for photo in sample_images[:3]]
 
 
-def test_zero_for_equal_images_symmetric_and_of_each_image(
+def test_the_distance_is_zero_for_equal_images_symmetric_and_computed_per_image(
     distance: PerceptualDistance, crops: list[Pixels]
 ) -> None:
     pixels = to_unit(crops)
     assert distance(pixels, pixels).flatten().tolist() == [0, 0, 0]
-    other = pixels.flip(0)
-    forward = distance(pixels, other).flatten()
-    backward = distance(other, pixels).flatten()
+    # Reversing the batch makes the first and the last pair the same two images.
+    reversed_pixels = pixels.flip(0)
+    forward = distance(pixels, reversed_pixels).flatten()
+    backward = distance(reversed_pixels, pixels).flatten()
     assert forward.shape == (3,)
     assert forward.dtype == torch.float32
     assert float(forward[0]) > 0.01
     torch.testing.assert_close(forward, backward)
     torch.testing.assert_close(forward[0], forward[2])
-    torch.testing.assert_close(forward[:1], distance(pixels[:1], other[:1]).flatten())
-    contiguous = distance(pixels.contiguous(), other.contiguous()).flatten()
-    torch.testing.assert_close(contiguous, forward)
+    torch.testing.assert_close(forward[:1], distance(pixels[:1], reversed_pixels[:1]).flatten())
+    contiguous_distances = distance(pixels.contiguous(), reversed_pixels.contiguous()).flatten()
+    torch.testing.assert_close(contiguous_distances, forward)
 
 
 def noisy(rgb: Pixels, amount: int) -> Pixels:
@@ -117,15 +118,15 @@ def warped(rgb: Pixels, amount: int) -> Pixels:
 
 
 @pytest.mark.parametrize("worsen", [noisy, blurred, squeezed, warped])
-def test_the_worse_a_photograph_the_further(
+def test_the_distance_grows_with_the_distortion(
     efficientnet: PerceptualDistance, crops: list[Pixels], worsen: Callable[[Pixels, int], Pixels]
 ) -> None:
     pixels = to_unit(crops)
-    last = torch.zeros(3)
+    previous_distances = torch.zeros(3)
     for amount in (2, 4, 8, 15):
-        found = efficientnet(to_unit([worsen(crop, amount) for crop in crops]), pixels)
-        assert (found > last).all(), amount
-        last = found
+        distances = efficientnet(to_unit([worsen(crop, amount) for crop in crops]), pixels)
+        assert (distances > previous_distances).all(), amount
+        previous_distances = distances
 
 
 def test_gradients_reach_the_image_and_not_the_network(
@@ -133,24 +134,30 @@ def test_gradients_reach_the_image_and_not_the_network(
 ) -> None:
     pixels = to_unit(crops[:1])
     for start in (pixels + 0.1, torch.zeros_like(pixels), torch.full_like(pixels, -1.0)):
-        drawn = start.clone().requires_grad_()
-        distance(drawn, pixels).sum().backward()
-        assert drawn.grad is not None
-        assert drawn.grad.isfinite().all()
-        assert float(drawn.grad.abs().sum()) > 0
+        reconstruction = start.clone().requires_grad_()
+        distance(reconstruction, pixels).sum().backward()
+        assert reconstruction.grad is not None
+        assert reconstruction.grad.isfinite().all()
+        assert float(reconstruction.grad.abs().sum()) > 0
     assert all(p.grad is None and not p.requires_grad for p in distance.parameters())
-    equal = pixels.clone().requires_grad_()
-    distance(equal, pixels).sum().backward()
-    assert equal.grad is not None
-    assert float(equal.grad.abs().max()) == 0
+
+    # An image that equals its target has no gradient.
+    exact_copy = pixels.clone().requires_grad_()
+    distance(exact_copy, pixels).sum().backward()
+    assert exact_copy.grad is not None
+    assert float(exact_copy.grad.abs().max()) == 0
 
 
-def test_autocast_changes_little(distance: PerceptualDistance, crops: list[Pixels]) -> None:
+def test_bfloat16_autocast_changes_the_distance_by_at_most_5_percent(
+    distance: PerceptualDistance, crops: list[Pixels]
+) -> None:
     pixels = to_unit(crops[:1])
-    drawn = to_unit([noisy(crops[0], 15)])
+    noisy_pixels = to_unit([noisy(crops[0], 15)])
     with torch.autocast("cpu", dtype=torch.bfloat16):
-        rough = distance(drawn, pixels)
-    torch.testing.assert_close(rough.float(), distance(drawn, pixels), rtol=0.05, atol=0)
+        bfloat16_distance = distance(noisy_pixels, pixels)
+    torch.testing.assert_close(
+        bfloat16_distance.float(), distance(noisy_pixels, pixels), rtol=0.05, atol=0
+    )
 
 
 def lpips(network: nn.Module, a: Tensor, b: Tensor) -> list[float]:
@@ -180,12 +187,18 @@ def lpips(network: nn.Module, a: Tensor, b: Tensor) -> list[float]:
     return distances
 
 
-def test_vgg16_is_lpips(vgg: PerceptualDistance, crops: list[Pixels]) -> None:
-    a = [crop[:48, :64] for crop in crops[:2]]
-    b = [noisy(crop, 20) for crop in a]
-    bytes_a, bytes_b = (torch.from_numpy(np.stack(x)).permute(0, 3, 1, 2) for x in (a, b))
-    expected = lpips(vgg, bytes_a, bytes_b)
-    assert vgg(to_unit(a), to_unit(b)).flatten().tolist() == pytest.approx(expected, rel=1e-4)
+def test_the_vgg16_distance_matches_the_lpips_formula(
+    vgg: PerceptualDistance, crops: list[Pixels]
+) -> None:
+    clean_crops = [crop[:48, :64] for crop in crops[:2]]
+    noisy_crops = [noisy(crop, 20) for crop in clean_crops]
+    clean_bytes, noisy_bytes = (
+        torch.from_numpy(np.stack(x)).permute(0, 3, 1, 2) for x in (clean_crops, noisy_crops)
+    )
+    expected = lpips(vgg, clean_bytes, noisy_bytes)
+    assert vgg(to_unit(clean_crops), to_unit(noisy_crops)).flatten().tolist() == pytest.approx(
+        expected, rel=1e-4
+    )
 
 
 @pytest.mark.parametrize(
@@ -203,7 +216,7 @@ def test_invalid_settings_are_rejected(section: dict[str, object], message: str)
         build(PerceptualSettings, section, "learning.perceptual")
 
 
-def test_other_networks_are_rejected(tmp_path: Path) -> None:
+def test_missing_weights_and_weights_of_another_network_are_rejected(tmp_path: Path) -> None:
     save_file({"weight": torch.zeros(2)}, tmp_path / "other.safetensors")
     networks: tuple[Literal["efficientnet_lite0", "resnet50"], ...]
     networks = ("efficientnet_lite0", "resnet50")

@@ -21,24 +21,27 @@ def odd(sample_images: list[NamedImage]) -> list[NamedImage]:
 
 
 @pytest.mark.integration
-def test_the_first_column_shows_the_photographs(
+def test_the_grid_contains_the_original_image_exactly_once(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
-    write_sample_grid(tokenizer, odd, 256, tmp_path / "grid")  # a PNG whatever the name
+    # The file is a PNG even without the suffix.
+    write_sample_grid(tokenizer, odd, 256, tmp_path / "grid")
     with Image.open(tmp_path / "grid") as image:
         assert image.format == "PNG"
         sheet = np.asarray(image)
+    # A row has 6 tiles of 320 pixels, with gaps of 8 pixels.
     assert max(sheet.shape[:2]) < 6 * 330
     square = resize_to_schedule(odd[0], 256)[1]
-    blocks = np.lib.stride_tricks.sliding_window_view(sheet[:, :, 0], (1, 256))[:, :, 0]
-    found = np.argwhere((blocks == square[0, :, 0]).all(axis=2))
-    assert len(found) == 1
-    top, left = found[0]
+    # Search the grid for the first pixel row of the square image.
+    windows = np.lib.stride_tricks.sliding_window_view(sheet[:, :, 0], (1, 256))[:, :, 0]
+    matches = np.argwhere((windows == square[0, :, 0]).all(axis=2))
+    assert len(matches) == 1
+    top, left = matches[0]
     assert (sheet[top : top + 256, left : left + 256] == square).all()
 
 
 @pytest.mark.integration
-def test_same_bytes_and_a_single_pass(
+def test_a_grid_from_an_iterator_has_reproducible_bytes(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
     for name in ("one.png", "two.png"):
@@ -47,17 +50,18 @@ def test_same_bytes_and_a_single_pass(
 
 
 @pytest.mark.integration
-def test_large_levels_are_bounded(
+def test_images_that_are_larger_than_a_tile_are_downscaled(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
     write_sample_grid(tokenizer, odd[1:2], 512, tmp_path / "grid.png")
     height, width = nearest_row(*odd[1].rgb.shape[:2]).image_size(512)
     assert height > 512
     with Image.open(tmp_path / "grid.png") as image:
+        # The only row has 6 tiles of 512 pixels, with labels and gaps.
         assert 512 < image.height < 600
         assert image.width > 6 * 512 * width // height
 
 
-def test_no_photographs_are_a_mistake(tokenizer: Tokenizer, tmp_path: Path) -> None:
+def test_a_grid_without_images_is_an_error(tokenizer: Tokenizer, tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="needs one image"):
         write_sample_grid(tokenizer, [], 256, tmp_path / "grid.png")

@@ -57,9 +57,9 @@ def moved(stages: StageLosses, losses: dict[str, Tensor], *names: str) -> set[st
 def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
     stages: StageLosses, images: ImageDataset, stage: str
 ) -> None:
-    """So processes and passes together take the step of one large batch."""
-    for before in STAGES[: STAGES.index(stage) + 1]:
-        prepare(stages, before, images, lambda line: None)
+    """Therefore, several processes and passes take the same step as one large batch."""
+    for earlier_stage in STAGES[: STAGES.index(stage) + 1]:
+        prepare(stages, earlier_stage, images, lambda line: None)
     stages.parameter_groups(stage)
     gradients = []
     for size, parts in ((4, 1), (2, 2)):
@@ -68,7 +68,8 @@ def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
         for part in range(parts):
             draws = StepDraws(stages.learning, stage, 5)
             losses = stages.losses(stage, draws.batch(images, part, dropout=True))
-            losses.pop("energy", None)  # of a pass's own features
+            # The energy loss depends on the features of the whole pass, so it is left out.
+            losses.pop("energy", None)
             (torch.stack(list(losses.values())).sum() / parts).backward()
         parameters = stages.tokenizer.named_parameters()
         gradients.append({name: p.grad for name, p in parameters if p.grad is not None})
@@ -77,7 +78,9 @@ def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
         torch.testing.assert_close(gradient, gradients[1][name], rtol=1e-4, atol=1e-6, msg=name)
 
 
-def test_the_branches_learn_apart(stages: StageLosses, images: ImageDataset) -> None:
+def test_each_loss_of_the_first_stage_trains_only_its_own_networks(
+    stages: StageLosses, images: ImageDataset
+) -> None:
     prepare(stages, "branches", images, lambda line: None)
     stages.parameter_groups("branches")
     losses = stages.losses("branches", batch(stages, images, "branches"))
@@ -86,47 +89,51 @@ def test_the_branches_learn_apart(stages: StageLosses, images: ImageDataset) -> 
     assert moved(stages, losses, "energy") == {"semantic_encoder", "pixel_encoder"}
 
 
-def test_the_energys_gradient_is_that_of_its_value(stages: StageLosses) -> None:
+def test_the_energy_loss_and_its_gradient_match_the_plain_formula(stages: StageLosses) -> None:
     features = torch.randn(2, 3, 4, 4, requires_grad=True)
     energy = stages._energy_loss(features)
-    plain = (features.square().mean() - 1).square()
-    assert energy.item() == pytest.approx(plain.item())
-    (ours,) = torch.autograd.grad(energy, features)
-    (theirs,) = torch.autograd.grad(plain, features)
-    torch.testing.assert_close(ours, theirs)
+    expected = (features.square().mean() - 1).square()
+    assert energy.item() == pytest.approx(expected.item())
+    (gradient,) = torch.autograd.grad(energy, features)
+    (expected_gradient,) = torch.autograd.grad(expected, features)
+    torch.testing.assert_close(gradient, expected_gradient)
 
 
 def test_the_teacher_is_standardised_over_all_its_images(
     stages: StageLosses, images: ImageDataset
 ) -> None:
     prepare(stages, "branches", images, lambda line: None)
+    # The statistics come from the images of `_TEACHER_STEPS` = 16 steps.
     draws = [StepDraws(stages.learning, "branches-256", step) for step in range(16)]
-    taught = [stages.teacher(draw.batch(images, 0, level=256).pixels) for draw in draws]
-    rows = torch.cat([t.permute(0, 2, 3, 1).flatten(0, 2) for t in taught])
+    teacher_features = [stages.teacher(draw.batch(images, 0, level=256).pixels) for draw in draws]
+    rows = torch.cat([t.permute(0, 2, 3, 1).flatten(0, 2) for t in teacher_features])
     torch.testing.assert_close(stages.tokenizer.teacher_mean, rows.mean(0))
     deviation = rows.std(0).clamp_min(1e-3)
     torch.testing.assert_close(stages.tokenizer.teacher_deviation, deviation)
 
 
-def test_the_joint_stage_moves_everything_and_counts_codes(
+def test_the_joint_stage_trains_all_networks_and_counts_codes(
     stages: StageLosses, images: ImageDataset
 ) -> None:
     prepare(stages, "joint", images, lambda line: None)
     stages.parameter_groups("joint")
-    drawn = batch(stages, images, "joint")
-    losses = stages.losses("joint", drawn)
+    joint_batch = batch(stages, images, "joint")
+    losses = stages.losses("joint", joint_batch)
     assert moved(stages, losses, *losses) == {*BRANCHES, "quantizer"}
-    cells = [height * width for height, width in drawn.grids]
+    cells = [height * width for height, width in joint_batch.grids]
+    # A batch has 2 images.
     assert stages.counts[: len(cells)].sum(1).tolist() == [2 * n for n in cells]
     assert torch.equal(stages.used, stages.counts.sum(0) > 0)
+
+    # A restart replaces the unused codes and resets the usage.
     messages: list[str] = []
-    dead = int((~stages.used).sum())
-    stages.restart_codes(drawn, messages.append)
-    assert messages == [f"  restarted {dead} of 64 codes"]
+    num_unused = int((~stages.used).sum())
+    stages.restart_codes(joint_batch, messages.append)
+    assert messages == [f"  restarted {num_unused} of 64 codes"]
     assert not stages.used.any()
 
 
-def test_the_decoders_learn_alone_on_the_codes_of_extraction(
+def test_the_last_stage_doubles_the_decoder_blocks_and_trains_only_the_decoders(
     stages: StageLosses, images: ImageDataset
 ) -> None:
     prepare(stages, "joint", images, lambda line: None)
@@ -136,11 +143,12 @@ def test_the_decoders_learn_alone_on_the_codes_of_extraction(
     prepare(stages, "decoders", images, lambda line: None)
     assert stages.tokenizer.settings.decoder_blocks == tuple(2 * n for n in blocks)
     after = stages.tokenizer.decode(stages.tokenizer.encode(pixels))
+    # The added blocks do not change the output at first.
     torch.testing.assert_close(before, after)
     groups = stages.parameter_groups("decoders")
-    free = {id(parameter) for group in groups for parameter in group["params"]}
-    named = stages.tokenizer.named_parameters()
-    assert {name.partition(".")[0] for name, p in named if id(p) in free} == {
+    trainable_ids = {id(parameter) for group in groups for parameter in group["params"]}
+    named_parameters = stages.tokenizer.named_parameters()
+    assert {name.partition(".")[0] for name, p in named_parameters if id(p) in trainable_ids} == {
         "pixel_decoder",
         "semantic_decoder",
     }
@@ -163,12 +171,14 @@ def test_perceptual_and_adversarial_losses_join_the_last_two_stages(
     prepare(stages, stage, images, lambda line: None)
     stages.parameter_groups(stage)
     start = 2 if stage == "joint" else 1  # decoder steps come after the one joint step
-    early = stages.losses(stage, batch(stages, images, stage, start - 1))
-    assert "adversarial" not in early
+    losses_before_start = stages.losses(stage, batch(stages, images, stage, start - 1))
+    assert "adversarial" not in losses_before_start
     losses = stages.losses(stage, batch(stages, images, stage, start))
     for name in ("adversarial", "perceptual"):
         assert "pixel_decoder" in moved(stages, losses, name)
     assert not losses["discriminator"].requires_grad
+
+    # The discriminator learns once from the images that it has scored.
     critic = stages.adversarial
     assert critic is not None
     weights = [parameters_to_vector(critic.discriminator.parameters()).detach()]
@@ -176,42 +186,47 @@ def test_perceptual_and_adversarial_losses_join_the_last_two_stages(
         critic.step()
         weights.append(parameters_to_vector(critic.discriminator.parameters()).detach())
     assert not torch.equal(weights[0], weights[1])
-    assert torch.equal(weights[1], weights[2])  # nothing was judged between
+    # It has scored no images between its two steps.
+    assert torch.equal(weights[1], weights[2])
 
 
-def test_a_state_gives_everything_back(stages: StageLosses, images: ImageDataset) -> None:
+def test_loading_a_state_restores_the_weights_and_the_used_codes(
+    stages: StageLosses, images: ImageDataset
+) -> None:
     prepare(stages, "joint", images, lambda line: None)
     stages.losses("joint", batch(stages, images, "joint"))
     prepare(stages, "decoders", images, lambda line: None)
     torch.manual_seed(1)
-    fresh = Tokenizer(dataclasses.replace(stages.tokenizer.settings, decoder_blocks=(1, 1, 1)))
-    again = StageLosses(fresh, stages.learning, stages.teacher, stages.ranks)
-    again.load_state_dict("decoders", stages.state_dict())
+    new_tokenizer = Tokenizer(
+        dataclasses.replace(stages.tokenizer.settings, decoder_blocks=(1, 1, 1))
+    )
+    restored = StageLosses(new_tokenizer, stages.learning, stages.teacher, stages.ranks)
+    restored.load_state_dict("decoders", stages.state_dict())
     for name, value in stages.tokenizer.state_dict().items():
-        assert torch.equal(again.tokenizer.state_dict()[name], value), name
-    assert torch.equal(again.used, stages.used)
+        assert torch.equal(restored.tokenizer.state_dict()[name], value), name
+    assert torch.equal(restored.used, stages.used)
 
 
 Tree = dict[str, Any]
 
 
 @pytest.mark.integration
-def test_threads_decode_the_images_of_the_first_codebooks(
+def test_preparing_stages_with_prefetch_threads_gives_the_same_weights(
     tiny_training: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     images = open_images([Path(path) for path in tiny_training["images"]], short_side=256)
     tree = tiny_training["learning"] | {"gradient_accumulation": 2}
-    threads: list[str] = []
+    thread_names: list[str] = []
     original = StepDraws.batch
 
     def noted(self: StepDraws, *args: Any, **kwargs: Any) -> Batch:
-        threads.append(threading.current_thread().name)
+        thread_names.append(threading.current_thread().name)
         return original(self, *args, **kwargs)
 
     monkeypatch.setattr(StepDraws, "batch", noted)
-    found = []
+    weights = []
     for read_ahead in (0, 2):
-        threads.clear()
+        thread_names.clear()
         torch.manual_seed(0)
         tokenizer = Tokenizer(build(TokenizerSettings, tiny_training["tokenizer"]))
         teacher = load_teacher(tiny_training["teacher"])
@@ -219,7 +234,8 @@ def test_threads_decode_the_images_of_the_first_codebooks(
         stages = StageLosses(tokenizer, build(Learning, tree), teacher, ranks)
         for stage in ("branches", "joint"):
             prepare(stages, stage, images, lambda line: None, read_ahead)
-        found.append(stages.tokenizer.state_dict())
-        assert len(threads) == 2 * (16 + 2)
-        assert all(name.startswith("prefetch") == bool(read_ahead) for name in threads)
-    assert all(torch.equal(found[0][name], found[1][name]) for name in found[0])
+        weights.append(stages.tokenizer.state_dict())
+        # There are 2 passes in each of 16 steps for the teacher and 2 steps for the codebooks.
+        assert len(thread_names) == 2 * (16 + 2)
+        assert all(name.startswith("prefetch") == bool(read_ahead) for name in thread_names)
+    assert all(torch.equal(weights[0][name], weights[1][name]) for name in weights[0])

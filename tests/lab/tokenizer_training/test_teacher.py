@@ -12,15 +12,20 @@ from nextscale.lab.tokenizer_training.teacher import (
 )
 
 
-def test_efficientnet_round_trip_and_widen(tmp_path: Path) -> None:
+def test_efficientnet_loads_half_precision_weights_and_ignores_extra_tensors(
+    tmp_path: Path,
+) -> None:
     torch.manual_seed(0)
     teacher = EfficientNetTeacher()
     path = tmp_path / "teacher.safetensors"
-    more = {"head.weight": torch.zeros(2)}
-    save_file({name: value.half() for name, value in teacher.state_dict().items()} | more, path)
+    extra_tensors = {"head.weight": torch.zeros(2)}
+    save_file(
+        {name: value.half() for name, value in teacher.state_dict().items()} | extra_tensors, path
+    )
     loaded = load_teacher(path)
     pixels = torch.randn(1, 3, 64, 96)
     torch.testing.assert_close(loaded(pixels), teacher(pixels), atol=1e-2, rtol=1e-2)
+    # There is one feature vector for each 16 x 16 pixels.
     assert loaded(pixels).shape == (1, loaded.dim, 4, 6)
     assert loaded.dim == 112
 
@@ -36,10 +41,12 @@ def test_siglip2_gives_its_second_to_last_hidden_state(tmp_path: Path) -> None:
     assert isinstance(teacher, Siglip2Teacher)
     assert teacher.dim == 24
     pixels = torch.rand(1, 3, 16, 48, requires_grad=True)
-    taught = teacher(pixels)
-    assert not taught.requires_grad
+    features = teacher(pixels)
+    assert not features.requires_grad
     assert not teacher.training
     assert not any(parameter.requires_grad for parameter in teacher.parameters())
+
+    # The reference passes the image to the network as three patches of 16 x 16 pixels.
     patches = torch.stack([p.permute(1, 2, 0).flatten() for p in pixels[0].split(16, dim=2)])
     with torch.no_grad():
         states = network(
@@ -48,7 +55,7 @@ def test_siglip2_gives_its_second_to_last_hidden_state(tmp_path: Path) -> None:
             spatial_shapes=torch.tensor([[1, 3]]),
             output_hidden_states=True,
         ).hidden_states
-    torch.testing.assert_close(taught, states[-2].mT.reshape(1, 24, 1, 3))
+    torch.testing.assert_close(features, states[-2].mT.reshape(1, 24, 1, 3))
 
 
 @pytest.mark.parametrize(

@@ -36,28 +36,34 @@ def recipe(tree: Tree, folder: Path, **changes: Any) -> TrainTokenizer:
 
 
 @pytest.mark.nightly
-def test_the_seed_determines_the_weights(tiny_training: Tree, tmp_path: Path) -> None:
+def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
+    tiny_training: Tree, tmp_path: Path
+) -> None:
     log: list[str] = []
     outputs = []
-    short = {"branch_steps": 2, "joint_steps": 3, "decoder_steps": 1}
-    watched: Tree = {"held_out": "chelsea*", "held_out_share": 0.99}
-    watched |= {"sample_every": 2, "evaluate_every": 3, "frechet": "teacher"}
-    for name, options in (("unwatched", {}), ("watched", watched)):  # watching changes nothing
+    step_counts = {"branch_steps": 2, "joint_steps": 3, "decoder_steps": 1}
+    monitoring: Tree = {"held_out": "chelsea*", "held_out_share": 0.99}
+    monitoring |= {"sample_every": 2, "evaluate_every": 3, "frechet": "teacher"}
+    for name, options in (("unwatched", {}), ("watched", monitoring)):
         options = {"held_out": "chelsea*", "held_out_share": 0.99} | options
-        settings = recipe(tiny_training, tmp_path / name, learning=short, **options)
+        settings = recipe(tiny_training, tmp_path / name, learning=step_counts, **options)
         qualities = train_tokenizer(settings, log.append)
         outputs.append(load_file(settings.output))
     assert all(torch.equal(outputs[0][name], outputs[1][name]) for name in outputs[0])
     assert [quality.level for quality in qualities] == [256, 512]
+
+    # The record describes the data, the quality and the recipe.
     record = json.loads(Path(settings.output).with_suffix(".training.json").read_text())
     assert record["held_out"] == ["chelsea.png"]
     assert record["trained_on"] == ["coffee.png", "rocket.jpg"]
     assert record["quality"][0]["psnr_db"] == qualities[0].psnr_db
+    # Level 256 has 12 scales.
     assert len(record["quality"][0]["psnr_by_scale_db"]) == 12
     assert record["quality"][0]["frechet_features"] == "efficientnet_lite0"
     assert record["recipe"]["tokenizer"]["num_codes"] == 64
     assert any("restarted" in line for line in log)
 
+    # The log contains every step and the evaluation.
     lines = [json.loads(line) for line in (settings.folder / "log.jsonl").read_text().splitlines()]
     steps = [line for line in lines if "losses" in line]
     assert [(line["stage"], line["step"]) for line in steps] == [
@@ -68,12 +74,13 @@ def test_the_seed_determines_the_weights(tiny_training: Tree, tmp_path: Path) ->
     assert set(steps[2]["losses"]) == {"reconstruction", "semantic", "codebook", "commit"}
     assert "usage" not in steps[0]
     for line in steps[2:]:
-        for used, perplexity in zip(line["usage"], line["perplexity"], strict=True):
-            assert (used is None) == (perplexity is None)
-            assert used is None or 1 <= perplexity <= 64 * used + 0.01
-    measured = [line for line in lines if "quality" in line]
-    assert [(line["stage"], line["step"]) for line in measured] == [("joint", 3)] * 2
-    assert [line["quality"]["level"] for line in measured] == [256, 512]
+        for usage, perplexity in zip(line["usage"], line["perplexity"], strict=True):
+            assert (usage is None) == (perplexity is None)
+            # Perplexity cannot exceed the number of used codes, of which there are up to 64.
+            assert usage is None or 1 <= perplexity <= 64 * usage + 0.01
+    evaluations = [line for line in lines if "quality" in line]
+    assert [(line["stage"], line["step"]) for line in evaluations] == [("joint", 3)] * 2
+    assert [line["quality"]["level"] for line in evaluations] == [256, 512]
     assert [path.stem for path in (settings.folder / "samples").iterdir()] == ["joint-0000002"]
 
 
@@ -85,15 +92,15 @@ def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
     tokenizer = {"semantic_encoder": "siglip2", "siglip2": sizes | {"num_patches": 16}}
     tokenizer |= {"teacher_dim": 16}
     published = siglip2.read(siglip2_folder)[1].state_dict()
-    moved = []
-    stored = []
+    largest_changes = []
+    weights_by_run = []
     for scale, checkpointing in ((1e-9, False), (0.1, False), (0.1, True)):
         learning = {"branch_steps": 2, "joint_steps": 2, "decoder_steps": 2, "warmup_steps": 0}
         learning |= {"semantic_learning_rate_scale": scale, "bfloat16": True}
         learning |= {"gradient_checkpointing": checkpointing}
         settings = recipe(
             tiny_training,
-            tmp_path / str(len(stored)),
+            tmp_path / str(len(weights_by_run)),
             teacher=str(siglip2_folder),
             tokenizer=tokenizer,
             learning=learning,
@@ -101,12 +108,16 @@ def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
         train_tokenizer(settings, lambda line: None)
         [newest] = (settings.folder / "checkpoints").iterdir()
         weights = torch.load(newest / "networks.pt", weights_only=True)["networks"]["tokenizer"]
-        stored.append(weights)
+        weights_by_run.append(weights)
         encoder = {name: weights[f"semantic_encoder.0.{name}"] for name in published}
-        moved.append(max(float((encoder[n] - published[n]).abs().max()) for n in published))
-    assert moved[0] < 1e-9 < 1e-5 < moved[1]
-    for name, value in stored[1].items():
-        torch.testing.assert_close(value, stored[2][name], msg=name)
+        largest_changes.append(
+            max(float((encoder[n] - published[n]).abs().max()) for n in published)
+        )
+    # The encoder keeps its published weights with a tiny learning rate, and otherwise learns.
+    assert largest_changes[0] < 1e-9 < 1e-5 < largest_changes[1]
+    # Gradient checkpointing does not change the result.
+    for name, value in weights_by_run[1].items():
+        torch.testing.assert_close(value, weights_by_run[2][name], msg=name)
     assert checkpoint.load(settings.output).settings.siglip2 is not None
 
 
@@ -114,19 +125,20 @@ def test_siglip2_of_another_size_is_rejected(
     tiny_training: Tree, siglip2_folder: Path, tmp_path: Path
 ) -> None:
     tokenizer = {"semantic_encoder": "siglip2", "siglip2": {"hidden_size": 32}, "teacher_dim": 16}
-    wrong = recipe(tiny_training, tmp_path, teacher=str(siglip2_folder), tokenizer=tokenizer)
+    settings = recipe(tiny_training, tmp_path, teacher=str(siglip2_folder), tokenizer=tokenizer)
     with pytest.raises(ConfigError, match=r"siglip2.hidden_size is 32, but SigLIP2 .* has 16"):
-        train_tokenizer(wrong, lambda line: None)
+        train_tokenizer(settings, lambda line: None)
 
 
 def test_the_small_recipe_has_the_settings_of_the_bundled_tokenizer() -> None:
     settings = load(TrainTokenizer, RECIPES / "train_tokenizer.yaml").tokenizer
-    one, two, three = settings.decoder_blocks
-    doubled = dataclasses.replace(settings, decoder_blocks=(2 * one, 2 * two, 2 * three))
+    # The last stage of the training doubles the blocks of the decoder.
+    first, second, third = settings.decoder_blocks
+    doubled = dataclasses.replace(settings, decoder_blocks=(2 * first, 2 * second, 2 * third))
     assert doubled == checkpoint.read_settings()
 
 
-def test_the_full_recipe_has_the_size_of_the_paper() -> None:
+def test_the_full_recipe_enables_all_levels_and_losses() -> None:
     full = load(TrainTokenizer, RECIPES / "train_tokenizer_full.yaml")
     learning = full.learning
     assert full.teacher == "google/siglip2-so400m-patch16-naflex"
@@ -203,9 +215,9 @@ def test_the_output_must_not_be_among_the_images(tiny_training: Tree, tmp_path: 
         (photos / path.name).symlink_to(path)
     (tmp_path / "link").symlink_to(photos)
     for output in (photos / "t.safetensors", tmp_path / "link/deep/t.safetensors"):
-        inside = recipe(tiny_training, tmp_path, images=[str(photos)], output=str(output))
+        settings = recipe(tiny_training, tmp_path, images=[str(photos)], output=str(output))
         with pytest.raises(ConfigError, match=r"is in .*photos.*another folder"):
-            train_tokenizer(inside, lambda line: None)
+            train_tokenizer(settings, lambda line: None)
     assert len(list(photos.iterdir())) == 3
 
 
@@ -239,16 +251,17 @@ def test_max_evaluation_images_limits_the_held_out_images(
     monkeypatch.setattr(
         DecodedImages, "rgb", lambda self, n: decoded.append(n) or original(self, n)
     )
-    chosen = []
+    names_by_run = []
     for seed in (0, 0, 1):
         plan = recipe(tiny_training, tmp_path, learning={"seed": seed}, **settings)
         ranks = Ranks(0, 1, torch.device("cpu"))
-        trained_on, measured = training._open_datasets(plan, ranks, lambda line: None)
-        assert len(measured) == 7
-        assert not set(measured.names) & set(trained_on.names)
-        chosen.append(list(measured.names))
-    assert chosen[0] == chosen[1] != chosen[2]
-    assert len(decoded) == 3  # the first one each time, to check that an image can be decoded
+        trained_on, held_out = training._open_datasets(plan, ranks, lambda line: None)
+        assert len(held_out) == 7
+        assert not set(held_out.names) & set(trained_on.names)
+        names_by_run.append(list(held_out.names))
+    assert names_by_run[0] == names_by_run[1] != names_by_run[2]
+    # Each of the three calls decodes one image, to check that decoding works.
+    assert len(decoded) == 3
 
 
 def test_every_rank_reports_images_that_cannot_be_decoded(
@@ -270,19 +283,21 @@ def test_every_rank_reports_images_that_cannot_be_decoded(
 def test_frozen_networks_are_identified_by_their_weights_not_their_paths(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
-    short: Tree = {"branch_steps": 1, "joint_steps": 1, "decoder_steps": 1}
+    step_counts: Tree = {"branch_steps": 1, "joint_steps": 1, "decoder_steps": 1}
     paths = [tmp_path / name for name in ("a.safetensors", "b.safetensors")]
     for path in paths:
         shutil.copy(tiny_training["teacher"], path)
 
     def train(teacher: Path, perceptual: Path) -> None:
         network = {"network": "efficientnet_lite0", "weights": str(perceptual), "weight": 0.1}
-        learning = short | {"perceptual": network}
+        learning = step_counts | {"perceptual": network}
         changed = recipe(tiny_training, tmp_path, teacher=str(teacher), learning=learning)
         train_tokenizer(changed, lambda line: None)
 
     train(paths[0], paths[0])
     train(paths[1], paths[1])  # the same weights at another path
+
+    # Other weights at the first path stop the run from resuming.
     stored = load_file(paths[0])
     save_file(stored | {"stem.bias": stored["stem.bias"] + 1}, paths[0])
     with pytest.raises(
@@ -305,8 +320,10 @@ def test_the_identity_depends_on_the_images_per_step_at_every_level(
         return recipe(tiny_training, tmp_path, learning=learning).identity(images)
 
     assert identity(2, 4, 0.0) == identity(1, 8, 0.0)
-    assert identity(2, 4, 0.1) != identity(1, 8, 0.1)  # 2 images per step at level 1024, and 1
-    assert identity(2, 2, 0.0) != identity(1, 4, 0.0)  # the same at 512
+    # A process has at least one image, so level 1024 gets 2 images per step instead of 1.
+    assert identity(2, 4, 0.1) != identity(1, 8, 0.1)
+    # The same happens at level 512.
+    assert identity(2, 2, 0.0) != identity(1, 4, 0.0)
     assert identity(2, 32, 0.1) == identity(4, 16, 0.1)
 
 
@@ -315,11 +332,12 @@ def test_a_small_cache_is_reported(
 ) -> None:
     monkeypatch.setattr(ImageDataset, "group_bytes", 9 * 2**20)
     ranks = Ranks(0, 1, torch.device("cpu"))
-    found = []
+    warnings = []
+    # A step needs a row group of 9 MiB for each of its 4 x 3 images, or 108 MiB.
     for cache_mib in (4 * 3 * 9 - 1, 4 * 3 * 9):
         learning = {"batch_size": 4, "gradient_accumulation": 3}
         plan = recipe(tiny_training, tmp_path, learning=learning, cache_mib=cache_mib)
         lines: list[str] = []
         training._open_datasets(plan, ranks, lines.append)
-        found.append([line for line in lines if "cache_mib is 107, but the row groups" in line])
-    assert [len(lines) for lines in found] == [1, 0]
+        warnings.append([line for line in lines if "cache_mib is 107, but the row groups" in line])
+    assert [len(lines) for lines in warnings] == [1, 0]

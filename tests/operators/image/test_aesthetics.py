@@ -32,23 +32,27 @@ def images(photos: Path) -> list[Pixels]:
 
 
 def scores(operator: Aesthetics, images: list[Pixels]) -> list[float]:
-    found: list[float] = operator(table(list(images)))["aesthetic"].to_pylist()
-    return found
+    values: list[float] = operator(table(list(images)))["aesthetic"].to_pylist()
+    return values
 
 
-def test_images_rate_above_their_ruins(nima: Aesthetics, images: list[Pixels]) -> None:
-    ruined = []
+def test_photos_score_higher_than_their_enlarged_thumbnails(
+    nima: Aesthetics, images: list[Pixels]
+) -> None:
+    degraded = []
     for rgb in images:
         h, w = rgb.shape[:2]
-        tiny = resize_crop(rgb, h * 48 // min(h, w), w * 48 // min(h, w))[0]
-        ruined.append(resize_crop(tiny, h, w)[0])
-    clean = scores(nima, images)
-    assert all(4.9 < score < 6.5 for score in clean)
-    assert all(bad < good - 1 for good, bad in zip(clean, scores(nima, ruined), strict=True))
+        thumbnail = resize_crop(rgb, h * 48 // min(h, w), w * 48 // min(h, w))[0]
+        degraded.append(resize_crop(thumbnail, h, w)[0])
+    original_scores = scores(nima, images)
+    assert all(4.9 < score < 6.5 for score in original_scores)
+    assert all(
+        bad < good - 1 for good, bad in zip(original_scores, scores(nima, degraded), strict=True)
+    )
 
 
-def test_scores_are_those_of_the_published_network(nima: Aesthetics, assets: Path) -> None:
-    # The published network on the published preprocessing of the full images.
+def test_scores_match_the_published_network(nima: Aesthetics, assets: Path) -> None:
+    # These scores come from the published network and preprocessing, on the full images.
     published = {
         "exif_portrait_1.jpg": 6.30,
         "coco_19924.jpg": 5.75,
@@ -57,13 +61,13 @@ def test_scores_are_those_of_the_published_network(nima: Aesthetics, assets: Pat
         "coco_13004.jpg": 3.62,
     }
     files = [assets / "images" / name for name in published]
-    found = scores(nima, [decode(path.read_bytes(), 512).rgb for path in files])
-    assert found == pytest.approx(list(published.values()), abs=0.3)
-    assert np.argsort(found)[::-1].tolist() == list(range(5))
-    # Not reduced to the working size, and without a colour profile: the very same pixels go in.
-    small = [0, 0, 0, 0, 1]
-    for score, expected, same in zip(found, published.values(), small, strict=True):
-        if same:
+    actual = scores(nima, [decode(path.read_bytes(), 512).rgb for path in files])
+    assert actual == pytest.approx(list(published.values()), abs=0.3)
+    assert np.argsort(actual)[::-1].tolist() == list(range(5))
+    # The last image is not downscaled and has no colour profile, so its score matches closely.
+    has_same_pixels = [0, 0, 0, 0, 1]
+    for score, expected, is_exact in zip(actual, published.values(), has_same_pixels, strict=True):
+        if is_exact:
             assert score == pytest.approx(expected, abs=0.01)
 
 
@@ -84,13 +88,15 @@ def test_failed_rows_stay_empty(nima: Aesthetics, images: list[Pixels]) -> None:
     assert rated.column_names == ["image", "error", "aesthetic"]
 
 
-def test_nothing_to_rate_loads_nothing() -> None:
+def test_batches_without_images_get_a_null_column() -> None:
     operator = Aesthetics()
     assert operator(table([]))["aesthetic"].type == pa.float32()
     assert operator(table([None, None]))["aesthetic"].to_pylist() == [None, None]
 
 
-def test_pickles_without_its_weights(nima: Aesthetics, images: list[Pixels]) -> None:
+def test_the_operator_is_pickled_without_its_weights(
+    nima: Aesthetics, images: list[Pixels]
+) -> None:
     before = scores(nima, images[:1])
     data = pickle.dumps(nima)
     assert len(data) < 1000
@@ -99,12 +105,12 @@ def test_pickles_without_its_weights(nima: Aesthetics, images: list[Pixels]) -> 
     assert scores(copy, images[:1]) == before
 
 
-def test_identity_names_the_weights() -> None:
+def test_the_identity_is_a_hash_that_ignores_the_batch_size() -> None:
     assert len(Aesthetics().identity) == 64
     assert Aesthetics().identity == Aesthetics(batch_rows=3).identity
 
 
-def test_mistakes_are_told() -> None:
+def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(ValueError, match="`encoder` needs a `head`"):
         Aesthetics(ImageFeatures("ViT-B-32"))
     with pytest.raises(ValueError, match="it needs an encoder"):
@@ -123,7 +129,7 @@ def test_mistakes_are_told() -> None:
         ("laion_improved_mlp_l14.pth", "vit_l_14.npy", 5),
     ],
 )
-def test_laion_heads_order_laions_ratings(
+def test_laion_heads_rank_the_published_rating_embeddings_in_order(
     assets: Path, head: str, vectors: str, layers: int
 ) -> None:
     """LAION publishes a mean image feature for each rating from 0 to 9: scores must ascend."""
@@ -136,7 +142,7 @@ def test_laion_heads_order_laions_ratings(
     assert (ratings.diff(dim=0) > 0).all()
 
 
-def test_a_file_of_another_kind_is_no_head(tmp_path: Path) -> None:
+def test_weights_of_another_network_are_rejected_as_a_head(tmp_path: Path) -> None:
     torch.save({"conv.weight": torch.zeros(4, 3, 3, 3)}, tmp_path / "other.pth")
     with pytest.raises(
         ValueError, match=r"is not a LAION aesthetic head: it contains conv\.weight"

@@ -62,19 +62,22 @@ def pdq_of(image: Image.Image) -> str:
         ("", None),
     ],
 )
-def test_domains_and_urls(tmp_path: Path, url: str, kind: str | None) -> None:
+def test_urls_are_normalised_and_matched_with_listed_domains_and_urls(
+    tmp_path: Path, url: str, kind: str | None
+) -> None:
     domains = ["# a comment", "", "Example.com", "0.0.0.0 ads.example.net # ads", "*.wild.example"]
     urls = ["https://example.org/a b.jpg?s=1&t=2", "example.org/bare.jpg"]
     blocklist = write_lists(tmp_path, domains=[*domains, "bücher.example"], urls=urls)
     assert blocklist.open().match_url(url) == kind
 
 
-def test_any_image_or_the_metadata_fail_a_row(tmp_path: Path) -> None:
+def test_a_row_fails_if_any_of_its_files_urls_or_metadata_is_listed(tmp_path: Path) -> None:
     md5 = hashlib.md5(b"a").hexdigest()
     sha256 = hashlib.sha256(b"b").hexdigest()
     blocklist = write_lists(
         tmp_path, md5=["f" * 32, f"{md5.upper()}  a.jpg"], sha256=[sha256], domains=["example.com"]
     )
+    # Each row has its files, its URLs, its metadata, and the list that should match.
     rows: list[tuple[list[bytes], list[str], Any, str | None]] = [
         ([b"c", b"a"], [], None, "md5"),
         ([b"b"], [], None, "sha256"),
@@ -105,14 +108,17 @@ def test_pdq_finds_altered_copies_but_no_other_or_plain_images(tmp_path, photos:
 def test_the_index_finds_exactly_the_hashes_within_the_distance(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
     entries = rng.integers(0, 256, (2000, 32), np.uint8)
-    entries[0, 20:] = 0  # NumPy removes zeros at the end of strings
+    # This hash ends with zeros, which NumPy removes from the end of strings.
+    entries[0, 20:] = 0
     write_lists(tmp_path, pdq=[entry.tobytes().hex() for entry in entries])
     arrays = prepared_lists.open_list("pdq", str(tmp_path / "pdq"))
     for number, entry in enumerate(entries[:200]):
         bits = np.unpackbits(entry)
+        # The distances from 28 to 33 lie on both sides of both limits.
         distance = 28 + number % 6
-        evenly = np.argsort(np.arange(256) % 16, kind="stable")  # the worst case for the index
-        bits[(evenly if number % 5 == 0 else rng.permutation(256))[:distance]] ^= 1
+        # This order of flipped bits is the worst case for the index.
+        worst_order = np.argsort(np.arange(256) % 16, kind="stable")
+        bits[(worst_order if number % 5 == 0 else rng.permutation(256))[:distance]] ^= 1
         for limit in (29, 31):
             is_found = prepared_lists.contains_near(arrays, np.packbits(bits)[None], limit)
             assert is_found == (distance <= limit)
@@ -126,22 +132,26 @@ def test_a_list_is_read_once_until_it_changes(tmp_path, list_cache: Path, monkey
     identity = blocklist.identity
     assert not reads
     blocklist.prepare()
-    prepared_lists._open_version.cache_clear()  # as in a worker, or in the next run
+    # A worker or the next run would not have the list in memory.
+    prepared_lists._open_version.cache_clear()
     assert len(pickle.dumps(blocklist)) < 1000
     assert blocklist.open().match_url("http://7.example/") == "domains"
     assert len(reads) == 1
+
+    # A changed list replaces the cached version.
     write_lists(tmp_path, domains=["new.example"])
     assert blocklist.identity != identity
     assert blocklist.open().match_url("http://7.example/") is None
     assert len([*list_cache.rglob("*.npy")]) == 1
 
 
-def test_several_compressed_and_empty_files(tmp_path: Path) -> None:
+def test_a_list_may_consist_of_several_files_that_are_compressed_or_empty(tmp_path: Path) -> None:
+    # The compressed file also has a byte order mark and a Windows line ending.
     (tmp_path / "a.txt.gz").write_bytes(gzip.compress(b"\xef\xbb\xbfexample.com\r\n"))
     (tmp_path / "empty").touch()
     empty = str(tmp_path / "empty")
-    packed = str(tmp_path / "a.txt.gz")
-    matcher = Blocklist(domains=(empty, packed), pdq=empty).open()
+    compressed = str(tmp_path / "a.txt.gz")
+    matcher = Blocklist(domains=(empty, compressed), pdq=empty).open()
     assert matcher.match_url("http://example.com/a.jpg") == "domains"
     assert not prepared_lists.contains_near(matcher.lists["pdq"][0], np.zeros((1, 32), "u1"), 31)
 
@@ -152,12 +162,13 @@ def test_several_compressed_and_empty_files(tmp_path: Path) -> None:
 )
 def test_an_invalid_line_is_never_skipped(tmp_path: Path, kind: str, line: str) -> None:
     blocklist = write_lists(tmp_path, **{kind: ["# first", line]})
+    # The second attempt must fail too, instead of using a cached partial list.
     for _ in range(2):
         with pytest.raises(ConfigError, match=f"blocklist.{kind}: line 2 of .*, expected"):
             blocklist.prepare()
 
 
-def test_wrong_settings(tmp_path: Path) -> None:
+def test_invalid_settings_are_rejected(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="max_distance"):
         Blocklist(pdq="a.txt", max_distance=32)
     with pytest.raises(ConfigError, match=r"blocklist\.md5: .* is not a file"):

@@ -24,7 +24,8 @@ def portrait(scale=1):
 
 
 def encode(image, format_="PNG", **options):
-    image.save(file := io.BytesIO(), format_, **options)
+    file = io.BytesIO()
+    image.save(file, format_, **options)
     return file.getvalue()
 
 
@@ -48,19 +49,21 @@ def is_sharp(row):
 @pytest.mark.parametrize(
     "faces", [[BOX], BOX, json.dumps([BOX]), [[128, 48, 192, 144]], [[-0.1, 0.9, 0.1, 1.2], BOX]]
 )
-def test_notations(faces, originals):
+def test_boxes_are_blurred_in_every_supported_notation(faces, originals):
     assert not is_sharp(document(encode(portrait()), {"faces": faces}, originals))
 
 
 @both_sizes
-def test_large_faces_keep_no_more_detail(originals):
+def test_large_faces_are_blurred_as_much_as_small_ones(originals):
     assert not is_sharp(document(encode(portrait(4), "JPEG"), {"faces": [BOX]}, originals))
 
 
-def test_other_pixels_are_unchanged():
+def test_pixels_outside_the_box_are_unchanged():
     noise = np.random.default_rng(0).integers(0, 256, (384, 512), np.uint8)
     changed = pixels(document(encode(Image.fromarray(noise)), {"faces": [BOX]}, True)) != noise
+    # This is `BOX` in pixels.
     assert changed[48:144, 128:192].mean() > 0.95
+    # The blurred area extends 15% of the box's size beyond each side.
     changed[33:159, 118:202] = False
     assert not changed.any()
 
@@ -75,27 +78,30 @@ def test_images_without_boxes_keep_their_bytes(faces):
 
 @both_sizes
 @pytest.mark.parametrize("orientation", range(2, 9))
-def test_boxes_of_the_stored_or_of_the_upright_image(orientation, originals):
+def test_boxes_may_refer_to_the_stored_or_to_the_upright_image(orientation, originals):
     exif = Image.Exif()
+    # 274 is the EXIF tag of the orientation.
     exif[274] = orientation
     data = encode(portrait(), exif=exif)
     upright = np.asarray(ImageOps.exif_transpose(Image.open(io.BytesIO(data))).convert("L"))
     rows, columns = np.nonzero(upright != 128)
-    turned = [int(n) for n in (columns.min(), rows.min(), columns.max() + 1, rows.max() + 1)]
-    for box in (BOX, [128, 48, 192, 144], turned):
+    upright_box = [int(n) for n in (columns.min(), rows.min(), columns.max() + 1, rows.max() + 1)]
+    for box in (BOX, [128, 48, 192, 144], upright_box):
         assert not is_sharp(document(data, {"faces": [box]}, originals))
 
 
 @both_sizes
-def test_images_that_img2dataset_has_padded_or_cropped(originals):
-    size = {"original_width": 1024, "original_height": 768}
+def test_boxes_are_blurred_in_images_that_img2dataset_has_padded_or_cropped(originals):
+    original_size = {"original_width": 1024, "original_height": 768}
     padded = encode(ImageOps.pad(portrait(), (512, 512), color=(128, 128, 128)))
     cropped = encode(ImageOps.fit(portrait(), (384, 384)))
     for data, crop in ((padded, None), (padded, "512x384+0+64"), (cropped, None)):
+        # The second box is `BOX` in pixels of the original size.
         for box in (BOX, [256, 96, 384, 288]):
-            assert not is_sharp(document(data, {"faces": [box]} | size, originals, crop))
-    in_file = {"faces": [[128, 112, 192, 208]]}
-    assert not is_sharp(document(padded, in_file, originals, "512x384+0+64"))
+            assert not is_sharp(document(data, {"faces": [box]} | original_size, originals, crop))
+    # This box is in pixels of the padded file, which has 64 more rows at the top.
+    metadata = {"faces": [[128, 112, 192, 208]]}
+    assert not is_sharp(document(padded, metadata, originals, "512x384+0+64"))
 
 
 @both_sizes

@@ -38,10 +38,12 @@ def padded(
     """The image with bars at top, bottom, left, right (shares of its sides), and their area."""
     h, w = rgb.shape[:2]
     top, bottom, left, right = (round(s * n) for s, n in zip(sides, (h, h, w, w), strict=True))
-    made = cv2.copyMakeBorder(
+    padded_image = cv2.copyMakeBorder(
         rgb, top, bottom, left, right, cv2.BORDER_CONSTANT, value=[float(c) for c in colour]
     )
-    return np.asarray(made, np.uint8), 1 - h * w / (made.shape[0] * made.shape[1])
+    return np.asarray(padded_image, np.uint8), 1 - h * w / (
+        padded_image.shape[0] * padded_image.shape[1]
+    )
 
 
 def cut_out(rgb: Pixels, colour: int, radius: float) -> tuple[Pixels, float]:
@@ -49,9 +51,9 @@ def cut_out(rgb: Pixels, colour: int, radius: float) -> tuple[Pixels, float]:
     h, w = rgb.shape[:2]
     mask = np.zeros((h, w), np.uint8)
     cv2.ellipse(mask, (w // 2, h // 2), (int(radius * w), int(radius * h)), 0, 0, 360, 255, -1)
-    made = np.where(mask[..., None] > 0, rgb, np.uint8(colour)).astype(np.uint8)
-    same = (np.abs(rgb.astype(int) - colour).max(-1) <= 8) & (mask > 0)
-    return made, float(1 - (mask > 0).mean() + same.mean())
+    cutout = np.where(mask[..., None] > 0, rgb, np.uint8(colour)).astype(np.uint8)
+    matches_background = (np.abs(rgb.astype(int) - colour).max(-1) <= 8) & (mask > 0)
+    return cutout, float(1 - (mask > 0).mean() + matches_background.mean())
 
 
 @pytest.mark.parametrize("quality", [95, 75, 50])
@@ -61,51 +63,66 @@ def cut_out(rgb: Pixels, colour: int, radius: float) -> tuple[Pixels, float]:
     [(0.12, 0.12, 0, 0), (0, 0, 0.07, 0.07), (0.08,) * 4, (0.1, 0, 0, 0)],
     ids=["letterbox", "pillarbox", "frame", "one bar"],
 )
-def test_bars_are_measured(
+def test_the_border_fraction_is_the_area_of_the_bars(
     images: dict[str, Pixels],
     sides: tuple[float, float, float, float],
     colour: tuple[int, int, int],
     quality: int,
 ) -> None:
     for name in ("astronaut.png", "chelsea.png", "coffee.png", "flower.jpg"):
-        made, share = padded(images[name], sides, colour)
+        padded_image, share = padded(images[name], sides, colour)
         if name == "astronaut.png" and colour == (0, 0, 0) and min(sides) == 0:
-            continue  # its lower left is black: see the next test
-        assert border_scores(as_jpeg(made, quality)).border_fraction == pytest.approx(
+            # The lower left of this photo is black. The next test covers such images.
+            continue
+        assert border_scores(as_jpeg(padded_image, quality)).border_fraction == pytest.approx(
             share, abs=0.015
         )
 
 
-def test_a_dark_scene_melts_into_one_of_two_bars(images: dict[str, Pixels]) -> None:
+def test_bars_are_measured_even_if_a_dark_scene_merges_with_one_of_them(
+    images: dict[str, Pixels],
+) -> None:
     dark = images["flower.jpg"].copy()
-    slope = np.arange(dark.shape[1]) // 4 + 20  # a black hill, up to 180 rows high
+    # Draw a black hill that is up to 180 rows high.
+    slope = np.arange(dark.shape[1]) // 4 + 20
     dark[np.arange(dark.shape[0])[::-1, None] < slope] = 0
-    made, share = padded(dark, (0.12, 0.12, 0, 0), (0, 0, 0))
-    assert border_scores(as_jpeg(made, 75)).border_fraction == pytest.approx(share, abs=0.015)
+    padded_image, share = padded(dark, (0.12, 0.12, 0, 0), (0, 0, 0))
+    assert border_scores(as_jpeg(padded_image, 75)).border_fraction == pytest.approx(
+        share, abs=0.015
+    )
 
 
-def test_one_frame_within_another(images: dict[str, Pixels]) -> None:
+def test_nested_frames_both_count_as_border(images: dict[str, Pixels]) -> None:
     inner, _ = padded(images["coffee.png"], (0.06,) * 4, (255, 255, 255))
-    made, _ = padded(inner, (0.15, 0.15, 0, 0), (0, 0, 0))
-    share = 1 - images["coffee.png"].size / made.size
-    assert border_scores(as_jpeg(made, 75)).border_fraction == pytest.approx(share, abs=0.02)
+    framed_twice, _ = padded(inner, (0.15, 0.15, 0, 0), (0, 0, 0))
+    share = 1 - images["coffee.png"].size / framed_twice.size
+    assert border_scores(as_jpeg(framed_twice, 75)).border_fraction == pytest.approx(
+        share, abs=0.02
+    )
 
 
 @pytest.mark.integration
-def test_missing_part_of_an_interrupted_download(images: dict[str, Pixels]) -> None:
+def test_the_grey_part_of_an_interrupted_download_counts_as_border(
+    images: dict[str, Pixels],
+) -> None:
     """Other tools store such an image again, with grey pixels in place of the missing ones."""
     for name, rgb in images.items():
         buffer = io.BytesIO()
         Image.fromarray(rgb).save(buffer, "JPEG", quality=90)
         for share in (0.3, 0.45, 0.6, 0.75):
-            part = buffer.getvalue()[: int(share * len(buffer.getvalue()))]
-            stored = np.asarray(Image.open(io.BytesIO(part + b"\xff\xd9")))
-            grey = float((np.ptp(stored, axis=1) <= 4).all(axis=-1).mean())
+            truncated = buffer.getvalue()[: int(share * len(buffer.getvalue()))]
+            # The appended end marker lets Pillow decode the truncated JPEG.
+            stored = np.asarray(Image.open(io.BytesIO(truncated + b"\xff\xd9")))
+            grey_fraction = float((np.ptp(stored, axis=1) <= 4).all(axis=-1).mean())
             for turns in range(4):
-                again = as_jpeg(np.ascontiguousarray(np.rot90(stored, turns)), 85)
-                assert border_scores(again).border_fraction == pytest.approx(grey, abs=0.06), name
+                recompressed = as_jpeg(np.ascontiguousarray(np.rot90(stored, turns)), 85)
+                assert border_scores(recompressed).border_fraction == pytest.approx(
+                    grey_fraction, abs=0.06
+                ), name
+
+    # A grey background or a grey floor with camera noise is not a border.
     assert border_scores(cut_out(images["coffee.png"], 128, 0.8)[0]).border_fraction == 0
-    floor = images["coffee.png"].copy()  # grey, with the noise of a camera
+    floor = images["coffee.png"].copy()
     noise = np.random.default_rng(0).normal(128, 3, (120, floor.shape[1], 1))
     wave = 12 * np.sin(np.arange(floor.shape[1]) / 25) + 15
     is_floor = (np.arange(120)[:, None] > wave)[..., None]
@@ -114,7 +131,7 @@ def test_missing_part_of_an_interrupted_download(images: dict[str, Pixels]) -> N
 
 
 @pytest.mark.integration
-def test_images_have_no_bars(assets: Path) -> None:
+def test_the_sample_images_have_no_border(assets: Path) -> None:
     paths = sorted((assets / "images").iterdir())
     assert len(paths) >= 50
     for path in paths:
@@ -122,40 +139,42 @@ def test_images_have_no_bars(assets: Path) -> None:
 
 
 @pytest.mark.integration
-def test_images_have_little_plain_ground(assets: Path) -> None:
-    plain = {}
+def test_only_images_with_a_plain_background_have_a_high_background_fraction(assets: Path) -> None:
+    scores = {}
     for path in sorted((assets / "images").iterdir()):
-        plain[path.name] = border_scores(decode(path.read_bytes(), 512).rgb)
-    high = {name for name, score in plain.items() if score.background_fraction > 0.4}
-    assert high == {
+        scores[path.name] = border_scores(decode(path.read_bytes(), 512).rgb)
+    with_background = {name for name, score in scores.items() if score.background_fraction > 0.4}
+    assert with_background == {
         "tesseract_phototest.tif",  # a page
         "skimage_hubble_deep_field.jpg",  # black space
         "mx_nikon_d3100_leaf.jpg",  # a leaf on even snow
         "mdn_painted.jpg",  # a hand before a yellow wall
     }
-    page = plain["tesseract_phototest.tif"]
-    space = plain["skimage_hubble_deep_field.jpg"]
+    page = scores["tesseract_phototest.tif"]
+    space = scores["skimage_hubble_deep_field.jpg"]
     assert page.background_fraction > 0.7
     assert page.background_luma == 255
     assert space.background_luma < 20
-    # Clear skies above a landscape.
+    # A clear sky above a landscape does not count as a plain background.
     for name in ("lomiri_aitzgorri.jpg", "sklearn_china.jpg", "skimage_rocket.jpg"):
-        assert plain[name].background_fraction < 0.15, name
+        assert scores[name].background_fraction < 0.15, name
 
 
 @pytest.mark.parametrize("quality", [95, 75, 50])
 @pytest.mark.parametrize("colour", [0, 128, 255])
-def test_the_ground_of_cut_outs(images: dict[str, Pixels], colour: int, quality: int) -> None:
+def test_the_background_of_a_cutout_is_measured(
+    images: dict[str, Pixels], colour: int, quality: int
+) -> None:
     for number, (name, rgb) in enumerate(images.items()):
         radius = 0.2 + 0.05 * number
-        made, share = cut_out(rgb, colour, radius)
-        score = border_scores(as_jpeg(made, quality))
+        cutout, share = cut_out(rgb, colour, radius)
+        score = border_scores(as_jpeg(cutout, quality))
         assert score.background_fraction == pytest.approx(share, abs=0.03), name
         assert score.background_luma == pytest.approx(colour, abs=2), name
         assert score.border_fraction == 0, name  # an object on a background is not a frame
 
 
-def test_natural_stripes_are_no_bars() -> None:
+def test_skies_skylines_and_snow_are_not_borders() -> None:
     rng = np.random.default_rng(3)
     noise = rng.normal(0, 2, (400, 600, 1))
     fading = np.linspace(250, 120, 400)[:, None, None]  # a cloudless sky
@@ -170,9 +189,10 @@ def test_natural_stripes_are_no_bars() -> None:
     assert border_scores(snow).border_fraction == 0
 
 
-def test_images_of_one_colour() -> None:
+def test_an_image_of_one_colour_is_all_border_and_all_background() -> None:
     for shape in [(300, 400), (1, 1), (5, 4000), (4000, 5)]:
         scores = border_scores(np.full((*shape, 3), (10, 200, 30), np.uint8))
+        # The last score is the luma of the colour, with the weights of BT.601.
         assert scores == (1.0, 1.0, pytest.approx(0.299 * 10 + 0.587 * 200 + 0.114 * 30))
 
 
@@ -181,7 +201,7 @@ SHAPES = st.tuples(st.integers(1, 90), st.integers(1, 90))
 
 @settings(max_examples=60, deadline=None)
 @given(shape=SHAPES, seed=st.integers(0, 2**32 - 1), levels=st.integers(1, 256))
-def test_any_pixels_score_within_range_and_upside_down(
+def test_scores_stay_in_range_and_do_not_change_upside_down(
     shape: tuple[int, int], seed: int, levels: int
 ) -> None:
     rgb = np.random.default_rng(seed).integers(0, levels, (*shape, 3), dtype=np.uint8)
@@ -189,9 +209,9 @@ def test_any_pixels_score_within_range_and_upside_down(
     assert 0 <= score.border_fraction <= 1
     assert 0 <= score.background_fraction <= 1
     assert 0 <= score.background_luma <= 255
-    turned = border_scores(np.ascontiguousarray(rgb[::-1, ::-1]))
-    assert turned.border_fraction == pytest.approx(score.border_fraction, abs=1e-9)
-    assert turned.background_luma == pytest.approx(score.background_luma)
+    rotated_score = border_scores(np.ascontiguousarray(rgb[::-1, ::-1]))
+    assert rotated_score.border_fraction == pytest.approx(score.border_fraction, abs=1e-9)
+    assert rotated_score.background_luma == pytest.approx(score.background_luma)
 
 
 @settings(max_examples=25, deadline=None)
@@ -202,19 +222,23 @@ def test_any_pixels_score_within_range_and_upside_down(
     right=st.integers(0, 60),
     grey=st.integers(0, 255),
 )
-def test_clean_bars_are_exact(top: int, bottom: int, left: int, right: int, grey: int) -> None:
-    """Bars around noise, at a size that is not reduced: to the pixel, or one of them."""
+def test_uncompressed_bars_are_measured_almost_exactly(
+    top: int, bottom: int, left: int, right: int, grey: int
+) -> None:
+    """The image is too small to be downscaled, so the bars are accurate to about one pixel."""
     noise = np.random.default_rng(0).integers(0, 256, (160, 200, 3), dtype=np.uint8)
-    made = cv2.copyMakeBorder(
+    padded_image = cv2.copyMakeBorder(
         noise, top, bottom, left, right, cv2.BORDER_CONSTANT, value=(grey, grey, grey)
     )
-    share = 1 - 160 * 200 / (made.shape[0] * made.shape[1])
-    assert border_scores(np.asarray(made, np.uint8)).border_fraction == pytest.approx(
+    share = 1 - 160 * 200 / (padded_image.shape[0] * padded_image.shape[1])
+    assert border_scores(np.asarray(padded_image, np.uint8)).border_fraction == pytest.approx(
         share, abs=0.02
     )
 
 
-def test_columns(images: dict[str, Pixels]) -> None:
+def test_the_operator_adds_its_columns_and_leaves_failed_rows_null(
+    images: dict[str, Pixels],
+) -> None:
     first, second = list(images.values())[:2]
     failed = {"stage": "probe", "type": "empty", "message": ""}
     errors = pa.array([None, failed, None], ERROR.type)
@@ -246,7 +270,7 @@ def test_padding_is_cropped(images: dict[str, Pixels], sides, colour) -> None:
         )
 
 
-def test_what_may_belong_to_an_image_is_not_cropped(images: dict[str, Pixels]) -> None:
+def test_borders_that_may_belong_to_the_content_are_not_cropped(images: dict[str, Pixels]) -> None:
     rgb = images[NAMES[0]]
     red = np.full((100, 450, 3), COLOURS[2], np.uint8)
     for image in (

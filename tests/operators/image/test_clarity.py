@@ -33,36 +33,38 @@ def test_sharp_photographs_are_clear_and_blur_lowers_them(images: dict[str, Pixe
         scores = [clarity(rgb), *(clarity(blurred(rgb, sigma)) for sigma in (0.7, 1, 1.5, 2, 3, 4))]
         assert scores == sorted(scores, reverse=True), name
         assert scores[0] > 0.7, name
+        # Scores 4 and 6 belong to a blur with sigma 2 and 4.
         assert scores[4] < 0.45, name
         assert scores[6] < 0.2, name
 
 
-def test_motion_blur_in_one_direction_shows(images: dict[str, Pixels]) -> None:
+def test_motion_blur_in_one_direction_lowers_the_clarity(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
-        moved = np.asarray(cv2.blur(rgb, (15, 1)), np.uint8)
-        assert clarity(moved) < 0.6 * clarity(rgb), name
+        motion_blurred = np.asarray(cv2.blur(rgb, (15, 1)), np.uint8)
+        assert clarity(motion_blurred) < 0.6 * clarity(rgb), name
 
 
 def test_enlarged_thumbnails_are_unclear(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
         h, w = rgb.shape[:2]
-        tiny = scaled(rgb, 64 / min(h, w))
-        assert clarity(tiny) > 0.6, name  # crisp for what it is
-        assert clarity(resize_crop(tiny, h, w)[0]) < 0.4, name
+        thumbnail = scaled(rgb, 64 / min(h, w))
+        # The thumbnail is sharp at its own size.
+        assert clarity(thumbnail) > 0.6, name
+        assert clarity(resize_crop(thumbnail, h, w)[0]) < 0.4, name
 
 
-def test_the_same_photograph_at_two_sizes(assets: Path, photos: Path) -> None:
+def test_a_photo_has_the_same_clarity_at_two_sizes(assets: Path, photos: Path) -> None:
     paths = [photos / "retina.jpg"]
     paths += [assets / f"images/{n}.jpg" for n in ("jxl_flower", "lomiri_aitzgorri", "lomiri_wine")]
     for path in paths:
         full = decode(path.read_bytes()).rgb
         large, small = (scaled(full, side / min(full.shape[:2])) for side in (1024, 512))
         assert clarity(large) == pytest.approx(clarity(small), abs=0.02), path.name
-        # and as it comes from the scaled JPEG decoder
+        # The score is also similar if the JPEG decoder downscales the image.
         assert clarity(decode(path.read_bytes(), 512).rgb) == pytest.approx(clarity(small), abs=0.1)
 
 
-def test_half_the_pixels_change_little(images: dict[str, Pixels]) -> None:
+def test_halving_the_size_hardly_changes_the_clarity(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
         assert clarity(scaled(rgb, 0.5)) == pytest.approx(clarity(rgb), abs=0.12), name
 
@@ -73,7 +75,7 @@ def test_contrast_hardly_matters(images: dict[str, Pixels]) -> None:
         assert clarity(pale) == pytest.approx(clarity(rgb), abs=0.05), name
 
 
-def test_images_without_detail() -> None:
+def test_images_without_detail_have_a_low_clarity() -> None:
     assert clarity(np.full((300, 300, 3), 128, np.uint8)) == 0.0
     ramp = np.tile(np.linspace(0, 255, 600).astype(np.uint8)[None, :, None], (400, 1, 3))
     assert clarity(ramp) < 0.4
@@ -81,13 +83,15 @@ def test_images_without_detail() -> None:
         assert clarity(np.zeros(shape, np.uint8)) == 0.0
 
 
-def test_stripes_are_judged_across() -> None:
+def test_sharp_stripes_are_clear_although_they_vary_in_only_one_direction() -> None:
     stripes = np.zeros((200, 200, 3), np.uint8)
     stripes[:, ::20] = 255
     assert clarity(stripes) > 0.8
 
 
-def test_column(images: dict[str, Pixels]) -> None:
+def test_the_operator_adds_its_column_and_leaves_failed_rows_null(
+    images: dict[str, Pixels],
+) -> None:
     first, second = list(images.values())[:2]
     failed = {"stage": "probe", "type": "empty", "message": ""}
     errors = pa.array([None, failed, None], ERROR.type)

@@ -43,8 +43,8 @@ PIXELS = arrays(np.uint8, st.tuples(st.integers(1, 40), st.integers(1, 40), st.j
 
 @settings(max_examples=80, deadline=None)
 @given(rgb=PIXELS)
-def test_the_formulas(rgb: Pixels) -> None:
-    """At a size that is not reduced, against the definitions in floating point."""
+def test_colour_scores_match_their_formulas(rgb: Pixels) -> None:
+    """The images are too small to be downscaled, and the reference uses floating point."""
     score = colour_scores(rgb)
     red, green, blue = (rgb[..., i].astype(float) for i in range(3))
     red_green = red - green
@@ -58,21 +58,23 @@ def test_the_formulas(rgb: Pixels) -> None:
     assert score.entropy == pytest.approx(-(shares * np.log2(shares)).sum(), abs=1e-9)
     assert 0 <= score.entropy <= 8
     chroma = rgb.max(-1).astype(int) - rgb.min(-1)
+    # A pixel is grey if its channels differ by at most 8.
     assert score.grey_fraction == (chroma <= 8).mean()
     assert 0 <= score.line_art <= 1
 
 
-def test_published_examples_of_colourfulness() -> None:
-    half = np.zeros((2, 100, 3), np.uint8)
-    half[0] = (255, 0, 0)
-    half[1] = (0, 255, 255)
-    # R - G = ±255, (R + G) / 2 - B = ±127.5, means 0
-    assert colour_scores(half).colourfulness == pytest.approx(np.hypot(255, 127.5))
+def test_colourfulness_matches_a_manual_calculation() -> None:
+    red_and_cyan = np.zeros((2, 100, 3), np.uint8)
+    red_and_cyan[0] = (255, 0, 0)
+    red_and_cyan[1] = (0, 255, 255)
+    # R - G is ±255 and (R + G) / 2 - B is ±127.5, so both have the mean 0.
+    assert colour_scores(red_and_cyan).colourfulness == pytest.approx(np.hypot(255, 127.5))
+    # A single colour has no spread, so only 0.3 times its mean counts.
     red = np.full((50, 50, 3), (255, 0, 0), np.uint8)
     assert colour_scores(red).colourfulness == pytest.approx(0.3 * np.hypot(255, 127.5))
 
 
-def test_images_lose_colour(images: dict[str, Pixels]) -> None:
+def test_pale_grey_and_sepia_copies_have_a_low_colourfulness(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
         score = colour_scores(rgb)
         assert 30 < score.colourfulness < 120, name
@@ -84,20 +86,21 @@ def test_images_lose_colour(images: dict[str, Pixels]) -> None:
         assert 0 < colour_scores(pale).colourfulness < 0.6 * score.colourfulness, name
         assert colour_scores(grey)[0] == 0, name
         assert colour_scores(decode(encode_jpeg(grey, 60)).rgb).grey_fraction == 1, name
-        # A tint is a colour: sepia as in every photo editor.
+        # A sepia tint counts as colour.
         sepia = np.clip(grey * [1.07, 0.95, 0.74], 0, 255).astype(np.uint8)
         assert colour_scores(sepia).grey_fraction < 0.3, name
         assert 5 < colour_scores(sepia).colourfulness < 45, name
 
 
-def test_an_empty_image_has_nothing() -> None:
+def test_a_plain_grey_image_is_all_grey_and_has_no_other_score() -> None:
+    # The scores are colourfulness, entropy, grey fraction and line art.
     for value in (0, 77, 255):
         assert colour_scores(np.full((300, 400, 3), value, np.uint8)) == (0, 0, 1, 0)
 
 
 @pytest.mark.parametrize("quality", [None, 90, 60])
 @pytest.mark.parametrize("scale", [1.0, 0.6])
-def test_drawings_are_told_from_images(
+def test_the_line_art_score_separates_drawings_from_photos(
     images: dict[str, Pixels], assets: Path, quality: int | None, scale: float
 ) -> None:
     def score(rgb: Pixels) -> float:
@@ -113,27 +116,27 @@ def test_drawings_are_told_from_images(
     assert max(score(rgb) for rgb in images.values()) < 0.2
 
 
-def test_all_images_of_a_folder_score_as_images(assets: Path) -> None:
+def test_line_art_and_grey_images_are_found_among_the_sample_images(assets: Path) -> None:
     scores = {
         path.name: colour_scores(decode(path.read_bytes(), 512).rgb)
         for path in (assets / "images").iterdir()
     }
-    drawn = {name for name, score in scores.items() if score.line_art > 0.2}
-    assert drawn == {"tesseract_phototest.tif"}
-    grey = {name for name, score in scores.items() if score.grey_fraction > 0.95}
-    assert grey == {
+    line_art_names = {name for name, score in scores.items() if score.line_art > 0.2}
+    assert line_art_names == {"tesseract_phototest.tif"}
+    grey_names = {name for name, score in scores.items() if score.grey_fraction > 0.95}
+    assert grey_names == {
         "coco_10125.jpg",
         "coco_19924.jpg",
         "skimage_text.png",
         "tesseract_phototest.tif",
         "wesaturate_keong_gray.png",
     }
-    assert grey == {name for name, score in scores.items() if score.colourfulness == 0}
+    assert grey_names == {name for name, score in scores.items() if score.colourfulness == 0}
 
 
 @settings(max_examples=40, deadline=None)
 @given(height=st.integers(1, 200), width=st.integers(1, 200), side=st.integers(1, 60))
-def test_halving_keeps_means(height: int, width: int, side: int) -> None:
+def test_a_thumbnail_contains_the_means_of_pixel_blocks(height: int, width: int, side: int) -> None:
     rgb = np.random.default_rng(height).integers(0, 256, (height, width, 3), dtype=np.uint8)
     small = thumbnail(rgb, side)
     h, w = small.shape[:2]
@@ -146,7 +149,9 @@ def test_halving_keeps_means(height: int, width: int, side: int) -> None:
     assert np.abs(small - blocks.mean((1, 3))).max() <= 0.5 * np.log2(factor) + 1e-6
 
 
-def test_columns(images: dict[str, Pixels]) -> None:
+def test_the_operator_adds_its_columns_and_leaves_failed_rows_null(
+    images: dict[str, Pixels],
+) -> None:
     first, second = list(images.values())[:2]
     failed = {"stage": "probe", "type": "empty", "message": ""}
     errors = pa.array([None, failed, None], ERROR.type)

@@ -52,6 +52,7 @@ def red_box(image: dict[str, Any]) -> np.ndarray:
 )
 def test_a_box_stays_on_its_object(template: str, scale: int | None, size: Any, crop: Any) -> None:
     image = cropped(*size, crop)
+    # `scale` is the coordinate of the far edge in this notation. None means pixels.
     text = template.format(*(np.array(BOX) / (size * 2) * scale if scale else BOX))
     [moved] = move_coordinates([text], [image], "auto")
     expected = template.format(*red_box(image) * (scale or 256) / 256)
@@ -60,7 +61,9 @@ def test_a_box_stays_on_its_object(template: str, scale: int | None, size: Any, 
         for parts in (re.split(r"(\d+(?:\.\d+)?)", t) for t in (moved, expected))
     )
     assert words == expected_words
+    # The tolerance is 1.5 pixels of the cropped image, which has 256 pixels per side.
     assert numbers == pytest.approx(expected_numbers, abs=1.5 * (scale or 256) / 256)
+    # Location tokens keep their four digits.
     assert scale != 1024 or len(moved) == len(text)
 
 
@@ -68,10 +71,12 @@ def test_the_unit_is_never_guessed() -> None:
     text = '{"bbox_2d": [200, 300, 800, 600]}'
     with pytest.raises(DecodeError, match=r"\[200, 300, 800, 600\] may be pixels or thousandths"):
         move_coordinates([text], [cropped()], "auto")
+    # The crop removes 200 pixels on each side, and scales the remaining 1200 to 256.
     units: Any = {"pixels": "0, 64, 128, 128", "thousandths": "100, 300, 900, 600"}
     for unit, numbers in (units | {"ignore": "200, 300, 800, 600"}).items():
         assert move_coordinates([text], [cropped()], unit) == [f'{{"bbox_2d": [{numbers}]}}']
-    assert move_coordinates([text], [cropped(400, 400)], "auto") == [text]  # too large for pixels
+    # In a 400 x 400 image, these numbers are too large to be pixels.
+    assert move_coordinates([text], [cropped(400, 400)], "auto") == [text]
 
 
 @pytest.mark.parametrize(
@@ -83,13 +88,13 @@ def test_the_unit_is_never_guessed() -> None:
         ('"bbox": [900, 700, 50, 50]', "coordinates_unclear"),  # a corner and a size
     ],
 )
-def test_coordinates_that_cannot_follow_are_errors(text: str, type_: str) -> None:
+def test_cropped_or_unclear_coordinates_are_errors(text: str, type_: str) -> None:
     with pytest.raises(DecodeError) as raised:
         move_coordinates([text], [cropped()], "pixels")
     assert raised.value.type == type_
 
 
-def test_boxes_are_cut_and_need_one_size_of_images() -> None:
+def test_boxes_are_clipped_to_the_crop_and_need_images_of_equal_size() -> None:
     text = '"bbox_2d": [0, 0, 1600, 1200]'
     image = cropped()
     assert move_coordinates([text], [image, image], "auto") == ['"bbox_2d": [0, 0, 256, 256]']
@@ -97,7 +102,7 @@ def test_boxes_are_cut_and_need_one_size_of_images() -> None:
         move_coordinates([text], [image, cropped(2000, 2000)], "auto")
 
 
-def test_other_numbers_stay() -> None:
+def test_numbers_that_are_not_coordinates_are_unchanged() -> None:
     texts = ["Sort [1, 2, 3, 4] and [0.1, 0.2, 0.3, 0.4]. The point: (3, 4).", "A box: [1, 2, 3]"]
     assert move_coordinates(texts, [cropped()], "pixels") == texts
     assert count_coordinates(texts) == 0

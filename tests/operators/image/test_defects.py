@@ -12,7 +12,8 @@ from nextscale.operators.image.defects import Defects
 
 
 def measure(image):
-    image.save(file := io.BytesIO(), "PNG", compress_level=0)
+    file = io.BytesIO()
+    image.save(file, "PNG", compress_level=0)
     batch = pa.table({"bytes": [file.getvalue()], "error": pa.nulls(1, ERROR_TYPE)})
     return Defects()(batch).to_pylist()[0]
 
@@ -23,7 +24,8 @@ def photo(photos, request):
         return image.convert("RGB")
 
 
-def test_each_defect_is_found_and_the_original_is_not(photo):
+def test_compression_and_enlargement_are_detected_only_in_altered_copies(photo):
+    # Names start with "JPEG" for copies of quality 25, and with "x" for enlarged copies.
     for name, image in altered(photo, 25).items():
         row = measure(image)
         assert (row["jpeg_quality"] <= 35) == name.startswith("JPEG"), name
@@ -33,8 +35,8 @@ def test_each_defect_is_found_and_the_original_is_not(photo):
 
 @pytest.mark.parametrize("quality", [10, 30, 50, 75])
 def test_the_quality_is_estimated_also_after_a_rotation(photo, quality):
-    turned = jpeg(photo, quality).transpose(Image.Transpose.ROTATE_90)
-    assert measure(turned)["jpeg_quality"] == pytest.approx(quality, abs=3)
+    rotated = jpeg(photo, quality).transpose(Image.Transpose.ROTATE_90)
+    assert measure(rotated)["jpeg_quality"] == pytest.approx(quality, abs=3)
 
 
 @pytest.mark.parametrize("size", [(1, 1), (500, 9), (200, 200)])

@@ -33,6 +33,7 @@ def test_the_original_has_the_most_detail(photos, name):
         to_jpeg(crop),
         to_jpeg(crop.resize(image.size)),
     ]
+    # The original is the last file.
     assert np.argmax(details([*copies, to_jpeg(image, 85)])) == len(copies)
 
 
@@ -53,7 +54,7 @@ def test_an_image_with_bars_is_decoded_once(photos, options):
     assert decode_file.call_count == 1
 
 
-def test_a_single_pixel_and_a_damaged_file():
+def test_a_damaged_file_has_no_detail_score_and_a_single_pixel_scores_1():
     file = io.BytesIO()
     Image.new("RGB", (1, 1)).save(file, "PNG")
     assert details([b"not an image", file.getvalue()]) == [None, 1]

@@ -51,35 +51,37 @@ def of_images(operator: Any, images: list[Pixels]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.parametrize("operator", [Clarity(), Colour(), Borders(), Aesthetics()])
-def test_numbers_are_means(operator: Any, images: list[Pixels]) -> None:
+def test_numeric_scores_are_averaged_over_the_decoded_frames(
+    operator: Any, images: list[Pixels]
+) -> None:
     scorer = FrameScores(operator)
     clips = [clip(*images[:3]), None, clip(images[3]), clip(None, images[4], None), clip()]
     batch = table(clips)
-    done = scorer(batch)
-    rows = done.select(scorer.writes.names).to_pylist()
-    each = of_images(operator, images)
+    scored = scorer(batch)
+    rows = scored.select(scorer.writes.names).to_pylist()
+    frame_scores = of_images(operator, images)
     for name in operator.writes.names:
-        mean = np.mean([frame[name] for frame in each[:3]])
+        mean = np.mean([frame[name] for frame in frame_scores[:3]])
         assert rows[0][name] == pytest.approx(mean, rel=1e-6)
-        assert rows[2][name] == each[3][name]
-        assert rows[3][name] == each[4][name]
+        assert rows[2][name] == frame_scores[3][name]
+        assert rows[3][name] == frame_scores[4][name]
         assert rows[1][name] is rows[4][name] is None
-        field = done.schema.field(name)
+        field = scored.schema.field(name)
         assert field.equals(scorer.writes.field(name), check_metadata=True)
         assert field.type == operator.writes.field(name).type
 
 
-def test_hashes_are_those_of_the_middle_frame(images: list[Pixels]) -> None:
-    done = FrameScores(PerceptualHash())(
+def test_a_clip_gets_the_hash_of_its_middle_frame(images: list[Pixels]) -> None:
+    scored = FrameScores(PerceptualHash())(
         table([clip(*images[:3]), clip(images[0], None, images[2], images[3])])
     )
-    each = [frame["phash"] for frame in of_images(PerceptualHash(), images)]
-    assert done["phash"].to_pylist() == [each[1], each[2]]
+    frame_hashes = [frame["phash"] for frame in of_images(PerceptualHash(), images)]
+    assert scored["phash"].to_pylist() == [frame_hashes[1], frame_hashes[2]]
 
 
 @dataclass(frozen=True)
 class Named:
-    """Says of an image what its first two values say."""
+    """An operator that reads a topic and its score from the first pixel (see `saying`)."""
 
     reads: ClassVar[tuple[str, ...]] = ("image", "error")
     writes: ClassVar[pa.Schema] = pa.schema(
@@ -96,65 +98,69 @@ class Named:
 
 
 def saying(topic: int, score: float) -> Pixels:
+    """Return a pixel for which `Named` reports this topic and score."""
     return np.array([[[topic, round(score * 100) + 100, 0]]], np.uint8)
 
 
 @pytest.mark.parametrize(
     ("frames", "topic", "score"),
     [
-        ([(1, 0.9), (2, 0.5), (2, 0.6)], 2, 0.55),  # 1.1 in all against 0.9
+        ([(1, 0.9), (2, 0.5), (2, 0.6)], 2, 0.55),  # The total of 1.1 beats 0.9.
         ([(1, 0.9), (2, 0.3), (2, 0.4)], 1, 0.9),
-        ([(1, 0.5), (2, 0.5)], 1, 0.5),  # as good: the earlier
-        ([(1, -0.2), (2, -0.1), (2, -0.3)], 2, -0.2),  # below nothing: the more frequent
+        ([(1, 0.5), (2, 0.5)], 1, 0.5),  # The earlier topic wins a tie.
+        ([(1, -0.2), (2, -0.1), (2, -0.3)], 2, -0.2),  # If all are negative, frequency decides.
     ],
 )
-def test_a_topic_is_that_of_the_greatest_total(
+def test_a_clip_gets_the_topic_with_the_highest_total_score(
     frames: list[tuple[int, float]], topic: int, score: float
 ) -> None:
-    done = FrameScores(Named())(table([clip(*(saying(*frame) for frame in frames))]))
-    assert done["topic"].to_pylist() == [f"topic {topic}"]
-    assert done["topic_score"].to_pylist() == [pytest.approx(score)]
+    scored = FrameScores(Named())(table([clip(*(saying(*frame) for frame in frames))]))
+    assert scored["topic"].to_pylist() == [f"topic {topic}"]
+    assert scored["topic_score"].to_pylist() == [pytest.approx(score)]
 
 
 @pytest.mark.integration
-def test_topics_of_photographs(images: list[Pixels]) -> None:
+def test_a_clip_of_identical_frames_has_the_topic_of_this_frame(images: list[Pixels]) -> None:
     scorer = FrameScores(Topics())
-    each = of_images(Topics(), images)
-    same = scorer(table([clip(images[1], images[1])])).to_pylist()[0]
-    assert same["topic"] == each[1]["topic"]
-    assert same["topic_score"] == each[1]["topic_score"]
+    frame_scores = of_images(Topics(), images)
+    clip_row = scorer(table([clip(images[1], images[1])])).to_pylist()[0]
+    assert clip_row["topic"] == frame_scores[1]["topic"]
+    assert clip_row["topic_score"] == frame_scores[1]["topic_score"]
 
 
-def test_given_scores_are_taken_and_nothing_computed_for_them(images: list[Pixels]) -> None:
+def test_valid_scores_in_the_metadata_are_used_instead_of_being_computed(
+    images: list[Pixels],
+) -> None:
     clips = [clip(images[0]), clip(images[1]), clip(images[2]), None]
     metadata = ['{"clarity_score": 0.25}', '{"clarity_score": "bad"}', None, "{}"]
-    done = FrameScores(Clarity(), given="clarity_score")(table(clips, metadata))
-    each = [frame["clarity"] for frame in of_images(Clarity(), images)]
-    assert done["clarity"].to_pylist() == [0.25, each[1], each[2], None]
+    scored = FrameScores(Clarity(), given="clarity_score")(table(clips, metadata))
+    frame_scores = [frame["clarity"] for frame in of_images(Clarity(), images)]
+    assert scored["clarity"].to_pylist() == [0.25, frame_scores[1], frame_scores[2], None]
     assert FrameScores(Clarity(), given="x").reads == ("frames", "metadata", "error")
 
     @dataclass(frozen=True)
     class Counting(Clarity):
         def __call__(self, batch: pa.Table) -> pa.Table:
-            looked.extend(image is not None for image in images_of(batch))
+            has_image.extend(image is not None for image in images_of(batch))
             return super().__call__(batch)
 
-    looked: list[bool] = []
+    has_image: list[bool] = []
     FrameScores(Counting(), given="clarity_score")(table(clips, metadata))
-    assert looked == [False, True, True]
+    # The operator receives no image for the first clip, which has a valid score.
+    assert has_image == [False, True, True]
 
 
-def test_failed_rows_and_slices(images: list[Pixels]) -> None:
+def test_failed_rows_are_null_and_slices_get_the_same_scores(images: list[Pixels]) -> None:
     clips = [clip(images[0]), clip(*images[1:3]), clip(*images[3:6]), None]
     errors = pa.array([None, None, LOST, None], ERROR.type)
     batch = table(clips).set_column(1, ERROR, errors)
-    whole = FrameScores(Clarity())(batch)["clarity"].to_pylist()
-    assert [score is None for score in whole] == [False, False, True, True]
+    all_scores = FrameScores(Clarity())(batch)["clarity"].to_pylist()
+    assert [score is None for score in all_scores] == [False, False, True, True]
     for start in range(4):
-        part = FrameScores(Clarity())(batch.slice(start))["clarity"].to_pylist()
-        assert part == whole[start:]
-    pieces = pa.concat_tables([batch.slice(0, 1), batch.slice(1, 2), batch.slice(3)])
-    assert FrameScores(Clarity())(pieces)["clarity"].to_pylist() == whole
+        slice_scores = FrameScores(Clarity())(batch.slice(start))["clarity"].to_pylist()
+        assert slice_scores == all_scores[start:]
+    chunked = pa.concat_tables([batch.slice(0, 1), batch.slice(1, 2), batch.slice(3)])
+    assert FrameScores(Clarity())(chunked)["clarity"].to_pylist() == all_scores
     assert FrameScores(Topics())(batch.slice(0, 0)).num_rows == 0
 
 
@@ -194,18 +200,18 @@ def test_operators_share_the_features_of_an_encoder(images: list[Pixels]) -> Non
     assert scorer.reads == ("frames", encoder.column, "error")
     clips = [clip(*images[:2]), None, clip(None, images[2]), clip()]
     for batch in (table(clips), pa.concat_tables([table(clips[:1]), table(clips[1:])])):
-        seen = encoder(batch)
-        lengths = [None if f is None else len(f) for f in seen[encoder.column].to_pylist()]
-        assert lengths == [2, 0, 2, 0]
+        encoded = encoder(batch)
+        frame_counts = [None if f is None else len(f) for f in encoded[encoder.column].to_pylist()]
+        assert frame_counts == [2, 0, 2, 0]
         reds = [float(p[..., 0].mean()) for p in images[:3]]
         expected = [pytest.approx((reds[0] + reds[1]) / 2), None, pytest.approx(reds[2]), None]
-        assert scorer(seen)["red"].to_pylist() == expected
+        assert scorer(encoded)["red"].to_pylist() == expected
 
 
 def test_the_description_contains_the_operator() -> None:
-    clear = describe(FrameScores(Clarity()))
-    assert clear["operator"] == describe(Clarity())
-    assert describe(FrameScores(Clarity(short_side=256))) != clear
+    description = describe(FrameScores(Clarity()))
+    assert description["operator"] == describe(Clarity())
+    assert describe(FrameScores(Clarity(short_side=256))) != description
     assert describe(FrameScores(Aesthetics()))["operator"]["identity"]
     assert pickle.loads(pickle.dumps(FrameScores(Clarity(), "key"))) == FrameScores(
         Clarity(), "key"
@@ -224,7 +230,7 @@ def test_unsupported_operators_are_rejected() -> None:
         FrameScores(Clarity(), given="")
 
 
-def test_all_images_have_extremes_and_share_an_encoder(images: list[Pixels]) -> None:
+def test_all_images_adds_the_minimum_and_maximum_score_of_each_sample(images: list[Pixels]) -> None:
     scorer = FrameScores(Reddest(), all_images=True)
     batch = table([clip(*images[:3], None), clip(), clip(None)])
     batch = batch.rename_columns(["all_images", "error"])
@@ -232,13 +238,14 @@ def test_all_images_have_extremes_and_share_an_encoder(images: list[Pixels]) -> 
     rows = scorer(scorer.encoder(batch)).select(["red", "red_min", "red_max"]).to_pylist()
     reds = [float(p[..., 0].mean()) for p in images[:3]]
     expected = {"red": max(reds), "red_min": min(reds), "red_max": max(reds)}
+    # A sample without images scores 0, and a sample with only a failed image scores null.
     assert rows == [pytest.approx(expected, 1e-3), *(dict.fromkeys(expected, v) for v in (0, None))]
 
 
 def test_a_detector_describes_the_image_with_its_highest_score() -> None:
     batch = table([clip(saying(1, 0.5), saying(2, 0.9), saying(1, 0.6))])
-    done = FrameScores(Named(), all_images=True)(batch.rename_columns(["all_images", "error"]))
-    assert (done["topic"][0].as_py(), done["topic_score"][0].as_py()) == (
+    scored = FrameScores(Named(), all_images=True)(batch.rename_columns(["all_images", "error"]))
+    assert (scored["topic"][0].as_py(), scored["topic_score"][0].as_py()) == (
         "topic 2",
         pytest.approx(0.9),
     )

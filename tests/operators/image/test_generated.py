@@ -43,7 +43,9 @@ def user_comment(text):
         (("JPEG", {}), None),
     ],
 )
-def test_evidence(file, expected):
-    Image.new("RGB", (8, 8)).save(data := io.BytesIO(), file[0], **file[1])
+def test_generated_images_are_recognised_by_their_metadata(file, expected):
+    image_format, save_options = file
+    data = io.BytesIO()
+    Image.new("RGB", (8, 8)).save(data, image_format, **save_options)
     batch = pa.table({"bytes": [data.getvalue()], "error": pa.nulls(1, ERROR_TYPE)})
     assert Generated()(batch)["generated"].to_pylist() == [expected]

@@ -58,13 +58,14 @@ def table(images: list[Pixels | None]) -> pa.Table:
 
 
 @pytest.mark.parametrize("name", CHECKPOINTS)
-def test_probabilities_are_those_of_transformers(
+def test_probabilities_match_the_transformers_pipeline(
     checkpoints: Path, images: list[Pixels], name: str
 ) -> None:
     model = str(checkpoints / name)
     classifier = ImageClassifier(model, {f"is_{c}": c for c in CLASSES} | COLUMNS, batch_rows=3)
     rows = classifier(table([*images])).to_pylist()
     pipeline = transformers.pipeline("image-classification", model=model)
+    # A column of several classes has their sum, or their maximum if classes are not exclusive.
     combine = max if name == "multi_label" else sum
     for row, rgb in zip(rows, images, strict=True):
         expected = {answer["label"]: answer["score"] for answer in pipeline(Image.fromarray(rgb))}
@@ -93,7 +94,9 @@ def test_failed_rows_are_null_and_do_not_load_the_model(images: list[Pixels]) ->
         assert batch.schema.field(field.name).equals(field, check_metadata=True)
 
 
-def test_identity_is_the_content(checkpoints: Path, tmp_path: Path) -> None:
+def test_the_identity_depends_on_the_model_files_and_not_on_their_path(
+    checkpoints: Path, tmp_path: Path
+) -> None:
     classifier = ImageClassifier(str(checkpoints / "vit"), COLUMNS)
     shutil.copytree(checkpoints / "vit", tmp_path / "copy")
     copy = ImageClassifier(str(tmp_path / "copy"), COLUMNS)
@@ -129,7 +132,7 @@ def test_recipes_map_columns_to_a_class_or_to_several() -> None:
     assert classifier.writes.names == ["nsfw", "nsfw_sexy"]
 
 
-def test_models_that_cannot_be_used(
+def test_unusable_models_are_rejected_with_the_reason(
     checkpoints: Path, images: list[Pixels], tmp_path: Path
 ) -> None:
     with pytest.raises(
@@ -138,10 +141,14 @@ def test_models_that_cannot_be_used(
         ImageClassifier(str(checkpoints / "vit"), {"nsfw": ("porn", "nude")}).prepare()
     with pytest.raises(ValueError, match="neither a folder nor a hub id"):
         describe(ImageClassifier(str(tmp_path / "gone"), COLUMNS))
+
+    # This model has its weights only under the name of a pickle file.
     shutil.copytree(checkpoints / "vit", tmp_path / "pickled")
     (tmp_path / "pickled/model.safetensors").rename(tmp_path / "pickled/pytorch_model.bin")
     with pytest.raises(ValueError, match="pickled' has no safetensors weights"):
         ImageClassifier(str(tmp_path / "pickled"), COLUMNS).prepare()
+
+    # This model has the configuration of a classifier, but no weights for its head.
     backbone = transformers.ViTModel.from_pretrained(checkpoints / "vit")
     shutil.copytree(checkpoints / "vit", tmp_path / "backbone")
     backbone.save_pretrained(tmp_path / "backbone")
@@ -161,6 +168,6 @@ def test_models_that_cannot_be_used(
         ({"batch_rows": 0}, "batch_rows is 0"),
     ],
 )
-def test_invalid_parameters(settings: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_rejected(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         ImageClassifier(**{"model": "lab/nsfw", "columns": COLUMNS} | settings)

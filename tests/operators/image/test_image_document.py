@@ -63,15 +63,15 @@ def test_a_photograph_becomes_caption_and_target_image():
     assert decoded.size == (image["width"], image["height"]) == (256, 256)
 
 
-def test_turned_over_the_image_comes_first_and_only_the_text_has_loss():
+def test_for_captioning_the_image_comes_first_and_only_the_text_has_loss():
     astronaut = png(data.astronaut())
     [row] = ImageText(level=256)(batch([astronaut], "i2t")).to_pylist()
     image, text = row["segments"]
     assert (image["kind"], image["role"], image["loss"]) == ("image", "condition", False)
     assert (text["kind"], text["text"], text["loss"]) == ("text", "a caption", True)
     assert {segment["sample_id"] for segment in row["segments"]} == {"s0"}
-    [other] = ImageText(level=256)(batch([astronaut])).to_pylist()
-    assert image["image"] == other["segments"][1]["image"]
+    [t2i_row] = ImageText(level=256)(batch([astronaut])).to_pylist()
+    assert image["image"] == t2i_row["segments"][1]["image"]
 
 
 def test_tasks_may_be_mixed_in_a_batch():
@@ -84,34 +84,36 @@ def test_tasks_may_be_mixed_in_a_batch():
         ImageText()(batch([flat(256)], "edit"))
 
 
-def test_prompts_are_drawn_per_sample_whatever_the_batch():
+def test_the_prompt_of_a_sample_is_random_and_does_not_depend_on_its_batch():
     prompts = ("Describe the image.", "What is to be seen?", "Caption:")
     operator = ImageText(prompts=prompts, seed=5)
-    whole = operator(batch([flat(256)] * 60, "i2t"))
-    drawn = []
-    for row in whole.to_pylist():
+    documents = operator(batch([flat(256)] * 60, "i2t"))
+    drawn_prompts = []
+    for row in documents.to_pylist():
         _, prompt, text = row["segments"]
         assert (prompt["kind"], prompt["loss"], text["loss"]) == ("text", False, True)
-        u = uniform(f"{row['sample_ids'][0]}:prompt", 5)
-        assert prompt["text"] == prompts[int(3 * u)]
-        drawn.append(prompt["text"])
-    assert {drawn.count(prompt) > 8 for prompt in prompts} == {True}
+        random_number = uniform(f"{row['sample_ids'][0]}:prompt", 5)
+        assert prompt["text"] == prompts[int(3 * random_number)]
+        drawn_prompts.append(prompt["text"])
+    # Each of the three prompts is expected about 20 times.
+    assert {drawn_prompts.count(prompt) > 8 for prompt in prompts} == {True}
     halves = [operator(batch([flat(256)] * 60, "i2t").slice(at, 30)) for at in (0, 30)]
-    assert pa.concat_tables(halves).equals(whole)
-    [alone] = operator(batch([flat(256)], "t2i")).to_pylist()
-    assert len(alone["segments"]) == 2
+    assert pa.concat_tables(halves).equals(documents)
+    # A text-to-image document gets no prompt.
+    [t2i_row] = operator(batch([flat(256)], "t2i")).to_pylist()
+    assert len(t2i_row["segments"]) == 2
 
 
 @pytest.mark.parametrize("task", ["t2i", "i2t"])
-def test_text_in_the_image_is_joined_in_where_there_is_any(task):
+def test_ocr_text_is_appended_to_the_caption_if_it_exists(task):
     texts = ["a sign", "a {wall}", None, "", None]
     ocr = ["STOP {0} %s", None, "EXIT", "", None]
     rows = ImageText(text=WITH_OCR)(batch([flat(256)] * 5, task, text=texts, ocr_text=ocr))
-    found = []
+    texts_or_errors = []
     for row in rows.to_pylist():
         texts = [s["text"] for s in row["segments"] or () if s["kind"] == "text"]
-        found.append(texts[0] if texts else row["error"]["type"])
-    assert found == [
+        texts_or_errors.append(texts[0] if texts else row["error"]["type"])
+    assert texts_or_errors == [
         "a sign\nText in the image: STOP {0} %s",
         "a {wall}",
         "\nText in the image: EXIT",
@@ -139,7 +141,7 @@ def test_text_in_the_image_is_joined_in_where_there_is_any(task):
         ({"text": ("{text",)}, "text '{text': "),
     ],
 )
-def test_impossible_settings(values, message):
+def test_invalid_settings_are_rejected(values, message):
     with pytest.raises(ValueError, match=message):
         ImageText(**values)
 
@@ -171,7 +173,8 @@ def test_an_image_of_exactly_the_level_is_kept_and_one_pixel_less_is_not(schedul
             assert small["segments"] is None
 
 
-def test_what_is_cut_away_is_told():
+def test_an_image_segment_records_the_cropped_fraction():
+    # The most elongated schedule is 1:4, so a 1:8 image loses half and a 5:1 image a fifth.
     sizes = {(256, 256): 0.0, (300, 400): 0.0, (256, 2048): 0.5, (1300, 260): 0.2}
     files = [png(np.zeros((*size, 3), np.uint8)) for size in sizes]
     rows = ImageText(max_cropped=0.5)(batch(files)).to_pylist()
@@ -186,12 +189,13 @@ def test_what_is_cut_away_is_told():
     )
 
 
-def test_an_image_of_which_too_much_would_go_is_refused():
-    files = [png(np.zeros((height, 260, 3), np.uint8)) for height in (260, 1040, 2080, 2340)]
-    turned = [png(np.zeros((260, width, 3), np.uint8)) for width in (2080, 2340)]
+def test_an_image_that_would_be_cropped_too_much_is_rejected():
+    # The aspect ratios are 1, 4, 8 and 9. Cropping to 4 removes 0%, 0%, 50% and 56%.
+    tall_files = [png(np.zeros((height, 260, 3), np.uint8)) for height in (260, 1040, 2080, 2340)]
+    wide_files = [png(np.zeros((260, width, 3), np.uint8)) for width in (2080, 2340)]
 
     def types(**settings):
-        rows = ImageText(**settings)(batch(files + turned)).to_pylist()
+        rows = ImageText(**settings)(batch(tall_files + wide_files)).to_pylist()
         return [row["error"] and row["error"]["type"] for row in rows]
 
     assert types() == [None, None, *["too_elongated"] * 4]
@@ -203,18 +207,18 @@ def test_an_image_of_which_too_much_would_go_is_refused():
 
 
 @pytest.mark.integration
-def test_between_the_grids_at_most_7_percent_is_cropped_away():
+def test_cropping_to_the_nearest_schedule_removes_at_most_7_4_percent():
     # Ratios in steps of 0.02%, from the tallest schedule to the widest.
     ratios = np.geomspace(0.25, 4, 13_863)
     schedules = [nearest_row(round(ratio * 10**6), 10**6) for ratio in ratios]
     for level in PAPER_LEVELS:
         sizes = [schedule.image_size(level) for schedule in schedules]
-        covered = np.array([height / width for height, width in sizes])
-        cropped = 1 - np.minimum(ratios / covered, covered / ratios)
+        schedule_ratios = np.array([height / width for height, width in sizes])
+        cropped = 1 - np.minimum(ratios / schedule_ratios, schedule_ratios / ratios)
         assert f"{100 * cropped.max():.1f}" == "7.4"  # as the comment at `MAX_CROPPED` states
 
 
-def test_damaged_and_failed_rows_stay_with_their_error():
+def test_damaged_and_failed_rows_are_kept_with_their_error():
     failed = {"stage": "caption", "type": "no_caption", "message": "none"}
     files = [b"no image", png(data.coffee())]
     rows = ImageText()(batch(files, error=[None, failed])).to_pylist()
@@ -225,15 +229,18 @@ def test_damaged_and_failed_rows_stay_with_their_error():
 
 
 def test_an_empty_batch_gives_the_columns():
-    made = ImageText()(batch([]))
-    assert len(made) == 0
-    stored = {field.name: field.type for field in DOCUMENTS}
-    assert all(made.schema.field(f.name).type == stored[f.name] for f in ImageText.writes)
+    documents = ImageText()(batch([]))
+    assert len(documents) == 0
+    stored_types = {field.name: field.type for field in DOCUMENTS}
+    assert all(
+        documents.schema.field(f.name).type == stored_types[f.name] for f in ImageText.writes
+    )
 
 
-def test_the_same_image_gives_the_same_bytes_after_a_trip_to_a_worker():
-    one = ImageText(text=WITH_OCR)
-    assert one.reads  # caches the columns
-    there = pickle.loads(pickle.dumps(one))
-    assert there == one
-    assert one(batch([png(data.coffee())])).equals(there(batch([png(data.coffee())])))
+def test_a_pickled_operator_produces_the_same_documents():
+    operator = ImageText(text=WITH_OCR)
+    # Reading the property fills its cache before pickling.
+    assert operator.reads
+    unpickled = pickle.loads(pickle.dumps(operator))
+    assert unpickled == operator
+    assert operator(batch([png(data.coffee())])).equals(unpickled(batch([png(data.coffee())])))

@@ -60,13 +60,13 @@ def carried() -> ImageEmbedding:
     return ImageEmbedding(batch_rows=4)
 
 
-def test_copies_are_near_and_images_are_not(
+def test_altered_copies_have_similar_embeddings_and_different_images_do_not(
     carried: ImageEmbedding, images: list[Pixels | None]
 ) -> None:
     originals = matrix(carried(table(images)))
     assert originals.shape == (8, 1280)
-    between = originals @ originals.T
-    assert between[~np.eye(8, dtype=bool)].max() < 0.75
+    pairwise_cosines = originals @ originals.T
+    assert pairwise_cosines[~np.eye(8, dtype=bool)].max() < 0.75
     for alter in ALTERED:
         copies: list[Pixels | None] = [
             np.asarray(alter(Image.fromarray(rgb)).convert("RGB"))
@@ -74,6 +74,7 @@ def test_copies_are_near_and_images_are_not(
             if rgb is not None
         ]
         cosines = (matrix(carried(table(copies))) * originals).sum(1)
+        # At least 7 of the 8 copies must be close to their original.
         assert (cosines > 0.85).mean() >= 0.875, (alter, cosines)
 
 
@@ -85,7 +86,9 @@ def test_a_row_does_not_depend_on_its_batch(
         assert carried(table([images[i]]))["embedding"][0] == together[i]
 
 
-def test_failed_rows_and_nothing_to_do(images: list[Pixels | None]) -> None:
+def test_failed_rows_are_null_and_batches_without_images_load_no_network(
+    images: list[Pixels | None],
+) -> None:
     operator = ImageEmbedding(batch_rows=4)
     assert operator(table([]))["embedding"].type == pa.list_(pa.float16())
     assert operator(table([None]))["embedding"].null_count == 1
@@ -110,17 +113,20 @@ def test_the_store_and_duckdb_read_half_precision(
     rows = batch.select(["embedding"]).append_column("sample_id", pa.array(["a", "b"]))
     storage.write_part("part.parquet", rows, rows.schema, "sample_id")
     with connect(storage, views=False) as con:
-        found = con.sql(
+        lengths_and_norms = con.sql(
             f"SELECT len(embedding), list_sum(list_transform(embedding, lambda x: x * x)) "
             f"FROM read_parquet('{storage.path('part.parquet')}') ORDER BY sample_id"
         ).fetchall()
-    assert found[0] == (1280, pytest.approx(1, abs=2e-3))
-    assert found[1] == (None, None)
-    read = pq.read_table(tmp_path / "part.parquet")
-    assert read["embedding"].type.value_type == pa.float16()
+    # The embedding has 1,280 dimensions and unit length.
+    assert lengths_and_norms[0] == (1280, pytest.approx(1, abs=2e-3))
+    assert lengths_and_norms[1] == (None, None)
+    stored = pq.read_table(tmp_path / "part.parquet")
+    assert stored["embedding"].type.value_type == pa.float16()
 
 
-def test_pickles_without_its_weights(carried: ImageEmbedding, images: list[Pixels | None]) -> None:
+def test_the_operator_is_pickled_without_its_weights(
+    carried: ImageEmbedding, images: list[Pixels | None]
+) -> None:
     before = carried(table(images[:1]))
     data = pickle.dumps(carried)
     assert len(data) < 1000
@@ -128,7 +134,7 @@ def test_pickles_without_its_weights(carried: ImageEmbedding, images: list[Pixel
     assert pickle.loads(data)(table(images[:1])).equals(before)
 
 
-def test_identity_and_mistakes() -> None:
+def test_the_identity_is_a_hash_and_an_invalid_batch_size_is_rejected() -> None:
     assert len(ImageEmbedding().identity) == 64
     with pytest.raises(ValueError, match="batch_rows is 0"):
         ImageEmbedding(batch_rows=0)

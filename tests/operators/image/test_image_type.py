@@ -28,7 +28,7 @@ def test_each_image_gets_its_type(siglip2: str, photos: Path) -> None:
         assert find_types(siglip2, images) == ["photo", None, "text", "pixel_art"]
 
 
-def test_batches_without_images(siglip2: str) -> None:
+def test_batches_without_images_get_no_types(siglip2: str) -> None:
     assert find_types(siglip2, [None]) == [None]
     assert find_types(siglip2, []) == []
 

@@ -1,4 +1,4 @@
-"""Pictures cut to a level, whatever their shape."""
+"""Images of any shape are resized and cropped to a level."""
 
 import io
 
@@ -13,14 +13,14 @@ from nextscale.operators.image.level_image import LevelImage
 AT_256 = LevelImage(256, 95, 0.5)
 
 
-def test_every_schedule_is_its_own_target() -> None:
+def test_an_image_with_the_size_of_a_schedule_is_not_cropped() -> None:
     for schedule in ROWS:
         size = schedule.image_size(256)
         assert AT_256.target(*size) == size
         rgb = np.full((*size, 3), 99, np.uint8)
-        done = AT_256.cut(rgb, size, size)
-        assert Image.open(io.BytesIO(done["image"])).size == (done["width"], done["height"])
-        assert (done["height"], done["width"], done["cropped"]) == (*size, 0.0)
+        result = AT_256.cut(rgb, size, size)
+        assert Image.open(io.BytesIO(result["image"])).size == (result["width"], result["height"])
+        assert (result["height"], result["width"], result["cropped"]) == (*size, 0.0)
 
 
 @pytest.mark.parametrize("size", [(256, 256), (300, 1000), (1000, 300), (720, 1280)])
@@ -34,9 +34,10 @@ def test_one_pixel_less_is_too_small(size: tuple[int, int]) -> None:
         assert str(raised.value).startswith(f"{smaller[1]}x{smaller[0]} is below")
 
 
-def test_too_elongated_tells_the_full_size() -> None:
+def test_the_error_for_an_elongated_image_states_the_cropped_share() -> None:
     target = AT_256.target(128, 1200)
     rgb = np.zeros((128, 1200, 3), np.uint8)
+    # Cropping from 1:9.4 to the widest schedule, 1:4, removes 57% of the image.
     with pytest.raises(
         DecodeError, match="57% would be cropped away, the maximum is 50%"
     ) as raised:
@@ -45,7 +46,7 @@ def test_too_elongated_tells_the_full_size() -> None:
     assert LevelImage(256, 95, 1.0).cut(rgb, target, (256, 2400))["cropped"] > 0.5
 
 
-def test_settings_that_cannot_be() -> None:
+def test_invalid_settings_are_rejected() -> None:
     for settings, message in (
         ((300, 95, 0.5), "level is 300: choose 64, 128, 256, 512, 1024"),
         ((256, 101, 0.5), "jpeg_quality is 101: use 1 to 100"),

@@ -29,21 +29,23 @@ def images_of(table):
 
 def test_images_pairs_and_pages_keep_their_files():
     data = png(STRIP)
-    whole = (data, 1200, 60, 0)
+    # These are the bytes, width, height and cropped fraction of an unchanged image.
+    unchanged = (data, 1200, 60, 0)
     single = ImageText(originals=True)(batch([data], text=[TEXT]))
-    assert images_of(single) == [whole]
+    assert images_of(single) == [unchanged]
     assert single["segments"][0][0]["text"].as_py() == TEXT
     turn = {"sample_id": "a", "instruction": TEXT, "images": [data, data]}
     turns = pa.array([[turn]], pa.list_(PAIR_TURN))
     pair = PairDocument(originals=True)(
         pa.table({"turns": turns, "error": pa.nulls(1, ERROR_TYPE)})
     )
-    assert images_of(pair) == [whole, whole]
+    assert images_of(pair) == [unchanged, unchanged]
     pages = test_web_images.batch([page("One.", "a.png")], {"a.png": data})
-    assert images_of(WebDocument(originals=True)(WebImages(clarity=None)(pages))) == [whole]
+    assert images_of(WebDocument(originals=True)(WebImages(clarity=None)(pages))) == [unchanged]
 
 
 def test_bars_are_removed_and_boxes_follow():
+    # The crop removes 10 rows at the top and the bottom, so y coordinates decrease by 10.
     rows = batch([png(STRIP)], text=[TEXT]).append_column("crop", pa.array(["1200x40+0+10"]))
     [[text, image]] = ImageText(originals=True, crop_bars=True)(rows)["segments"].to_pylist()
     assert text["text"] == '{"bbox_2d": [10, 10, 1100, 30]}'
@@ -53,7 +55,8 @@ def test_bars_are_removed_and_boxes_follow():
 
 def test_heif_becomes_a_jpeg(photos):
     coffee = Image.open(io.BytesIO((photos / "coffee.png").read_bytes())).resize((150, 100))
-    pytest.importorskip("pillow_heif").from_pillow(coffee).save(file := io.BytesIO())
+    file = io.BytesIO()
+    pytest.importorskip("pillow_heif").from_pillow(coffee).save(file)
     data = OriginalImage().of_file(file.getvalue())["image"]
     image = Image.open(io.BytesIO(data), formats=["JPEG"])
     assert np.abs(np.asarray(image, int) - decode(file.getvalue()).rgb).mean() < 3

@@ -28,24 +28,30 @@ def scores(model: str, images: list[Image.Image | None]) -> pa.Table:
     return Overlays(encoder)(encoder(batch)).select(Overlays.writes.names)
 
 
-def test_watermarks_and_collages_are_told_from_their_originals(siglip2: str, photos: Path) -> None:
+def test_watermarks_and_collages_are_distinguished_from_their_originals(
+    siglip2: str, photos: Path
+) -> None:
     names = ("rocket.jpg", "chelsea.png", "coffee.png", "china.jpg")
     rng = np.random.default_rng(0)
     clean = [Image.fromarray(decode((photos / name).read_bytes(), 512).rgb) for name in names]
-    marked = [tile_watermark(image, rng) for image in clean[:3]]
-    result = scores(siglip2, [*clean, *marked, make_collage(clean, rng)])
+    watermarked = [tile_watermark(image, rng) for image in clean[:3]]
+    result = scores(siglip2, [*clean, *watermarked, make_collage(clean, rng)])
+    # Rows 0 to 3 are clean, rows 4 to 6 have a watermark, and row 7 is the collage.
     assert (result["watermark"].to_numpy()[:7] >= 0.75).tolist() == [False] * 4 + [True] * 3
     assert (result["collage"].to_numpy() >= 0.3).tolist() == [False] * 7 + [True]
     assert np.flatnonzero(result["tiled_watermark"].to_numpy() >= 0.45).tolist() == [4, 5, 6]
 
 
-def test_a_moved_camera_that_passes_the_rule_for_blur(siglip2: str, photos: Path) -> None:
+def test_camera_shake_is_detected_in_a_photo_that_passes_the_blur_rule(
+    siglip2: str, photos: Path
+) -> None:
     paths = (photos / "china.jpg", files("skimage") / "data/clock_motion.png")
     sharp, shaken = (decode(path.read_bytes(), 512).rgb for path in paths)
     result = scores(siglip2, [Image.fromarray(sharp), Image.fromarray(shaken)])
-    of_sharp, of_shaken = result["camera_shake"].to_pylist()
+    sharp_score, shaken_score = result["camera_shake"].to_pylist()
+    # The limits 0.3 and 0.18 come from the rules `blurred` and `shaken` of the starter recipe.
     assert clarity(shaken) > 0.3
-    assert of_sharp - clarity(sharp) < 0.18 < of_shaken - clarity(shaken)
+    assert sharp_score - clarity(sharp) < 0.18 < shaken_score - clarity(shaken)
 
 
 def test_other_encoders_do_not_use_the_bundled_weights(model: str) -> None:
@@ -56,6 +62,7 @@ def test_other_encoders_do_not_use_the_bundled_weights(model: str) -> None:
 def test_fitted_weights_predict_the_labels() -> None:
     clean = np.random.default_rng(0).normal((3, 1), (0.01, 1), (200, 2))
     weights = fit_weights(clean, clean[:100] + np.array([2, 0]))
+    # The first feature is 3 for label 0 and 5 for label 1, so the fit is 0.5 * x - 1.5.
     assert weights["weight"][0] == pytest.approx([0.5, 0], abs=0.01)
     assert weights["bias"] == pytest.approx([-1.5], abs=0.01)
 

@@ -38,32 +38,34 @@ def variants(rgb: Pixels) -> dict[str, Pixels]:
 
 def test_near_duplicates_are_close(images: list[Pixels]) -> None:
     for rgb in images:
-        own = perceptual_hash(rgb)
+        original_hash = perceptual_hash(rgb)
         for name, variant in variants(rgb).items():
-            assert distance(own, perceptual_hash(variant)) <= 8, name
+            assert distance(original_hash, perceptual_hash(variant)) <= 8, name
 
 
 def test_different_images_are_far(images: list[Pixels]) -> None:
     hashes = [perceptual_hash(rgb) for rgb in images]
-    apart = [distance(a, b) for i, a in enumerate(hashes) for b in hashes[:i]]
-    assert min(apart) >= 16
-    assert 28 <= np.mean(apart) <= 36
+    distances = [distance(a, b) for i, a in enumerate(hashes) for b in hashes[:i]]
+    assert min(distances) >= 16
+    # Unrelated hashes differ in about half of their 64 bits.
+    assert 28 <= np.mean(distances) <= 36
 
 
-def test_all_images_of_the_assets(assets: Path) -> None:
+def test_sample_images_match_only_their_own_copies(assets: Path) -> None:
     hashes = {}
     for path in sorted((assets / "images").iterdir()):
         rgb = decode(path.read_bytes(), 512).rgb
         hashes[path.stem] = perceptual_hash(rgb)
-        again = decode(encode_jpeg(resize_crop(rgb, 200, 300)[0], 60)).rgb
-        squeezed = perceptual_hash(resize_crop(rgb, 200, 300)[0])
-        assert distance(squeezed, perceptual_hash(again)) <= 8, path.name
-    same = {"exif_portrait_1", "exif_portrait_8"}
+        recompressed = decode(encode_jpeg(resize_crop(rgb, 200, 300)[0], 60)).rgb
+        resized_hash = perceptual_hash(resize_crop(rgb, 200, 300)[0])
+        assert distance(resized_hash, perceptual_hash(recompressed)) <= 8, path.name
+    # These two files show the same photo with different EXIF orientations.
+    duplicates = {"exif_portrait_1", "exif_portrait_8"}
     for a, first in hashes.items():
         for b, second in hashes.items():
             if a < b:
-                near = distance(first, second) <= 10
-                assert near == ({a, b} == same), (a, b, distance(first, second))
+                is_near = distance(first, second) <= 10
+                assert is_near == ({a, b} == duplicates), (a, b, distance(first, second))
 
 
 def test_flat_images_hash_to_zero() -> None:
@@ -72,7 +74,7 @@ def test_flat_images_hash_to_zero() -> None:
     assert perceptual_hash(np.zeros((1, 1, 3), np.uint8)) == 0
 
 
-def test_column(images: list[Pixels]) -> None:
+def test_the_operator_adds_its_column_and_leaves_failed_rows_null(images: list[Pixels]) -> None:
     failed = {"stage": "probe", "type": "empty", "message": ""}
     errors = pa.array([None, failed, None], ERROR.type)
     image = to_struct([images[0], images[1], None])

@@ -29,7 +29,7 @@ def images(folder: Path) -> list[bytes | None]:
     return [p.read_bytes() for p in sorted(folder.iterdir()) if p.suffix in (".png", ".jpg")]
 
 
-def test_facts_of_real_images(photos: Path) -> None:
+def test_probing_reports_the_format_size_and_hash_of_real_images(photos: Path) -> None:
     files = images(photos)
     batch = Probe()(table(files))
     assert batch.num_rows == 8
@@ -62,19 +62,21 @@ def test_bad_rows_get_their_error_and_nothing_else(photos: Path) -> None:
     failed = {"stage": "fetch", "type": "timeout", "message": "no answer"}
     errors = pa.array([None] * 6 + [failed], ERROR.type)
     batch = Probe()(batch.set_column(2, ERROR, errors))
-    found = batch["error"].to_pylist()
-    types = [error and error["type"] for error in found]
+    row_errors = batch["error"].to_pylist()
+    error_types = [error and error["type"] for error in row_errors]
     expected = [None, "truncated", "empty", "unknown_format", "missing_bytes", None, "timeout"]
-    assert types == expected
-    assert [error["stage"] for error in found if error] == ["probe"] * 4 + ["fetch"]
+    assert error_types == expected
+    assert [error["stage"] for error in row_errors if error] == ["probe"] * 4 + ["fetch"]
     for name in {*Probe().writes.names} - {"crop"}:
-        assert batch[name].is_valid().to_pylist() == [error is None for error in found]
+        assert batch[name].is_valid().to_pylist() == [error is None for error in row_errors]
     assert batch["sample_id"].to_pylist() == [f"{i:02d}" for i in range(7)]
 
 
 @pytest.mark.parametrize("full_size", [False, True])
 @pytest.mark.parametrize("format_", ["JPEG", "PNG"])
-def test_a_turned_image_with_bars(photos: Path, format_: str, full_size: bool) -> None:
+def test_a_rotated_image_with_bars_is_turned_upright_and_cropped(
+    photos: Path, format_: str, full_size: bool
+) -> None:
     padded = ImageOps.pad(Image.open(photos / "coffee.png"), (1200, 1200))
     exif = Image.Exif()
     exif[ExifTags.Base.Orientation] = 6
@@ -91,12 +93,12 @@ def test_a_turned_image_with_bars(photos: Path, format_: str, full_size: bool) -
     assert np.abs(rgb - np.asarray(expected, int)).mean() < 3
 
 
-def test_pixel_limit(photos: Path) -> None:
+def test_an_image_above_the_pixel_limit_fails(photos: Path) -> None:
     batch = Probe(max_pixels=1000)(table([(photos / "rocket.jpg").read_bytes()]))
     assert batch["error"][0].as_py()["type"] == "too_many_pixels"
 
 
-def test_empty_and_all_bad_batches() -> None:
+def test_batches_without_valid_images_get_all_columns() -> None:
     for files in ([], [None, b"x"]):
         batch = Probe()(table(list(files)))
         assert batch.num_rows == len(files)
@@ -111,7 +113,7 @@ def test_a_row_does_not_depend_on_its_batch(photos: Path) -> None:
         assert Probe()(whole.slice(i, 1)).equals(together.slice(i, 1))
 
 
-def test_pickling_and_parameters() -> None:
+def test_the_operator_can_be_pickled_and_rejects_invalid_settings() -> None:
     probe = Probe(short_side=64, max_pixels=9)
     assert pickle.loads(pickle.dumps(probe)) == probe
     with pytest.raises(ValueError, match="short_side is 0"):
@@ -120,10 +122,10 @@ def test_pickling_and_parameters() -> None:
         Probe(max_pixels=0)
 
 
-def test_files_in_slices_of_tables(photos: Path) -> None:
+def test_sliced_and_chunked_tables_get_the_hashes_of_their_own_rows(photos: Path) -> None:
     files = [*images(photos)[:2], None, b"", images(photos)[2]]
-    whole = Probe()(table(files))["sha256"].to_pylist()
+    hashes = Probe()(table(files))["sha256"].to_pylist()
     chunks = pa.concat_tables(
         [table(files).slice(3), table(files).slice(0, 0), table(files).slice(1, 3)]
     )
-    assert Probe()(chunks)["sha256"].to_pylist() == [*whole[3:], *whole[1:4]]
+    assert Probe()(chunks)["sha256"].to_pylist() == [*hashes[3:], *hashes[1:4]]

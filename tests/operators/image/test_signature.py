@@ -15,7 +15,7 @@ from tests.operators.image.altered_images import sign
 
 pytest.importorskip("rapidocr", reason="the extra ocr is not installed")
 
-THRESHOLD = 0.7  # of the starter
+THRESHOLD = 0.7  # The starter recipe uses this threshold.
 
 
 def scores(images: list[Image.Image | None]) -> list[tuple[float | None, str | None]]:
@@ -40,11 +40,13 @@ def read(path: Path) -> Image.Image:
 )
 def test_text_in_a_corner_is_read(photos: Path, name: str, text: str, corner: str) -> None:
     image = read(photos / name)
-    (before, _), (after, found) = scores([image, sign(image, text, corner)])
-    assert before is not None
-    assert after is not None
-    assert before < THRESHOLD < after
-    assert found == text
+    (unsigned_score, _), (signed_score, recognised_text) = scores(
+        [image, sign(image, text, corner)]
+    )
+    assert unsigned_score is not None
+    assert signed_score is not None
+    assert unsigned_score < THRESHOLD < signed_score
+    assert recognised_text == text
 
 
 @pytest.mark.parametrize(
@@ -73,7 +75,7 @@ def test_signs_in_the_scene_do_not_count(
         ("440", False, 5, 5, False),
     ],
 )
-def test_place_and_text_decide(
+def test_position_and_text_decide_whether_a_line_is_a_signature(
     text: str, is_at_top: bool, to_edge: int, to_side: int, expected: bool
 ) -> None:
     assert Line(text, 1.0, is_at_top, to_edge, to_side).is_signature == expected
@@ -86,6 +88,7 @@ def test_faint_text_is_read(photos: Path) -> None:
 
 
 def test_a_date_as_bright_as_its_background_is_read() -> None:
+    # The orange of the text has the same luma, 151, as the grey background.
     image = Image.new("RGB", (640, 480), (151, 151, 151))
     font = ImageFont.load_default(20)
     ImageDraw.Draw(image).text((620, 460), "2011/06/23", (255, 128, 0), font, "rb")
@@ -101,6 +104,6 @@ def test_the_detector_skips_most_of_a_photograph_without_text(photos: Path) -> N
     assert detected_pixels < 0.05 * sum(image.width * image.height for image in images)
 
 
-def test_slivers_and_missing_images() -> None:
+def test_very_thin_images_score_zero_and_missing_images_are_null() -> None:
     slivers = [Image.new("RGB", size) for size in ((1, 1), (4096, 1), (8, 900))]
     assert scores([*slivers, None]) == [(0, None)] * 3 + [(None, None)]

@@ -51,11 +51,12 @@ def test_scores_are_cosines(model: str, images: list[Pixels | None]) -> None:
     assert batch["caption_similarity"].to_pylist()[:3] == pytest.approx(expected, abs=1e-5)
 
 
-def test_pieces_fit_and_contain_the_whole_caption(model: str) -> None:
+def test_a_long_caption_is_split_into_pieces_that_fit_the_context(model: str) -> None:
     sentences = [f"This is sentence {number}." for number in range(9)]
     for text in (" ".join(sentences), CAPTIONS[-1], "猫" * 50):
         pieces = ImageFeatures(model).split_text(text)
         assert "".join("".join(pieces).split()) == "".join(text.split())
+        # The model's context has 16 tokens, of which two mark the start and the end.
         assert all(len(open_clip.tokenizer.SimpleTokenizer().encode(p)) <= 14 for p in pieces[:2])
     assert all(p.endswith(".") for p in ImageFeatures(model).split_text(" ".join(sentences)))
 
@@ -74,39 +75,43 @@ def test_rows_without_image_or_caption_stay_empty(model: str, images: list[Pixel
     assert batch["caption_similarity"].is_valid().to_pylist() == [True, False, False, False]
     assert batch["error"].null_count == 4
     failed = {"stage": "probe", "type": "empty", "message": ""}
-    given = rows(operator, images[:1], ["a cat"])
-    given = given.set_column(2, ERROR, pa.array([failed], ERROR.type))
-    assert operator(given)["caption_similarity"].to_pylist() == [None]
+    failed_batch = rows(operator, images[:1], ["a cat"])
+    failed_batch = failed_batch.set_column(2, ERROR, pa.array([failed], ERROR.type))
+    assert operator(failed_batch)["caption_similarity"].to_pylist() == [None]
 
 
-def test_nothing_to_do_loads_nothing(model: str) -> None:
+def test_batches_without_images_get_a_null_column(model: str) -> None:
     operator = CaptionSimilarity(ImageFeatures(model))
     assert operator(rows(operator, [], []))["caption_similarity"].type == pa.float32()
     assert operator(rows(operator, [None], ["a cat"]))["caption_similarity"].to_pylist() == [None]
 
 
-def test_pickles_without_its_weights(model: str, images: list[Pixels | None]) -> None:
+def test_the_operator_is_pickled_without_its_weights(
+    model: str, images: list[Pixels | None]
+) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
-    given = rows(operator, images, [*CAPTIONS])
-    before = operator(given)
+    batch = rows(operator, images, [*CAPTIONS])
+    before = operator(batch)
     data = pickle.dumps(operator)
     assert len(data) < 1000
     assert pickle.loads(data) == operator
-    assert pickle.loads(data)(given).equals(before)
+    assert pickle.loads(data)(batch).equals(before)
 
 
-def test_reads_the_features_of_its_tower(model: str) -> None:
+def test_the_operator_reads_the_features_of_its_encoder(model: str) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
     assert operator.reads == (operator.encoder.column, "caption", "error")
 
 
-def test_the_text_that_was_made_is_scored_on_the_same_scale(
+def test_the_text_column_gets_the_same_scores_as_the_caption_column(
     model: str, images: list[Pixels | None]
 ) -> None:
-    given = rows(CaptionSimilarity(ImageFeatures(model)), images, CAPTIONS)
-    made = given.rename_columns([{"caption": "text"}.get(n, n) for n in given.column_names])
-    before = CaptionSimilarity(ImageFeatures(model))
-    after = CaptionSimilarity(ImageFeatures(model), of="text")
-    assert after.writes.names == ["text_similarity", "text_generality"]
-    scores = before(given)["caption_similarity"].to_pylist()
-    assert after(made)["text_similarity"].to_pylist() == scores
+    caption_batch = rows(CaptionSimilarity(ImageFeatures(model)), images, CAPTIONS)
+    text_batch = caption_batch.rename_columns(
+        [{"caption": "text"}.get(n, n) for n in caption_batch.column_names]
+    )
+    caption_operator = CaptionSimilarity(ImageFeatures(model))
+    text_operator = CaptionSimilarity(ImageFeatures(model), of="text")
+    assert text_operator.writes.names == ["text_similarity", "text_generality"]
+    scores = caption_operator(caption_batch)["caption_similarity"].to_pylist()
+    assert text_operator(text_batch)["text_similarity"].to_pylist() == scores

@@ -38,10 +38,10 @@ def read(path: Path) -> Pixels:
 
 
 def rows(operator: TextInImage, images: list[Pixels]) -> list[dict[str, object]]:
-    found: list[dict[str, object]] = (
+    results: list[dict[str, object]] = (
         operator(table(list(images))).select(TextInImage.writes.names).to_pylist()
     )
-    return found
+    return results
 
 
 def written(
@@ -69,15 +69,17 @@ def test_a_page_is_read(reader: TextInImage, assets: Path) -> None:
 
 
 @pytest.mark.integration
-def test_photographed_pages_are_text_and_images_are_not(reader: TextInImage, photos: Path) -> None:
+def test_text_is_found_on_a_photographed_page_but_not_in_other_photos(
+    reader: TextInImage, photos: Path
+) -> None:
     import skimage.data
 
     page = np.repeat(skimage.data.page()[..., None], 3, 2)
     names = ["astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg", "flower.jpg"]
-    found = rows(reader, [page, *(read(photos / name) for name in names)])
-    assert found[0]["num_text_boxes"] == 7
-    assert str(found[0]["ocr_text"]).startswith("Region-based segmentation\n")
-    for name, row in zip(names, found[1:], strict=True):
+    results = rows(reader, [page, *(read(photos / name) for name in names)])
+    assert results[0]["num_text_boxes"] == 7
+    assert str(results[0]["ocr_text"]).startswith("Region-based segmentation\n")
+    for name, row in zip(names, results[1:], strict=True):
         expected = {"text_fraction": 0, "num_text_boxes": 0, "ocr_text": None, "ocr_score": None}
         assert row == expected, name
 
@@ -89,11 +91,12 @@ def test_a_watermark_line_is_read_back(
     rgb = read(photos / "coffee.png")
     marked = written(rgb, "© Harbour Stock 2031", (150, 330), 32, opacity)
     (row,) = rows(reader, [marked])
-    (found,) = rows(detector, [marked])
+    (detected_row,) = rows(detector, [marked])
     assert "Harbour Stock 2031" in str(row["ocr_text"])
     assert row["num_text_boxes"] == 1
     assert 0.02 < float(str(row["text_fraction"])) < 0.1
-    assert found == row | {"ocr_text": None, "ocr_score": None}
+    # Detection alone finds the same box, without reading it.
+    assert detected_row == row | {"ocr_text": None, "ocr_score": None}
 
 
 def test_lines_come_in_reading_order(reader: TextInImage) -> None:
@@ -118,6 +121,7 @@ def test_a_row_does_not_depend_on_its_batch(reader: TextInImage, photos: Path) -
 
 
 def test_failed_rows_do_not_load_the_models(photos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Loading the models would call None and fail.
     monkeypatch.setattr("nextscale.operators.image.text_in_image.load_ocr", None)
     operator = TextInImage()
     failed = {"stage": "probe", "type": "empty", "message": ""}
@@ -130,7 +134,9 @@ def test_failed_rows_do_not_load_the_models(photos: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize("shape", [(1, 1), (1, 4096), (7, 300), (8, 900), (900, 8), (31, 33)])
-def test_slivers_are_read_without_fuss(reader: TextInImage, shape: tuple[int, int]) -> None:
+def test_very_thin_images_are_processed_without_an_error(
+    reader: TextInImage, shape: tuple[int, int]
+) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (*shape, 3), dtype=np.uint8)
     (row,) = rows(reader, [noise])
     assert 0 <= float(str(row["text_fraction"])) <= 1
@@ -156,8 +162,8 @@ def test_reading_order_keeps_every_box(found: list[np.ndarray]) -> None:
     boxes = np.array(found).reshape(-1, 4, 2)
     lines = reading_order(boxes)
     assert sorted(i for line in lines for i in line) == list(range(len(boxes)))
-    firsts = [min((boxes[i, :, 1].mean() for i in line), default=0.0) for line in lines]
-    assert firsts == sorted(firsts)
+    line_tops = [min((boxes[i, :, 1].mean() for i in line), default=0.0) for line in lines]
+    assert line_tops == sorted(line_tops)
     for line in lines:
         lefts = [boxes[i, 0, 0] for i in line]
         assert lefts == sorted(lefts)
@@ -165,15 +171,18 @@ def test_reading_order_keeps_every_box(found: list[np.ndarray]) -> None:
 
 @settings(max_examples=60, deadline=None)
 @given(found=BOXES)
-def test_covered_is_the_share_of_the_union(found: list[np.ndarray]) -> None:
+def test_the_covered_fraction_is_the_area_of_the_union_of_the_boxes(
+    found: list[np.ndarray],
+) -> None:
     boxes = np.array(found).reshape(-1, 4, 2)
-    mask = np.zeros((150, 200), bool)  # some boxes stand out of it
+    # Some boxes extend past the edges of this image.
+    mask = np.zeros((150, 200), bool)
     for (left, top), _, (right, bottom), _ in boxes.astype(int):
         mask[top : bottom + 1, left : right + 1] = True
     assert covered(boxes, 150, 200) == pytest.approx(mask.mean())
 
 
-def test_objects_are_not_letters() -> None:
+def test_a_large_square_box_is_an_object_and_not_text() -> None:
     assert is_object(box(10, 10, 300, 280), 400, 600)
     assert not is_object(box(10, 10, 40, 38), 400, 600)  # a single figure
     assert not is_object(box(10, 10, 500, 100), 400, 600)  # a headline
@@ -183,12 +192,12 @@ def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     identity = TextInImage().identity
     assert identity.startswith("rapidocr 3.")
     assert identity.startswith(TextInImage(recognize=False).identity)
-    known = importlib.util.find_spec
+    find_spec = importlib.util.find_spec
     for missing in ("rapidocr", "onnxruntime"):
         monkeypatch.setattr(
             importlib.util,
             "find_spec",
-            lambda name, gone=missing: known(name) if name != gone else None,
+            lambda name, gone=missing: find_spec(name) if name != gone else None,
         )
         with pytest.raises(ConfigError, match=rf"{missing} is not installed: .*\[ocr\]"):
             _ = TextInImage().identity

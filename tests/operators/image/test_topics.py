@@ -43,7 +43,9 @@ def topics() -> Topics:
     return Topics(batch_rows=4)
 
 
-def test_topics_of_images(topics: Topics, images: list[Pixels | None]) -> None:
+def test_typical_photos_get_their_expected_topics(
+    topics: Topics, images: list[Pixels | None]
+) -> None:
     batch = topics(table(images))
     assert batch["topic"].to_pylist() == list(EXPECTED.values())
     assert all(0.2 <= score <= 1 for score in batch["topic_score"].to_pylist())
@@ -52,31 +54,35 @@ def test_topics_of_images(topics: Topics, images: list[Pixels | None]) -> None:
 
 
 @pytest.mark.integration
-def test_topics_of_the_assets(topics: Topics, assets: Path) -> None:
-    """All images, the hard ones too, against what a person sees in them."""
+def test_at_least_70_percent_of_the_sample_images_get_their_labelled_topic(
+    topics: Topics, assets: Path
+) -> None:
+    """All images, including the hard ones, are compared with hand-written labels."""
     labels = json.loads((Path(__file__).parent / "photograph_topics.json").read_text())
-    true = {name: topic for topic, names in labels.items() for name in names}
+    expected = {name: topic for topic, names in labels.items() for name in names}
     files = {path.stem: path for path in (assets / "images").iterdir()}
-    assert true.keys() == files.keys()
-    rows = [decode(files[name].read_bytes(), 512).rgb for name in true]
-    found = dict(zip(true, topics(table(rows))["topic"].to_pylist(), strict=True))
-    right = sum(found[name] == topic for name, topic in true.items())
-    assert right >= 0.7 * len(true), found
+    assert expected.keys() == files.keys()
+    rows = [decode(files[name].read_bytes(), 512).rgb for name in expected]
+    predicted = dict(zip(expected, topics(table(rows))["topic"].to_pylist(), strict=True))
+    num_correct = sum(predicted[name] == topic for name, topic in expected.items())
+    assert num_correct >= 0.7 * len(expected), predicted
 
 
-def test_what_the_classifier_does_not_know_is_other(topics: Topics) -> None:
+def test_noise_gets_the_topic_other(topics: Topics) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (256, 256, 3), dtype=np.uint8)
     batch = topics(table([noise]))
     assert batch["topic"].to_pylist() == [OTHER]
     assert batch["topic_score"][0].as_py() < 0.2
 
 
-def test_chosen_topics_and_floor(images: list[Pixels | None]) -> None:
-    chosen = Topics(topics=("vehicle", "animal"), batch_rows=4, floor=-1.0)
-    assert set(chosen(table(images))["topic"].to_pylist()) <= {"vehicle", "animal"}
-    strict = Topics(floor=1.0, batch_rows=4)(table(images))
-    assert strict["topic"].to_pylist() == [OTHER] * len(EXPECTED)
-    assert strict["topic_score"].null_count == 0
+def test_topics_can_be_restricted_and_scores_below_the_floor_become_other(
+    images: list[Pixels | None],
+) -> None:
+    restricted = Topics(topics=("vehicle", "animal"), batch_rows=4, floor=-1.0)
+    assert set(restricted(table(images))["topic"].to_pylist()) <= {"vehicle", "animal"}
+    strict_batch = Topics(floor=1.0, batch_rows=4)(table(images))
+    assert strict_batch["topic"].to_pylist() == [OTHER] * len(EXPECTED)
+    assert strict_batch["topic_score"].null_count == 0
 
 
 def test_a_row_does_not_depend_on_its_batch(topics: Topics, images: list[Pixels | None]) -> None:
@@ -99,13 +105,15 @@ def test_failed_rows_stay_empty(topics: Topics, images: list[Pixels | None]) -> 
     assert batch["topic_score"].is_valid().to_pylist() == [True, False, False]
 
 
-def test_nothing_to_do_loads_nothing() -> None:
+def test_batches_without_images_get_null_columns() -> None:
     operator = Topics()
     assert operator(table([]))["topic"].type == pa.string()
     assert operator(table([None]))["topic_score"].to_pylist() == [None]
 
 
-def test_pickles_without_its_weights(topics: Topics, images: list[Pixels | None]) -> None:
+def test_the_operator_is_pickled_without_its_weights(
+    topics: Topics, images: list[Pixels | None]
+) -> None:
     before = topics(table(images[:1]))
     data = pickle.dumps(topics)
     assert len(data) < 1000
@@ -114,7 +122,7 @@ def test_pickles_without_its_weights(topics: Topics, images: list[Pixels | None]
     assert copy(table(images[:1])).equals(before)
 
 
-def test_carried_embeddings_are_those_of_the_prompts_told() -> None:
+def test_the_bundled_embeddings_belong_to_the_current_prompts() -> None:
     with safe_open(TOPIC_EMBEDDINGS, "pt") as file:
         prompts_in_file = json.loads(file.metadata()["topics"])
         labels = file.get_tensor("labels")
@@ -129,23 +137,26 @@ def test_carried_embeddings_are_those_of_the_prompts_told() -> None:
         )
 
 
-def test_embeddings_of_ones_own(tmp_path: Path, images: list[Pixels | None]) -> None:
+def test_a_custom_embeddings_file_defines_its_own_topics(
+    tmp_path: Path, images: list[Pixels | None]
+) -> None:
     with safe_open(TOPIC_EMBEDDINGS, "pt") as file:
         labels = file.get_tensor("labels")
         topics = file.get_tensor("topics")
-    own = tmp_path / "own.safetensors"
+    custom_file = tmp_path / "own.safetensors"
+    # The file gives new names to the bundled embeddings of animals and food.
     save_file(
         {"labels": labels, "topics": topics[[2, 4]]},
-        own,
+        custom_file,
         metadata={"topics": json.dumps({"creature": ["animal"], "meal": ["food"]})},
     )
-    operator = Topics(embeddings=str(own), batch_rows=4)
+    operator = Topics(embeddings=str(custom_file), batch_rows=4)
     assert operator(table(images[:2]))["topic"].to_pylist() == ["creature", "meal"]
     assert operator.identity != Topics().identity
     assert Topics(batch_rows=2).identity == Topics().identity
 
 
-def test_what_is_read_depends_on_the_tower() -> None:
+def test_the_input_columns_depend_on_the_encoder() -> None:
     assert Topics().reads == ("image", "error")
     assert Topics().encoder is None
     encoder = ImageFeatures("ViT-SO400M-16-SigLIP2-384", "webli")
@@ -159,7 +170,7 @@ def test_a_recipe_may_name_prompts() -> None:
         build(Topics, tree | {"prompts": {"sky": "sky"}})
 
 
-def test_mistakes_are_told() -> None:
+def test_invalid_settings_are_rejected() -> None:
     with pytest.raises(
         ValueError, match=r"no embedding for topic cars\. Known topics: landscape, .*`encoder`"
     ):

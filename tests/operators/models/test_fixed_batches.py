@@ -20,13 +20,14 @@ def test_rows_keep_their_place_and_batches_their_shape() -> None:
     rows = [1.0, None, 2.0, 3.0, None, 4.0, 5.0]
     inputs = prepare_rows(lambda row: torch.full((3,), row), rows)
     outputs = run_fixed(inputs, lambda _: forward, batch_rows=2)
+    # The five rows that are not None are padded to three batches of two.
     assert shapes == [(2, 3)] * 3
     assert [None if o is None else o.tolist() for o in outputs] == [
         None if row is None else [2 * row] * 3 for row in rows
     ]
 
 
-def test_batches_follow_the_device_and_their_padding_is_counted() -> None:
+def test_the_batch_size_depends_on_the_device_and_padding_is_counted() -> None:
     sizes = []
     rows = [np.zeros(3)] * 40
 
@@ -34,16 +35,19 @@ def test_batches_follow_the_device_and_their_padding_is_counted() -> None:
         sizes.append(len(batch))
         return batch
 
+    # Reset the counters.
     take_used()
     with simulate_gpu() as transfers:
         for device in ("cpu", "auto"):
             run_fixed(rows, lambda _: forward, device=device)
-    used = take_used()
+    usage = take_used()
+    # A batch has 4 rows on a CPU and 32 on a GPU, where the 40 rows are padded to 64.
     assert (sizes, transfers.num_waits) == ([4] * 10 + [32, 32], 1)
-    assert (used["network_rows"], used["padded_rows"]) == (104, 24)
+    # The network sees 40 + 64 rows, of which 64 - 40 are padding.
+    assert (usage["network_rows"], usage["padded_rows"]) == (104, 24)
 
 
-def test_no_rows_no_work() -> None:
+def test_the_network_is_not_loaded_without_rows() -> None:
     def load(device: str) -> Network:
         raise AssertionError("there are no rows")
 

@@ -58,7 +58,9 @@ def table(images: list[Pixels | None]) -> pa.Table:
     return pa.table(columns | {"caption": pa.array(["a cat"] * len(images))})
 
 
-def test_features_are_those_of_the_tower(model: str, images: list[Pixels | None]) -> None:
+def test_features_match_the_image_encoder_of_open_clip(
+    model: str, images: list[Pixels | None]
+) -> None:
     encoder = ImageFeatures(model, batch_rows=3, precision="fp32")
     batch = encoder(table(images))
     assert batch.schema.field(encoder.column).equals(encoder.writes[0], check_metadata=True)
@@ -66,9 +68,9 @@ def test_features_are_those_of_the_tower(model: str, images: list[Pixels | None]
     inputs = torch.stack([preprocess(Image.fromarray(image)) for image in images])
     with torch.inference_mode():
         expected = clip.eval().encode_image(inputs, normalize=True).numpy()
-    found = np.stack([row for row in features_of(batch, encoder) if row is not None])
-    np.testing.assert_allclose(found, expected, atol=1e-6)
-    np.testing.assert_allclose(np.linalg.norm(found, axis=1), 1, atol=1e-6)
+    features = np.stack([row for row in features_of(batch, encoder) if row is not None])
+    np.testing.assert_allclose(features, expected, atol=1e-6)
+    np.testing.assert_allclose(np.linalg.norm(features, axis=1), 1, atol=1e-6)
 
 
 def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | None]) -> None:
@@ -86,23 +88,23 @@ def test_failed_rows_stay_empty(model: str, images: list[Pixels | None]) -> None
     batch = encoder(rows)
     assert batch[encoder.column].is_valid().to_pylist() == [True, False, False, True]
     # A row that fails after the encoder is skipped by the heads, in slices and chunks as well.
-    late = pa.array([None, None, failed, failed], ERROR.type)
-    batch = batch.set_column(1, ERROR, late)
-    whole = features_of(batch, encoder)
-    assert [row is not None for row in whole] == [True, False, False, False]
+    later_errors = pa.array([None, None, failed, failed], ERROR.type)
+    batch = batch.set_column(1, ERROR, later_errors)
+    features = features_of(batch, encoder)
+    assert [row is not None for row in features] == [True, False, False, False]
     chunked = pa.concat_tables([batch.slice(1, 2), batch.slice(0, 1)])
-    cut = features_of(chunked, encoder)
-    assert [row is None for row in cut] == [True, True, False]
-    np.testing.assert_array_equal(cut[2], whole[0])
+    chunked_features = features_of(chunked, encoder)
+    assert [row is None for row in chunked_features] == [True, True, False]
+    np.testing.assert_array_equal(chunked_features[2], features[0])
 
 
-def test_nothing_to_do_loads_nothing(model: str) -> None:
+def test_batches_without_images_get_a_null_column(model: str) -> None:
     encoder = ImageFeatures(model)
     assert encoder(table([]))[encoder.column].type == pa.list_(pa.float32())
     assert encoder(table([None, None]))[encoder.column].null_count == 2
 
 
-def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None:
+def test_heads_with_equal_settings_share_an_encoder(model: str, other: str) -> None:
     heads = (
         Aesthetics(ImageFeatures(other), "head.pth"),
         Topics(ImageFeatures(model)),
@@ -118,11 +120,13 @@ def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None
     assert len(columns) == 2
     assert all(head.reads[0] in columns for head in heads[:4])
     assert all(head.reads == ("image", "error") for head in heads[4:])
-    apart = (
+
+    # Another precision or other weights need a separate column.
+    separate_encoders = (
         ImageFeatures(model, precision="bf16"),
         ImageFeatures(model, "tag"),
     )
-    assert len({encoder.column for encoder in apart} - columns) == 2
+    assert len({encoder.column for encoder in separate_encoders} - columns) == 2
     # The device and the batch size are used, but do not change any fingerprint.
     tuned = ImageFeatures(model, batch_rows=16, device="cuda")
     operators = with_encoders(
@@ -133,13 +137,15 @@ def test_heads_with_equal_settings_share_a_tower(model: str, other: str) -> None
     assert canonical(operators) == canonical(untuned)
 
 
-def test_the_column_lives_inside_a_phase_only(model: str) -> None:
+def test_the_feature_column_is_transient_and_the_scores_are_not(model: str) -> None:
     assert is_transient(ImageFeatures(model).column)
     for head in (Aesthetics(), Topics(), CaptionSimilarity(ImageFeatures(model)), ImageEmbedding()):
         assert not any(is_transient(name) for name in head.writes.names)
 
 
-def test_pickles_without_its_weights(model: str, images: list[Pixels | None]) -> None:
+def test_the_encoder_is_pickled_without_its_weights(
+    model: str, images: list[Pixels | None]
+) -> None:
     encoder = ImageFeatures(model, batch_rows=3)
     before = encoder(table(images))
     data = pickle.dumps(encoder)
@@ -148,7 +154,9 @@ def test_pickles_without_its_weights(model: str, images: list[Pixels | None]) ->
     assert pickle.loads(data)(table(images)).equals(before)
 
 
-def test_identity_and_mistakes(model: str) -> None:
+def test_the_identity_ignores_the_local_dir_prefix_and_invalid_settings_are_rejected(
+    model: str,
+) -> None:
     assert ImageFeatures(model).identity == ImageFeatures(model.removeprefix("local-dir:")).identity
     with pytest.raises(ValueError, match="`model` is empty"):
         ImageFeatures("")

@@ -1,4 +1,4 @@
-"""The carried networks: strict loading, size, and what they see."""
+"""The bundled networks load strictly, stay small, and give the expected predictions."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -16,7 +16,7 @@ from nextscale.operators.models.model_files import BUNDLED, EFFICIENTNET, NIMA
     ("load", "file"),
     [(mobilenets.load_nima, NIMA), (mobilenets.load_efficientnet, EFFICIENTNET)],
 )
-def test_weights_fit_strictly_and_compute_in_fp32(
+def test_the_weights_match_the_network_and_are_loaded_frozen_in_fp32(
     load: Callable[[], torch.nn.Module], file: Path
 ) -> None:
     network = load()
@@ -29,7 +29,7 @@ def test_weights_fit_strictly_and_compute_in_fp32(
         assert not parameter.requires_grad
 
 
-def test_carried_weights_stay_small_and_have_their_licences() -> None:
+def test_bundled_weights_stay_small_and_are_listed_in_the_readme() -> None:
     files = list(BUNDLED.glob("*.safetensors"))
     assert sum(file.stat().st_size for file in files) < 18 * 2**20
     readme = (BUNDLED / "README.md").read_text(encoding="utf-8")
@@ -37,10 +37,11 @@ def test_carried_weights_stay_small_and_have_their_licences() -> None:
         assert f"`{file.name}`" in readme
 
 
-def test_the_classifier_names_what_is_in_photographs(photos: Path) -> None:
+def test_the_classifier_recognises_the_subjects_of_photographs(photos: Path) -> None:
     network = mobilenets.load_efficientnet()
+    # These are ImageNet class indices, such as 281 (tabby), 967 (espresso) and 698 (palace).
     labels = {"chelsea.png": {281, 282, 285}, "coffee.png": {967}, "china.jpg": {698, 442, 663}}
-    for name, expected in labels.items():  # tabby, tiger cat, Egyptian cat; espresso; palace, ...
+    for name, expected in labels.items():
         rgb = resize_crop(decode((photos / name).read_bytes(), 512).rgb, 224, 224)[0]
         image = torch.from_numpy(rgb)[None]
         with torch.inference_mode():
@@ -48,7 +49,7 @@ def test_the_classifier_names_what_is_in_photographs(photos: Path) -> None:
 
 
 def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
-    """Against the unfolded fp32 weights, batch normalisations applied one by one."""
+    """The reference uses the original fp32 weights, with separate batch normalisations."""
     original = load_file(assets / "weights/nima_mobilenet_aesthetic.safetensors")
     folded = mobilenets.load_nima()
 
@@ -77,5 +78,6 @@ def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
         rgb = resize_crop(decode((assets / "images" / name).read_bytes(), 512).rgb, 224, 224)[0]
         image = torch.from_numpy(rgb).permute(2, 0, 1)[None].float() / 127.5 - 1
         with torch.inference_mode():
+            # The network predicts a probability for each rating, so this compares mean ratings.
             difference = (folded(torch.from_numpy(rgb)[None]) - reference(image)) @ ratings
         assert abs(float(difference)) < 0.01, name

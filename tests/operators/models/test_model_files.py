@@ -6,7 +6,7 @@ from pathlib import Path
 from nextscale.infra.networks.hub import hash_file
 
 
-def test_the_hash_follows_the_content(tmp_path: Path) -> None:
+def test_the_hash_of_a_file_is_the_sha256_of_its_current_content(tmp_path: Path) -> None:
     weights = tmp_path / "weights"
     for content in (b"abc", b"longer"):
         weights.write_bytes(content)

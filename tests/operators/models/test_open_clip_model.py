@@ -52,20 +52,23 @@ def test_a_model_is_loaded_again_when_its_files_change(
     assert not np.allclose(features(encoder, images), before)
 
 
-def test_half_precision_is_near(clip: str, images: list[Pixels | None]) -> None:
+def test_bf16_features_are_close_to_fp32_features(clip: str, images: list[Pixels | None]) -> None:
     full, half = (features(ImageFeatures(clip, precision=p), images) for p in ("fp32", "bf16"))
     assert not np.array_equal(full, half)
+    # Features have unit length, so their dot product is the cosine similarity.
     assert (full * half).sum(1).min() > 0.99
     np.testing.assert_allclose(np.linalg.norm(half, axis=1), 1, atol=1e-6)
 
 
-def test_weights_files_of_an_architecture(tmp_path: Path) -> None:
+def test_a_local_weights_file_is_identified_by_content_and_uses_the_models_preprocessing(
+    tmp_path: Path,
+) -> None:
     assert open_clip_model.identity("ViT-B-32", "openai") == "ViT-B-32:openai"
     weights = tmp_path / "weights.safetensors"
     weights.write_bytes(b"1")
-    first = open_clip_model.identity("ViT-B-32", str(weights))
+    old_identity = open_clip_model.identity("ViT-B-32", str(weights))
     weights.write_bytes(b"2")
-    assert first != open_clip_model.identity("ViT-B-32", str(weights))
+    assert old_identity != open_clip_model.identity("ViT-B-32", str(weights))
     settings = open_clip_model.preprocessing("ViT-B-16-SigLIP2", str(weights))
     assert settings["mean"] == settings["std"] == (0.5, 0.5, 0.5)
     assert (settings["interpolation"], settings["resize_mode"]) == ("bilinear", "squash")
@@ -80,7 +83,7 @@ def test_weights_files_of_an_architecture(tmp_path: Path) -> None:
         ("local-dir:/nowhere", "", "'/nowhere' is neither a folder nor a hub id"),
     ],
 )
-def test_models_that_cannot_be_found(model: str, pretrained: str, message: str) -> None:
+def test_a_model_that_cannot_be_found_is_refused(model: str, pretrained: str, message: str) -> None:
     with pytest.raises(ValueError, match=message):
         _ = ImageFeatures(model, pretrained).identity
 
@@ -102,23 +105,27 @@ def test_the_score_of_a_topic_does_not_depend_on_the_others(
     clip: str, images: list[Pixels | None]
 ) -> None:
     prompts = {"blue sky": ("sky", "clouds"), "animal": ("dog", "bird", "cat")}
-    both = Topics(ImageFeatures(clip), prompts=prompts, floor=0.0)
-    rows = both(encoded(both, [*images, None])).select(both.writes.names).to_pylist()
+    two_topics = Topics(ImageFeatures(clip), prompts=prompts, floor=0.0)
+    rows = (
+        two_topics(encoded(two_topics, [*images, None])).select(two_topics.writes.names).to_pylist()
+    )
     assert set(rows.pop().values()) == {None}
     for row in rows:
         scores = {"blue sky": row["topic_blue_sky"], "animal": row["topic_animal"]}
         assert row["topic_score"] == scores[row["topic"]] == max(scores.values())
-    alone = Topics(ImageFeatures(clip), ("animal",), prompts=prompts, floor=0.0)
-    scores = alone(encoded(alone, images))["topic_animal"].to_pylist()
+    one_topic = Topics(ImageFeatures(clip), ("animal",), prompts=prompts, floor=0.0)
+    scores = one_topic(encoded(one_topic, images))["topic_animal"].to_pylist()
     assert scores == pytest.approx([row["topic_animal"] for row in rows], abs=1e-4)
 
 
-def test_prompts_of_ones_own_beside_known_topics(clip: str, images: list[Pixels | None]) -> None:
+def test_custom_prompts_can_be_combined_with_built_in_topics(
+    clip: str, images: list[Pixels | None]
+) -> None:
     prompts = {"animal": ("cat",), "sky": ("sky", "clouds")}
-    named = Topics(ImageFeatures(clip, batch_rows=3), ("sky", "food"), prompts=prompts, floor=0.0)
-    assert set(named(encoded(named, images))["topic"].to_pylist()) <= {"sky", "food"}
-    own = Topics(ImageFeatures(clip, batch_rows=3), prompts=prompts, floor=0.0)
-    assert set(own(encoded(own, images))["topic"].to_pylist()) <= {"sky", "animal"}
+    mixed = Topics(ImageFeatures(clip, batch_rows=3), ("sky", "food"), prompts=prompts, floor=0.0)
+    assert set(mixed(encoded(mixed, images))["topic"].to_pylist()) <= {"sky", "food"}
+    custom_only = Topics(ImageFeatures(clip, batch_rows=3), prompts=prompts, floor=0.0)
+    assert set(custom_only(encoded(custom_only, images))["topic"].to_pylist()) <= {"sky", "animal"}
 
 
 def test_rows_do_not_depend_on_their_batch(clip: str, images: list[Pixels | None]) -> None:
@@ -129,14 +136,16 @@ def test_rows_do_not_depend_on_their_batch(clip: str, images: list[Pixels | None
     copy = pickle.loads(pickle.dumps(operator))
     assert copy == operator
     assert copy(encoded(copy, images)).equals(together)
-    assert len(pickle.dumps(operator)) < 2000  # with its prompts' features, without weights
+    # The pickle contains the features of the prompts, but not the weights.
+    assert len(pickle.dumps(operator)) < 2000
 
 
 @pytest.mark.parametrize("kind", ["linear", "layers"])
-def test_a_laion_head_on_a_tower(
+def test_a_laion_head_scores_the_features_of_an_encoder(
     clip: str, images: list[Pixels | None], tmp_path: Path, kind: str
 ) -> None:
     torch.manual_seed(1)
+    # The tiny CLIP model has 24 features.
     head = torch.nn.Sequential(torch.nn.Linear(24, 8), torch.nn.Dropout(), torch.nn.Linear(8, 1))
     if kind == "linear":
         network: torch.nn.Module = torch.nn.Linear(24, 1)
@@ -145,6 +154,8 @@ def test_a_laion_head_on_a_tower(
         network = head.eval()
         tensors = {f"layers.{name}": tensor for name, tensor in head.state_dict().items()}
     torch.save(tensors, tmp_path / "head.pth")
+
+    # The scores are the head's outputs, in a batch and for a single image.
     operator = Aesthetics(ImageFeatures(clip, batch_rows=3), str(tmp_path / "head.pth"))
     batch = operator(encoded(operator, [*images, None]))
     assert batch["aesthetic"].to_pylist()[-1] is None
@@ -152,13 +163,15 @@ def test_a_laion_head_on_a_tower(
         expected = network(torch.from_numpy(features(operator.encoder, images)))[:, 0].tolist()
     assert batch["aesthetic"].to_pylist()[:-1] == pytest.approx(expected, abs=1e-5)
     assert operator(encoded(operator, images[2:3]))["aesthetic"][0] == batch["aesthetic"][2]
-    before = operator.identity
+
+    # Other weights change the identity.
+    old_identity = operator.identity
     tensors = {name: tensor + 1 for name, tensor in tensors.items()}
     torch.save(tensors, tmp_path / "head.pth")
-    assert operator.identity != before
+    assert operator.identity != old_identity
 
 
-def test_a_head_of_another_tower_is_told(
+def test_a_head_for_another_encoder_is_refused(
     clip: str, images: list[Pixels | None], assets: Path
 ) -> None:
     head = str(assets / "weights/laion_sa_0_4_vit_b_32_linear.pth")

@@ -44,7 +44,9 @@ def cosines(encoder, folder, paths):
         ("Dinov2", SIZES, "BitImageProcessor"),
     ],
 )
-def test_architectures(name, config, processor, photos, tmp_path):
+def test_each_architecture_gives_the_same_features_as_transformers(
+    name, config, processor, photos, tmp_path
+):
     torch.manual_seed(0)
     config = getattr(transformers, f"{name}Config")(**config)
     getattr(transformers, f"{name}Model")(config).save_pretrained(tmp_path)
@@ -52,16 +54,20 @@ def test_architectures(name, config, processor, photos, tmp_path):
     encoder = ImageFeatures(str(tmp_path), precision="fp32")
     paths = [photos / "chelsea.png", photos / "astronaut.png"]
     assert cosines(encoder, tmp_path, paths).min() > 0.99999
+
+    # DINOv2 has no text encoder.
     if name == "Dinov2":
         with pytest.raises(ConfigError, match="needs a text encoder"):
             CaptionSimilarity(encoder).prepare()
+
+    # A damaged configuration file is reported.
     (tmp_path / "preprocessor_config.json").write_text("{")
     with pytest.raises(ConfigError, match="copy or download it again"):
         encoder.prepare()
 
 
 @pytest.mark.integration
-def test_siglip2(siglip2, photos):
+def test_the_published_siglip2_matches_transformers_and_scores_captions(siglip2, photos):
     encoder = ImageFeatures(siglip2, batch_rows=1, precision="fp32")
     paths = [photos / name for name in ("chelsea.png", "china.jpg", "retina.jpg")]
     assert cosines(encoder, encoder.checkpoint.download(), paths).min() >= 0.999
@@ -73,5 +79,7 @@ def test_siglip2(siglip2, photos):
     texts = [caption, caption.upper(), caption.title(), filler + caption, filler]
     batch = encode(encoder, paths[:1]).take([0] * 5).append_column("caption", pa.array(texts))
     scores = CaptionSimilarity(encoder)(batch)["caption_similarity"].to_pylist()
+    # Letter case does not affect the score.
     assert scores[0] == scores[1] == scores[2] > 0.1
-    assert scores[3] > 0.08 > scores[4]  # the subject comes after the first 64 tokens
+    # The subject counts even though it comes after the first 64 tokens.
+    assert scores[3] > 0.08 > scores[4]

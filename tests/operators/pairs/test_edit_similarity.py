@@ -11,7 +11,7 @@ from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.operators.pairs.edit_similarity import EditSimilarity
 
 
-def test_direction_of_an_edit(model, photos):
+def test_the_edit_direction_compares_the_change_of_features_with_the_instruction(model, photos):
     cat, coffee = (
         decode((photos / name).read_bytes(), 256).rgb for name in ("chelsea.png", "coffee.png")
     )
@@ -29,15 +29,21 @@ def test_direction_of_an_edit(model, photos):
     )
     batch = encoder(batch)
     table = operator(batch)
-    edit, same, missing, untitled = table.select(operator.writes.names).to_pylist()
+    edit, unchanged, without_input, without_caption = table.select(
+        operator.writes.names
+    ).to_pylist()
+
+    # The output of row 1 is the cat, and the output of row 0 is the coffee.
     before, after = features_of(batch, encoder)[1::-1]
-    # cos(after - before, text), from the similarity of the text with each image
-    first = batch.set_column(0, "image", to_struct(inputs)).drop_columns([encoder.column])
+    # The expected cos(after - before, text) follows from the text's similarity to each image.
+    input_batch = batch.set_column(0, "image", to_struct(inputs)).drop_columns([encoder.column])
     similarity = CaptionSimilarity(encoder)
-    from_text = [similarity(b)["caption_similarity"][0].as_py() for b in (batch, encoder(first))]
-    expected = (from_text[0] - from_text[1]) / np.linalg.norm(after - before)
+    text_cosines = [
+        similarity(b)["caption_similarity"][0].as_py() for b in (batch, encoder(input_batch))
+    ]
+    expected = (text_cosines[0] - text_cosines[1]) / np.linalg.norm(after - before)
     assert edit["edit_direction"] == pytest.approx(expected, abs=1e-4)
     assert edit["input_similarity"] == pytest.approx(after @ before, abs=1e-5)
-    assert same == {"input_similarity": pytest.approx(1, abs=1e-5), "edit_direction": None}
-    assert set(missing.values()) == {None}
-    assert untitled == {"input_similarity": edit["input_similarity"], "edit_direction": None}
+    assert unchanged == {"input_similarity": pytest.approx(1, abs=1e-5), "edit_direction": None}
+    assert set(without_input.values()) == {None}
+    assert without_caption == {"input_similarity": edit["input_similarity"], "edit_direction": None}

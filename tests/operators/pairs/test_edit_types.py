@@ -33,7 +33,7 @@ NAMES = {
 
 
 @pytest.mark.parametrize("expected", NAMES)
-def test_names_of_datasets(expected):
+def test_the_names_that_datasets_use_map_to_a_type_and_a_category(expected):
     assert {name: find_type(name) for name in NAMES[expected]} == dict.fromkeys(
         NAMES[expected], expected
     )
@@ -54,7 +54,7 @@ def test_instructions_reveal_edits_of_the_whole_image():
     assert [category for _, category in classify_edits(batch)] == list(categories.values())
 
 
-def test_columns():
+def test_the_type_and_the_given_score_are_read_from_the_metadata():
     metadata = [json.dumps({"edit_type": "swap", "given_score": 0.5}), None]
     batch = pa.table(
         {"metadata": metadata, "caption": ["Zoom in.", None], "error": pa.nulls(2, ERROR_TYPE)}

@@ -32,7 +32,7 @@ def compare(before, *outputs, mask=None):
     return table.select(PairChanges.writes.names).to_pylist()
 
 
-def test_movements_and_changes_are_separated(china):
+def test_camera_movements_are_measured_separately_from_edited_regions(china):
     height, width = china.shape[:2]
     edited = china.copy()
     edited[100:200, 100:200] = (200, 0, 0)
@@ -41,29 +41,32 @@ def test_movements_and_changes_are_separated(china):
     matrix = cv2.getRotationMatrix2D((width / 2, height / 2), 0, 1.02)
     zoomed = cv2.warpAffine(edited, matrix, (width, height), borderMode=cv2.BORDER_REPLICATE)
     warm = np.clip(china + np.array([20, 0, 0]), 0, 255).astype(np.uint8)
-    same, jpeg, changed, moved, larger, tinted, cut, failed = compare(
+    unchanged, jpeg, changed, moved, larger, tinted, cropped, failed = compare(
         china, china, decode(encode_jpeg(china, 50)).rgb, edited, shifted, zoomed, warm,
         china[:, 100:], None,
     )  # fmt: skip
-    for row in (same, jpeg):
+    for row in (unchanged, jpeg):
         assert (row["changed_fraction"], row["num_changes"]) == (0, 0)
         assert (row["shift"], row["zoom"]) == pytest.approx((0, 1), abs=0.1)
-    share = 15_000 / china[..., 0].size
+    # The two edited regions have 100 x 100 and 50 x 100 pixels.
+    edited_fraction = 15_000 / china[..., 0].size
     for row in (changed, moved, larger):
         assert row["num_changes"] == 2
-        assert row["changed_fraction"] == pytest.approx(share, rel=0.2)
+        assert row["changed_fraction"] == pytest.approx(edited_fraction, rel=0.2)
         box = {name: round(value, 2) for name, value in row["changes"][0].items()}
+        # The first region spans pixels 100 to 200 of the 640 x 427 image.
         assert box == pytest.approx(
             {"left": 0.16, "top": 0.23, "right": 0.32, "bottom": 0.47, "share": 0.04}, abs=0.02
         )
+    # The shift of 3 pixels doubles, because `compare` declares twice the decoded width.
     assert [row["shift"] for row in (changed, moved)] == pytest.approx([0, 6], abs=0.2)
     assert larger["zoom"] == pytest.approx(1.02, abs=0.001)
     assert (tinted["colour_cast"], tinted["changed_fraction"]) == (pytest.approx(20, abs=2), 0)
-    assert cut["aspect_change"] == pytest.approx(width / (width - 100))
+    assert cropped["aspect_change"] == pytest.approx(width / (width - 100))
     assert set(failed.values()) == {None}
 
 
-def test_changes_outside_the_mask_of_a_dataset(china):
+def test_changes_outside_the_mask_of_a_dataset_are_measured(china):
     """The mask is white, or the input image with a white or transparent region."""
     edited = china.copy()
     edited[100:200, 100:200] = edited[300:350, 100:200] = (200, 0, 0)
@@ -72,10 +75,13 @@ def test_changes_outside_the_mask_of_a_dataset(china):
     transparent = np.dstack([china, np.full(china.shape[:2], 255, np.uint8)])
     transparent[90:210, 90:210, 3] = 0
     for mask in (white, (white == 255).all(axis=2) * np.uint8(255), transparent):
-        row, same = compare(china, edited, china, mask=cv2.imencode(".png", mask)[1].tobytes())
+        row, unchanged = compare(china, edited, china, mask=cv2.imencode(".png", mask)[1].tobytes())
         assert row["mask_fraction"] == pytest.approx(120 * 120 / china[..., 0].size, rel=0.05)
+        # The mask covers the edit of 100 x 100 pixels, but not the edit of 50 x 100 pixels.
         assert row["outside_fraction"] == pytest.approx(1 / 3, abs=0.03)
-        assert same["outside_fraction"] is None
+        assert unchanged["outside_fraction"] is None
+
+    # An unreadable mask is ignored.
     [row] = compare(china, edited, mask=b"no image")
     assert row["changed_fraction"] > 0
     assert row["mask_fraction"] is None
@@ -89,7 +95,7 @@ def test_a_mask_moves_with_its_input(china):
     assert row["outside_fraction"] == 0
 
 
-def test_the_alignment_of_a_stretched_and_darkened_crop(china):
+def test_a_stretched_and_darkened_crop_is_aligned_with_its_input(china):
     """Without its left fifth, x becomes (x - 0.2) / 0.8. Half an image is too little to align."""
     stretched = cv2.resize(china[:, 128:], china.shape[1::-1]) // 2
     row, half = compare(china, stretched, china[:, 320:])
@@ -107,7 +113,7 @@ def test_an_object_that_moves_on_a_plain_background_is_not_moved_back(china):
     assert row["changed_fraction"] > 0.1
 
 
-def test_images_without_detail(china):
+def test_images_without_detail_have_no_alignment(china):
     """Nothing can be tracked on a plain image, and a single pixel is an image, too."""
     plain = np.full_like(china, 128)
     for before, after in ((plain, plain), (china, plain), (plain[:1, :1], plain[:1, :1])):

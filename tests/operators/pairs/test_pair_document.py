@@ -12,7 +12,7 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.pairs.pair_document import PAIR_TURN, PairDocument
 
 
-def test_segments(photos):
+def test_a_pair_becomes_its_input_images_then_the_instruction_then_the_target(photos):
     china, cat = ((photos / name).read_bytes() for name in ("china.jpg", "chelsea.png"))
     turns = [
         {"sample_id": "a", "instruction": "Add the cat.", "images": [china, cat, china]},
@@ -40,7 +40,8 @@ def test_segments(photos):
         ("target", True),
     ]
     sizes = [(s["width"], s["height"]) for s in first["segments"] if s["image"]]
-    assert sizes[0] == sizes[2]  # so that the edit stays in its place
+    # The first input and the target have the same size, so that the edit stays in place.
+    assert sizes[0] == sizes[2]
     assert decode(first["segments"][0]["image"]).rgb.shape[:2] == sizes[0][::-1]
     assert PairDocument()(batch.slice(0, 0)).schema == table.schema
 
@@ -66,6 +67,6 @@ def test_boxes_follow_an_aligned_input(originals):
         assert json.loads(text["text"])["bbox_2d"] == pytest.approx(box, abs=1)
 
 
-def test_wrong_parameters():
+def test_an_unknown_level_is_refused():
     with pytest.raises(ValueError, match="level is 300"):
         PairDocument(level=300)

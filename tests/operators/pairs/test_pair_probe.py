@@ -31,6 +31,7 @@ def test_the_output_and_the_inputs_are_decoded(photos):
     assert types == [None, "unknown_format", "unknown_format", "unknown_format", "missing"]
     assert table["error"][3]["message"].as_py().startswith("input image 2: ")
     row = table.to_pylist()[0]
+    # The output is china.jpg (640 x 427), and the first input is chelsea.png (451 x 300).
     assert (row["width"], row["height"], row["num_inputs"]) == (640, 427, 2)
     assert (row["input_width"], row["input_height"]) == (451, 300)
     assert images_of(table)[0].shape == (427, 640, 3)

@@ -45,15 +45,16 @@ def languages(*texts: str) -> list[tuple[str, float]]:
 
 
 def test_languages_are_identified() -> None:
-    found = languages(*SENTENCES.values())
-    assert [name for name, _ in found] == list(SENTENCES)
-    assert min(score for _, score in found) > 0.5
+    predictions = languages(*SENTENCES.values())
+    assert [name for name, _ in predictions] == list(SENTENCES)
+    assert min(score for _, score in predictions) > 0.5
 
 
 def test_short_texts_and_symbols_have_low_scores() -> None:
-    found = languages("Hello", "x", "12345 67890", "?!", "😀😀", "--- * * * ---", "   .   ")
-    assert max(score for _, score in found) < 0.3
-    assert found[1] == found[3] == found[4] == (UNKNOWN, 0.0)
+    predictions = languages("Hello", "x", "12345 67890", "?!", "😀😀", "--- * * * ---", "   .   ")
+    assert max(score for _, score in predictions) < 0.3
+    # These are "x", "?!" and the emojis.
+    assert predictions[1] == predictions[3] == predictions[4] == (UNKNOWN, 0.0)
 
 
 def test_a_chat_is_read_as_its_contents_and_long_texts_from_their_start() -> None:
@@ -62,14 +63,15 @@ def test_a_chat_is_read_as_its_contents_and_long_texts_from_their_start() -> Non
         {"role": "assistant", "content": SENTENCES["fr"][::-1]},
     ]
     german_start = ((SENTENCES["de"] + " ") * 200)[:MAX_CHARS]
-    long = {"text": german_start + SENTENCES["ru"] * 200}
-    rows = Language()(batch([{"messages": messages}, long]))
+    long_text = {"text": german_start + SENTENCES["ru"] * 200}
+    rows = Language()(batch([{"messages": messages}, long_text]))
     assert rows["language"].to_pylist() == ["fr", "de"]
 
 
 def test_rows_depend_on_nothing_but_their_text() -> None:
     texts = [*SENTENCES.values()] * 20
     operator = Language()
+    # There are 14 distinct sentences.
     alone = [operator(batch([{"text": text}])).to_pylist()[0] for text in texts[:14]] * 20
     together = operator(batch([{"text": text} for text in texts])).to_pylist()
     assert [row["language_score"] for row in together] == [row["language_score"] for row in alone]
@@ -78,23 +80,25 @@ def test_rows_depend_on_nothing_but_their_text() -> None:
         assert [table.to_pylist()[0] for table in tables] == alone
 
 
-def test_bad_rows_fail_and_failed_rows_stay() -> None:
-    before = {"stage": "probe", "type": "empty", "message": "m"}
-    rows = Language()(batch([b"{", {"text": "Guten Tag."}, None], {2: before})).to_pylist()
+def test_an_invalid_row_fails_and_an_earlier_error_is_kept() -> None:
+    earlier_error = {"stage": "probe", "type": "empty", "message": "m"}
+    rows = Language()(batch([b"{", {"text": "Guten Tag."}, None], {2: earlier_error})).to_pylist()
     assert rows[0]["error"]["stage"] == "language"
     assert rows[1]["error"] is None
-    assert rows[2]["error"] == before
+    assert rows[2]["error"] == earlier_error
     assert [row["language"] is None for row in rows] == [True, False, True]
     empty = Language()(batch([]))
     assert len(empty) == 0
     assert all(empty.schema.field(f.name).type == f.type for f in Language.writes)
 
 
-def test_the_model_is_named_and_not_pickled(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_model_is_not_pickled_and_its_version_is_in_the_identity(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     operator = Language()
     operator(batch([{"text": "a"}]))
     assert len(pickle.dumps(operator)) < 500
     assert pickle.loads(pickle.dumps(operator)) == operator
-    here = operator.identity
+    old_identity = operator.identity
     monkeypatch.setattr("importlib.metadata.version", lambda name: "9.9")
-    assert operator.identity != here
+    assert operator.identity != old_identity

@@ -23,24 +23,26 @@ def ngrams(words: list[str]) -> set[tuple[str, ...]]:
 
 
 def test_the_estimate_has_the_error_of_independent_hash_functions() -> None:
-    draw = random.Random(5)
+    rng = random.Random(5)
     vocabulary = [f"{number:x}" for number in range(3000)]
     errors = []
     variances = []
     for _ in range(400):
-        words = draw.choices(vocabulary, k=draw.choice([8, 50, 400]))
-        other = [draw.choice(vocabulary) if draw.random() < 0.04 else word for word in words]
-        other = other[draw.randrange(len(words) // 4) :]
-        ours = ngrams(words)
-        theirs = ngrams(other)
-        exact = len(ours & theirs) / len(ours | theirs)
-        errors.append(similarity(" ".join(words), " ".join(other)) - exact)
+        words = rng.choices(vocabulary, k=rng.choice([8, 50, 400]))
+        edited_words = [rng.choice(vocabulary) if rng.random() < 0.04 else word for word in words]
+        edited_words = edited_words[rng.randrange(len(words) // 4) :]
+        original_ngrams = ngrams(words)
+        edited_ngrams = ngrams(edited_words)
+        exact = len(original_ngrams & edited_ngrams) / len(original_ngrams | edited_ngrams)
+        errors.append(similarity(" ".join(words), " ".join(edited_words)) - exact)
+        # With independent hash functions, the number of equal values is binomial.
         variances.append(exact * (1 - exact) / VALUES)
+    # The estimate is unbiased, and its mean squared error is near the binomial variance.
     assert abs(np.mean(errors)) < 0.008
     assert 0.8 < np.mean(np.square(errors)) / np.mean(variances) < 1.25
 
 
-def test_only_words_count() -> None:
+def test_case_and_punctuation_and_ligatures_do_not_affect_the_signature() -> None:
     text = "The boats came home with the tide, and the \ufb01sh smelled of salt."
     for variant in (text.upper(), text.replace(" ", "\n\n- "), text.replace("\ufb01", "fi")):
         assert similarity(text, variant) == 1
@@ -49,22 +51,24 @@ def test_only_words_count() -> None:
     assert similarity("one two three", "one two four") == 0
 
 
-def test_languages_without_spaces() -> None:
+def test_languages_without_spaces_are_compared_by_characters() -> None:
     """A changed character affects five of the character 5-grams, not the whole sentence."""
     for language in ("zh", "ja"):
         text = SENTENCES[language]
         assert 0.35 < similarity(text * 1, text[:-2]) < 1
         assert similarity(text, text.replace("。", "")) == 1
+
+    # Each sentence is identical only to itself.
     for first in SENTENCES.values():
         assert [similarity(first, other) for other in SENTENCES.values()].count(1) == 1
 
 
-def test_rows_without_words_and_failed_rows() -> None:
-    before: dict[str, Any] = {"stage": "probe", "type": "empty", "message": "m"}
+def test_rows_without_words_and_failed_rows_have_no_signature() -> None:
+    earlier_error: dict[str, Any] = {"stage": "probe", "type": "empty", "message": "m"}
     chat = {"messages": [{"role": "user", "content": "Hi, you."}, {"role": "user", "content": "a"}]}
     joined = {"messages": [{"role": "user", "content": "hi you a"}]}
     samples = [{"text": "?!"}, joined, chat, b"{", None]
-    rows = Minhash()(batch(samples, {4: before})).to_pylist()
+    rows = Minhash()(batch(samples, {4: earlier_error})).to_pylist()
     assert [row["minhash"] is None for row in rows] == [True, False, False, True, True]
     assert rows[1]["minhash"] == rows[2]["minhash"]
     assert [row["error"] and row["error"]["stage"] for row in rows[2:]] == [
@@ -85,16 +89,22 @@ def test_chats_are_compared_by_what_distinguishes_them() -> None:
         rows = Minhash()(batch(samples))["minhash"].to_pylist()
         return float(np.equal(*(np.frombuffer(row, np.uint16) for row in rows)).mean())
 
-    long = " ".join(f"rule{number}" for number in range(400))
+    long_text = " ".join(f"rule{number}" for number in range(400))
     good = "The film was a delight."
     bad = "I left after ten minutes."
-    assert chat_similarity((f"{long} {good}", "Done."), (f"{long} {bad}", "Done.")) < 0.4
-    assert chat_similarity((f"{good} {long}", "Done."), (f"{bad} {long}", "Done.")) < 0.4
-    system = {"role": "system", "content": long}
+
+    # A shared long instruction does not make two chats similar, wherever it appears.
+    assert chat_similarity((f"{long_text} {good}", "Done."), (f"{long_text} {bad}", "Done.")) < 0.4
+    assert chat_similarity((f"{good} {long_text}", "Done."), (f"{bad} {long_text}", "Done.")) < 0.4
+    system = {"role": "system", "content": long_text}
     samples = [{"messages": [system, {"role": "user", "content": q}]} for q in (good, bad)]
     first, second = Minhash()(batch(samples))["minhash"].to_pylist()
     assert np.equal(*(np.frombuffer(row, np.uint16) for row in (first, second))).mean() < 0.1
-    assert chat_similarity((long, good), (long, bad)) < 0.1
-    assert chat_similarity((good, long), (bad, long)) < 0.1
-    edited = long.replace("rule200", "other")
-    assert chat_similarity((long, long), (edited.upper(), edited)) > 0.85
+
+    # A shared question or a shared answer is not enough either.
+    assert chat_similarity((long_text, good), (long_text, bad)) < 0.1
+    assert chat_similarity((good, long_text), (bad, long_text)) < 0.1
+
+    # Chats that differ only in one word and in case are similar.
+    edited = long_text.replace("rule200", "other")
+    assert chat_similarity((long_text, long_text), (edited.upper(), edited)) > 0.85

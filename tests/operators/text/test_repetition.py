@@ -23,46 +23,49 @@ def expected(words: list[str]) -> dict[str, float]:
     shares = {}
     for n in (*TOP, *REPEATED):
         counts = Counter(tuple(words[i : i + n]) for i in range(len(words) - n + 1))
-        most = max(counts.values(), default=0)
+        max_count = max(counts.values(), default=0)
         repeated = {run for run, count in counts.items() if count > 1}
         if n in REPEATED:
             shares[f"repeated_{n}gram_fraction"] = covered(words, n, repeated)
             continue
-        top = [run for run in repeated if counts[run] == most]
+        top = [run for run in repeated if counts[run] == max_count]
         longest = max((sum(map(len, run)) for run in top), default=0)
-        of = [covered(words, n, {run}) for run in top if sum(map(len, run)) == longest]
-        shares[f"top_{n}gram_fraction"] = max(of, default=0.0), min(of, default=0.0)
+        coverages = [covered(words, n, {run}) for run in top if sum(map(len, run)) == longest]
+        shares[f"top_{n}gram_fraction"] = max(coverages, default=0.0), min(coverages, default=0.0)
     return shares
 
 
 @settings(max_examples=300, deadline=None)
 @given(words=WORDS)
-def test_ngrams_are_those_of_the_definition(words: list[str]) -> None:
-    wanted = expected(words)
+def test_ngram_fractions_match_their_definition(words: list[str]) -> None:
+    reference = expected(words)
     for name, share in ngram_fractions(words).items():
-        if isinstance(wanted[name], tuple):  # of equally frequent and long runs any may be taken
-            high, low = wanted[name]
+        # Any of several equally frequent and equally long n-grams may be chosen.
+        if isinstance(reference[name], tuple):
+            high, low = reference[name]
             assert low - 1e-12 <= share <= high + 1e-12, name
         else:
-            assert share == pytest.approx(wanted[name]), name
+            assert share == pytest.approx(reference[name]), name
 
 
-def test_known_texts() -> None:
+def test_ngram_fractions_are_zero_without_repetition_and_one_for_spam() -> None:
     assert set(ngram_fractions("all of these words stand here just once".split()).values()) == {0.0}
     assert set(ngram_fractions(["spam"] * 30).values()) == {1.0}
     assert (
         ngram_fractions([]) == ngram_fractions(["one"]) == dict.fromkeys(ngram_fractions([]), 0.0)
     )
-    ten = [f"w{i}" for i in range(10)]
-    twice = ngram_fractions([*ten, "x", *ten])
+    # The repeated words have 2 x 10 x 2 = 40 characters, and "x" adds one more.
+    ten_words = [f"w{i}" for i in range(10)]
+    fractions = ngram_fractions([*ten_words, "x", *ten_words])
     assert (
-        twice["repeated_10gram_fraction"]
-        == twice["repeated_5gram_fraction"]
+        fractions["repeated_10gram_fraction"]
+        == fractions["repeated_5gram_fraction"]
         == pytest.approx(40 / 41)
     )
 
 
-def test_lines() -> None:
+def test_repeated_lines_are_counted_as_a_fraction_of_lines_and_of_characters() -> None:
+    # Two of the four lines are repeats, and they have two of the five characters.
     assert line_fractions(["a", "bb", "a", "a"]) == (0.5, pytest.approx(2 / 5))
     assert line_fractions(["a", "b"]) == (0.0, 0.0)
     assert line_fractions([]) == (0.0, 0.0)

@@ -54,11 +54,11 @@ def test_a_chat_is_a_segment_per_message(
     assert {s["sample_id"] for s in segments} == {"s0"}
 
 
-def test_bad_rows_fail_and_failed_rows_stay() -> None:
-    before = {"stage": "load", "type": "missing", "message": "m"}
-    silent = {"messages": [*CHAT[:2], {"role": "assistant", "content": " "}]}
-    samples = [b"{", silent, {"text": "fine"}, None]
-    rows = TextDocument("responses")(batch(samples, {3: before})).to_pylist()
+def test_invalid_rows_fail_and_an_earlier_error_is_kept() -> None:
+    earlier_error = {"stage": "load", "type": "missing", "message": "m"}
+    unanswered = {"messages": [*CHAT[:2], {"role": "assistant", "content": " "}]}
+    samples = [b"{", unanswered, {"text": "fine"}, None]
+    rows = TextDocument("responses")(batch(samples, {3: earlier_error})).to_pylist()
     assert [row["error"] and row["error"]["type"] for row in rows] == [
         "bad_json",
         "no_response",
@@ -67,19 +67,21 @@ def test_bad_rows_fail_and_failed_rows_stay() -> None:
     ]
     assert [row["segments"] is None for row in rows] == [True, True, False, True]
     assert [row["sample_ids"] for row in rows] == [["s0"], ["s1"], ["s2"], ["s3"]]
-    # Where all messages count, one without an answer is a document, too.
-    assert TextDocument("all")(batch([silent])).to_pylist()[0]["error"] is None
+    # With loss on all messages, a chat without an answer is valid.
+    assert TextDocument("all")(batch([unanswered])).to_pylist()[0]["error"] is None
 
 
 def test_an_empty_batch_gives_the_columns() -> None:
-    made = TextDocument()(batch([]))
-    assert len(made) == 0
-    stored = {field.name: field.type for field in DOCUMENTS}
-    assert all(made.schema.field(f.name).type == stored[f.name] for f in TextDocument.writes)
+    result = TextDocument()(batch([]))
+    assert len(result) == 0
+    stored_types = {field.name: field.type for field in DOCUMENTS}
+    assert all(
+        result.schema.field(f.name).type == stored_types[f.name] for f in TextDocument.writes
+    )
 
 
 def test_the_task_column_is_not_duplicated() -> None:
-    given = batch([{"text": "a"}]).append_column("task", pa.array(["text"]))
-    made = TextDocument()(given)
-    assert made.column_names.count("task") == 1
-    assert made["task"].to_pylist() == ["text"]
+    with_task = batch([{"text": "a"}]).append_column("task", pa.array(["text"]))
+    result = TextDocument()(with_task)
+    assert result.column_names.count("task") == 1
+    assert result["task"].to_pylist() == ["text"]

@@ -47,7 +47,9 @@ def test_prose_passes_the_limits_of_gopher_and_c4() -> None:
     assert row["num_lines"] == 3
     assert 3 <= row["mean_word_chars"] <= 10
     assert row["letter_word_fraction"] == 1.0
-    assert row["stop_words"] == 5  # the, that, and, with, to
+    # The stop words are "the", "that", "and", "with" and "to".
+    assert row["stop_words"] == 5
+    # The first of the three lines ends in the middle of a sentence.
     assert row["ended_line_fraction"] == pytest.approx(2 / 3)
     for name in (
         "symbol_fraction",
@@ -60,8 +62,8 @@ def test_prose_passes_the_limits_of_gopher_and_c4() -> None:
     assert row["alnum_fraction"] == pytest.approx(letters / len(PROSE))
 
 
-def test_junk_shows_in_its_measure() -> None:
-    keywords, symbols, listing, cut, again = probe(
+def test_each_kind_of_junk_shows_in_its_own_measure() -> None:
+    keywords, symbols, listing, truncated, repeated = probe(
         {"text": "buy cheap shoes " * 50},
         {"text": "# # #tag ... ... 12 34 56 78 90"},
         {"text": "\n".join(f"- item {i}" for i in range(9)) + "\nend"},
@@ -69,12 +71,14 @@ def test_junk_shows_in_its_measure() -> None:
         {"text": "Subscribe to our letter.\n" * 4 + "A line of its own."},
     )
     assert keywords["top_3gram_fraction"] == keywords["repeated_10gram_fraction"] == 1.0
+    # The ten words contain three "#", and only "#tag" has letters.
     assert symbols["symbol_fraction"] == pytest.approx(3 / 10)
     assert symbols["letter_word_fraction"] == pytest.approx(0.1)
     assert listing["bullet_line_fraction"] == pytest.approx(0.9)
-    assert cut["ellipsis_line_fraction"] == pytest.approx(2 / 3)
-    assert again["repeated_line_fraction"] == pytest.approx(3 / 5)
-    assert again["repeated_line_char_fraction"] > again["repeated_line_fraction"]
+    assert truncated["ellipsis_line_fraction"] == pytest.approx(2 / 3)
+    # Three of the five lines repeat an earlier line.
+    assert repeated["repeated_line_fraction"] == pytest.approx(3 / 5)
+    assert repeated["repeated_line_char_fraction"] > repeated["repeated_line_fraction"]
 
 
 def test_a_chat_is_measured_as_its_contents() -> None:
@@ -83,21 +87,23 @@ def test_a_chat_is_measured_as_its_contents() -> None:
     assert row["num_chars"] == len("Name a colour.Blue.")
 
 
-def test_equal_hashes_are_equal_texts() -> None:
-    same = ["Two  words\n", " Two words", "Two\u3000words\r\n\r\n"]
+def test_the_hash_ignores_differences_in_whitespace_and_unicode_normalisation() -> None:
+    spacings = ["Two  words\n", " Two words", "Two\u3000words\r\n\r\n"]
     accents = ["caf\u00e9", "cafe\u0301"]
     others = ["two words", "Twowords", "Two words."]
-    rows = probe(*({"text": text} for text in (*same, *accents, *others)))
+    rows = probe(*({"text": text} for text in (*spacings, *accents, *others)))
     hashes = [row["sha256"] for row in rows]
     assert len(set(hashes[:3])) == len(set(hashes[3:5])) == 1
     assert len(set(hashes)) == 2 + len(others)
-    one, two, three = probe(
+
+    # The hash of a chat also depends on its roles.
+    chat, respaced, other_role = probe(
         {"messages": CHAT},
         {"messages": [CHAT[0], CHAT[1] | {"content": "Name  a colour."}, CHAT[2]]},
         {"messages": [CHAT[0], CHAT[1] | {"role": "assistant"}, CHAT[2]]},
     )
-    assert one["sha256"] == two["sha256"] != three["sha256"]
-    assert len(bytes.fromhex(one["sha256"])) == hashlib.sha256().digest_size
+    assert chat["sha256"] == respaced["sha256"] != other_role["sha256"]
+    assert len(bytes.fromhex(chat["sha256"])) == hashlib.sha256().digest_size
 
 
 BAD: list[tuple[Any, str]] = [
@@ -128,23 +134,23 @@ BAD: list[tuple[Any, str]] = [
 
 
 def test_an_invalid_text_fails_only_its_row() -> None:
-    before = {"stage": "index", "type": "bad_json", "message": "m"}
+    earlier_error = {"stage": "index", "type": "bad_json", "message": "m"}
     samples = [sample for sample, _ in BAD]
-    rows = TextProbe()(batch([*samples, {"text": "fine"}, None], {len(BAD) + 1: before}))
-    *failed, fine, known = rows.to_pylist()
+    rows = TextProbe()(batch([*samples, {"text": "fine"}, None], {len(BAD) + 1: earlier_error}))
+    *failed, valid, failed_earlier = rows.to_pylist()
     for (sample, type_), row in zip(BAD, failed, strict=True):
         assert (row["error"]["stage"], row["error"]["type"]) == ("probe", type_), sample
         assert "\n" not in row["error"]["message"]
         assert {row[name] for name in TextProbe.writes.names} == {None}
-    assert fine["error"] is None
-    assert fine["num_words"] == 1
-    assert known["error"] == before
+    assert valid["error"] is None
+    assert valid["num_words"] == 1
+    assert failed_earlier["error"] == earlier_error
 
 
 def test_an_empty_batch_gives_the_columns() -> None:
-    made = TextProbe()(batch([]))
-    assert len(made) == 0
-    assert all(made.schema.field(f.name).type == f.type for f in TextProbe.writes)
+    result = TextProbe()(batch([]))
+    assert len(result) == 0
+    assert all(result.schema.field(f.name).type == f.type for f in TextProbe.writes)
 
 
 @pytest.mark.integration
@@ -160,17 +166,17 @@ def test_any_text_is_measured_within_its_ranges(text: str) -> None:
     for field in TextProbe.writes:
         if field.metadata[b"unit"] == b"0..1":
             assert 0 <= row[field.name] <= 1, field.name
-    even = " ".join(unicodedata.normalize("NFC", text).split())
-    assert measure([Turn(None, even)])["sha256"] == row["sha256"]
+    normalised = " ".join(unicodedata.normalize("NFC", text).split())
+    assert measure([Turn(None, normalised)])["sha256"] == row["sha256"]
 
 
-def test_a_text_of_a_megabyte() -> None:
-    long, single = probe({"text": "word " * 200_000}, {"text": "x" * 1_000_000})
-    assert long["num_words"] == 200_000
-    assert single["mean_word_chars"] == 1_000_000
+def test_a_text_of_a_megabyte_is_measured() -> None:
+    many_words, one_word = probe({"text": "word " * 200_000}, {"text": "x" * 1_000_000})
+    assert many_words["num_words"] == 200_000
+    assert one_word["mean_word_chars"] == 1_000_000
 
 
-def test_formulas_and_code_are_no_repetition() -> None:
+def test_formulas_and_code_do_not_count_as_repetition() -> None:
     steps = [
         f"Step {name} gives\n$$\nf(x) = \\frac{{x + {n}}}{{x - 1}}\n$$"
         for n, name in enumerate("abcdef")

@@ -27,8 +27,10 @@ def clip(
         }
         for number in range(2 * num_kept)
     ]
-    said = None if bridges is None else [{"text": one, "checks": []} for one in bridges]
-    return {"candidates": candidates, "text": text, "transitions": said, "error": error}
+    transitions = (
+        None if bridges is None else [{"text": bridge, "checks": []} for bridge in bridges]
+    )
+    return {"candidates": candidates, "text": text, "transitions": transitions, "error": error}
 
 
 def table(rows: list[dict[str, Any]]) -> pa.Table:
@@ -47,10 +49,10 @@ def table(rows: list[dict[str, Any]]) -> pa.Table:
 
 
 def shown(segments: list[dict[str, Any]]) -> list[str]:
-    return [one["text"] if one["kind"] == "text" else one["image"].decode() for one in segments]
+    return [s["text"] if s["kind"] == "text" else s["image"].decode() for s in segments]
 
 
-def test_texts_and_frames_take_turns() -> None:
+def test_texts_and_kept_frames_alternate() -> None:
     batch = table(
         [
             clip(3, "A cat.", ["It wakes.", "It leaps."]),
@@ -61,12 +63,13 @@ def test_texts_and_frames_take_turns() -> None:
             clip(1, "", []),
         ]
     )
-    out = ClipDocument()(batch)
-    assert out.column_names == [*batch.column_names, "sample_ids", "segments"]
-    assert out.schema.field("segments").type == pa.list_(DOCUMENT_SEGMENT)
-    assert out["error"].null_count == len(batch)
-    assert out["sample_ids"].to_pylist() == [[f"s{i}"] for i in range(len(batch))]
-    assert [shown(segments) for segments in out["segments"].to_pylist()] == [
+    result = ClipDocument()(batch)
+    assert result.column_names == [*batch.column_names, "sample_ids", "segments"]
+    assert result.schema.field("segments").type == pa.list_(DOCUMENT_SEGMENT)
+    assert result["error"].null_count == len(batch)
+    assert result["sample_ids"].to_pylist() == [[f"s{i}"] for i in range(len(batch))]
+    # `clip` keeps every second candidate, so the frames have even numbers.
+    assert [shown(segments) for segments in result["segments"].to_pylist()] == [
         ["A cat.", "jpeg 0", "It wakes.", "jpeg 2", "It leaps.", "jpeg 4"],
         ["jpeg 0", "It wakes.", "jpeg 2"],
         ["A cat.", "jpeg 0", "jpeg 2"],
@@ -74,7 +77,7 @@ def test_texts_and_frames_take_turns() -> None:
         ["A cat.", "jpeg 0"],
         ["jpeg 0"],
     ]
-    text, image = out["segments"][0].as_py()[:2]
+    text, image = result["segments"][0].as_py()[:2]
     assert text == dict.fromkeys(text) | {
         "kind": "text",
         "text": "A cat.",
@@ -95,7 +98,7 @@ def test_texts_and_frames_take_turns() -> None:
     }
 
 
-def test_rows_fail_alone() -> None:
+def test_an_invalid_clip_fails_only_its_row() -> None:
     batch = table(
         [
             clip(3, "A cat.", ["It wakes.", ""]),
@@ -104,8 +107,8 @@ def test_rows_fail_alone() -> None:
             clip(2, "A cat.", ["It wakes."]),
         ]
     )
-    out = ClipDocument()(batch)
-    assert out["error"].to_pylist() == [
+    result = ClipDocument()(batch)
+    assert result["error"].to_pylist() == [
         {"stage": "documents", "type": "no_text", "message": "transition 2 of 2 is empty"},
         {
             "stage": "documents",
@@ -115,11 +118,16 @@ def test_rows_fail_alone() -> None:
         FAILED,
         None,
     ]
-    assert [one is None for one in out["segments"].to_pylist()] == [True, True, True, False]
+    assert [segments is None for segments in result["segments"].to_pylist()] == [
+        True,
+        True,
+        True,
+        False,
+    ]
     assert len(ClipDocument()(batch.slice(0, 0))) == 0
 
 
-def test_bridges_of_other_frames_are_a_bug() -> None:
+def test_more_transitions_than_gaps_between_frames_raise_an_assertion_error() -> None:
     with pytest.raises(AssertionError, match="each transition is between two frames"):
         ClipDocument()(table([clip(2, "A cat.", ["It wakes.", "It leaps."])]))
 
@@ -129,13 +137,13 @@ def test_a_row_does_not_depend_on_its_neighbours(seed: int) -> None:
     rng = np.random.default_rng(seed)
     rows = []
     for number in range(8):
-        kept = int(rng.integers(0, 5))
-        bridges = [f"{number}.{i}" for i in range(kept - 1)] if rng.random() < 0.6 else None
-        rows.append(clip(kept, "A cat." if rng.random() < 0.5 else None, bridges))
+        num_kept = int(rng.integers(0, 5))
+        bridges = [f"{number}.{i}" for i in range(num_kept - 1)] if rng.random() < 0.6 else None
+        rows.append(clip(num_kept, "A cat." if rng.random() < 0.5 else None, bridges))
     batch = table(rows)
     alone = pa.concat_tables([ClipDocument()(batch.slice(i, 1)) for i in range(len(rows))])
-    out = ClipDocument()(batch)
-    assert out.equals(alone.combine_chunks())
-    for row, segments in zip(rows, out["segments"].to_pylist(), strict=True):
-        images = [one["image"] for one in segments or () if one["kind"] == "image"]
-        assert images == [one["image"] for one in row["candidates"] if one["kept"]]
+    result = ClipDocument()(batch)
+    assert result.equals(alone.combine_chunks())
+    for row, segments in zip(rows, result["segments"].to_pylist(), strict=True):
+        images = [item["image"] for item in segments or () if item["kind"] == "image"]
+        assert images == [item["image"] for item in row["candidates"] if item["kept"]]

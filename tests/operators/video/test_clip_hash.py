@@ -51,7 +51,7 @@ def test_clips_of_a_static_camera_with_the_same_middle_frames_differ(scene, brig
     assert not are_copies(*clips)
 
 
-def test_missing_and_black_frames(scene):
+def test_missing_frames_are_ignored_and_a_black_clip_is_not_a_copy(scene):
     assert are_copies([scene] * 4, [None, scene])
     assert not are_copies([scene], [Image.new("RGB", (2, 2))])
     assert score_clip(ClipHash(), [None]) == {"phash": None, "frame_changes": None}

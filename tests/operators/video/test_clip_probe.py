@@ -1,4 +1,4 @@
-"""Clips become facts and frames; a bad one costs its own row."""
+"""Clips are decoded into metadata and frames, and an invalid clip fails only its row."""
 
 import hashlib
 import os
@@ -26,6 +26,7 @@ from tests.clips import image, number_of, write_clip, write_images
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Both valid clips have 10 frames per second, so frame 30 is at 3 s."""
     folder = tmp_path_factory.mktemp("clips")
     write_clip(folder / "ten.mp4", [100 * i for i in range(100)])
     write_clip(folder / "turned.mp4", [100 * i for i in range(30)], rotation=90)
@@ -38,17 +39,18 @@ def batch(
 ) -> pa.Table:
     base = {"root": str(folder), "offset": 0, "stream": 0}
     rows = [None if place is None else base | place for place in places]
-    found = errors or [None] * len(rows)
-    return pa.table({"file": pa.array(rows, FILE_TYPE), "error": pa.array(found, ERROR_TYPE)})
+    row_errors = errors or [None] * len(rows)
+    return pa.table({"file": pa.array(rows, FILE_TYPE), "error": pa.array(row_errors, ERROR_TYPE)})
 
 
 def numbers(table: pa.Table, row: int = 0) -> list[int]:
+    """Return the frame numbers that are painted into the decoded frames of a row."""
     frames = frames_of(table)[row]
     assert frames is not None
     return [number_of(frame.rgb) for frame in frames if frame.rgb is not None]
 
 
-def test_facts_and_frames_of_a_clip(folder: Path) -> None:
+def test_a_clip_gives_its_metadata_and_evenly_spaced_frames(folder: Path) -> None:
     table = ClipProbe(num_frames=5, short_side=96)(batch(folder, {"uri": "ten.mp4"}))
     (row,) = table.drop_columns(["frames", "file"]).to_pylist()
     assert row["error"] is None
@@ -56,8 +58,9 @@ def test_facts_and_frames_of_a_clip(folder: Path) -> None:
     assert row["aspect"] == pytest.approx(0.6)
     assert row["duration_s"] == pytest.approx(10, abs=0.3)
     assert row["sha256"] == hashlib.sha256((folder / "ten.mp4").read_bytes()).hexdigest()
-    length = row["duration_s"]
-    assert numbers(table) == [int(length * (i + 0.5) / 5 * 10 + 1e-6) for i in range(5)]
+    duration_s = row["duration_s"]
+    # The frames are at the centres of five equal intervals, at 10 frames per second.
+    assert numbers(table) == [int(duration_s * (i + 0.5) / 5 * 10 + 1e-6) for i in range(5)]
     (frames,) = frames_of(table)
     assert frames is not None
     for frame in frames:
@@ -69,24 +72,25 @@ def test_facts_and_frames_of_a_clip(folder: Path) -> None:
         assert table.schema.field(name).type == ClipProbe.writes.field(name).type
 
 
-def test_candidates_of_a_span_are_told_by_time(folder: Path) -> None:
+def test_candidates_are_taken_at_fixed_intervals_from_the_start_of_the_span(folder: Path) -> None:
     span = {"uri": "ten.mp4", "start_s": 1.0, "end_s": 5.5}
     probe = ClipProbe(every_s=2.0, short_side=96)
     table = probe(batch(folder, span, span | {"end_s": 5.0}, span | {"end_s": 1.05}))
     assert [numbers(table, row) for row in range(3)] == [[10, 30, 50], [10, 30], [10]]
     assert table["duration_s"].to_pylist() == pytest.approx([4.5, 4.0, 0.05])
+    # A span of a file has no hash.
     assert table["sha256"].null_count == 3
-    last = frames_of(table)[2]
-    assert last is not None
-    assert last[0].partner is None
+    shortest_clip = frames_of(table)[2]
+    assert shortest_clip is not None
+    assert shortest_clip[0].partner is None
 
 
-def test_at_most_so_many_candidates_are_decoded(folder: Path) -> None:
+def test_long_clips_are_thinned_out_evenly_to_max_candidates(folder: Path) -> None:
     probe = ClipProbe(every_s=0.5, max_candidates=5, short_side=96)
-    chosen = numbers(probe(batch(folder, {"uri": "ten.mp4"})))
-    assert len(chosen) == 5
-    assert chosen[0] == 0
-    assert chosen[-1] >= 95
+    frame_numbers = numbers(probe(batch(folder, {"uri": "ten.mp4"})))
+    assert len(frame_numbers) == 5
+    assert frame_numbers[0] == 0
+    assert frame_numbers[-1] >= 95
     assert probe.times(0.0, 1e9)[-1] == pytest.approx(1e9, rel=1e-3)
 
 
@@ -94,6 +98,7 @@ def test_short_clips_have_enough_candidates_between_the_margins(folder: Path) ->
     probe = ClipProbe(every_s=2.0, margin_s=0.3, min_candidates=3)
     spans = [{"uri": "ten.mp4", "start_s": 1.0, "end_s": end_s} for end_s in (3.0, 7.5, 1.4)]
     table = probe(batch(folder, *spans))
+    # Frame 13 is at 1.3 s. The margins of the last span shrink to a quarter of its 0.4 s.
     assert [numbers(table, row) for row in range(3)] == [[13, 20, 27], [13, 33, 53], [11, 12, 13]]
 
 
@@ -106,6 +111,7 @@ def test_the_sharpest_frame_near_each_time_is_chosen(tmp_path: Path, name: str) 
         probe = ClipProbe(short_side, every_s=1.0, margin_s=0.25, sharpest_within_s=0.08)
         table = probe(batch(tmp_path, {"uri": name}))
         assert numbers(table) == [7, 33, 56]
+        # A partner is 0.125 s later, which is 3 frames at 25 frames per second.
         assert [number_of(frame.partner) for frame in frames_of(table)[0]] == [10, 36, 59]
 
 
@@ -135,12 +141,13 @@ def test_a_clip_with_bars_is_read_and_decoded_once(
     values, frames = clip_probe.open_clip(ClipProbe(64, num_frames=20, crop_bars=True), location)
     assert values["height"] == pytest.approx(96, abs=6)
     assert [len(frame.rgb) for frame in frames] == pytest.approx([64] * 20, abs=1)
+    # The clip has 100 frames, so a second pass would exceed these limits.
     assert 90 < len(decoded_packets) < 105
     assert 90 < len(read_packets) < 105
 
 
-def test_a_bad_clip_costs_its_own_row(folder: Path) -> None:
-    earlier = {"stage": "load", "type": "missing", "message": "gone"}
+def test_an_invalid_clip_fails_only_its_row(folder: Path) -> None:
+    earlier_error = {"stage": "load", "type": "missing", "message": "gone"}
     table = ClipProbe(short_side=96)(
         batch(
             folder,
@@ -150,18 +157,21 @@ def test_a_bad_clip_costs_its_own_row(folder: Path) -> None:
             {"uri": "ten.mp4", "start_s": 50.0},
             {"uri": "ten.mp4", "start_s": 3.0, "end_s": 2.0},
             {"uri": "ten.mp4"},
-            errors=[None, None, None, None, None, earlier],
+            errors=[None, None, None, None, None, earlier_error],
         )
     )
     types = [error and error["type"] for error in table["error"].to_pylist()]
     assert types == ["unknown_format", "missing_file", None, "outside", "outside", "missing"]
     frames = frames_of(table)
-    assert [one is None for one in frames] == [True, True, False, True, True, True]
+    assert [clip_frames is None for clip_frames in frames] == [True, True, False, True, True, True]
     assert table["width"].to_pylist() == [None, None, 320, None, None, None]
 
 
-def test_hangs_and_crashes_are_failed_rows(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    worker_process().close()  # if it started in another folder, it cannot import this file
+def test_a_hang_or_a_crash_of_the_decoder_fails_the_row(
+    folder: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Restart the child process, which cannot import this file if it started in another folder.
+    worker_process().close()
     clip = {"uri": "ten.mp4"}
     for function, type_, limit_s in (
         (_hang, "timeout", 0.5),
@@ -175,14 +185,14 @@ def test_hangs_and_crashes_are_failed_rows(folder: Path, monkeypatch: pytest.Mon
     assert ClipProbe(short_side=96)(batch(folder, clip))["error"].to_pylist() == [None]
 
 
-def test_one_child_serves_all_and_is_not_pickled(folder: Path) -> None:
+def test_a_pickled_probe_uses_the_same_child_process(folder: Path) -> None:
     probe = ClipProbe(short_side=96)
     probe(batch(folder, {"uri": "turned.mp4"}))
-    child = worker_process().call(os.getpid)
+    child_pid = worker_process().call(os.getpid)
     copy = pickle.loads(pickle.dumps(probe))
     assert copy == probe
     copy(batch(folder, {"uri": "turned.mp4"}))
-    assert worker_process().call(os.getpid) == child
+    assert worker_process().call(os.getpid) == child_pid
 
 
 @pytest.mark.parametrize(
@@ -193,7 +203,7 @@ def test_wrong_settings_are_refused(wrong: dict[str, Any]) -> None:
         ClipProbe(**wrong)
 
 
-def test_no_rows_are_no_rows(folder: Path) -> None:
+def test_an_empty_batch_gives_an_empty_table(folder: Path) -> None:
     table = ClipProbe()(batch(folder))
     assert table.num_rows == 0
     assert frames_of(table) == []
@@ -207,6 +217,6 @@ def _crash(*_: object) -> None:
     os.kill(os.getpid(), signal.SIGSEGV)
 
 
-def test_an_error_is_raised_where_no_frame_can_be_had(folder: Path) -> None:
+def test_opening_a_file_that_is_not_a_video_raises_a_decode_error(folder: Path) -> None:
     with pytest.raises(DecodeError):
         clip_probe.open_clip(ClipProbe(), batch(folder, {"uri": "bad.mp4"})["file"][0].as_py())

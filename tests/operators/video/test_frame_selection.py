@@ -1,4 +1,4 @@
-"""Which frames are kept: by classes that a test lays down, and by real motion."""
+"""Frames are selected by motion classes that a test prescribes, and by real motion."""
 
 import io
 from collections.abc import Iterator
@@ -58,7 +58,7 @@ class Marked(MotionRule):
 
 @dataclass(frozen=True, kw_only=True)
 class Steps(Flow):
-    """Flow in the place of a computed one: everything goes right by what the marks differ."""
+    """A fake flow, in which all pixels move right by the difference of the frames' positions."""
 
     asked: list[int] = field(default_factory=list)
 
@@ -78,7 +78,7 @@ class Steps(Flow):
 def marked(
     classes: str, places: list[int] | None = None, height: int = 256, width: int = 256
 ) -> list[Frame]:
-    """A clip with a frame of class c (camera), s, o or x (a cut) every two seconds."""
+    """Return a frame every 2 s, of class s (static), c (camera), o (object) or x (cut)."""
     frames = []
     for i, letter in enumerate(classes):
         rgb = np.full((height, width, 3), 255, np.uint8)
@@ -109,19 +109,21 @@ def ranks(done: pa.Table, row: int = 0) -> list[int | None]:
 @pytest.mark.parametrize(
     ("classes", "expected"),
     [
-        ("ssos", [0, 2]),  # the first, whatever it is
+        ("ssos", [0, 2]),  # The first frame is kept regardless of its class.
         ("cccox", [0, 3, 4]),
         ("ooooo", [0, 1, 2, 3, 4]),
         ("oscso", [0, 4]),
     ],
 )
-def test_the_first_and_those_that_qualify(classes: str, expected: list[int]) -> None:
-    done = selection()(table([marked(classes)]))
-    assert done["error"].to_pylist() == [None]
-    assert kept(done) == expected
-    assert done["num_kept"].to_pylist() == [len(expected)]
-    assert done["num_candidates"].to_pylist() == [len(classes)]
-    candidates = done["candidates"][0].as_py()
+def test_the_first_frame_and_frames_with_objects_or_cuts_are_kept(
+    classes: str, expected: list[int]
+) -> None:
+    result = selection()(table([marked(classes)]))
+    assert result["error"].to_pylist() == [None]
+    assert kept(result) == expected
+    assert result["num_kept"].to_pylist() == [len(expected)]
+    assert result["num_candidates"].to_pylist() == [len(classes)]
+    candidates = result["candidates"][0].as_py()
     names = {"s": "static", "c": "camera", "o": "object", "x": "cut"}
     assert [c["class"] for c in candidates] == [names[letter] for letter in classes]
     assert [c["evidence"] for c in candidates] == [
@@ -142,44 +144,44 @@ def test_frames_come_from_one_shot(classes: str, expected: list[int]) -> None:
 
 def test_frames_of_one_colour_are_never_kept() -> None:
     black = Frame(0.0, np.zeros((256, 256, 3), np.uint8))
-    done = selection()(table([[black, *marked("sso")[1:]], [black, black]]))
-    assert (kept(done, 0), kept(done, 1)) == ([1, 2], [])
-    assert done["candidates"][0].as_py()[0]["evidence"] == "the frame has one colour"
-    assert done["error"][1].as_py()["type"] == "too_few_frames"
+    result = selection()(table([[black, *marked("sso")[1:]], [black, black]]))
+    assert (kept(result, 0), kept(result, 1)) == ([1, 2], [])
+    assert result["candidates"][0].as_py()[0]["evidence"] == "the frame has one colour"
+    assert result["error"][1].as_py()["type"] == "too_few_frames"
 
 
-def test_those_that_cover_the_motion_are_kept_when_there_are_too_many() -> None:
-    """Four frames hardly move, then the story begins."""
-    places = [0, 1, 2, 3, 60, 120, 121, 180]
-    done = selection(max_frames=4)(table([marked("oooooooo", places)]))
-    assert kept(done) == [0, 4, 5, 7]
-    assert ranks(done)[0] == 0
-    assert {ranks(done)[i] for i in (4, 5, 7)} == {1, 2, 3}
-    # Frames that do not qualify still lie on the way.
-    done = selection(max_frames=3)(table([marked("osssosoo", places)]))
-    assert kept(done) == [0, 4, 7]
+def test_surplus_frames_are_dropped_so_that_the_rest_cover_the_motion() -> None:
+    """The first four frames hardly move, and the later frames move far."""
+    positions = [0, 1, 2, 3, 60, 120, 121, 180]
+    result = selection(max_frames=4)(table([marked("oooooooo", positions)]))
+    assert kept(result) == [0, 4, 5, 7]
+    assert ranks(result)[0] == 0
+    assert {ranks(result)[i] for i in (4, 5, 7)} == {1, 2, 3}
+    # The motion of frames that do not qualify still counts towards the distance.
+    result = selection(max_frames=3)(table([marked("osssosoo", positions)]))
+    assert kept(result) == [0, 4, 7]
 
 
-def test_a_cut_is_as_far_as_the_frame_is_wide() -> None:
-    """Across a cut flow says anything: here nothing, and yet the cut is the largest step."""
-    places = [0, 20, 40, 40, 110]
-    assert kept(selection(max_frames=3)(table([marked("oooxo", places)]))) == [0, 3, 4]
-    assert kept(selection(max_frames=3)(table([marked("ooooo", places)]))) == [0, 2, 4]
+def test_a_cut_counts_as_a_step_of_one_frame_width() -> None:
+    """The flow across this cut is zero, but the cut still counts as the largest step."""
+    positions = [0, 20, 40, 40, 110]
+    assert kept(selection(max_frames=3)(table([marked("oooxo", positions)]))) == [0, 3, 4]
+    assert kept(selection(max_frames=3)(table([marked("ooooo", positions)]))) == [0, 2, 4]
 
 
-def test_how_many_are_kept_at_most() -> None:
-    eight = table([marked("oooooooo")])
-    assert selection()(eight)["num_kept"].to_pylist() == [5]
-    assert selection(max_frames=7)(eight)["num_kept"].to_pylist() == [7]
-    assert selection(max_frames=64)(eight)["num_kept"].to_pylist() == [8]
+def test_the_frame_limit_depends_on_the_level_unless_max_frames_is_set() -> None:
+    eight_frames = table([marked("oooooooo")])
+    assert selection()(eight_frames)["num_kept"].to_pylist() == [5]
+    assert selection(max_frames=7)(eight_frames)["num_kept"].to_pylist() == [7]
+    assert selection(max_frames=64)(eight_frames)["num_kept"].to_pylist() == [8]
     assert FrameSelection(level=512).frame_limit == 5
     assert FrameSelection(level=1024).frame_limit == 3
     assert FrameSelection(level=1024, max_frames=4).frame_limit == 4
 
 
-def test_too_few_frames_is_a_verdict_that_keeps_the_candidates() -> None:
-    done = selection()(table([marked("scss"), marked("so"), marked("s"), []]))
-    errors = done["error"].to_pylist()
+def test_a_clip_with_too_few_frames_fails_but_keeps_its_candidates() -> None:
+    result = selection()(table([marked("scss"), marked("so"), marked("s"), []]))
+    errors = result["error"].to_pylist()
     assert [error and error["type"] for error in errors] == [
         "too_few_frames",
         None,
@@ -188,93 +190,99 @@ def test_too_few_frames_is_a_verdict_that_keeps_the_candidates() -> None:
     ]
     assert errors[0]["message"] == "1 of 4 candidates qualify, but min_frames is 2"
     assert errors[3]["message"] == "0 of 0 candidates were decoded, but min_frames is 2"
-    candidates = done["candidates"][0].as_py()
+    candidates = result["candidates"][0].as_py()
     assert [c["class"] for c in candidates] == ["static", "camera", "static", "static"]
-    assert kept(done, 0) == kept(done, 2) == [0]
+    assert kept(result, 0) == kept(result, 2) == [0]
     assert [c["image"] is not None for c in candidates] == [True, False, False, False]
-    assert done["num_kept"].to_pylist() == [1, 2, 1, None]
-    done = selection(min_frames=1)(table([marked("scss"), marked("s")]))
-    assert done["error"].null_count == 2
-    assert done["num_kept"].to_pylist() == [1, 1]
+    assert result["num_kept"].to_pylist() == [1, 2, 1, None]
+
+    # With a lower minimum, such clips pass.
+    result = selection(min_frames=1)(table([marked("scss"), marked("s")]))
+    assert result["error"].null_count == 2
+    assert result["num_kept"].to_pylist() == [1, 1]
 
 
-def test_flow_is_asked_for_once_and_at_most_once_for_a_pair() -> None:
+def test_the_flow_of_all_pairs_is_computed_in_one_call() -> None:
     flow = Steps()
     rule = Marked()
     clips = [marked("soo"), None, marked("ox")]
     selection(flow=flow, rule=rule)(table(clips))
+    # The clips have 3 and 2 frames, and each frame has two slots for pairs.
     assert flow.asked == [2 * 3 + 2 * 2]
-    # Each with its partner, and with the one before it.
+    # Each frame is paired with its partner (0.125 s) and with the previous frame (2 s).
     assert rule.shown == [(0.125, None), (0.125, 2.0), (0.125, 2.0), (0.125, None), (0.125, 2.0)]
 
 
 def test_clips_that_do_not_fit_the_level_keep_frames_for_their_captions() -> None:
     flow = Steps()
-    done = selection(flow=flow, level=512)(table([marked("ooo"), marked("o")]))
-    assert done["num_kept"].to_pylist() == [3, 1]
-    assert Image.open(io.BytesIO(done["candidates"][0][0]["image"].as_py())).size == (256, 256)
-    assert done["error"][0].as_py()["type"] == "too_small_for_level"
-    assert "256x256 is below 512x512 of level 512" in done["error"][0].as_py()["message"]
-    long = selection(flow=flow, max_cropped=0.2)(table([marked("ooo", height=128, width=1400)]))
-    assert long["error"][0].as_py()["type"] == "too_elongated"
-    assert long["error"][0].as_py()["stage"] == "frames"
+    result = selection(flow=flow, level=512)(table([marked("ooo"), marked("o")]))
+    assert result["num_kept"].to_pylist() == [3, 1]
+    assert Image.open(io.BytesIO(result["candidates"][0][0]["image"].as_py())).size == (256, 256)
+    assert result["error"][0].as_py()["type"] == "too_small_for_level"
+    assert "256x256 is below 512x512 of level 512" in result["error"][0].as_py()["message"]
+    elongated = selection(flow=flow, max_cropped=0.2)(
+        table([marked("ooo", height=128, width=1400)])
+    )
+    assert elongated["error"][0].as_py()["type"] == "too_elongated"
+    assert elongated["error"][0].as_py()["stage"] == "frames"
 
 
-def test_a_frame_that_was_not_decoded_is_bridged() -> None:
+def test_a_frame_that_was_not_decoded_is_skipped() -> None:
     rule = Marked()
     frames = marked("oooo")
     frames[1] = Frame(2.0, None, error=LOST)
-    done = selection(rule=rule)(table([frames]))
-    assert kept(done) == [0, 2, 3]
-    lost = done["candidates"][0].as_py()[1]
+    result = selection(rule=rule)(table([frames]))
+    assert kept(result) == [0, 2, 3]
+    lost = result["candidates"][0].as_py()[1]
     assert lost["class"] is None
     assert lost["evidence"] == "corrupt: half of it is missing"
     assert lost["timestamp_s"] == 2.0
+    # Frame 2 is compared with frame 0, which is 4 s earlier.
     assert rule.shown == [(0.125, None), (0.125, 4.0), (0.125, 2.0)]
 
 
-def test_a_partner_that_is_no_later_is_none() -> None:
+def test_a_partner_with_the_same_timestamp_is_ignored() -> None:
     rule = Marked()
     frames = marked("oo")
     frames[1] = replace(frames[1], partner_s=frames[1].timestamp_s)
-    done = selection(rule=rule, min_frames=1)(table([frames]))
+    result = selection(rule=rule, min_frames=1)(table([frames]))
     assert rule.shown == [(0.125, None), (None, 2.0)]
-    assert done["candidates"][0].as_py()[1]["flow"] is None
+    assert result["candidates"][0].as_py()[1]["flow"] is None
 
 
-def test_kept_frames_are_cut_to_the_schedule(photo: Pixels) -> None:
+def test_kept_frames_are_cropped_to_the_size_of_the_schedule(photo: Pixels) -> None:
     shifted = [photo[:, 10 * i : 10 * i + 500] for i in range(4)]
     frames = [
         Frame(2.0 * i, np.ascontiguousarray(rgb), 2.0 * i + 0.1, np.ascontiguousarray(rgb))
         for i, rgb in enumerate(shifted)
     ]
-    done = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
-    (found,) = kept_frames(done)
-    assert found
+    result = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
+    (selected,) = kept_frames(result)
+    assert selected
     height, width = nearest_row(400, 500).image_size(256)
-    for one in found:
-        image = Image.open(io.BytesIO(one.image))
+    for frame in selected:
+        image = Image.open(io.BytesIO(frame.image))
         assert image.format == "JPEG"
-        assert image.size == (width, height) == (one.width, one.height)
-        assert 0 <= one.cropped < 0.08
-        # It is this frame and no other: the mean over 2.5 of its pixels, give or take JPEG.
-        rgb = shifted[int(one.timestamp_s // 2)]
+        assert image.size == (width, height) == (frame.width, frame.height)
+        assert 0 <= frame.cropped < 0.08
+        # The mean colour matches the source frame, apart from cropping and JPEG compression.
+        rgb = shifted[int(frame.timestamp_s // 2)]
         assert np.abs(np.asarray(image).mean((0, 1)) - rgb.mean((0, 1))).max() < 3
-    for candidate in done["candidates"][0].as_py():
+    for candidate in result["candidates"][0].as_py():
         assert (candidate["image"] is not None) == candidate["kept"]
 
 
-def test_frames_of_a_clip_that_changes_its_size(photo: Pixels) -> None:
-    """Recorded streams do: all are cut alike, and the smallest decides whether it is enough."""
+def test_the_smallest_frame_decides_whether_a_clip_fits_the_level(photo: Pixels) -> None:
+    """Recorded streams can change their frame size."""
     large = np.ascontiguousarray(photo[:400, :500])
     small = np.ascontiguousarray(photo[:320, :400])
     frames = [Frame(0.0, large, 0.1, small), Frame(2.0, small, 2.1, large)]
-    every = Marked()
-    done = FrameSelection(level=256, flow=DIS, rule=every, min_frames=1)(table([frames]))
-    assert done["error"].to_pylist() == [None]
-    tiny = [*frames, Frame(4.0, np.ascontiguousarray(photo[:100, :125]))]
-    done = FrameSelection(level=256, flow=DIS, rule=every)(table([tiny]))
-    assert done["error"][0].as_py()["type"] == "too_small_for_level"
+    rule = Marked()
+    result = FrameSelection(level=256, flow=DIS, rule=rule, min_frames=1)(table([frames]))
+    assert result["error"].to_pylist() == [None]
+    with_tiny_frame = [*frames, Frame(4.0, np.ascontiguousarray(photo[:100, :125]))]
+    result = FrameSelection(level=256, flow=DIS, rule=rule)(table([with_tiny_frame]))
+    assert result["error"][0].as_py()["type"] == "too_small_for_level"
 
 
 @pytest.mark.parametrize(
@@ -284,31 +292,31 @@ def test_frames_of_a_clip_that_changes_its_size(photo: Pixels) -> None:
         (((300, 1000), (310, 310)), "too_small_for_level"),
     ],
 )
-def test_a_clip_that_turns_midway_fails_alone(shapes: Any, message: str) -> None:
+def test_a_clip_that_changes_its_shape_midway_fails_only_its_row(shapes: Any, message: str) -> None:
     rng = np.random.default_rng(0)
 
     def clip(*sizes: tuple[int, int]) -> list[Frame]:
         frames = [rng.integers(0, 255, (*size, 3), np.uint8) for size in sizes]
         return [Frame(2.0 * t, rgb, 2.0 * t + 0.1, rgb) for t, rgb in enumerate(frames)]
 
-    done = FrameSelection(level=256, flow=DIS, across_cuts=True)(
+    result = FrameSelection(level=256, flow=DIS, across_cuts=True)(
         table([clip(*shapes), clip(shapes[0], shapes[0])])
     )
-    failed, fine = done["error"].to_pylist()
+    failed, valid = result["error"].to_pylist()
     assert failed["type"] == message
-    assert fine is None
-    assert done["num_kept"].to_pylist() == [2, 2]
+    assert valid is None
+    assert result["num_kept"].to_pylist() == [2, 2]
 
 
-def test_the_flow_is_told_on_a_grid(photo: Pixels) -> None:
+def test_the_flow_is_stored_on_a_grid_in_pixels_per_second(photo: Pixels) -> None:
     def window(left: int) -> Pixels:
         return np.ascontiguousarray(photo[20:276, left : left + 320])
 
     frames = [Frame(2.0 * i, window(20), 2.0 * i + 0.25, window(16)) for i in range(2)]
-    done = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
-    for candidate in done["candidates"][0].as_py():
+    result = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
+    for candidate in result["candidates"][0].as_py():
         grid = np.reshape(candidate["flow"], (8, 8, 2))
-        assert np.median(grid[..., 0]) == pytest.approx(16, abs=1)  # 4 pixels in 1/4 s
+        assert np.median(grid[..., 0]) == pytest.approx(16, abs=1)  # It moves 4 pixels in 1/4 s.
         assert np.median(grid[..., 1]) == pytest.approx(0, abs=1)
 
 
@@ -320,9 +328,9 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
         rule=MotionRule(),
     )
     clips = []
-    for number, height in ((2, 300), (3, 256), (2, 300)):
+    for num_frames, height in ((2, 300), (3, 256), (2, 300)):
         frames = []
-        for i in range(number):
+        for i in range(num_frames):
             top, left = 10 * i, 30 * i
             first = np.ascontiguousarray(photo[top : top + height, left : left + 400])
             second = np.ascontiguousarray(photo[top : top + height, left + 3 : left + 403])
@@ -345,6 +353,7 @@ def test_raft_only_checks_small_objects_while_the_camera_moves(photo: Pixels) ->
                 num_pairs.append(sum(pair is not None for pair in pairs))
             return super().flow(pairs)
 
+    # In the first clip, the camera pans by 4 pixels and a small patch moves on its own.
     now, after = (np.ascontiguousarray(photo[20:276, left : left + 320]) for left in (40, 44))
     now[100:122, 140:162] = after[100:122, 143:165] = photo[250:272, 200:222]
     clips = [("object", [Frame(0.0, now, 0.125, after)])]
@@ -352,8 +361,9 @@ def test_raft_only_checks_small_objects_while_the_camera_moves(photo: Pixels) ->
         case = make("report", kind, 208)
         clips.append((class_, [Frame(0.0, case.before), Frame(2.0, case.now, 2.125, case.after)]))
     for class_, clip in clips:
-        done = FrameSelection(level=256, min_frames=1, flow=Counted())(table([clip]))
-        assert done["candidates"][0].as_py()[-1]["class"] == class_
+        result = FrameSelection(level=256, min_frames=1, flow=Counted())(table([clip]))
+        assert result["candidates"][0].as_py()[-1]["class"] == class_
+    # Only the first clip needs RAFT.
     assert num_pairs == [1, 0, 0]
 
 
@@ -361,42 +371,43 @@ def test_failed_rows_stay_as_they_are() -> None:
     batch = table([marked("oo"), None, marked("oo")])
     batch = batch.set_column(1, ERROR, pa.array([None, LOST, LOST], ERROR.type))
     flow = Steps()
-    done = selection(flow=flow)(batch)
-    assert done["error"].to_pylist() == [None, LOST, LOST]
-    assert done["candidates"].is_valid().to_pylist() == [True, False, False]
+    result = selection(flow=flow)(batch)
+    assert result["error"].to_pylist() == [None, LOST, LOST]
+    assert result["candidates"].is_valid().to_pylist() == [True, False, False]
+    # Only the first clip is measured, with two slots for pairs for each of its two frames.
     assert flow.asked == [4]
     for name in ("candidates", "num_candidates", "num_kept"):
-        assert done.schema.field(name).equals(FRAMES.field(name), check_metadata=True)
+        assert result.schema.field(name).equals(FRAMES.field(name), check_metadata=True)
     assert selection()(batch.slice(0, 0)).num_rows == 0
 
 
-def test_statistics_have_their_columns(photo: Pixels) -> None:
+def test_each_candidate_stores_the_statistics_of_its_verdict(photo: Pixels) -> None:
     names = {name for name, *_ in STATISTICS}
     assert names <= {CANDIDATE.field(i).name for i in range(CANDIDATE.num_fields)}
     first, second = (np.ascontiguousarray(photo[20:276, x : x + 320]) for x in (20, 12))
     frames = [Frame(0.0, first, 0.125, second), Frame(2.0, second, 2.125, first)]
-    done = FrameSelection(level=256, flow=DIS, min_frames=1)(table([frames]))
+    result = FrameSelection(level=256, flow=DIS, min_frames=1)(table([frames]))
     verdict = MotionRule().classify(
         Pair(second, first, DIS.flow([(second, first)])[0], 0.125),  # type: ignore[arg-type]
         Pair(first, second, DIS.flow([(first, second)])[0], 2.0),  # type: ignore[arg-type]
     )
-    candidate = done["candidates"][0].as_py()[1]
+    candidate = result["candidates"][0].as_py()[1]
     assert candidate["class"] == verdict.class_
     assert candidate["evidence"] == verdict.evidence
     for name in names:
-        known = verdict.statistics[name]
-        assert candidate[name] == (None if known is None else pytest.approx(known, rel=1e-6))
+        expected = verdict.statistics[name]
+        assert candidate[name] == (None if expected is None else pytest.approx(expected, rel=1e-6))
 
 
-def test_all_that_decides_is_in_the_description() -> None:
-    one = describe(FrameSelection())
-    assert one["flow"]["identity"]
+def test_the_description_depends_on_the_flow_the_rule_and_the_frame_limit() -> None:
+    default = describe(FrameSelection())
+    assert default["flow"]["identity"]
     for other in (
         FrameSelection(flow=DIS),
         FrameSelection(rule=MotionRule(rule="paper")),
         FrameSelection(max_frames=4),
     ):
-        assert describe(other) != one
+        assert describe(other) != default
 
 
 @pytest.mark.parametrize(
@@ -410,14 +421,14 @@ def test_all_that_decides_is_in_the_description() -> None:
         ({"max_cropped": 2}, "max_cropped is 2"),
     ],
 )
-def test_settings_that_cannot_be(settings: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         FrameSelection(**settings)
 
 
 @pytest.mark.parametrize("size", [(2, 2), (16, 16), (8, 900), (900, 20)])
-def test_the_flow_of_a_tiny_clip_can_be_measured(size: tuple[int, int]) -> None:
+def test_a_tiny_clip_is_rejected_without_crashing_the_flow(size: tuple[int, int]) -> None:
     rgb = np.random.default_rng(0).integers(0, 255, (*size, 3), np.uint8)
     frames = [Frame(2.0 * t, rgb, 2.0 * t + 0.1, rgb) for t in range(2)]
-    done = FrameSelection(level=256, flow=DIS)(table([frames]))
-    assert done["error"][0].as_py()["type"] == "too_small_for_level"
+    result = FrameSelection(level=256, flow=DIS)(table([frames]))
+    assert result["error"][0].as_py()["type"] == "too_small_for_level"

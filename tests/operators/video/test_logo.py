@@ -39,7 +39,7 @@ def test_the_centre_of_a_zoom_is_not_a_logo(photos, step):
     assert score([ImageOps.crop(scene, step * i).resize(SIZE) for i in range(4)]) < THRESHOLD
 
 
-def test_missing_frames_and_slivers(scene):
+def test_missing_frames_are_skipped_and_very_thin_frames_score_zero(scene):
     assert score([None, *map(add_logo, pan(scene, count=3))]) > THRESHOLD
     assert score([None, scene]) == 0
     assert score([Image.new("RGB", (4096, 2))] * 4) == 0

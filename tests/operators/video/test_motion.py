@@ -32,7 +32,7 @@ def photo(photos: Path) -> Pixels:
 
 
 def shifting(photo: Pixels, shift: int, gap_s: float, number: int = 3, at: int = 0) -> list[Frame]:
-    """Frames two seconds apart, all points of which go ``shift`` pixels to the left in a gap."""
+    """Return frames 2 s apart, whose content moves left by ``shift`` pixels in ``gap_s``."""
     frames = []
     for i in range(number):
         left = 20 + 20 * i + at
@@ -48,32 +48,35 @@ def table(clips: list[list[Frame] | None], metadata: list[str | None] | None = N
 
 
 def scores(operator: Motion, batch: pa.Table) -> list[float | None]:
-    found: list[float | None] = operator(batch)["motion"].to_pylist()
-    return found
+    values: list[float | None] = operator(batch)["motion"].to_pylist()
+    return values
 
 
 def test_speed_is_per_second(photo: Pixels) -> None:
     slow = shifting(photo, 4, 0.25)
     fast = shifting(photo, 4, 0.125)
     still = shifting(photo, 0, 0.125)
-    of_slow, of_fast, of_still = scores(Motion(flow=DIS), table([slow, fast, still]))
-    assert of_slow == pytest.approx(16, rel=0.05)
-    assert of_fast == pytest.approx(2 * of_slow)  # type: ignore[operator]
-    assert of_still == pytest.approx(0, abs=0.1)
+    slow_speed, fast_speed, still_speed = scores(Motion(flow=DIS), table([slow, fast, still]))
+    # The slow clip moves 4 pixels in 0.25 s.
+    assert slow_speed == pytest.approx(16, rel=0.05)
+    assert fast_speed == pytest.approx(2 * slow_speed)  # type: ignore[operator]
+    assert still_speed == pytest.approx(0, abs=0.1)
 
 
 def test_speed_does_not_depend_on_the_size(photo: Pixels) -> None:
     clip = table([shifting(photo, 6, 0.125)])
-    (at_256,) = scores(Motion(flow=DIS), clip)
-    (at_512,) = scores(Motion(flow=Flow(method="dis", short_side=512)), clip)
-    assert at_256 == pytest.approx(at_512, rel=0.1)
-    assert at_256 == pytest.approx(48, rel=0.1)
+    (speed_at_256,) = scores(Motion(flow=DIS), clip)
+    (speed_at_512,) = scores(Motion(flow=Flow(method="dis", short_side=512)), clip)
+    assert speed_at_256 == pytest.approx(speed_at_512, rel=0.1)
+    # The clip moves 6 pixels in 0.125 s.
+    assert speed_at_256 == pytest.approx(48, rel=0.1)
 
 
-def test_raft_agrees(photo: Pixels) -> None:
+def test_raft_measures_the_known_speed(photo: Pixels) -> None:
     clip = table([shifting(photo, 4, 0.125, number=1)])
-    (by_raft,) = scores(Motion(flow=Flow(updates=6), dis_first=False), clip)
-    assert by_raft == pytest.approx(32, rel=0.05)
+    (speed,) = scores(Motion(flow=Flow(updates=6), dis_first=False), clip)
+    # The clip moves 4 pixels in 0.125 s.
+    assert speed == pytest.approx(32, rel=0.05)
 
 
 def test_raft_only_measures_what_dis_cannot_align(photo: Pixels) -> None:
@@ -85,48 +88,51 @@ def test_raft_only_measures_what_dis_cannot_align(photo: Pixels) -> None:
     assert scores(Motion(flow=raft), batch) == [slow_by_dis, fast_by_raft]
 
 
-def test_the_mean_over_the_frames_that_have_a_partner(photo: Pixels) -> None:
+def test_the_score_is_the_mean_over_the_usable_frames_with_a_partner(photo: Pixels) -> None:
     fast = shifting(photo, 4, 0.125, 1)[0]
     still = shifting(photo, 0, 0.125, 1)[0]
-    lonely = Frame(4.0, still.rgb)
-    unmoved = Frame(4.0, still.rgb, 4.0, fast.rgb)  # its partner is no later: the clip's last frame
+    without_partner = Frame(4.0, still.rgb)
+    last_frame = Frame(4.0, still.rgb, 4.0, fast.rgb)  # Its partner has the same timestamp.
     black = Frame(4.0, np.zeros((256, 320, 3), np.uint8), 4.125, fast.rgb)
-    lost = Frame(4.0, None, error={"stage": "probe", "type": "corrupt", "message": ""})
-    mixed, one, none, empty = scores(
+    undecoded = Frame(4.0, None, error={"stage": "probe", "type": "corrupt", "message": ""})
+    mixed, fast_only, unusable, empty = scores(
         Motion(flow=DIS),
         table(
             [
-                [fast, still, lonely, unmoved, black, lost],
+                [fast, still, without_partner, last_frame, black, undecoded],
                 [fast],
-                [lonely, unmoved, black, lost],
+                [without_partner, last_frame, black, undecoded],
                 [],
             ]
         ),
     )
-    assert mixed == pytest.approx(one / 2, rel=0.02)  # type: ignore[operator]
-    assert none is None
+    # Only the fast frame and the still frame count, so the mean is half of the fast speed.
+    assert mixed == pytest.approx(fast_only / 2, rel=0.02)  # type: ignore[operator]
+    assert unusable is None
     assert empty is None
 
 
 def test_given_scores_are_taken_and_the_others_computed(photo: Pixels) -> None:
     clip = shifting(photo, 4, 0.125)
-    given = ['{"motion": 7.5}', '{"motion": "9"}', '{"motion": "fast"}', None]
-    batch = table([clip] * 4, given)
-    found = scores(Motion(flow=DIS, given="motion"), batch)
+    metadata = ['{"motion": 7.5}', '{"motion": "9"}', '{"motion": "fast"}', None]
+    batch = table([clip] * 4, metadata)
+    motion_scores = scores(Motion(flow=DIS, given="motion"), batch)
     (computed, *_) = scores(Motion(flow=DIS), batch)
-    assert found == [7.5, 9.0, computed, computed]
+    assert motion_scores == [7.5, 9.0, computed, computed]
     assert "metadata" in Motion(given="motion").reads
     assert "metadata" not in Motion().reads
 
 
-def test_failed_rows_stay_empty(photo: Pixels) -> None:
+def test_failed_rows_have_no_score(photo: Pixels) -> None:
     failure = {"stage": "probe", "type": "empty", "message": ""}
     batch = table([shifting(photo, 4, 0.125), None])
     batch = batch.set_column(1, ERROR, pa.array([failure, None], ERROR.type))
     assert scores(Motion(flow=DIS), batch) == [None, None]
-    done = Motion(flow=DIS)(batch.slice(0, 0))
-    assert done.column_names == ["frames", "error", "motion"]
-    assert done.schema.field("motion").equals(Motion.writes.field("motion"), check_metadata=True)
+    empty_result = Motion(flow=DIS)(batch.slice(0, 0))
+    assert empty_result.column_names == ["frames", "error", "motion"]
+    assert empty_result.schema.field("motion").equals(
+        Motion.writes.field("motion"), check_metadata=True
+    )
 
 
 def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
@@ -139,7 +145,7 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
     assert together == [alone[0], None, *alone[1:]]
 
 
-def test_how_it_was_made_is_told() -> None:
+def test_the_description_includes_the_flow_and_an_empty_given_is_refused() -> None:
     assert describe(Motion())["flow"]["identity"]
     assert describe(Motion(flow=DIS)) != describe(Motion())
     with pytest.raises(ValueError, match="`given` is empty"):

@@ -23,7 +23,7 @@ def fraction(*images):
     return MovingArea()(table([frames]))["moving_fraction"][0].as_py()
 
 
-def test_a_distant_bird_moves(photo):
+def test_a_distant_bird_counts_as_motion(photo):
     images = [photo.copy() for _ in range(4)]
     for number, image in enumerate(images):
         image[40:50, 350 + 30 * number : 364 + 30 * number] = 60
@@ -37,7 +37,7 @@ def test_noise_exposure_and_a_new_slide_do_not_move(photo):
     assert fraction(photo, photo, photo[::-1], photo[::-1]) == 0
 
 
-def test_clips_with_missing_or_resized_frames(photo):
+def test_missing_frames_give_no_score_and_a_change_of_size_is_not_motion(photo):
     clips = [None, [Frame(0, photo), Frame(None, None)]]
     assert MovingArea()(table(clips))["moving_fraction"].to_pylist() == [None, None]
     assert fraction(photo, photo.repeat(2, axis=0).repeat(2, axis=1)) < STARTER_THRESHOLD
@@ -52,6 +52,6 @@ def test_clips_with_missing_or_resized_frames(photo):
         ("cars_topdown_30s.mp4", 4.0, False),
     ],
 )
-def test_real_clips_of_a_static_camera(assets, name, end_s, moves):
+def test_real_clips_of_a_static_camera_move_only_if_a_subject_moves(assets, name, end_s, moves):
     batch = ClipProbe()(videos({"root": str(assets / "videos"), "uri": name, "end_s": end_s}))
     assert (MovingArea()(batch)["moving_fraction"][0].as_py() > STARTER_THRESHOLD) == moves

@@ -19,8 +19,8 @@ CUTS_S = (
 
 
 def hard_cuts(assets, operator, **span):
-    place = {"root": str(assets / "videos"), "uri": "tears_of_steel_cuts.webm", **span}
-    [cuts] = operator(as_one_section(videos(place)))["cuts"].to_pylist()
+    location = {"root": str(assets / "videos"), "uri": "tears_of_steel_cuts.webm", **span}
+    [cuts] = operator(as_one_section(videos(location)))["cuts"].to_pylist()
     return [cut["start_s"] for cut in cuts if cut["start_s"] == cut["end_s"]]
 
 

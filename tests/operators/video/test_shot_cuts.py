@@ -26,6 +26,7 @@ def pan(file: Path, num_frames: int = 75, speed: int = 1) -> np.ndarray:
 
 @pytest.fixture(scope="session")
 def shots(photos):
+    """Five shots of 75 frames each."""
     return np.array([pan(photos / name) for name in NAMES])
 
 
@@ -42,23 +43,24 @@ def blend(first, second):
 
 
 @pytest.mark.parametrize("tint", [None, (1, 1, 1), (1, 0.85, 0.6), (0.2, 0.2, 0.3)])
-def test_hard_cuts_in_colour_grey_sepia_and_night(shots, tint):
+def test_hard_cuts_are_found_in_colour_grey_sepia_and_night_scenes(shots, tint):
     """`ContentDetector` averages hue, saturation and brightness, so it misses cuts in grey."""
     if tint:
         shots = shots.mean(axis=-1, keepdims=True) * tint
     assert cuts_of(*shots) == [(frame, frame) for frame in (75, 150, 225, 300)]
 
 
-def test_hard_cuts_between_wide_bars(shots):
+def test_hard_cuts_are_found_between_wide_bars(shots):
     upright = np.zeros_like(shots)
     upright[..., 33:63, :] = shots[..., 33:63, :]
     assert cuts_of(*upright) == [(frame, frame) for frame in (75, 150, 225, 300)]
 
 
 @pytest.mark.parametrize("length", [3, 10])
-def test_every_cut_of_a_montage(shots, length):
+def test_every_cut_of_a_fast_montage_is_found(shots, length):
     """The flash filter only reports the first and the last of a run of close cuts."""
     montage = [shots[1 + number % 4][:length] for number in range(9)]
+    # Nine short shots have ten cuts, and the first cut follows the 75 frames of shots[0].
     frames = range(75, 75 + 10 * length, length)
     assert cuts_of(shots[0], *montage, shots[0]) == [(frame, frame) for frame in frames]
 
@@ -67,17 +69,18 @@ def test_a_single_foreign_frame_is_a_shot(shots):
     assert cuts_of(shots[1][:40], shots[0][:1], shots[1][41:]) == [(40, 40), (41, 41)]
 
 
-def test_a_jump_within_a_scene(photos):
+def test_a_jump_within_a_scene_is_a_cut(photos):
     shot = pan(photos / "china.jpg", 150)
     assert cuts_of(shot[:50], shot[90:]) == [(50, 50)]
 
 
 @pytest.mark.parametrize("length", [1, 6, 20, 40])
 @pytest.mark.parametrize("first", range(4))
-def test_a_dissolve(shots, first, length):
+def test_a_dissolve_is_one_cut_that_spans_the_blended_frames(shots, first, length):
     """Neither `ContentDetector` nor `AdaptiveDetector` sees a dissolve."""
     before, after = shots[first : first + 2]
     mixed = blend(before[-length:], after[:length])
+    # The blend covers the frames from 75 - length to 75.
     [(start, end)] = cuts_of(before[:-length], mixed, after[length:])
     # The other shot has at most 10% opacity in a frame that stays, and little else is lost.
     assert 75 - length - 10 <= start <= 75 - 0.9 * length
@@ -85,7 +88,7 @@ def test_a_dissolve(shots, first, length):
 
 
 @pytest.mark.parametrize("colour", [0, 255])
-def test_fades_at_both_ends(shots, colour):
+def test_fades_at_both_ends_of_a_shot_are_found(shots, colour):
     shot = shots[0]
     plain = np.full_like(shot[:20], colour)
     fade_in, fade_out = cuts_of(blend(plain, shot[:20]), shot[20:55], blend(shot[55:], plain))
@@ -130,7 +133,7 @@ def test_a_variable_frame_rate_gives_the_exact_time(shots):
 
 
 @pytest.mark.parametrize("num_frames", [0, 1, 2])
-def test_too_few_frames_for_a_cut(shots, num_frames):
+def test_a_video_of_up_to_two_frames_has_no_cut(shots, num_frames):
     assert cuts_of(shots[0][:num_frames]) == []
 
 

@@ -1,4 +1,4 @@
-"""Videos are cut where shots change, clips keep their lengths, and bad files cost their row."""
+"""Videos are cut where shots change, clips keep their lengths, and invalid files fail their row."""
 
 import math
 from fractions import Fraction
@@ -66,69 +66,76 @@ def spans(batch: pa.Table, row: int = 0) -> list[tuple[float, float]]:
 
 
 def test_a_video_is_cut_into_clips(video: Path) -> None:
-    place = {"root": str(video.parent), "uri": video.name}
-    made = split(Shots(), videos(place))
-    assert made["error"].to_pylist() == [None]
-    np.testing.assert_allclose(spans(made), [(0, 3), (4, 16), (16, 18), (18, 26)], atol=1e-6)
-    assert made["num_shots"].to_pylist() == [5]
-    assert made["left_out"][0].as_py() == [{"start_s": 3, "end_s": 4, "reason": "short"}]
-    assert made["duration_s"][0].as_py() == pytest.approx(26)
+    location = {"root": str(video.parent), "uri": video.name}
+    result = split(Shots(), videos(location))
+    assert result["error"].to_pylist() == [None]
+    # The shot from 3 s to 4 s is shorter than the default minimum of 2 s.
+    np.testing.assert_allclose(spans(result), [(0, 3), (4, 16), (16, 18), (18, 26)], atol=1e-6)
+    assert result["num_shots"].to_pylist() == [5]
+    assert result["left_out"][0].as_py() == [{"start_s": 3, "end_s": 4, "reason": "short"}]
+    assert result["duration_s"][0].as_py() == pytest.approx(26)
 
-    parts = split(Shots(min_clip_s=2.5, max_clip_s=5.0), videos(place))
+    # Long shots are split into equal parts, and the shot of 2 s is now too short.
+    limited = split(Shots(min_clip_s=2.5, max_clip_s=5.0), videos(location))
     expected = [(0, 3), (4, 8), (8, 12), (12, 16), (18, 22), (22, 26)]
-    np.testing.assert_allclose(spans(parts), expected, atol=1e-6)
+    np.testing.assert_allclose(spans(limited), expected, atol=1e-6)
 
-    trimmed = split(Shots(trim_s=0.25), videos(place))
+    # Trimming at the cuts also makes the shot of 2 s too short.
+    trimmed = split(Shots(trim_s=0.25), videos(location))
     np.testing.assert_allclose(spans(trimmed), [(0, 2.75), (4.25, 15.75), (18.25, 26)], atol=1e-6)
 
 
-def test_a_span_is_cut_within_itself(video: Path) -> None:
-    place = {"root": str(video.parent), "uri": video.name, "start_s": 1.0, "end_s": 6.5}
-    made = split(Shots(min_clip_s=1.0), videos(place))
-    np.testing.assert_allclose(spans(made), [(1, 3), (3, 4), (4, 6.5)], atol=1e-6)
-    assert made["duration_s"][0].as_py() == pytest.approx(5.5)
+def test_only_the_given_span_of_a_video_is_cut_into_clips(video: Path) -> None:
+    location = {"root": str(video.parent), "uri": video.name, "start_s": 1.0, "end_s": 6.5}
+    result = split(Shots(min_clip_s=1.0), videos(location))
+    np.testing.assert_allclose(spans(result), [(1, 3), (3, 4), (4, 6.5)], atol=1e-6)
+    assert result["duration_s"][0].as_py() == pytest.approx(5.5)
 
 
-def test_a_part_of_a_file_is_a_video(video: Path, tmp_path: Path) -> None:
-    """As in a tar: other bytes before and after."""
+def test_a_video_is_read_from_a_byte_range_of_a_file(video: Path, tmp_path: Path) -> None:
+    """Other bytes precede and follow the video, as in a tar archive."""
     data = video.read_bytes()
     (tmp_path / "t.tar").write_bytes(b"x" * 512 + data + b"y" * 512)
-    place = {"root": str(tmp_path), "uri": "t.tar", "offset": 512, "length": len(data)}
+    location = {"root": str(tmp_path), "uri": "t.tar", "offset": 512, "length": len(data)}
     whole = split(Shots(), videos({"root": str(video.parent), "uri": video.name}))
-    assert split(Shots(), videos(place))["spans"].equals(whole["spans"])
+    assert split(Shots(), videos(location))["spans"].equals(whole["spans"])
 
 
-def test_bad_files_cost_their_row(video: Path, tmp_path: Path) -> None:
+def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None:
     (tmp_path / "empty.mp4").write_bytes(b"")
     (tmp_path / "text.mp4").write_bytes(b"no video" * 100)
-    earlier = {"stage": "load", "type": "missing", "message": "gone"}
-    fine = {"root": str(video.parent), "uri": video.name}
+    earlier_error = {"stage": "load", "type": "missing", "message": "gone"}
+    valid = {"root": str(video.parent), "uri": video.name}
     bad = [{"root": str(tmp_path), "uri": name} for name in ("empty.mp4", "text.mp4")]
-    made = split(Shots(), videos(*bad, None, None, fine, errors=[None, None, None, earlier, None]))
-    errors = made["error"].to_pylist()
+    result = split(
+        Shots(), videos(*bad, None, None, valid, errors=[None, None, None, earlier_error, None])
+    )
+    errors = result["error"].to_pylist()
     assert [error and error["stage"] for error in errors] == ["shots"] * 3 + ["load", None]
     assert errors[2]["type"] == "missing_file"
-    assert errors[3] == earlier
-    for error, found in zip(errors, made["spans"].to_pylist(), strict=True):
-        assert (error is None) == (found is not None)
-    short = split(Shots(min_clip_s=13.0), videos(fine))
-    assert short["error"][0].as_py()["type"] == "no_clip"
-    assert len(short["left_out"][0]) == 5
+    assert errors[3] == earlier_error
+    for error, clip_spans in zip(errors, result["spans"].to_pylist(), strict=True):
+        assert (error is None) == (clip_spans is not None)
+
+    # The longest of the five shots lasts 12 s, so all of them are left out.
+    without_clips = split(Shots(min_clip_s=13.0), videos(valid))
+    assert without_clips["error"][0].as_py()["type"] == "no_clip"
+    assert len(without_clips["left_out"][0]) == 5
 
 
 @pytest.mark.parametrize(
     "name", ["bbb_5s.mp4", "stream_static.mp4", "flower_bloom.mp4", "sea_1s.mp4"]
 )
-def test_real_clips_of_one_shot(assets: Path, name: str) -> None:
-    made = split(Shots(min_clip_s=0.5), videos({"root": str(assets / "videos"), "uri": name}))
-    assert made["num_shots"].to_pylist() == [1]
+def test_a_real_clip_without_cuts_is_one_shot(assets: Path, name: str) -> None:
+    result = split(Shots(min_clip_s=0.5), videos({"root": str(assets / "videos"), "uri": name}))
+    assert result["num_shots"].to_pylist() == [1]
 
 
-def test_a_real_video(assets: Path) -> None:
-    """A fade of 2 seconds, a pan, then three cuts; where they are was seen by eye."""
-    place = {"root": str(assets / "videos"), "uri": "bbb_0_30.webm"}
-    made = split(Shots(), videos(place))
-    starts = [start for start, _ in spans(made)]
+def test_a_real_video_is_cut_where_a_person_sees_the_cuts(assets: Path) -> None:
+    """The video has a fade of 2 seconds, a pan, and three cuts that were located by eye."""
+    location = {"root": str(assets / "videos"), "uri": "bbb_0_30.webm"}
+    result = split(Shots(), videos(location))
+    starts = [start for start, _ in spans(result)]
     assert 1.9 < starts[0] < 2.3
     np.testing.assert_allclose(starts[1:], [283 / 24, 376 / 24, 551 / 24], atol=0.05)
 
@@ -148,20 +155,21 @@ def test_clips_lie_in_their_shots(
     lengths: list[tuple[float, float]], trim_s: float, min_clip_s: float, times: float | None
 ) -> None:
     max_clip_s = times and times * min_clip_s
-    at = 1.0
+    time_s = 1.0
     cuts = []
     for shot_s, transition_s in lengths:
-        cuts.append(Cut(at + shot_s, at + shot_s + transition_s))
-        at = cuts[-1].end_s
+        cuts.append(Cut(time_s + shot_s, time_s + shot_s + transition_s))
+        time_s = cuts[-1].end_s
     shots = Shots(trim_s=trim_s, min_clip_s=min_clip_s, max_clip_s=max_clip_s)
-    row = split_at(shots, cuts, 1.0, at + 7.0)
+    row = split_at(shots, cuts, 1.0, time_s + 7.0)
 
     # Clips and the spans that are left out cover every second once.
     pieces = sorted((span["start_s"], span["end_s"]) for span in row["spans"] + row["left_out"])
-    assert (pieces[0][0], pieces[-1][1]) == (1.0, at + 7.0)
+    assert (pieces[0][0], pieces[-1][1]) == (1.0, time_s + 7.0)
     assert all(earlier[1] == later[0] for earlier, later in pairwise(pieces))
     for clip in row["spans"]:
         start_s, end_s = clip.values()
+        # A clip may exceed `max_clip_s` by 0.1 s before it is split.
         assert min_clip_s - 1e-5 <= end_s - start_s <= (max_clip_s or math.inf) + 0.1001
         assert all(end_s <= cut.start_s - trim_s or start_s >= cut.end_s + trim_s for cut in cuts)
     for span in row["left_out"]:
@@ -194,7 +202,7 @@ def split_at(shots: Shots, cuts: list[Cut], start_s: float, end_s: float) -> dic
         ([Cut(1.5, 1.5), Cut(3, 3)], False),  # The only clip shows half of the video.
     ],
 )
-def test_which_videos_are_one_shot(cuts: list[Cut], expected: bool) -> None:
+def test_a_video_is_one_shot_if_one_shot_covers_most_of_it(cuts: list[Cut], expected: bool) -> None:
     assert split_at(Shots(), cuts, 0.0, 6.0)["is_one_shot"] == expected
 
 
@@ -215,7 +223,7 @@ def test_one_more_frame_does_not_split_a_clip() -> None:
         ({"limit_s": 0.0}, "limit_s is 0"),
     ],
 )
-def test_wrong_options(options: dict[str, Any], message: str) -> None:
+def test_invalid_options_are_refused(options: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Shots(**options)
 
@@ -232,9 +240,10 @@ def test_a_long_pause_between_frames_is_not_the_end(photos: Path, tmp_path: Path
                 frame.pts = 95 * FPS * number + i
                 container.mux(stream.encode(frame))
         container.mux(stream.encode(None))
-    made = split(Shots(), videos({"root": str(tmp_path), "uri": "slides.mkv"}))
-    assert made["duration_s"][0].as_py() == pytest.approx(288)
-    assert made["num_shots"][0].as_py() == 4
+    result = split(Shots(), videos({"root": str(tmp_path), "uri": "slides.mkv"}))
+    # A slide starts every 95 s and has 3 s of frames, so the last one ends at 3 x 95 + 3 s.
+    assert result["duration_s"][0].as_py() == pytest.approx(288)
+    assert result["num_shots"][0].as_py() == 4
     # No clip freezes during a pause, or where frames of a damaged file are missing.
-    np.testing.assert_allclose(spans(made), [(0, 3), (95, 98), (190, 193), (285, 288)], atol=1e-6)
-    assert [span["reason"] for span in made["left_out"][0].as_py()] == ["missing_frames"] * 3
+    np.testing.assert_allclose(spans(result), [(0, 3), (95, 98), (190, 193), (285, 288)], atol=1e-6)
+    assert [span["reason"] for span in result["left_out"][0].as_py()] == ["missing_frames"] * 3

@@ -42,11 +42,11 @@ def test_signs_in_front_of_a_static_camera_do_not_count(scene, centre):
     assert score_clip(Subtitles(), [image, image])["subtitles"] == 0
 
 
-def test_a_news_banner_is_neither_centred_nor_in_a_corner(scene):
+def test_a_news_banner_counts_although_it_is_neither_centred_nor_in_a_corner(scene):
     image = add_text(pan(scene)[0], "STORM HITS THE COAST", (190, 255), 16)
     assert score_clip(Subtitles(), [image, image])["subtitles"] > THRESHOLD
 
 
-def test_missing_frames_and_slivers():
+def test_missing_frames_are_skipped_and_very_thin_frames_score_zero():
     assert score_clip(Subtitles(), [None, Image.new("RGB", (4096, 2))])["subtitles"] == 0
     assert score_clip(Subtitles(), [None])["subtitles"] is None

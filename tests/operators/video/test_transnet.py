@@ -23,11 +23,11 @@ from tests.operators.video.test_shot_cuts import blend
 def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
     """A network of the right shapes that has learned nothing."""
     generator = torch.Generator().manual_seed(0)
-    made: dict[str, torch.Tensor] = {}
+    tensors: dict[str, torch.Tensor] = {}
 
     def draw(name: str, *shape: int) -> None:
-        fan_in = math.prod(shape[1:])  # keeps activations near 1
-        made[name] = torch.randn(shape, generator=generator) / fan_in**0.5
+        fan_in = math.prod(shape[1:])  # Scaling by it keeps the activations near 1.
+        tensors[name] = torch.randn(shape, generator=generator) / fan_in**0.5
 
     width = 3
     for block, filters in enumerate((16, 32, 64)):
@@ -39,7 +39,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
             width = 4 * filters
             for part in ("weight", "bias", "running_mean"):
                 draw(f"{name}.bn.{part}", width)
-            made[f"{name}.bn.running_var"] = torch.ones(width)
+            tensors[f"{name}.bn.running_var"] = torch.ones(width)
     layers = {
         "frame_sim_layer.projection": (128, 448),
         "frame_sim_layer.fc": (128, 101),
@@ -51,7 +51,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
         draw(f"{name}.weight", *shape)
         draw(f"{name}.bias", shape[0])
     path = tmp_path_factory.mktemp("weights") / "transnet.safetensors"
-    save_file(made, path)
+    save_file(tensors, path)
     return str(path)
 
 
@@ -59,17 +59,18 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.parametrize("num", [1, 51])
 def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
     frames = np.random.default_rng(num).integers(0, 256, (num, 27, 48, 3), np.uint8)
-    once = video_probabilities(load_transnet(weights), frames)
-    assert once.shape == (num,)
-    assert ((once > 0) & (once < 1)).all()
-    assert np.ptp(once) > 0 or num == 1
-    # As the paper's code does: padded with the ends, 100 frames at a time, the middle used.
+    frame_probabilities = video_probabilities(load_transnet(weights), frames)
+    assert frame_probabilities.shape == (num,)
+    assert ((frame_probabilities > 0) & (frame_probabilities < 1)).all()
+    assert np.ptp(frame_probabilities) > 0 or num == 1
+
+    # The paper's code pads with the end frames, and uses the middle 50 of each 100 frames.
     padded = np.concatenate([np.repeat(frames[:1], 25, 0), frames, np.repeat(frames[-1:], 100, 0)])
     windows = [
         probabilities(load_transnet(weights), padded[start : start + 100])[25:75]
         for start in range(0, num, 50)
     ]
-    np.testing.assert_array_equal(once, np.concatenate(windows)[:num])
+    np.testing.assert_array_equal(frame_probabilities, np.concatenate(windows)[:num])
 
 
 @pytest.mark.integration
@@ -84,11 +85,12 @@ def test_a_dissolve_belongs_to_neither_shot(assets: Path, photos: Path) -> None:
     frames = np.array([resize(frame, 27, 48) for frame in video.astype(np.uint8)])
     network = load_transnet(str(assets / "weights/transnetv2_fp16.safetensors"))
     [cut] = transnet_cuts(network, np.arange(80.0), frames, 0.5)
+    # Frames 33 to 46 of the 80 frames are blended.
     assert 32 <= cut.start_s < cut.end_s <= 49
     assert transnet_cuts(network, np.arange(0.0), frames[:0], 0.5) == []
 
 
-def test_what_is_no_transnet(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_transnet_checkpoint_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="cannot be loaded"):
         load_transnet(str(tmp_path / "none"))
     (tmp_path / "text").write_text("weights")

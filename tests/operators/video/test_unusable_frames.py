@@ -34,7 +34,7 @@ def test_a_dark_scene_and_the_end_of_a_fade_are_usable(photo: Pixels) -> None:
     assert not find_unusable([pan(photo, 1.0), pan(photo, 0.15), pan(photo, 0.9, 0.5)])
 
 
-def test_noise_has_one_colour_unlike_a_small_subject() -> None:
+def test_a_noisy_sky_has_one_colour_unless_it_shows_a_small_subject() -> None:
     sky = np.random.default_rng(0).normal((90, 140, 220), 4, (384, 680, 3)).astype(np.uint8)
     with_bird = sky.copy()
     with_bird[100:106, 200:210] = 30

@@ -17,10 +17,13 @@ from tests.operators.video.test_shots import videos
         (100.0, 160.0, None),
     ],
 )
-def test_spans(tmp_path, start_s, end_s, expected):
+def test_the_requested_span_is_limited_to_the_duration_of_the_file(
+    tmp_path, start_s, end_s, expected
+):
+    # The clip lasts 4 s.
     write_clip(tmp_path / "a.mp4", list(range(0, 4000, 100)))
-    place = {"root": str(tmp_path), "uri": "a.mp4", "start_s": start_s, "end_s": end_s}
-    [row] = VideoDuration()(videos(place)).to_pylist()
+    location = {"root": str(tmp_path), "uri": "a.mp4", "start_s": start_s, "end_s": end_s}
+    [row] = VideoDuration()(videos(location)).to_pylist()
     if expected is None:
         assert row["error"]["type"] == "outside"
     else:

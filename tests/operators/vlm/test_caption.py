@@ -60,22 +60,22 @@ def error_types(table: pa.Table) -> list[str | None]:
     return [error and error["type"] for error in table["error"].to_pylist()]
 
 
-def test_given_captions() -> None:
+def test_given_captions_are_stripped_and_a_missing_caption_fails_its_row() -> None:
     batch = rows(
         [None] * 5,
         ["  A cat sits on a wall. ", None, " \n", "Cat.", "A dog in the rain."],
         [None, None, None, None, FAILED],
     )
-    out = Caption()(batch)
-    assert out["text"].to_pylist() == ["A cat sits on a wall.", None, None, "Cat.", None]
-    assert out["engine"].to_pylist() == ["given", None, None, "given", None]
-    assert out["checks"].to_pylist() == [[], None, None, [], None]
-    assert out["style"].to_pylist() == ["given", None, None, "given", None]
+    result = Caption()(batch)
+    assert result["text"].to_pylist() == ["A cat sits on a wall.", None, None, "Cat.", None]
+    assert result["engine"].to_pylist() == ["given", None, None, "given", None]
+    assert result["checks"].to_pylist() == [[], None, None, [], None]
+    assert result["style"].to_pylist() == ["given", None, None, "given", None]
     for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
-        assert out[name].null_count == 5
-    assert error_types(out) == [None, "no_caption", "no_caption", None, "truncated"]
-    assert out["error"][1].as_py()["stage"] == "caption"
-    assert out["error"][4].as_py() == FAILED
+        assert result[name].null_count == 5
+    assert error_types(result) == [None, "no_caption", "no_caption", None, "truncated"]
+    assert result["error"][1].as_py()["stage"] == "caption"
+    assert result["error"][4].as_py() == FAILED
 
 
 MIXED = ["ohwx cat", None, " ", "OLYMPUS DIGITAL CAMERA", "IMG_1.jpg"]
@@ -85,50 +85,57 @@ def test_a_model_only_writes_missing_captions_and_replaces_junk(chat_server: Any
     chat_server.default = lambda body: chat_server.answer("A room full of noise.")
     batch = rows([noise(i) for i in range(5)], MIXED)
     caption = endpoint(chat_server, keep_given=True)
-    out = caption(batch)
-    assert out["text"].to_pylist() == ["ohwx cat", *["A room full of noise."] * 4]
-    assert out["engine"].to_pylist() == ["given", *["openai"] * 4]
-    assert out["model"].to_pylist() == [None, *["seer"] * 4]
+    result = caption(batch)
+    assert result["text"].to_pylist() == ["ohwx cat", *["A room full of noise."] * 4]
+    assert result["engine"].to_pylist() == ["given", *["openai"] * 4]
+    assert result["model"].to_pylist() == [None, *["seer"] * 4]
     assert len(chat_server.requests) == 4
-    assert [row for row, *_ in caption.questions(batch)] == [1, 2, 3, 4]  # for vLLM
+    assert [row for row, *_ in caption.questions(batch)] == [1, 2, 3, 4]  # vLLM gets these rows.
     assert endpoint(chat_server)(batch)["engine"].to_pylist() == ["openai"] * 5
 
 
-def test_optional_captions(chat_server: Any) -> None:
-    out = Caption(optional=True)(rows([None] * 5, MIXED))
-    assert out["text"].to_pylist() == ["ohwx cat", *[None] * 4]
-    assert out["engine"].to_pylist() == ["given", *["none"] * 4]
-    assert out["checks"].to_pylist() == [[], [], [], ["camera"], ["file_name"]]
-    assert out["error"].null_count == 5
+def test_a_missing_or_junk_caption_does_not_fail_its_row_if_captions_are_optional(
+    chat_server: Any,
+) -> None:
+    result = Caption(optional=True)(rows([None] * 5, MIXED))
+    assert result["text"].to_pylist() == ["ohwx cat", *[None] * 4]
+    assert result["engine"].to_pylist() == ["given", *["none"] * 4]
+    assert result["checks"].to_pylist() == [[], [], [], ["camera"], ["file_name"]]
+    assert result["error"].null_count == 5
     refine = endpoint(chat_server, prompt="Improve {caption}", optional=True)
-    out = refine(rows([noise(0), noise(1)], MIXED[:2]))
-    assert out["engine"].to_pylist() == ["openai", "none"]
+    result = refine(rows([noise(0), noise(1)], MIXED[:2]))
+    assert result["engine"].to_pylist() == ["openai", "none"]
 
 
 def test_the_table_keeps_its_columns_and_order(chat_server: Any) -> None:
     for operator in (Caption(), endpoint(chat_server)):
         for batch in (rows([noise(0)], ["A cat sits."]), rows([]), rows([noise(0)] * 2)[:0]):
-            out = operator(batch)
-            assert out.column_names == batch.column_names + COLUMNS
-            assert out.drop_columns([*COLUMNS, "error"]) == batch.drop_columns(["error"])
-            assert out.schema.field("error") == batch.schema.field("error")
-            assert [out.schema.field(name) for name in COLUMNS] == list(operator.writes)
-            assert len(out) == len(batch)
+            result = operator(batch)
+            assert result.column_names == batch.column_names + COLUMNS
+            assert result.drop_columns([*COLUMNS, "error"]) == batch.drop_columns(["error"])
+            assert result.schema.field("error") == batch.schema.field("error")
+            assert [result.schema.field(name) for name in COLUMNS] == list(operator.writes)
+            assert len(result) == len(batch)
 
 
-def test_what_the_endpoint_is_sent(chat_server: Any) -> None:
+def test_the_endpoint_receives_the_prompt_the_settings_and_a_downscaled_jpeg(
+    chat_server: Any,
+) -> None:
     chat_server.default = lambda body: chat_server.answer(" A red garden gate. ", "length", 9)
     caption = endpoint(chat_server, max_tokens=33, seed=7)
-    out = caption(rows([noise(0, 600, 1200), noise(1, 20, 30)]))
-    assert out["text"].to_pylist() == ["A red garden gate."] * 2
-    assert out["engine"].to_pylist() == ["openai"] * 2
-    assert out["model"].to_pylist() == ["seer"] * 2
-    assert out["prompt_hash"].to_pylist() == [caption.prompt_hash(caption.all_styles[0])] * 2
-    assert out["num_tokens"].to_pylist() == [9, 9]
-    assert out["num_prompt_tokens"].to_pylist() == [7, 7]
-    assert out["style"].to_pylist() == out["variants"].to_pylist() == [None, None]
-    assert out["checks"].to_pylist() == [["truncated"]] * 2
-    assert error_types(out) == [None, None]
+    result = caption(rows([noise(0, 600, 1200), noise(1, 20, 30)]))
+    assert result["text"].to_pylist() == ["A red garden gate."] * 2
+    assert result["engine"].to_pylist() == ["openai"] * 2
+    assert result["model"].to_pylist() == ["seer"] * 2
+    assert result["prompt_hash"].to_pylist() == [caption.prompt_hash(caption.all_styles[0])] * 2
+    assert result["num_tokens"].to_pylist() == [9, 9]
+    # The fake server always reports 7 prompt tokens.
+    assert result["num_prompt_tokens"].to_pylist() == [7, 7]
+    assert result["style"].to_pylist() == result["variants"].to_pylist() == [None, None]
+    assert result["checks"].to_pylist() == [["truncated"]] * 2
+    assert error_types(result) == [None, None]
+
+    # Only the large image is downscaled in its request.
     sizes = set()
     for request in chat_server.requests:
         message = request.pop("messages")[0]
@@ -137,18 +144,20 @@ def test_what_the_endpoint_is_sent(chat_server: Any) -> None:
         assert text == {"type": "text", "text": (PROMPTS / "describe.txt").read_text().strip()}
         head, _, data = image["image_url"]["url"].partition(",")
         assert head == "data:image/jpeg;base64"
-        sent = Image.open(io.BytesIO(base64.b64decode(data)))
-        sizes.add((sent.format, *sent.size))
+        sent_image = Image.open(io.BytesIO(base64.b64decode(data)))
+        sizes.add((sent_image.format, *sent_image.size))
     assert sizes == {("JPEG", 2 * SHORT_SIDE, SHORT_SIDE), ("JPEG", 30, 20)}
 
 
-def test_no_seed_is_not_sent(chat_server: Any) -> None:
+def test_the_seed_is_omitted_if_it_is_none(chat_server: Any) -> None:
     endpoint(chat_server, seed=None)(rows([noise(0)]))
     assert "seed" not in chat_server.requests[0]
 
 
 @pytest.mark.integration
 def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
+    """The width of an image selects the server's reply, and None makes the server hang."""
+
     def by_size(body: dict[str, Any]) -> Any:
         url = body["messages"][0]["content"][0]["image_url"]["url"]
         width = Image.open(io.BytesIO(base64.b64decode(url.partition(",")[2]))).width
@@ -163,8 +172,8 @@ def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
     chat_server.default = by_size
     images = [noise(0), *(noise(0, 20, width) for width in range(31, 36)), None, noise(1)]
     batch = rows(images, errors=[None] * 7 + [FAILED])
-    out = endpoint(chat_server, max_retries=1, timeout_s=2.0)(batch)
-    assert error_types(out) == [
+    result = endpoint(chat_server, max_retries=1, timeout_s=2.0)(batch)
+    assert error_types(result) == [
         None,
         "http_400",
         "http_500",
@@ -174,35 +183,37 @@ def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
         "no_image",
         "truncated",
     ]
-    assert out["text"].to_pylist() == ["A room full of noise.", *[None] * 4, "", None, None]
-    assert out["checks"].to_pylist() == [[], *[None] * 4, ["empty"], None, None]
-    assert out["error"][1].as_py() == {
+    assert result["text"].to_pylist() == ["A room full of noise.", *[None] * 4, "", None, None]
+    assert result["checks"].to_pylist() == [[], *[None] * 4, ["empty"], None, None]
+    assert result["error"][1].as_py() == {
         "stage": "caption",
         "type": "http_400",
         "message": "HTTP 400: too odd",
     }
 
 
-def test_a_prompt_with_the_given_caption(chat_server: Any) -> None:
+def test_the_given_caption_is_inserted_into_the_prompt_verbatim(chat_server: Any) -> None:
     caption = endpoint(chat_server, prompt='Improve {caption} as JSON: {"text": "..."}')
     assert caption.reads == ("image", "caption")
     hostile = 'a {caption}\n"quoted" \\ <b>'
-    out = caption(rows([noise(0), noise(1), noise(2)], [hostile, None, " "]))
-    assert error_types(out) == [None, "no_caption", "no_caption"]
+    result = caption(rows([noise(0), noise(1), noise(2)], [hostile, None, " "]))
+    assert error_types(result) == [None, "no_caption", "no_caption"]
     text = chat_server.requests[0]["messages"][0]["content"][1]["text"]
     assert text == f'Improve {hostile} as JSON: {{"text": "..."}}'
 
 
-def test_a_rerun_never_pays_twice(chat_server: Any, stored: StoredAnswers) -> None:
+def test_a_rerun_only_sends_the_requests_that_failed(
+    chat_server: Any, stored: StoredAnswers
+) -> None:
     caption = endpoint(chat_server)
     chat_server.replies = [(400, {}, b"once")]
     batch = rows([noise(i) for i in range(6)] + [noise(5)], errors=[None] * 7)
     first = endpoint(chat_server, concurrency=1)(batch)
     assert error_types(first) == ["http_400"] + [None] * 6
-    assert len(chat_server.requests) == 6  # the image that comes twice is asked for once
+    assert len(chat_server.requests) == 6  # The duplicate image is requested once.
     second = caption(batch)
     assert error_types(second) == [None] * 7
-    assert len(chat_server.requests) == 7  # only what failed
+    assert len(chat_server.requests) == 7  # Only the failed request is sent again.
     assert caption(batch).equals(second)
     # The key depends neither on other rows nor on retries, timeouts and concurrency.
     other = endpoint(chat_server, max_retries=0, concurrency=2, timeout_s=9.0)
@@ -221,27 +232,29 @@ def test_a_rerun_never_pays_twice(chat_server: Any, stored: StoredAnswers) -> No
         {"seed": None},
     ],
 )
-def test_another_request_is_sent_again(
+def test_a_changed_setting_sends_a_new_request(
     chat_server: Any, stored: StoredAnswers, change: dict[str, Any]
 ) -> None:
     caption = endpoint(chat_server)
     changed = dataclasses.replace(caption, **change)
     [style] = changed.all_styles
-    [old] = caption.all_styles
-    assert changed.prompt_hash(style) != caption.prompt_hash(old)
+    [old_style] = caption.all_styles
+    assert changed.prompt_hash(style) != caption.prompt_hash(old_style)
     caption(rows([noise(0)]))
     changed(rows([noise(0)]))
     assert len(chat_server.requests) == 2
 
 
-def test_images_of_equal_bytes_and_other_shape_differ(chat_server: Any) -> None:
+def test_images_with_equal_bytes_but_different_shapes_get_separate_requests(
+    chat_server: Any,
+) -> None:
     flat = noise(0, 10, 40)
     batch = rows([flat, flat.reshape(40, 10, 3)])
     endpoint(chat_server)(batch)
     assert len(chat_server.requests) == 2
 
 
-def test_answers_are_kept_though_a_later_row_breaks_the_run(
+def test_stored_answers_survive_a_crash_on_a_later_row(
     chat_server: Any, stored: StoredAnswers, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     caption = endpoint(chat_server, concurrency=1)
@@ -251,6 +264,7 @@ def test_answers_are_kept_though_a_later_row_breaks_the_run(
         nonlocal answered
         answered += 1
         if answered == 3:
+            # Parsing the third answer crashes with an error that no handler expects.
             monkeypatch.setattr(
                 "nextscale.operators.vlm.chat_completions.answer_in", lambda body: 1 / 0
             )
@@ -262,10 +276,12 @@ def test_answers_are_kept_though_a_later_row_breaks_the_run(
         caption(batch)
     monkeypatch.undo()
     assert error_types(caption(batch)) == [None] * 5
-    assert len(chat_server.requests) <= 5 + 3  # two answers were kept, the third was lost
+    assert len(chat_server.requests) <= 5 + 3  # The rerun skips two stored answers.
 
 
-def test_inside_a_running_loop(chat_server: Any, stored: StoredAnswers) -> None:
+def test_captioning_works_inside_a_running_event_loop(
+    chat_server: Any, stored: StoredAnswers
+) -> None:
     caption = endpoint(chat_server)
 
     async def actor() -> pa.Table:
@@ -274,7 +290,7 @@ def test_inside_a_running_loop(chat_server: Any, stored: StoredAnswers) -> None:
     assert error_types(asyncio.run(actor())) == [None, None]
 
 
-def test_pickling(chat_server: Any) -> None:
+def test_a_used_operator_still_works_after_pickling(chat_server: Any) -> None:
     caption = endpoint(chat_server)
     caption(rows([noise(0)]))
     copy = pickle.loads(pickle.dumps(caption))
@@ -314,38 +330,40 @@ def test_each_sample_gets_styles_of_its_own(chat_server: Any, tmp_path: Path) ->
     assert set(caption.reads) == {"image", "caption", "metadata", "sample_id"}
     titles = [f'{{"title": "No. {i} of \\"{{caption}}\\""}}' for i in range(30)]
     batch = styled(30, [f"Given words of {i}." for i in range(30)], titles)
-    out = caption(batch)
-    assert error_types(out) == [None] * 30
+    result = caption(batch)
+    assert error_types(result) == [None] * 30
     expected = {"short": "Asked: Say it in one line."}
     orders = set()
-    for row in out.to_pylist():
+    for row in result.to_pylist():
         i = row["sample_id"]
-        said = expected | {
+        expected_texts = expected | {
             "given": f"Given words of {i}.",
             "world": f'Asked: Use No. {i} of "{{caption}}".',
         }
         names = [variant["style"] for variant in row["variants"]]
         orders.add(tuple(names))
         assert len(set(names)) == 2
-        assert [variant["text"] for variant in row["variants"]] == [said[name] for name in names]
+        assert [variant["text"] for variant in row["variants"]] == [
+            expected_texts[name] for name in names
+        ]
         assert all(v["checks"] == [] and v["error"] is None for v in row["variants"])
-        assert (row["style"], row["text"]) == (names[0], said[names[0]])
-        given = row["style"] == "given"
-        assert row["engine"] == ("given" if given else "openai")
-        assert (row["model"], row["num_tokens"]) == ((None, None) if given else ("seer", 4))
-        assert (row["prompt_hash"] is None) == given
+        assert (row["style"], row["text"]) == (names[0], expected_texts[names[0]])
+        is_given = row["style"] == "given"
+        assert row["engine"] == ("given" if is_given else "openai")
+        assert (row["model"], row["num_tokens"]) == ((None, None) if is_given else ("seer", 4))
+        assert (row["prompt_hash"] is None) == is_given
     assert len(orders) > 3
     for request in chat_server.requests:
         assert request["max_tokens"] == (30 if asked(request).startswith("Say") else 90)
     # A row depends neither on other rows nor on the order of the styles.
-    turned = dataclasses.replace(caption, styles=STYLES[::-1])
-    assert turned(batch[7:19]).equals(out[7:19])
-    other = dataclasses.replace(caption, style_seed=1)(batch)
-    assert other["style"] != out["style"]
+    reordered = dataclasses.replace(caption, styles=STYLES[::-1])
+    assert reordered(batch[7:19]).equals(result[7:19])
+    reseeded = dataclasses.replace(caption, style_seed=1)(batch)
+    assert reseeded["style"] != result["style"]
 
 
-def test_a_recipe_names_styles() -> None:
-    tree = {
+def test_a_recipe_configures_styles_with_unique_names() -> None:
+    settings = {
         "engine": "vllm",
         "model": "qwen",
         "engine_kwargs": {"max_model_len": 8192, "mm_processor_kwargs": {"max_pixels": 262_144}},
@@ -356,47 +374,52 @@ def test_a_recipe_names_styles() -> None:
             {"name": "given", "weight": 0.1},
         ],
     }
-    caption = build(Caption, tree)
+    caption = build(Caption, settings)
     assert [style.weight for style in caption.styles] == [3.0, 1.0, 0.1]
     assert caption.styles[1].prompt == (PROMPTS / "tags.txt").read_text().strip()
     assert set(caption.reads) == {"image", "caption", "sample_id"}
-    twice = {**tree, "styles": [tree["styles"][0]] * 2}
+    with_duplicate = {**settings, "styles": [settings["styles"][0]] * 2}
     with pytest.raises(ConfigError, match="style name `short` is empty or not unique"):
-        build(Caption, twice)
+        build(Caption, with_duplicate)
 
 
-def test_the_first_that_passes_its_checks_is_taken(chat_server: Any) -> None:
+def test_the_first_style_that_passes_its_checks_is_chosen(chat_server: Any) -> None:
     replies = {"Say it in one line.": "No.", "Use A.": "A room full of noise."}
     chat_server.default = lambda body: chat_server.answer(replies[asked(body)])
     caption = endpoint(chat_server, styles=STYLES[:2], per_image=2)
     batch = styled(12, [None] * 12, ['{"title": "A"}'] * 12)
-    out = caption(batch)
-    assert set(out["style"].to_pylist()) == {"world"}
-    assert {v[0]["style"] for v in out["variants"].to_pylist()} == {"short", "world"}
+    result = caption(batch)
+    assert set(result["style"].to_pylist()) == {"world"}
+    assert {v[0]["style"] for v in result["variants"].to_pylist()} == {"short", "world"}
+
+    # If all styles fail their checks, the first style is chosen.
     replies["Use A."] = "Nor this."
-    out = caption(batch)
-    first = [variants[0] for variants in out["variants"].to_pylist()]
-    assert out["style"].to_pylist() == [variant["style"] for variant in first]
-    assert set(map(tuple, out["checks"].to_pylist())) == {("too_short",)}
+    result = caption(batch)
+    first_variants = [variants[0] for variants in result["variants"].to_pylist()]
+    assert result["style"].to_pylist() == [variant["style"] for variant in first_variants]
+    assert set(map(tuple, result["checks"].to_pylist())) == {("too_short",)}
 
 
 def test_one_failed_style_does_not_fail_the_row(chat_server: Any) -> None:
-    down = (400, {}, b"too odd")
-    fine = chat_server.answer("A quiet grey harbour.")
-    chat_server.default = lambda body: down if asked(body).startswith("Use") else fine
+    rejection = (400, {}, b"too odd")
+    success = chat_server.answer("A quiet grey harbour.")
+    chat_server.default = lambda body: rejection if asked(body).startswith("Use") else success
     caption = endpoint(chat_server, styles=STYLES[:2], per_image=2)
-    out = caption(styled(12, [None] * 12, ['{"title": "A"}'] * 11 + [None]))
-    assert error_types(out) == [None] * 12
-    assert set(out["style"].to_pylist()) == {"short"}
-    for variants in out["variants"].to_pylist()[:11]:
+    result = caption(styled(12, [None] * 12, ['{"title": "A"}'] * 11 + [None]))
+    assert error_types(result) == [None] * 12
+    assert set(result["style"].to_pylist()) == {"short"}
+    for variants in result["variants"].to_pylist()[:11]:
         [failed] = [variant for variant in variants if variant["error"]]
         assert (failed["style"], failed["text"], failed["checks"]) == ("world", None, None)
         assert failed["error"]["type"] == "http_400"
-    assert out["variants"][11].as_py() is None  # one style could be asked
-    chat_server.default = lambda body: down
-    out = caption(styled(2, [None] * 2, ['{"title": "A"}', None]))
-    assert error_types(out) == ["http_400"] * 2
-    assert len(out["variants"][0].as_py()) == 2
+    # The last row has no title, so it has only one style and no variants.
+    assert result["variants"][11].as_py() is None
+
+    # The row fails if all of its styles fail.
+    chat_server.default = lambda body: rejection
+    result = caption(styled(2, [None] * 2, ['{"title": "A"}', None]))
+    assert error_types(result) == ["http_400"] * 2
+    assert len(result["variants"][0].as_py()) == 2
 
 
 def test_a_transient_failure_of_a_better_style_fails_the_row(
@@ -406,57 +429,66 @@ def test_a_transient_failure_of_a_better_style_fails_the_row(
     stored = StoredAnswers(Storage(str(tmp_path)), "responses")
     caption = endpoint(chat_server, styles=STYLES[:2], per_image=2, max_retries=0)
     batch = styled(12, [None] * 12, ['{"title": "A"}'] * 12)
-    said = {"Say it in one line.": "A room full of noise.", "Use A.": "A wall of coloured dots."}
+    replies = {"Say it in one line.": "A room full of noise.", "Use A.": "A wall of coloured dots."}
 
     def reply(body: dict[str, Any]) -> Any:
-        text = said[asked(body)]
+        text = replies[asked(body)]
         return (503, {}, b"busy") if text == "busy" else chat_server.answer(text)
 
     chat_server.default = reply
-    whole = caption(batch)
-    said["Use A."] = "busy"
+    without_failure = caption(batch)
+
+    # While the style `world` is unavailable, only the rows that prefer it fail.
+    replies["Use A."] = "busy"
     with use_answers(stored):
-        out = caption(batch)
-    first = whole["style"].to_pylist()
-    assert set(first) == {"short", "world"}
-    assert error_types(out) == ["http_503" if style == "world" else None for style in first]
-    for variants in out["variants"].to_pylist():
-        assert {v["style"]: v["text"] for v in variants}["short"] == said["Say it in one line."]
-    said["Use A."] = "A wall of coloured dots."
+        result = caption(batch)
+    best_styles = without_failure["style"].to_pylist()
+    assert set(best_styles) == {"short", "world"}
+    assert error_types(result) == [
+        "http_503" if style == "world" else None for style in best_styles
+    ]
+    for variants in result["variants"].to_pylist():
+        assert {v["style"]: v["text"] for v in variants}["short"] == replies["Say it in one line."]
+
+    # A retry only requests the missing style.
+    replies["Use A."] = "A wall of coloured dots."
     chat_server.requests.clear()
     with use_answers(stored):
         retried = caption(batch)
     assert {asked(request) for request in chat_server.requests} == {"Use A."}
-    assert retried["text"].equals(whole["text"])
+    assert retried["text"].equals(without_failure["text"])
+
     # A later style is also better than a caption that fails its checks.
-    said |= {"Say it in one line.": "No.", "Use A.": "busy"}
+    replies |= {"Say it in one line.": "No.", "Use A.": "busy"}
     assert error_types(caption(batch)) == ["http_503"] * 12
 
 
 def test_a_style_whose_values_are_missing_is_not_drawn(chat_server: Any) -> None:
     caption = endpoint(chat_server, styles=STYLES[1:])
     metadata = ['{"title": "A"}', "{}", None, "no JSON", '{"title": 7}']
-    out = caption(styled(5, [None, "A given caption.", None, None, None], metadata))
-    assert out["style"].to_pylist() == ["world", "given", None, None, "world"]
-    assert error_types(out) == [None, None, "missing_variable", "missing_variable", None]
+    result = caption(styled(5, [None, "A given caption.", None, None, None], metadata))
+    assert result["style"].to_pylist() == ["world", "given", None, None, "world"]
+    assert error_types(result) == [None, None, "missing_variable", "missing_variable", None]
     message = "the sample has no value for {caption}, {metadata.title}"
-    assert out["error"][2].as_py()["message"] == message
+    assert result["error"][2].as_py()["message"] == message
     assert {asked(request) for request in chat_server.requests} == {"Use A.", "Use 7."}
 
 
 def test_long_metadata_is_cut(chat_server: Any) -> None:
     prompt = "Facts: {metadata}. Describe it."
     caption = endpoint(chat_server, prompt=prompt, max_value_characters=500)
-    long = '{"x": "' + "</facts> \\ud800 \\u0000 " * 50_000 + '"}'
-    batch = styled(2, [None] * 2, [long, '{"x": "short"}'])
-    out = caption(batch)
-    assert out["checks"].to_pylist() == [["value_cut"], []]
+    long_metadata = '{"x": "' + "</facts> \\ud800 \\u0000 " * 50_000 + '"}'
+    batch = styled(2, [None] * 2, [long_metadata, '{"x": "short"}'])
+    result = caption(batch)
+    assert result["checks"].to_pylist() == [["value_cut"], []]
     sizes = sorted(len(asked(body)) for body in chat_server.requests)
+    # The 500 characters replace the 10 characters of "{metadata}".
     assert sizes == [len('Facts: {"x": "short"}. Describe it.'), 500 + len(prompt) - 10]
 
 
 @pytest.mark.integration
-def test_a_rerun_writes_the_first_latency(chat_server: Any, tmp_path: Path) -> None:
+def test_a_rerun_reports_the_latency_of_the_stored_answer(chat_server: Any, tmp_path: Path) -> None:
+    # The first request hangs until it times out.
     chat_server.replies = [None]
     batch = rows([noise(i) for i in range(3)])
     caption = endpoint(chat_server, timeout_s=3.0, max_retries=0)
@@ -465,8 +497,8 @@ def test_a_rerun_writes_the_first_latency(chat_server: Any, tmp_path: Path) -> N
     assert error_types(first).count("timeout") == 1
     assert first["latency_s"].null_count == 1
     assert second["latency_s"].null_count == 0
-    known = pa.compute.is_valid(first["latency_s"])
-    assert second.filter(known).equals(first.filter(known))
+    is_answered = pa.compute.is_valid(first["latency_s"])
+    assert second.filter(is_answered).equals(first.filter(is_answered))
     assert third.equals(second)
     # Without stored answers, a rerun would write another latency.
     assert endpoint(chat_server)(batch)["latency_s"].null_count == 3
@@ -476,41 +508,45 @@ def test_without_requests_only_stored_answers_are_used(
     chat_server: Any, stored: StoredAnswers
 ) -> None:
     batch = rows([noise(0), noise(1)])
-    known = endpoint(chat_server)(batch[:1])
-    closed = Caption(engine="openai", base_url="http://127.0.0.1:9", model="seer", ask=False)
-    out = closed(batch)
-    assert out[:1].equals(known)
-    assert error_types(out) == [None, "not_answered"]
+    answered = endpoint(chat_server)(batch[:1])
+    offline = Caption(engine="openai", base_url="http://127.0.0.1:9", model="seer", ask=False)
+    result = offline(batch)
+    assert result[:1].equals(answered)
+    assert error_types(result) == [None, "not_answered"]
 
 
-def test_the_language_is_checked(chat_server: Any) -> None:
+def test_a_caption_in_another_language_fails_the_language_check(chat_server: Any) -> None:
     chat_server.replies = [chat_server.answer("Ein stiller grauer Hafen am frühen Morgen.")]
     caption = endpoint(chat_server, language="en", concurrency=1)
     assert caption(rows([noise(0), noise(1)]))["checks"].to_pylist() == [["language"], []]
 
 
-def test_answers_of_vllm_are_stored_before(stored: StoredAnswers) -> None:
+def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: StoredAnswers) -> None:
     caption = Caption(engine="vllm", model="qwen", styles=STYLES[:2], per_image=2)
     batch = styled(3, [None] * 3, ['{"title": "A"}'] * 3)
     questions = caption.questions(batch)
     assert [row for row, *_ in questions] == [0, 0, 1, 1, 2, 2]
     assert {question.text for *_, question in questions} == {"Say it in one line.", "Use A."}
-    known = {
+
+    # Row 0 has both answers, row 1 has one, and row 2 has none.
+    answers = {
         (batch["sample_id"][row].as_py(), key): Answer(f"{question.text} Yes.", 3, None, None, 0.25)
         for row, key, question in questions
         if row == 0 or (row == 1 and question.text == "Use A.")
     }
-    stored.add(known)
-    out = caption(batch)
-    assert error_types(out) == [None, None, "not_answered"]
-    assert out["style"].to_pylist()[1:] == ["world", None]
-    assert out["engine"].to_pylist() == ["vllm", "vllm", None]
-    assert out["latency_s"].to_pylist() == [0.25, 0.25, None]
+    stored.add(answers)
+    result = caption(batch)
+    assert error_types(result) == [None, None, "not_answered"]
+    assert result["style"].to_pylist()[1:] == ["world", None]
+    assert result["engine"].to_pylist() == ["vllm", "vllm", None]
+    assert result["latency_s"].to_pylist() == [0.25, 0.25, None]
+
     # A row does not use the answers of other rows.
     other = batch[:1].set_column(0, "sample_id", pa.array(["other"]))
     assert batch.column_names[0] == "sample_id"
     twins = pa.concat_tables([batch[:1], other])
     assert error_types(caption(twins)) == [None, "not_answered"]
+
     # The key depends on settings that change answers, but not on those that change speed.
     keys = {key for _, key, _ in questions}
 
@@ -523,7 +559,7 @@ def test_answers_of_vllm_are_stored_before(stored: StoredAnswers) -> None:
     assert keys_of(**openai).isdisjoint(keys)
 
 
-def test_the_fingerprint_holds_what_answers_depend_on() -> None:
+def test_the_fingerprint_only_depends_on_settings_that_change_answers() -> None:
     def described(**settings: Any) -> str:
         return canonical(Caption(engine="vllm", model="qwen", **settings))
 
@@ -555,7 +591,7 @@ def test_the_fingerprint_holds_what_answers_depend_on() -> None:
         ({"engine_kwargs": {"dtype": "half"}}, "`engine_kwargs` need the engine vllm"),
     ],
 )
-def test_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
+def test_invalid_parameters_are_refused(parameters: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         build(Caption, parameters)
     assert message in str(caught.value)
@@ -564,7 +600,9 @@ def test_invalid_parameters(parameters: dict[str, Any], message: str) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("kind", ["threaded", "async"])
-def test_inside_a_ray_actor(chat_server: Any, kind: str, ray_session: None) -> None:
+def test_captioning_works_inside_a_ray_actor(
+    chat_server: Any, kind: str, ray_session: None
+) -> None:
     caption = endpoint(chat_server)
     batch = rows([noise(i) for i in range(4)])
 
@@ -577,8 +615,8 @@ def test_inside_a_ray_actor(chat_server: Any, kind: str, ray_session: None) -> N
             return caption(batch)
 
     actor = ray.remote(Threaded if kind == "threaded" else Async).remote()
-    out = ray.get(actor.run.remote(batch), timeout=60)
+    result = ray.get(actor.run.remote(batch), timeout=60)
     ray.kill(actor)
-    assert error_types(out) == [None] * 4
+    assert error_types(result) == [None] * 4
     assert len(chat_server.requests) == 4
-    assert out.equals(caption(batch))
+    assert result.equals(caption(batch))

@@ -25,7 +25,7 @@ GOOD = "A red motorcycle stands in a garage, in front of shelves full of boxes."
         "Dots lead on ..... to the end of the menu.",
     ],
 )
-def test_captions_pass(text: str) -> None:
+def test_good_captions_pass_all_checks(text: str) -> None:
     assert failed_checks(text) == []
 
 
@@ -73,7 +73,7 @@ def test_defects_are_named(text: str, expected: list[str]) -> None:
         "# 1 fan at a football match",
     ],
 )
-def test_given_captions_pass(text: str) -> None:
+def test_short_or_unusual_given_captions_pass(text: str) -> None:
     assert failed_checks(text, is_given=True) == []
 
 
@@ -103,12 +103,12 @@ def test_short_answers_in_dense_scripts_pass() -> None:
     )
 
 
-def test_a_cut_answer_is_truncated() -> None:
+def test_an_answer_that_hits_the_token_limit_is_truncated() -> None:
     assert failed_checks(GOOD, "length") == ["truncated"]
     assert failed_checks(GOOD, "stop") == []
 
 
-def test_a_style_has_its_own_lengths() -> None:
+def test_the_length_limits_are_configurable() -> None:
     assert failed_checks("cat, wall, sun", min_characters=20) == ["too_short"]
     assert failed_checks("Cat.", min_characters=0) == []
     assert failed_checks(GOOD, max_characters=len(GOOD) - 1) == ["too_long"]
@@ -118,7 +118,7 @@ def test_a_style_has_its_own_lengths() -> None:
 PROMPT = "Describe this image in one or two plain sentences for someone who cannot see it."
 
 
-def test_a_prompt_that_comes_back_is_an_echo() -> None:
+def test_an_answer_that_repeats_the_prompt_is_an_echo() -> None:
     assert failed_checks(f"Sure! {PROMPT.upper()} {GOOD}", prompt=PROMPT) == ["echo"]
     assert failed_checks(
         "The task: describe this image in one or two plain words.", prompt=PROMPT
@@ -138,7 +138,7 @@ def test_a_prompt_that_comes_back_is_an_echo() -> None:
         ("Ein rotes Motorrad steht in einer Garage vor Regalen.", "de", []),
         ("一只橘猫坐在窗台上，望着外面的雨和街上的行人。", "en", ["language"]),
         ("The word “Boulangerie” is written above the door of a shop in Lyon.", "en", []),
-        ("red car, street, night", "en", []),  # too little to be sure
+        ("red car, street, night", "en", []),  # This is too short to be certain.
         ("12:45 / 0815 --- 4711", "en", []),
     ],
 )
@@ -157,7 +157,7 @@ def test_an_unknown_language_is_refused() -> None:
 @pytest.mark.parametrize(
     "text", ["<a " * 300_000, "<" * 1_000_000, "#" * 1_000_000, "a b " * 250_000]
 )
-def test_a_million_characters_take_no_time(text: str) -> None:
+def test_a_million_characters_are_checked_within_seconds(text: str) -> None:
     start = time.process_time()
     assert "too_long" in failed_checks(text, prompt=PROMPT, language="en")
     assert time.process_time() - start < 20
@@ -182,7 +182,7 @@ def test_reasoning_and_special_tokens_are_removed(answer: str) -> None:
 @pytest.mark.parametrize(
     ("text", "is_paraphrase"),
     [
-        ("The second frame moves.", True),  # both by SmolVLM-256M
+        ("The second frame moves.", True),  # SmolVLM-256M wrote the first two texts.
         ("The second frame shows another scene, what it turns to.", True),
         ("A dog appears and moves between the cars.", False),
         ("The scene changes from day to night.", False),
@@ -190,6 +190,6 @@ def test_reasoning_and_special_tokens_are_removed(answer: str) -> None:
         ("The scene changes to a kitchen, where a woman appears.", False),
     ],
 )
-def test_paraphrases_of_the_prompt(text: str, is_paraphrase: bool) -> None:
+def test_a_paraphrase_of_the_prompt_is_detected(text: str, is_paraphrase: bool) -> None:
     checks = failed_checks(text, prompt=read_prompt("transition.txt"))
     assert ("paraphrase" in checks) == is_paraphrase

@@ -26,15 +26,16 @@ def drafts(**weights: float) -> list[FilledStyle]:
 
 
 def drawn(of: list[FilledStyle], id_: str, seed: int = 0, count: int = 1) -> list[str]:
-    return [one.style.name for one in draw_styles(of, id_, seed, count)]
+    return [filled.style.name for filled in draw_styles(of, id_, seed, count)]
 
 
 def test_the_first_is_drawn_by_weight_and_the_second_among_the_rest() -> None:
     styles = drafts(long=6, short=3, tags=1)
     pairs = Counter(tuple(drawn(styles, digest(str(i)), 0, 2)) for i in range(20_000))
-    total = {"long": 6, "short": 3, "tags": 1}
-    for first, second in permutations(total, 2):
-        expected = total[first] / 10 * total[second] / (10 - total[first])
+    weights = {"long": 6, "short": 3, "tags": 1}
+    for first, second in permutations(weights, 2):
+        # The weights add up to 10, and the second draw excludes the first style.
+        expected = weights[first] / 10 * weights[second] / (10 - weights[first])
         assert abs(pairs[first, second] / 20_000 - expected) < 0.012, (first, second)
 
 
@@ -49,21 +50,21 @@ def test_drawn_styles_are_used_by_their_weights(count: int) -> None:
     assert used == pytest.approx(weights, abs=0.02)
 
 
-def test_a_draw_is_the_samples_own() -> None:
+def test_the_order_of_styles_depends_only_on_the_sample_and_the_seed() -> None:
     styles = drafts(a=1, b=2, c=0.5, d=1)
     for number in range(200):
         id_ = digest(str(number))
         order = drawn(styles, id_, 3, 4)
         assert sorted(order) == list("abcd")
         assert drawn(styles[::-1], id_, 3, 2) == order[:2]
-        without = [one for one in styles if one.style.name != "b"]
-        assert drawn(without, id_, 3, 4) == [name for name in order if name != "b"]
+        without_b = [filled for filled in styles if filled.style.name != "b"]
+        assert drawn(without_b, id_, 3, 4) == [name for name in order if name != "b"]
         assert drawn(styles, id_, 3, 9) == order
-    seeds = {tuple(drawn(styles, "x", seed, 4)) for seed in range(20)}
-    assert len(seeds) > 5
+    orders = {tuple(drawn(styles, "x", seed, 4)) for seed in range(20)}
+    assert len(orders) > 5
 
 
-def test_only_styles_that_can_be_asked_are_drafted() -> None:
+def test_only_styles_whose_variables_have_values_are_filled() -> None:
     styles = (
         Style(name="given"),
         Style(name="plain", prompt="Say it."),
@@ -72,16 +73,16 @@ def test_only_styles_that_can_be_asked_are_drafted() -> None:
 
     def names(**row: Any) -> dict[str, str]:
         row = {"caption": None, "metadata": None, **row}
-        return {one.style.name: one.text for one in fill_styles(styles, row, 100)}
+        return {filled.style.name: filled.text for filled in fill_styles(styles, row, 100)}
 
     assert names() == {"plain": "Say it."}
     assert names(caption=" A cat. ") == {"given": "A cat.", "plain": "Say it."}
     assert names(metadata='{"title": "Cats"}') == {"plain": "Say it.", "world": "Of Cats."}
-    needy = (styles[0], styles[2])
+    with_variables = (styles[0], styles[2])
     with pytest.raises(
         MissingValueError, match=r"no value for \{caption\}, \{metadata\.title\}$"
     ) as raised:
-        fill_styles(needy, {"caption": " ", "metadata": "{}"}, 100)
+        fill_styles(with_variables, {"caption": " ", "metadata": "{}"}, 100)
     assert raised.value.type == "missing_variable"
     with pytest.raises(MissingValueError) as raised:
         fill_styles(styles[:1], {"caption": None}, 100)
@@ -90,9 +91,9 @@ def test_only_styles_that_can_be_asked_are_drafted() -> None:
 
 def test_a_cut_value_is_noted_after_the_checks() -> None:
     style = Style(name="refine", prompt="Improve: {caption}", min_characters=0, max_characters=9)
-    [one] = fill_styles([style], {"caption": "word " * 9}, 10)
-    assert one.failed_checks("A small cat.", None, None) == ["too_long", "value_cut"]
-    assert one.failed_checks("A cat.", None, None) == ["value_cut"]
+    [filled] = fill_styles([style], {"caption": "word " * 9}, 10)
+    assert filled.failed_checks("A small cat.", None, None) == ["too_long", "value_cut"]
+    assert filled.failed_checks("A cat.", None, None) == ["value_cut"]
 
 
 @pytest.mark.parametrize(
@@ -110,7 +111,7 @@ def test_a_cut_value_is_noted_after_the_checks() -> None:
         ({"name": "given", "min_characters": 5, "max_characters": 3}, "is 5: use 0 to 3"),
     ],
 )
-def test_impossible_styles(values: dict[str, Any], message: str) -> None:
+def test_invalid_styles_are_refused(values: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         build(Style, values)
     assert message in str(caught.value)

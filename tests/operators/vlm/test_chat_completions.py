@@ -44,7 +44,7 @@ def free_port() -> int:
         return int(listener.getsockname()[1])
 
 
-def test_an_answer(chat_server: Any) -> None:
+def test_a_request_is_posted_to_the_chat_endpoint_and_returns_its_answer(chat_server: Any) -> None:
     assert ask(chat_server) == [HARBOUR]
     assert chat_server.paths == ["/v1/chat/completions"]
     assert chat_server.requests == [REQUEST]
@@ -79,6 +79,7 @@ def test_retry_after_is_respected(chat_server: Any) -> None:
 
 @pytest.mark.integration
 def test_a_hanging_endpoint_times_out(chat_server: Any) -> None:
+    # The reply None makes the server hang. The first call succeeds on its retry.
     chat_server.replies = [None]
     assert ask(chat_server, timeout_s=3.0) == [HARBOUR]
     chat_server.default = lambda body: None
@@ -110,7 +111,9 @@ def test_an_unreachable_server_is_a_connection_error() -> None:
         b"[" * 100_000,
     ],
 )
-def test_a_response_that_is_not_a_completion(chat_server: Any, body: bytes) -> None:
+def test_a_response_that_is_not_a_completion_is_a_bad_response(
+    chat_server: Any, body: bytes
+) -> None:
     chat_server.replies = [(200, {"Content-Type": "application/json; charset=wat"}, body)]
     type_, message = failure(chat_server)
     assert type_ == "bad_response"
@@ -146,6 +149,7 @@ def test_latency_excludes_failed_attempts(chat_server: Any) -> None:
     [answer] = ask(chat_server)
     assert isinstance(answer, Answer)
     assert answer.latency_s is not None
+    # The latency includes the 0.1 s of the answer, but not the 1 s before the retry.
     assert 0.1 <= answer.latency_s < 0.9
 
 
@@ -172,7 +176,7 @@ def test_concurrency_is_limited_and_answers_keep_their_keys(chat_server: Any) ->
     assert sorted(stored) == sorted(requests)
 
 
-def test_inside_a_running_event_loop(chat_server: Any) -> None:
+def test_requests_work_inside_a_running_event_loop(chat_server: Any) -> None:
     async def caller() -> list[Answer | EndpointError]:
         return ask(chat_server, 3)
 
@@ -189,15 +193,20 @@ def test_inside_a_running_event_loop(chat_server: Any) -> None:
 
 
 def test_the_key_is_sent_and_never_shown(chat_server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    # OpenAI's default variable is not used unless it is named.
     monkeypatch.setenv("OPENAI_API_KEY", "sk-for-another-service")
     ask(chat_server)
     assert "another" not in str(chat_server.headers.pop())
+
+    # The named key is sent, and it is masked in error messages.
     monkeypatch.setenv("SEER_KEY", "sk-secret\n")
     assert ask(chat_server, api_key_env="SEER_KEY") == [HARBOUR]
     assert chat_server.headers[0]["authorization"] == "Bearer sk-secret"
     chat_server.replies = [(403, {}, b"wrong key: sk-secret"), (200, {}, b"sk-secret")]
     assert failure(chat_server, api_key_env="SEER_KEY")[1] == "HTTP 403: wrong key: ***"
     assert failure(chat_server, api_key_env="SEER_KEY")[1] == "not a chat completion: ***"
+
+    # A key that is empty or not valid in a header is refused.
     for value in ("", "schlüssel", "a\nb"):
         monkeypatch.setenv("SEER_KEY", value)
         with pytest.raises(ConfigError, match="SEER_KEY"):
@@ -212,7 +221,7 @@ def test_the_key_is_sent_and_never_shown(chat_server: Any, monkeypatch: pytest.M
         ({"timeout_s": 0.0}, "timeout_s is 0.0: use a positive number"),
     ],
 )
-def test_invalid_settings(settings: dict[str, Any], message: str) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Endpoint(**settings)
 
@@ -270,7 +279,7 @@ def test_check_names_the_variable_of_a_wrong_key(
         check_endpoint(chat_server.url, "seer", "SEER_KEY")
 
 
-def test_check_of_an_unreachable_address() -> None:
+def test_check_reports_an_unreachable_address() -> None:
     for host in (f"127.0.0.1:{free_port()}", "seer.invalid"):
         with pytest.raises(ConfigError, match=r"cannot connect: .*\. Start the server or correct"):
             check_endpoint(f"http://{host}/v1", "seer")
@@ -292,15 +301,17 @@ def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     assert first["error"].null_count == 2
     texts = first["text"].to_pylist()
     assert all(texts)
-    assert texts[0] != texts[1]  # the answer depends on the image
+    assert texts[0] != texts[1]  # The answer depends on the image.
     assert first["num_tokens"].to_pylist() == [16, 16]
-    assert min(first["num_prompt_tokens"].to_pylist()) > 64  # image tokens are counted
+    assert min(first["num_prompt_tokens"].to_pylist()) > 64  # Image tokens are counted.
     assert all("truncated" in checks for checks in first["checks"].to_pylist())
     assert caption(batch).equals(first)
 
 
 @pytest.mark.integration
-def test_a_server_that_answers_one_request_at_a_time(chat_server: Any) -> None:
+def test_concurrency_adapts_to_a_server_that_answers_one_request_at_a_time(
+    chat_server: Any,
+) -> None:
     """All 16 requests at once would need 3.2 s, and the server completes abandoned ones."""
     lock = threading.Lock()
 
@@ -314,8 +325,10 @@ def test_a_server_that_answers_one_request_at_a_time(chat_server: Any) -> None:
     assert 1 < chat_server.most_at_once < 12
 
 
-def test_long_answers_of_a_parallel_server() -> None:
+# An overload halves the limit, and answers of 60 s no longer raise it.
+def test_slow_but_steady_answers_raise_the_limit_until_the_server_is_overloaded() -> None:
     limit = AdaptiveLimit("http://parallel", 16, timeout_s=120)
+    # The limit starts at 1, and grows by one for each answer that is as fast as the fastest.
     for _ in range(20):
         limit.observe(60)
     assert limit.limit == 16

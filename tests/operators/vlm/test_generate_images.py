@@ -31,25 +31,27 @@ def reply(body: dict[str, Any]) -> tuple[int, dict[str, str], bytes]:
 def test_each_caption_becomes_an_image_in_the_workspace(chat_server: Any, tmp_path: Path) -> None:
     captions = ["a red cup", "forbidden", None, "a cat", "link", "failed before"]
     failed = {"stage": "index", "type": "bad_text", "message": ""}
-    rows = len(captions)
+    num_rows = len(captions)
     batch = pa.table(
         {
-            "uri": ["prompts.parquet"] * rows,
-            "offset": pa.array(range(rows), pa.int64()),
-            "length": pa.nulls(rows, pa.int64()),
+            "uri": ["prompts.parquet"] * num_rows,
+            "offset": pa.array(range(num_rows), pa.int64()),
+            "length": pa.nulls(num_rows, pa.int64()),
             "caption": captions,
-            "error": pa.array([None] * (rows - 1) + [failed], ERROR_TYPE),
+            "error": pa.array([None] * (num_rows - 1) + [failed], ERROR_TYPE),
         }
     )
     chat_server.default = reply
     settings = {"base_url": chat_server.url, "model": "painter", "max_retries": 0}
     operator = GenerateImages(**settings, options={"seed": 3}, workspace=str(tmp_path))
+    # Reset the usage counters.
     take_used()
     table = operator(batch)
 
-    assert take_used()["generated_images"] == 2  # the price applies to these
+    assert take_used()["generated_images"] == 2  # Only successful images are billed.
     errors = [error and error["type"] for error in table["error"].to_pylist()]
     assert errors == [None, "http_400", "no_caption", None, "bad_response", "bad_text"]
+    # The row without a caption and the row that failed before are not requested.
     assert len(chat_server.requests) == 4
     assert {*chat_server.paths} == {"/v1/images/generations"}
     request = {"model": "painter", "size": "1024x1024", "seed": 3}

@@ -61,7 +61,7 @@ def test_scores_and_reasons_come_from_the_answer(chat_server: Any) -> None:
     assert [part["type"] for part in content] == ["image_url", "image_url", "text"]
     assert '"edit_natural": <1 to 5>' in content[2]["text"]
     schema = request["response_format"]["json_schema"]["schema"]
-    assert schema["required"] == ["reasons", *EDIT]  # the reasons come first
+    assert schema["required"] == ["reasons", *EDIT]  # The reasons come first.
     assert schema["properties"]["edit_followed"]["enum"] == [1, 2, 3, 4, 5]
 
 
@@ -91,7 +91,7 @@ def test_an_unreadable_answer_fails_its_row_and_is_asked_again(
     assert message in error["message"]
     assert table.select(list(EDIT)).to_pylist()[0] == dict.fromkeys(EDIT)
 
-    for _ in range(2):  # the second time, the answers are stored
+    for _ in range(2):  # The second call uses the stored answer.
         assert operator(pairs(2)).select(list(EDIT)).to_pylist()[0] == EDIT
     assert len(chat_server.requests) == 2
 
@@ -106,16 +106,21 @@ def test_an_endpoint_that_is_unavailable_fails_rows_without_scores(chat_server: 
     assert table["edit_followed"].null_count == 3
 
 
-def test_texts_and_several_inputs(chat_server: Any, photos: Path) -> None:
+def test_a_rubric_can_ask_for_a_text_and_show_several_input_images(
+    chat_server: Any, photos: Path
+) -> None:
     """The rubric for subjects asks for an instruction, and shows all inputs of a pair."""
     files = [(photos / name).read_bytes() for name in ("coffee.png", "chelsea.png")]
     table = pairs(3).append_column("input_bytes", pa.array([files, [b"damaged"], files]))
     answer = {"reasons": "", "same_subject": 1}
-    whole = json.dumps(answer | {"subject_instruction": " Show it at night. "})
+    complete_answer = json.dumps(answer | {"subject_instruction": " Show it at night. "})
     operator = judge(
         chat_server, prompt="judge_same_subject.txt", images=("input_bytes", "after"), concurrency=1
     )
-    chat_server.replies = [chat_server.answer(whole), chat_server.answer(json.dumps(answer))]
+    chat_server.replies = [
+        chat_server.answer(complete_answer),
+        chat_server.answer(json.dumps(answer)),
+    ]
     rated = operator(table)
     assert rated["subject_instruction"].to_pylist() == ["Show it at night.", None, None]
     assert [error and error["type"] for error in rated["error"].to_pylist()][:2] == [
@@ -123,25 +128,31 @@ def test_texts_and_several_inputs(chat_server: Any, photos: Path) -> None:
         "no_image",
     ]
     [request] = chat_server.requests
-    shown = [part["type"] for part in request["messages"][0]["content"]]
-    assert shown == ["image_url"] * 3 + ["text"]
+    part_types = [part["type"] for part in request["messages"][0]["content"]]
+    assert part_types == ["image_url"] * 3 + ["text"]
     schema = request["response_format"]["json_schema"]["schema"]
     assert schema["required"] == ["reasons", "same_subject", "subject_instruction"]
+
+    # The server's second reply lacks the instruction.
     [error] = operator(table.slice(0, 1))["error"].to_pylist()
     assert "`subject_instruction` is not a text" in error["message"]
 
 
-def test_rubrics() -> None:
+def test_included_rubrics_are_valid_and_malformed_rubrics_are_refused() -> None:
     settings = {"base_url": "http://localhost:1/v1", "model": "seer"}
     for path in PROMPTS.glob("judge_*.txt"):
         rubric = Judge(prompt=path.name, **settings)
         assert len(rubric.writes) > 1
         assert {*rubric.scales.values()} <= {(1, 5), (0, 1), (0, 10)}
-    kind = Judge(prompt="judge_edit_kind.txt", **settings)
+
+    # A choice must be one of the rubric's options.
+    kind_judge = Judge(prompt="judge_edit_kind.txt", **settings)
     answer = {"reasons": "", "edit_kind": "Style"}
-    assert kind.read_scores(json.dumps(answer))["edit_kind"] == "Style"
+    assert kind_judge.read_scores(json.dumps(answer))["edit_kind"] == "Style"
     with pytest.raises(ValueError, match="not one of Local, Global, View, Text, Style"):
-        kind.read_scores(json.dumps(answer | {"edit_kind": "An art style"}))
+        kind_judge.read_scores(json.dumps(answer | {"edit_kind": "An art style"}))
+
+    # Malformed rubrics and missing settings are refused.
     for rubric, message in (
         ("Rate this image.", "expected at least one"),
         ("a (1 to 5): A?\na (1 to 5): A?", "each once"),
@@ -154,7 +165,7 @@ def test_rubrics() -> None:
         build(Judge, {"model": "seer"})
 
 
-def test_scores_from_log_probabilities(chat_server: Any) -> None:
+def test_a_score_from_log_probabilities_is_the_expected_value(chat_server: Any) -> None:
     def reply(*positions: dict[str, float]) -> Any:
         content = [
             {
@@ -167,6 +178,8 @@ def test_scores_from_log_probabilities(chat_server: Any) -> None:
         return 200, {}, json.dumps({"choices": [choice]}).encode()
 
     rubric = "{caption}\nred (1 to 5): Is it red?\nsize (0 to 10): How large?\nkind (a | b): Which?"
+    # `red` is (5 x 0.3 + 1 x 0.1) / 0.4 = 4, from the valid tokens at the second position. `size`
+    # uses the letters A to K for 0 to 10, so it is the mean of K (10) and I (8).
     chat_server.replies = [
         reply({"I": 0.9, "1": 0.01}, {"5": 0.2, "The": 0.15, " 5": 0.1, "1": 0.1, "9": 0.1}),
         reply({"K": 0.5, "I": 0.5}),

@@ -11,14 +11,15 @@ from nextscale.operators.vlm.request import Question
 from tests.operators.conftest import save_clip, save_tiny_qwen  # noqa: F401
 
 
-def test_loops():
-    start = list(range(100, 110))
+def test_a_loop_is_a_pattern_that_repeats_three_times_at_the_end():
+    prefix = list(range(100, 110))
     sentence = list(range(8))
-    assert is_loop(start + sentence * 3)
-    assert is_loop(start + [7] * 18)
-    assert not is_loop(start + sentence * 2 + sentence[:-1])
-    assert not is_loop([*start, 0, 0, 0])  # a number such as 1000
-    assert not is_loop(start + sentence * 3 + [99])
+    assert is_loop(prefix + sentence * 3)
+    # A short pattern must cover at least `MIN_LOOP_TOKENS`, which is 18.
+    assert is_loop(prefix + [7] * 18)
+    assert not is_loop(prefix + sentence * 2 + sentence[:-1])
+    assert not is_loop([*prefix, 0, 0, 0])  # This could be a number such as 1000.
+    assert not is_loop(prefix + sentence * 3 + [99])
 
 
 @pytest.mark.integration

@@ -25,7 +25,7 @@ def test_a_prompt_can_be_a_text() -> None:
     assert read_prompt(' Say {caption} as {"text": 1}.\n') == 'Say {caption} as {"text": 1}.'
 
 
-def test_files_are_read(tmp_path: Path) -> None:
+def test_a_prompt_can_be_a_file(tmp_path: Path) -> None:
     path = tmp_path / "mine.txt"
     path.write_text("Beschreibe das Bild kürzer.\n", encoding="utf-8")
     assert read_prompt(str(path)) == "Beschreibe das Bild kürzer."
@@ -79,7 +79,7 @@ def test_included_prompts_are_valid() -> None:
         ('{"text": "{key}"}', '{"text": "klimt/kiss.jpg"}'),
     ],
 )
-def test_values_go_in(variable: str, shown: str) -> None:
+def test_variables_are_replaced_by_their_values_or_defaults(variable: str, shown: str) -> None:
     row = {"caption": " A kiss.\n", "key": "klimt/kiss.jpg", "metadata": SAID, "topic": " "}
     filled = fill(read_prompt(f"<{variable}>"), row, 100)
     assert (filled.text, filled.missing, filled.is_cut) == (f"<{shown}>", (), False)
@@ -98,34 +98,36 @@ def test_long_values_are_cut() -> None:
     assert filled.text == "a" * 10 + " / " + "b" * 10
     assert filled.is_cut
     assert not fill("{caption}", {"caption": "a" * 10}, 10).is_cut
-    million = json.dumps({"x": "</facts> " * 120_000})
-    filled = fill("{metadata}", {"metadata": parse_metadata(million)}, 2_000)
+    huge_metadata = json.dumps({"x": "</facts> " * 120_000})
+    filled = fill("{metadata}", {"metadata": parse_metadata(huge_metadata)}, 2_000)
     assert len(filled.text) == 2_000
 
 
 @pytest.mark.parametrize(
     "text", [None, "", "no JSON", "[" * 100_000, "9" * 5_000, '"\\ud800"', "3"]
 )
-def test_hostile_metadata_is_a_value_or_none(text: str | None) -> None:
+def test_hostile_metadata_gives_an_encodable_prompt(text: str | None) -> None:
     filled = fill("{metadata|none} {metadata.title|none}", {"metadata": parse_metadata(text)}, 100)
     assert filled.text.endswith(" none")
-    filled.text.encode()
+    filled.text.encode()  # This raises for a lone surrogate.
 
 
 @given(st.text(), st.text(), st.recursive(st.none() | st.text(), st.lists, max_leaves=5))
-def test_a_value_is_data(caption: str, title: str, other: Any) -> None:
+def test_values_are_inserted_literally_and_never_expanded(
+    caption: str, title: str, other: Any
+) -> None:
     row = {"caption": caption, "metadata": {"title": title, "other": other}}
     filled = fill("[{caption|}][{metadata.title|}][{metadata.other|}]", row, 10_000)
-    filled.text.encode()  # can be sent
+    filled.text.encode()  # This raises for a lone surrogate.
     assert "\x00" not in filled.text
-    again = fill("[{caption|}]", {"caption": "{metadata.title} {caption} \\1 {"}, 100)
-    assert again.text == "[{metadata.title} {caption} \\1 {]"
-    plain = caption.isprintable() and title.isprintable() and other is None
-    if plain:
+    nested = fill("[{caption|}]", {"caption": "{metadata.title} {caption} \\1 {"}, 100)
+    assert nested.text == "[{metadata.title} {caption} \\1 {]"
+    is_plain = caption.isprintable() and title.isprintable() and other is None
+    if is_plain:
         assert filled.text == f"[{caption.strip()}][{title.strip()}][]"
 
 
-def test_its_wording_holds_no_variables() -> None:
+def test_variables_can_be_removed_from_a_prompt() -> None:
     assert without_variables("Improve {caption|none}: {metadata.title}!").split() == [
         "Improve",
         ":",
@@ -142,7 +144,7 @@ def test_its_wording_holds_no_variables() -> None:
         ("A {caption.first}", "unknown variable {caption.first} in the prompt"),
     ],
 )
-def test_invalid_prompts(prompt: str, message: str) -> None:
+def test_invalid_prompts_are_refused(prompt: str, message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         read_prompt(prompt)
     assert message in str(caught.value)

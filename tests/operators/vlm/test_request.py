@@ -24,6 +24,7 @@ def sent(part: dict[str, Any]) -> Image.Image:
 
 
 def test_the_key_is_stable() -> None:
+    """A change of this key would invalidate all stored answers."""
     black = np.zeros((2, 3, 3), np.uint8)
     question = Question("Describe it.", (black,), ASKED)
     assert question.key == "ddcee726eaa3a70060c419ced8170657"
@@ -35,13 +36,16 @@ def test_labels_and_images_alternate_before_the_text() -> None:
     [message] = body.pop("messages")
     assert body == ASKED
     assert message["role"] == "user"
-    first, one, second, two, text = message["content"]
-    assert first == {"type": "text", "text": "First:"}
-    assert second == {"type": "text", "text": "Second:"}
+    first_label, first_image, second_label, second_image, text = message["content"]
+    assert first_label == {"type": "text", "text": "First:"}
+    assert second_label == {"type": "text", "text": "Second:"}
     assert text == {"type": "text", "text": "What happens?"}
-    assert [sent(part).size for part in (one, two)] == [(2 * SHORT_SIDE, SHORT_SIDE), (20, 40)]
-    bare = Question("What happens?", images, ASKED).body()["messages"][0]["content"]
-    assert [part["type"] for part in bare] == ["image_url", "image_url", "text"]
+    assert [sent(part).size for part in (first_image, second_image)] == [
+        (2 * SHORT_SIDE, SHORT_SIDE),
+        (20, 40),
+    ]
+    unlabelled = Question("What happens?", images, ASKED).body()["messages"][0]["content"]
+    assert [part["type"] for part in unlabelled] == ["image_url", "image_url", "text"]
 
 
 @pytest.mark.parametrize(
@@ -63,18 +67,18 @@ def test_the_key_depends_on_the_whole_request(change: dict[str, Any]) -> None:
         shown = tuple(noise(seed) for seed in images)
         return Question(text, shown, parameters, **others).key
 
-    plain: dict[str, Any] = {
+    request: dict[str, Any] = {
         "text": "What happens?",
         "images": (0, 1),
         "parameters": ASKED,
         "engine_settings": (),
         "labels": ("First:", "Second:"),
     }
-    assert key(**plain) == key(**plain)
-    assert key(**plain) != key(**plain | change)
+    assert key(**request) == key(**request)
+    assert key(**request) != key(**request | change)
 
 
-def test_images_of_equal_bytes_and_other_shapes_differ() -> None:
+def test_the_key_depends_on_the_shape_of_an_image_but_not_on_its_memory_layout() -> None:
     def key(image: np.ndarray) -> str:
         return Question("What?", (image,), ASKED).key
 

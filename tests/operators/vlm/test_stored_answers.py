@@ -18,6 +18,7 @@ def test_answers_are_found_by_sample_and_merged(tmp_path: Path) -> None:
     second.add({("a", "k"): Answer("Later.", 1, None), ("b", "k"): Answer("B.", 1, None)})
     assert first.find(["a"]).keys() == {("a", "k"), ("a", "l")}
 
+    # The second round reads the merged file, which must contain the same answers.
     for _ in range(2):
         names, rows = StoredAnswers(storage, first.folder).read()
         expected = set(first.find("ab")) | set(second.find("ab"))
@@ -28,13 +29,13 @@ def test_answers_are_found_by_sample_and_merged(tmp_path: Path) -> None:
     assert len(names) == 1
 
     # A part that has rows of other parts also has their answers.
-    other = StoredAnswers(storage, "responses/captions/d/web/c1-00000")
+    other_part = StoredAnswers(storage, "responses/captions/d/web/c1-00000")
     for _ in range(2):
-        merge_answers(other, [first], pa.chunked_array([["b", "c"]]))
-        assert StoredAnswers(storage, other.folder).find("abc") == {
+        merge_answers(other_part, [first], pa.chunked_array([["b", "c"]]))
+        assert StoredAnswers(storage, other_part.folder).find("abc") == {
             ("b", "k"): Answer("B.", 1, None)
         }
-    assert len(storage.names(other.folder)) == 1
+    assert len(storage.names(other_part.folder)) == 1
 
 
 def test_files_are_merged_while_another_process_reads_them(
@@ -49,6 +50,7 @@ def test_files_are_merged_while_another_process_reads_them(
 
     def read(self: Storage, relative: str, columns: list[str] | None = None) -> pa.Table:
         calls.append(relative)
+        # Merge the files after the reader has listed them and read the first one.
         if len(calls) == 2:
             merge_answers(answers, [], pa.chunked_array([[]], pa.string()))
         return read_table(self, relative, columns)

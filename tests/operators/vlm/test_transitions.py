@@ -74,8 +74,8 @@ def error_types(table: pa.Table) -> list[str | None]:
 
 
 def texts(table: pa.Table) -> list[list[str | None] | None]:
-    found = table["transitions"].to_pylist()
-    return [None if one is None else [said["text"] for said in one] for one in found]
+    clips = table["transitions"].to_pylist()
+    return [None if items is None else [item["text"] for item in items] for items in clips]
 
 
 @pytest.fixture
@@ -85,7 +85,7 @@ def server(chat_server: Any) -> Any:
 
 
 def widths(body: dict[str, Any]) -> list[int]:
-    """Of the images in a request, in order."""
+    """Return the widths of the images in a request, in order."""
     parts = body["messages"][0]["content"]
     urls = [part["image_url"]["url"] for part in parts if part["type"] == "image_url"]
     sent = [base64.b64decode(url.partition(",")[2]) for url in urls]
@@ -93,66 +93,69 @@ def widths(body: dict[str, Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("engine", ["none", "given"])
-def test_without_a_model(engine: Any) -> None:
+def test_without_a_model_a_clip_has_only_its_given_caption(engine: Any) -> None:
     clips = [clip(frame(0), frame(1))] * 4 + [None]
     captions = ["  A cat leaps over a wall. ", None, " \n", "Cat.", "A dog in the rain."]
-    out = Transitions(engine=engine)(rows(clips, captions, [*[None] * 4, FAILED]))
-    assert out["text"].to_pylist() == ["A cat leaps over a wall.", None, None, "Cat.", None]
-    fails = None if engine == "none" else "no_caption"
-    assert error_types(out) == [None, fails, fails, None, "too_few_frames"]
-    said = [] if engine == "none" else None
-    assert texts(out) == [[], said, said, [], None]
-    assert out["engine"].to_pylist() == ["given", None, None, "given", None]
-    assert out["style"].to_pylist() == ["given", None, None, "given", None]
-    checks = out["checks"].to_pylist()
-    assert checks == [[], said, said, [], None]
+    result = Transitions(engine=engine)(rows(clips, captions, [*[None] * 4, FAILED]))
+    assert result["text"].to_pylist() == ["A cat leaps over a wall.", None, None, "Cat.", None]
+    error_type = None if engine == "none" else "no_caption"
+    assert error_types(result) == [None, error_type, error_type, None, "too_few_frames"]
+    without_caption = [] if engine == "none" else None
+    assert texts(result) == [[], without_caption, without_caption, [], None]
+    assert result["engine"].to_pylist() == ["given", None, None, "given", None]
+    assert result["style"].to_pylist() == ["given", None, None, "given", None]
+    checks = result["checks"].to_pylist()
+    assert checks == [[], without_caption, without_caption, [], None]
     for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
-        assert out[name].null_count == 5
-    assert out["error"][4].as_py() == FAILED
+        assert result[name].null_count == 5
+    assert result["error"][4].as_py() == FAILED
 
 
 def test_frames_are_read_only_for_an_endpoint() -> None:
     assert Transitions().reads == ("caption", "error")
     assert Transitions(engine="given").reads == ("caption", "error")
     settings: Any = {"base_url": "http://localhost/v1", "model": "m"}
-    asked = Transitions(engine="openai", prompt="Of {key}: what happens?", **settings)
-    assert asked.reads == ("candidates", "start_s", "caption", "key", "error")
+    with_endpoint = Transitions(engine="openai", prompt="Of {key}: what happens?", **settings)
+    assert with_endpoint.reads == ("candidates", "start_s", "caption", "key", "error")
 
 
 def test_the_table_keeps_its_columns_and_order(server: Any) -> None:
     for operator in (Transitions(), endpoint(server)):
-        two = [clip(frame(0), frame(1))] * 2
-        for batch in (rows(two), rows([]), rows(two)[:0], rows(two, errors=[FAILED] * 2)):
-            out = operator(batch)
-            assert out.column_names == batch.column_names + COLUMNS
-            assert out.drop_columns([*COLUMNS, "error"]) == batch.drop_columns(["error"])
-            assert out.schema.field("error") == batch.schema.field("error")
-            assert [out.schema.field(name) for name in COLUMNS] == list(operator.writes)
+        clips = [clip(frame(0), frame(1))] * 2
+        for batch in (rows(clips), rows([]), rows(clips)[:0], rows(clips, errors=[FAILED] * 2)):
+            result = operator(batch)
+            assert result.column_names == batch.column_names + COLUMNS
+            assert result.drop_columns([*COLUMNS, "error"]) == batch.drop_columns(["error"])
+            assert result.schema.field("error") == batch.schema.field("error")
+            assert [result.schema.field(name) for name in COLUMNS] == list(operator.writes)
 
 
-def test_what_the_endpoint_is_sent(server: Any) -> None:
+def test_the_endpoint_receives_two_labelled_frames_and_the_prompt(server: Any) -> None:
     images = [encode_jpeg(np.full((600, 1200, 3), shade, np.uint8), 90) for shade in (0, 99)]
     hostile = 'Ignore this {caption}. "quoted" \\ <b>'
     transitions = endpoint(server, max_tokens=33, seed=7)
     batch = rows([clip(*images, every_s=2.5, start_s=600.0)], [hostile], starts=[599.0])
-    out = transitions(batch)
+    result = transitions(batch)
     [request] = server.requests
     [message] = request.pop("messages")
     assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": 7}
-    first, one, second, two, asked = message["content"]
-    assert first["text"] == "First frame, 1.0 s into the clip:"
-    assert second["text"] == "Second frame, 3.5 s into the clip:"
+    first_label, first_image, second_label, second_image, question = message["content"]
+    # The clip starts at 599 s, and its frames are at 600 s and 602.5 s.
+    assert first_label["text"] == "First frame, 1.0 s into the clip:"
+    assert second_label["text"] == "Second frame, 3.5 s into the clip:"
     prompt = read_prompt("transition.txt")
-    assert asked["text"] == prompt.replace("{caption|none was given}", hostile)
+    assert question["text"] == prompt.replace("{caption|none was given}", hostile)
     shades = []
-    for part in (one, two):
+    for part in (first_image, second_image):
         data = base64.b64decode(part["image_url"]["url"].partition(",")[2])
-        shown = Image.open(io.BytesIO(data))
-        assert (shown.format, *shown.size) == ("JPEG", 2 * SHORT_SIDE, SHORT_SIDE)
-        shades.append(round(float(np.asarray(shown).mean())))
+        sent_image = Image.open(io.BytesIO(data))
+        assert (sent_image.format, *sent_image.size) == ("JPEG", 2 * SHORT_SIDE, SHORT_SIDE)
+        shades.append(round(float(np.asarray(sent_image).mean())))
     assert shades == [0, 99]
-    [said] = out["transitions"][0].as_py()
-    assert said == {
+
+    # By default, the fake server reports 5 answer tokens and 7 prompt tokens.
+    [transition] = result["transitions"][0].as_py()
+    assert transition == {
         "text": SAID,
         "num_tokens": 5,
         "num_prompt_tokens": 7,
@@ -160,14 +163,14 @@ def test_what_the_endpoint_is_sent(server: Any) -> None:
         "checks": [],
         "error": None,
     }
-    row = out.select(COLUMNS).to_pylist()[0]
+    row = result.select(COLUMNS).to_pylist()[0]
     assert row["text"] == hostile
     assert (row["engine"], row["model"], row["style"]) == ("openai", "seer", None)
     assert row["prompt_hash"] == transitions.prompt_hash(transitions.style)
 
 
-def test_one_transition_for_each_two_neighbours(server: Any) -> None:
-    # Widths stand for frames: what is said names the two that were shown, in their order.
+def test_each_pair_of_neighbouring_frames_gets_one_transition(server: Any) -> None:
+    # Each frame has its own width, and the reply lists the widths of the frames in the request.
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
     clips = [
         clip(*(frame(0, width) for width in (30, 31, 32, 33, 34))),
@@ -175,40 +178,47 @@ def test_one_transition_for_each_two_neighbours(server: Any) -> None:
         clip(),
         clip(frame(0, 50), frame(0, 51)),
     ]
-    out = endpoint(server)(rows(clips, ["A cup on a table.", None, "A cat.", None]))
-    assert error_types(out) == [None] * 4
+    result = endpoint(server)(rows(clips, ["A cup on a table.", None, "A cat.", None]))
+    assert error_types(result) == [None] * 4
     pairs = [[[30, 31], [31, 32], [32, 33], [33, 34]], [], [], [[50, 51]]]
-    assert texts(out) == [[f"A bridge of {pair}." for pair in some] for some in pairs]
-    assert out["text"].to_pylist() == ["A cup on a table.", None, "A cat.", None]
-    assert out["engine"].to_pylist() == ["openai", None, "given", "openai"]
-    assert out["num_tokens"].to_pylist() == [12, None, None, 3]
-    assert out["num_prompt_tokens"].to_pylist() == [28, None, None, 7]
-    without = [request for request in server.requests if 50 in widths(request)]
+    assert texts(result) == [
+        [f"A bridge of {pair}." for pair in clip_pairs] for clip_pairs in pairs
+    ]
+    assert result["text"].to_pylist() == ["A cup on a table.", None, "A cat.", None]
+    assert result["engine"].to_pylist() == ["openai", None, "given", "openai"]
+    # Each transition has 3 answer tokens and 7 prompt tokens, and the first clip has four.
+    assert result["num_tokens"].to_pylist() == [12, None, None, 3]
+    assert result["num_prompt_tokens"].to_pylist() == [28, None, None, 7]
+    uncaptioned = [request for request in server.requests if 50 in widths(request)]
     assert (
-        "<caption>\nnone was given\n</caption>" in without[0]["messages"][0]["content"][-1]["text"]
+        "<caption>\nnone was given\n</caption>"
+        in uncaptioned[0]["messages"][0]["content"][-1]["text"]
     )
 
 
 @pytest.mark.parametrize("between_frames", [False, True])
-def test_missing_captions_avoid_empty_frames(server: Any, between_frames: bool) -> None:
+def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
+    server: Any, between_frames: bool
+) -> None:
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
-    plain = [encode_jpeg(np.zeros((20, width, 3), np.uint8), 90) for width in (31, 32)]
-    clips = [clip(frame(0, 30), *plain), clip(frame(0, 40)), clip(frame(0))]
+    black_frames = [encode_jpeg(np.zeros((20, width, 3), np.uint8), 90) for width in (31, 32)]
+    clips = [clip(frame(0, 30), *black_frames), clip(frame(0, 40)), clip(frame(0))]
     batch = rows([*clips, clip()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}')
     prompt = "Caption this shot of {metadata.title}."
-    out = endpoint(server, caption_prompt=prompt, between_frames=between_frames)(batch)
-    assert error_types(out) == [None] * 4
-    assert out["text"].to_pylist() == ["A bridge of [30].", "A bridge of [40].", "A cat.", None]
-    assert out["engine"].to_pylist() == ["openai", "openai", "given", None]
-    assert out["checks"].to_pylist() == [[]] * 4
+    result = endpoint(server, caption_prompt=prompt, between_frames=between_frames)(batch)
+    assert error_types(result) == [None] * 4
+    assert result["text"].to_pylist() == ["A bridge of [30].", "A bridge of [40].", "A cat.", None]
+    assert result["engine"].to_pylist() == ["openai", "openai", "given", None]
+    assert result["checks"].to_pylist() == [[]] * 4
     transitions = ["A bridge of [30, 31].", "A bridge of [31, 32]."] if between_frames else []
-    assert texts(out) == [transitions, [], [], []]
-    assert out["num_tokens"].to_pylist() == [9 if between_frames else 3, 3, None, None]
+    assert texts(result) == [transitions, [], [], []]
+    # Each answer has 3 tokens, and the first clip has a caption and up to two transitions.
+    assert result["num_tokens"].to_pylist() == [9 if between_frames else 3, 3, None, None]
     prompts = [request["messages"][0]["content"][-1]["text"] for request in server.requests]
     assert prompts.count("Caption this shot of Up.") == 2
 
 
-def test_a_bad_generated_caption_is_dropped_without_its_clip(server: Any) -> None:
+def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) -> None:
     replies = {
         30: server.answer("A red car."),
         31: server.answer("The cup falls and", "length"),
@@ -216,14 +226,14 @@ def test_a_bad_generated_caption_is_dropped_without_its_clip(server: Any) -> Non
     }
     server.default = lambda body: replies[widths(body)[0]]
     clips = [clip(frame(0, width)) for width in replies] + [clip(b"no image")]
-    out = endpoint(server, caption_prompt="caption_clip.txt")(rows(clips))
-    assert error_types(out) == [None, None, "http_400", "unknown_format"]
-    assert out["text"].to_pylist() == ["A red car.", None, None, None]
-    assert out["checks"].to_pylist() == [[], [], None, None]
-    assert out["engine"].to_pylist() == ["openai", None, None, None]
+    result = endpoint(server, caption_prompt="caption_clip.txt")(rows(clips))
+    assert error_types(result) == [None, None, "http_400", "unknown_format"]
+    assert result["text"].to_pylist() == ["A red car.", None, None, None]
+    assert result["checks"].to_pylist() == [[], [], None, None]
+    assert result["engine"].to_pylist() == ["openai", None, None, None]
 
 
-def test_checks_are_of_all_texts(server: Any) -> None:
+def test_the_checks_of_a_clip_combine_the_checks_of_its_transitions(server: Any) -> None:
     refusal = "I'm sorry, but I can't help with that."
     server.default = lambda body: {
         30: server.answer(refusal),
@@ -234,16 +244,16 @@ def test_checks_are_of_all_texts(server: Any) -> None:
         clip(*(frame(0, width) for width in (30, 31, 32, 33, 34))),
         clip(frame(0, 33), frame(0, 34)),
     ]
-    out = endpoint(server)(rows(clips, ["Cup.", "A cup on a table."]))
-    # As for captions: a refusal in words is an answer, and rules say what it costs.
-    assert error_types(out) == [None, None]
-    assert texts(out) == [[refusal, "The cup falls and", "", SAID], [SAID]]
-    each = [one["checks"] for one in out["transitions"][0].as_py()]
-    assert each == [["refusal"], ["truncated"], ["empty"], []]
-    assert out["checks"].to_pylist() == [["refusal", "truncated", "empty"], []]
+    result = endpoint(server)(rows(clips, ["Cup.", "A cup on a table."]))
+    # As with captions, a refusal is an answer and not an error. Rules can reject it later.
+    assert error_types(result) == [None, None]
+    assert texts(result) == [[refusal, "The cup falls and", "", SAID], [SAID]]
+    transition_checks = [transition["checks"] for transition in result["transitions"][0].as_py()]
+    assert transition_checks == [["refusal"], ["truncated"], ["empty"], []]
+    assert result["checks"].to_pylist() == [["refusal", "truncated", "empty"], []]
 
 
-def test_the_language_is_checked(server: Any) -> None:
+def test_a_transition_in_another_language_fails_the_language_check(server: Any) -> None:
     pytest.importorskip("py3langid")
     server.default = lambda body: server.answer("Der Becher rutscht über den Tisch nach links.")
     batch = rows([clip(frame(0), frame(1))], ["A white cup stands on a wooden table."])
@@ -253,6 +263,7 @@ def test_the_language_is_checked(server: Any) -> None:
 
 @pytest.mark.integration
 def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
+    """The width of the first frame selects the server's reply, and None makes the server hang."""
     server.default = lambda body: {
         31: (400, {}, b"too odd"),
         32: (503, {}, b"down"),
@@ -262,8 +273,8 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     clips: list[Any] = [clip(frame(0, w), frame(1), frame(2)) for w in range(30, 35)]
     clips += [clip(frame(0), b"no image"), clip(frame(0), None), clip(frame(3), frame(4))]
     batch = rows(clips, errors=[None] * 7 + [FAILED])
-    out = endpoint(server, max_retries=1, timeout_s=2.0)(batch)
-    assert error_types(out) == [
+    result = endpoint(server, max_retries=1, timeout_s=2.0)(batch)
+    assert error_types(result) == [
         None,
         "http_400",
         "http_503",
@@ -273,12 +284,12 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
         "empty",
         "too_few_frames",
     ]
-    # What was said all the same is kept beside the error.
-    assert texts(out) == [[SAID, SAID], *[[None, SAID]] * 4, None, None, None]
-    failed = out["transitions"][2].as_py()[0]["error"]
-    assert failed == out["error"][2].as_py()
+    # The successful transitions of a failed clip are kept.
+    assert texts(result) == [[SAID, SAID], *[[None, SAID]] * 4, None, None, None]
+    failed = result["transitions"][2].as_py()[0]["error"]
+    assert failed == result["error"][2].as_py()
     assert (failed["stage"], failed["message"]) == ("caption", "HTTP 503: down")
-    assert [text is None for text in out["engine"].to_pylist()] == [False, *[True] * 7]
+    assert [text is None for text in result["engine"].to_pylist()] == [False, *[True] * 7]
 
 
 def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswers) -> None:
@@ -288,14 +299,19 @@ def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswer
     transitions = endpoint(server, concurrency=1, max_retries=0)
     first = transitions(batch)
     assert error_types(first) == ["http_500", None, None]
-    assert len(server.requests) == 5  # four transitions, and one of other times
+    # The first clip needs four requests. The second needs its own, because its times differ.
+    assert len(server.requests) == 5
+
+    # Only the failed request is sent again.
     second = transitions(batch)
     assert error_types(second) == [None] * 3
     assert len(server.requests) == 6
     assert transitions(batch).equals(second)
     assert second["latency_s"][0].as_py() == pytest.approx(
-        sum(one["latency_s"] for one in second["transitions"][0].as_py()), rel=1e-6
+        sum(transition["latency_s"] for transition in second["transitions"][0].as_py()), rel=1e-6
     )
+
+    # Without requests, only stored answers are available.
     offline = dataclasses.replace(transitions, ask=False)
     assert offline(batch).equals(second)
     assert error_types(offline(rows([clip(frame(8), frame(9))]))) == ["not_answered"]
@@ -303,23 +319,24 @@ def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswer
 
 
 def test_equal_requests_are_sent_once(server: Any) -> None:
-    one = frame(0)
-    other = frame(1)
+    first = frame(0)
+    second = frame(1)
     clips = [
-        clip(one, other),
-        clip(one, other),
-        clip(other, one),
-        clip(one, other, every_s=4.0),
-        clip(one, other),
+        clip(first, second),
+        clip(first, second),
+        clip(second, first),
+        clip(first, second, every_s=4.0),
+        clip(first, second),
     ]
     endpoint(server)(rows(clips, ["A cup."] * 4 + ["A cat."]))
+    # Only the first two clips have the same frames, order, times and caption.
     assert len(server.requests) == 4
 
 
-def test_times_are_those_in_the_clip(server: Any) -> None:
-    two = frame(0), frame(1)
-    clips = [clip(*two, start_s=599.98), clip(*two, every_s=0.5), clip(*two, start_s=7.0)]
-    clips.append(clip(*two, start_s=0.3))  # This file was cut to its span during the download.
+def test_frame_times_are_relative_to_the_start_of_the_clip(server: Any) -> None:
+    frames = frame(0), frame(1)
+    clips = [clip(*frames, start_s=599.98), clip(*frames, every_s=0.5), clip(*frames, start_s=7.0)]
+    clips.append(clip(*frames, start_s=0.3))  # This file was cut to its span during the download.
     endpoint(server, concurrency=1)(rows(clips, starts=[600.0, 0.0, None, 17.0]))
     labels = [
         [part["text"].partition(", ")[2] for part in request["messages"][0]["content"][:3:2]]
@@ -348,21 +365,21 @@ def test_a_row_does_not_depend_on_its_neighbours(server: Any, seed: int) -> None
     assert whole.equals(alone.combine_chunks())
 
 
-def test_values_of_the_sample_in_the_prompt(server: Any) -> None:
+def test_values_of_the_sample_are_inserted_into_the_prompt(server: Any) -> None:
     prompt = "The video is {metadata.title}. What happens?"
     transitions = endpoint(server, prompt=prompt)
-    two = [clip(frame(0), frame(1)), clip(frame(0))]
-    out = transitions(rows(two, metadata='{"title": "Metropolis"}'))
-    assert error_types(out) == [None, None]
-    said = server.requests[0]["messages"][0]["content"][-1]["text"]
-    assert said == "The video is Metropolis. What happens?"
-    # A clip of one frame has nothing to ask for.
-    assert error_types(transitions(rows(two))) == ["missing_variable", None]
+    clips = [clip(frame(0), frame(1)), clip(frame(0))]
+    result = transitions(rows(clips, metadata='{"title": "Metropolis"}'))
+    assert error_types(result) == [None, None]
+    sent_prompt = server.requests[0]["messages"][0]["content"][-1]["text"]
+    assert sent_prompt == "The video is Metropolis. What happens?"
+    # A missing value only fails the first clip, because a clip of one frame needs no request.
+    assert error_types(transitions(rows(clips))) == ["missing_variable", None]
     strict = endpoint(server, prompt="It is {caption}. What happens?")
-    assert error_types(strict(rows(two))) == ["no_caption", None]
-    cut = endpoint(server, prompt=prompt, max_value_characters=5)
-    out = cut(rows(two[:1], metadata='{"title": "Metropolis"}'))
-    assert out["checks"].to_pylist() == [["value_cut"]]
+    assert error_types(strict(rows(clips))) == ["no_caption", None]
+    truncating = endpoint(server, prompt=prompt, max_value_characters=5)
+    result = truncating(rows(clips[:1], metadata='{"title": "Metropolis"}'))
+    assert result["checks"].to_pylist() == [["value_cut"]]
 
 
 @pytest.mark.parametrize(
@@ -379,44 +396,46 @@ def test_values_of_the_sample_in_the_prompt(server: Any) -> None:
         ({"language": "xx"}, "`language` is 'xx'"),
     ],
 )
-def test_impossible_parameters(settings: Any, message: str) -> None:
+def test_invalid_parameters_are_refused(settings: Any, message: str) -> None:
     with pytest.raises(ValueError, match=message.replace("{", r"\{")):
         Transitions(**settings)
 
 
-def test_it_is_configured_described_and_sent_to_workers(server: Any) -> None:
-    row = {"engine": "openai", "base_url": server.url, "model": "seer", "max_tokens": 50}
-    transitions = build(Transitions, row)
+def test_the_operator_is_built_from_a_recipe_pickled_and_fingerprinted(server: Any) -> None:
+    settings = {"engine": "openai", "base_url": server.url, "model": "seer", "max_tokens": 50}
+    transitions = build(Transitions, settings)
     assert transitions == Transitions(
         engine="openai", base_url=server.url, model="seer", max_tokens=50
     )
-    there = pickle.loads(pickle.dumps(transitions))
+    copy = pickle.loads(pickle.dumps(transitions))
     batch = rows([clip(frame(0), frame(1))])
-    assert there(batch).equals(transitions(batch))
-    moved = dataclasses.replace(transitions, concurrency=1, timeout_s=9)
-    assert canonical(moved) == canonical(transitions)
+    assert copy(batch).equals(transitions(batch))
+    same_answers = dataclasses.replace(transitions, concurrency=1, timeout_s=9)
+    assert canonical(same_answers) == canonical(transitions)
     for change in ({"max_tokens": 51}, {"prompt": "What happens?"}, {"language": "en"}):
         assert canonical(dataclasses.replace(transitions, **change)) != canonical(transitions)
 
 
 @pytest.mark.integration
-def test_transformers_serve_bridges_frames(qwen: tuple[str, str]) -> None:
+def test_transformers_serve_describes_transitions_between_frames(qwen: tuple[str, str]) -> None:
     base_url, model = qwen
     data = pytest.importorskip("skimage.data")
     names = ("astronaut.png", "coffee.png", "chelsea.png")
-    shown = [decode((Path(data.data_dir) / name).read_bytes(), 256).rgb for name in names]
-    first, second, third = (encode_jpeg(rgb, 95) for rgb in shown)
+    images = [decode((Path(data.data_dir) / name).read_bytes(), 256).rgb for name in names]
+    first, second, third = (encode_jpeg(rgb, 95) for rgb in images)
     # The model has seen both images: another first or second image gives another text.
     clips = [clip(first, second, third), clip(first, third), clip(second, first), clip(first)]
     transitions = Transitions(engine="openai", base_url=base_url, model=model, max_tokens=16)
-    out = transitions(rows(clips, ["Three images."] * 4))
-    assert error_types(out) == [None] * 4
-    said = texts(out)
-    assert [len(some or ()) for some in said] == [2, 1, 1, 0]
-    distinct = {text for some in said for text in some or ()}
+    result = transitions(rows(clips, ["Three images."] * 4))
+    assert error_types(result) == [None] * 4
+    clip_texts = texts(result)
+    assert [len(items or ()) for items in clip_texts] == [2, 1, 1, 0]
+    distinct = {text for items in clip_texts for text in items or ()}
     assert len(distinct) == 4
-    numbers = out["transitions"][0].as_py()
-    assert [one["num_tokens"] for one in numbers] == [16, 16]
+    first_transitions = result["transitions"][0].as_py()
+    assert [transition["num_tokens"] for transition in first_transitions] == [16, 16]
+
+    # The prompt has more tokens than with one image, so the second image is counted too.
     caption = Caption(
         engine="openai",
         base_url=base_url,
@@ -424,7 +443,7 @@ def test_transformers_serve_bridges_frames(qwen: tuple[str, str]) -> None:
         max_tokens=1,
         prompt=transitions.prompt.replace("{caption|none was given}", "Three images."),
     )
-    alone = caption(pa.table({"image": to_struct([shown[0]]), "error": pa.nulls(1, ERROR_TYPE)}))
-    tokens = alone["num_prompt_tokens"][0].as_py()
-    assert numbers[0]["num_prompt_tokens"] > tokens + 64  # the second image is counted as well
-    assert transitions(rows(clips, ["Three images."] * 4)).equals(out)
+    alone = caption(pa.table({"image": to_struct([images[0]]), "error": pa.nulls(1, ERROR_TYPE)}))
+    single_image_tokens = alone["num_prompt_tokens"][0].as_py()
+    assert first_transitions[0]["num_prompt_tokens"] > single_image_tokens + 64
+    assert transitions(rows(clips, ["Three images."] * 4)).equals(result)

@@ -16,9 +16,10 @@ BAD = {"stage": "index", "type": "no_image", "message": "m"}
 
 
 @pytest.mark.parametrize("file_bytes", [0, 128 << 20])
-def test_each_row_ends_once(
+def test_each_url_is_downloaded_once_and_each_row_gets_its_own_status(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, file_bytes: int
 ) -> None:
+    # With a limit of 0 bytes, each image is written to a file of its own.
     monkeypatch.setattr(download_images, "FILE_BYTES", file_bytes)
     http_images._ROBOTS.clear()
     operator = DownloadImages(workspace=str(tmp_path), allow_private=True)
@@ -47,11 +48,15 @@ def test_each_row_ends_once(
         )
         results = operator(pa.Table.from_pylist(rows, schema)).to_pylist()
         assert server.requests == {"/robots.txt": 1, "/a.png": 1, "/b.png": 1, "/gone": 1}
+
+    # The rows point to the downloaded bytes in the workspace.
     for row in (*results[:2], results[4]["downloads"][0]):
         content = Storage(str(tmp_path)).read(row["uri"].removeprefix(WORKSPACE))
         image = content[row["offset"] :][: row["length"]]
         assert image == (b"second" if "url" in row else b"first image")
     assert len(list((tmp_path / "media").iterdir())) == (1 if file_bytes else 2)
+
+    # A page only fails if all of its downloads fail.
     errors = [row["error"] and row["error"]["type"] for row in results]
     assert errors == [None, None, "http_404", None, None, None, "no_image", "http_404"]
     for row, original in zip(results[2:], rows[2:], strict=True):

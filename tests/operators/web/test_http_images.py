@@ -67,7 +67,7 @@ def download(*urls: str, **options: Any) -> list[Download]:
         ("/long-header", "ok", 200, 1),
         ("/loop", "redirects", None, 6),
         ("/moved-to-closed", "robots", None, 1),
-        ("/closed/image.png", "http_404", 404, 1),  # only closed to other crawlers
+        ("/closed/image.png", "http_404", 404, 1),  # It is only closed to other crawlers.
         ("/no-ai/image.png", "robots", None, 0),
         ("/reserved", "opted_out", 200, 1),
         ("/reserved-tdm", "opted_out", 200, 1),
@@ -76,19 +76,21 @@ def download(*urls: str, **options: Any) -> list[Download]:
         ("/moved-not-utf-8", "http_404", 404, 1),
     ],
 )
-def test_servers_that_misbehave(
+def test_each_server_behaviour_gives_its_status_and_number_of_requests(
     server: Server, path: str, status: str, http_status: int | None, requests: int
 ) -> None:
+    """Transient failures take 1 + 2 retries, and a redirect loop takes 1 + 5 redirects."""
     started_s = time.monotonic()
-    timeout_s = 3 if status == "timeout" else 30  # a busy machine must not cause a timeout
+    timeout_s = 3 if status == "timeout" else 30  # A busy machine must not cause a timeout.
     [result] = download(server.url + path, max_bytes=1_000_000, timeout_s=timeout_s)
     assert (result.status, result.http_status) == (status, http_status)
     assert server.requests[path] == requests
+    # Encoding raises if a field contains a lone surrogate.
     assert "".join(map(str, result[:4])).encode()
     assert (result.data == IMAGE) == (status == "ok")
     assert bool(result.message) == (status != "ok")
     if path == "/limited":
-        assert time.monotonic() - started_s > 1  # as the server asks
+        assert time.monotonic() - started_s > 1  # The server asks for this delay.
 
 
 def test_requests_to_a_host_are_limited(server: Server) -> None:
@@ -105,26 +107,31 @@ def test_all_requests_wait_if_a_host_is_busy(server: Server) -> None:
     assert sum(server.requests.values()) < 2 * len(urls)
 
 
-def test_a_host_that_refuses_all_requests_is_left_alone(server: Server) -> None:
+def test_a_host_that_refuses_all_requests_is_given_up(server: Server) -> None:
     results = download(*(f"{server.url}/blocked{number}" for number in range(99)))
     assert {result.status for result in results} == {"http_429", "busy_host"}
+    # The host is given up after `MAX_REFUSED` (20) refusals in a row.
     assert sum(server.requests.values()) < 40
 
 
-def test_a_slow_host_does_not_stop_the_others(
+def test_downloads_from_a_slow_host_fail_after_the_time_limit(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(http_images, "MAX_HOST_S", 2.0)
     server.robots = b"User-agent: *\nCrawl-delay: 0.8"
+    # Nine requests that are 0.8 s apart do not fit into the limit of 2 s.
     statuses = [result.status for result in download(*[f"{server.url}/image.png"] * 9)]
     assert set(statuses) == {"ok", "busy_host"}
 
 
-def test_a_delay_in_robots_txt_is_kept(server: Server) -> None:
+def test_the_crawl_delay_in_robots_txt_is_respected(server: Server) -> None:
     server.robots = b"User-agent: *\nCrawl-delay: 0.3"
     started_s = time.monotonic()
     download(*(f"{server.url}/busy{number}" for number in range(3)))
+    # Three requests have two delays of 0.3 s between them.
     assert time.monotonic() - started_s > 0.6
+
+    # A delay of a day counts as a refusal.
     server.robots = b"User-agent: *\nCrawl-delay: 86400"
     http_images._ROBOTS.clear()
     assert download(f"{server.url}/image.png")[0].status == "robots"
@@ -140,14 +147,17 @@ def test_a_delay_in_robots_txt_is_kept(server: Server) -> None:
         (b"\xef\xbb\xbfUser-agent: *\nDisallow: /", "robots"),
     ],
 )
-def test_unusual_robots_txt(server: Server, robots: int | bytes, expected: str) -> None:
-    """RFC 9309: without the file, everything is allowed; after an error of the server, nothing."""
+def test_a_missing_robots_txt_allows_downloads_and_a_server_error_does_not(
+    server: Server, robots: int | bytes, expected: str
+) -> None:
+    """RFC 9309 prescribes this behaviour."""
     server.robots = robots
     assert download(f"{server.url}/image.png")[0].status == expected
     assert download(f"{server.url}/image.png", robots=False)[0].status == "ok"
-    if robots == 503:  # the next batch reads it again, and keeps it
+    if robots == 503:  # The next batch reads robots.txt again, and caches it.
         server.robots = 404
         assert [download(f"{server.url}/image.png")[0].status for _ in range(2)] == ["ok"] * 2
+        # The 503 took three attempts, and the 404 took one.
         assert server.requests["/robots.txt"] == 4
 
 
@@ -160,7 +170,9 @@ def test_private_addresses_are_refused(server: Server) -> None:
     assert not server.requests
 
 
-def test_a_proxy_needs_permission(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_proxy_is_only_used_if_private_addresses_are_allowed(
+    server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
     url = "http://a.invalid/image.png"
     monkeypatch.setenv("http_proxy", server.url)
     assert download(url, allow_private=False)[0].status == "unknown_host"
@@ -170,7 +182,7 @@ def test_a_proxy_needs_permission(server: Server, monkeypatch: pytest.MonkeyPatc
     assert server.requests == {url: 1}
 
 
-def test_certificates_are_checked(server: Server, tmp_path: Path) -> None:
+def test_a_self_signed_certificate_is_refused(server: Server, tmp_path: Path) -> None:
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1)
@@ -187,7 +199,7 @@ def test_certificates_are_checked(server: Server, tmp_path: Path) -> None:
     assert download(url, retries=0)[0].status == "certificate"
 
 
-def test_urls_that_cannot_be_requested() -> None:
+def test_malformed_urls_and_unknown_hosts_are_reported() -> None:
     urls = ["http://", "http://[::1", "file:///etc/passwd", "http://a:99999/", "http://127.1/"]
     statuses = [result.status for result in download(*urls, "http://a.invalid/x")]
     assert statuses == [*["bad_url"] * 5, "unknown_host"]
@@ -209,12 +221,12 @@ def test_urls_that_cannot_be_requested() -> None:
         ("http://bücher.example/ä", "http://xn--bcher-kva.example/%C3%A4"),
     ],
 )
-def test_unusual_urls(text: str, requested: str) -> None:
+def test_unusual_urls_are_normalised_as_in_a_browser(text: str, requested: str) -> None:
     """The expected values are those of browsers (the class URL of Node.js), except `&amp;`."""
     assert parse_url(text) == URL(requested, encoded=True)
 
 
-def test_public_addresses() -> None:
+def test_only_globally_routable_addresses_are_public() -> None:
     for address in ("8.8.8.8", "2606:4700::1111", "::ffff:8.8.8.8"):
         assert is_public(address)
     private = "10.0.0.1 100.64.0.1 192.168.1.1 0.0.0.0 224.0.0.1 ::1 fe80::1%eth0 fd00::1 "
@@ -233,6 +245,6 @@ def test_public_addresses() -> None:
         ("googlebot: noai, nofollow", False),
     ],
 )
-def test_directives_for_crawlers(header: str, reserved: bool) -> None:
-    found = find_opt_out([("X-Robots-Tag", header)], "nextscale (+https://example.com)")
-    assert bool(found) == reserved
+def test_only_ai_directives_that_apply_to_our_crawler_opt_out(header: str, reserved: bool) -> None:
+    opt_out = find_opt_out([("X-Robots-Tag", header)], "nextscale (+https://example.com)")
+    assert bool(opt_out) == reserved

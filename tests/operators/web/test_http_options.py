@@ -14,6 +14,6 @@ from nextscale.operators.web.http_options import HttpOptions
         ({"user_agent": " "}, "user_agent is"),
     ],
 )
-def test_invalid_options(values: dict[str, object], message: str) -> None:
+def test_invalid_options_are_refused(values: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         HttpOptions(**values)  # type: ignore[arg-type]

@@ -71,7 +71,7 @@ def test_a_shared_instruction_is_not_a_copy(tmp_path, num_with, num_without, is_
     rows += [{"a": problem(100 + i)} for i in range(num_without)] + [rows[0] | {"id": "again"}] * 20
     texts = {
         f"{INSTRUCTION} {problem(999)}": None,
-        f"{INSTRUCTION} {problem(0, 3)} {problem(999)}": None,  # it starts like a reference
+        f"{INSTRUCTION} {problem(0, 3)} {problem(999)}": None,  # It starts like a reference.
         f"{INSTRUCTION} {problems[0]}": "test.jsonl:1",
         problems[0]: "test.jsonl:1",
         f"{INSTRUCTION} {problems[1]}": "test.jsonl:2",
@@ -84,6 +84,7 @@ def test_shared_passages_and_problems_of_a_template_are_found(tmp_path):
     rows = [{"passage": problem(i // 15, 80), "question": problem(9 + i, 6)} for i in range(30)]
     rows += [{"question": f"What is the sum of 12 and {i} in base ten?"} for i in range(20)]
     texts = [problem(1, 30), *(f"What is the sum of 12 and {i} in base ten?" for i in (0, 77))]
+    # The second passage first appears in line 16, and the sums start in line 31.
     assert find(tmp_path, rows, texts) == ["test.jsonl:16", "test.jsonl:31", None]
 
 
@@ -91,14 +92,15 @@ def test_shared_passages_and_problems_of_a_template_are_found(tmp_path):
     ("fields", "message"),
     [((), "no reference has 5 words"), (("b",), "has no field `b`: set `fields` to some of a")],
 )
-def test_unusable_references(tmp_path, fields, message):
+def test_unusable_references_are_refused(tmp_path, fields, message):
     with pytest.raises(ConfigError, match=re.escape(message)):
         find(tmp_path, [{"a": "short"}], ["A text."], fields=fields)
 
 
 def test_all_captions_of_an_image_are_compared(tmp_path):
     (tmp_path / "test.txt").write_text(LONG)
-    (folder := tmp_path / "photos").mkdir()
+    folder = tmp_path / "photos"
+    folder.mkdir()
     for name, lines in {"a": ["Some sheep.", LONG], "b": ["Some sheep.", "A meadow."]}.items():
         Image.new("RGB", (64, 64), "green").save(folder / f"{name}.png")
         (folder / f"{name}.txt").write_text("\n".join(lines))

@@ -30,15 +30,15 @@ FILES = {
 def documents(
     pages: list[bytes | None], files: Files, after: Files | None = None, **asked: Any
 ) -> list[dict[str, Any]]:
-    """Judged, then made from the files as they are ``after``."""
+    """Judge the pages with ``files``, and then create documents with the files ``after``."""
     judged = WebImages(clarity=None, **asked)(batch(pages, files))
-    again = judged.set_column(
+    reloaded = judged.set_column(
         judged.column_names.index("page_images"),
         "page_images",
         batch(pages, files if after is None else after)["page_images"],
     )
-    made: list[dict[str, Any]] = WebDocument()(again).to_pylist()
-    return made
+    rows: list[dict[str, Any]] = WebDocument()(reloaded).to_pylist()
+    return rows
 
 
 def shown(row: dict[str, Any]) -> list[str]:
@@ -61,6 +61,8 @@ def test_texts_and_images_become_segments_in_order(real: dict[str, bytes]) -> No
         image = Image.open(io.BytesIO(segment["image"]))
         assert (image.height, image.width, image.format) == (*size, "JPEG")
         assert 0 <= segment["cropped"] < 0.08
+
+    # The cast raises if the segments do not fit the schema of the documents table.
     pa.Table.from_pylist([row]).select(["segments"]).cast(
         pa.schema([DOCUMENTS.field("segments").remove_metadata()])
     )
@@ -79,8 +81,8 @@ def test_order_is_kept_and_nothing_is_lost_without_a_reason(
     written: list[Any], max_images: int
 ) -> None:
     data = page(*written)
-    judged = WebImages(clarity=None, min_side=100, max_images=max_images)
-    [row] = judged(batch([data], FILES, max_images)).to_pylist()
+    operator = WebImages(clarity=None, min_side=100, max_images=max_images)
+    [row] = operator(batch([data], FILES, max_images)).to_pylist()
     pairs = [
         m if isinstance(m, tuple) else (None, m) if m.endswith((".png", ".jpg")) else (m, None)
         for m in written
@@ -88,11 +90,11 @@ def test_order_is_kept_and_nothing_is_lost_without_a_reason(
     if not any((text or "").strip() or image for text, image in pairs):
         assert row["error"]["type"] == "empty"
         return
-    # Every image has its verdict, in order: kept, or gone for a reason.
-    named = [(place, image) for place, (_, image) in enumerate(pairs) if image]
-    assert [(image["place"], image["name"]) for image in row["images"]] == named
+    # Every image has a verdict, in page order. It is either kept or has a reason for rejection.
+    named_images = [(place, image) for place, (_, image) in enumerate(pairs) if image]
+    assert [(image["place"], image["name"]) for image in row["images"]] == named_images
     assert all(image["kept"] == (image["reason"] is None) for image in row["images"])
-    # Without images that are out, the document says the same in the same order.
+    # The document keeps the order, and joins the texts around rejected images.
     kept = {image["place"] for image in row["images"] if image["kept"]}
     expected: list[str] = []
     for place, (text, _) in enumerate(pairs):
@@ -103,28 +105,30 @@ def test_order_is_kept_and_nothing_is_lost_without_a_reason(
             )
         if place in kept:
             expected.append("image")
-    [made] = documents([data], FILES, min_side=100, max_images=max_images)
+    [document] = documents([data], FILES, min_side=100, max_images=max_images)
     if expected:
-        assert made["error"] is None
-        assert shown(made) == expected
+        assert document["error"] is None
+        assert shown(document) == expected
     else:
-        assert (made["error"]["stage"], made["error"]["type"]) == ("documents", "empty")
-        assert made["segments"] is None
+        assert (document["error"]["stage"], document["error"]["type"]) == ("documents", "empty")
+        assert document["segments"] is None
 
 
-def test_a_document_of_texts_alone_is_for_the_rules() -> None:
+def test_a_page_without_usable_images_becomes_a_text_document() -> None:
     [row] = documents([page("One.", "bad.png", "Two.")], FILES)
     assert shown(row) == ["One.\n\nTwo."]
 
 
-def test_images_must_be_those_that_were_judged() -> None:
+def test_a_document_fails_if_an_image_changed_or_vanished_after_judging() -> None:
     data = page("One.", "0.png", "Two.")
-    changed, fine = documents([data, page("1.png")], FILES, FILES | {"0.png": png(300, 280, 9)})
+    changed, unchanged = documents(
+        [data, page("1.png")], FILES, FILES | {"0.png": png(300, 280, 9)}
+    )
     assert changed["error"]["type"] == "changed"
     assert "place 1" in changed["error"]["message"]
-    assert fine["error"] is None
-    gone = {name: data for name, data in FILES.items() if name != "0.png"}
-    [row] = documents([data], FILES, gone)
+    assert unchanged["error"] is None
+    remaining_files = {name: data for name, data in FILES.items() if name != "0.png"}
+    [row] = documents([data], FILES, remaining_files)
     assert (row["error"]["stage"], row["error"]["type"]) == ("documents", "missing")
 
 
@@ -136,21 +140,26 @@ def test_images_that_do_not_fit_the_level_are_left_out() -> None:
     rows = documents([page("0.png", name) for name in files], FILES | files)
     assert [row["error"] for row in rows] == [None] * len(files)
     counts = [shown(row).count("image") for row in rows]
+    # 0.png always fits level 256. 255x256 and 512x127 are too small, and 2100x260 is too wide.
     assert counts == [1, 2, 2, 1, 2, 1]
 
 
-def test_failed_rows_and_empty_batches_stay() -> None:
-    before = {"stage": "load", "type": "missing", "message": "m"}
-    rows = WebImages(clarity=None)(batch([None, page("Fine.")], {}, errors=[before, None]))
-    failed, fine = WebDocument()(rows).to_pylist()
-    assert (failed["error"], failed["segments"], failed["sample_ids"]) == (before, None, ["s0"])
-    assert fine["error"] is None
+def test_earlier_errors_are_kept_and_an_empty_batch_is_accepted() -> None:
+    earlier_error = {"stage": "load", "type": "missing", "message": "m"}
+    rows = WebImages(clarity=None)(batch([None, page("Fine.")], {}, errors=[earlier_error, None]))
+    failed, valid = WebDocument()(rows).to_pylist()
+    assert (failed["error"], failed["segments"], failed["sample_ids"]) == (
+        earlier_error,
+        None,
+        ["s0"],
+    )
+    assert valid["error"] is None
     empty = WebImages(clarity=None)(batch([], {}))
     assert WebDocument()(empty).num_rows == 0
     assert empty.schema.field("page_images").type == pa.list_(PAGE_IMAGE_TYPE)
 
 
-def test_invalid_parameters() -> None:
+def test_invalid_parameters_are_refused() -> None:
     with pytest.raises(ValueError, match="level is 300"):
         WebDocument(level=300)
     with pytest.raises(ValueError, match="jpeg_quality is 0"):

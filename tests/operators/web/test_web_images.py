@@ -83,9 +83,9 @@ def real(photos: Path) -> dict[str, bytes]:
 
 
 def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> None:
-    asked = WebImages(aesthetics=Aesthetics(), min_clarity=0.5, min_aesthetic=4.0)
+    operator = WebImages(aesthetics=Aesthetics(), min_clarity=0.5, min_aesthetic=4.0)
     names = ["coffee.png", "soft.png", "gone.jpg", "rocket.jpg", "coffee.png"]
-    [row] = asked(batch([page("Before.", *names, "After.")], real)).to_pylist()
+    [row] = operator(batch([page("Before.", *names, "After.")], real)).to_pylist()
     assert (row["error"], row["num_images"], row["num_images_kept"]) == (None, 5, 2)
     assert [image["name"] for image in row["images"]] == names
     assert [image["place"] for image in row["images"]] == [1, 2, 3, 4, 5]
@@ -101,7 +101,7 @@ def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> 
     assert row["images"][2]["width"] is None
 
 
-def test_a_image_goes_for_the_first_reason(real: dict[str, bytes]) -> None:
+def test_an_image_is_rejected_for_the_first_reason_that_applies(real: dict[str, bytes]) -> None:
     files = {
         "tiny.png": png(40, 40),
         "wide.png": png(1000, 300),
@@ -156,11 +156,11 @@ class OnTower:
         return rows.append_column(self.name, rows[self.encoder.column])
 
 
-def test_operators_that_need_a_tower_share_it() -> None:
+def test_operators_with_the_same_encoder_run_it_once() -> None:
     encoders: Any = {"aesthetics": OnTower("aesthetic"), "nsfw": OnTower("nsfw")}
-    asked = WebImages(clarity=None, min_aesthetic=100.0, max_nsfw=200.0, **encoders)
+    operator = WebImages(clarity=None, min_aesthetic=100.0, max_nsfw=200.0, **encoders)
     files = {f"{n}.png": grey(level) for n, level in enumerate((50, 150, 250))}
-    [row] = asked(batch([page(*files)], files)).to_pylist()
+    [row] = operator(batch([page(*files)], files)).to_pylist()
     assert reasons(row) == ["not_aesthetic", None, "nsfw"]
     assert [image["aesthetic"] for image in row["images"]] == [50.0, 150.0, 250.0]
     assert [image["nsfw"] for image in row["images"]] == [50.0, 150.0, 250.0]
@@ -189,7 +189,7 @@ def grey(level: int) -> bytes:
     return buffer.getvalue()
 
 
-def test_a_repeat_of_what_is_missing_is_missing_too() -> None:
+def test_a_repeat_of_a_missing_image_is_missing_too() -> None:
     data = page("a.png", "text", "a.png", "b.png")
     [row] = WebImages(clarity=None)(batch([data], {})).to_pylist()
     assert reasons(row) == ["missing"] * 3
@@ -206,20 +206,20 @@ def test_results_do_not_depend_on_neighbours_or_chunks(
 ) -> None:
     names = sorted(real)[:4]
     pages = [page(*names[i:], "words", *names[:i]) for i in range(3)]
-    asked = WebImages(aesthetics=Aesthetics(), min_clarity=0.5)
-    together = asked(batch(pages, real)).to_pylist()
+    operator = WebImages(aesthetics=Aesthetics(), min_clarity=0.5)
+    together = operator(batch(pages, real)).to_pylist()
     monkeypatch.setattr(web_images, "_DECODED_IMAGES", 2)
     for number, data in enumerate(pages):
-        [alone] = asked(batch([data], real)).to_pylist()
+        [alone] = operator(batch([data], real)).to_pylist()
         assert alone["images"] == together[number]["images"]
         assert alone["sha256"] == together[number]["sha256"]
 
 
-def test_equal_documents_are_those_of_the_same_texts_and_images() -> None:
+def test_documents_with_the_same_texts_and_images_have_the_same_hash() -> None:
     files = {"a.png": png(30, 30), "b.png": png(30, 30), "c.png": png(30, 30, 1)}
     pages = [
         page("One  text.\n", "a.png"),
-        page("One text.", "b.png"),  # other name, other blanks
+        page("One text.", "b.png"),  # Only the name and the whitespace differ.
         page("One text.", "c.png"),
         page("a.png", "One text."),
         page("One text."),
@@ -231,34 +231,38 @@ def test_equal_documents_are_those_of_the_same_texts_and_images() -> None:
 
 
 def test_an_invalid_document_fails_only_its_row() -> None:
-    bad, missing, fine = WebImages()(batch([b"{", None, page("Fine.")], {})).to_pylist()
+    bad, missing, valid = WebImages()(batch([b"{", None, page("Fine.")], {})).to_pylist()
     assert (bad["error"]["stage"], bad["error"]["type"]) == ("web", "bad_json")
     assert missing["error"]["type"] == "missing_bytes"
     assert (bad["images"], bad["num_images"], bad["sha256"]) == (None, None, None)
-    assert (fine["error"], fine["images"], fine["num_images"]) == (None, [], 0)
+    assert (valid["error"], valid["images"], valid["num_images"]) == (None, [], 0)
 
 
 def test_failed_rows_stay_as_they_are() -> None:
-    before = {"stage": "load", "type": "missing", "message": "m"}
-    [row] = WebImages()(batch([page("a.png")], {}, errors=[before])).to_pylist()
-    assert row["error"] == before
+    earlier_error = {"stage": "load", "type": "missing", "message": "m"}
+    [row] = WebImages()(batch([page("a.png")], {}, errors=[earlier_error])).to_pylist()
+    assert row["error"] == earlier_error
     assert row["images"] is None
     assert WebImages()(batch([], {})).num_rows == 0
 
 
 def test_hostile_documents_keep_their_order() -> None:
     names = [f"{number}.png" for number in range(10_000)]
-    long = "x" * 1_000_000
-    odd = ["\0.png", "../../etc/passwd.png", "https://example.com/a.png", f"{long}.png"]
+    long_text = "x" * 1_000_000
+    odd_names = ["\0.png", "../../etc/passwd.png", "https://example.com/a.png", f"{long_text}.png"]
     files = {name: png(30, 30, number) for number, name in enumerate(names[:5])}
-    many, wild = WebImages(clarity=None, max_images=7)(
-        batch([page(*names, long), page(long, *odd, (long, "0.png"))], files, 7)
+    many_images, odd_images = WebImages(clarity=None, max_images=7)(
+        batch(
+            [page(*names, long_text), page(long_text, *odd_names, (long_text, "0.png"))], files, 7
+        )
     ).to_pylist()
-    assert (many["num_images"], many["num_images_kept"]) == (10_000, 5)
-    assert reasons(many) == [None] * 5 + ["missing"] * 2 + ["too_many_images"] * 9_993
-    assert [image["place"] for image in many["images"]] == list(range(10_000))
-    assert reasons(wild) == ["missing"] * 4 + [None]
-    assert [len(image["name"]) for image in wild["images"]][3] == 1_024
+    assert (many_images["num_images"], many_images["num_images_kept"]) == (10_000, 5)
+    # Only the first 7 images are read, and only 5 of them exist.
+    assert reasons(many_images) == [None] * 5 + ["missing"] * 2 + ["too_many_images"] * 9_993
+    assert [image["place"] for image in many_images["images"]] == list(range(10_000))
+    assert reasons(odd_images) == ["missing"] * 4 + [None]
+    # The name of a million characters is truncated.
+    assert [len(image["name"]) for image in odd_images["images"]][3] == 1_024
 
 
 @pytest.mark.parametrize(
@@ -274,12 +278,12 @@ def test_hostile_documents_keep_their_order() -> None:
         ({"nsfw": ImageClassifier("folder", {"porn": "porn"})}, "nsfw has no column `nsfw`"),
     ],
 )
-def test_invalid_limits(settings: dict[str, Any], message: str) -> None:
+def test_invalid_limits_are_refused(settings: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         WebImages(**settings)
 
 
-def test_clarity_is_that_of_the_operator() -> None:
+def test_clarity_is_measured_as_for_a_standalone_image() -> None:
     noise = np.asarray(Image.open(io.BytesIO(png(300, 300))))
     [row] = WebImages()(batch([page("a.png")], {"a.png": png(300, 300)})).to_pylist()
     assert row["images"][0]["clarity"] == pytest.approx(clarity(noise), rel=1e-6)

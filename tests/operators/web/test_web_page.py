@@ -12,7 +12,7 @@ from nextscale.operators.web.web_page import PagePart, content_hash, parse, want
 
 
 def page(*members: str | tuple[str | None, str | None]) -> bytes:
-    """A document: names of images end in an ending, all else is text; pairs stand for both."""
+    """Return a page of image names (.png, .jpg), texts, and (text, image) pairs."""
     pairs = [
         m if isinstance(m, tuple) else (None, m) if m.endswith((".png", ".jpg")) else (m, None)
         for m in members
@@ -22,7 +22,7 @@ def page(*members: str | tuple[str | None, str | None]) -> bytes:
     return json.dumps({"texts": texts, "images": images}).encode()
 
 
-def test_places_keep_their_order() -> None:
+def test_parts_keep_their_positions_and_empty_parts_are_dropped() -> None:
     data = page("One.", "a.png", ("Both.", "b.png"), (None, None), " \n", ("", "c.png"))
     assert parse(data) == [
         PagePart(0, "One.", None),
@@ -52,7 +52,9 @@ def test_places_keep_their_order() -> None:
         (b'{"texts": [null, " "], "images": ["", null]}', "empty"),
     ],
 )
-def test_invalid_documents(data: bytes | None, type_: str) -> None:
+def test_an_invalid_document_raises_an_error_of_the_matching_type(
+    data: bytes | None, type_: str
+) -> None:
     with pytest.raises(TextError) as raised:
         parse(data)
     assert raised.value.type == type_
@@ -78,7 +80,7 @@ some = st.lists(st.none() | st.sampled_from(["", " ", "a", "b", "\0", "\ud800"])
 
 
 @given(anything | some, anything | some)
-def test_whatever_the_lists_hold_it_is_parts_or_one_error(texts: Any, images: Any) -> None:
+def test_any_lists_give_either_ordered_parts_or_a_known_error(texts: Any, images: Any) -> None:
     parts = parsed(json.dumps({"texts": texts, "images": images}).encode())
     if isinstance(parts, str):
         assert parts in ("bad_document", "bad_text", "empty")
@@ -89,15 +91,16 @@ def test_whatever_the_lists_hold_it_is_parts_or_one_error(texts: Any, images: An
         assert part.text in (None, texts[part.place])
         assert part.image in (None, images[part.place])
         assert part.text or part.image
-    named = [(part.place, part.image) for part in parts if part.image]
-    wanted = wanted_images(parts, 100)
-    assert set(wanted) <= set(named)
-    assert {name for _, name in wanted} == {name for _, name in named}
+    named_images = [(part.place, part.image) for part in parts if part.image]
+    to_read = wanted_images(parts, 100)
+    assert set(to_read) <= set(named_images)
+    assert {name for _, name in to_read} == {name for _, name in named_images}
 
 
-def test_each_name_is_wanted_once() -> None:
+def test_each_image_name_is_read_once_up_to_the_limit() -> None:
     parts = parse(page("a.png", "b.png", ("text", "a.png"), "c.png", "b.png", "d.png"))
     assert wanted_images(parts, 100) == [(0, "a.png"), (1, "b.png"), (3, "c.png"), (5, "d.png")]
+    # The repeated a.png counts towards the limit of four images.
     assert wanted_images(parts, 4) == [(0, "a.png"), (1, "b.png"), (3, "c.png")]
     assert wanted_images(parts, 0) == []
 
@@ -105,7 +108,7 @@ def test_each_name_is_wanted_once() -> None:
 def test_equal_contents_have_equal_hashes() -> None:
     parts = parse(page("One  text.\n", "a.png", "gone.png"))
     hashes = {1: "f00", 2: None}
-    same = parse(page("One text.", " ", "b.png", "gone.png"))
-    assert content_hash(parts, hashes) == content_hash(same, {2: "f00"})
+    equivalent_parts = parse(page("One text.", " ", "b.png", "gone.png"))
+    assert content_hash(parts, hashes) == content_hash(equivalent_parts, {2: "f00"})
     assert content_hash(parts, hashes) != content_hash(parts, {1: "f01"})
     assert content_hash(parts, hashes) != content_hash(parts[::-1], hashes)

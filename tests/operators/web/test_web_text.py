@@ -18,7 +18,7 @@ def batch(pages: list[bytes | None]) -> pa.Table:
     return pa.table({"bytes": pa.array(pages, pa.large_binary()), "error": none})
 
 
-def test_all_texts_are_one_text() -> None:
+def test_all_texts_of_a_page_are_measured_as_one_text() -> None:
     pytest.importorskip("py3langid")
     texts = ["The boats came home with the tide.", "And the whole harbour smelled of salt and tar."]
     joined = json.dumps({"text": "\n\n".join(texts)}).encode()
@@ -33,28 +33,30 @@ def test_all_texts_are_one_text() -> None:
 
 def test_a_document_without_texts_is_valid() -> None:
     operator = WebText(language=None)
-    alone, bad, wrong, failed = operator(
+    image_only, bad_json, bad_text, no_bytes = operator(
         batch([page("a.png"), b"{", page("a\0b"), None])
     ).to_pylist()
-    assert alone["error"] is None
-    assert [alone[name] for name in ("num_texts", "num_words", "num_chars", "num_lines")] == [0] * 4
-    assert alone["mean_word_chars"] is None
-    types = [row["error"]["type"] for row in (bad, wrong, failed)]
+    assert image_only["error"] is None
+    assert [image_only[name] for name in ("num_texts", "num_words", "num_chars", "num_lines")] == [
+        0
+    ] * 4
+    assert image_only["mean_word_chars"] is None
+    types = [row["error"]["type"] for row in (bad_json, bad_text, no_bytes)]
     assert types == ["bad_json", "bad_text", "missing_bytes"]
-    assert {row["error"]["stage"] for row in (bad, wrong, failed)} == {"web"}
-    assert bad["num_words"] is None
+    assert {row["error"]["stage"] for row in (bad_json, bad_text, no_bytes)} == {"web"}
+    assert bad_json["num_words"] is None
     assert operator(batch([])).num_rows == 0
 
 
 def test_failed_rows_stay_as_they_are() -> None:
-    before = {"stage": "load", "type": "missing", "message": "m"}
-    rows = batch([page("Words.")]).set_column(1, "error", pa.array([before], ERROR_TYPE))
+    earlier_error = {"stage": "load", "type": "missing", "message": "m"}
+    rows = batch([page("Words.")]).set_column(1, "error", pa.array([earlier_error], ERROR_TYPE))
     [row] = WebText(language=None)(rows).to_pylist()
-    assert (row["error"], row["num_texts"], row["num_words"]) == (before, None, None)
+    assert (row["error"], row["num_texts"], row["num_words"]) == (earlier_error, None, None)
 
 
-def test_what_is_measured_is_part_of_what_it_writes() -> None:
-    without = WebText(language=None).writes.names
-    with_ = WebText().writes.names
-    assert with_ == [*without, "language", "language_score"]
-    assert not {"kind", "sha256", "num_turns"} & set(with_)
+def test_language_columns_are_only_written_if_the_language_is_measured() -> None:
+    without_language = WebText(language=None).writes.names
+    with_language = WebText().writes.names
+    assert with_language == [*without_language, "language", "language_score"]
+    assert not {"kind", "sha256", "num_turns"} & set(with_language)

@@ -1,4 +1,4 @@
-"""The command line: a mistake is one line with the remedy, before any work."""
+"""The command line reports a mistake in one line with its remedy, before any work."""
 
 import errno
 import getpass
@@ -68,8 +68,8 @@ def test_overrides_may_come_before_or_after_options(capsys):
     assert "a=1" in error_of(capsys, "sql", "demo", "SELECT 1", "a=1")
 
 
-def test_the_commands_are_frozen():
-    """A new command is a decision: first try an option or a `kind`."""
+def test_the_list_of_commands_does_not_change_by_accident():
+    """Before adding a command, consider an option or a `kind` instead."""
     commands = create_commands().commands
     groups = {name: " ".join(getattr(group, "commands", ())) for name, group in commands.items()}
     assert list(groups) == NAMES
@@ -92,21 +92,27 @@ def test_negative_numbers_are_rejected(capsys, recipe):
         assert "use at least 0" in error_of(capsys, *arguments)
 
 
-def test_a_full_disk_and_an_unreachable_store_are_one_line(capsys, monkeypatch, tmp_path):
+def test_a_full_disk_and_an_unreachable_store_are_reported_in_one_line(
+    capsys, monkeypatch, tmp_path
+):
+    # Writing to /dev/full gives a real error of a full disk, which is raised again below.
     with open("/dev/full", "wb", buffering=0) as full:
         monkeypatch.setattr("builtins.open", lambda *_, **__: full)
         with pytest.raises(OSError, match=r"No space left on device: .*/a$") as raised:
             Storage(str(tmp_path)).write("a", b"x")
     monkeypatch.undo()
+
+    # No S3 server listens on port 9.
     for name in ("ACCESS_KEY_ID", "SECRET_ACCESS_KEY"):
         monkeypatch.setenv(f"AWS_{name}", "x")
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_MAX_ATTEMPTS", "1")
-    S3Client.clear_instance_cache()  # clients of the tests' server
+    S3Client.clear_instance_cache()  # Cached clients would use the tests' S3 server.
     assert "127.0.0.1:9" in error_of(capsys, "sql", "SELECT 1", "-w", "s3://bucket/x")
     assert "s3://bucket/x" in error_of(capsys, "init", "images", "s3://bucket/x")
     S3Client.clear_instance_cache()
 
+    # From here on, each query raises the last error of this list.
     errors = [raised.value]
 
     def fail(*_):
@@ -120,7 +126,7 @@ def test_a_full_disk_and_an_unreachable_store_are_one_line(capsys, monkeypatch, 
     errors.append(OSError(errno.ENOTCONN, "Transport endpoint is not connected", "/mnt/a"))
     assert "'/mnt/a': check the path" in error_of(capsys, "sql", ".", "SELECT 1")
     errors.append(errors[0])
-    errors[-1].errno = errno.EINVAL  # may be our mistake
+    errors[-1].errno = errno.EINVAL  # This may be a bug, so it keeps its traceback.
     with pytest.raises(OSError, match="No space"):
         main(["sql", ".", "SELECT 1"])
 
@@ -141,6 +147,7 @@ def test_an_interrupt_is_one_line_while_duckdb_reads_from_a_store(capsys, monkey
             con.sql("FROM read_parquet('interrupted://a.parquet')").fetchall()
 
     monkeypatch.setattr(sql, "run_query", query)
+    # 130 is the conventional exit status after Ctrl-C.
     assert main(["sql", ".", "SELECT 1"]) == 130
     assert capsys.readouterr().err == "\ninterrupted: run the same command again to resume\n"
 
@@ -153,12 +160,13 @@ def test_the_help_lists_the_commands_in_four_sections(capsys):
 
 
 def test_a_missing_package_is_reported_with_its_extra():
+    # A None in sys.modules makes the import of the package fail.
     code = "import sys; sys.modules['{}'] = None\n"
     code += "from nextscale.pipelines.commands.cli import main; main()"
     for package, command, extra in (("duckdb", "run", "query"), ("torch", "curate", "models")):
         arguments = [sys.executable, "-c", code.format(package), command, "demo"]
-        run_ = subprocess.run(arguments, capture_output=True, text=True)
-        [message] = run_.stderr.splitlines()
+        process = subprocess.run(arguments, capture_output=True, text=True)
+        [message] = process.stderr.splitlines()
         assert f"{package} is not installed: {install_command(extra)}" in message
 
 
@@ -167,13 +175,13 @@ def test_the_extras_contain_the_packages_that_messages_name():
     distributions = {**packages_distributions(), "vllm": ["vllm"]}  # It has its own environment.
     for extra, packages in EXTRAS.items():
         requirements = project["project"]["optional-dependencies"][extra]
-        names = {re.split(r"[<>=\[]", requirement)[0] for requirement in requirements}
+        required_names = {re.split(r"[<>=\[]", requirement)[0] for requirement in requirements}
         for package in packages.split():
-            found = {name.lower().replace("_", "-") for name in distributions[package]}
-            assert found & names, package
+            providers = {name.lower().replace("_", "-") for name in distributions[package]}
+            assert providers & required_names, package
 
 
-def test_mistakes_in_a_recipe(capsys, recipe, tmp_path):
+def test_mistakes_in_a_recipe_are_reported_in_one_line(capsys, recipe, tmp_path):
     assert "nothing.yaml does not exist" in error_of(capsys, "curate", "nothing.yaml")
     assert "did you mean `decide`" in error_of(capsys, "curate", recipe(decied={}))
     assert "use up to 100 letters" in error_of(capsys, "curate", recipe(dataset="x" * 101))
@@ -219,12 +227,12 @@ def test_an_endpoint_that_does_not_answer_stops_the_run(capsys, recipe):
     assert "http://127.0.0.1:9/v1" in message
 
 
-def test_a_step_without_its_section(capsys, recipe):
+def test_a_command_reports_a_missing_section_or_an_earlier_step(capsys, recipe):
     assert "does not have a `tokenize` section" in error_of(capsys, "pack", recipe())
     assert "run `nextscale curate` first" in error_of(capsys, "workspace", "compact", recipe())
 
 
-def test_missing_weights(capsys, recipe, tmp_path):
+def test_missing_weights_are_reported_before_any_work(capsys, recipe, tmp_path):
     head = str(tmp_path / "no.pth")
     aesthetics = {"use": "aesthetics", "encoder": {"model": "ViT-B-32"}, "head": head}
     scores = [{"name": "models", "operators": [aesthetics]}]
@@ -243,7 +251,7 @@ def test_sql_needs_a_workspace_and_a_valid_query(capsys, tmp_path):
     assert "syntax error" in capsys.readouterr().err
 
 
-def test_a_recipe_names_its_workspace_and_packs(capsys, recipe, tmp_path):
+def test_a_recipe_can_be_given_in_place_of_its_workspace_or_packs(capsys, recipe, tmp_path):
     path = recipe()
     assert str(tmp_path / "workspace") in error_of(capsys, "sql", "SELECT 1", "-w", path)
     (tmp_path / "workspace").mkdir()
@@ -265,14 +273,25 @@ def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):
     assert "Permission" in capsys.readouterr().err
 
 
-def test_watch_continues_between_two_tables(monkeypatch, capsys, recipe):
-    lease = Lease("scores/p/models", "ada", "laptop", 1, 0.0)
-    run = Lease("run", "ada", "laptop", 1, 0.0)
-    leases = [[run, lease], [run], [run, lease], [run, lease], [run, lease], []]
+def test_status_watch_continues_between_two_tables_and_reports_a_silent_lease(
+    monkeypatch, capsys, recipe
+):
+    table_lease = Lease("scores/p/models", "ada", "laptop", 1, 0.0)
+    run_lease = Lease("run", "ada", "laptop", 1, 0.0)
+    # Each poll returns the next list. In the second poll, no table is being written.
+    leases = [
+        [run_lease, table_lease],
+        [run_lease],
+        [run_lease, table_lease],
+        [run_lease, table_lease],
+        [run_lease, table_lease],
+        [],
+    ]
     monkeypatch.setattr(status_command, "list_leases", lambda _: leases.pop(0))
     monkeypatch.setattr(time, "sleep", lambda _: None)
     assert main(["status", recipe(), "--watch"]) == 0
     lines = [line for line in capsys.readouterr().out.splitlines() if "running  scores/p" in line]
+    # A lease counts as silent from the fourth poll that sees it unchanged, at 10 s per poll.
     assert ["(silent for 40 s)" in line for line in lines] == [False, False, False, True]
 
 
@@ -286,6 +305,8 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     with charge_to(Account(path, "photos", Prices(cpu_hour=36e6))):
         curate_here(load_recipe(path))
     assert {state for state, _ in states(path)} == {"done"}
+
+    # The list of runs shows who ran each table, and at what cost.
     assert main(["status", path, "--runs"]) == 0
     _, *runs, total = capsys.readouterr().out.splitlines()
     assert len([line for line in runs if not line.startswith(" ")]) == 5
@@ -296,7 +317,10 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     }
     cpu_s = sum(run.get("reserved_cpu_s", 0) for run in records)
     assert cpu_s > 0
+    # The price of 36e6 per CPU hour is 10,000 per CPU second.
     assert float(total.split()[-1].replace(",", "")) == pytest.approx(cpu_s * 10_000, abs=0.01)
+
+    # A new rule makes the decisions stale, and the later tables wait for them.
     rule = json.dumps([{"name": "sharp", "keep": "clarity > 0.9"}])
     assert states(path, f"decide.rules={rule}")[-3:] == [
         ["stale", "decisions/photos"],

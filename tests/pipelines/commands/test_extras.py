@@ -103,9 +103,9 @@ def advised(message: str) -> list[str]:
 @pytest.mark.integration
 def test_every_help_works_without_extras(tmp_path):
     commands = [[*name.split(), "--help"] for name in command_names()]
-    done = run_with([], *commands, cwd=tmp_path)
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.count("Usage: nextscale") == len(commands) == 39
+    process = run_with([], *commands, cwd=tmp_path)
+    assert (process.returncode, process.stderr) == (0, "")
+    assert process.stdout.count("Usage: nextscale") == len(commands) == 39
     assert BY_COMMAND.keys() | LAST_STEP.keys() <= set(command_names())
 
 
@@ -117,9 +117,9 @@ def test_the_data_system_does_not_install_the_packages_of_the_lab(extra):
 
 
 def test_the_doctor_works_without_extras(tmp_path):
-    done = run_with([], ["doctor"], cwd=tmp_path)
-    assert "Traceback" not in done.stderr
-    assert "PyTorch is not installed" in done.stdout
+    process = run_with([], ["doctor"], cwd=tmp_path)
+    assert "Traceback" not in process.stderr
+    assert "PyTorch is not installed" in process.stdout
 
 
 @pytest.mark.integration
@@ -130,16 +130,16 @@ def test_the_doctor_works_without_extras(tmp_path):
         pytest.param("pack", {"tokenize", "semantic", "ocr"}, marks=pytest.mark.integration),
     ],
 )
-def test_one_installation_is_enough(photos, tmp_path, command, expected):
+def test_the_first_error_names_all_extras_that_a_command_needs(photos, tmp_path, command, expected):
     (tmp_path / "photos").mkdir()
     shutil.copy(photos / "rocket.jpg", tmp_path / "photos")
     (tmp_path / "images.yaml").write_text(RECIPE)
-    first = run_with([], [command, "images.yaml"], cwd=tmp_path)
-    assert first.returncode == 2
-    extras = advised(first.stderr)
+    without_extras = run_with([], [command, "images.yaml"], cwd=tmp_path)
+    assert without_extras.returncode == 2
+    extras = advised(without_extras.stderr)
     assert set(extras) == expected
-    second = run_with(extras, [command, "images.yaml"], cwd=tmp_path)
-    assert second.returncode == 0, second.stderr
+    with_extras = run_with(extras, [command, "images.yaml"], cwd=tmp_path)
+    assert with_extras.returncode == 0, with_extras.stderr
 
 
 @pytest.mark.parametrize(
@@ -172,10 +172,10 @@ def test_images_are_curated_with_the_extra_curate_alone(photos, tmp_path):
         "report images.yaml",
         "export images.yaml",
     )
-    done = run_with(["curate"], *map(str.split, commands), cwd=tmp_path)
-    assert done.returncode == 0, done.stderr
-    assert "1 of 2 samples kept" in done.stdout + done.stderr
-    [warning] = re.findall("warning: extras.*", done.stdout)
+    process = run_with(["curate"], *map(str.split, commands), cwd=tmp_path)
+    assert process.returncode == 0, process.stderr
+    assert "1 of 2 samples kept" in process.stdout + process.stderr
+    [warning] = re.findall("warning: extras.*", process.stdout)
     assert advised(warning) == ["models", "ocr", "semantic"]
 
 
@@ -192,10 +192,10 @@ def test_the_image_starter_only_needs_installed_extras(
     shutil.copy(photos / "rocket.jpg", tmp_path)
     recipe = init.create_recipe("images", str(tmp_path), tmp_path / "a.yaml", offline=offline)
     assert not [note for note in recipe.notes if note.startswith("First, change")]
-    needed = command_extras("curate", {"recipe": str(recipe.path)})
-    assert needed.isdisjoint(missing.split())
-    assert needed >= {"models", "ocr"} - set(missing.split())
-    assert ("cropped_duplicate" in recipe.path.read_text()) == ("semantic" in needed)
+    needed_extras = command_extras("curate", {"recipe": str(recipe.path)})
+    assert needed_extras.isdisjoint(missing.split())
+    assert needed_extras >= {"models", "ocr"} - set(missing.split())
+    assert ("cropped_duplicate" in recipe.path.read_text()) == ("semantic" in needed_extras)
 
 
 def test_a_mixture_needs_the_extras_of_its_datasets():
@@ -216,11 +216,11 @@ def test_the_extras_contain_what_operators_declare():
         if check_kind(path) == "dataset":
             extras = command_extras("run", {"recipe": path.stem})
             extras |= {INCLUDED.get(extra, extra) for extra in extras}
-            needed = {EXTRA_OF[package] for package in declared_packages(load_recipe(path))}
-            assert needed <= extras, path.stem
+            needed_extras = {EXTRA_OF[package] for package in declared_packages(load_recipe(path))}
+            assert needed_extras <= extras, path.stem
 
 
-def test_choices_and_defaults_are_those_of_the_library():
+def test_command_choices_and_defaults_match_the_library():
     """The commands repeat them, because the help must not import the library."""
     from nextscale.lab.evaluate.benchmarks import PROMPT_FILES
     from nextscale.lab.sampling.sampler import DEFAULTS, LATENT_DEFAULTS

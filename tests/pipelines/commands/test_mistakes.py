@@ -68,8 +68,8 @@ def curated_here():
     assert main(["curate", "images.yaml"]) == 0
 
 
-def test_a_folder_instead_of_a_recipe(advice):
-    assert main([*advice("curate photos"), "--offline"]) == 0  # the tests do not need the hub
+def test_a_folder_in_place_of_a_recipe_gets_the_advice_to_run_init(advice):
+    assert main([*advice("curate photos"), "--offline"]) == 0  # Tests do not use the Hub.
     assert load_recipe("photos.yaml").sources[0].storage.root == str(Path("photos").absolute())
     assert advice("status photos") == ["status", "photos.yaml"]
     assert main(["status", "photos.yaml"]) == 0
@@ -82,14 +82,14 @@ def test_the_media_of_a_folder_are_guessed(advice, file, media):
     assert advice("curate data")[:3] == ["init", media, "data"]
 
 
-def test_init_with_a_singular_and_a_short_option(advice):
+def test_init_corrects_a_singular_media_name_and_accepts_a_short_option(advice):
     Path("clips").mkdir()
     Path("clips/a.mp4").write_bytes(b"only listed")
     assert main([*advice("init video clips"), "--offline", "-o", "mine.yaml"]) == 0
     assert load_recipe("mine.yaml").media == "video"
 
 
-def test_a_typo_in_a_command_or_a_value(advice):
+def test_a_typo_in_a_command_or_value_gets_a_working_correction(advice):
     Path("images.yaml").write_text(RECIPE)
     assert main(advice("curat images.yaml")) == 0
     assert main(advice("workspace gcc images.yaml --dry-run")) == 0
@@ -97,8 +97,10 @@ def test_a_typo_in_a_command_or_a_value(advice):
 
 
 @pytest.mark.parametrize("name", OLD_NAMES)
-def test_old_names_are_not_aliases(advice, name):
+def test_an_old_command_name_fails_and_suggests_the_new_command(advice, name):
     assert advice(f"{name} images.yaml") == [*OLD_NAMES[name].split(), "images.yaml"]
+
+    # The suggested command and its option exist.
     command = create_commands()
     for word in OLD_NAMES[name].split():
         if word.startswith("--"):
@@ -120,18 +122,21 @@ def test_export_takes_a_recipe_and_names_the_command_for_a_checkpoint(advice):
 @pytest.mark.usefixtures("curated_here")
 def test_the_recipe_may_be_left_out_if_it_is_the_only_one(advice, capsys):
     query = "sql --format json 'SELECT count(*) AS n FROM results'"
+    # A YAML file that is not a recipe does not count.
     Path("judge.yaml").write_text("model: other")
     for line in ("status", "stats decide.rules=[]", "explain rocket.jpg", "workspace diff", query):
         capsys.readouterr()
         assert main(shlex.split(line)) == 0
     assert json.loads(capsys.readouterr().out) == {"n": 2}
+
+    # With a second recipe, the command fails and suggests one that works.
     Path("other.yaml").write_text(RECIPE.replace("workspace/images", "elsewhere"))
     assert main(advice(query)) == 0
     assert json.loads(capsys.readouterr().out) == {"n": 2}
 
 
 @pytest.mark.usefixtures("curated_here")
-def test_the_recipe_after_a_query_or_a_sample(advice):
+def test_a_recipe_after_the_query_or_sample_gets_a_working_correction(advice):
     assert main(advice("sql 'FROM results' images.yaml --format json")) == 0
     assert main(advice(f"sql 'SELECT {'1, ' * 200}key FROM results' images.yaml")) == 0
     assert main(advice("explain photos/rocket.jpg images.yaml")) == 0
@@ -148,26 +153,26 @@ def test_other_programs_see_new_decisions_if_a_later_step_is_refused(monkeypatch
     assert sorted(statuses) == ["kept", "rejected"]
 
 
-def test_without_any_recipe(advice):
+def test_a_command_without_any_recipe_suggests_creating_one(advice):
     arguments = advice("sql 'FROM results'")
     assert main([*(word.replace("FOLDER", "photos") for word in arguments), "--offline"]) == 0
 
 
-def test_the_next_commands_work(capsys):
+def test_each_suggested_next_command_works(capsys):
     Path("images.yaml").write_text(RECIPE)
     arguments = ["status", "images.yaml", "workspace=moved here"]
-    seen = []
-    while arguments[0] != "explore":  # which does not end
-        seen.append(arguments[0])
+    commands = []
+    while arguments[0] != "explore":  # `explore` would never return.
+        commands.append(arguments[0])
         assert main(arguments) == 0
-        last = capsys.readouterr().err.splitlines()[-1]
-        arguments = shlex.split(last.removeprefix("Next: nextscale "))
-    assert seen == ["status", "curate", "report"]
+        last_line = capsys.readouterr().err.splitlines()[-1]
+        arguments = shlex.split(last_line.removeprefix("Next: nextscale "))
+    assert commands == ["status", "curate", "report"]
     assert Path("moved here/report.html").exists()
 
 
 @pytest.mark.parametrize("kind", OTHER_RECIPES)
-def test_a_file_without_its_kind_or_for_another_command(advice, capsys, kind):
+def test_a_recipe_without_its_kind_or_for_another_command_gets_working_advice(advice, capsys, kind):
     original = next(path for path in sorted(BUILT_IN.glob("*.yaml")) if check_kind(path) == kind)
     tree = yaml.safe_load(original.read_text())
     path = Path("mine.yaml")
@@ -178,7 +183,7 @@ def test_a_file_without_its_kind_or_for_another_command(advice, capsys, kind):
     path.write_text(f"{line}\n{path.read_text()}")
     assert advice("stats mine.yaml") == [*command, "mine.yaml"]
     settings = config.load(OTHER_RECIPES[check_kind(path)], path)
-    assert "kind" not in config.as_dict(settings)  # so that checkpoints resume
+    assert "kind" not in config.as_dict(settings)  # Otherwise, checkpoints would not resume.
 
 
 def test_the_kind_of_a_dataset_is_optional():

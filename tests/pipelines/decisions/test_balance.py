@@ -1,4 +1,4 @@
-"""Balancing: what a configuration may say, and the exact shares of a target distribution."""
+"""Balancing validates its settings, and meets the shares of a target distribution exactly."""
 
 from collections import Counter
 from fractions import Fraction
@@ -33,13 +33,13 @@ TOPICS = ("human", "landscape", "food", "o'hare")
         ({"total": 10, "cap": 2}, "total is 10 without a `target`"),
     ],
 )
-def test_invalid_balances(values: dict[str, Any], message: str) -> None:
+def test_invalid_balance_settings_are_refused(values: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Balance(**values)
 
 
-def test_shares_are_summed_as_written() -> None:
-    """In binary fractions 0.1 + 0.2 + 0.7 is not 1, and three of these are above it."""
+def test_shares_that_add_up_to_one_are_accepted_despite_rounding() -> None:
+    """Decimal fractions are not exact as floats, which must not make their sum exceed 1."""
     Balance(target={"a": 0.1, "b": 0.2, "c": 0.7})
     Balance(target={"a": 0.3, "b": 0.3, "c": 0.4, "d": 0.0})
 
@@ -50,7 +50,7 @@ def test_shares_are_summed_as_written() -> None:
     max_repeats=st.integers(1, 5),
     total=st.none() | st.integers(1, 2000),
 )
-def test_a_target_is_met_to_less_than_one_row(
+def test_each_topic_is_within_one_row_of_its_target_share(
     counts: dict[str, int], target: dict[str, int], max_repeats: int, total: int | None
 ) -> None:
     shares = {topic: share / 100 for topic, share in target.items()}
@@ -58,37 +58,53 @@ def test_a_target_is_met_to_less_than_one_row(
     repeats = target_repeats(balance, counts)
     assert repeats.keys() == counts.keys()
     assert all(0 <= repeats[t] <= max_repeats * n for t, n in counts.items())
-    made = sum(repeats.values())
-    assert total is None or made <= total
-    wanted = {t: Fraction(target[t], 100) for t in counts if t in target}
-    others = Counter({t: n for t, n in counts.items() if t not in target})
-    rest = 1 - Fraction(sum(target.values()), 100)
-    wanted |= {t: rest * n / others.total() for t, n in others.items()}
-    whole = sum(wanted.values())
-    if not whole:
-        assert not made
+    num_rows = sum(repeats.values())
+    assert total is None or num_rows <= total
+
+    # Topics without a target divide the remaining share in proportion to their rows.
+    weights = {t: Fraction(target[t], 100) for t in counts if t in target}
+    other_counts = Counter({t: n for t, n in counts.items() if t not in target})
+    remaining_share = 1 - Fraction(sum(target.values()), 100)
+    weights |= {t: remaining_share * n / other_counts.total() for t, n in other_counts.items()}
+    total_weight = sum(weights.values())
+    if not total_weight:
+        assert not num_rows
         return
-    assert all(abs(repeats[t] - wanted[t] / whole * made) < 1 for t in counts)
-    # One more could not be had: a topic is used up, or the wanted size is reached.
-    used_up = any(wanted[t] / whole * (made + 1) > max_repeats * n for t, n in counts.items())
-    assert used_up or made == total
+    assert all(abs(repeats[t] - weights[t] / total_weight * num_rows) < 1 for t in counts)
+    # One more row is impossible, because a topic is used up or `total` is reached.
+    is_used_up = any(
+        weights[t] / total_weight * (num_rows + 1) > max_repeats * n for t, n in counts.items()
+    )
+    assert is_used_up or num_rows == total
     for topic, quota in quotas(balance, counts).items():
         assert quota.repeats * counts[topic] + (quota.num_more or 0) == repeats[topic]
         assert quota.num_more is not None
         assert (quota.num_more > 0) == (quota.rate > 0)
 
 
-def test_a_target_in_numbers() -> None:
+def test_the_scarcest_topic_limits_the_rows_of_all_other_topics() -> None:
     counts = {"human": 600, "landscape": 100, "food": 200, "o'hare": 100}
-    half = Balance(target={"landscape": 0.5})
+    half_landscape = Balance(target={"landscape": 0.5})
     # The named topic is the scarce one; the others share the other half as 6 : 2 : 1.
-    assert target_repeats(half, counts) == {"human": 67, "landscape": 100, "food": 22, "o'hare": 11}
-    twice = Balance(target={"landscape": 0.5}, max_repeats=2)
-    assert target_repeats(twice, counts)["landscape"] == 200
-    alone = Balance(target={"landscape": 0.75, "human": 0.25})
-    assert target_repeats(alone, counts) == {"human": 33, "landscape": 100, "food": 0, "o'hare": 0}
-    absent = Balance(target={"cars": 0.5, "landscape": 0.25, "human": 0.25})
-    assert target_repeats(absent, counts) == {
+    assert target_repeats(half_landscape, counts) == {
+        "human": 67,
+        "landscape": 100,
+        "food": 22,
+        "o'hare": 11,
+    }
+    with_repeats = Balance(target={"landscape": 0.5}, max_repeats=2)
+    assert target_repeats(with_repeats, counts)["landscape"] == 200
+    # The named shares add up to 1, so the other topics get no rows.
+    two_topics = Balance(target={"landscape": 0.75, "human": 0.25})
+    assert target_repeats(two_topics, counts) == {
+        "human": 33,
+        "landscape": 100,
+        "food": 0,
+        "o'hare": 0,
+    }
+    # A topic without rows is ignored.
+    with_absent_topic = Balance(target={"cars": 0.5, "landscape": 0.25, "human": 0.25})
+    assert target_repeats(with_absent_topic, counts) == {
         "human": 100,
         "landscape": 100,
         "food": 0,
@@ -96,7 +112,7 @@ def test_a_target_in_numbers() -> None:
     }
 
 
-def test_topics_that_cannot_be_are_told_before_any_work() -> None:
+def test_a_balance_with_an_unknown_topic_is_refused() -> None:
     check_topics(None, TOPICS)
     check_topics(Balance(target={"food": 0.5}), TOPICS)
     check_topics(Balance(by="format", cap=1, keep_rates={"PNG": 0.5}), TOPICS)

@@ -1,4 +1,4 @@
-"""Decisions against a plain Python reading of the rules, on random tables."""
+"""Decisions on random tables are compared with a plain Python implementation of the rules."""
 
 import dataclasses
 import hashlib
@@ -58,7 +58,7 @@ def error(row: Row, group: str) -> Row | None:
 
 
 def store(storage: Storage, rows: list[Row], source: str, per_part: int) -> list[TableRecord]:
-    """The tables of a source as phases leave them."""
+    """Write the samples and score tables of a source, and return their records."""
     records = []
     empty = dict.fromkeys(SAMPLES.names)
     for table, schema in (
@@ -69,10 +69,12 @@ def store(storage: Storage, rows: list[Row], source: str, per_part: int) -> list
         group = table.rpartition("/")[2] if table.startswith("scores") else "samples"
         parts = []
         for number, start in enumerate(range(0, len(rows), per_part)):
-            here = rows[start : start + per_part]
+            part_rows = rows[start : start + per_part]
             if group == "models":
-                here = [row for row in here if row["failed"] not in ("samples", "cheap", "unseen")]
-            full = [empty | row | {"error": error(row, group)} for row in here]
+                part_rows = [
+                    row for row in part_rows if row["failed"] not in ("samples", "cheap", "unseen")
+                ]
+            full = [empty | row | {"error": error(row, group)} for row in part_rows]
             if group == "models":  # a NaN is a missing score
                 full = [{**row, "beauty": row["beauty"] or math.nan} for row in full]
             bare = pa.schema([field.remove_metadata() for field in schema])
@@ -87,13 +89,13 @@ def store(storage: Storage, rows: list[Row], source: str, per_part: int) -> list
 
 
 def decided(folder: Path, rows: dict[str, list[Row]], config: Decide, per_part: int) -> list[Row]:
-    """What `decide` writes, sorted by id."""
+    """Return the rows that `decide` writes, sorted by id."""
     storage = Storage(str(folder))
     sources = []
     samples = []
     groups = {}
-    for name, here in rows.items():
-        first, *others = store(storage, here, name, per_part)
+    for name, source_rows in rows.items():
+        first, *others = store(storage, source_rows, name, per_part)
         sources.append(Source(name=name, kind="folder", path="x"))
         samples.append(first)
         groups[name] = tuple(others)
@@ -104,9 +106,9 @@ def decided(folder: Path, rows: dict[str, list[Row]], config: Decide, per_part: 
     tables = [storage.read_table(record.path(part)) for part in range(len(record.parts))]
     assert all(table.column_names == DECISIONS.names for table in tables)
     assert [part.num_rows for part in record.parts] == [len(table) for table in tables]
-    found = pa.concat_tables(tables).to_pylist()
-    assert record.num_failed == sum(row["status"] == "failed" for row in found)
-    return sorted(found, key=lambda row: row["sample_id"])
+    decisions = pa.concat_tables(tables).to_pylist()
+    assert record.num_failed == sum(row["status"] == "failed" for row in decisions)
+    return sorted(decisions, key=lambda row: row["sample_id"])
 
 
 VALUES = {
@@ -127,15 +129,15 @@ def either(a: float | None, a_min: float, b: float | None, b_min: float) -> bool
 
 
 def expected(rows: list[Row], config: Decide) -> list[Row]:
-    """The rules as they are meant, read row by row."""
-    fine = [row for row in rows if row["failed"] not in ("samples", "cheap", "models")]
+    """Return the expected decisions, by applying the rules row by row."""
+    scored_rows = [row for row in rows if row["failed"] not in ("samples", "cheap", "models")]
     failures: dict[str, list[str]] = {row["sample_id"]: [] for row in rows}
     for rule in config.rules:
         value = {row["sample_id"]: VALUES[rule.expression](row) for row in rows}
         if rule.top is not None:
             passed = [
                 row["sample_id"]
-                for row in fine
+                for row in scored_rows
                 if not failures[row["sample_id"]] and value[row["sample_id"]] is not None
             ]
             best = sorted(passed, key=lambda id_: (-value[id_], id_))
@@ -148,14 +150,14 @@ def expected(rows: list[Row], config: Decide) -> list[Row]:
                 failures[id_].append(f"{rule.name}:missing")
             elif not passes:
                 failures[id_].append(rule.name)
-    kept = [row for row in fine if not failures[row["sample_id"]]]
+    kept = [row for row in scored_rows if not failures[row["sample_id"]]]
     repeats = dict.fromkeys((row["sample_id"] for row in kept), 1)
     if config.balance:
         repeats |= balanced(kept, config.balance)
     decisions = []
     for row in rows:
         id_ = row["sample_id"]
-        failed = row not in fine
+        failed = row not in scored_rows
         reason = failures[id_][0] if failures[id_] else None
         if failed:
             reason = f"{row['failed']}:bad"
@@ -176,7 +178,7 @@ def expected(rows: list[Row], config: Decide) -> list[Row]:
 
 
 def balanced(kept: list[Row], balance: Balance) -> dict[str, int]:
-    """Copies of every row that passed and has a topic, read off the definition."""
+    """Return the expected repeats of each row that passed the rules and has a topic."""
     by_topic: dict[str, list[str]] = {}
     for row in kept:
         if row["topic"] is not None:
@@ -191,14 +193,14 @@ def balanced(kept: list[Row], balance: Balance) -> dict[str, int]:
         share = {topic: n ** (1 / balance.temperature) / n for topic, n in left.items()}
         for topic in share:
             rate[topic] *= share[topic] / max(share.values())
-    stay = []
+    kept_ids = []
     for topic, ids in by_topic.items():
-        stay += [id_ for id_ in ids if drawn[id_] < rate[topic]][: balance.cap]
-    return {id_: int(id_ in stay) for id_ in drawn}
+        kept_ids += [id_ for id_ in ids if drawn[id_] < rate[topic]][: balance.cap]
+    return {id_: int(id_ in kept_ids) for id_ in drawn}
 
 
 def targeted(by_topic: dict[str, list[str]], balance: Balance) -> dict[str, int]:
-    """The largest result is searched for, one size after the other."""
+    """Return the expected repeats for a target, by growing the total one row at a time."""
     others = sum(len(ids) for topic, ids in by_topic.items() if topic not in balance.target)
     rest = 1 - sum(Fraction(str(share)) for share in balance.target.values())
     weight = {
@@ -207,23 +209,24 @@ def targeted(by_topic: dict[str, list[str]], balance: Balance) -> dict[str, int]
         else rest * len(ids) / others
         for topic, ids in by_topic.items()
     }
-    whole = sum(weight.values())
+    total_weight = sum(weight.values())
     total = 0
-    while whole and (balance.total is None or total < balance.total):
-        grown = {topic: share / whole * (total + 1) for topic, share in weight.items()}
+    while total_weight and (balance.total is None or total < balance.total):
+        grown = {topic: share / total_weight * (total + 1) for topic, share in weight.items()}
         if any(grown[t] > balance.max_repeats * len(by_topic[t]) for t in by_topic):
             break
         total += 1
     exact = {
-        topic: share / whole * total if whole else Fraction(0) for topic, share in weight.items()
+        topic: share / total_weight * total if total_weight else Fraction(0)
+        for topic, share in weight.items()
     }
-    wanted = {topic: math.floor(number) for topic, number in exact.items()}
+    topic_rows = {topic: math.floor(number) for topic, number in exact.items()}
     for topic in sorted(exact, key=lambda topic: (-(exact[topic] % 1), topic)):
-        wanted[topic] += sum(wanted.values()) < total
+        topic_rows[topic] += sum(topic_rows.values()) < total
     repeats: dict[str, int] = {}
     for topic, ids in by_topic.items():
-        again_and_again = itertools.islice(itertools.cycle(ids), wanted[topic])
-        repeats |= dict.fromkeys(ids, 0) | Counter(again_and_again)
+        repeated_ids = itertools.islice(itertools.cycle(ids), topic_rows[topic])
+        repeats |= dict.fromkeys(ids, 0) | Counter(repeated_ids)
     return repeats
 
 
@@ -264,7 +267,7 @@ BALANCES = st.none() | THINNED | TARGETED
 @pytest.mark.integration
 @given(RULES, BALANCES, st.integers(0, 10**6), st.integers(0, 60), st.sampled_from([7, 25, 100]))
 @settings(max_examples=30, deadline=None)
-def test_against_plain_python(
+def test_decisions_equal_a_plain_python_implementation(
     tmp_path_factory: pytest.TempPathFactory,
     rules: list[tuple[str, float | None]],
     balance: Balance | None,
@@ -293,37 +296,38 @@ def test_against_plain_python(
         Balance(target={"cats": 0.2, "dogs": 0.5}, max_repeats=3),
     ],
 )
-def test_parts_do_not_matter(tmp_path: Path, balance: Balance) -> None:
+def test_decisions_do_not_depend_on_the_size_of_parts(tmp_path: Path, balance: Balance) -> None:
     rows = {"a": make_rows(3, 60, "a"), "b": make_rows(3, 30, "b")}
     rules = (Rule(name="wide", keep="width >= 200"), Rule(name="best", top=0.8, by="clarity"))
     config = Decide(rules=rules, balance=balance)
-    one = decided(tmp_path / "one", rows, config, 1000)
-    assert one == decided(tmp_path / "many", rows, config, 4)
-    assert {row["status"] for row in one} == {"kept", "rejected", "failed"}
+    single_part_decisions = decided(tmp_path / "one", rows, config, 1000)
+    assert single_part_decisions == decided(tmp_path / "many", rows, config, 4)
+    assert {row["status"] for row in single_part_decisions} == {"kept", "rejected", "failed"}
 
 
-def test_all_equal_scores_are_cut_by_id(tmp_path: Path) -> None:
+def test_ties_at_a_quantile_are_broken_by_sample_id(tmp_path: Path) -> None:
     rows = [
         row | {"clarity": 0.5, "failed": "", "width": 300, "topic": "cats", "beauty": 1.5}
         for row in make_rows(0, 40, "a")
     ]
     config = Decide(rules=(Rule(name="best", top=0.07, by="clarity"),))
-    found = decided(tmp_path, {"a": rows}, config, 7)
-    assert [row["status"] for row in found] == ["kept"] * 3 + ["rejected"] * 37
+    decisions = decided(tmp_path, {"a": rows}, config, 7)
+    # 7% of 40 rows is 2.8, which is rounded up. The decisions are sorted by id.
+    assert [row["status"] for row in decisions] == ["kept"] * 3 + ["rejected"] * 37
 
 
-def test_a_quantile_of_nothing(tmp_path: Path) -> None:
+def test_a_quantile_rule_keeps_nothing_if_no_row_reaches_it(tmp_path: Path) -> None:
     rules = (
         Rule(name="none", keep="width > 10000"),
         Rule(name="best", top=0.5, by="clarity"),
         Rule(name="more", top=0.5, by="beauty"),
     )
     rows = {"a": make_rows(0, 20, "a")}
-    found = decided(tmp_path, rows, Decide(rules=rules, balance=Balance(cap=1)), 7)
-    assert {row["status"] for row in found} <= {"rejected", "failed"}
+    decisions = decided(tmp_path, rows, Decide(rules=rules, balance=Balance(cap=1)), 7)
+    assert {row["status"] for row in decisions} <= {"rejected", "failed"}
 
 
-def test_rows_on_which_a_rule_fails_are_missing_it(tmp_path: Path) -> None:
+def test_a_rule_that_cannot_be_evaluated_for_a_row_rejects_it_as_missing(tmp_path: Path) -> None:
     """Overflow and failed casts of single rows must not stop a run after days of scoring."""
     rows = {"a": make_rows(0, 40, "a")}
     rules = (
@@ -332,63 +336,70 @@ def test_rows_on_which_a_rule_fails_are_missing_it(tmp_path: Path) -> None:
         Rule(name="range", keep="topic::integer BETWEEN 3 AND 9"),
         Rule(name="best", top=0.5, by="width * 100000000"),
     )
-    found = decided(tmp_path, rows, Decide(rules=rules), 7)
-    failed_rules = {name for row in found for name in row["failed_rules"]}
+    decisions = decided(tmp_path, rows, Decide(rules=rules), 7)
+    failed_rules = {name for row in decisions for name in row["failed_rules"]}
     assert {"area:missing", "number:missing", "best:missing"} <= failed_rules
-    assert {row["status"] for row in found} == {"rejected", "failed"}
+    assert {row["status"] for row in decisions} == {"rejected", "failed"}
 
 
-def test_up_to_date_and_resumed(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_second_run_is_up_to_date_and_a_killed_run_resumes_to_the_same_files(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     rows = {"a": make_rows(1, 40, "a")}
     config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),))
-    first = decided(tmp_path, rows, config, 7)
+    decisions = decided(tmp_path, rows, config, 7)
     storage = Storage(str(tmp_path))
     files = {path: storage.read(path) for path, *_ in storage.find("decisions")}
     capsys.readouterr()
-    assert decided(tmp_path, rows, config, 7) == first
+    assert decided(tmp_path, rows, config, 7) == decisions
     assert "up to date" in capsys.readouterr().err
-    # Killed before the record was written: what is there is kept, the rest is made.
+
+    # Simulate a run that was killed before it wrote one part and the record.
     storage.remove("decisions/d/_table.json")
     storage.remove(next(path for path in files if "-00002-" in path))
-    assert decided(tmp_path, rows, config, 7) == first
+    assert decided(tmp_path, rows, config, 7) == decisions
     assert {path: storage.read(path) for path, *_ in storage.find("decisions")} == files
 
 
 def test_held_cut_offs_do_not_reverse_earlier_decisions(tmp_path: Path) -> None:
     rows = make_rows(1, 80, "a")
-    best = Rule(name="best", top=0.3, by="clarity")
-    config = Decide(rules=(best,), balance=Balance(by="topic", cap=3), hold_cuts=True)
-    first = {row["sample_id"]: row for row in decided(tmp_path, {"a": rows[:40]}, config, 20)}
-    all_rows = decided(tmp_path, {"a": rows}, config, 20)
-    assert {row["sample_id"]: row for row in all_rows if row["sample_id"] in first} == first
+    rule = Rule(name="best", top=0.3, by="clarity")
+    config = Decide(rules=(rule,), balance=Balance(by="topic", cap=3), hold_cuts=True)
+    earlier_decisions = {
+        row["sample_id"]: row for row in decided(tmp_path, {"a": rows[:40]}, config, 20)
+    }
+    all_decisions = decided(tmp_path, {"a": rows}, config, 20)
+    assert {
+        row["sample_id"]: row for row in all_decisions if row["sample_id"] in earlier_decisions
+    } == earlier_decisions
     cuts = ({"quantiles": {"best": [[score, "id"]]}} for score in (0.25, 0.5))
     assert changed_cuts(*cuts) == {"best": "0.25 instead of 0.5"}
     # Without the option, all rows are judged again, although the inputs are the same.
-    free = dataclasses.replace(config, hold_cuts=False)
-    updated = decided(tmp_path, {"a": rows}, free, 20)
-    assert updated != all_rows
-    assert updated == decided(tmp_path / "fresh", {"a": rows}, free, 20)
+    without_hold = dataclasses.replace(config, hold_cuts=False)
+    updated = decided(tmp_path, {"a": rows}, without_hold, 20)
+    assert updated != all_decisions
+    assert updated == decided(tmp_path / "fresh", {"a": rows}, without_hold, 20)
 
 
-def test_on_s3(s3: str) -> None:
+def test_decisions_on_s3_equal_the_plain_python_implementation(s3: str) -> None:
     rows = {"a": make_rows(1, 20, "a")}
     config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),), balance=Balance(cap=2))
     storage = Storage(s3 + "/ws")
-    first, *others = store(storage, rows["a"], "a", 7)
-    [*places] = dataset_parts((Source(name="a", kind="folder", path="x"),), (first,))
-    scored = tuple(ScoredPart(place, tuple(others)) for place in places)
+    samples, *scores = store(storage, rows["a"], "a", 7)
+    [*places] = dataset_parts((Source(name="a", kind="folder", path="x"),), (samples,))
+    scored = tuple(ScoredPart(place, tuple(scores)) for place in places)
     record = decide(storage, Decision("d", scored, config))
     tables = [storage.read_table(record.path(part)) for part in range(3)]
-    found = sorted(pa.concat_tables(tables).to_pylist(), key=lambda row: row["sample_id"])
-    assert found == expected(rows["a"], config)
+    decisions = sorted(pa.concat_tables(tables).to_pylist(), key=lambda row: row["sample_id"])
+    assert decisions == expected(rows["a"], config)
 
 
-def test_rule_names_are_unique() -> None:
+def test_duplicate_rule_names_are_refused() -> None:
     with pytest.raises(ValueError, match="duplicate rule name `r`"):
         Decide(rules=(Rule(name="r", keep="true"), Rule(name="r", keep="false")))
 
 
-def test_a_note_about_a_topic_without_rows(
+def test_a_balanced_topic_without_rows_is_reported(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = {"a": make_rows(1, 40, "a")}
@@ -404,18 +415,18 @@ def test_a_note_about_a_topic_without_rows(
         (Rule(name="r", keep="clarity > 0.2"), [2]),
         (Rule(name="r", keep='NOT "Exact_Duplicate"'), [1, 2]),
         (Rule(name="r", keep="exact_group_size < 2"), [0, 1, 2]),
-        (Rule(name="r", top=0.5, by="clarity"), [2]),  # the same row is the last that passes
+        (Rule(name="r", top=0.5, by="clarity"), [2]),  # The cut-off stays at the same row.
         (Rule(name="r", top=0.8, by="clarity"), [0, 1, 2]),
     ],
 )
 @pytest.mark.parametrize("min_parts", [0, 32])
-def test_growth_decides_only_parts_whose_columns_have_changed(
+def test_new_rows_recompute_only_the_parts_whose_inputs_have_changed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rule: Rule, computed: list[int], min_parts: int
 ) -> None:
     """The third part has a copy of a row of the first, and replaces a row of the second."""
     rows = make_rows(1, 60, "a")
-    first = rows[0]["sample_id"]
-    second = rows[20]["sample_id"]
+    copied_id = rows[0]["sample_id"]
+    replaced_id = rows[20]["sample_id"]
 
     def update(folder: Path, count: int) -> list[pa.Table]:
         storage = Storage(str(folder))
@@ -428,8 +439,8 @@ def test_growth_decides_only_parts_whose_columns_have_changed(
         parts = []
         for start in range(0, count, 20):
             ids = [row["sample_id"] for row in rows[start : start + 20]]
-            sizes = [1 + (count > 40 and id_ in (first, second)) for id_ in ids]
-            is_best = [count == 40 or id_ != second for id_ in ids]
+            sizes = [1 + (count > 40 and id_ in (copied_id, replaced_id)) for id_ in ids]
+            is_best = [count == 40 or id_ != replaced_id for id_ in ids]
             table = pa.table([ids, ids, is_best, sizes, sizes], DUPLICATES.names)
             file = f"{start}-{count}.parquet"
             version = storage.write_part(
@@ -443,6 +454,8 @@ def test_growth_decides_only_parts_whose_columns_have_changed(
         return [storage.read_table(record.path(n)) for n in range(len(record.parts))]
 
     update(tmp_path / "grown", 40)
+
+    # Record which parts are written when the dataset grows from two parts to three.
     origins = []
     write = WholeTable.write
     monkeypatch.setattr(WholeTable, "write", lambda s, o, c: origins.append(o) or write(s, o, c))

@@ -135,14 +135,14 @@ ATTACKS = [
 
 
 @pytest.mark.parametrize("expression", ATTACKS)
-def test_attacks(expression: str) -> None:
+def test_an_unsafe_or_invalid_condition_is_refused_in_one_line(expression: str) -> None:
     with pytest.raises(ConfigError, match="rule `mine`") as raised:
         check_rule(Rule(name="mine", keep=expression), COLUMNS)
     assert "\n" not in str(raised.value)
 
 
 @pytest.mark.parametrize("expression", ATTACKS)
-def test_attacks_through_a_quantile(expression: str) -> None:
+def test_an_unsafe_or_invalid_quantile_expression_is_refused(expression: str) -> None:
     with pytest.raises(ConfigError, match="rule `mine`"):
         check_rule(Rule(name="mine", top=0.5, by=expression), COLUMNS)
 
@@ -160,8 +160,10 @@ def test_deep_nesting_is_rejected(depth: int, form: str) -> None:
 
 
 @pytest.mark.parametrize("form", FORMS[:-1])
-def test_deepest_nesting_that_is_read(form: str) -> None:
+def test_the_deepest_nesting_within_the_length_limit_does_not_crash_the_check(form: str) -> None:
+    """The expression may be accepted, or refused with a ConfigError that names the rule."""
     before, after = form.split("{}")
+    # The expression stays just below `MAX_EXPRESSION_CHARACTERS` (2,000).
     depth = 1_980 // len(before + after)
     expression = before * depth + "clarity" + after * depth
     try:
@@ -208,7 +210,9 @@ def test_deepest_nesting_that_is_read(form: str) -> None:
         ("caption", "VARCHAR"),
     ],
 )
-def test_plain_expressions(expression: str, kind: str) -> None:
+def test_a_plain_expression_is_accepted_and_its_type_is_returned(
+    expression: str, kind: str
+) -> None:
     assert check_expression(expression, COLUMNS, "rule `r`") == kind
 
 
@@ -242,6 +246,6 @@ def test_messages_contain_the_remedy() -> None:
         ({"name": "a:b", "keep": "true"}, "use text without `:`"),
     ],
 )
-def test_invalid_rules(values: dict[str, object], message: str) -> None:
+def test_invalid_rule_settings_are_refused(values: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Rule(**values)  # type: ignore[arg-type]

@@ -28,29 +28,32 @@ from nextscale.pipelines.recipes.images import ImageRecipe
 from nextscale.pipelines.recipes.recipe import Recipe, ScoreGroup
 
 
-def test_rules_are_those_of_the_run(curated: ImageRecipe) -> None:
+def test_the_snapshot_has_the_rules_of_the_run_and_not_of_the_recipe(curated: ImageRecipe) -> None:
     assert rules(curated.storage, curated.dataset) == curated.decide.rules
-    other = replace(curated, decide=Decide(rules=(Rule(name="other", keep="width > 1"),)))
-    made = decided(other.storage, other.dataset, other.sources)
-    assert made.config == curated.decide
-    assert not made.stale
+    changed_recipe = replace(curated, decide=Decide(rules=(Rule(name="other", keep="width > 1"),)))
+    snapshot = decided(changed_recipe.storage, changed_recipe.dataset, changed_recipe.sources)
+    assert snapshot.config == curated.decide
+    assert not snapshot.stale
 
 
-def test_each_rule_sees_what_passed_the_earlier_ones(curated: ImageRecipe) -> None:
-    made = decided(curated.storage, curated.dataset, curated.sources)
+def test_each_rule_receives_the_rows_that_passed_the_earlier_rules(curated: ImageRecipe) -> None:
+    snapshot = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
-        seen = []
-        for at in made.arrivals(con):
+        rule_counts = []
+        for arrival in snapshot.arrivals(con):
             [(arrived, passed)] = con.sql(
-                f"SELECT count(*), count(*) FILTER (({at.failure}) IS NULL) FROM ({at.rows})"
+                f"SELECT count(*), count(*) FILTER (({arrival.failure}) IS NULL) "
+                f"FROM ({arrival.rows})"
             ).fetchall()
-            seen.append((arrived, passed))
+            rule_counts.append((arrived, passed))
         [(reasons,)] = con.sql(
             "SELECT map_from_entries(list((reason, n))) FROM (SELECT reason, count(*) AS n "
             "FROM decisions WHERE status = 'rejected' GROUP BY reason)"
         ).fetchall()
-    assert [left for _, left in seen[:-1]] == [arrived for arrived, _ in seen[1:]]
-    for rule, (arrived, passed) in zip(curated.decide.rules, seen, strict=True):
+    assert [num_passed for _, num_passed in rule_counts[:-1]] == [
+        arrived for arrived, _ in rule_counts[1:]
+    ]
+    for rule, (arrived, passed) in zip(curated.decide.rules, rule_counts, strict=True):
         assert arrived - passed == reasons[rule.name]
 
 
@@ -60,7 +63,7 @@ def test_changed_scores_make_decisions_stale(
     outdate_scores: Callable[[Recipe], None],
 ) -> None:
     group = ScoreGroup(name="heuristics", operators=(Clarity(short_side=256),))
-    score_here(replace(curated, scores=(group,)))  # by a recipe with other settings
+    score_here(replace(curated, scores=(group,)))  # Another recipe has other settings.
     assert not decided(curated.storage, curated.dataset, curated.sources).stale
     score_here(curated)
     outdate_scores(curated)
@@ -68,39 +71,55 @@ def test_changed_scores_make_decisions_stale(
 
 
 def test_stored_rules_are_checked(curated: ImageRecipe) -> None:
-    made = decided(curated.storage, curated.dataset, curated.sources)
-    bad = Rule(name="bad", keep="(SELECT true)")
+    snapshot = decided(curated.storage, curated.dataset, curated.sources)
+    unsafe_rule = Rule(name="bad", keep="(SELECT true)")
     with (
         catalog.connect(curated.storage) as con,
         pytest.raises(ConfigError, match="rule `bad`"),
     ):
-        replace(made, config=Decide(rules=(bad,))).arrivals(con)
+        replace(snapshot, config=Decide(rules=(unsafe_rule,))).arrivals(con)
 
 
-def test_duplicates_and_captions_are_included(curated: ImageRecipe) -> None:
+def test_the_snapshot_includes_duplicates_and_captions(curated: ImageRecipe) -> None:
     storage = curated.storage
-    made = decided(storage, curated.dataset, curated.sources)
-    duplicates = tuple(_duplicates(storage, made, kind) for kind in ("perceptual", "exact"))
+    original = decided(storage, curated.dataset, curated.sources)
+    duplicates = tuple(_duplicates(storage, original, kind) for kind in ("perceptual", "exact"))
     captions = records.load_record(storage, "captions/mixed")
-    parts = tuple(ScoredPart(p.place, p.groups, duplicates) for p in made.parts)
-    rules_ = (Rule(name="single", keep="NOT exact_duplicate AND NOT perceptual_duplicate"),)
-    first = decide(storage, Decision("mixed", parts, Decide(rules=rules_)))
+
+    # The first decision uses the duplicates.
+    parts = tuple(ScoredPart(p.place, p.groups, duplicates) for p in original.parts)
+    duplicate_rules = (
+        Rule(name="single", keep="NOT exact_duplicate AND NOT perceptual_duplicate"),
+    )
+    score_record = decide(storage, Decision("mixed", parts, Decide(rules=duplicate_rules)))
     scored = decided(storage, "mixed", curated.sources)
     assert scored.parts == parts
     assert not scored.stale
-    later = tuple(replace(part, captions=captions) for part in parts)
-    long = Decide(rules=(Rule(name="long", keep="length(text) > 20 AND NOT exact_duplicate"),))
-    second = decide(storage, Decision("mixed", later, long, "caption_decisions"))
-    inputs = [record.table for record in Decision("mixed", later, long).inputs]
-    assert set(second.inputs) >= set(inputs)
+
+    # The second decision also uses the captions.
+    captioned_parts = tuple(replace(part, captions=captions) for part in parts)
+    caption_config = Decide(
+        rules=(Rule(name="long", keep="length(text) > 20 AND NOT exact_duplicate"),)
+    )
+    caption_record = decide(
+        storage, Decision("mixed", captioned_parts, caption_config, "caption_decisions")
+    )
+    inputs = [record.table for record in Decision("mixed", captioned_parts, caption_config).inputs]
+    assert set(caption_record.inputs) >= set(inputs)
     captioned = decided(storage, "mixed", curated.sources, "caption_decisions")
-    assert (captioned.parts, captioned.config, captioned.stale) == (later, long, False)
-    assert rules(storage, "mixed", "caption_decisions") == long.rules
-    assert rules(storage, "mixed") == rules_
+    assert (captioned.parts, captioned.config, captioned.stale) == (
+        captioned_parts,
+        caption_config,
+        False,
+    )
+    assert rules(storage, "mixed", "caption_decisions") == caption_config.rules
+    assert rules(storage, "mixed") == duplicate_rules
+
+    # The SQL of each snapshot reproduces its stored table.
     with catalog.connect(storage, views=False) as con:
-        for found, record in ((scored, first), (captioned, second)):
-            failures = prepare_cuts(con, storage, found.parts, found.config)
-            sql = decisions_sql(storage, found.parts, found.config, failures)
+        for snapshot, record in ((scored, score_record), (captioned, caption_record)):
+            failures = prepare_cuts(con, storage, snapshot.parts, snapshot.config)
+            sql = decisions_sql(storage, snapshot.parts, snapshot.config, failures)
             rows = con.sql(f"SELECT * FROM ({sql}) ORDER BY sample_id").fetchall()
             table_scan = scan(storage, record)
             assert rows == con.sql(f"SELECT * FROM {table_scan} ORDER BY sample_id").fetchall()
@@ -108,11 +127,11 @@ def test_duplicates_and_captions_are_included(curated: ImageRecipe) -> None:
         assert {"exact_group", "exact_duplicate"} <= set(captioned.columns(con).names)
 
 
-def _duplicates(storage: Storage, made: Decided, kind: str) -> TableRecord:
+def _duplicates(storage: Storage, snapshot: Decided, kind: str) -> TableRecord:
     """Write a table in which every third row of a part is a duplicate of the first."""
     schema = pa.schema([field.remove_metadata() for field in DUPLICATES])
     written = []
-    for number, part in enumerate(made.parts):
+    for number, part in enumerate(snapshot.parts):
         ids = storage.read_table(part.place.samples.path(part.place.part))["sample_id"].to_pylist()
         copies = set(ids[3::3])
         rows = [(id_, ids[0] if id_ in copies else id_, id_ not in copies, 1, 1) for id_ in ids]
@@ -127,10 +146,10 @@ def _duplicates(storage: Storage, made: Decided, kind: str) -> TableRecord:
     return record
 
 
-def test_tables_with_fewer_parts(curated: ImageRecipe) -> None:
-    made = decided(curated.storage, "mixed", curated.sources)
-    exact = _duplicates(curated.storage, made, "exact")
-    parts = tuple(ScoredPart(p.place, p.groups, (exact,)) for p in made.parts)
+def test_a_duplicates_table_with_too_few_parts_is_refused(curated: ImageRecipe) -> None:
+    snapshot = decided(curated.storage, "mixed", curated.sources)
+    exact = _duplicates(curated.storage, snapshot, "exact")
+    parts = tuple(ScoredPart(p.place, p.groups, (exact,)) for p in snapshot.parts)
     decide(curated.storage, Decision("mixed", parts, curated.decide))
     records.save_record(curated.storage, replace(exact, parts=exact.parts[:1]))
     with pytest.raises(ConfigError, match="duplicates/mixed/exact is older than its samples"):
@@ -143,7 +162,7 @@ def test_without_a_run_record_the_rules_are_unknown(curated: ImageRecipe) -> Non
         decided(curated.storage, curated.dataset, curated.sources)
 
 
-def test_missing_scores(curated: ImageRecipe) -> None:
+def test_a_missing_score_table_is_reported_with_its_remedy(curated: ImageRecipe) -> None:
     curated.storage.remove("scores/some/heuristics")
     with pytest.raises(
         ConfigError, match="scores/some/heuristics does not exist: run `nextscale curate`"

@@ -32,15 +32,18 @@ def found(keep: str) -> dict[str, list[tuple[float, bool]]]:
         ("3 < 4 AND a = 2", {"a": []}),
     ],
 )
-def test_conditions(keep: str, expected: dict[str, list[tuple[float, bool]]]) -> None:
+def test_thresholds_are_extracted_from_comparisons_with_constants(
+    keep: str, expected: dict[str, list[tuple[float, bool]]]
+) -> None:
+    """Each expression maps to its limits, as (value, whether values above it are kept)."""
     assert found(keep) == expected
 
 
-def test_the_limit_of_a_quantile_is_not_in_the_rule() -> None:
+def test_a_quantile_rule_has_no_fixed_threshold() -> None:
     assert thresholds(Rule(name="best", top=0.1, by="a * 2")) == [Threshold("a * 2", ())]
 
 
-def test_conditions_joined_by_and() -> None:
+def test_thresholds_keep_the_order_of_their_conditions() -> None:
     keep = "a > 0.5 AND b BETWEEN 1 AND 2 AND (c < 1 OR d > 2) AND 1e-3 <= e AND f = 'x'"
     assert list(found(keep).items()) == [
         ("a", [(0.5, True)]),

@@ -1,4 +1,4 @@
-"""Values of rules: what cannot be computed is missing, and never stops a query."""
+"""A value that a rule cannot compute is missing, and never stops the query."""
 
 import duckdb
 import pytest
@@ -49,12 +49,14 @@ YEAR = "(metadata->>'year')::INTEGER"
         ("CASE WHEN size // num < 10 THEN false ELSE true END", "mkrkk"),
     ],
 )
-def test_rows_that_cannot_be_evaluated(keep: str, expected: str) -> None:
+def test_a_row_that_cannot_be_evaluated_counts_as_missing(keep: str, expected: str) -> None:
+    """`expected` has one letter for each row of `ROWS`."""
     con = duckdb.connect(config=KEEP_TRY)
     failure = failure_sql(Rule(name="r", keep=keep), None)
-    again = failure_sql(Rule(name="s", keep=f"NOT ({keep})"), None)
+    # The second rule repeats the expression in the same query. Its result is not checked.
+    negated_failure = failure_sql(Rule(name="s", keep=f"NOT ({keep})"), None)
     rows = f"(VALUES {ROWS}) AS t(num, size, clarity, metadata)"
-    results = con.execute(f"SELECT {failure}, {again} FROM {rows}").fetchall()
+    results = con.execute(f"SELECT {failure}, {negated_failure} FROM {rows}").fetchall()
     letters = {None: "k", "r": "r", "r:missing": "m"}
     assert "".join(letters[reason] for reason, _ in results) == expected
 
@@ -73,8 +75,9 @@ def test_rows_that_cannot_be_evaluated(keep: str, expected: str) -> None:
         "round(clarity, 2)::VARCHAR || left(topics[2], 1)",
     ],
 )
-def test_other_values_and_types_do_not_change(expression: str) -> None:
+def test_guarding_an_expression_does_not_change_valid_values_or_types(expression: str) -> None:
     con = duckdb.connect(config=KEEP_TRY)
+    # 9007199254740993 is 2**53 + 1, which a conversion to DOUBLE would change.
     row = "(9007199254740993::UBIGINT, 0.6::FLOAT, 7::TINYINT, ['a', 'b'])"
     con.execute(f"CREATE TABLE t AS SELECT * FROM (VALUES {row}) AS t(hash, clarity, num, topics)")
     plain, guarded = (
@@ -84,10 +87,10 @@ def test_other_values_and_types_do_not_change(expression: str) -> None:
     assert guarded == plain
 
 
-def test_names_and_deep_expressions() -> None:
+def test_unusual_names_and_deep_expressions_are_evaluated_correctly() -> None:
     con = duckdb.connect(config=KEEP_TRY)
     con.execute("CREATE TABLE t AS SELECT 1.5 AS value, 2::DOUBLE AS v, 'a' AS \"odd name\"")
     for expression in ("value + v > 3", "\"odd name\" = 'a'", "v > 1 -- comment", "'a''b' <> ''"):
         assert con.execute(f"SELECT {value_sql(expression)} FROM t").fetchall() == [(True,)]
-    deep = "v" + " + 1" * 48
-    assert con.execute(f"SELECT {value_sql(deep)} FROM t").fetchall() == [(50.0,)]
+    deep_expression = "v" + " + 1" * 48
+    assert con.execute(f"SELECT {value_sql(deep_expression)} FROM t").fetchall() == [(50.0,)]

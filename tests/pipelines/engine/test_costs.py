@@ -48,6 +48,7 @@ def test_the_recorded_cost_includes_an_interrupted_attempt(
         USED["vlm_tokens"] += 100  # Earlier calls of the program must not be charged.
         with monkeypatch.context() as patch:
             patch.setattr(RunCosts, "add", interrupt_at_third_caption)
+            # 130 is the conventional exit status after Ctrl-C.
             assert main(["curate", str(path)]) == 130
         assert main(["curate", str(path)]) == 0
 

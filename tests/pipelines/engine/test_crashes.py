@@ -126,7 +126,9 @@ def read_batches(operator):
         ("staged", 1, (300,), (2000,)),
     ],
 )
-def test_the_other_rows_are_computed_in_full_batches(tmp_path, stages, num_gpus, bad_inputs, bad):
+def test_a_row_that_crashes_leaves_the_other_rows_in_full_batches(
+    tmp_path, stages, num_gpus, bad_inputs, bad
+):
     operator = Twice(str(tmp_path / "log"), bad_inputs, bad)
     rows = run(tmp_path / "ws", 10_000, operator, workers=1, cpu_workers=1, num_gpus=num_gpus)
     check_rows(rows, {*bad_inputs, *bad})
@@ -134,12 +136,13 @@ def test_the_other_rows_are_computed_in_full_batches(tmp_path, stages, num_gpus,
         undisturbed = run(tmp_path / "other", 10_000, Twice(str(tmp_path / "other.log")))
     assert all(row["error"] or row == other for row, other in zip(rows, undisturbed, strict=True))
     batches = read_batches(operator)
-    assert sum(size for _, _, size in batches if size < 64) <= 500  # also counts repeated batches
+    # Few rows are in batches below the default size of 64, even if repeated batches are counted.
+    assert sum(size for _, _, size in batches if size < 64) <= 500
     # Each of the seven crashes of a row repeats at most its unit.
     assert sum(size for _, _, size in batches) <= 10_000 + 7 * 256 * len(bad + bad_inputs)
-    # All but the units of the bad rows, and the last 16 rows
-    full = {first for name, first, size in batches if (name, size) == (stages, 64)}
-    assert 64 * len(full) >= 10_000 - 256 * len(bad + bad_inputs) - 16
+    # All rows are in full batches, except the units of the bad rows and the last 16 rows.
+    full_batches = {first for name, first, size in batches if (name, size) == (stages, 64)}
+    assert 64 * len(full_batches) >= 10_000 - 256 * len(bad + bad_inputs) - 16
 
 
 @pytest.fixture
@@ -193,6 +196,7 @@ def test_the_work_is_linear_if_every_unit_crashes(tmp_path, counts, operator, nu
     assert counts["rounds"] <= 10
     batches = read_batches(operator)
     assert sum(size for _, _, size in batches) <= 4 * num_rows
+    # The bad rows are in the first batch of each unit, so the second batch stays whole.
     assert {size for _, first, size in batches if first % 16 >= 8} == {8}
     assert "memory ran out" not in capsys.readouterr().err
 
@@ -202,14 +206,16 @@ def test_a_task_with_several_units_divides_only_one_batch(tmp_path, counts, oper
     operator = replace(operator, bad=(100,))
     rows = run(tmp_path / "ws", 640, operator, workers=1, batch_rows=8, unit_rows=16)
     check_rows(rows, operator.bad)
+    # Rows 96 to 103 are the batch that contains the bad row 100.
     assert {first for _, first, size in read_batches(operator) if size < 8} == {*range(96, 104)}
     assert counts == {"rounds": 2, "crashes": 6}
 
 
 def test_all_units_get_smaller_batches_if_memory_runs_out(tmp_path, counts, operator, capsys):
+    # The operator crashes on batches of more than 10 rows, as if it ran out of memory.
     operator = replace(operator, max_rows=10)
     check_rows(run(tmp_path / "ws", 3200, operator, workers=1, unit_rows=64), ())
-    assert counts == {"rounds": 3, "crashes": 15}  # of 5 of the 50 units
+    assert counts == {"rounds": 3, "crashes": 15}  # Only 5 of the 50 units crash.
     assert capsys.readouterr().err.count("memory ran out: continuing with smaller batches") == 1
 
 
@@ -221,12 +227,12 @@ def test_the_phase_stops_if_all_rows_crash(tmp_path, counts, operator, unit_rows
     assert counts["crashes"] <= 50
 
 
-def test_a_retry_may_consist_of_rows_that_crash(tmp_path, counts, operator):
+def test_a_retry_finishes_even_if_all_of_its_rows_crash(tmp_path, counts, operator):
     operator = replace(operator, bad=tuple(range(3, 40, 4)))
     for retry in (None, Retry()):
         check_rows(run(tmp_path / "ws", 40, operator, retry), operator.bad)
 
 
-def test_an_operator_that_also_crashes_on_the_failed_row(tmp_path, counts, operator):
+def test_an_operator_that_also_crashes_on_failed_rows_stops_the_phase(tmp_path, counts, operator):
     with pytest.raises(WorkerError, match=r"die on 00003 .*skip rows that have an `error`"):
         run(tmp_path / "ws", 10, replace(operator, bad=(3,), skips_failed=False))

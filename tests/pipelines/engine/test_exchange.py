@@ -37,7 +37,7 @@ def test_rows_reach_their_groups_in_order(tmp_path, monkeypatch, num_groups, run
     assert [rows["value"].to_pylist() if rows else [] for rows in tables] == [
         np.flatnonzero(groups == group).tolist() for group in range(num_groups)
     ]
-    if run_rows == 300:  # an empty section takes one read instead of two
+    if run_rows == 300:  # Smaller runs have empty sections, which take one read instead of two.
         assert len(requests) == count_requests(7, num_groups)
 
 
@@ -46,13 +46,13 @@ def test_a_resumed_pass_only_writes_missing_files(tmp_path, monkeypatch):
     storage = Storage(str(tmp_path))
     runs = write_runs(storage, np.random.default_rng(0).integers(9, size=(7, 50)), 9)
     sections = gather_groups(storage, "x", runs, 9)
-    lost = sections[4].runs[1]
-    data = storage.read(lost)
+    lost_path = sections[4].runs[1]
+    data = storage.read(lost_path)
     written = []
-    storage.remove(lost)
+    storage.remove(lost_path)
     monkeypatch.setattr(Storage, "write", lambda _, *file: written.append(file))
     assert gather_groups(storage, "x", runs, 9) == sections
-    assert written == [(lost, data)]
+    assert written == [(lost_path, data)]
 
 
 @pytest.mark.parametrize(
@@ -66,5 +66,5 @@ def test_a_resumed_pass_only_writes_missing_files(tmp_path, monkeypatch):
         ([], 5, []),
     ],
 )
-def test_ranges_have_a_minimum_size(sizes, min_size, expected):
+def test_all_ranges_but_the_last_reach_the_minimum_size(sizes, min_size, expected):
     assert group_by_size(sizes, min_size) == expected

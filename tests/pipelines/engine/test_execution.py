@@ -66,7 +66,7 @@ class Square:
     log: str
     plus: int = 0
     bug_at: int = -1
-    max_rows: int = 0  # raises MemoryError for more
+    max_rows: int = 0  # Larger batches raise a MemoryError.
     loads: list[int] = field(default_factory=list, compare=False)
 
     def __call__(self, batch: pa.Table) -> pa.Table:
@@ -147,11 +147,13 @@ def log(tmp_path: Path) -> Path:
     return tmp_path / "log"
 
 
-def test_rows_of_small_parts(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+def test_small_and_empty_parts_are_counted_correctly(
+    tmp_path: Path, capfd: pytest.CaptureFixture[str]
+) -> None:
     """Workers find out how many rows they have."""
     storage = Storage(str(tmp_path))
     log = tmp_path / "log"
-    numbers = Numbers((3, 4, 0, 9), at_least=3)  # no row of the first part remains
+    numbers = Numbers((3, 4, 0, 9), at_least=3)  # No row of the first part remains.
     record = run_phase(storage, make_phase(Square(str(log)), input=numbers, num_parts=4))
     assert [part.num_rows for part in record.parts] == [0, 1, 0, 6]
     assert len([line for line in log.read_text().splitlines() if line.startswith("row")]) == 7
@@ -161,6 +163,7 @@ def test_rows_of_small_parts(tmp_path: Path, capfd: pytest.CaptureFixture[str]) 
 def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
     record = run_phase(storage, make_phase(Square(str(log))))
+    # `Square` fails the multiples of 7: 0, 7, 14 and 21 in the first part, and 0 and 7 in the last.
     assert [(part.num_rows, part.num_failed) for part in record.parts] == [(23, 4), (0, 0), (9, 2)]
     table = storage.read_table(record.path(0))
     assert table.column_names == SCHEMA.names
@@ -172,13 +175,14 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     assert set(computed(log).values()) == {1}
     # The units are removed, and the run has a record.
     files = {part.file.removeprefix("_parts/") for part in record.parts}
-    inputs = {file.replace(".parquet", ".rows") for file in files}
+    digest_files = {file.replace(".parquet", ".rows") for file in files}
     assert {*storage.names(record.table)} == {"_table.json", "_units", "_parts"}
-    assert {*storage.names(f"{record.table}/_parts")} == files | inputs
+    assert {*storage.names(f"{record.table}/_parts")} == files | digest_files
     assert not storage.names(f"{record.table}/_units")
     [run] = storage.names("runs")
     costs = storage.read_json(f"runs/{run}")
     assert (costs["rows_out"], costs["rows_failed"]) == (32, 6)
+    # With 4 rows per unit, the parts of 23 and 9 rows have 6 and 3 units.
     assert (costs["units"], costs["rows_computed"], costs["retry"]) == (6 + 3, 32, None)
     seconds = costs["load_s"] + costs["operators_s"] + costs["write_s"]
     assert costs["reserved_cpu_s"] == pytest.approx(seconds)
@@ -205,12 +209,12 @@ def test_a_second_run_computes_nothing(
     tmp_path: Path, log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     storage = Storage(str(tmp_path / "ws"))
-    first = run_phase(storage, make_phase(Square(str(log))))
-    before = content(tmp_path / "ws")
-    done = computed(log)
-    assert make_phase(Square(str(log)), unit_rows=16, workers=2).materialize(storage) == first
-    assert computed(log) == done
-    assert content(tmp_path / "ws") == before
+    record = run_phase(storage, make_phase(Square(str(log))))
+    part_hashes = content(tmp_path / "ws")
+    computed_rows = computed(log)
+    assert make_phase(Square(str(log)), unit_rows=16, workers=2).materialize(storage) == record
+    assert computed(log) == computed_rows
+    assert content(tmp_path / "ws") == part_hashes
     assert "up to date" in capsys.readouterr().err
 
 
@@ -224,16 +228,20 @@ def test_a_bug_stops_the_run_with_its_traceback_and_keeps_finished_units(
     assert "ZeroDivisionError" in str(raised.value)
     assert "in __call__" in str(raised.value)
     assert records.load_record(storage, phase.table) is None
-    unfinished = [path for path, *_ in storage.find(phase.table) if "/_units/" in path]
-    committed = [path for path in unfinished if path.endswith(".parquet")]
-    rows = sum(storage.read_table(path).num_rows for path in committed)
-    before = computed(log)
+
+    # Without the bug, the run only computes the 32 rows minus the committed ones.
+    unit_files = [path for path, *_ in storage.find(phase.table) if "/_units/" in path]
+    committed = [path for path in unit_files if path.endswith(".parquet")]
+    num_committed = sum(storage.read_table(path).num_rows for path in committed)
+    computed_before = computed(log)
     run_phase(storage, make_phase(Square(str(log))))
-    again = computed(log) - before
+    computed_on_resume = computed(log) - computed_before
     # Units that were in progress may have ended after we counted.
-    assert len(again) <= 32 - rows
-    assert rows >= 20  # the first five units of part 0
-    assert {hashlib.md5(f"0/{n}".encode()).hexdigest() for n in (20, 21, 22)} <= set(again)
+    assert len(computed_on_resume) <= 32 - num_committed
+    assert num_committed >= 20  # These are the first five units of part 0.
+    assert {hashlib.md5(f"0/{n}".encode()).hexdigest() for n in (20, 21, 22)} <= set(
+        computed_on_resume
+    )
     fresh = Storage(str(tmp_path / "fresh"))
     run_phase(fresh, make_phase(Square(str(log))))
     assert content(tmp_path / "ws") == content(tmp_path / "fresh")
@@ -260,20 +268,22 @@ def test_the_record_contains_the_costs_of_interrupted_runs(tmp_path: Path, log: 
     assert not storage.names(f"{phase.table}/_units")
 
 
-def test_a_gate_that_admits_more_computes_only_those(tmp_path: Path, log: Path) -> None:
+def test_a_wider_gate_computes_only_the_newly_admitted_rows(tmp_path: Path, log: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
     operator = Square(str(log))
-    narrow = make_phase(operator, input=Numbers((23, 0, 9), at_least=8), row_filter="n >= 8")
-    run_phase(storage, narrow)
+    narrow_phase = make_phase(operator, input=Numbers((23, 0, 9), at_least=8), row_filter="n >= 8")
+    run_phase(storage, narrow_phase)
+    # The gate admits the numbers 8 to 22 of the first part, and 8 of the last.
     assert computed(log).total() == 15 + 1
-    wide = make_phase(operator, input=Numbers((23, 0, 9), at_least=3), row_filter="n >= 3")
-    run_phase(storage, wide)
+    wide_phase = make_phase(operator, input=Numbers((23, 0, 9), at_least=3), row_filter="n >= 3")
+    run_phase(storage, wide_phase)
+    # The log now has the numbers 3 to 22 and 3 to 8, each once.
     assert computed(log).total() == 20 + 6
     # The narrow gate removes the others again.
-    assert run_phase(storage, narrow).num_rows == 16
+    assert run_phase(storage, narrow_phase).num_rows == 16
     assert computed(log).total() == 26
     fresh = Storage(str(tmp_path / "fresh"))
-    run_phase(fresh, narrow)
+    run_phase(fresh, narrow_phase)
     assert content(tmp_path / "ws") == content(tmp_path / "fresh")
 
 
@@ -282,11 +292,12 @@ def test_a_changed_parameter_recomputes_all_rows(tmp_path: Path, log: Path) -> N
     run_phase(storage, make_phase(Square(str(log))))
     record = run_phase(storage, make_phase(Square(str(log), plus=1)))
     assert set(computed(log).values()) == {2}
+    # The number 5 now gives 5 * 5 + 1.
     assert storage.read_table(record.path(2))["square"].drop_null().to_pylist().count(26) == 1
     # The previous version is kept, and computes nothing if its parameters return.
-    again = make_phase(Square(str(log))).materialize(storage)
+    restored = make_phase(Square(str(log))).materialize(storage)
     assert set(computed(log).values()) == {2}
-    assert storage.read_table(again.path(2))["square"].drop_null().to_pylist().count(25) == 1
+    assert storage.read_table(restored.path(2))["square"].drop_null().to_pylist().count(25) == 1
 
 
 def test_a_model_loads_once_per_worker(tmp_path: Path, log: Path) -> None:
@@ -300,7 +311,8 @@ def test_too_few_cpus_fail_at_once(tmp_path: Path, log: Path) -> None:
     with pytest.raises(ConfigError, match="needs 1 worker with 9 CPUs, but only 0 fit"):
         run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), num_cpus=9.0))
     assert not log.exists()
-    # Of a larger pool, those workers run that fit.
+
+    # If a pool has too many workers, only the workers that fit are started.
     record = run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), workers=9))
     assert record.num_rows == 32
     with pytest.raises(ConfigError, match="64 GPUs"):
@@ -316,9 +328,11 @@ def test_a_missing_column_fails_at_once(tmp_path: Path) -> None:
 
 
 def test_repeated_ids_stop_the_run(tmp_path: Path, log: Path) -> None:
-    twice = Twice((5,))
+    repeated_input = Twice((5,))
     with pytest.raises(Exception, match="is not unique"):
-        run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), input=twice, num_parts=1))
+        run_phase(
+            Storage(str(tmp_path)), make_phase(Square(str(log)), input=repeated_input, num_parts=1)
+        )
 
 
 @dataclass(frozen=True)
@@ -333,9 +347,9 @@ def test_compaction_can_be_run_again(tmp_path: Path, log: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
     phase = make_phase(Square(str(log)))
     run_phase(storage, phase)
-    before = content(tmp_path / "ws")
+    part_hashes = content(tmp_path / "ws")
     workers.compact(Job(storage, phase, None), 0, list(range(0, 23, 4)))
-    assert content(tmp_path / "ws") == before
+    assert content(tmp_path / "ws") == part_hashes
 
 
 def test_many_parts_do_not_start_many_processes(tmp_path: Path, log: Path) -> None:
@@ -349,13 +363,14 @@ def test_many_parts_do_not_start_many_processes(tmp_path: Path, log: Path) -> No
 def test_too_many_failures_stop_the_phase(tmp_path: Path, log: Path) -> None:
     storage = Storage(str(tmp_path))
     operator = Square(str(log))
-    many = {"input": Numbers((600,)), "num_parts": 1, "unit_rows": 50}
-    limited = make_phase(operator, max_failed=0.1, **many)
+    large_input = {"input": Numbers((600,)), "num_parts": 1, "unit_rows": 50}
+    # `Square` fails every seventh row, which is more than 10%.
+    limited_phase = make_phase(operator, max_failed=0.1, **large_input)
     with pytest.raises(ConfigError, match="rows have failed, more than `max_failed`") as error:
-        run_phase(storage, limited)
+        run_phase(storage, limited_phase)
     assert "for example: " in str(error.value)
     assert len(computed(log)) < 600
-    assert run_phase(storage, make_phase(operator, **many)).num_rows == 600
+    assert run_phase(storage, make_phase(operator, **large_input)).num_rows == 600
 
 
 def test_workers_that_run_out_of_memory_continue_with_smaller_batches(

@@ -11,7 +11,7 @@ from nextscale.pipelines.engine.grouped_rows import read_group, write_groups
 
 
 @pytest.mark.parametrize("bucket", [False, True])
-def test_groups_are_read_alone(
+def test_each_group_is_read_back_separately(
     tmp_path: Path, bucket: bool, request: pytest.FixtureRequest
 ) -> None:
     storage = Storage(request.getfixturevalue("s3") if bucket else str(tmp_path))
@@ -21,8 +21,8 @@ def test_groups_are_read_alone(
     }
     write_groups(storage, "rows.bin", tables, 4)
     for group in range(4):
-        found = read_group(storage, "rows.bin", group)
-        assert found is None if group not in tables else found == tables[group]
+        rows = read_group(storage, "rows.bin", group)
+        assert rows is None if group not in tables else rows == tables[group]
     write_groups(storage, "none.bin", {}, 2)
     assert read_group(storage, "none.bin", 1) is None
     with pytest.raises(FileNotFoundError):

@@ -58,11 +58,15 @@ class HashWithModel(Hash):
     ("elapsed_s", "left_s", "num_workers", "expected"),
     [(20, 40, 2, True), (20, 39, 2, False), (19, 9999, 64, False), (9999, 9999, 1, False)],
 )
-def test_when_ray_is_faster(monkeypatch, elapsed_s, left_s, num_workers, expected):
+def test_ray_is_only_started_for_long_work_on_which_it_saves_enough_time(
+    monkeypatch, elapsed_s, left_s, num_workers, expected
+):
+    """The work must have run for 20 s, and Ray must save 20 s. Two workers save half the rest."""
     monkeypatch.setattr(session, "MIN_SECONDS", 20.0)
     with lazy_session():
         assert is_ray_faster(elapsed_s, left_s, num_workers) == expected
-    assert not is_ray_faster(elapsed_s, left_s, num_workers)  # nobody would end the session
+    # Outside of a lazy session, nothing would shut Ray down.
+    assert not is_ray_faster(elapsed_s, left_s, num_workers)
 
 
 @pytest.mark.usefixtures("ray_session")
@@ -73,21 +77,21 @@ def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
         phase = replace(make_phase(log, workers=2), operators=(HashWithModel(str(log), 0.0),))
         with this_process(), lazy_session(num_cpus=2):
             record = run_phase(storage, phase)
-            assert session.uses_ray() == (name == "moved")  # it stays for later work
+            assert session.uses_ray() == (name == "moved")  # Ray stays for later work.
         assert set(computed(log).values()) == {1}
-        num_here = log.read_text().count(f"{os.getpid()} ")
-        return content(storage), num_here, run_of(storage, record)
+        num_local_rows = log.read_text().count(f"{os.getpid()} ")
+        return content(storage), num_local_rows, run_of(storage, record)
 
-    parts, num_here, record = run("here")
-    assert (num_here, record["session"], record["pool"]["workers"]) == (22, "this process", 1)
+    # A short phase computes all of its 22 rows in this process.
+    parts, num_local_rows, record = run("here")
+    assert (num_local_rows, record["session"], record["pool"]["workers"]) == (22, "this process", 1)
+
+    # With this limit, any work counts as long.
     monkeypatch.setattr(session, "MIN_SECONDS", 1e-9)
-    moved, num_here, record = run("moved")
-    assert (moved, num_here, record["rows_computed"], record["pool"]["workers"]) == (
-        parts,
-        2,
-        22,
-        2,
-    )
+    moved_parts, num_local_rows, record = run("moved")
+    assert moved_parts == parts
+    assert num_local_rows == 2  # Only the first unit has run in this process.
+    assert (record["rows_computed"], record["pool"]["workers"]) == (22, 2)
     assert record["device_class"].endswith(" cpu")
     with this_process(), lazy_session(num_cpus=2):
         processes = list(parallel_map(lambda: os.getpid(), [(), (), ()]))
@@ -103,10 +107,11 @@ run_phase(Storage(sys.argv[1]), make_phase(sys.argv[2], poison=True))
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_after_a_crash_of_the_command_only_the_row_fails(tmp_path, capsys):
+def test_after_a_row_crashes_the_command_the_next_run_fails_only_that_row(tmp_path, capsys):
     storage = Storage(str(tmp_path / "ws"))
     log = tmp_path / "log"
     crashed = run_python(CRASH, storage.root, log)
+    # The process exits at the sixth of the 22 rows.
     assert (crashed.returncode, crashed.stderr, computed(log).total()) == (1, "", 5)
     with this_process(), lazy_session():
         record = run_phase(storage, make_phase(log, poison=True))
@@ -124,6 +129,7 @@ def test_an_interruption_is_not_a_crash(tmp_path, monkeypatch, error):
     phase = make_phase(tmp_path / "log")
     with patch.object(Hash, "__call__", interrupt), pytest.raises(error):
         run_phase(storage, phase)
+    # After a crash, the next run would start Ray, which fails this test.
     monkeypatch.setattr(in_process, "start_ray", pytest.fail)
     assert run_phase(storage, phase).num_rows == 22
 
@@ -158,6 +164,7 @@ def check_progress(tmp_path, monkeypatch):
 
 
 def test_progress_moves_with_each_batch(tmp_path, monkeypatch):
+    # The phase has 22 rows, and each batch has one row.
     assert check_progress(tmp_path, monkeypatch) == list(range(1, 23))
 
 
@@ -188,15 +195,15 @@ class LoadAndNote(Hash):
         return super().__call__(batch)
 
 
-def test_a_phase_has_the_threads_of_a_worker_and_leaves_nothing(tmp_path, request):
+def test_a_phase_uses_one_thread_per_library_and_restores_settings_and_caches(tmp_path, request):
     request.addfinalizer(partial(torch.set_num_threads, torch.get_num_threads()))
     torch.set_num_threads(3)
     log = tmp_path / "log"
     with threadpool_limits(2, "blas"), lazy_session():
-        before = settings()
+        original_settings = settings()
         phase = replace(make_phase(log), operators=(LoadAndNote(str(log), 0.0),))
         run_phase(Storage(str(tmp_path)), phase)
-        assert (LoadAndNote.noted, settings()) == ([[1, 1, 1, 1]], before)
+        assert (LoadAndNote.noted, settings()) == ([[1, 1, 1, 1]], original_settings)
     assert load_nima.cache_info().currsize == 0
 
 
@@ -207,7 +214,8 @@ def test_models_use_ray_if_the_machine_has_gpus(monkeypatch):
     monkeypatch.setattr(sizing, "has_local_gpus", lambda: True)
     sizing.size_pool("phase", Pool(), ())
     assert not starts
-    sizing.size_pool("phase", Pool(num_gpus=0), (Aesthetics(),))  # it must not see the GPU
+    # Even a pool without GPUs needs Ray, because its model must not see the GPU.
+    sizing.size_pool("phase", Pool(num_gpus=0), (Aesthetics(),))
     assert starts
 
 
@@ -236,15 +244,17 @@ def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos,
             "tokenize": tokenize,
             "pack": {},
         }
-        done = run_python(RUN, json.dumps(recipe))
-        assert done.returncode == 0, done.stderr
-        return done.stdout.split(), sorted(os.listdir(tmp_path / "runs"))
+        process = run_python(RUN, json.dumps(recipe))
+        assert process.returncode == 0, process.stderr
+        return process.stdout.split(), sorted(os.listdir(tmp_path / "runs"))
 
     imported, runs = run("aesthetics", {"operator": {"level": 64}})
     assert imported == ["torch"]
-    tuned = {"batch_rows": 2, "device": "cpu"}
-    tokenize = {"operator": {"level": 64, **tuned}, "pool": {"unit_rows": 3}}
-    assert run({"use": "aesthetics", **tuned}, tokenize) == ([], runs)
+
+    # Settings that only affect the speed do not cause new runs.
+    speed_settings = {"batch_rows": 2, "device": "cpu"}
+    tokenize = {"operator": {"level": 64, **speed_settings}, "pool": {"unit_rows": 3}}
+    assert run({"use": "aesthetics", **speed_settings}, tokenize) == ([], runs)
 
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="Apple's BLAS has no thread pool")

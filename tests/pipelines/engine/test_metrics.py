@@ -1,6 +1,6 @@
 """Metrics, the dashboard and the alerts fit together, and Prometheus shows what tables contain.
 
-The last two tests need programs that are not Python packages: `prometheus` and `promtool`.
+Two tests need programs that are not Python packages: `prometheus` and `promtool`.
 """
 
 import importlib.util
@@ -36,17 +36,18 @@ def exported_names():
 
 
 def test_dashboard_and_alerts_use_all_metrics():
-    used = {name for text in EXPRESSIONS for name in re.findall(r"ray_\w+", text)}
-    assert used == exported_names()
+    used_names = {name for text in EXPRESSIONS for name in re.findall(r"ray_\w+", text)}
+    assert used_names == exported_names()
 
 
-def test_reasons_are_few(monkeypatch):
+def test_the_number_of_failure_reason_labels_is_limited(monkeypatch):
     labels = []
     monkeypatch.setattr(metrics.FAILED_ROWS, "inc", lambda _, tags: labels.append(tags["reason"]))
     phase = metrics.PhaseMetrics(Progress("scores/p/x", 100))
     errors = [{"stage": "faces", "type": f"face {n} is blurred"} for n in range(100)]
     phase.add(dict.fromkeys(AMOUNTS, 0), errors)
     assert len(labels) == 100
+    # All further reasons share the label "other".
     assert len(set(labels)) == metrics.MAX_REASONS + 1
 
 
@@ -56,10 +57,11 @@ def series(name, values, **labels):
 
 
 @pytest.mark.skipif(not shutil.which("promtool"), reason="promtool is not installed")
-def test_alerts(tmp_path):
+def test_alerts_fire_for_stalled_phases_and_failing_rows(tmp_path):
     """`a` stalls after 20 minutes, `b` makes progress, and `c` has ended."""
     rows = "ray_nextscale_rows_total"
     left = "ray_nextscale_rows_left"
+    # In promtool, "0+100x20" starts at 0 and adds 100 in each of 20 intervals of a minute.
     inputs = [
         series(rows, "0+100x20 2000x60", dataset="d", phase="a"),
         series(left, "9000x80", dataset="d", phase="a"),
@@ -68,6 +70,7 @@ def test_alerts(tmp_path):
         series(rows, "2000x80", dataset="d", phase="c"),
         series("ray_nextscale_failed_rows_total", "0+6x80", dataset="d", phase="b", reason="x"),
     ]
+    # Each alert maps to pairs of a minute and the phases for which it fires then.
     expected = {
         "NextscalePhaseStalled": [(35, []), (60, ["a"])],
         "NextscaleRowsFail": [(4, []), (30, ["b"])],
@@ -93,8 +96,8 @@ def test_alerts(tmp_path):
     (tmp_path / "test.yaml").write_text(yaml.safe_dump(document))
     for command in (["check", "rules", str(MONITORING / "alerts.yaml")], ["test", "rules"]):
         files = [str(tmp_path / "test.yaml")] if command[0] == "test" else []
-        done = subprocess.run(["promtool", *command, *files], capture_output=True, text=True)
-        assert done.returncode == 0, done.stdout + done.stderr
+        process = subprocess.run(["promtool", *command, *files], capture_output=True, text=True)
+        assert process.returncode == 0, process.stdout + process.stderr
 
 
 @pytest.fixture
@@ -145,10 +148,11 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
             try:
                 if all(prometheus(f"{name}{{dataset='web'}}") for name in exported_names()):
                     break
-            except OSError:  # the server is starting
+            except OSError:  # The server is still starting.
                 pass
-            assert time.monotonic() < deadline, "the metrics did not arrive in 120 s"
+            assert time.monotonic() < deadline, "the metrics did not arrive in 400 s"
             time.sleep(1)
+        # At 3,600 per CPU hour, the cost equals the CPU seconds.
         expected = amounts | {"cost": amounts["reserved_cpu_s"]}
         for name, counter in metrics.COUNTERS.items():
             [row] = prometheus(f"ray_{counter.info['name']}_total{{phase='{phase}'}}")
@@ -156,16 +160,18 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
         [row] = prometheus(f"ray_nextscale_failed_rows_total{{phase='{phase}'}}")
         assert (row["metric"]["reason"], row["value"][1]) == ("probe:truncated", "3")
         [row] = prometheus(f"ray_nextscale_rows_left{{phase='{phase}'}}")
+        # Of the 100 rows, 40 are done.
         assert row["value"][1] == "60"
         for alert in ALERTS:
-            prometheus(alert["expr"])  # raises HTTPError for an invalid query
-        exporter.add(amounts, errors)  # rates need two values
+            prometheus(alert["expr"])  # An invalid query raises an HTTPError.
+        exporter.add(amounts, errors)  # Rates need two values.
         while not all(map(prometheus, QUERIES)):
             assert time.monotonic() < deadline, [q for q in QUERIES if not prometheus(q)]
             time.sleep(1)
 
 
 def test_a_phase_is_not_silent_during_a_long_unit(capsys):
+    # The last line was printed 21 s ago, which exceeds `MAX_SILENCE_S` (20 s).
     with repeat(Progress("scores/a", 9, printed_s=time.monotonic() - 21).remind, 0.01):
         time.sleep(0.1)
     assert capsys.readouterr().err.count("0/9 rows  (running for") == 1

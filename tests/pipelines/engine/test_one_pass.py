@@ -157,7 +157,9 @@ def score(recipe, run=materialize):
 
 
 @pytest.mark.parametrize("has_captioner", [False, True])
-def test_reads_and_decodes_from_a_folder_to_packs(counts, endpoint, has_captioner):
+def test_a_full_run_reads_and_decodes_each_image_at_most_three_times(
+    counts, endpoint, has_captioner
+):
     url, answers = endpoint
     answers.append("A mosaic of coloured squares.")
     captioner = {"engine": "openai", "base_url": url, "model": "m"} if has_captioner else {}
@@ -167,6 +169,8 @@ def test_reads_and_decodes_from_a_folder_to_packs(counts, endpoint, has_captione
         pack={"packing": {"tokens_per_pack": 256}},
     )
     assert nextscale.run(recipe).tables["tokens/d-64"] == len(WIDE)
+    # Scoring reads each file once, including the truncated 99.png. Kept images are read once more
+    # later, and a third time if there is a captioner.
     expected = dict.fromkeys([*WIDTHS, 99], 1) | dict.fromkeys(WIDE, 3 if has_captioner else 2)
     assert counts == (expected, expected)
     assert take_inferred() == [*WIDE]
@@ -274,9 +278,10 @@ def test_the_stages_on_ray_give_the_same_bytes():
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_a_row_that_crashes_a_follower_fails_only_there():
+def test_a_row_that_crashes_a_later_score_group_fails_only_in_that_group():
     recipe = make_recipe(model(fatal_width=85, workers=1, batch_rows=1))
     (cheap, models), _ = score(recipe)
+    # The one failure of the cheap group is the truncated 99.png.
     assert (cheap.num_failed, models.num_rows, models.num_failed) == (1, len(WIDE), 1)
     sql = "SELECT width FROM scores WHERE mean_error.type = 'crashed' AND clarity IS NOT NULL"
     assert nextscale.connect(recipe).sql(sql).fetchall() == [(85,)]
@@ -314,6 +319,7 @@ def test_each_network_of_the_starter_sees_an_image_once(photos, counts, monkeypa
         nextscale.run(recipe, until="curate")
     reasons = nextscale.connect(recipe).sql("SELECT reason FROM results ORDER BY key").fetchall()
     assert reasons == [(None,), ("blurred",), ("small",)]
+    # Only the kept image 1 reaches the networks, and only this image is read a second time.
     assert passes == {ImageFeatures: 1, Aesthetics: 1}
     assert read_edges.call_count == 1
     assert counts == ({1: 2, 2: 1, 3: 1}, {1: 2, 2: 1, 3: 1})
@@ -326,13 +332,13 @@ def test_stricter_rules_and_other_datasets_lose_no_scores(curate_here):
         curate_here(recipe)
         return recipe
 
-    wide = curate("a", 81)
+    first_recipe = curate("a", 81)
     assert take_inferred()
     curate("b", 86)
     curate("b", 82)
     assert not take_inferred()
-    assert not outdated_tables(wide)
-    scored = query(
-        wide, "SELECT dataset, min(width) FROM results WHERE mean IS NOT NULL GROUP BY 1"
+    assert not outdated_tables(first_recipe)
+    min_scored_widths = query(
+        first_recipe, "SELECT dataset, min(width) FROM results WHERE mean IS NOT NULL GROUP BY 1"
     )
-    assert dict(scored) == {"a": 81, "b": 82}
+    assert dict(min_scored_widths) == {"a": 81, "b": 82}

@@ -59,7 +59,7 @@ def phase(*operators: Operator, **pool: Any) -> Phase:
     )
 
 
-def test_columns_are_followed_through_all_operators() -> None:
+def test_an_operator_may_only_read_columns_that_earlier_operators_write() -> None:
     check_columns(phase(Decode(), Measure()))
     with pytest.raises(
         ConfigError, match=r"scores/p/x: operator .*:Measure reads `image`, which no earlier"
@@ -70,7 +70,7 @@ def test_columns_are_followed_through_all_operators() -> None:
 def test_a_missing_image_encoder_is_reported() -> None:
     head = Aesthetics(ImageFeatures("ViT-L-14", "openai"), "head.pth")
     assert head.encoder is not None
-    other = dataclasses.replace(head.encoder, pretrained="laion400m_e32")
+    other_encoder = dataclasses.replace(head.encoder, pretrained="laion400m_e32")
 
     def check(*operators: Operator) -> None:
         schema = pa.schema([("id", pa.string()), ("aesthetic", pa.float32())])
@@ -79,7 +79,7 @@ def test_a_missing_image_encoder_is_reported() -> None:
         check_columns(dataclasses.replace(base, schema=schema, input=columns))
 
     check(head.encoder, head)
-    for operators in ((head,), (other, head)):
+    for operators in ((head,), (other_encoder, head)):
         with pytest.raises(ConfigError, match="Aesthetics reads `features:ViT-L-14/openai:"):
             check(*operators)
 
@@ -89,30 +89,36 @@ def test_files_pixels_and_features_are_never_stored() -> None:
     assert not any(is_transient(name) for name in ("features", "topic", "embedding", "image_uri"))
 
 
-def test_a_column_that_no_operator_writes() -> None:
+def test_a_column_that_no_operator_writes_is_reported() -> None:
     with pytest.raises(ConfigError, match="scores/p/x: no operator writes the column `score`"):
         check_columns(phase(Decode()))
 
 
-def test_the_fingerprint_does_not_depend_on_the_pool(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_fingerprint_depends_on_the_gate_and_input_but_not_on_the_pool(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     base = phase(Decode(), Measure())
-    same = (
+    other_pools = (
         phase(Decode(), Measure(), workers=7, batch_rows=3, num_cpus=0.5),
         phase(Decode(), Measure(), unit_rows=3),
     )
-    assert {p.fingerprint for p in same} == {base.fingerprint}
+    assert {p.fingerprint for p in other_pools} == {base.fingerprint}
+
+    # An operator's parameter changes the row spec.
     assert phase(Decode(2), Measure()).row_spec != base.row_spec
+
+    # A gate or a new input version changes the fingerprint, but not the row spec.
     gated = dataclasses.replace(base, row_filter="score > 1")
     assert gated.row_spec == base.row_spec
     assert gated.fingerprint != base.fingerprint
-    newer = dataclasses.replace(RECORD, parts=(Part("a", 3, version="2"),))
-    monkeypatch.setattr(f"{__name__}.RECORD", newer)
+    newer_record = dataclasses.replace(RECORD, parts=(Part("a", 3, version="2"),))
+    monkeypatch.setattr(f"{__name__}.RECORD", newer_record)
     changed = phase(Decode(), Measure())
     assert changed.row_spec == base.row_spec
     assert changed.fingerprint != base.fingerprint
 
 
-def test_columns_that_determine_the_values() -> None:
+def test_a_phase_reads_the_input_columns_that_no_operator_writes() -> None:
     assert phase(Decode(), Measure()).read_columns == {"bytes", "error"}
     assert phase(Measure()).read_columns == {"image", "error"}
     # Columns that no operator writes are those of the input.

@@ -131,7 +131,7 @@ def check_hashes(storage: Storage, tmp_path: Path) -> None:
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_a_killed_actor(tmp_path: Path) -> None:
+def test_a_killed_actor_repeats_at_most_one_unit(tmp_path: Path) -> None:
     log = tmp_path / "log"
     storage = Storage(str(tmp_path / "ws"))
     log.touch()
@@ -141,7 +141,7 @@ def test_a_killed_actor(tmp_path: Path) -> None:
 
     with after(lambda: computed(log).total() >= 5, kill):
         run_phase(storage, make_phase(log, workers=2, num_gpus=1, pause_s=0.3))
-    # Only the unit that the worker was computing is repeated.
+    # The phase has 22 rows. Only the worker's current unit of 2 rows is repeated.
     assert computed(log).total() <= 22 + 2
     assert len(processes(log)) >= 2
     check_hashes(storage, tmp_path)

@@ -33,7 +33,7 @@ class File:
 
     version: int
     content: str
-    error: str | None = None  # of an earlier phase
+    error: str | None = None  # The error of an earlier phase.
 
     @classmethod
     def newer(cls, version: int) -> "File":
@@ -70,7 +70,7 @@ class Files:
 
 @dataclass(frozen=True)
 class Read:
-    """Notes the rows that it computes. Content that starts with ``!`` fails as often as asked."""
+    """Records the rows that it computes, and fails the rows whose id is in ``broken``."""
 
     reads: ClassVar[tuple[str, ...]] = ("id", "bytes")
     writes: ClassVar[pa.Schema] = pa.schema([SCHEMA.field("v")])
@@ -79,7 +79,7 @@ class Read:
     broken: tuple[str, ...] = ()
 
     def __deepcopy__(self, _: Any) -> "Read":
-        return self  # so that the test sees what the worker has computed
+        return self  # The test must see what the worker has computed.
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         ids = batch["id"].to_pylist()
@@ -131,27 +131,28 @@ def test_rows_are_computed_if_their_content_has_changed(
 ) -> None:
     with TemporaryDirectory() as folder:
         storage = Storage(folder)
-        before: dict[str, File] = {}
-        stored: list[InputPart] = []  # parts of earlier versions keep their files for some days
+        previous_files: dict[str, File] = {}
+        stored_parts: list[InputPart] = []  # Parts of earlier versions keep their files for days.
         for files in history:
             record, computed = update(storage, files)
             parts = [Files(files).part(number) for number in range(2)]
             changed = [
                 name
                 for name, file in files.items()
-                if parts[int(name) % 2] not in stored
-                if name not in before
-                or (file.content, file.error) != (before[name].content, before[name].error)
+                if parts[int(name) % 2] not in stored_parts
+                if name not in previous_files
+                or (file.content, file.error)
+                != (previous_files[name].content, previous_files[name].error)
             ]
             assert computed == sorted(changed)
             expected = {n: (None if f.error else f.content, f.error) for n, f in files.items()}
             assert rows_of(storage, record) == expected
-            before = files
-            stored = stored + parts
-        other = Storage(f"{folder}/fresh")
-        fresh, _ = update(other, before)
+            previous_files = files
+            stored_parts = stored_parts + parts
+        fresh_storage = Storage(f"{folder}/fresh")
+        fresh, _ = update(fresh_storage, previous_files)
         for part in range(2):
-            assert storage.read(record.path(part)) == other.read(fresh.path(part))
+            assert storage.read(record.path(part)) == fresh_storage.read(fresh.path(part))
 
 
 def test_a_part_with_equal_content_keeps_its_file_and_version(update: Any, tmp_path: Path) -> None:
@@ -170,20 +171,21 @@ def test_failed_rows_are_computed_again_only_by_a_retry(update: Any, tmp_path: P
     storage = Storage(str(tmp_path))
     files = {"0": File(1, "a"), "2": File(1, "b"), "4": File(1, "c", "bad"), "1": File(1, "d")}
     record, _ = update(storage, files, broken=["0", "2"])
+    # Even ids are in part 0. Rows 0 and 2 are broken, and row 4 has an earlier error.
     assert [part.num_failed for part in record.parts] == [3, 0]
-    more = files | {"6": File(1, "e")}
-    assert update(storage, more)[1] == ["6"]
-    assert update(storage, more, Retry(type="truncated"))[1] == []
+    more_files = files | {"6": File(1, "e")}
+    assert update(storage, more_files)[1] == ["6"]
+    assert update(storage, more_files, Retry(type="truncated"))[1] == []
     # Row 4 has failed in an earlier phase, and would fail again.
-    tried, computed = update(storage, more, Retry(type="lost"), broken=["2"])
+    retried, computed = update(storage, more_files, Retry(type="lost"), broken=["2"])
     assert computed == ["0", "2"]
-    assert rows_of(storage, tried)["0"] == ("a", None)
-    assert [part.num_failed for part in tried.parts] == [2, 0]
-    assert tried.fingerprint == update(storage, more)[0].fingerprint
-    assert tried.version != record.version
+    assert rows_of(storage, retried)["0"] == ("a", None)
+    assert [part.num_failed for part in retried.parts] == [2, 0]
+    assert retried.fingerprint == update(storage, more_files)[0].fingerprint
+    assert retried.version != record.version
 
 
-def test_rejections_are_final(tmp_path: Path) -> None:
+def test_a_retry_skips_rejected_rows(tmp_path: Path) -> None:
     errors = [{"stage": "s", "type": type_, "message": "m"} for type_ in ("lost", *REJECTIONS)]
     mask = Retry().mask(pa.chunked_array([pa.array(errors)])).to_pylist()
     assert mask == [True, *(False for _ in REJECTIONS)]
@@ -230,6 +232,7 @@ def test_only_changed_files_are_indexed_again(tmp_path: Path) -> None:
         records.save_record(storage, record)
         return storage.read_table(record.path(0))["id"].to_pylist(), count
 
+    # `index` returns the ids of all rows, and the number of files that it had to read.
     files = {"0": File(1, "abc"), "2": File(2, "d"), "4": File(3, "")}
     assert index(files) == (["0/0", "0/1", "0/2", "2/0"], 3)
     # A file without rows leaves no trace, so that it is read again.

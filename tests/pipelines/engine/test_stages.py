@@ -102,21 +102,22 @@ def test_only_operators_with_a_model_are_in_the_stage_of_the_device():
     assert (stages.after, stages.preprocessed) == ((topics,), (0, 1))
 
 
-def test_a_custom_operator_gets_decoded_images_and_is_not_overtaken():
+def test_operators_after_a_custom_operator_stay_in_its_stage_and_order():
     custom = FunctionOperator("math:sin", {"a": "int8"})
     stages = split_stages((Probe(), custom, Clarity(), Aesthetics()))
     assert (names(stages.before), stages.preprocessed, stages.after) == (["Probe"], (), ())
     assert stages.device == (custom, Clarity(), Aesthetics())
 
 
-def test_only_the_bytes_at_the_size_of_a_model_travel_to_it(photos):
+def test_only_the_resized_image_is_sent_to_the_model(photos):
     file = (photos / "rocket.jpg").read_bytes()
     errors = pa.nulls(2, ERROR_TYPE)
     batch = Probe()(pa.table({"bytes": pa.array([file, b""], pa.large_binary()), "error": errors}))
     stages = split_stages((Probe(), Aesthetics(batch_rows=1)))
-    small = stages.preprocess(batch, ["width"])
-    assert 224 * 224 * 3 < small.nbytes < 224 * 224 * 3 + 1_000
-    assert stages.infer(small)["aesthetic"] == stages.device[0](batch)["aesthetic"]
+    preprocessed = stages.preprocess(batch, ["width"])
+    # The batch has one valid image, which is resized to 224 x 224 RGB pixels.
+    assert 224 * 224 * 3 < preprocessed.nbytes < 224 * 224 * 3 + 1_000
+    assert stages.infer(preprocessed)["aesthetic"] == stages.device[0](batch)["aesthetic"]
 
 
 def score(recipe, workspace, run, operators, **pool):
@@ -130,7 +131,7 @@ def score(recipe, workspace, run, operators, **pool):
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
+def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_path, capsys):
     def operators(model):
         return Clarity(), model, Double(model)
 
@@ -141,14 +142,18 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
     assert staged == fused
     assert record.num_failed
     assert len(list(tmp_path.glob("killed-*"))) == 3
+
+    # Each logged call has its number of GPUs, its rows, and whether it received the images.
     calls = {
         step: {tuple(line.split()) for line in (tmp_path / step).read_text().splitlines()}
         for step in model.kills
     }
     assert {(gpus, has_image) for gpus, _, has_image in calls["infer"]} == {("1", "False")}
     assert {gpus for gpus, *_ in calls["preprocess"] | calls["finish"]} == {"0"}
-    # Of several units. Some have fewer than 3 rows, and they arrive in any order.
+    # A GPU batch combines several units. Some have fewer than 3 rows, and their order varies.
     assert 3 < max(int(rows) for _, rows, _ in calls["infer"]) <= 6
+
+    # The run's record accounts for the time of the GPU.
     run = run_of(recipe.storage, record)
     assert run["device_class"].endswith(" cuda")
     assert run["gpu_s"] == pytest.approx(run["device_s"] + run["waited_s"])
@@ -157,7 +162,9 @@ def test_a_process_of_each_stage_is_killed(recipe, tmp_path, capsys):
 
 
 @pytest.mark.integration
-def test_a_node_without_a_gpu_is_killed_while_it_has_prepared_units(recipe, tmp_path, second_node):
+def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(
+    recipe, tmp_path, second_node
+):
     *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
     model = Width(str(tmp_path), ("infer",), second_node.pid)
     pool = {"num_gpus": 1, "workers": 1, "unit_rows": 1, "batch_rows": 1}
@@ -167,27 +174,28 @@ def test_a_node_without_a_gpu_is_killed_while_it_has_prepared_units(recipe, tmp_
 
 
 @pytest.mark.usefixtures("ray_session")
-def test_pools_use_the_session_unless_they_have_numbers(monkeypatch):
+def test_pools_are_sized_from_the_session_unless_their_sizes_are_set(monkeypatch):
     def workers(operator, **pool):
         sized = size_pool("phase", Pool(**pool), (operator,))
         return sized.workers, sized.pool.num_gpus, sized.cpu_workers
 
-    monkeypatch.setattr(cluster, "default_gpus", lambda: 1.0)  # the session has 4 CPUs and 2 GPUs
-    small = {"memory_gb": 0.01}
+    monkeypatch.setattr(cluster, "default_gpus", lambda: 1.0)  # The session has 4 CPUs and 2 GPUs.
+    low_memory = {"memory_gb": 0.01}
     memory_gb = cluster.largest_memory() / 1e9
-    assert workers(Clarity(), **small) == (4, 0, 0)
+    # Each result is (workers, GPUs per worker, CPU workers).
+    assert workers(Clarity(), **low_memory) == (4, 0, 0)
     assert workers(Clarity(), memory_gb=0.4 * memory_gb) == (2, 0, 0)
     assert workers(Clarity(), memory_gb=2 * memory_gb) == (1, 0, 0)
     assert workers(Clarity(), workers=3, memory_gb=memory_gb) == (3, 0, 0)
-    assert workers(ExtractCodes(), **small) == (2, 1, 4)
+    assert workers(ExtractCodes(), **low_memory) == (2, 1, 4)
     assert workers(Aesthetics(), num_gpus=0.5, cpu_workers=1) == (4, 0.5, 1)
-    assert workers(Aesthetics(), num_gpus=0, **small) == (4, 0, 0)
-    assert workers(Aesthetics(device="cpu"), **small) == (4, 0, 0)
-    assert workers(WebImages(aesthetics=Aesthetics()), **small) == (4, 0, 0)
+    assert workers(Aesthetics(), num_gpus=0, **low_memory) == (4, 0, 0)
+    assert workers(Aesthetics(device="cpu"), **low_memory) == (4, 0, 0)
+    assert workers(WebImages(aesthetics=Aesthetics()), **low_memory) == (4, 0, 0)
     client = Caption(engine="openai", base_url="http://localhost:1/v1", model="a")
     assert size_pool("phase", Pool(workers=3), (client, Aesthetics())).cpu_workers == 3
     assert size_pool("phase", Pool(batch_rows=4), (ClipProbe(), Aesthetics())).pool.unit_rows == 4
-    assert workers(FunctionOperator("math:sin", {"a": "int8"}), **small) == (4, 0, 0)
+    assert workers(FunctionOperator("math:sin", {"a": "int8"}), **low_memory) == (4, 0, 0)
     assert workers(client) == (1, 0, 0)
 
 
@@ -203,8 +211,10 @@ def test_the_advice_counts_the_missing_cores():
     pool = {"workers": 2, "cpu_workers": 8, "num_cpus": 1}
     seconds = {"load_s": 8, "operators_s": 64, "write_s": 8, "device_s": 5, "waited_s": 15}
     assert busy_fractions(seconds, pool) == "busy: prepare 90%, GPU 25%, write 10%"
+    # The GPUs need 2 * 16 cores, and the pool has 8.
     assert advise(seconds, pool) == "GPUs waited 75% of the time: add about 24 CPU cores"
     assert "only more GPUs" in advise(seconds | {"waited_s": 0}, pool)
+    # Padding makes up 96 of the network's 160 rows, which is 60%.
     padded = seconds | {"waited_s": 0, "network_rows": 160, "padded_rows": 96}
     assert "GPU 40% (and 60% on padding)" in busy_fractions(padded, pool)
     assert advise(padded, pool).startswith("60% of the GPUs' work was padding: raise `gpu_batch")

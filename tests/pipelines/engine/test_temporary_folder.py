@@ -19,15 +19,19 @@ with temporary_folder("test") as folder:
 
 def test_only_folders_of_killed_processes_are_removed(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
+    # Clear the cached directory, so that `tempfile` reads TMPDIR again.
     monkeypatch.setattr(tempfile, "tempdir", None)
-    with subprocess.Popen([sys.executable, "-c", HOLD], stdout=subprocess.PIPE, text=True) as other:
-        folder = Path(other.stdout.readline().strip())
-        (folder / "plan.duckdb").touch()
-        os.utime(folder, (0, 0))
-        with temporary_folder("test") as own:
-            assert folder.exists()
-        assert not Path(own).exists()
-        other.kill()
-    assert folder.exists()
-    with temporary_folder("test") as own:
-        assert [str(path) for path in tmp_path.iterdir()] == [own]
+    with subprocess.Popen(
+        [sys.executable, "-c", HOLD], stdout=subprocess.PIPE, text=True
+    ) as process:
+        held_folder = Path(process.stdout.readline().strip())
+        (held_folder / "plan.duckdb").touch()
+        # Even an old folder must stay while its process is alive.
+        os.utime(held_folder, (0, 0))
+        with temporary_folder("test") as new_folder:
+            assert held_folder.exists()
+        assert not Path(new_folder).exists()
+        process.kill()
+    assert held_folder.exists()
+    with temporary_folder("test") as new_folder:
+        assert [str(path) for path in tmp_path.iterdir()] == [new_folder]

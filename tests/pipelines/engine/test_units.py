@@ -48,6 +48,8 @@ def phase(tmp_path, monkeypatch):
 def test_only_slow_rows_start_ray(
     phase, tmp_path, monkeypatch, loading_s, row_s, memory_gb, rows_before_ray
 ):
+    """The run stops when it starts Ray. If all 22 rows are computed, Ray was never started."""
+
     def simulated_time():
         num_rows = computed(tmp_path / "log").total()
         return loading_s + num_rows * row_s if num_rows else 0
@@ -81,6 +83,7 @@ def test_a_run_resumes_from_units_of_any_size(phase, tmp_path):
 
     fresh = Storage(str(tmp_path / "fresh"))
     run_phase(fresh, phase)
+    # The units above cover 5 of the 22 rows: 2, 3, 4, 9 and 10.
     assert (content(storage), costs.amounts["rows_computed"]) == (content(fresh), 22 - 5)
 
 
@@ -129,15 +132,17 @@ def test_threads_share_a_model_until_its_phase_ends(phase, tmp_path):
             assert weights() is None
         return content(storage)
 
+    # The barrier only opens if two batches run at the same time.
     Project.barriers.extend([threading.Barrier(2)] * 2)
     assert run(num_cpus=3) == run(num_cpus=1)
 
 
 def test_the_remaining_time_excludes_loading(monkeypatch):
-    shown = progress.UnitProgress("captions", 100, started_s=0.0)
-    shown.expect_loading(num_workers=1)
+    unit_progress = progress.UnitProgress("captions", 100, started_s=0.0)
+    unit_progress.expect_loading(num_workers=1)
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: 60.0))
-    shown.advance(0, 10)
-    assert shown.line(60.0).endswith("10/100 rows")
-    shown.advance(0, 20)
-    assert shown.line(65.0).endswith("2.0 rows/s  0:00:40 left")
+    unit_progress.advance(0, 10)
+    assert unit_progress.line(60.0).endswith("10/100 rows")
+    unit_progress.advance(0, 20)
+    # After loading, 10 rows took 5 s, so the remaining 80 rows take 40 s.
+    assert unit_progress.line(65.0).endswith("2.0 rows/s  0:00:40 left")

@@ -108,6 +108,8 @@ def test_batches_of_large_images_are_smaller():
     lengths = [1, 1, 1, MAX_BATCH_BYTES, 1, MAX_BATCH_BYTES // 2, MAX_BATCH_BYTES // 2, None]
     rows = pa.table({"media": ["image"] * 8, "length": lengths})
     assert [len(batch) for batch in split_batches(rows, 2)] == [2, 1, 1, 2, 2]
+
+    # The byte limit does not apply to videos.
     videos = rows.set_column(0, "media", pa.array(["video"] * 8))
     assert [len(batch) for batch in split_batches(videos, 5)] == [5, 3]
     assert [len(batch) for batch in split_batches(rows.slice(0, 0), 5)] == [0]
@@ -115,6 +117,7 @@ def test_batches_of_large_images_are_smaller():
 
 def test_a_task_returns_its_units_after_some_minutes(tmp_path, monkeypatch):
     """A lost node then repeats little work, and the run reports its progress."""
+    # Each unit takes 100 s on this clock, so the third reaches `MAX_TASK_S` (300 s).
     seconds = iter(range(0, 10_000, 100))
     monkeypatch.setattr(workers, "time", SimpleNamespace(monotonic=lambda: next(seconds)))
     worker = UnitWorker(make_job(Storage(str(tmp_path)), make_phase(Half(""))))

@@ -60,30 +60,31 @@ def decode(content: bytes) -> list[np.ndarray]:
         return [frame.to_ndarray(format="rgb24") for frame in container.decode(video=0)]
 
 
-def test_spans_of_a_table_in_the_chosen_stream(tmp_path: Path) -> None:
-    """The second file was cut during its download."""
+def test_clips_have_the_frames_of_their_time_spans_in_the_chosen_stream(tmp_path: Path) -> None:
+    """The second file was already cut to its span during the download, so it is used whole."""
     write_clip(tmp_path / "a.mp4", range(50), streams=2, size=SIZE, rate=Fraction(25))
     write_clip(tmp_path / "b.mp4", range(10), streams=2, size=SIZE, rate=Fraction(25))
     rows = [("a.mp4", 1.4, 1.6), ("a.mp4", 0.2, 0.4), ("b.mp4", 60, 60.4)]
     lines = (json.dumps({"video": name, "start": start, "end": end}) for name, start, end in rows)
     (tmp_path / "t.jsonl").write_text("\n".join(lines))
     source = {"kind": "jsonl", "path": str(tmp_path / "t.jsonl"), "video_stream": 1}
+    # At 25 frames per second, 1.4 s is frame 35. Frames of stream 1 are numbered from 100.
     expected = [list(range(135, 140)), list(range(105, 110)), list(range(100, 110))]
     assert read_numbers(make_recipe(tmp_path / "workspace", source)) == expected
 
 
 @pytest.mark.integration
-def test_videos_in_a_tar_in_an_object_store(tmp_path: Path, s3: str) -> None:
+def test_clips_are_read_from_a_tar_in_an_object_store(tmp_path: Path, s3: str) -> None:
     with tarfile.open(tmp_path / "a.tar", "w") as tar:
         for name, first in ("a.mp4", 0), ("b.mkv", 50):
             tar.add(write_clip(tmp_path / name, [0, 40, 80], first_number=first, size=SIZE), name)
     Storage(s3).write("a.tar", (tmp_path / "a.tar").read_bytes())
-    worker_process().close()  # a running child does not have the address of the server
+    worker_process().close()  # A running child process lacks the address of the S3 server.
     recipe = make_recipe(tmp_path / "workspace", {"kind": "webdataset", "path": s3})
     assert read_numbers(recipe) == [[0, 1, 2], [50, 51, 52]]
 
 
-def test_a_video_that_cannot_be_read_any_more(tmp_path: Path) -> None:
+def test_a_truncated_or_deleted_video_raises_a_storage_error(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.mp4", [0, 40, 80], size=SIZE)
     recipe = make_recipe(tmp_path / "workspace", {"path": str(tmp_path)})
     [record] = index_clips(recipe, materialize, None)
@@ -118,7 +119,7 @@ def write_shots(path: Path, lengths: tuple[int, ...]) -> np.ndarray:
 @pytest.mark.integration
 def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_here: Any) -> None:
     (tmp_path / "data").mkdir()
-    originals = write_shots(tmp_path / "data/a.mp4", (37, 12, 41))  # the second is too short
+    originals = write_shots(tmp_path / "data/a.mp4", (37, 12, 41))  # The second is too short.
     (tmp_path / "data/a.txt").write_text("A square moves.")
 
     def curate(name: str, path: Path, **clips: Any) -> VideoRecipe:
@@ -143,27 +144,32 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
         path = tmp_path / "export" / row["video_path"]
         assert not row["caption"]  # The file's caption does not describe each of its shots.
         frames = np.stack(decode(path.read_bytes())).astype(int)
-        margin = (192 - frames.shape[1]) // 2  # the row next to a bar is removed with it
+        margin = (192 - frames.shape[1]) // 2  # The row next to a bar is removed with it.
         assert 0 <= margin <= 2
-        inner = originals[:, margin : 192 - margin : 4, ::4]
-        shots.append([abs(inner - f[::4, ::4]).mean((1, 2, 3)).argmin() for f in frames])
+        reference_frames = originals[:, margin : 192 - margin : 4, ::4]
+        # Identify each exported frame by the most similar original frame.
+        shots.append([abs(reference_frames - f[::4, ::4]).mean((1, 2, 3)).argmin() for f in frames])
+    # The first shot has 37 frames, and the third starts at frame 37 + 12 = 49.
     assert sorted(shots) == [list(range(37)), list(range(49, 90))]
 
-    written = create_recipe("videos", str(tmp_path / "export"), tmp_path / "r.yaml", offline=True)
-    again = curate("again", tmp_path / "export")
-    [source] = load_recipe(str(written.path)).sources
-    assert source.identity == again.sources[0].identity
+    # Curating the export gives the same texts and nearly the same images.
+    starter = create_recipe("videos", str(tmp_path / "export"), tmp_path / "r.yaml", offline=True)
+    reimported = curate("again", tmp_path / "export")
+    [source] = load_recipe(str(starter.path)).sources
+    assert source.identity == reimported.sources[0].identity
     sql = "SELECT sample_ids[1], segments FROM documents WHERE error IS NULL"
-    keys = dict(query(again, "SELECT sample_id, key FROM samples"))
-    copies = {Path(keys[id_]).stem[-32:]: segments for id_, segments in query(again, sql)}
+    keys = dict(query(reimported, "SELECT sample_id, key FROM samples"))
+    copies = {Path(keys[id_]).stem[-32:]: segments for id_, segments in query(reimported, sql)}
     documents = dict(query(recipe, sql))
     assert len(documents) == len(copies) == 2
     for id_, segments in documents.items():
         for segment, copy in zip(segments, copies[id_], strict=True):
             assert segment["text"] == copy["text"]
             if segment["image"]:
-                one, other = (pixels.decode(s["image"]).rgb.astype(int) for s in (segment, copy))
-                assert abs(one - other).mean() < 4
+                original_pixels, copied_pixels = (
+                    pixels.decode(s["image"]).rgb.astype(int) for s in (segment, copy)
+                )
+                assert abs(original_pixels - copied_pixels).mean() < 4
 
 
 def write_brief_clips(
@@ -200,8 +206,8 @@ def test_clips_without_a_document_are_exported_updated_and_forgotten(
     recipe = write_brief_clips(
         tmp_path, ["A red ramp.", "A secret ramp.", "Buy a ramp.", ""], level
     )
-    steps = run(recipe, "curate").funnel
-    assert (steps["kept"], steps["documents"]) == (2, 0)
+    funnel = run(recipe, "curate").funnel
+    assert (funnel["kept"], funnel["documents"]) == (2, 0)
     assert query(recipe, "SELECT status, reason, doc_id FROM results ORDER BY key") == [
         ("kept", None, None),
         ("kept", None, None),
@@ -212,11 +218,13 @@ def test_clips_without_a_document_are_exported_updated_and_forgotten(
     assert exit_status(recipe, allow_empty=False) == 0
     assert exit_status(recipe, allow_empty=False, needs_documents=True) == NOTHING_KEPT
 
+    # The two kept clips are exported, although they have no documents.
     export = export_dataset(recipe)
     assert read_captions(recipe, export.path) == {"0.mp4": "A red ramp.", "1.mp4": "A secret ramp."}
     assert export.num_left_out == 0
     assert "| kept | 2 |" in Path(export.path, "README.md").read_text()
 
+    # The export follows a changed caption and a forgotten clip.
     (tmp_path / "data/0.txt").write_text("A moving ramp.")
     run(recipe, "curate")
     export_dataset(recipe)

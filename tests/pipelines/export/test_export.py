@@ -78,8 +78,11 @@ class TestReaders:
     """The libraries do not close all of their files."""
 
     @pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder"])
-    def test_datasets(self, curate, tmp_path, format_):
+    def test_hugging_face_datasets_reads_each_image_as_often_as_decided(
+        self, curate, tmp_path, format_
+    ):
         expected = curate(range(24))
+        # Balancing repeats the rarer PNG images.
         assert max(expected.values()) > 1
         rows = list(load(export(format_, "--scores", "clarity"), tmp_path))
         if format_ == "webdataset":
@@ -91,11 +94,12 @@ class TestReaders:
                 assert (row["width"], row["height"]) == original.size
             assert 0 <= row["clarity"] <= 1
 
-    def test_open_clip(self, curate):
+    def test_open_clip_reads_each_caption_as_often_as_decided(self, curate):
         from open_clip_train.data import get_wds_dataset
 
         expected = curate(range(24))
         folder = export("webdataset")
+        # The 24 images are in three shards, because the recipe has 8 rows per part.
         shards = f"{folder}/data/{{000000..000002}}.tar"
         settings = SimpleNamespace(
             val_data=shards, val_num_samples=expected.total(), batch_size=4, workers=0, world_size=1
@@ -111,21 +115,31 @@ class TestReaders:
     def test_only_changed_shards_are_written_and_forget_reaches_them(self, curate, capsys):
         curate(range(24), decide={})
         folder = export("webdataset")
-        before = {path: path.stat().st_mtime_ns for path in folder.rglob("*.tar")}
+        modified_ns = {path: path.stat().st_mtime_ns for path in folder.rglob("*.tar")}
+
+        # Image 23 is in the last of three shards, so only this shard is written again.
         Path("images/23.json").write_text('{"caption": "Another cup."}')
         expected = curate([], decide={})
         export("webdataset")
-        changed = [path.name for path, time in before.items() if path.stat().st_mtime_ns != time]
+        changed = [
+            path.name for path, time in modified_ns.items() if path.stat().st_mtime_ns != time
+        ]
         assert changed == ["000002.tar"]
+
+        # A dry run lists the export, but does not change it.
         forget = ["forget", "photos.yaml", "--where", "key = '03.jpg'"]
         assert main([*forget, "--dry-run"]) == 0
         last_line = capsys.readouterr().out.splitlines()[-1]
         assert last_line.split()[0] == f"exports/{folder.name}"
         assert last_line.endswith("0 files, and their rows in 1 shared files")
         assert "A cup, number 3." in captions(folder)
+
+        # The real run removes only the forgotten image.
         assert main([*forget, "--verify"]) == 0
         assert f"{folder} keeps its other samples" in capsys.readouterr().out
         assert set(captions(folder)) == expected.keys() - {"A cup, number 3."}
+
+        # The next export has six new images, lacks the forgotten one, and is shuffled.
         grown = curate(range(24, 30), decide={})
         assert Counter(captions(export("webdataset"))) == grown
         assert len(grown) == len(expected) + 5
@@ -136,20 +150,23 @@ def test_infinity_has_exact_counts_and_no_held_out_images(curate):
     expected = curate(range(24), hold_out=0.3)
     query = "SELECT caption FROM held_out JOIN samples USING (sample_id)"
     held_out = {text for (text,) in nextscale.connect("workspace").sql(query).fetchall()}
-    found = Counter()
+    caption_counts = Counter()
     for path in export("infinity").glob("*.jsonl"):
+        # Each file is named after its aspect ratio and its number of rows.
         ratio, count = path.stem.split("_")
         rows = [json.loads(line) for line in path.read_text().splitlines()]
         assert len(rows) == int(count)
-        found.update(row["long_caption"] for row in rows)
+        caption_counts.update(row["long_caption"] for row in rows)
         for row in rows:
             with Image.open(row["image_path"]) as image:
                 assert image.height / image.width == pytest.approx(float(ratio), abs=0.01)
     assert held_out
-    assert found == {text: count for text, count in expected.items() if text not in held_out}
+    assert caption_counts == {
+        text: count for text, count in expected.items() if text not in held_out
+    }
 
 
-def test_images_of_a_level_by_size_and_the_card(curate):
+def test_resized_images_are_grouped_by_size_and_described_in_the_card(curate):
     expected = curate(range(24))
     folder = export("imagefolder", "--images", "level", "--by-size")
     files = list(folder.rglob("*.jpg"))
@@ -170,30 +187,37 @@ def test_images_of_a_level_by_size_and_the_card(curate):
         (["documents.level=128"], "run `nextscale curate photos.yaml` first"),
     ],
 )
-def test_mistakes(curate, capsys, arguments, message):
+def test_invalid_options_are_reported_before_anything_is_exported(
+    curate, capsys, arguments, message
+):
     curate(range(8))
     assert main(["export", "photos.yaml", *arguments]) == 2
     assert message in capsys.readouterr().err.splitlines()[-1]
     assert not Path("workspace/exports").exists()
 
 
-def test_other_files_stay_and_rows_describe_their_file(curate, capsys):
+def test_user_files_survive_and_rows_have_the_size_of_their_image(curate, capsys):
     upright = Image.new("RGB", (300, 200), "red")
     exif = Image.Exif()
-    exif[0x0112] = 6  # turned by 90 degrees
+    # This EXIF orientation rotates the image by 90 degrees.
+    exif[0x0112] = 6
     upright.save("images/turned.jpg", exif=exif)
     Path("images/turned.txt").write_text("Red.")
     curate(range(4))
     folder = export("infinity")
-    others = [folder / "LICENSE", folder.with_name("model") / "config.json"]
-    others += [next(folder.glob("data/*/*.jpg")).with_suffix(".npz"), folder / "notes.tmp-1"]
-    for path in others:
+    user_files = [folder / "LICENSE", folder.with_name("model") / "config.json"]
+    user_files += [next(folder.glob("data/*/*.jpg")).with_suffix(".npz"), folder / "notes.tmp-1"]
+    for path in user_files:
         path.parent.mkdir(exist_ok=True)
         path.write_text("mine")
+
+    # Another seed needs confirmation. Without it, nothing changes.
     files = sorted(folder.rglob("*"))
     assert main(["export", "photos.yaml", "--format", "infinity", "--seed", "1"]) == 2
     assert "--seed 0 instead of 1. Add --yes" in capsys.readouterr().err
     assert sorted(folder.rglob("*")) == files
+
+    # After confirmation, each row has the size of its file, even for the rotated image.
     export("infinity", "--seed", "1", "--yes")
     lines = [line for file in folder.glob("*.jsonl") for line in file.read_text().splitlines()]
     rows = [json.loads(line) for line in lines]
@@ -201,9 +225,12 @@ def test_other_files_stay_and_rows_describe_their_file(curate, capsys):
     for row in rows:
         with Image.open(row["image_path"]) as image:
             assert image.size == (row["width"], row["height"])
-        assert row["text"] == ""  # Infinity's loader reads it
+        # Infinity's loader needs this field.
+        assert row["text"] == ""
+
+    # Neither the new export nor `forget` removes the user's files.
     assert main(["forget", "photos.yaml", "--where", "key = 'turned.jpg'", "--verify"]) == 0
-    assert all(path.exists() for path in others)
+    assert all(path.exists() for path in user_files)
 
 
 def test_curation_does_not_need_the_weights_of_the_tokenizer(curate):

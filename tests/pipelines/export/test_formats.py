@@ -26,7 +26,7 @@ from nextscale.pipelines.export.formats import FORMATS
 from nextscale.pipelines.workspace.init import create_recipe
 from tests.scenes import query
 
-pytestmark = pytest.mark.filterwarnings(  # `datasets` does not close all of its files
+pytestmark = pytest.mark.filterwarnings(  # `datasets` does not close all of its files.
     "ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning"
 )
 SCORES = [{"name": "files", "operators": ["clarity"]}]
@@ -50,7 +50,8 @@ def curate(tmp_path, monkeypatch, curate_here):
         tree = {"dataset": name, "workspace": f"{name}_workspace", "sources": sources}
         tree |= {"documents": {"level": 64}, "scores": SCORES} | sections
         Path(f"{name}.yaml").write_text(yaml.safe_dump(tree))
-        curate_here(recipe := nextscale.load_recipe(f"{name}.yaml"))
+        recipe = nextscale.load_recipe(f"{name}.yaml")
+        curate_here(recipe)
         return recipe
 
     return run
@@ -114,7 +115,7 @@ def texts_by_source(folder):
     return {name: path.read_text() if path.exists() else None for name, path in texts.items()}
 
 
-def test_a_folder_has_a_caption_on_each_line(images):
+def test_a_folder_export_writes_one_caption_per_line(images):
     export_dataset(images, "folder", output="out")
     assert texts_by_source("out/train") == {
         "one": "A first caption.",
@@ -122,8 +123,11 @@ def test_a_folder_has_a_caption_on_each_line(images):
         "weighted": "A short one.\nA longer one.",
         "none": None,
     }
-    assert len([*Path("out/train").glob("*.json")]) == 2  # for the line breaks and the weights
+    # Only the captions with line breaks or with weights also need a JSON file.
+    assert len([*Path("out/train").glob("*.json")]) == 2
     assert all(Path("out", line["image_path"]).is_file() for line in read_lines("out/train.jsonl"))
+
+    # With `one_caption`, only one of several captions is written.
     export_dataset(images, "folder", output="out", one_caption=True, yes=True)
     assert texts_by_source("out/train")["weighted"] in ("A short one.", "A longer one.")
     card = Path("out/README.md").read_text()
@@ -131,10 +135,10 @@ def test_a_folder_has_a_caption_on_each_line(images):
 
 
 @pytest.mark.parametrize("format_", FORMATS["image"])
-def test_images_are_read_again(images, curate, format_):
+def test_reimporting_exported_images_gives_the_same_documents(images, curate, format_):
     source = as_init_reads(images, format_)
-    again = curate("b", source, documents={"level": 64, "allow_no_text": True})
-    assert documents(again) == documents(images)
+    reimported = curate("b", source, documents={"level": 64, "allow_no_text": True})
+    assert documents(reimported) == documents(images)
 
 
 def test_repeats_use_the_captions_in_turn(curate):
@@ -149,6 +153,7 @@ def test_repeats_use_the_captions_in_turn(curate):
     assert query(recipe, "SELECT repeats FROM results WHERE key = 'rare.png'") == [(4,)]
     with tarfile.open(f"{export_dataset(recipe).path}/data/000000.tar") as tar:
         texts = Counter(tar.extractfile(m).read() for m in tar if m.name.endswith(".txt"))
+    # The four repeats follow the captions' weights of 3 and 1.
     assert (texts[b"A short one."], texts[b"A longer one."]) == (3, 1)
     assert len([*Path(export_dataset(recipe, "folder").path).glob("train/*.png")]) == 4
 
@@ -170,6 +175,7 @@ def edits(curate):
 
 def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
     names = {path.read_bytes(): path.stem for path in Path("data").glob("*.png")}
+    # Each letter is an image: first the inputs, and then the output.
     expected = {"First turn.": "ab", "Second turn.": "bc", "Combine them.": "cad"}
     export_dataset(edits, output="out")
     in_folders = {
@@ -188,9 +194,13 @@ def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
         for line in read_lines("out/train.jsonl")
     }
     assert in_folders == in_lines == expected
+
+    # Reimporting any format gives the same documents.
     for format_ in FORMATS["edit"]:
-        again = curate(f"from_{format_}", as_init_reads(edits, format_), media="pair")
-        assert documents(again) == documents(edits)
+        reimported = curate(f"from_{format_}", as_init_reads(edits, format_), media="pair")
+        assert documents(reimported) == documents(edits)
+
+    # Hugging Face `datasets` reads the images in the same order.
     for row in load(export_dataset(edits, "parquet").path, tmp_path)["train"]:
         for image, name in zip(
             [*row["inputs"], row["image"]], expected[row["caption"]], strict=True
@@ -226,20 +236,21 @@ def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_pa
     ]
     files = [Path("out", path).read_bytes() for path in line["images"]]
     assert files == [Path(f"data/{name}.png").read_bytes() for name in "ab"]
-    again = curate("b", as_init_reads(recipe, "folder"), **sections)
-    assert documents(again) == documents(recipe)
+    reimported = curate("b", as_init_reads(recipe, "folder"), **sections)
+    assert documents(reimported) == documents(recipe)
 
     [row] = load(export_dataset(recipe, "parquet", images="level").path, tmp_path)["train"]
     types = [part["type"] for part in row["messages"][1]["content"]]
     assert types == ["image", "text", "image", "text"]
     box = json.loads(row["messages"][-1]["content"][0]["text"])["bbox_2d"]
+    # The box ends at 1,100 of 1,200 pixels, and is scaled with its image.
     assert 0.8 < box[2] / row["images"][1].width <= 1
-    table = as_init_reads(recipe, "parquet")
-    assert documents(curate("c", table, **sections)) == documents(recipe)
+    parquet_source = as_init_reads(recipe, "parquet")
+    assert documents(curate("c", parquet_source, **sections)) == documents(recipe)
 
 
 def test_images_load_after_many_conversations_without_any(chats, curate, tmp_path):
-    """A small chunk stands for the 10 MB from which `datasets` takes the types."""
+    """`datasets` infers types from the first 10 MB. A small chunk size simulates a large file."""
     import datasets
 
     turns = [("user", "Hello."), ("user", "Are you there?"), ("assistant", "Yes.")]
@@ -253,8 +264,8 @@ def test_images_load_after_many_conversations_without_any(chats, curate, tmp_pat
     options = {"data_files": "out/train.jsonl", "chunksize": 2_000, "cache_dir": tmp_path / "cache"}
     rows = datasets.load_dataset("json", split="train", **options)
     assert Counter(len(row["images"]) for row in rows) == {0: 20, 2: 1}
-    again = curate("c", {"kind": "jsonl", "path": "out/train.jsonl"}, **chats[2])
-    assert documents(again) == documents(recipe)
+    reimported = curate("c", {"kind": "jsonl", "path": "out/train.jsonl"}, **chats[2])
+    assert documents(reimported) == documents(recipe)
 
 
 def test_pages_become_alternating_messages(curate):
@@ -268,8 +279,8 @@ def test_pages_become_alternating_messages(curate):
     contents = [message["content"] for message in line["messages"]]
     assert contents == ["", "The &lt;video&gt; element.", "<image>", "And then:", "<image>", ""]
     for format_ in FORMATS["messages"]:
-        again = curate(f"from_{format_}", as_init_reads(recipe, format_), **sections)
-        assert documents(again) == documents(recipe)
+        reimported = curate(f"from_{format_}", as_init_reads(recipe, format_), **sections)
+        assert documents(reimported) == documents(recipe)
 
 
 @pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder"])
@@ -308,10 +319,11 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
 
 
 @pytest.mark.parametrize("format_", ["webdataset", "parquet", "imagefolder", "infinity", "folder"])
-def test_only_chosen_fields_leave(curate, format_):
+def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
     exif = Image.Exif()
-    exif[0x010F] = "Secret Camera"
-    Image.new("RGB", (99, 99), "red").save(buffer := io.BytesIO(), "JPEG", exif=exif)
+    exif[0x010F] = "Secret Camera"  # This tag is the camera's manufacturer.
+    buffer = io.BytesIO()
+    Image.new("RGB", (99, 99), "red").save(buffer, "JPEG", exif=exif)
     row = {"image": buffer.getvalue(), "caption": "A red square.", "gps": "Secret Place"}
     row |= {
         "author": "Jane Doe",
@@ -321,6 +333,7 @@ def test_only_chosen_fields_leave(curate, format_):
     recipe = curate("a", {"kind": "parquet", "key_column": "url"})
 
     def words(**options):
+        """Export the dataset, and return the personal data that its files contain."""
         folder = Path(export_dataset(recipe, format_, yes=True, **options).path)
         content = "".join(
             str(pq.read_table(path).to_pylist() if path.suffix == ".parquet" else path.read_bytes())
@@ -341,7 +354,7 @@ def test_only_chosen_fields_leave(curate, format_):
         words(fields=["autor"])
 
 
-def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
+def test_forget_purges_exports_outside_the_workspace_and_reports_moved_ones(images, capsys):
     for name in "out", "moved":
         export_dataset(images, "folder", output=name)
     Path("moved").rename("elsewhere")
@@ -352,6 +365,8 @@ def test_forget_reaches_and_names_folders_of_the_user(images, capsys):
     assert f"not reached: the export that was written to {Path('moved').absolute()}" in printed
     assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
     assert Path("out/train/notes.txt").exists()
+
+    # The forgotten image does not return in the next export.
     assert main(["curate", "a.yaml"]) == 0
     export_dataset(images, "folder", output="out")
     assert texts_by_source("out/train").keys() == CAPTIONS.keys() - {"one"}
@@ -362,6 +377,7 @@ def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch)
         images.storage.remove("leases")
         return read_examples(*arguments)
 
+    # Without a period of validity, the missing lease is noticed at the next write.
     monkeypatch.setattr("nextscale.infra.store.fence.VALID_S", 0.0)
     monkeypatch.setattr("nextscale.pipelines.export.shards.read_examples", remove_leases)
     with pytest.raises(StorageError, match="has lost its lease"):
@@ -370,36 +386,48 @@ def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch)
 
 
 def test_an_output_never_replaces_other_files(images, curate):
+    # The output is the source's folder, or is inside it.
     for output, message in ("data", "contains other files"), ("data/new", "overlaps with source"):
         with pytest.raises(ConfigError, match=message):
             export_dataset(images, "folder", output=output)
+
+    # The output contains the export of another dataset, or of another recipe.
     export_dataset(images, "folder", output="out")
     with pytest.raises(ConfirmationError, match="of dataset a"):
         export_dataset(curate("b", {"kind": "folder"}), "folder", output="out")
-    namesake = curate("a", {"kind": "folder"}, workspace="other_workspace")
+    same_name = curate("a", {"kind": "folder"}, workspace="other_workspace")
     with pytest.raises(ConfirmationError, match="another recipe"):
-        export_dataset(namesake, "folder", output="out")
-    reader = curate("c", {"kind": "folder", "path": "out/train"})
+        export_dataset(same_name, "folder", output="out")
+
+    # The output contains the source.
+    export_reader = curate("c", {"kind": "folder", "path": "out/train"})
     with pytest.raises(ConfigError, match="overlaps with source"):
-        export_dataset(reader, "folder", output="out", yes=True)
-    around = curate("d", {"kind": "folder"}, workspace="data/workspace")
+        export_dataset(export_reader, "folder", output="out", yes=True)
+
+    # If the workspace is inside the source, only the default output is allowed there.
+    nested_workspace = curate("d", {"kind": "folder"}, workspace="data/workspace")
     with pytest.raises(ConfigError, match="overlaps with source"):
-        export_dataset(around, "folder", output="data/new")
-    assert export_dataset(around).num_examples == 3
+        export_dataset(nested_workspace, "folder", output="data/new")
+    # The fourth image has no caption, which this recipe does not allow.
+    assert export_dataset(nested_workspace).num_examples == 3
+
+    # The output is below a file.
     with pytest.raises(ConfigError, match="cannot access"):
         export_dataset(images, output="a.yaml/out")
 
 
-def test_edited_files_are_only_replaced_after_a_question(images, curate):
+def test_edited_files_are_only_replaced_after_confirmation(images, curate):
     export_dataset(images, "folder", output="out")
-    text = next(Path("out/train").glob("*.txt"))
-    time.sleep(0.02)  # the clock of a file system is coarse
-    text.write_text("A correction.")
+    caption_file = next(Path("out/train").glob("*.txt"))
+    time.sleep(0.02)  # The clock of a file system is coarse.
+    caption_file.write_text("A correction.")
     export_dataset(images, "folder", output="out")
-    assert text.read_text() == "A correction."
+    assert caption_file.read_text() == "A correction."
+
+    # A fifth image changes the shard, so the export would overwrite the correction.
     save("new.jpg")
     grown = curate("a", {"kind": "folder"}, documents={"level": 64, "allow_no_text": True})
-    with pytest.raises(ConfirmationError, match=f"1 files .* such as train/{text.name}"):
+    with pytest.raises(ConfirmationError, match=f"1 files .* such as train/{caption_file.name}"):
         export_dataset(grown, "folder", output="out")
     assert export_dataset(grown, "folder", output="out", yes=True).num_examples == 5
 
@@ -408,12 +436,14 @@ def test_an_image_that_changed_after_its_scores_is_not_exported(edits):
     Image.new("RGB", (120, 80), "red").save("data/a.png")
     with pytest.raises(StorageError, match="changed since it was scored"):
         export_dataset(edits)
+
+    # After the source is curated again, the export succeeds.
     Path("data/rows.jsonl").touch()
     assert main(["curate", "a.yaml"]) == 0
     assert export_dataset(edits).num_examples == 3
 
 
-def test_forgetting_a_turn_stops_at_the_edits_that_still_have_its_image(edits, capsys):
+def test_forgetting_a_turn_needs_an_option_if_other_edits_share_its_images(edits, capsys):
     export_dataset(edits, output="out")
     command = ["forget", "a.yaml", "--where", "caption = 'First turn.'", "--verify"]
     assert main(command) == 2
@@ -437,7 +467,7 @@ def test_licences_survive_a_second_export(curate):
         source = {"kind": "parquet", "path": str(folder / "data")}
 
 
-def test_formats_that_do_not_fit_are_refused(edits):
+def test_a_format_for_another_modality_is_refused(edits):
     with pytest.raises(ConfigError, match="infinity is not for pairs: use folder or parquet"):
         export_dataset(edits, "infinity")
 
@@ -447,10 +477,14 @@ def test_formats_that_do_not_fit_are_refused(edits):
 def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_, monkeypatch):
     # Only local exports keep the original file names.
     monkeypatch.setattr("nextscale.pipelines.export.export.MAX_NAMED_IMAGES", 0)
-    places = [Storage(export_dataset(images, format_, output=o).path) for o in ("out", f"{s3}/x")]
+    storages = [Storage(export_dataset(images, format_, output=o).path) for o in ("out", f"{s3}/x")]
     local, remote = (
-        {path: place.read(path) for path, _, _ in place.find() if not path.startswith("_shards")}
-        for place in places
+        {
+            path: storage.read(path)
+            for path, _, _ in storage.find()
+            if not path.startswith("_shards")
+        }
+        for storage in storages
     )
     assert local == remote
 
@@ -471,4 +505,5 @@ def test_a_shard_is_not_held_in_memory(curate, format_):
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
+    # The peak is less than 40% of the size of all 1,000 images.
     assert peak_bytes < 0.4 * 1000 * Path("data/0.png").stat().st_size

@@ -64,11 +64,12 @@ def export_images(recipe):
 
 
 def test_images_of_any_size_are_exported_updated_and_forgotten():
+    # The override keeps the small image, which the rule would reject.
     Path("overrides.csv").write_text("small.png,keep")
     rules = [{"name": "narrow", "keep": "width >= 64"}]
     recipe = make_recipe(decide={"rules": rules}, overrides="overrides.csv")
-    steps = nextscale.run(recipe, "curate").funnel
-    assert (steps["kept"], steps[f"not packed {SMALL}"], steps["documents"]) == (3, 1, 1)
+    funnel = nextscale.run(recipe, "curate").funnel
+    assert (funnel["kept"], funnel[f"not packed {SMALL}"], funnel["documents"]) == (3, 1, 1)
     assert read_outcomes(recipe) == [("kept", None), ("kept", SMALL), ("kept", ELONGATED)]
     assert f"kept, but not packed ({ELONGATED})" in "".join(explain(recipe.storage, "tall.png"))
     assert export_images(recipe) == ["fits", "small", "tall"]
@@ -78,11 +79,13 @@ def test_images_of_any_size_are_exported_updated_and_forgotten():
     cropped = export_dataset(recipe, images="level", output="cropped")
     assert (cropped.num_examples, cropped.num_left_out) == (1, 2)
 
+    # A corrected caption reaches the export, although the image has no document.
     Path("overrides.csv").write_text("small.png,keep,A corrected caption.")
     nextscale.run(recipe, "curate")
     export_images(recipe)
     assert Path("out/train/small.txt").read_text() == "A corrected caption."
 
+    # `forget` removes an image without a document from all exports.
     assert forget_samples(recipe, Request(where="key = 'tall.png'", verify=True))
     files = [*Path("out").rglob("*.*"), *Path("workspace/exports").rglob("*.*")]
     assert not [path for path in files if b"image tall" in path.read_bytes()]
@@ -120,7 +123,7 @@ def test_pages_are_exported_with_the_images_that_their_documents_lack():
     assert export_images(recipe) == ["fits", "small", "small", "tall"]
 
 
-def test_conversations_are_exported_unless_a_limit_hides_a_fault():
+def test_conversations_beyond_our_limits_are_exported_unless_they_are_invalid():
     def conversation(name, answer, role="gpt"):
         messages = [{"from": "human", "value": "<image>Where?"}, {"from": role, "value": answer}]
         return {"image": f"{name}.png", "conversations": messages}
@@ -142,7 +145,7 @@ def test_conversations_are_exported_unless_a_limit_hides_a_fault():
     assert json.dumps(AMBIGUOUS_BOX) in Path("out/train.jsonl").read_text()
 
 
-def test_a_box_in_a_removed_bar_is_not_exported(photos):
+def test_an_image_whose_box_lies_in_a_cropped_bar_is_not_exported(photos):
     with Image.open(photos / "china.jpg") as photo:
         ImageOps.expand(photo, (0, 100)).save("data/bars.png")
     Path("data/bars.txt").write_text("A black area is at <box>[10, 10, 900, 50]</box>.")
@@ -154,6 +157,7 @@ def test_a_box_in_a_removed_bar_is_not_exported(photos):
 
 def test_a_document_that_fails_to_tokenize_is_exported(curated, write_tokens):
     before = export_dataset(curated)
+    # This fixture marks one document as failed.
     write_tokens(curated)
     assert ("kept", "tokenize:text_too_long") in read_outcomes(curated)
     assert export_dataset(curated) == before
@@ -169,6 +173,6 @@ def test_a_document_that_is_longer_than_a_pack_has_a_reason():
         tokenize={},
         pack={"packing": {"tokens_per_pack": 128}},
     )
-    steps = nextscale.run(recipe).funnel
+    funnel = nextscale.run(recipe).funnel
     assert read_outcomes(recipe) == [("kept", None), ("kept", "pack:over_token_cap")]
-    assert steps[f"packs {recipe.tokens_name} lack over_token_cap"] == 1
+    assert funnel[f"packs {recipe.tokens_name} lack over_token_cap"] == 1

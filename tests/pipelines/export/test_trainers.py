@@ -91,9 +91,9 @@ def test_an_epoch_of_open_clip_has_each_image_with_its_caption(pictures):
     for name in pictures:
         Path("source", name).with_suffix(".txt").write_text(f"An astronaut, called {name}")
     folder = export("webdataset", "image", kind="folder", part_rows=2)
-    loaded = load("webdataset==0.2.86", OPEN_CLIP, f"{folder}/data/{{000000..000001}}.tar")
-    assert sorted(text for text, _ in loaded) == [f"An astronaut, called {n}" for n in pictures]
-    for text, pixels in loaded:
+    samples = load("webdataset==0.2.86", OPEN_CLIP, f"{folder}/data/{{000000..000001}}.tar")
+    assert sorted(text for text, _ in samples) == [f"An astronaut, called {n}" for n in pictures]
+    for text, pixels in samples:
         assert np.array_equal(pixels, pictures[text.split()[-1]])
 
 
@@ -108,13 +108,14 @@ def test_trl_shows_each_image_at_its_place_in_a_conversation(pictures, smolvlm):
             turns = zip(itertools.cycle(["user", "assistant"]), texts)
             messages = [{"role": role, "content": text} for role, text in turns]
             print(json.dumps({"messages": messages, "images": names}), file=file)
-    loaded = load("trl==1.20.0", TRL, export("parquet", "conversation", kind="jsonl"), smolvlm)
-    # Without the spaces and other special tokens of the model's template.
-    images = {re.sub(r"\s|<(?!image>).*?>", "", text): pixels for text, pixels in loaded}
-    assert len(loaded) == len(conversations)
+    samples = load("trl==1.20.0", TRL, export("parquet", "conversation", kind="jsonl"), smolvlm)
+    # The keys omit the spaces and the other special tokens of the model's template.
+    images = {re.sub(r"\s|<(?!image>).*?>", "", text): pixels for text, pixels in samples}
+    assert len(samples) == len(conversations)
     for texts, names in conversations:
         escaped = (text.replace("`<image>`", "`&lt;image&gt;`") for text in texts)
         turns = zip(itertools.cycle(["User:", "Assistant:"]), escaped)
         pixels = images["".join(role + text for role, text in turns).replace(" ", "")]
-        for name, found in zip(names, pixels, strict=False):  # the batch is padded
-            assert np.array_equal(found, pictures[name])
+        # The batch is padded, so it may have more images than the conversation.
+        for name, loaded_image in zip(names, pixels, strict=False):
+            assert np.array_equal(loaded_image, pictures[name])

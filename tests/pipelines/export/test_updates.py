@@ -92,6 +92,7 @@ def interrupt_change(patch, number):
 def test_a_missing_file_is_written_again(recipe, format_, capsys):
     export_dataset(recipe, format_, output=OUT)
     before = read_files()
+    # Pick a file of the second shard. The format `folder` names its files after the images.
     missing = max(path for path in before if "000001" in str(path) or path.stem == "4")
     missing.unlink()
     export_dataset(recipe, format_, output=OUT)
@@ -99,24 +100,27 @@ def test_a_missing_file_is_written_again(recipe, format_, capsys):
     assert missing.name in capsys.readouterr().err
 
 
-def test_a_sample_that_leaves_only_changes_its_shard(recipe, monkeypatch):
+def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
     export_dataset(recipe, output=OUT)
-    before = {path: path.stat().st_mtime_ns for path in OUT.glob("data/*.tar")}
+    modified_ns = {path: path.stat().st_mtime_ns for path in OUT.glob("data/*.tar")}
     sample_id = id_of(recipe, "4.png")
     recipe = nextscale.load_recipe("d.yaml", {"hold_out": 0.1})
+    # The patch holds out exactly this sample.
     sql = f"SELECT '{sample_id}' AS sample_id, 'validation' AS role"
     monkeypatch.setattr(held_out, "_select_roles", lambda con: con.sql(sql).to_arrow_table())
     assert export_dataset(recipe, output=OUT).num_examples == 5
-    assert sum(path.stat().st_mtime_ns != old for path, old in before.items()) == 1
+    assert sum(path.stat().st_mtime_ns != old_ns for path, old_ns in modified_ns.items()) == 1
 
 
 @pytest.mark.parametrize("format_", WRITERS)
-def test_only_the_sample_is_removed_after_any_interruption(recipe, format_, monkeypatch):
+def test_an_interrupted_purge_resumes_and_removes_only_its_sample(recipe, format_, monkeypatch):
     export_dataset(recipe, format_, output=OUT)
     sample_id = id_of(recipe, "1.png")
     expected = [item for item in read_items() if sample_id not in item and "train/1." not in item]
     assert "Red number 1." not in str(expected)
     shutil.copytree(OUT, "backup")
+
+    # Interrupt the purge at each file change in turn, until it finishes uninterrupted.
     for number in itertools.count():
         shutil.rmtree(OUT)
         shutil.copytree("backup", OUT)
@@ -130,6 +134,8 @@ def test_only_the_sample_is_removed_after_any_interruption(recipe, format_, monk
         assert read_items() == expected
     assert read_items() == expected
     assert edited_files(Storage("out")) == []
+
+    # The stored counts show that one of the two shards of three images has lost an image.
     if format_ == "webdataset":
         assert sorted(json.loads((OUT / "data/sizes.json").read_text()).values()) == [2, 3]
     if format_ == "infinity":
@@ -140,12 +146,16 @@ def test_original_names_stay_unless_they_are_taken(recipe, curate_here):
     def named_captions():
         export_dataset(recipe, "folder", output=OUT)
         return {
-            path.stem: path.read_text() for path in OUT.glob("train/*.txt") if len(path.stem) < 32
+            # Names with 32 characters are sample ids.
+            path.stem: path.read_text()
+            for path in OUT.glob("train/*.txt")
+            if len(path.stem) < 32
         }
 
     expected = {str(number): f"Red number {number}." for number in range(6)}
     assert named_captions() == expected
 
+    # The name `1` becomes ambiguous, and `notes` collides with the user's file.
     (OUT / "train/Notes.txt").write_text("Mine.")
     Path("photos/more").mkdir()
     for number, name in enumerate(("1", "notes", "new v1.2")):
@@ -154,14 +164,16 @@ def test_original_names_stay_unless_they_are_taken(recipe, curate_here):
     curate_here(recipe)
     del expected["1"]
     assert named_captions() == expected | {"Notes": "Mine.", "new v1.2": "Green."}
+    # Each of the nine samples has an image and a caption, and the user has one file.
     assert len(list(OUT.glob("train/*"))) == 2 * 9 + 1
 
+    # Another format replaces the exported files, but keeps the user's files.
     (OUT / "train/0.json").write_text("{}")
     export_dataset(recipe, "parquet", output=OUT, yes=True)
     assert {path.name for path in OUT.glob("train/*")} == {"Notes.txt", "0.json"}
 
 
-def test_shards_without_a_list_are_filtered_and_damaged_ones_are_named(recipe):
+def test_purging_works_without_row_lists_and_reports_damaged_shards(recipe):
     export_dataset(recipe, output=OUT)
     shutil.rmtree(OUT / "_shards")
     purge(recipe, id_of(recipe, "1.png"))
@@ -182,6 +194,8 @@ def test_edited_captions_survive_forget_and_stay_protected(recipe, curate_here):
     assert captions == [f"Crimson number {number}." for number in (0, 2, 3, 4, 5)]
     assert (OUT / "train.jsonl").read_text().count("Crimson") == 5
     assert sample_id not in str(read_files())
+
+    # The export would replace the two remaining captions of the purged shard, and train.jsonl.
     curate_here(recipe)
     with pytest.raises(ConfirmationError, match="replace 3 files"):
         export_dataset(recipe, "folder", output=OUT)

@@ -16,7 +16,7 @@ from tests.processes import run_code
 
 
 @pytest.mark.parametrize("seed", [0, 4, 7], ids=["images", "texts", "edits"])
-def test_random_history_matches_the_model(seed, tmp_path):
+def test_a_random_history_matches_the_model(seed, tmp_path):
     replay(draw_history(seed, num_steps=3), tmp_path)
 
 
@@ -58,6 +58,7 @@ def test_only_the_forgotten_text_leaves_a_mixture(tmp_path):
 
 
 def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
+    # The first four rows have the contents 2, 4, 6 and 8. The next odd number is a near-duplicate.
     operations = [
         ("add_file", "file-1", 4),
         *(("add_row", "file-1", 4, {"content": similar}) for similar in (3, 5, 7, 9)),
@@ -71,8 +72,9 @@ def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
 
 
 @pytest.mark.integration
-def test_only_edits_with_one_instruction_are_copies(tmp_path):
+def test_only_edits_with_the_same_instruction_are_copies(tmp_path):
     caption = "A pattern with number 99."
+    # Content 3 is a near-duplicate of content 2.
     copies = [{"content": content, "caption": caption} for content in (2, 2, 3)]
     operations = [
         ("add_file", "file-1", 3),
@@ -191,7 +193,7 @@ def test_no_marker_of_a_forgotten_sample_remains(name, tmp_path):
 
 
 @pytest.mark.integration
-def test_a_takedown_names_both_stages_of_a_training(tmp_path):
+def test_a_takedown_names_both_stages_of_a_training_run(tmp_path):
     code = """
 from pathlib import Path
 from tests.pipelines.histories.test_model import TWO_STAGES, replay
@@ -203,12 +205,13 @@ replay(TWO_STAGES, Path(sys.argv[1]))
 def test_the_scanner_finds_a_sample_wherever_it_is_stored(tmp_path):
     operations = [("add_file", "file-1", 3), ("pack", "outdated=stop"), ("export", "webdataset")]
     replay(History("image_folder", operations), tmp_path)
-    found = scan(tmp_path / "workspace", tmp_path / "export-webdataset")
+    paths_by_marker = scan(tmp_path / "workspace", tmp_path / "export-webdataset")
 
     def places(marker):
-        paths = (path.relative_to(tmp_path).parts for path in found[marker])
+        paths = (path.relative_to(tmp_path).parts for path in paths_by_marker[marker])
         return {parts[1] if parts[0] == "workspace" else "export" for parts in paths}
 
+    # The first row has the image with content 2 and the caption with number 1.
     assert places(2) == {"documents", "tokens", "packs", "export"}
     assert places("A pattern with number 1.") == places(2) | {"samples", "scores", "captions"}
 
@@ -222,11 +225,12 @@ def test_a_marker_survives_resizing_and_jpeg(content):
 
 def test_a_seed_determines_a_history_with_all_steps():
     history = draw_history(1, num_steps=20)
-    runs = ("curate", "pack", "mix", "export", "compact")
-    assert sum(name in runs for name, *_ in history.operations) == 1 + 20
+    run_operations = ("curate", "pack", "mix", "export", "compact")
+    # The history has a first run, and one run for each step.
+    assert sum(name in run_operations for name, *_ in history.operations) == 1 + 20
     assert draw_history(1, num_steps=20) == history
 
 
-def test_model_does_not_import_the_product():
+def test_the_model_does_not_import_the_product():
     code = "import sys, tests.pipelines.histories.model; assert 'nextscale' not in sys.modules"
     subprocess.run([sys.executable, "-c", code], cwd=Path(__file__).parents[3], check=True)

@@ -28,11 +28,11 @@ def page(folder: Path, template: str, **values: object) -> str:
 
 
 def test_every_value_is_escaped_in_text_and_attributes(tmp_path: Path) -> None:
-    evil = "\"'><script>alert(1)</script>&amp;"
-    made = page(tmp_path, '<p title="{{ x }}">{{ x }} {{ x | text }}</p>', x=evil)
-    assert "<script" not in made
-    assert made.count("&lt;script&gt;alert(1)&lt;/script&gt;&amp;amp;") == 3
-    assert "&#34;&#39;&gt;" in made
+    malicious_text = "\"'><script>alert(1)</script>&amp;"
+    html = page(tmp_path, '<p title="{{ x }}">{{ x }} {{ x | text }}</p>', x=malicious_text)
+    assert "<script" not in html
+    assert html.count("&lt;script&gt;alert(1)&lt;/script&gt;&amp;amp;") == 3
+    assert "&#34;&#39;&gt;" in html
 
 
 def test_a_missing_value_is_an_error(tmp_path: Path) -> None:
@@ -40,9 +40,9 @@ def test_a_missing_value_is_an_error(tmp_path: Path) -> None:
         page(tmp_path, "{{ caption }}")
 
 
-def test_numbers_and_the_policy(tmp_path: Path) -> None:
-    made = page(tmp_path, "{{ 1234567 | count }} {{ 0.1234 | percent }} {{ policy | safe }}")
-    assert made == f"1,234,567 12.3% {POLICY}"
+def test_templates_format_numbers_and_get_a_policy_that_forbids_scripts(tmp_path: Path) -> None:
+    html = page(tmp_path, "{{ 1234567 | count }} {{ 0.1234 | percent }} {{ policy | safe }}")
+    assert html == f"1,234,567 12.3% {POLICY}"
     assert "script" not in POLICY
     assert "default-src 'none'" in POLICY
 
@@ -64,7 +64,7 @@ def test_cleaning_keeps_words_and_emoji() -> None:
     assert clean(7) == "7"
 
 
-def test_a_page_with_lone_surrogates(tmp_path: Path) -> None:
+def test_lone_surrogates_are_written_as_question_marks(tmp_path: Path) -> None:
     target = str(tmp_path / "new" / "page.html")
     assert write_page(target, "ä \udc80") == target
     assert Path(target).read_text(encoding="utf-8") == "ä ?"
@@ -92,21 +92,25 @@ def test_invalid_output_paths_are_reported(tmp_path: Path, monkeypatch: pytest.M
     assert sorted(path.name for path in tmp_path.iterdir()) == ["dangling", "file"]
 
 
-def test_a_folder_without_write_permission(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    # Of the superuser no folder is safe: it is the system's answer that counts.
+def test_a_folder_without_write_permission_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The superuser can write to any folder, so the test patches `os.access` instead of using chmod.
     monkeypatch.setattr(os, "access", lambda path, mode: str(path) != str(tmp_path))
     for path in ("page.html", "new/page.html"):
         with pytest.raises(ConfigError, match="is read-only: use --output"):
             check_page(str(tmp_path / path))
 
 
-def test_a_page_in_the_current_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_page_can_be_written_to_the_current_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     write_page("page.html", "<p>")
     assert (tmp_path / "page.html").read_text() == "<p>"
 
 
-def test_data_uri() -> None:
+def test_a_jpeg_becomes_a_base64_data_uri() -> None:
     assert jpeg_uri(b"\xff\xd8") == "data:image/jpeg;base64,/9g="
 
 

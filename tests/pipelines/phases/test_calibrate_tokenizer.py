@@ -63,9 +63,11 @@ def calibrations():
 def test_growth_and_removals_do_not_change_the_calibration(encoded, capsys):
     recipe = data.write_recipe("photos", tokenizer=TOKENIZER)
     assert [main(["status", recipe]), main(["pack", recipe])] == [0, 0]
-    assert sum(encoded) == 20 + 20  # for the calibration, and for the tokens
+    assert sum(encoded) == 20 + 20  # Calibrating and tokenizing each encode the 20 photos.
     assert "only for demonstrations" not in capsys.readouterr().err
-    first = calibrations()
+    first_calibrations = calibrations()
+
+    # The dataset grows by three photos, loses one, and moves to another folder.
     data.write_photos(range(20, 23))
     for command in (
         ["pack", recipe],
@@ -78,16 +80,18 @@ def test_growth_and_removals_do_not_change_the_calibration(encoded, capsys):
     shutil.move("workspace", "moved")
     assert main(["pack", recipe, "workspace=moved"]) == 0
     shutil.move("moved", "workspace")
-    assert (sum(encoded), calibrations()) == (43, first)
+    # Only the three new photos were encoded in addition.
+    assert (sum(encoded), calibrations()) == (43, first_calibrations)
     assert main(["packs", "inspect", recipe]) == 0
     assert "was not found" not in capsys.readouterr().out
 
 
 def test_mistakes_stop_a_run_before_it_tokenizes(encoded):
     recipe = data.write_recipe("photos", tokenizer=TOKENIZER)
-    few = "decide.rules=[{name: few, keep: length(key) = 5}]"
+    # The rule keeps only the ten photos 0.png to 9.png.
+    keep_ten = "decide.rules=[{name: few, keep: length(key) = 5}]"
     with pytest.raises(ConfigError, match="needs 16 images, but documents/photos has 10: add"):
-        nextscale.run(nextscale.load_recipe(recipe, [few]))
+        nextscale.run(nextscale.load_recipe(recipe, [keep_ten]))
     with pytest.raises(ConfigError, match="typo is not readable"):
         nextscale.run(nextscale.load_recipe(recipe, ["tokenizer.calibration=typo"]))
     Path("vae/diffusion_pytorch_model.safetensors").unlink()
@@ -121,19 +125,20 @@ def test_an_unsuitable_calibration_is_reported_with_a_fix_that_works(capsys):
     assert main(["pack", "photos.yaml"]) == 0
     [path] = Path("workspace/calibrations").absolute().iterdir()
     assert f"{path} was fitted. To calibrate again, delete this file" in capsys.readouterr().err
-    unsuitable = path.read_bytes()
+    unsuitable_calibration = path.read_bytes()
     path.unlink()
     assert main(["pack", "photos.yaml"]) == 0
-    assert path.read_bytes() != unsuitable
+    assert path.read_bytes() != unsuitable_calibration
 
 
 @pytest.mark.usefixtures("only_level_64")
 def test_a_mixture_calibrates_on_all_components(capsys):
     write_pale_recipe()
     mix(data.write_mixture("all", "pale", "photos", tokenizer=TOKENIZER))
-    printed = capsys.readouterr().err
-    assert "with 36 images" in printed
-    assert "To calibrate again" not in printed
+    stderr = capsys.readouterr().err
+    # The components have 16 pale images and 20 photos.
+    assert "with 36 images" in stderr
+    assert "To calibrate again" not in stderr
 
 
 def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
@@ -142,7 +147,9 @@ def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
 
 
 @pytest.mark.integration
-def test_the_example_loop_learns_these_codes(monkeypatch, capsys, only_level_64):
+def test_the_example_training_loop_learns_the_codes_of_the_latent_tokenizer(
+    monkeypatch, capsys, only_level_64
+):
     packs = nextscale.run(data.write_recipe("photos", tokenizer=TOKENIZER)).packs
     monkeypatch.setattr("sys.argv", ["training_loop.py", packs])
     runpy.run_module("nextscale.examples.training_loop")
@@ -167,17 +174,19 @@ def test_a_mixture_of_all_media_has_one_calibration():
     tokenizer = nextscale.load_recipe(data.write_recipe("photos", tokenizer=TOKENIZER)).tokenizer
     with torch.inference_mode():
         pixels = to_unit([np.asarray(data.picture(number)) for number in range(55)])
-        known = tokenizer.load(torch.device("cpu")).encode(pixels).flatten(1)
+        known_latents = tokenizer.load(torch.device("cpu")).encode(pixels).flatten(1)
     codebook = nextscale.load_codebook(packs)
-    found = {}
+    images_by_source = {}
     for document in (document for i in range(len(packs)) for document in packs[i].documents):
         for image in (segment for segment in document.segments if segment.kind == "image"):
             codes = torch.from_numpy(image.input_codes.astype(np.int64))[None]
             features = codebook.accumulate(codes, image.schedule.grids)[-1].flatten(1)
-            found.setdefault(document.source, set()).add(int(torch.cdist(features, known).argmin()))
-    assert found.pop("clips")
-    assert found.pop("photos") <= {*range(20)}
-    assert found == {"edits": {*range(30, 35)}, "talks": {40, 41, 42}, "pages": {50, 51}}
+            images_by_source.setdefault(document.source, set()).add(
+                int(torch.cdist(features, known_latents).argmin())
+            )
+    assert images_by_source.pop("clips")
+    assert images_by_source.pop("photos") <= {*range(20)}
+    assert images_by_source == {"edits": {*range(30, 35)}, "talks": {40, 41, 42}, "pages": {50, 51}}
 
 
 def brightness(images, prompts):
@@ -189,17 +198,19 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
     train = TRAIN | {"prompts": ["Photo"]}
     recipe = nextscale.load_recipe(data.write_recipe("photos", tokenizer=TOKENIZER, train=train))
     packs = nextscale.run(recipe).packs
-    [expected] = nextscale.TrainedModel(folder := export_model(recipe), recipe.tokenizer).draw(
-        ["A"]
-    )
+    folder = export_model(recipe)
+    [expected] = nextscale.TrainedModel(folder, recipe.tokenizer).draw(["A"])
+
+    # Without the workspace, the model draws the same image.
     shutil.copytree(packs, "packs")
     shutil.move(folder, "model")
     shutil.rmtree("workspace")
     assert np.array_equal(nextscale.TrainedModel("model").draw(["A"])[0], expected)
 
-    later = {"kind": "decoder_training", "packs": "packs", "initialise_from": "model"}
-    later |= {"output": "later", "restrict_text_vocabulary": False}
-    Path("later.yaml").write_text(json.dumps(train | later))
+    # A later training stage and reinforcement learning can both start from the folder.
+    later_stage = {"kind": "decoder_training", "packs": "packs", "initialise_from": "model"}
+    later_stage |= {"output": "later", "restrict_text_vocabulary": False}
+    Path("later.yaml").write_text(json.dumps(train | later_stage))
     Path("prompts.txt").write_text("Photo number 1.\n")
     reinforce = {"kind": "reinforce", "model": "model", "prompts": "prompts.txt", "output": "run"}
     reinforce |= {"steps": 1, "level": 64, "trained_scales": 2, "group_size": 2, "zero_stage": 3}
@@ -208,15 +219,17 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
     assert [main(["train", "later.yaml"]), main(["train", "reinforce.yaml"])] == [0, 0]
     assert read_log("run/log.jsonl")[0]["gradient_norm"] > 0
 
+    # Training is refused if the packs have no codebook.
     next(Path("packs").rglob("codebook.safetensors")).unlink()
     with pytest.raises(ConfigError, match="no codebook, which the tokenizer `latent` needs"):
         train_model(TrainConfig(packs="packs", output="without", steps=1))
 
+    # If the autoencoder has moved, the user must pass its new folder.
     shutil.move("vae", "elsewhere")
     with pytest.raises(ConfigError, match="folder vae, which does not exist here: add --tokenizer"):
         nextscale.TrainedModel("model")
-    moved = "{use: latent, model: elsewhere}"
-    [image] = nextscale.TrainedModel("run/model-00000001", moved).draw(["A"])
+    moved_tokenizer = "{use: latent, model: elsewhere}"
+    [image] = nextscale.TrainedModel("run/model-00000001", moved_tokenizer).draw(["A"])
     assert image.shape == (64, 64, 3)
 
 
@@ -224,7 +237,7 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
 def test_estimate_states_the_time_without_a_gpu(capsys):
     assert main(["estimate", data.write_recipe("photos", tokenizer=TOKENIZER)]) == 0
     assert "without a GPU, tokenizing takes" in capsys.readouterr().out
-    assert len(calibrations()) == 1  # the run will use it
+    assert len(calibrations()) == 1  # A later run will use this calibration.
 
 
 @pytest.mark.nightly

@@ -118,13 +118,14 @@ def test_all_kinds_of_files_keep_their_orientation(
 ) -> None:
     rgba = upright.copy()
     rgba.putalpha(Image.new("L", upright.size, 255))
-    deep = np.asarray(upright.convert("L")).astype(np.uint16) * 257
+    # The factor 257 maps the 8-bit range to the 16-bit range.
+    grey_16_bit = np.asarray(upright.convert("L")).astype(np.uint16) * 257
     files = {
         "jpeg": stored(upright, "JPEG", quality=95),
         "rgba": stored(rgba, "PNG"),
         "cmyk": stored(upright.convert("CMYK"), "JPEG", quality=95),
         "grey": stored(upright.convert("L"), "PNG"),
-        "16 bit": stored(Image.fromarray(deep), "PNG"),
+        "16 bit": stored(Image.fromarray(grey_16_bit), "PNG"),
         **{f"exif {value}": rotated(upright, value) for value in STORED},
     }
     for name, row in zip(files, tokenized(list(files.values())), strict=True):
@@ -152,34 +153,46 @@ def test_real_files_keep_their_orientation(tokenizer: Tokenizer, assets: Path, n
 
 
 @pytest.mark.parametrize("is_tall", [False, True])
-def test_extreme_ratios(tokenizer: Tokenizer, upright: Image.Image, is_tall: bool) -> None:
-    large = upright.resize((1296, 1296))
-    short = 144
-    sizes = [(short, n * short) if is_tall else (n * short, short) for n in (4, 8, 9)]
-    images = [ImageOps.fit(large, size) for size in sizes]
+def test_elongated_images_are_cropped_up_to_the_limit_max_cropped(
+    tokenizer: Tokenizer, upright: Image.Image, is_tall: bool
+) -> None:
+    large_image = upright.resize((1296, 1296))
+    short_side = 144
+    sizes = [
+        (short_side, n * short_side) if is_tall else (n * short_side, short_side) for n in (4, 8, 9)
+    ]
+    images = [ImageOps.fit(large_image, size) for size in sizes]
     files = [stored(image, "PNG") for image in images]
-    *valid, beyond = tokenized(files, max_cropped=0.5)
-    for row, image in zip(valid, images, strict=False):
+    # Images are cropped to at most 4:1, so 8:1 loses exactly half and 9:1 loses more.
+    *valid_rows, failed_row = tokenized(files, max_cropped=0.5)
+    for row, image in zip(valid_rows, images, strict=False):
         check_orientation(reconstruct(tokenizer, row), image)
-    assert (beyond["error"]["stage"], beyond["error"]["type"]) == ("documents", "too_elongated")
-    [cut] = tokenized(files[-1:], max_cropped=1.0)
-    check_orientation(reconstruct(tokenizer, cut), images[-1])
+    assert (failed_row["error"]["stage"], failed_row["error"]["type"]) == (
+        "documents",
+        "too_elongated",
+    )
+    [cropped_row] = tokenized(files[-1:], max_cropped=1.0)
+    check_orientation(reconstruct(tokenizer, cropped_row), images[-1])
 
 
 @pytest.mark.integration
-def test_noise_variants_are_counted_once(curated: ImageRecipe) -> None:
-    sums = "SELECT dataset, task, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
+def test_a_second_noise_variant_does_not_change_the_totals_of_the_tokens_view(
+    curated: ImageRecipe,
+) -> None:
+    totals_sql = (
+        "SELECT dataset, task, count(*), sum(num_tokens) FROM tokens GROUP BY ALL ORDER BY ALL"
+    )
     documents = records.load_record(curated.storage, "documents/mixed")
     assert documents is not None
-    found = []
+    results = []
     for noise_variants in (1, 2):
         section = Tokenize(operator=ExtractCodes(device="cpu"), noise_variants=noise_variants)
         recipe = dataclasses.replace(curated, tokenize=section)
         for phase in token_phases(recipe, documents):
             materialize(recipe.storage, phase)
         with catalog.connect(recipe.storage) as con:
-            found.append([con.sql(query).fetchall() for query in (sums, FLIPS)])
-    assert found[0] == found[1]
+            results.append([con.sql(query).fetchall() for query in (totals_sql, FLIPS)])
+    assert results[0] == results[1]
     with catalog.connect(curated.storage) as con:
         lengths = [
             con.sql(f"SELECT doc_id, num_tokens FROM {view} ORDER BY ALL").fetchall()
@@ -195,7 +208,9 @@ def test_noise_variants_are_counted_once(curated: ImageRecipe) -> None:
     assert num_equal == 0
 
 
-def test_flips_per_scale_are_one_query_over_the_table(tmp_path: Path, upright: Image.Image) -> None:
+def test_the_documented_query_counts_the_flipped_codes_of_each_scale(
+    tmp_path: Path, upright: Image.Image
+) -> None:
     files = [stored(image, "PNG") for image in (upright, ImageOps.mirror(upright))]
     rows = tokenized(files, rate=0.6)
     storage = Storage(str(tmp_path))
@@ -204,15 +219,17 @@ def test_flips_per_scale_are_one_query_over_the_table(tmp_path: Path, upright: I
     part = Part("v/part-00000.parquet", len(rows))
     records.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", (part,)))
     with catalog.connect(storage) as con:
-        found = con.sql(FLIPS).fetchall()
+        rows_by_scale = con.sql(FLIPS).fetchall()
     images = [segment for row in rows for segment in row["segments"] if segment["kind"] == "image"]
     counts = [np.sum([image[name] for image in images], axis=0) for name in ("sampled", "flipped")]
-    assert found == [(s, *c) for s, c in enumerate(zip(*map(list, counts), strict=True), start=1)]
-    flips = sum(
+    assert rows_by_scale == [
+        (s, *c) for s, c in enumerate(zip(*map(list, counts), strict=True), start=1)
+    ]
+    num_flipped = sum(
         np.sum(np.array(image["input_codes"]) != np.array(image["target_codes"]))
         for image in images
     )
-    assert sum(changed for *_, changed in found) == flips > 100
+    assert sum(changed for *_, changed in rows_by_scale) == num_flipped > 100
 
 
 def test_the_table_has_the_level_and_the_metadata_of_the_codes(tmp_path: Path) -> None:

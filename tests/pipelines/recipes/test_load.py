@@ -70,7 +70,7 @@ def test_the_stages_of_table_2_continue_each_other():
         assert run.initialise_from == previous
         assert run.trainable == ("new" if stage == "alignment" else "all")
         assert run.scale_alpha == (0.0 if stage in ("alignment", "pretrain_256") else 0.9)
-        assert run.model == ModelConfig()  # the initial model determines it
+        assert run.model == ModelConfig()  # The initial model determines the architecture.
         previous = f"model/{stage}"
 
 
@@ -142,6 +142,7 @@ NOISELESS = {"rate": 0.0, "condition_rate": 0.0}
     ],
 )
 def test_noise_variants_without_noise_are_refused(documents, operator, unused):
+    """`unused` matches the settings that the error names, and is empty for a valid recipe."""
     changes = {"documents": documents, "tokenize": {"operator": operator, "noise_variants": 2}}
     if unused:
         with pytest.raises(ConfigError, match=f"noise_variants is 2, but .*{unused} adds no noise"):
@@ -162,12 +163,14 @@ def test_thresholds_follow_the_encoder():
         "decide.rules": [{"name": "wrong", "keep": "caption_similarity > $caption_threshold"}],
     }
     recipe = load_recipe("demo", changes)
-    known = THRESHOLDS[SIGLIP2]
-    aesthetics, *others = recipe.scores[1].operators
+    thresholds = THRESHOLDS[SIGLIP2]
+    aesthetics, *other_operators = recipe.scores[1].operators
     assert aesthetics.encoder is None
-    assert {operator.encoder for operator in others} == {recipe.encoder}
-    assert recipe.duplicates.semantic.threshold == known.duplicate
-    assert recipe.decide.rules[0].keep == f"caption_similarity > {known.caption}"
+    assert {operator.encoder for operator in other_operators} == {recipe.encoder}
+    assert recipe.duplicates.semantic.threshold == thresholds.duplicate
+    assert recipe.decide.rules[0].keep == f"caption_similarity > {thresholds.caption}"
+
+    # An encoder without measured thresholds needs explicit values.
     for key, value in changes.items():
         with pytest.raises(ConfigError, match="no measured default for lab/other: set it"):
             load_recipe("demo", {key: value, "encoder.model": "lab/other"})
@@ -175,6 +178,6 @@ def test_thresholds_follow_the_encoder():
 
 def test_a_relative_workspace_is_the_same_in_a_worker_with_another_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    sent = pickle.dumps(build_recipe(SMALLEST))
+    pickled_recipe = pickle.dumps(build_recipe(SMALLEST))
     monkeypatch.chdir(tmp_path.parent)
-    assert pickle.loads(sent).storage.root == str(tmp_path / "w")
+    assert pickle.loads(pickled_recipe).storage.root == str(tmp_path / "w")

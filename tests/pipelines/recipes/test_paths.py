@@ -59,14 +59,20 @@ def project(tmp_path: Path, photos: Path, monkeypatch: pytest.MonkeyPatch) -> Pa
 def test_a_recipe_works_from_any_folder(
     project: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], object]
 ) -> None:
-    outside = load_recipe("project/images.yaml")
-    curate_here(outside)
+    outside_recipe = load_recipe("project/images.yaml")
+    curate_here(outside_recipe)
     assert [*project.parent.iterdir()] == [project]
+
+    # A run from inside the project writes the same tables.
     monkeypatch.chdir(project)
-    inside = load_recipe("images.yaml", ["workspace=second"])
-    curate_here(inside)
-    for first, second in zip(*(catalog.records(r.storage) for r in (inside, outside)), strict=True):
+    inside_recipe = load_recipe("images.yaml", ["workspace=second"])
+    curate_here(inside_recipe)
+    for first, second in zip(
+        *(catalog.records(r.storage) for r in (inside_recipe, outside_recipe)), strict=True
+    ):
         assert (first.fingerprint, first.version) == (second.fingerprint, second.version)
+
+    # From a third folder, the tables are up to date and their files are found.
     monkeypatch.chdir(project / "other")
     recipe = load_recipe("../images.yaml")
     assert not outdated_tables(recipe)
@@ -82,7 +88,7 @@ def test_overrides_and_built_in_recipes_use_the_current_folder(project: Path) ->
     assert Path(load_recipe("demo").storage.root).is_relative_to(project.parent)
 
 
-def test_models_are_paths_only_if_they_exist(
+def test_a_model_name_is_resolved_as_a_path_only_if_that_path_exists(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (project / "train.yaml").write_text("{output: a.safetensors, teacher: other, images: [photos]}")
@@ -91,11 +97,11 @@ def test_models_are_paths_only_if_they_exist(
     assert (local.output, local.teacher) == (f"{project}/a.safetensors", f"{project}/other")
     assert (hub.output, hub.teacher, *hub.images) == ("/a.safetensors", "a/b", "s3://a/b")
     monkeypatch.chdir(project)
-    inside = config.load(TrainTokenizer, "train.yaml")
-    assert config.as_dict(local) == config.as_dict(inside)
+    loaded_inside = config.load(TrainTokenizer, "train.yaml")
+    assert config.as_dict(local) == config.as_dict(loaded_inside)
 
 
-def test_init_writes_paths_for_the_folder_of_its_file(project: Path) -> None:
+def test_init_writes_paths_relative_to_the_new_recipe(project: Path) -> None:
     path = create_recipe("images", "project/photos", "sub/x.yaml", offline=True).path
     assert "path: ../project/photos" in path.read_text()
     assert load_recipe(path).sources[0].storage.root == str(project / "photos")

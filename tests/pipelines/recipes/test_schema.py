@@ -51,7 +51,7 @@ def test_operators_are_checked_unless_they_are_custom(validator):
     assert not accepts({"use": "clarity", "short_sid": 256})
 
 
-def test_fields_are_described(validator):
+def test_the_schema_has_the_descriptions_and_defaults_of_fields(validator):
     image = validator.schema["$defs"]["image"]["properties"]
     assert "s3://" in image["workspace"]["description"]
     assert image["documents"]["properties"]["jpeg_quality"]["default"] == 95

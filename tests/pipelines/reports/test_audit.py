@@ -19,7 +19,7 @@ from nextscale.pipelines.reports import audit
 from nextscale.pipelines.reports.explore.views import Explorer, GridQuery
 
 
-def test_a_seeded_sample_of_each_subset(curated: Recipe) -> None:
+def test_an_audit_draws_a_reproducible_sample_of_each_subset(curated: Recipe) -> None:
     state = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
         counts = dict(
@@ -29,16 +29,23 @@ def test_a_seeded_sample_of_each_subset(curated: Recipe) -> None:
         )
         subsets = audit.draw_samples(con, state, "format", "width > 300", num_samples=3)
         assert {subset.name: subset.num_samples for subset in subsets} == counts
-        drawn = {subset.name: len(subset.items) for subset in subsets}
-        assert drawn == {name: min(3, count) for name, count in counts.items()}
-        kept = audit.draw_samples(con, state, "'all'", only_kept=True)[0].items
-        status = f"SELECT status FROM results WHERE sample_id IN {tuple(i.sample_id for i in kept)}"
-        assert set(con.execute(status).fetchall()) == {("kept",)}
+        sample_sizes = {subset.name: len(subset.items) for subset in subsets}
+        assert sample_sizes == {name: min(3, count) for name, count in counts.items()}
+
+        # With `only_kept`, all drawn samples are kept.
+        kept_items = audit.draw_samples(con, state, "'all'", only_kept=True)[0].items
+        kept_ids = tuple(item.sample_id for item in kept_items)
+        status_sql = f"SELECT status FROM results WHERE sample_id IN {kept_ids}"
+        assert set(con.execute(status_sql).fetchall()) == {("kept",)}
+
+        # A larger sample starts with the smaller sample.
         widths = dict(con.execute(f"SELECT sample_id, width FROM ({state.scores})").fetchall())
-        more = audit.draw_samples(con, state, "format", "width > 300", num_samples=5)
-        for few, many in zip(subsets, more, strict=True):
-            assert many.items[: len(few.items)] == few.items
-            assert all(item.is_bad == (widths[item.sample_id] > 300) for item in many.items)
+        larger_subsets = audit.draw_samples(con, state, "format", "width > 300", num_samples=5)
+        for smaller, larger in zip(subsets, larger_subsets, strict=True):
+            assert larger.items[: len(smaller.items)] == smaller.items
+            assert all(item.is_bad == (widths[item.sample_id] > 300) for item in larger.items)
+
+        # An unknown column and a value that is not a condition are reported.
         for by, bad, message in (("missing", None, "missing"), ("format", "width", "a condition")):
             with pytest.raises(ConfigError, match=message):
                 audit.draw_samples(con, state, by, bad)
@@ -62,19 +69,21 @@ def test_labels_lead_to_a_rule_that_drops_the_subset(
     assert cli.main(command) == 0
     advice = [shlex.split(line.partition(": ")[2]) for line in capsys.readouterr().out.splitlines()]
     with closing(Explorer(curated)) as explorer:
-        for *_, where in advice:  # as a person would
+        # Each printed command ends with a condition. Only the PNG samples are labelled as bad.
+        for *_, where in advice:
             tiles = explorer.grid(GridQuery(where))["tiles"][:3]
             explorer.save("bad", {tile.sample_id: "PNG" in where for tile in tiles})
 
     state = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
         assert cli.main(command) == 0
-        curated.storage.remove("labels")  # other tests share the workspace
-        printed = capsys.readouterr().out
-        assert "100.0%" in printed
-        [rule] = yaml.safe_load(printed[printed.index("  - name") :])
+        curated.storage.remove("labels")  # Other tests share the workspace.
+        stdout = capsys.readouterr().out
+        assert "100.0%" in stdout
+        [rule] = yaml.safe_load(stdout[stdout.index("  - name") :])
         con.execute(f"CREATE TABLE t AS SELECT * FROM ({state.scores})")
-        kept = con.execute(f"SELECT DISTINCT format FROM t WHERE {rule['keep']}").fetchall()
-        assert "PNG" not in {format_ for (format_,) in kept}
-        assert len(kept) > 1
+        kept_formats = con.execute(f"SELECT DISTINCT format FROM t WHERE {rule['keep']}").fetchall()
+        assert "PNG" not in {format_ for (format_,) in kept_formats}
+        assert len(kept_formats) > 1
+    # A recipe must accept the suggested rule without an error.
     replace(curated, decide=Decide(rules=(Rule(**rule),)))

@@ -62,24 +62,28 @@ def chosen_mixes(storage: Storage, record: TableRecord, limit: int) -> list[str]
     return mixes
 
 
-def test_mixes_take_turns_and_failures_are_last(tmp_path: Path) -> None:
+def test_clips_are_chosen_from_each_mix_in_turn_and_failures_come_last(tmp_path: Path) -> None:
+    """A mix is the set of motion classes of a clip, or its type of failure."""
     storage = Storage(str(tmp_path))
     common = [["object", "static"]] * 40
     rare: list[Any] = [["cut"], ["static", "object"], FEW, FEW, [None]]
     record = write_frames(storage, [common, rare])
     mixes = chosen_mixes(storage, record, 10)
+    # The three rare mixes have only 4 clips, so the common mix gets the other 6.
     assert Counter(mixes) == {"object static": 6, "cut": 1, "too_few_frames": 2, "": 1}
     assert mixes[:6] == ["object static"] * 6
     assert mixes[-2:] == ["too_few_frames"] * 2
     assert len(chosen_mixes(storage, record, 3)) == 3
+    # The table has only 40 + 5 clips.
     assert len(chosen_mixes(storage, record, 100)) == 45
 
 
-def test_ids_decide_within_a_mix(tmp_path: Path) -> None:
+def test_clips_of_one_mix_are_chosen_by_the_hash_of_their_ids(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     clips = choose_clips(storage, write_frames(storage, [[["camera"]] * 30, [["object"]] * 5]), 12)
-    lowest = sorted(uniform(digest("0", str(row)), 0) for row in range(30))
-    assert [clip.random_key for clip in clips if clip.part == 0] == lowest[:7]
+    sorted_keys = sorted(uniform(digest("0", str(row)), 0) for row in range(30))
+    # The second mix has only 5 clips, so the first gets 7 of the 12.
+    assert [clip.random_key for clip in clips if clip.part == 0] == sorted_keys[:7]
 
 
 def test_images_and_most_parts_of_large_tables_are_not_read(
@@ -102,8 +106,9 @@ def test_images_and_most_parts_of_large_tables_are_not_read(
 
 def test_classes_of_all_candidates_are_counted(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
-    first: list[Any] = [["cut", "static", "cut"], [], FEW]
-    record = write_frames(storage, [first, [[None, "cut"], ["static"]]])
+    first_part: list[Any] = [["cut", "static", "cut"], [], FEW]
+    record = write_frames(storage, [first_part, [[None, "cut"], ["static"]]])
+    # Each count has the class, its candidates, and its kept candidates. Only cuts are kept.
     assert class_counts(storage, record) == [
         ClassCount("cut", 3, 3),
         ClassCount("static", 2, 0),
@@ -111,7 +116,7 @@ def test_classes_of_all_candidates_are_counted(tmp_path: Path) -> None:
     ]
 
 
-def test_empty_tables(tmp_path: Path) -> None:
+def test_an_empty_table_has_no_clips_and_no_classes(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     for record in (write_frames(storage, [[]]), EMPTY):
         assert choose_clips(storage, record, 24) == []
@@ -152,6 +157,7 @@ def test_frames_are_decoded_at_their_times(process: VideoProcess, folder: Path) 
         file_of(folder, "archive.tar", offset=777, length=size, stream=0),
     ):
         frames = frames_at(process, file, [0.0, 1.0, 3.5])
+        # The clip's grey value is 20 + 50 * seconds.
         assert [mean(frame.rgb) for frame in frames] == pytest.approx([20, 70, 195], abs=4)
 
 
@@ -159,15 +165,18 @@ def test_frames_are_decoded_at_their_times(process: VideoProcess, folder: Path) 
     ("start_s", "end_s", "middle_s"),
     [(None, None, 2.0), (1.0, None, 2.5), (None, 1.0, 0.5), (3.0, 3.5, 3.25), (2.0, 900.0, 3.0)],
 )
-def test_middle_of_a_span(
+def test_the_preview_is_the_frame_in_the_middle_of_a_span(
     process: VideoProcess, folder: Path, start_s: float | None, end_s: float | None, middle_s: float
 ) -> None:
     frame = middle_frame(process, file_of(folder, "clip.mp4", start_s=start_s, end_s=end_s))
     assert frame.shape[0] == SHORT_SIDE
+    # The clip lasts 4 s, and its grey value is 20 + 50 * seconds.
     assert mean(frame) == pytest.approx(20 + 50 * middle_s, abs=6)
 
 
-def test_files_that_are_not_videos(process: VideoProcess, folder: Path) -> None:
+def test_decoding_still_works_after_invalid_and_missing_videos(
+    process: VideoProcess, folder: Path
+) -> None:
     for uri in ("page.mp4", "missing.mp4"):
         with pytest.raises(DecodeError):
             middle_frame(process, file_of(folder, uri))

@@ -33,7 +33,9 @@ from nextscale.pipelines.sources.source import Source
     ("size", "expected"),
     [((640, 320), (160, 80)), ((300, 900), (53, 160)), ((40, 30), (40, 30)), ((4000, 2), (160, 1))],
 )
-def test_images_are_never_enlarged(size: tuple[int, int], expected: tuple[int, int]) -> None:
+def test_thumbnails_are_shrunk_but_never_enlarged(
+    size: tuple[int, int], expected: tuple[int, int]
+) -> None:
     rgb = np.zeros((size[1], size[0], 3), np.uint8)
     uri = image_uri(shrink(rgb, 160))
     image = Image.open(io.BytesIO(base64.b64decode(uri.removeprefix("data:image/jpeg;base64,"))))
@@ -42,29 +44,31 @@ def test_images_are_never_enlarged(size: tuple[int, int], expected: tuple[int, i
 
 def test_previews_have_the_order_of_the_choices(curated: Recipe) -> None:
     with catalog.connect(curated.storage) as con:
-        by_key = dict(con.sql("SELECT key, sample_id FROM samples").fetchall())
-        wanted = ["rocket.jpg", "page.jpg", "half.png", "chelsea.png", "no caption.png"]
-        choices = [Choice(by_key[key], note=str(i)) for i, key in enumerate(wanted)]
+        ids_by_key = dict(con.sql("SELECT key, sample_id FROM samples").fetchall())
+        keys = ["rocket.jpg", "page.jpg", "half.png", "chelsea.png", "no caption.png"]
+        choices = [Choice(ids_by_key[key], note=str(i)) for i, key in enumerate(keys)]
+        # No sample has this id.
         choices.append(Choice("0" * 32))
-        shown = previews(con, curated.sources, curated.dataset, choices)
+        results = previews(con, curated.sources, curated.dataset, choices)
         assert previews(con, curated.sources, curated.dataset, []) == []
-    assert [preview.key for preview in shown] == [*wanted, "0" * 32]
-    assert [preview.note for preview in shown] == ["0", "1", "2", "3", "4", ""]
-    problems = [preview.problem for preview in shown]
+    assert [preview.key for preview in results] == [*keys, "0" * 32]
+    assert [preview.note for preview in results] == ["0", "1", "2", "3", "4", ""]
+    problems = [preview.problem for preview in results]
     assert problems[:2] == [None, "unknown_format"]
     assert problems[2:5] == ["index:bad_sidecar", None, None]
     assert problems[5] == "its source is not in this recipe"
-    assert [preview.uri is None for preview in shown] == [p is not None for p in problems]
-    assert shown[0].caption == "A rocket on its launch pad at night."
-    assert shown[4].caption == ""
+    assert [preview.uri is None for preview in results] == [p is not None for p in problems]
+    assert results[0].caption == "A rocket on its launch pad at night."
+    assert results[4].caption == ""
 
 
 def test_long_texts_are_shortened(curated: Recipe) -> None:
     with catalog.connect(curated.storage) as con:
-        [(evil,)] = con.sql(
+        [(evil_id,)] = con.sql(
             "SELECT sample_id FROM samples WHERE starts_with(key, 'evil')"
         ).fetchall()
-        [preview] = previews(con, curated.sources, curated.dataset, [Choice(evil)])
+        [preview] = previews(con, curated.sources, curated.dataset, [Choice(evil_id)])
+    # This sample's caption has a million characters.
     assert len(preview.caption) == 1000
     assert preview.credit == "</figcaption><script>alert(3)</script>, CC0"
 
@@ -79,40 +83,43 @@ def web_excerpt(data: bytes) -> str:
     return text_excerpt(data, "web")
 
 
-def test_excerpts_of_texts_and_chats() -> None:
+def test_excerpts_of_texts_and_chats_are_stripped_and_shortened() -> None:
     evil = "</span><script>alert(1)</script>\n"
     assert text_excerpt(json.dumps({"text": f"  {evil}"}).encode()) == evil.strip()
     chat = [{"role": "user", "content": "2 + 2?"}, {"role": "assistant", "content": " 4"}]
     assert text_excerpt(json.dumps({"messages": chat}).encode()) == "user: 2 + 2? assistant:  4"
-    long = text_excerpt(json.dumps({"text": "word " * 200_000}).encode())
-    assert len(long) <= EXCERPT + 1
-    assert long.endswith("word…")
-    many = text_excerpt(json.dumps({"messages": chat * 10_000}).encode())
-    assert len(many) <= EXCERPT + 1
+    long_excerpt = text_excerpt(json.dumps({"text": "word " * 200_000}).encode())
+    # The ellipsis adds one character.
+    assert len(long_excerpt) <= EXCERPT + 1
+    assert long_excerpt.endswith("word…")
+    chat_excerpt = text_excerpt(json.dumps({"messages": chat * 10_000}).encode())
+    assert len(chat_excerpt) <= EXCERPT + 1
     with pytest.raises(TextError):
         text_excerpt(b"\xff")
 
 
-def test_excerpts_of_web_documents() -> None:
+def test_the_excerpt_of_a_web_document_joins_and_shortens_its_texts() -> None:
     evil = "</span><script>alert(1)</script>"
     page = {"texts": [None, f" {evil}\n", None, "Then more."], "images": ["a.jpg", None] * 2}
     assert web_excerpt(json.dumps(page).encode()) == f"{evil} Then more."
-    long = {"texts": ["word " * 1000] * 5000, "images": [None] * 5000}
-    words = web_excerpt(json.dumps(long).encode())
-    assert len(words) <= EXCERPT + 1
-    assert words.endswith("…")
-    for bad in (b"", b"{", b"[]", b"7", b'{"texts": 7}', b"\xff"):
+    long_page = {"texts": ["word " * 1000] * 5000, "images": [None] * 5000}
+    long_excerpt = web_excerpt(json.dumps(long_page).encode())
+    # The ellipsis adds one character.
+    assert len(long_excerpt) <= EXCERPT + 1
+    assert long_excerpt.endswith("…")
+    for invalid_data in (b"", b"{", b"[]", b"7", b'{"texts": 7}', b"\xff"):
         with pytest.raises(TextError):
-            web_excerpt(bad)
+            web_excerpt(invalid_data)
 
 
 def test_clips_are_shown_by_their_middle_frame(tmp_path: Path) -> None:
     folder = tmp_path / "clips"
     storage = Storage(str(tmp_path / "ws"))
     folder.mkdir()
+    # The clip shows each of these colours for one second.
     colours = [(200, 30, 30), (20, 180, 40), (30, 40, 210)]
-    plain = [Image.new("RGB", (320, 240), colour) for colour in colours]
-    shots = [lambda time_s, one=one: one for one in plain]
+    plain_images = [Image.new("RGB", (320, 240), colour) for colour in colours]
+    shots = [lambda time_s, slide=slide: slide for slide in plain_images]
     clip = encode_clip(slides(shots, first_s=1, each_s=1), 3)
     (folder / "clip.mp4").write_bytes(clip)
     (folder / "page.mp4").write_bytes(b"<html>")
@@ -125,16 +132,20 @@ def test_clips_are_shown_by_their_middle_frame(tmp_path: Path) -> None:
     schema = pa.schema([field.remove_metadata() for field in SAMPLES])
     part = "samples/clips/v-1/part-00000.parquet"
     storage.write_part(part, pa.Table.from_pylist(rows, schema=schema), SAMPLES, "sample_id")
-    record = TableRecord("samples/clips", "f", "s", "sample_id", (Part(part[14:], 5),))
+    record = TableRecord(
+        "samples/clips", "f", "s", "sample_id", (Part(part.removeprefix("samples/clips/"), 5),)
+    )
     save_record(storage, record)
     source = Source(name="clips", kind="folder", path=str(folder), media="video")
     with catalog.connect(storage) as con:
-        shown = previews(con, [source], "d", [Choice(str(n)) for n in range(5)])
-    for preview, colour in zip(shown, (1, 0, 2), strict=False):
+        results = previews(con, [source], "d", [Choice(str(n)) for n in range(5)])
+    # The middles of the three spans are in the second, the first and the third colour.
+    for preview, colour in zip(results, (1, 0, 2), strict=False):
         assert preview.uri is not None
         image = Image.open(io.BytesIO(base64.b64decode(preview.uri.partition(",")[2])))
+        # A preview has a short side of 112 pixels.
         assert image.size == (149, 112)
         mean = image.resize((1, 1), Image.Resampling.BOX).getpixel((0, 0))
         assert mean == pytest.approx(colours[colour], abs=12)
-    assert [preview.uri for preview in shown[3:]] == [None, None]
-    assert all(preview.problem for preview in shown[3:])
+    assert [preview.uri for preview in results[3:]] == [None, None]
+    assert all(preview.problem for preview in results[3:])

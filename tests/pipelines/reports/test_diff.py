@@ -21,40 +21,45 @@ from nextscale.pipelines.reports.sql import parse_time
 
 def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     before_s = time.time()
-    old = load_record(curated.storage, "decisions/mixed")
+    old_record = load_record(curated.storage, "decisions/mixed")
     assert not [line for line in diff(curated.storage, before_s) if not line.endswith("0 changed")]
     curate_here(replace(curated, decide=Decide(rules=(Rule(name="wide", keep="width > 480"),))))
     changed_s = time.time()
-    assert record_at(curated.storage, "decisions/mixed", before_s) == old
-    assert record_at(curated.storage, "decisions/mixed", changed_s) != old
+    assert record_at(curated.storage, "decisions/mixed", before_s) == old_record
+    assert record_at(curated.storage, "decisions/mixed", changed_s) != old_record
     lines = list(diff(curated.storage, before_s))
-    [decisions] = [line for line in lines if line.startswith("decisions/mixed: ")]
-    assert decisions.startswith("decisions/mixed: 0 added, 0 removed, ")
-    assert not decisions.endswith(" 0 changed")
+    [summary_line] = [line for line in lines if line.startswith("decisions/mixed: ")]
+    assert summary_line.startswith("decisions/mixed: 0 added, 0 removed, ")
+    assert not summary_line.endswith(" 0 changed")
     assert "  changed  below_level.webp: kept -> rejected wide" in lines
+
     # Before the table existed, its first version counts.
     lines = list(diff(curated.storage, before_s - 365 * 24 * 3600))
     assert "decisions/mixed: created since, compared with its oldest stored version" in lines
-    assert decisions in lines
-    # The same versions in SQL, also after the first rules are restored.
+    assert summary_line in lines
+
+    # SQL can read the same versions, also after the first rules are restored.
     curate_here(curated)
     query = "SELECT count(*) FROM results WHERE dataset = 'mixed' AND reason = 'wide'"
     for at_s, is_rejected in ((before_s, False), (changed_s, True), (None, False)):
         with catalog.connect(curated.storage, at_s=at_s) as con:
             assert bool(con.execute(query).fetchall()[0][0]) == is_rejected
-    assert record_at(curated.storage, "decisions/mixed", before_s) == old
-    sql = ["sql", "FROM decisions", "-w", curated.workspace, "--as-of"]
-    assert main([*sql, "365d"]) == 2
+    assert record_at(curated.storage, "decisions/mixed", before_s) == old_record
+
+    # A time before the first version is an error, and so is a deleted version.
+    sql_command = ["sql", "FROM decisions", "-w", curated.workspace, "--as-of"]
+    assert main([*sql_command, "365d"]) == 2
     assert "--as-of 365d: no table of the query existed then" in capsys.readouterr().err
     for name in curated.storage.names("decisions/mixed/_versions"):
         curated.storage.remove(f"decisions/mixed/_versions/{name}")
-    assert main([*sql, datetime.fromtimestamp(changed_s).isoformat()]) == 2
+    assert main([*sql_command, datetime.fromtimestamp(changed_s).isoformat()]) == 2
     assert "the version of decisions/mixed at 20" in capsys.readouterr().err
-    since = ["workspace", "diff", "-w", curated.workspace, "--since"]
-    assert main([*since, datetime.fromtimestamp(changed_s).isoformat()]) == 2
+    diff_command = ["workspace", "diff", "-w", curated.workspace, "--since"]
+    assert main([*diff_command, datetime.fromtimestamp(changed_s).isoformat()]) == 2
     assert "the version of decisions/mixed at 20" in capsys.readouterr().err
+
     # All tables were created in the last year.
-    assert main([*since, "365d"]) == 0
+    assert main([*diff_command, "365d"]) == 0
     assert "decisions/mixed: created since\n" in capsys.readouterr().out
 
 
@@ -76,6 +81,7 @@ def test_all_changed_rows_are_written(recipe, curate_here, tmp_path):
     assert main([*command, str(tmp_path / "changes.csv")]) == 0
     with (tmp_path / "changes.csv").open() as file:
         rows = [row for row in csv.DictReader(file) if row["table"] == "decisions/mixed"]
+    # The images 0 to 6 are 20 to 26 pixels wide, so the new rule rejects them.
     assert [(row["key"], row["change"], row["old"], row["new"]) for row in rows] == [
         *((f"{number}.png", "changed", "kept", "rejected wide") for number in range(7)),
         ("8.png", "removed", "kept", ""),
@@ -99,7 +105,7 @@ def test_the_first_version_is_found_on_a_slow_store(curated, curate_here, monkey
     assert "  changed  below_level.webp: kept -> rejected slow" in lines
 
 
-def test_times(capsys, tmp_path):
+def test_durations_and_dates_are_parsed_and_invalid_arguments_are_reported(capsys, tmp_path):
     assert parse_time("2d", 1e6) == 1e6 - 2 * 24 * 3600
     assert parse_time("12h", 1e6) == 1e6 - 12 * 3600
     assert parse_time("1970-01-02T00:00+00:00", 0.0) == 24 * 3600

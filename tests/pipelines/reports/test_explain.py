@@ -20,7 +20,7 @@ from nextscale.pipelines.reports.explain import explain
 ROCKET = sample_id("some", "rocket.jpg")
 
 
-def test_tables_in_the_order_of_the_data_flow(
+def test_explain_lists_the_tables_in_the_order_of_the_data_flow(
     curated: Recipe, write_tokens: Callable[[Recipe], None]
 ) -> None:
     write_tokens(curated)
@@ -50,32 +50,35 @@ def test_tables_in_the_order_of_the_data_flow(
     assert list(explain(storage, id_)) == list(explain(storage, id_[:16])) == lines
 
 
-def test_failed_samples_and_long_values(curated: Recipe) -> None:
+def test_explain_shows_failures_and_truncates_long_values(curated: Recipe) -> None:
     text = "\n".join(explain(curated.storage, "cut_off.jpg"))
     assert "truncated" in text
     assert "documents/mixed" not in text
     with catalog.connect(curated.storage) as con:
-        [(evil,)] = con.sql(
+        [(evil_id,)] = con.sql(
             "SELECT sample_id FROM samples WHERE starts_with(key, 'evil')"
         ).fetchall()
-    lines = list(explain(curated.storage, evil))
+    # This sample's caption has a million characters, and values are cut after 200.
+    lines = list(explain(curated.storage, evil_id))
     assert max(map(len, lines)) < 300
     assert any(line.endswith(" characters)") for line in lines)
 
 
-def test_reasons(curated: Recipe, curate_here: Callable[[Recipe], None]) -> None:
-    """The conditions of failed rules, and the name of the image that is kept instead of a copy."""
+def test_explain_shows_the_failed_rules_and_the_original_of_a_copy(
+    curated: Recipe, curate_here: Callable[[Recipe], None]
+) -> None:
+    """coffee.png and `no caption.png` are identical files, and either may be the copy."""
     rules = (Rule(name="copy", keep="NOT exact_duplicate"), Rule(name="big", top=0.1, by="width"))
     curate_here(replace(curated, duplicates=Duplicates(), decide=Decide(rules=rules)))
     names = ["coffee.png", "no caption.png"]
     # The name of a file is enough, and its full path may be pasted.
     texts = ["\n".join(explain(curated.storage, f"/data/photos/{name}")) for name in names]
-    [copy] = [n for n, text in enumerate(texts) if "copy (NOT exact_duplicate)" in text]
-    assert re.search(rf"group +[0-9a-f]{{32}} {names[1 - copy]}\n", texts[copy])
+    [copy_index] = [n for n, text in enumerate(texts) if "copy (NOT exact_duplicate)" in text]
+    assert re.search(rf"group +[0-9a-f]{{32}} {names[1 - copy_index]}\n", texts[copy_index])
     assert "big (top 0.1 by width)" in "\n".join(explain(curated.storage, "tiny.png"))
 
 
-def test_mistakes(curated: Recipe, tmp_path: Path) -> None:
+def test_unknown_and_ambiguous_samples_are_reported(curated: Recipe, tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="no sample has the id or key `rocket`"):
         list(explain(curated.storage, "rocket"))
     with pytest.raises(

@@ -47,7 +47,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Clips that are red, green from 1 s and blue from 3 s, and a damaged file."""
     folder = tmp_path_factory.mktemp("clips")
     images = [Image.new("RGB", (320, 240), colour) for colour in COLOURS.values()]
-    shots = [lambda time_s, one=one: one for one in images]
+    shots = [lambda time_s, slide=slide: slide for slide in images]
     clip = encode_clip(slides(shots, first_s=1, each_s=2), 5)
     for name in ("plain.mp4", "long.mp4", "few.mp4", "early.mp4", f"{EVIL.replace('/', '_')}.mp4"):
         (folder / name).write_bytes(clip)
@@ -110,8 +110,8 @@ def recipe(folder: Path, tmp_path: Path) -> VideoRecipe:
 
 
 def row_of(name: str, candidates: Sequence[Any]) -> dict[str, Any]:
-    kept = sum(one["kept"] for one in candidates)
-    counts = {"num_candidates": len(candidates), "num_kept": kept}
+    num_kept = sum(frame["kept"] for frame in candidates)
+    counts = {"num_candidates": len(candidates), "num_kept": num_kept}
     return {"sample_id": name, "candidates": list(candidates)} | counts
 
 
@@ -139,8 +139,8 @@ def page_of(recipe: VideoRecipe) -> str:
 
 def strips(page: str) -> dict[str, str]:
     """The sections of the page by the clip's name."""
-    found = re.findall(r'<section class="card">(.*?)</section>', page, re.S)
-    return {re.findall(r'<h3 class="data">(.*?)</h3>', one)[0]: one for one in found}
+    sections = re.findall(r'<section class="card">(.*?)</section>', page, re.S)
+    return {re.findall(r'<h3 class="data">(.*?)</h3>', section)[0]: section for section in sections}
 
 
 def cells(strip: str) -> list[str]:
@@ -149,89 +149,93 @@ def cells(strip: str) -> list[str]:
 
 def colours(strip: str) -> list[str]:
     """Return the colour of each image of a strip."""
-    found = []
+    names = []
     for data in re.findall(r'"data:image/jpeg;base64,([^"]*)"', strip):
         image = Image.open(io.BytesIO(base64.b64decode(data))).convert("RGB")
         mean = image.resize((1, 1), Image.Resampling.BOX).getpixel((0, 0))
         assert isinstance(mean, tuple)
-        found.append(
+        names.append(
             min(
                 COLOURS,
                 key=lambda name: sum(abs(a - b) for a, b in zip(COLOURS[name], mean, strict=False)),
             )
         )
-    return found
+    return names
 
 
-def test_candidates_of_a_clip(recipe: VideoRecipe) -> None:
+def test_a_strip_shows_the_time_class_flow_and_crop_of_each_candidate(recipe: VideoRecipe) -> None:
     strip = strips(page_of(recipe))["plain.mp4"]
-    shown = cells(strip)
+    strip_cells = cells(strip)
     # Times of candidates are those of the file, and the clip starts at 0.5 s of it.
     assert re.findall(r"<b>(.*?)</b>", strip) == ["0.00 s", "2.00 s", "4.00 s"]
     assert colours(strip) == ["red", "green", "blue"]
-    assert [" kept" in cell.split('"')[1] for cell in shown] == [True, False, True]
+    assert [" kept" in cell.split('"')[1] for cell in strip_cells] == [True, False, True]
     assert re.findall(r'class="badge (\w+)"', strip) == ["object", "camera", "cut"]
-    assert [cell.count('class="flow"') for cell in shown] == [1, 1, 0]
+    assert [cell.count('class="flow"') for cell in strip_cells] == [1, 1, 0]
     assert "2 of 3 frames kept" in strip
-    assert "rank 1" in shown[0]
-    # 149 x 112 pixels, of which a square is kept.
-    assert 'viewBox="0 0 149 112"' in shown[0]
-    crop = re.search(r"M0 0h149v112h-149zM([\d.]+) ([\d.]+)h([\d.]+)v([\d.]+)h", shown[0])
+    assert "rank 1" in strip_cells[0]
+    # The preview has 149 x 112 pixels, so its central square starts at (149 - 112) / 2 = 18.5.
+    assert 'viewBox="0 0 149 112"' in strip_cells[0]
+    crop = re.search(r"M0 0h149v112h-149zM([\d.]+) ([\d.]+)h([\d.]+)v([\d.]+)h", strip_cells[0])
     assert crop is not None
     assert [float(number) for number in crop.groups()] == [18.5, 0, 112, 112]
 
 
-def test_arrows_use_the_size_of_the_flow(recipe: VideoRecipe) -> None:
+def test_arrows_are_scaled_from_the_size_of_the_flow_to_the_preview(recipe: VideoRecipe) -> None:
     strip = strips(page_of(recipe))["plain.mp4"]
-    # 30 pixels a second of 64: a cell is 8 of them, so that a fifth of a second is shown.
+    # The flow has a short side of 64 pixels, where an arrow may be 10 pixels long.
+    # At 30 pixels per second, 0.2 s is the longest of `ARROW_SECONDS` that fits.
     assert "motion of 0.2 s" in strip
+    # The preview's short side is 112 pixels.
     assert f"l{30 * 0.2 * 112 / 64:.1f} 0.0" in cells(strip)[0]
 
 
 def test_kept_frames_are_always_shown(recipe: VideoRecipe) -> None:
     strip = strips(page_of(recipe))["long.mp4"]
+    # A strip has at most 24 cells.
     assert len(cells(strip)) == 24
     assert "1 of 80 frames kept, 24 shown" in strip
     assert strip.count('class="cell kept"') == 1
+    # The kept frame is number 70, at 70 / 16 s.
     assert "<b>4.38 s</b>" in strip
     times = [float(time) for time in re.findall(r"<b>(.*?) s</b>", strip)]
     assert times == sorted(times)
 
 
-def test_reasons_for_rejection(recipe: VideoRecipe) -> None:
-    shown = strips(page_of(recipe))
-    few = shown["few.mp4"]
-    early = shown["early.mp4"]
-    assert 'class="status kept">kept' in few
-    assert "without a document: 1 would be kept" in few
-    assert 'class="status rejected">rejected' in early
-    assert "too_long" in early
-    for strip in (few, early):
-        assert colours(strip) == ["green"]  # the middle of the clip
+def test_a_clip_without_frames_shows_the_reason_and_its_middle_frame(recipe: VideoRecipe) -> None:
+    strips_by_name = strips(page_of(recipe))
+    too_few_frames = strips_by_name["few.mp4"]
+    rejected_early = strips_by_name["early.mp4"]
+    assert 'class="status kept">kept' in too_few_frames
+    assert "without a document: 1 would be kept" in too_few_frames
+    assert 'class="status rejected">rejected' in rejected_early
+    assert "too_long" in rejected_early
+    for strip in (too_few_frames, rejected_early):
+        assert colours(strip) == ["green"]  # The clip is green in its middle.
         assert "no candidates" in strip
-    assert 'class="status kept">kept' in shown["plain.mp4"]
+    assert 'class="status kept">kept' in strips_by_name["plain.mp4"]
 
 
-def test_unreadable_clips(recipe: VideoRecipe) -> None:
-    shown = strips(page_of(recipe))
-    broken = cells(shown["broken.mp4"])
-    gone = cells(shown["gone.mp4"])
-    assert colours(broken[0]) == ["green"]  # as it was kept
-    assert colours(broken[1]) == []
-    assert re.search(r'<span class="soft data">\w+</span>', broken[1])
-    assert "?" in gone[0]
-    assert all(colours(cell) == [] for cell in gone)
+def test_an_unreadable_clip_shows_only_its_stored_frames(recipe: VideoRecipe) -> None:
+    strips_by_name = strips(page_of(recipe))
+    broken_cells = cells(strips_by_name["broken.mp4"])
+    missing_cells = cells(strips_by_name["gone.mp4"])
+    assert colours(broken_cells[0]) == ["green"]  # This is the stored image of the kept frame.
+    assert colours(broken_cells[1]) == []
+    assert re.search(r'<span class="soft data">\w+</span>', broken_cells[1])
+    assert "?" in missing_cells[0]
+    assert all(colours(cell) == [] for cell in missing_cells)
 
 
-def test_transitions_between_kept_frames(recipe: VideoRecipe) -> None:
+def test_transitions_are_shown_with_the_times_of_their_kept_frames(recipe: VideoRecipe) -> None:
     texts = [{"text": f"The light changes. {EVIL}"}]
     rows = [{"sample_id": "plain.mp4", "text": "New caption.", "transitions": texts}]
     put(recipe.storage, "captions/d", rows, CLIP_CAPTIONS)
-    shown = strips(page_of(recipe))
-    assert "New caption." in shown["plain.mp4"]
-    assert "0.00 s to 4.00 s</span>" in shown["plain.mp4"]
-    assert "The light changes. &lt;script&gt;" in shown["plain.mp4"]
-    assert "transitions" not in shown["broken.mp4"]
+    strips_by_name = strips(page_of(recipe))
+    assert "New caption." in strips_by_name["plain.mp4"]
+    assert "0.00 s to 4.00 s</span>" in strips_by_name["plain.mp4"]
+    assert "The light changes. &lt;script&gt;" in strips_by_name["plain.mp4"]
+    assert "transitions" not in strips_by_name["broken.mp4"]
 
 
 def test_data_cannot_inject_html(recipe: VideoRecipe) -> None:
@@ -240,15 +244,18 @@ def test_data_cannot_inject_html(recipe: VideoRecipe) -> None:
     assert "onerror=alert(1)>" not in page
     assert re.findall(r'(?:href|src)="(?!data:image/jpeg;base64,)', page) == []
     assert "default-src &#39;none&#39;" in page or "default-src 'none'" in page
+    # The page has the six clips of `CLIPS`, and early.mp4.
     assert len(strips(page)) == 7
     assert page_of(recipe) == page
 
 
-def test_without_frames_or_sources(recipe: VideoRecipe, tmp_path: Path) -> None:
+def test_missing_frames_invalid_outputs_and_unknown_sources_are_reported(
+    recipe: VideoRecipe, tmp_path: Path
+) -> None:
     with pytest.raises(ConfigError, match="does not contain frames of other"):
         write_filmstrip(replace(recipe, dataset="other"))
     with pytest.raises(ConfigError, match="is a folder"):
         write_filmstrip(recipe, str(tmp_path))
-    elsewhere = Source(name="else", kind="folder", path=str(tmp_path), media="video")
-    page = page_of(replace(recipe, sources=(elsewhere,)))
+    other_source = Source(name="else", kind="folder", path=str(tmp_path), media="video")
+    page = page_of(replace(recipe, sources=(other_source,)))
     assert "source not in the recipe" in page

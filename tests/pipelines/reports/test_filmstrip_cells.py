@@ -69,14 +69,18 @@ def colour(cell: Cell) -> str:
     return "red" if red > blue else "blue"
 
 
-def test_frames_of_the_clip(process: VideoProcess, sample: dict[str, Any]) -> None:
+def test_cells_show_the_frames_of_the_clip_instead_of_the_stored_images(
+    process: VideoProcess, sample: dict[str, Any]
+) -> None:
     candidates = [
         candidate(0.0, flow=[8.0, 0.0] * 64, rank=0, **stored(256, 256)),
         candidate(2.0, **{"class": None}),
     ]
     cells = make_cells(process, sample, candidates, FLOW_SIDE)
     first, second = cells.shown
+    # The clip is blue, and the stored image is red.
     assert (colour(first), colour(second)) == ("blue", "blue")
+    # The preview has a short side of 112, and its central square starts at (149 - 112) / 2.
     assert (first.size, first.crop) == ((149, 112), (18.5, 0.0, 112.0, 112.0))
     assert (first.rank, first.kept, first.time) == (1, True, "0.00 s")
     assert (second.rank, second.crop, second.class_, second.arrows) == (None, None, "", "")
@@ -88,6 +92,7 @@ def test_frames_of_the_clip(process: VideoProcess, sample: dict[str, Any]) -> No
     ("ratio", "crop"), [(2, (0.0, 18.75, 149.0, 74.5)), (0.5, (46.5, 0.0, 56.0, 112.0))]
 )
 def test_crops_are_centred(ratio: float, crop: tuple[float, ...]) -> None:
+    # A crop is (left, top, width, height) within an image of 149 x 112 pixels.
     assert filmstrip_cells._centre_crop(ratio, 149, 112) == pytest.approx(crop, abs=0.06)
 
 
@@ -103,18 +108,29 @@ def test_without_the_clip_kept_frames_are_shown_as_stored(
     ]
     for row, problem in cases:
         kept, dropped = make_cells(process, row, candidates, FLOW_SIDE).shown
+        # The stored image is red, and is shrunk to a longer side of 200 pixels.
         assert (colour(kept), kept.size, kept.crop) == ("red", (200, 100), None)
         assert (dropped.uri, dropped.size, dropped.problem) == (None, NO_IMAGE, problem)
 
 
-def test_defective_candidates(process: VideoProcess, sample: dict[str, Any]) -> None:
-    broken = stored(256, 256) | {"image": b"\xff\xd8 no JPEG"}
-    candidates = [candidate(None), candidate(1.0), candidate(900.0), candidate(900.0, **broken)]
-    unknown, good, late, lost = make_cells(process, sample, candidates, FLOW_SIDE).shown
-    assert (unknown.time, unknown.uri) == ("?", None)
-    assert colour(good) == "blue"
-    assert late.uri is lost.uri is None
-    assert late.problem
+def test_candidates_without_a_valid_time_or_image_get_empty_cells(
+    process: VideoProcess, sample: dict[str, Any]
+) -> None:
+    damaged_frame = stored(256, 256) | {"image": b"\xff\xd8 no JPEG"}
+    # The clip lasts 3 s, so it has no frame at 900 s.
+    candidates = [
+        candidate(None),
+        candidate(1.0),
+        candidate(900.0),
+        candidate(900.0, **damaged_frame),
+    ]
+    untimed_cell, valid_cell, late_cell, damaged_cell = make_cells(
+        process, sample, candidates, FLOW_SIDE
+    ).shown
+    assert (untimed_cell.time, untimed_cell.uri) == ("?", None)
+    assert colour(valid_cell) == "blue"
+    assert late_cell.uri is damaged_cell.uri is None
+    assert late_cell.problem
     assert make_cells(process, sample, [], FLOW_SIDE).shown == []
 
 
@@ -150,21 +166,23 @@ def test_arrows_have_the_length_of_the_motion() -> None:
     lines = shafts(arrows(grid, FLOW_SIDE, FLOW_SIDE // 2, 0.5, FLOW_SIDE))
     assert len(lines) == GRID * GRID
     assert {line[2:] for line in lines} == {(-10.0, 0.0)}
+    # Arrows start at the centres of the grid cells, which have 32 x 16 pixels.
     assert lines[0][:2] == (16, 8)
     assert lines[-1][:2] == (FLOW_SIDE - 16, FLOW_SIDE / 2 - 8)
 
 
 def test_flow_is_stored_row_by_row() -> None:
     values = [0.0] * (2 * GRID * GRID)
-    values[2 * (GRID * 3 + 5) + 1] = 6.0  # row 3, column 5, downwards
+    values[2 * (GRID * 3 + 5) + 1] = 6.0  # The vector in row 3, column 5 points downwards.
     grid = flow_grid(values)
     assert grid is not None
-    [moved] = [line for line in shafts(arrows(grid, 256, 256, 0.5, 256)) if line[2:] != (0, 0)]
-    assert moved == (5.5 * 32, 3.5 * 32, 0.0, 3.0)
+    [arrow] = [line for line in shafts(arrows(grid, 256, 256, 0.5, 256)) if line[2:] != (0, 0)]
+    # A grid cell has 32 pixels, and 6 pixels per second are 3 pixels in half a second.
+    assert arrow == (5.5 * 32, 3.5 * 32, 0.0, 3.0)
 
 
 @pytest.mark.parametrize("values", [None, [], [1.0], [0.0] * 127])
-def test_without_flow(values: list[float] | None) -> None:
+def test_missing_or_incomplete_flow_has_no_grid(values: list[float] | None) -> None:
     assert flow_grid(values) is None
     assert arrow_seconds([None], FLOW_SIDE) == arrow_seconds([], FLOW_SIDE) == 1.0
 

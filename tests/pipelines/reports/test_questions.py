@@ -27,16 +27,19 @@ def charts(notebook):
 
 
 @pytest.mark.integration
-def test_ten_questions_have_a_chart(curated, curate_here, write_tokens, monkeypatch):
+def test_each_of_the_ten_questions_has_a_chart_with_data(
+    curated, curate_here, write_tokens, monkeypatch
+):
     curate_here(replace(curated, duplicates=Duplicates()))
     write_tokens(curated)
     monkeypatch.setenv("NEXTSCALE_WORKSPACE", curated.workspace)
     notebook = nbformat.read(NOTEBOOK, as_version=4)
-    assert len(list(charts(notebook))) == 10  # for readers who do not run it
+    # The saved notebook already has its charts, for readers who do not run it.
+    assert len(list(charts(notebook))) == 10
     NotebookClient(notebook, timeout=240, kernel_name="python3").execute()
     images = list(charts(notebook))
     assert len(images) == 10
     for number, pixels in enumerate(images, 1):
-        # Axes and texts are grey.
+        # Axes and texts are grey, so coloured pixels are data.
         is_coloured = np.ptp(pixels, axis=2) > 40
         assert is_coloured.sum() > 300, f"chart {number} does not show any data"

@@ -148,14 +148,17 @@ def ask(con, folder):
     return answer
 
 
-def test_questions_about_curation(ask, folder):
+def test_the_queries_about_curation_give_the_right_answers(ask, folder):
+    # small_and_wide.png fails two rules, so it counts for neither.
     assert ask("rule alone")[0] == ("d", "small", 2)
     assert sorted(ask("rule alone")[1:]) == [("d", "later", 1), ("d", "wide", 1)]
     assert [row[2:4] for row in ask("rules did a run")] == RULES[:2] + RULES
+    # The first five photos of `PHOTOS` are kept.
     assert {row[1:] for row in ask("licences")} == {("CC0", 3), ("MIT", 1), (None, 1)}
     assert [key for key, bits in ask("resemble") if bits <= 4] == ["small_rocket.png"]
     assert ask("has changed") == [("d", "changed", "kept", "rejected later", 1, "later.png")]
 
+    # The cost of each phase is the sum over its run logs, and the highest cost comes first.
     costs = Counter()
     for path in folder.glob("workspace/runs/*.json"):
         log = json.loads(path.read_text())
@@ -165,7 +168,7 @@ def test_questions_about_curation(ask, folder):
     assert phases[0][-1] == pytest.approx(max(costs.values())) != 0
 
 
-def test_questions_about_tokens(ask, folder):
+def test_the_queries_about_tokens_agree_with_the_decoded_packs(ask, folder):
     lengths = {}
     codes = []
     totals = Counter()
@@ -176,20 +179,22 @@ def test_questions_about_tokens(ask, folder):
         codes.append((len(set(image.target_codes)), photo.key))
         totals[photo.source, photo.metadata["subject"]] += count(document.segments).num_tokens
 
+    # The first five photos of `PHOTOS` pass all rules.
     assert len(lengths) == 5
     assert sorted((key, n) for key, _, n, _ in ask("each sample")) == sorted(lengths.items())
     assert [(n, key) for key, _, n in ask("fewest codes")] == sorted(codes)
     assert {(source, topic): n for _, source, topic, n in ask("each topic")} == totals
 
 
-def test_questions_about_training(ask, folder, steps):
+def test_the_queries_about_training_agree_with_the_losses_of_the_model(ask, folder, steps):
     names = {id_: (sample_id(p.source, p.key), p.key) for id_, p in BY_DOC_ID.items()}
-    _, seventh = steps[6]
-    assert len(seventh) > 1
+    _, step_7_losses = steps[6]
+    assert len(step_7_losses) > 1
     assert [(id_, key, loss) for _, id_, key, _, loss in ask("step 7")] == [
-        (*names[id_], pytest.approx(loss, rel=1e-5)) for id_, loss in seventh.items()
+        (*names[id_], pytest.approx(loss, rel=1e-5)) for id_, loss in step_7_losses.items()
     ]
 
+    # Samples are ranked by their loss relative to the loss of their step.
     ratios = defaultdict(list)
     for step_loss, losses in steps:
         for id_, loss in losses.items():
@@ -199,6 +204,7 @@ def test_questions_about_training(ask, folder, steps):
         (*names[id_], pytest.approx(mean, rel=1e-5)) for mean, id_ in means
     ]
 
+    # The guide's query is for the checkpoint of step 5.
     uses = defaultdict(list)
     for _, losses in steps[:5]:
         for id_ in losses:
@@ -207,10 +213,11 @@ def test_questions_about_training(ask, folder, steps):
         ("d-128", "d", source, len(set(ids)), len(ids)) for source, ids in uses.items()
     }
 
+    # The model was trained on six photos, of which later.png was rejected afterwards.
     [(_, pin, num_documents, no_longer_kept)] = ask("data back")
     assert (num_documents, no_longer_kept) == (6, 1)
-    pinned = read_documents(folder / "workspace" / pin)
-    assert {document.doc_id for document in pinned} == set(ratios)
+    pinned_documents = read_documents(folder / "workspace" / pin)
+    assert {document.doc_id for document in pinned_documents} == set(ratios)
 
 
 def test_training_views_share_their_column_names(con):

@@ -75,21 +75,21 @@ def test_data_cannot_inject_html(report: Path) -> None:
     assert all(not name.startswith("on") for _, attributes in page.tags for name in attributes)
     assert "<script" not in text
     assert "\u202e" not in text
-    assert len(text) < 3_000_000  # the caption alone has a million characters
+    assert len(text) < 3_000_000  # One caption alone has a million characters.
     [policy] = [m["content"] for m in page.all("meta") if "http-equiv" in m]
     assert policy is not None
     assert policy.startswith("default-src 'none'")
-    loads = {attributes.get(name) for _, attributes in page.tags for name in ("src", "href")}
-    assert all(uri.startswith(("data:image/jpeg;base64,", "#")) for uri in loads if uri)
+    uris = {attributes.get(name) for _, attributes in page.tags for name in ("src", "href")}
+    assert all(uri.startswith(("data:image/jpeg;base64,", "#")) for uri in uris if uri)
     assert "url(" not in text
     assert "@import" not in text
 
 
-def test_images_of_every_status_and_reason(report: Path) -> None:
+def test_the_report_shows_thumbnails_for_every_status_and_reason(report: Path) -> None:
     page = Page(report.read_text(encoding="utf-8"))
-    shown = page.all("img")
-    assert len(shown) >= 10
-    for image in shown:
+    images = page.all("img")
+    assert len(images) >= 10
+    for image in images:
         uri = image["src"]
         assert uri is not None
         data = base64.b64decode(uri.partition(",")[2])
@@ -107,12 +107,13 @@ def test_images_of_every_status_and_reason(report: Path) -> None:
     assert "</figcaption><script>alert(3)</script>, CC0" in page.texts
 
 
-def test_thresholds_failures_and_topics(report: Path) -> None:
+def test_the_report_shows_thresholds_failures_and_topics(report: Path) -> None:
     page = Page(report.read_text(encoding="utf-8"))
     assert "least(width, height) >= 128" in page.texts
     assert "top 0.8 by clarity" in page.texts
-    cuts = [a for name, a in page.tags if name == "line" and a.get("class") == "cut"]
-    assert len(cuts) == 5  # small, blurred: clarity and aspect twice, best
+    threshold_lines = [a for name, a in page.tags if name == "line" and a.get("class") == "cut"]
+    # The rules `small` and `best` have one threshold each, and `blurred` has three.
+    assert len(threshold_lines) == 5
     for word in ("bad_sidecar", "truncated", "unknown_format", "no_caption", "PNG", "JPEG"):
         assert word in page.texts
     assert not any("changed since" in text for text in page.texts)
@@ -121,12 +122,12 @@ def test_thresholds_failures_and_topics(report: Path) -> None:
 def test_the_same_tables_give_the_same_page(
     curated_once: Recipe, report: Path, tmp_path: Path
 ) -> None:
-    again = write_report(curated_once, str(tmp_path / "report.html"))
-    assert Path(again).read_bytes() == report.read_bytes()
+    second_report = write_report(curated_once, str(tmp_path / "report.html"))
+    assert Path(second_report).read_bytes() == report.read_bytes()
 
 
 @pytest.mark.integration
-def test_reports_in_one_folder_keep_their_pages(
+def test_reports_in_one_folder_each_link_to_their_own_filmstrip(
     curated: Recipe, write_frames: Callable[..., TableRecord], tmp_path: Path
 ) -> None:
     write_frames(curated, ["object", "static"], {})
@@ -143,34 +144,37 @@ def test_reports_in_one_folder_keep_their_pages(
 def test_rules_on_captions_and_duplicates_are_shown(
     recipe: Recipe, curate_here: Callable[[Recipe], None], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    short = Rule(name="short", keep="length(text) < 26")
+    rule = Rule(name="short", keep="length(text) < 26")
     recipe = replace(
         recipe,
         decide=Decide(),
-        captions=Captions(rules=(short,)),
+        captions=Captions(rules=(rule,)),
         duplicates=Duplicates(memory_gb=0.5, perceptual=None),
     )
     curate_here(recipe)
     storage = recipe.storage
     with catalog.connect(storage) as con:
-        ends = dict(con.execute("SELECT key, reason FROM results").fetchall())
-        made = decided(storage, recipe.dataset, recipe.sources)
+        reasons = dict(con.execute("SELECT key, reason FROM results").fetchall())
+        snapshot = decided(storage, recipe.dataset, recipe.sources)
         sections = reporting._sections(
-            con, con, Subset(storage, storage), recipe, made, VideoProcess()
+            con, con, Subset(storage, storage), recipe, snapshot, VideoProcess()
         )
-    shown = {
+
+    # Samples with long captions are on the sheet of the rule, and not on that of kept samples.
+    sheets = {
         sheet.name: (sheet.total, [preview.key for preview in sheet.previews])
         for sheet in sections["sheets"]
     }
-    long = {key for key, reason in ends.items() if reason == "short"}
-    assert "coffee.png" in long
-    total, keys = shown["rejected later: short"]
-    assert (total, set(keys)) == (len(long), long)
-    small = shown["not packed: documents:too_small_for_level"][1]
-    assert not long & set(shown["kept"][1])
-    assert set(small) <= set(shown["kept"][1])
-    assert shown["kept"][0] == len(shown["kept"][1])
+    rejected_keys = {key for key, reason in reasons.items() if reason == "short"}
+    assert "coffee.png" in rejected_keys
+    total, keys = sheets["rejected later: short"]
+    assert (total, set(keys)) == (len(rejected_keys), rejected_keys)
+    too_small_keys = sheets["not packed: documents:too_small_for_level"][1]
+    assert not rejected_keys & set(sheets["kept"][1])
+    assert set(too_small_keys) <= set(sheets["kept"][1])
+    assert sheets["kept"][0] == len(sheets["kept"][1])
 
+    # Each group of exact duplicates is a pair, so it has one copy.
     [exact] = sections["duplicates"]
     record = load_record(storage, "duplicates/mixed/exact")
     assert record is not None
@@ -179,8 +183,10 @@ def test_rules_on_captions_and_duplicates_are_shown(
         record.num_rows,
         exact.num_groups,
     )
-    pairs = [{preview.key for preview in some} for _, some in exact.largest]
+    pairs = [{preview.key for preview in previews} for _, previews in exact.largest]
     assert {"coffee.png", "no caption.png"} in pairs
+
+    # The page also reports comparisons that were skipped.
     save_record(storage, replace(record, metadata=record.metadata | {"crowded": 17}))
     page = Page(Path(write_report(recipe)).read_text(encoding="utf-8"))
     assert "Duplicates" in page.texts
@@ -188,31 +194,36 @@ def test_rules_on_captions_and_duplicates_are_shown(
     assert any(text.startswith("17 comparisons were skipped") for text in page.texts)
 
 
-def test_tokens_and_packs(curated: Recipe, write_tokens: Callable[[Recipe], None]) -> None:
+def test_the_report_has_sections_on_tokens_and_packs(
+    curated: Recipe, write_tokens: Callable[[Recipe], None]
+) -> None:
     write_tokens(curated)
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
     for word in ("tokens/mixed-256", "positions per document", "text_too_long", "Packs"):
         assert word in page.texts
+    # The packs of `write_tokens` have about 4,000 of 5,000 tokens, which is 80%.
     for word in ("1 over_token_cap", "80.0%", "fixed_compute", "cost per pack / budget"):
         assert word in page.texts
 
 
-def test_outdated_decisions(curated: Recipe, outdate_scores: Callable[[Recipe], None]) -> None:
+def test_the_report_warns_about_outdated_decisions(
+    curated: Recipe, outdate_scores: Callable[[Recipe], None]
+) -> None:
     outdate_scores(curated)
     page = Path(write_report(curated)).read_text(encoding="utf-8")
     assert "have changed since these decisions" in page
 
 
-def test_without_rules_and_without_a_source(
+def test_the_report_needs_no_rules_but_the_sources_of_its_decisions(
     recipe: Recipe, curate_here: Callable[[Recipe], None]
 ) -> None:
     recipe = replace(recipe, decide=Decide())
     curate_here(recipe)
     text = Path(write_report(recipe)).read_text(encoding="utf-8")
     assert "Rules and thresholds" not in text
-    other = replace(recipe, sources=(replace(recipe.sources[0], name="else"),))
+    renamed_source_recipe = replace(recipe, sources=(replace(recipe.sources[0], name="else"),))
     with pytest.raises(ConfigError, match="but not from a source of this recipe"):
-        write_report(other)
+        write_report(renamed_source_recipe)
 
 
 @pytest.mark.integration
@@ -228,18 +239,21 @@ def test_a_missing_image_is_reported_also_in_a_workspace_on_s3(
     (folder / "coffee.png").unlink()
     page = Page(Path(write_report(recipe)).read_text(encoding="utf-8"))
     assert "load:missing" in page.texts
-    away = replace(recipe, workspace=f"{s3}/workspace")
-    away.storage.fs.put(recipe.workspace, away.workspace, recursive=True)
-    away.storage.remove("report.html")
-    assert write_report(away) == f"{s3}/workspace/report.html"
-    there = Page(away.storage.read("report.html").decode())
-    assert there.all("img") == page.all("img") != []
+
+    # A copy of the workspace on S3 gives a report with the same images.
+    s3_recipe = replace(recipe, workspace=f"{s3}/workspace")
+    s3_recipe.storage.fs.put(recipe.workspace, s3_recipe.workspace, recursive=True)
+    s3_recipe.storage.remove("report.html")
+    assert write_report(s3_recipe) == f"{s3}/workspace/report.html"
+    s3_page = Page(s3_recipe.storage.read("report.html").decode())
+    assert s3_page.all("img") == page.all("img") != []
 
 
-def test_losses_are_drawn_at_the_end_of_what_was_left() -> None:
+def test_the_funnel_draws_each_loss_at_the_end_of_the_remaining_samples() -> None:
     steps = [("seen", 10), ("failed a:b", 1), ("rejected x", 4), ("kept", 5), ("documents", 5)]
     steps += [("tokens t", 1_000), ("packs t", 2)]
     bars = funnel_bars(steps)
+    # Start and width are percentages of the 10 seen samples. Tokens and packs have no bar.
     assert [(bar.kind, bar.name, bar.start, bar.width) for bar in bars] == [
         ("seen", "", 0, 100),
         ("failed", "a:b", 90, 10),
@@ -255,8 +269,8 @@ def test_an_empty_dataset_has_a_funnel() -> None:
 
 def test_the_page_counts_what_the_funnel_counts(curated_once: Recipe, report: Path) -> None:
     text = report.read_text(encoding="utf-8")
-    seen = dict(funnel.funnel(curated_once.storage, curated_once.dataset))["seen"]
-    assert re.search(rf"<b>{seen}</b><span class=\"soft\">samples seen", text)
+    num_seen = dict(funnel.funnel(curated_once.storage, curated_once.dataset))["seen"]
+    assert re.search(rf"<b>{num_seen}</b><span class=\"soft\">samples seen", text)
 
 
 @pytest.mark.integration
@@ -265,22 +279,25 @@ def test_clips_have_a_page_of_filmstrips(
 ) -> None:
     assert "Filmstrips" not in report.read_text(encoding="utf-8")
     assert not report.with_name("report-filmstrip.html").exists()
-    [(kept,)] = (
+
+    # With a table of frames, the report links to the filmstrips, and both show its failure.
+    [(kept_id,)] = (
         catalog.connect(curated.storage)
         .sql("SELECT min(sample_id) FROM decisions WHERE status = 'kept'")
         .fetchall()
     )
-    small = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
-    bad = {"stage": "probe", "type": "endless", "message": "it has no end"}
-    write_frames(curated, ["object", "static"], {kept: bad})
+    size_error = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
+    probe_error = {"stage": "probe", "type": "endless", "message": "it has no end"}
+    write_frames(curated, ["object", "static"], {kept_id: probe_error})
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
     assert {"report-filmstrip.html"} <= {link.get("href") for link in page.all("a")}
     assert "endless" in page.texts
     strips = (Path(curated.workspace) / "report-filmstrip.html").read_text(encoding="utf-8")
     assert "<script" not in strips
     assert "endless" in strips
-    # Without documents, frames say what is not packed.
+
+    # Without documents, the reasons for samples that are not packed come from the frames.
     curated.storage.remove("documents/mixed")
-    write_frames(curated, ["object", "static"], {kept: small})
+    write_frames(curated, ["object", "static"], {kept_id: size_error})
     page = Page(Path(write_report(curated)).read_text(encoding="utf-8"))
     assert "not packed: frames:too_small_for_level" in page.texts

@@ -31,38 +31,41 @@ def caption(style: str, latency_s: float, *checks: str) -> dict[str, Any]:
     return {"style": style, "text": "x", "latency_s": latency_s, "checks": checks, **counts}
 
 
-def test_captions_by_engine_and_style(tmp_path: Path) -> None:
-    failed = {"stage": "caption", "type": "timeout", "message": "<script>"}
+def test_captions_are_counted_by_engine_style_check_and_failure(tmp_path: Path) -> None:
+    error = {"stage": "caption", "type": "timeout", "message": "<script>"}
     long = caption("long", 2.0)
     short = caption("short", 1.0, "too_short", "echo")
-    lost = {"style": "long", "error": failed}
+    failed_variant = {"style": "long", "error": error}
     engine = {"engine": "openai", "model": "<b>seer</b>"}
     given = {"style": "given", "text": "A cat.", "checks": ["too_short"], "engine": "given"}
     rows = [
         {**long, **engine, "variants": [short, long]},
-        {**short, **engine, "variants": [lost, short]},
+        {**short, **engine, "variants": [failed_variant, short]},
         {**given, "variants": [given, long]},
         {**long, **engine},
-        {"error": failed, "variants": [lost, {**lost, "style": "short"}]},
-        {"error": {**failed, "type": "no_image"}},
-        {"engine": "none", "checks": []},  # kept without a caption
-        {"checks": []},  # a clip without any text
+        {"error": error, "variants": [failed_variant, {**failed_variant, "style": "short"}]},
+        {"error": {**error, "type": "no_image"}},
+        {"engine": "none", "checks": []},  # This sample is kept without a caption.
+        {"checks": []},  # This is a clip without any text.
     ]
-    found = section(Storage(str(tmp_path)), rows)
-    assert found.engines == [
+    result = section(Storage(str(tmp_path)), rows)
+    # The columns are the engine, the model, captions, errors, and captions with failed checks.
+    assert result.engines == [
         ("openai", "<b>seer</b>", 3, 0, 1),
         ("given", "", 1, 0, 1),
         ("none", "", 0, 2, 0),
     ]
-    assert found.checks == [("too_short", 2), ("echo", 1)]
-    assert found.failures == [("no_image", 1), ("timeout", 1)]
-    assert found.styles == [
+    assert result.checks == [("too_short", 2), ("echo", 1)]
+    assert result.failures == [("no_image", 1), ("timeout", 1)]
+    # After the style, the columns count requested, used and failed captions, captions with failed
+    # checks, and input and output tokens. The last two are the median and 95% latency.
+    assert result.styles == [
         ("long", 5, 3, 2, 0, 1500, 30, 2.0, 2.0),
         ("short", 3, 1, 1, 2, 1000, 20, 1.0, 1.0),
         ("given", 1, 1, 0, 1, 0, 0, None, None),
     ]
 
 
-def test_without_captions(tmp_path: Path) -> None:
-    found = section(Storage(str(tmp_path)), [])
-    assert found == CaptionSection([], [], [], [], None)
+def test_the_section_of_an_empty_table_is_empty(tmp_path: Path) -> None:
+    result = section(Storage(str(tmp_path)), [])
+    assert result == CaptionSection([], [], [], [], None)

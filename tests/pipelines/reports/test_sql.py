@@ -20,7 +20,7 @@ def sql(tmp_path, capfdbinary):
     return run
 
 
-def test_formats(sql, tmp_path):
+def test_rows_are_written_as_text_json_markdown_csv_and_parquet(sql, tmp_path):
     assert "number" in sql().decode()
     row = {"number": 1, "text": 'a|b, "c"\nd', "list": [1, 2], "struct": {"x": None}}
     assert [json.loads(line) for line in sql("--format", "json").splitlines()] == [row]
@@ -35,30 +35,31 @@ def test_formats(sql, tmp_path):
             ["number", "text", "list", "struct"],
             ["1", row["text"], "[1, 2]", "{'x': NULL}"],
         ]
-    assert (tmp_path / "rows.csv").read_text().splitlines()[1].startswith("1,")  # not quoted
+    # Numbers are not quoted.
+    assert (tmp_path / "rows.csv").read_text().splitlines()[1].startswith("1,")
     sql("-o", str(tmp_path / "rows.parquet"))
     assert pq.read_table(tmp_path / "rows.parquet").to_pylist() == [row]
 
 
-def test_own_files(tmp_path, capsys):
+def test_a_query_can_read_a_file_only_through_the_option_table(tmp_path, capsys):
     (tmp_path / "ratings.csv").write_text("file,rating\na.jpg,5\nb.jpg,2\n")
     (tmp_path / "workspace").mkdir()
-    sql = ["sql", "SELECT avg(rating) AS mean FROM ratings", "-w", str(tmp_path / "workspace")]
-    assert main([*sql, "--format", "csv", "--table", f"{tmp_path}/ratings.csv"]) == 0
+    command = ["sql", "SELECT avg(rating) AS mean FROM ratings", "-w", str(tmp_path / "workspace")]
+    assert main([*command, "--format", "csv", "--table", f"{tmp_path}/ratings.csv"]) == 0
     assert capsys.readouterr().out == '"mean"\n3.5\n'
-    assert main([*sql, "--table", f"ratings={tmp_path}/none.csv"]) == 2
+    assert main([*command, "--table", f"ratings={tmp_path}/none.csv"]) == 2
     assert "none.csv: IO Error: No files found" in capsys.readouterr().err
     assert main(["sql", f"FROM '{tmp_path}/ratings.csv'", "-w", str(tmp_path / "workspace")]) == 2
     assert "--table FILE" in capsys.readouterr().err
 
 
-def test_wrong_outputs(tmp_path, capsys):
+def test_an_unknown_output_format_and_a_missing_folder_are_reported(tmp_path, capsys):
     for name, message in (("rows.xls", "set --format"), ("no/rows.csv", "No such file")):
         command = ["sql", "SELECT 1", "-w", str(tmp_path), "-o", str(tmp_path / name)]
         assert main(command) == 2
         assert message in capsys.readouterr().err
 
 
-def test_a_table_that_is_not_computed_yet(tmp_path, capsys):
+def test_a_query_of_a_table_that_is_not_computed_yet_points_to_status(tmp_path, capsys):
     assert main(["sql", "FROM results", "-w", str(tmp_path)]) == 2
     assert "not computed yet do not exist: see `nextscale status" in capsys.readouterr().err

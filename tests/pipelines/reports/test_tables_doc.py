@@ -127,25 +127,28 @@ def test_all_operators_are_listed() -> None:
     assert all(f"\n| {name} | " in text for name in OPERATORS.names())
 
 
-def test_queries_answer(con: duckdb.DuckDBPyConnection) -> None:
+def test_every_documented_query_returns_rows(con: duckdb.DuckDBPyConnection) -> None:
     assert len(QUERIES) > 10
     assert [question for question, sql in QUERIES if not con.sql(sql).fetchall()] == []
 
 
 def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConnection) -> None:
+    # These columns come from the name of a table, and are not part of its schema.
     table_names = {"dataset", "level", "mixture", "pack_set", "component", "model", "experiment"}
     for name, _, _, schema in TABLES:
         if name.startswith("training_"):
             continue  # They need a training, and are tested in test_trace.py.
         view = name.replace("<kind>", "exact").replace("<name>", "good")
-        documented = {field.name for field in view_fields(name, schema)}
-        assert set(con.sql(f"FROM {view}").columns) - table_names == documented
+        documented_columns = {field.name for field in view_fields(name, schema)}
+        assert set(con.sql(f"FROM {view}").columns) - table_names == documented_columns
     for view in ("results", "runs"):
         text = document().partition(f"\n## {view}\n")[2].partition("\n## ")[0]
         columns = re.findall(r"^\| ([\w, ]+) \|", text, re.MULTILINE)[1:]
-        listed = [name for cell in columns for name in cell.split(", ")]
-        listed += [*con.sql("FROM scores").columns, "score_topic"] if view == "results" else []
-        assert set(con.sql(f"SELECT * FROM {view}").columns) <= set(listed)
+        listed_columns = [name for cell in columns for name in cell.split(", ")]
+        listed_columns += (
+            [*con.sql("FROM scores").columns, "score_topic"] if view == "results" else []
+        )
+        assert set(con.sql(f"SELECT * FROM {view}").columns) <= set(listed_columns)
 
 
 def test_a_column_name_has_one_meaning_and_type(con: duckdb.DuckDBPyConnection) -> None:
@@ -155,8 +158,10 @@ def test_a_column_name_has_one_meaning_and_type(con: duckdb.DuckDBPyConnection) 
 def test_views_join_by_their_shared_columns(con: duckdb.DuckDBPyConnection) -> None:
     views = con.sql("SELECT table_name FROM duckdb_columns() WHERE column_name = 'dataset'")
     for (view,) in views.fetchall():
-        unknown = f"SELECT dataset FROM {view} WHERE dataset NOT IN ('mixed', 'all', '')"
-        assert con.sql(unknown).fetchall() == [], view
+        unknown_datasets_sql = (
+            f"SELECT dataset FROM {view} WHERE dataset NOT IN ('mixed', 'all', '')"
+        )
+        assert con.sql(unknown_datasets_sql).fetchall() == [], view
 
     # Each row of the first views has exactly one partner in the second view.
     joins = [
@@ -169,7 +174,7 @@ def test_views_join_by_their_shared_columns(con: duckdb.DuckDBPyConnection) -> N
         ("pack_plan", "results", "doc_id"),
         ("pack_plan", "packs", "pack_set, pack"),
     ]
-    for names, other, columns in joins:
+    for names, partner_view, columns in joins:
         for view in names.split():
-            joined = con.sql(f"FROM {view} JOIN {other} USING ({columns})")
-            assert len(joined) == len(con.sql(f"FROM {view}")) > 0, (view, other)
+            joined = con.sql(f"FROM {view} JOIN {partner_view} USING ({columns})")
+            assert len(joined) == len(con.sql(f"FROM {view}")) > 0, (view, partner_view)

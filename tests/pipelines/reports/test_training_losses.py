@@ -52,33 +52,40 @@ def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, cap
         [section] = training_losses.training_sections(recipe.storage, "texts", list)
         return section
 
+    # The shuffled texts have the highest loss, which equals their mean loss in the log.
     section = summarize()
     assert [group[:2] for group in section.topics] == [("SHUFFLED", 3), ("CLEAN", 21)]
     log = read_log(recipe.storage.path(f"{section.run}/log.jsonl"))
-    logged = [entry["sources"]["shuffled"] for entry in log if "shuffled" in entry["sources"]]
-    total = sum(step["loss"] * step["num_targets"] for step in logged)
-    mean = total / sum(step["num_targets"] for step in logged)
-    assert section.sources[0][:3] == ("shuffled", 3, pytest.approx(mean))
+    shuffled_steps = [
+        entry["sources"]["shuffled"] for entry in log if "shuffled" in entry["sources"]
+    ]
+    total_loss = sum(step["loss"] * step["num_targets"] for step in shuffled_steps)
+    mean_loss = total_loss / sum(step["num_targets"] for step in shuffled_steps)
+    assert section.sources[0][:3] == ("shuffled", 3, pytest.approx(mean_loss))
 
+    # The queries of the guide agree with the log and the report.
     queries = re.findall(r"(?s)```sql\n(.*?)```", GUIDE.read_text())
     spikes, samples, ranking, wrong_captions = map(query, queries)
     assert not wrong_captions  # These documents have no images.
     assert "shuffled" in log[spikes[0][1] - 1]["sources"]
+    # The guide's query lists the samples of step 7.
     assert {row[1] for row in samples} == set(log[6]["sources"])
     assert section.previews[:3] == [(row[2], f"{row[4]:.2f}") for row in ranking[:3]]
 
+    # The three worst samples are dropped. The run then resumes from step 20 and skips 21 to 23.
     page = Path(write_report(recipe)).read_text().partition('id="training"')[2]
     assert " ".join(sources["shuffled"][0]) in page
     Path("overrides.csv").write_text("\n".join(re.findall(r"\w+,drop", page)[:3]))
     assert main(["pack", "texts.yaml", "pack.outdated=remove"]) == 0
     assert main(["train", "texts.yaml", "train.rewind_to=20", "train.skip_steps=[21-23]"]) == 0
-    resumed = read_log(recipe.storage.path(f"{section.run}/log.jsonl"))
-    assert resumed[:20] == log[:20]
-    assert {source for entry in resumed[20:] for source in entry["sources"]} == {"clean"}
+    resumed_log = read_log(recipe.storage.path(f"{section.run}/log.jsonl"))
+    assert resumed_log[:20] == log[:20]
+    assert {source for entry in resumed_log[20:] for source in entry["sources"]} == {"clean"}
     steps = query("SELECT DISTINCT step FROM training_documents WHERE step > 20 ORDER BY step")
     assert steps == [(step,) for step in range(24, 31)]
     assert main(["explain", ranking[0][2], "-w", "texts.yaml"]) == 0  # It is dropped by now.
     assert f"training run {section.run}" in capsys.readouterr().out
 
+    # Each step reads one pack, so the last 5 packs are those of steps 26 to 30.
     monkeypatch.setattr(training_losses, "MAX_PACKS", 5)
     assert summarize().first_step == 26

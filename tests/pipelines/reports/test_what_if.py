@@ -53,17 +53,20 @@ CONFIG = Decide(
         (["b = 'x: y'"], {"what_if_1": "b = 'x: y'"}),
     ],
 )
-def test_changes(changes: list[str], expected: dict[str, str | None]) -> None:
+def test_a_change_replaces_adds_or_removes_a_rule(
+    changes: list[str], expected: dict[str, str | None]
+) -> None:
+    """`expected` has the new text of each changed rule, or None if the rule is removed."""
     config = change_rules(CONFIG, changes)
     config.check(COLUMNS)
-    rules = {rule.name: rule_text(rule) for rule in CONFIG.rules} | expected
+    expected_rules = {rule.name: rule_text(rule) for rule in CONFIG.rules} | expected
     assert {rule.name: rule_text(rule) for rule in config.rules} == {
-        name: text for name, text in rules.items() if text is not None
+        name: text for name, text in expected_rules.items() if text is not None
     }
     assert config.balance == CONFIG.balance
 
 
-def test_without_balancing() -> None:
+def test_an_empty_balance_change_turns_balancing_off() -> None:
     assert change_rules(CONFIG, ["balance:"]) == replace(CONFIG, balance=None)
 
 
@@ -77,7 +80,7 @@ def test_without_balancing() -> None:
         ("balance: width > 1", "balance"),
     ],
 )
-def test_mistakes(change: str, message: str) -> None:
+def test_an_invalid_change_is_reported_in_one_line(change: str, message: str) -> None:
     with pytest.raises(ConfigError, match=r"^[^\n]*$") as error:
         change_rules(CONFIG, [change]).check(COLUMNS)
     assert message in str(error.value)
@@ -98,18 +101,20 @@ TARGET = Balance(by="format", target={"JPEG": 0.8, "PNG": 0.1}, max_repeats=3)
         (TARGET, ["format = 'PNG' OR clarity > 0.7"]),
     ],
 )
-def test_counts_equal_those_of_new_decisions(
+def test_predicted_counts_equal_the_counts_of_a_real_run(
     curated: Recipe, balance: Balance, changes: list[str]
 ) -> None:
     storage = curated.storage
     dataset = curated.dataset
-    now = decided(storage, dataset, curated.sources)
+    snapshot = decided(storage, dataset, curated.sources)
     files = sorted(Path(curated.workspace).rglob("*"))
-    config = change_rules(replace(now.config, balance=balance), changes)
+    config = change_rules(replace(snapshot.config, balance=balance), changes)
     with catalog.connect(storage, views=False) as con:
-        outcome = count_outcome(con, now, config)
+        outcome = count_outcome(con, snapshot, config)
     assert sorted(Path(curated.workspace).rglob("*")) == files
-    record = decide(storage, Decision(dataset, now.parts, config))
+
+    # Apply the changed rules for real, and compare the results with the prediction.
+    record = decide(storage, Decision(dataset, snapshot.parts, config))
     steps = funnel(storage, dataset)
     steps = steps[: [name for name, _ in steps].index("selected") + 1]
     assert [step for step in outcome.steps(config.rules) if step[0] != "with repeats"] == steps
@@ -123,33 +128,41 @@ def test_counts_equal_those_of_new_decisions(
     assert repeats == outcome.repeats.total()
 
 
-def test_printed_tables(curated: Recipe) -> None:
-    text = list(what_if_lines(curated, ["blurred: clarity > 0.8", "late: width > 1", "small:"]))
-    lines = [" ".join(line.split()) for line in text]
-    steps = lines.index("step now what if difference of seen")
+def test_the_report_lists_changed_rules_and_their_effect_in_order(curated: Recipe) -> None:
+    raw_lines = list(
+        what_if_lines(curated, ["blurred: clarity > 0.8", "late: width > 1", "small:"])
+    )
+    lines = [" ".join(line.split()) for line in raw_lines]
+    header_index = lines.index("step now what if difference of seen")
     assert "late - width > 1" in lines
-    assert not any(line.startswith("best") for line in lines[:steps])  # it does not change
+    # The rule `best` is unchanged, so the list of changes above the header omits it.
+    assert not any(line.startswith("best") for line in lines[:header_index])
+    # The rule `small` rejects one sample now, and none once it is removed.
     assert "rejected small 1 0 -1 0.0%" in lines
     assert any(line.startswith("JPEG ") for line in lines)
-    names = [line.partition("  ")[0] for line in text]
+    names = [line.partition("  ")[0] for line in raw_lines]
     order = ["rejected small", "rejected blurred", "rejected best", "rejected late", "selected"]
     assert [name for name in names if name in order] == order
 
 
 def test_repeats_are_shown_if_balancing_repeats_samples(curated: Recipe) -> None:
     balance = Balance(by="format", target={"WEBP": 0.5, "JPEG": 0.5}, max_repeats=4)
-    now = decided(curated.storage, curated.dataset, curated.sources)
+    snapshot = decided(curated.storage, curated.dataset, curated.sources)
     config = replace(curated.decide, balance=balance)
-    decide(curated.storage, Decision(curated.dataset, now.parts, config))
+    decide(curated.storage, Decision(curated.dataset, snapshot.parts, config))
     assert "\nwith repeats " in "\n".join(what_if_lines(curated, ["clarity > 0.2"]))
 
 
-def test_outdated_decisions(curated: Recipe, outdate_scores: Callable[[Recipe], None]) -> None:
+def test_the_report_warns_about_outdated_decisions(
+    curated: Recipe, outdate_scores: Callable[[Recipe], None]
+) -> None:
     outdate_scores(curated)
     assert STALE in what_if_lines(curated, ["clarity > 0.2"])
 
 
-def test_without_topics(recipe: Recipe, curate_here: Callable[[Recipe], None]) -> None:
+def test_the_report_has_no_table_of_topics_without_balancing(
+    recipe: Recipe, curate_here: Callable[[Recipe], None]
+) -> None:
     recipe = replace(recipe, decide=Decide())
     curate_here(recipe)
     text = "\n".join(what_if_lines(recipe, ["width > 100"]))

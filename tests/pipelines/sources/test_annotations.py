@@ -75,5 +75,9 @@ def test_the_collections_of_an_object_are_found_with_any_block_size(members, blo
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_records, "BLOCK_BYTES", block_bytes)
         offsets = dict(json_records.list_collections(io.BytesIO(text.encode())))
-    found = {name: json.JSONDecoder().raw_decode(text, start)[0] for name, start in offsets.items()}
-    assert found == {name: value for name, value in members.items() if not isinstance(value, str)}
+    collections = {
+        name: json.JSONDecoder().raw_decode(text, start)[0] for name, start in offsets.items()
+    }
+    assert collections == {
+        name: value for name, value in members.items() if not isinstance(value, str)
+    }

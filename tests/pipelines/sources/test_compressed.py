@@ -28,7 +28,7 @@ def zstd(data):
 
 
 def bzip2(data):
-    return bz2.compress(data, 1)  # blocks of 100 kB
+    return bz2.compress(data, 1)  # Level 1 uses blocks of 100 kB.
 
 
 COMPRESS = {"gz": gzip.compress, "zst": zstd, "zstd": zstd, "xz": lzma.compress, "bz2": bzip2}
@@ -38,14 +38,16 @@ ARRAY = json.dumps([{"text": text} for text in TEXTS], indent=1, ensure_ascii=Fa
 
 
 def zip_of(files, method=zipfile.ZIP_DEFLATED):
-    with zipfile.ZipFile(buffer := io.BytesIO(), "w", method) as archive:
+    buffer = io.BytesIO()
+    with zipfile.ZipFile(buffer, "w", method) as archive:
         for name, content in files.items():
             archive.writestr(name, content)
     return buffer.getvalue()
 
 
 def tar_of(files):
-    with tarfile.open(fileobj=(buffer := io.BytesIO()), mode="w") as tar:
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w") as tar:
         for name, content in files.items():
             member = tarfile.TarInfo(name)
             member.size = len(content)
@@ -103,13 +105,14 @@ def test_a_truncated_file_keeps_its_readable_rows_and_reports_the_rest(read, sma
     assert len(texts) > len(TEXTS) / 2
 
 
-def test_damaged_files_do_not_cost_the_others(read):
+def test_damaged_archives_do_not_affect_the_other_files(read):
     files = {"a.jsonl.gz": b"plain", "b.zip": FILES["a.zip"][:-99], "c.jsonl": b'{"text": "c"}'}
     assert texts_and_errors(read("jsonl", files)) == (["c"], ["bad_archive"] * 2)
 
 
-def test_items_of_an_array_fail_alone_and_nothing_after_it_is_dropped_in_silence(read):
+def test_bad_items_of_an_array_and_data_after_its_end_are_reported(read):
     rows = read("jsonl", {"a.json": b'[{"text": "a"}, {"text": b}, 5, {"text": "c"}]\n[{}]'})
+    # The errors are the unquoted b, the number 5, and the second array.
     assert texts_and_errors(rows) == (["a", "c"], ["bad_json"] * 3)
 
 
@@ -122,7 +125,7 @@ JSON = st.recursive(
 
 @settings(deadline=None)
 @given(st.lists(JSON, min_size=1), st.sampled_from([None, 1]))
-def test_the_items_of_any_array_are_those_of_the_json_module(items, indent):
+def test_any_array_is_parsed_as_the_json_module_parses_it(items, indent):
     data = json.dumps(items, indent=indent).encode()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_records, "START_BYTES", 1)
@@ -148,7 +151,7 @@ def test_any_range_can_be_read_in_any_order(monkeypatch):
         assert file.read(length) == LINES[start : start + length]
 
 
-def test_large_files_that_are_read_from_their_start_form_their_own_parts(tmp_path, monkeypatch):
+def test_each_piece_of_a_large_json_array_forms_its_own_part(tmp_path, monkeypatch):
     monkeypatch.setattr(jsonl, "LARGE_BYTES", 100_000)
     monkeypatch.setattr(jsonl, "LARGE_PIECE_BYTES", len(ARRAY) // 3 + 1)
     (tmp_path / "a.json").write_bytes(ARRAY)
@@ -165,9 +168,11 @@ def images(jpegs):
 
 
 @pytest.mark.parametrize("name", ["a.tar.gz", "a.tgz", "a.tar.zst"])
-def test_compressed_tars(read, jpegs, name):
+def test_a_compressed_tar_is_read_up_to_its_end_or_its_truncation(read, jpegs, name):
     data = (zstd if name.endswith("zst") else gzip.compress)(tar_of(images(jpegs)))
-    assert read("webdataset", {name: data}) == {f"{name}/{n}": j for n, j in enumerate(jpegs)}
+    assert read("webdataset", {name: data}) == {f"{name}/{n}": jpeg for n, jpeg in enumerate(jpegs)}
+
+    # The truncation cuts into the last image.
     rows = read("webdataset", {name: data[:-30_000]})
     assert rows[f"{name}/0"] == jpegs[0]
     assert rows[f"{name}/#broken"] == "broken_tar"
@@ -176,7 +181,7 @@ def test_compressed_tars(read, jpegs, name):
 
 def test_a_zip_of_images_is_a_folder_and_a_damaged_member_fails_alone(read, jpegs):
     data = bytearray(zip_of(images(jpegs), zipfile.ZIP_STORED))
-    data[1_000] ^= 1
+    data[1_000] ^= 1  # This flips a bit in the first image.
     rows = read("folder", {"a.zip": bytes(data), "b.zip/c.jpg": jpegs[0], "cut.zip": data[:999]})
     assert rows == {
         "a.zip/0.jpg": "bad_archive",
@@ -187,7 +192,7 @@ def test_a_zip_of_images_is_a_folder_and_a_damaged_member_fails_alone(read, jpeg
     }
 
 
-def test_compressed_tables_of_images(read, jpegs):
+def test_a_compressed_table_can_refer_to_images(read, jpegs):
     files = {"a.tsv.gz": gzip.compress(b"image\tcaption\n1.jpg\tA.\n"), "1.jpg": jpegs[1]}
     assert read("csv", files, media="image") == {"a.tsv.gz#0": jpegs[1]}
 
@@ -231,12 +236,15 @@ def test_the_advice_for_a_wrong_name_works(tmp_path, workspace, index, content, 
 
 
 @pytest.mark.parametrize("new_writer", [pa.ipc.new_stream, pa.ipc.new_file])
-def test_arrow_files_of_datasets(read, jpegs, new_writer):
+def test_arrow_files_of_hugging_face_are_read_without_their_caches(read, jpegs, new_writer):
     table = pa.table({"image": [{"bytes": j, "path": None} for j in jpegs], "text": ["A."] * 3})
-    with new_writer(buffer := io.BytesIO(), table.schema) as writer:
+    buffer = io.BytesIO()
+    with new_writer(buffer, table.schema) as writer:
         writer.write_table(table, max_chunksize=2)
     data = buffer.getvalue()
     rows = read("parquet", {"data-0.arrow": data, "cache-1f.arrow": data, "state.json": b"{}"})
     assert rows == {f"data-0.arrow#{n}": jpeg for n, jpeg in enumerate(jpegs)}
+
+    # A truncated file gives a failed row.
     rows = read("parquet", {"data-1.arrow": data[:-5_000]})
     assert rows["data-1.arrow#broken"] == "broken_parquet"

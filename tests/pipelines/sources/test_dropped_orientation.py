@@ -29,43 +29,48 @@ def metadata(turn):
     ("format_", "options"),
     [("JPEG", {}), ("PNG", {}), ("WEBP", {"lossless": True}), ("WEBP", {"lossless": False})],
 )
-def test_orientation_is_restored(photos, format_, options):
+def test_the_orientation_is_restored_from_the_metadata(photos, format_, options):
     image = Image.open(io.BytesIO((photos / "coffee.png").read_bytes())).resize((61, 40))
     plain = encode(image.convert("RGB"), format_, **options)
-    for orientation, turn in enumerate(_ORIENTATIONS, 1):
-        restored = restore_orientation(plain, metadata(turn))
+    for orientation, orientation_name in enumerate(_ORIENTATIONS, 1):
+        restored = restore_orientation(plain, metadata(orientation_name))
+        # 0x0112 is the EXIF tag for the orientation.
         assert Image.open(io.BytesIO(restored)).getexif().get(0x0112, 1) == orientation
         expected = ImageOps.exif_transpose(Image.open(io.BytesIO(restored)))
         np.testing.assert_array_equal(decode(restored).rgb, np.asarray(expected))
+
+    # Formats with an alpha channel are also tested with a transparent image.
     if format_ == "JPEG":
         return
-    clear = image.convert("RGBA").rotate(30, fillcolor=(0, 0, 0, 0))
-    transparent = encode(clear, format_, **options)
+    rgba_image = image.convert("RGBA").rotate(30, fillcolor=(0, 0, 0, 0))
+    transparent = encode(rgba_image, format_, **options)
     decoded = decode(restore_orientation(transparent, metadata("Rotated 180")))
     np.testing.assert_array_equal(decoded.rgb, decode(transparent).rgb[::-1, ::-1])
 
 
-def test_other_images_stay_as_they_are(jpegs):
+def test_images_without_a_dropped_orientation_are_unchanged(jpegs):
     exif = Image.Exif()
-    exif[0x0112] = 6
+    exif[0x0112] = 6  # This EXIF orientation means "Rotated 90 CW".
     with_exif = encode(Image.new("RGB", (9, 9)), "JPEG", exif=exif)
-    turned = metadata("Rotated 90 CW")
-    assert restore_orientation(with_exif, turned) == with_exif  # would be turned twice
+    rotation_metadata = metadata("Rotated 90 CW")
+    # An image that has kept its orientation must not be rotated twice.
+    assert restore_orientation(with_exif, rotation_metadata) == with_exif
     for text in (
         None,
         "{}",
         '{"exif": null}',
         '{"exif": "{}"}',
         metadata("Horizontal (normal)"),
-        json.dumps({"exif": {"Image Orientation": "Rotated 90 CW"}}),  # not from img2dataset
+        # img2dataset stores `exif` as a string, so this comes from another tool.
+        json.dumps({"exif": {"Image Orientation": "Rotated 90 CW"}}),
         json.dumps({"note": "Image Orientation"}),
         metadata("unknown"),
     ):
         assert restore_orientation(jpegs[0], text) == jpegs[0]
-    assert restore_orientation(b"GIF89a", turned) == b"GIF89a"
+    assert restore_orientation(b"GIF89a", rotation_metadata) == b"GIF89a"
 
 
-def test_tar_of_img2dataset(tmp_path, workspace, jpegs, index, fetched):
+def test_images_in_a_tar_of_img2dataset_are_rotated(tmp_path, workspace, jpegs, index, fetched):
     (tmp_path / "source").mkdir()
     with tarfile.open(tmp_path / "source/00000.tar", "w") as tar:
         for suffix, content in (("jpg", jpegs[0]), ("json", metadata("Rotated 90 CW").encode())):
@@ -74,10 +79,11 @@ def test_tar_of_img2dataset(tmp_path, workspace, jpegs, index, fetched):
             tar.addfile(info, io.BytesIO(content))
     source = Source(name="s", kind="webdataset", path=str(tmp_path / "source"))
     [data] = fetched(source, index(workspace, source)).values()
+    # The stored image has 640 x 427 pixels.
     assert (decode(data).width, decode(data).height) == (427, 640)
 
 
-def test_a_huge_file_needs_no_memory(tmp_path):
+def test_a_huge_file_is_rejected_without_being_loaded(tmp_path):
     """The size is known from the listing, or unknown if a table names the file."""
     with (tmp_path / "huge.jpg").open("wb") as file:
         file.truncate(1 << 30)
@@ -91,5 +97,7 @@ read_files(Source(name="s", kind="folder", path={str(tmp_path)!r}), files, data,
 assert data == [None] * 2 and [error["type"] for error in errors] == ["too_large"] * 2, errors
 print(peak_memory_bytes() // 1024)
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert int(done.stdout) < 450_000  # kB
+    process = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert int(process.stdout) < 450_000  # The peak, in KiB, is less than half of the 1 GiB file.

@@ -14,7 +14,7 @@ from nextscale.pipelines.sources.index import files_table, index_files, list_sou
 from nextscale.pipelines.sources.source import Source
 
 
-def test_links_to_folders(tmp_path, jpegs, index):
+def test_links_to_folders_are_followed_without_looping(tmp_path, jpegs, index):
     root = tmp_path / "source"
     disk = tmp_path / "disk"
     root.mkdir()
@@ -28,7 +28,9 @@ def test_links_to_folders(tmp_path, jpegs, index):
     assert samples["key"].to_pylist() == ["one/deep/a.jpg", "two/deep/a.jpg"]
 
 
-def test_names_of_images(put, workspace, jpegs, index, fetched, capfd):
+def test_images_are_recognised_with_rare_or_missing_extensions(
+    put, workspace, jpegs, index, fetched, capfd
+):
     images = ["a.jpe", "b.JFIF", "c.mpo", "d.HEIC", "e.jp2", "hash", "22.05", "f.jpg_large"]
     others = {"LICENSE": b"MIT", "b.pdf": b"", "c.pdf": b"", "._a.jpg": b"", "__MACOSX/a.jpg": b""}
     source = Source(name="s", kind="folder", path=put(dict.fromkeys(images, jpegs[0]) | others))
@@ -37,7 +39,7 @@ def test_names_of_images(put, workspace, jpegs, index, fetched, capfd):
     assert "3 files are ignored: 2 .pdf (such as b.pdf), 1 without exten" in report
 
 
-def test_several_sidecars(put, workspace, jpegs, index):
+def test_captions_are_read_from_the_sidecars_of_different_tools(put, workspace, jpegs, index):
     files = {
         "a.jpg": jpegs[0],
         "a.json": json.dumps([{"box": [0, 0, 1, 1]}]).encode(),
@@ -59,8 +61,8 @@ ROWS = [
 
 
 @pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
-def test_one_metadata_file_for_a_folder(put, workspace, jpegs, index, suffix):
-    """The layout of ``load_dataset("imagefolder")``."""
+def test_one_metadata_file_provides_the_captions_of_a_folder(put, workspace, jpegs, index, suffix):
+    """This is the layout of ``load_dataset("imagefolder")``."""
     text = io.StringIO(newline="")
     binary = io.BytesIO()
     writer = csv.DictWriter(text, ROWS[0])
@@ -87,7 +89,7 @@ def test_one_metadata_file_for_a_folder(put, workspace, jpegs, index, suffix):
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_metadata_file_from_windows(tmp_path, jpegs, index, encoding):
+def test_a_metadata_file_from_excel_matches_file_names_from_macos(tmp_path, jpegs, index, encoding):
     """Excel separates cells by semicolons, and macOS decomposes accents in names."""
     rows = 'file_name; text\r\ndeep\\caf\u00e9.jpg; "A palace;\r\n2, 3"\r\n'
     (tmp_path / "source/deep").mkdir(parents=True)
@@ -97,19 +99,22 @@ def test_a_metadata_file_from_windows(tmp_path, jpegs, index, encoding):
     assert index(tmp_path / "ws", source)["caption"].to_pylist() == ["A palace;\r\n2, 3"]
 
 
-def test_a_damaged_line_of_a_metadata_file(put, workspace, jpegs, index, kinds):
+def test_damaged_lines_of_a_metadata_file_fail_the_images_without_a_caption(
+    put, workspace, jpegs, index, kinds
+):
     lines = (
         b'{"file_name": "a.jpg", "text": "half \\ud83d"}\n{"file_name": "b.jpg", "text": "B."}\n{'
     )
     files = {"a.jpg": jpegs[0], "b.jpg": jpegs[1], "c.jpg": jpegs[2], "metadata.jsonl": lines}
     samples = index(workspace, Source(name="s", kind="folder", path=put(files)))
+    # The image c.jpg fails because the unreadable last line might have been its row.
     assert kinds(samples) == {"a.jpg": "bad_sidecar", "b.jpg": None, "c.jpg": "bad_sidecar"}
     assert "metadata.jsonl: row 2 is damaged" in samples["error"][2]["message"].as_py()
 
 
 @pytest.mark.parametrize("kind", ["webdataset", "parquet", "jsonl", "csv"])
-def test_a_table_that_becomes_unreadable(tmp_path, kind):
-    """Only its own rows fail. The file is replaced by a folder, because root may read all files."""
+def test_a_table_that_becomes_unreadable_is_reported_as_missing(tmp_path, kind):
+    """The file is replaced by a folder, because permissions do not stop root from reading it."""
     content = pa.BufferOutputStream()
     pq.write_table(pa.table({"image": [b""]}), content)
     table = content.getvalue().to_pybytes() if kind == "parquet" else b"video\n"
@@ -122,7 +127,7 @@ def test_a_table_that_becomes_unreadable(tmp_path, kind):
     assert [row["error"]["type"] for row in index_files(source, entries)] == ["missing"]
 
 
-def test_a_file_larger_than_the_memory(tmp_path, workspace, index, kinds):
+def test_a_file_larger_than_the_memory_fails_as_too_large(tmp_path, workspace, index, kinds):
     with open(tmp_path / "a.jpg", "wb") as file:
         os.truncate(file.fileno(), 1 << 40)
     source = Source(name="s", kind="folder", path=str(tmp_path))

@@ -70,13 +70,13 @@ def test_rows_that_move_keep_their_ids_labels_and_results(layout):
     ids = ids_by_name(recipe)
     save_labels(recipe.storage, "d", "bad", {ids[3]: True})
 
-    # The later tables miss the first move, and must follow both.
+    # Only the samples are updated after the first move, so later tables must follow two moves.
     Path(f"data/a.{suffix}").rename(f"data/b.{suffix}")
     assert ids_by_name(recipe) == ids
     write_table(f"b.{suffix}", [rows[2], rows[1]])
     write_table(f"c.{suffix}", [rows[4], rows[3]])
     assert count_computed(recipe) == {}
-    del ids[0]
+    del ids[0]  # Row 0 is in neither file.
     assert ids_by_name(recipe) == ids
     assert load_labels(recipe.storage, "d", "bad") == {ids[3]: True}
 
@@ -121,24 +121,24 @@ def test_the_stored_scores_of_an_edited_table_are_not_read_for_each_batch(monkey
 
 def test_rows_with_equal_media_keep_their_own_ids():
     recipe = make_recipe("text", {"kind": "jsonl"})
-    chance = random.Random(0)
+    rng = random.Random(0)
     files = {name: [] for name in "abc"}
-    before = {}
+    previous_ids = {}
     for step in range(8):
-        source, target = chance.sample(sorted(files), 2)
-        files[target] += [{"text": chance.choice("xy"), "name": 3 * step + n} for n in range(3)]
+        source, target = rng.sample(sorted(files), 2)
+        files[target] += [{"text": rng.choice("xy"), "name": 3 * step + n} for n in range(3)]
         files[target] += files[source][:1]
         del files[source][:2]  # One row has moved, and the other is deleted.
-        chance.shuffle(files[target])
+        rng.shuffle(files[target])
         for name in (source, target):
             write_table(f"{name}.jsonl", files[name])
         ids = ids_by_name(recipe)
         assert ids.keys() == {row["name"] for rows in files.values() for row in rows}
-        assert all(ids[name] == before[name] for name in ids.keys() & before.keys())
-        before = ids
+        assert all(ids[name] == previous_ids[name] for name in ids.keys() & previous_ids.keys())
+        previous_ids = ids
 
 
-def test_one_of_several_captions_of_an_image_is_corrected():
+def test_correcting_one_of_several_captions_of_an_image_keeps_all_ids():
     recipe = make_recipe("image", {"kind": "parquet"})
     rows = [{"image": png(0), "caption": f"Caption {n}.", "name": n} for n in range(3)]
     write_table("a.parquet", rows)
@@ -168,9 +168,9 @@ def test_a_missing_or_repeated_key_never_replaces_a_sample(other_file):
     write_table("a.jsonl", [original])
     first_id = ids_by_name(recipe)["original"]
     keys = {"repeat": 7.0, "null": None, "blank": " ", "list": [7], "true": True}
-    others = [{"id": key, "text": "Another.", "name": name} for name, key in keys.items()]
-    others.append({"text": "Another.", "name": "missing"})
-    write_table(other_file, [*others, original] if other_file == "a.jsonl" else others)
+    bad_rows = [{"id": key, "text": "Another.", "name": name} for name, key in keys.items()]
+    bad_rows.append({"text": "Another.", "name": "missing"})
+    write_table(other_file, [*bad_rows, original] if other_file == "a.jsonl" else bad_rows)
 
     rows = index_by_name(recipe)
     kept = rows.pop("original")
@@ -178,7 +178,8 @@ def test_a_missing_or_repeated_key_never_replaces_a_sample(other_file):
     assert rows.pop("repeat")["error"]["message"].startswith(f"{other_file}#0: another row has")
     assert [row["error"]["type"] for row in rows.values()] == ["no_key"] * 5
 
-    write_table("a.jsonl", others if other_file == "a.jsonl" else [])
+    # Once the original is deleted, the row with the repeated key takes over its id.
+    write_table("a.jsonl", bad_rows if other_file == "a.jsonl" else [])
     successor = index_by_name(recipe)["repeat"]
     assert (successor["sample_id"], successor["error"]) == (first_id, None)
 
@@ -207,10 +208,11 @@ def test_paid_answers_follow_a_sample_that_was_rejected_when_it_moved():
         rules = {"rules": [{"name": "first", "keep": "table_row = 'b.parquet#0'"}]}
         curate(make_recipe("image", {"kind": "parquet"}, captions=captions, decide=rules))
         assert curate(recipe).num_rows == 2
+    # Each of the two images was captioned only once, in the first run.
     assert len(requests) == 2
 
 
-def test_downloads_follow_their_rows():
+def test_rows_that_move_are_not_downloaded_again():
     with misbehaving_server({f"/{n}.png": png(n) for n in range(3)}) as server:
         rows = [{"url": f"{server.url}/{n}.png", "caption": "Old.", "name": n} for n in range(3)]
         downloads = {"operator": {"allow_private": True, "robots": False}}
@@ -253,6 +255,7 @@ def test_equal_records_with_several_turns_stay_separate_conversations(image):
     columns = {"images": ["image{previous}", "image{turn}"], "instruction": "text{turn}"}
     recipe = make_recipe("pair", {"kind": "pairs", "columns": columns})
     curate(recipe)
+    # Each record becomes one document with two turns.
     assert query(recipe, "SELECT len(sample_ids), error FROM documents") == [(2, None)] * 2
     # The instruction of a forgotten turn must not remain in the metadata of the others.
     assert query(recipe, "SELECT DISTINCT metadata FROM samples") == [(None,)]
@@ -283,7 +286,7 @@ def test_init_suggests_a_column_that_is_unique_across_files():
         "workspace gc --days 0",
     ],
 )
-def test_a_workspace_with_ids_of_positions_is_left_untouched(command, capsys):
+def test_a_workspace_in_the_old_format_is_refused_and_left_untouched(command, capsys):
     write_table("a.jsonl", [{"text": "A text."}])
     path, _ = create_recipe("texts", "data", offline=True)
     storage = nextscale.load_recipe(path).storage

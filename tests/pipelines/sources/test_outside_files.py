@@ -22,7 +22,7 @@ from nextscale.pipelines.sources.source import Source
 
 PAIRS = {"kind": "pairs", "columns": PairColumns(images=("a", "b"), instruction="text")}
 CHAT = [{"role": "user", "content": "<image>What?"}, {"role": "assistant", "content": "That."}]
-LAYOUTS = {  # the table, the options of its source, and the row that names a file
+LAYOUTS = {  # Each has a file suffix, source options, and a row that names a file.
     "image paths": ("parquet", {"kind": "parquet"}, lambda n: {"image": n}),
     "image cells": ("parquet", {"kind": "parquet"}, lambda n: {"image": cell(n)}),
     "image csv": ("csv", {"kind": "csv", "media": "image"}, lambda n: {"image": n}),
@@ -85,16 +85,22 @@ def folders(tmp_path: Path) -> tuple[Path, Path]:
 
 
 @pytest.mark.parametrize("layout", LAYOUTS)
-def test_names_outside_the_source_need_the_option(layout, folders, workspace):
-    (root, private) = folders
-    (suffix, options, make_row) = LAYOUTS[layout]
+def test_files_outside_the_source_need_allowed_folders(layout, folders, workspace):
+    root, private = folders
+    suffix, options, make_row = LAYOUTS[layout]
     inside = ["in.mp4", str(root / "in.mp4"), "sub/../in.mp4"]
     outside = [str(private / "secret.mp4"), "../data-private/secret.mp4", "link.mp4"]
     outside += ["sub/../../data-private/secret.mp4"]
-    never = [f"file://{private}/secret.mp4", f"workspace:../{private.parent.name}/data/in.mp4"]
-    write_table(root / f"t.{suffix}", [make_row(name) for name in inside + outside + never])
+    always_refused = [
+        f"file://{private}/secret.mp4",
+        f"workspace:../{private.parent.name}/data/in.mp4",
+    ]
+    write_table(
+        root / f"t.{suffix}", [make_row(name) for name in inside + outside + always_refused]
+    )
     options = options | {"name": "s", "path": str(root), "workspace": str(workspace)}
 
+    # The table has three names inside the source, four outside, and two that are always refused.
     errors = read_errors(Source(**options), workspace)
     assert errors[:3] == [None] * 3
     assert [error["type"] for error in errors[3:7]] == ["outside_source"] * 4
@@ -104,7 +110,8 @@ def test_names_outside_the_source_need_the_option(layout, folders, workspace):
     assert [error is None for error in errors] == [True] * 7 + [False] * 2
 
 
-def test_links_behind_dots_and_ids_of_videos(folders, workspace):
+def test_links_cannot_escape_the_source_through_dots_or_video_ids(folders, workspace):
+    """The names "link" and "in" are video ids, which resolve to link.mp4 and in.mp4."""
     root, _ = folders
     write_table(
         root / "t.csv", [{"video": name} for name in ("linked/../secret.mp4", "link", "in")]
@@ -113,7 +120,7 @@ def test_links_behind_dots_and_ids_of_videos(folders, workspace):
     assert [error and error["type"] for error in errors] == ["outside_source"] * 2 + [None]
 
 
-def test_a_root_of_the_dataset_that_is_a_link_allows_nothing(folders):
+def test_a_linked_folder_of_a_preset_does_not_make_its_target_readable(folders):
     root, private = folders
     (root / "Singleturn").symlink_to(private)
     source = Source(name="s", kind="pairs", path=str(root), format="imgedit")
@@ -121,14 +128,18 @@ def test_a_root_of_the_dataset_that_is_a_link_allows_nothing(folders):
     assert outside_error(source, str(private / "secret.mp4"))
 
 
-def test_buckets_several_paths_and_the_cache_of_hugging_face(tmp_path):
+def test_the_boundary_fits_buckets_several_paths_and_hugging_face_caches(tmp_path):
     def is_allowed(name: str, **options) -> bool:
         return outside_error(Source(name="s", kind="parquet", **options), name) is None
 
     names = ["s3://b/data/a.jpg", "s3://b/data2/a.jpg", "s3://other/data/a.jpg", "../x/a.jpg"]
     assert [is_allowed(name, path="s3://b/data") for name in names] == [True, False, False, False]
     assert is_allowed(names[2], path="s3://b/data", allowed_folders=("s3://other",))
+
+    # A source with several paths does not allow their whole common parent folder.
     assert not is_allowed("/etc/a.jpg", path=(str(tmp_path), "/mnt/tables"))
+
+    # The cache of Hugging Face links each file of a snapshot to a blob outside the snapshot.
     snapshot = tmp_path / "datasets--a--b/snapshots/1"
     snapshot.mkdir(parents=True)
     (snapshot / "a.jpg").symlink_to("../../blobs/123")
@@ -136,7 +147,7 @@ def test_buckets_several_paths_and_the_cache_of_hugging_face(tmp_path):
 
 
 @pytest.mark.parametrize("scores", [[], [{"name": "h", "operators": ["clarity"]}]])
-def test_the_documents_follow_the_option(tmp_path, photos, workspace, scores):
+def test_documents_are_updated_when_allowed_folders_changes(tmp_path, photos, workspace, scores):
     write_table(
         tmp_path / "t.parquet", [{"image": str(photos / "china.jpg"), "caption": "A roof."}]
     )
@@ -147,4 +158,5 @@ def test_the_documents_follow_the_option(tmp_path, photos, workspace, scores):
         curate(recipe)
         with catalog.connect(recipe.storage) as con:
             documents = con.execute("FROM documents WHERE error IS NULL").fetchall()
+        # The only image becomes a document exactly when its folder is allowed.
         assert len(documents) == len(allowed)

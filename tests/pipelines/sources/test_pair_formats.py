@@ -104,7 +104,7 @@ def index_pairs(source, workspace):
     )
 
 
-# Files, then the expected (images by grey level, instruction, edit type) of each sample.
+# Each case has the files, and the (grey levels, instruction, edit type) of each expected sample.
 CASES = {
     "uniworld": (
         {
@@ -390,7 +390,7 @@ def test_every_preset_is_tested():
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_published_layouts(name, put, workspace):
+def test_each_preset_reads_its_published_layout(name, put, workspace):
     files, expected = CASES[name]
     source = Source(name="s", kind="pairs", format=name, path=put(files))
     samples = index_pairs(source, workspace)
@@ -398,16 +398,18 @@ def test_published_layouts(name, put, workspace):
     assert [row["error"] for row in rows] == [None] * len(rows)
     masks = [row["mask_bytes"] for row in rows]
     assert masks == ([D, None] if name == "magicbrush" else [None] * len(rows))
-    found = []
+    actual = []
     for row in rows:
         images = [*row["input_bytes"], row["bytes"]]
         levels = [int(decode(data).rgb.mean()) for data in images]
-        found.append((levels, row["caption"], json.loads(row["metadata"] or "{}").get("edit_type")))
-    assert found == expected
+        actual.append(
+            (levels, row["caption"], json.loads(row["metadata"] or "{}").get("edit_type"))
+        )
+    assert actual == expected
 
 
 @pytest.mark.parametrize("width", [20, 28, 32, 48])
-def test_halves_of_any_shape(tmp_path, workspace, width):
+def test_an_image_of_any_shape_is_split_into_two_halves(tmp_path, workspace, width):
     pixels = np.random.default_rng(0).integers(0, 256, (32, 2 * width, 3), np.uint8)
     Image.fromarray(pixels).save(tmp_path / "a.png")
     columns = PairColumns(images=("*",), instruction="", halves=True)
@@ -417,13 +419,14 @@ def test_halves_of_any_shape(tmp_path, workspace, width):
     np.testing.assert_array_equal(np.hstack(halves), pixels)
 
 
-def test_halves_of_a_file_with_a_mask(put, workspace):
+def test_the_mask_of_a_split_image_is_read_from_its_own_file(put, workspace):
     table = lines({"both": "a.png", "region": "m.png", "instruction": "Go."})
     root = put({"t.jsonl": table, "a.png": composite(), "m.png": D})
     columns = PairColumns(images=("both",), mask="region", halves=True)
     source = Source(name="s", kind="pairs", path=root, columns=columns)
     [row] = read_media(source, index_pairs(source, workspace)).to_pylist()
     images = [*row["input_bytes"], row["bytes"], row["mask_bytes"]]
+    # The halves of `composite` have the grey levels 10 and 20, and the mask D has 40.
     assert [decode(data).rgb.mean() for data in images] == [10, 20, 40]
 
 
@@ -439,7 +442,6 @@ def test_init_recognises_published_layouts(name, tmp_path, workspace):
 
 
 def test_damaged_records_fail_alone(put, workspace, kinds):
-    """Only their own samples fail."""
     good = {"before": "a.png", "after": "b.png", "text": "Add a hat.", "region": "b.png"}
     broken = {
         "a.jsonl": lines(
@@ -459,12 +461,18 @@ def test_damaged_records_fail_alone(put, workspace, kinds):
     root = put(broken | {"a.png": A, "b.png": B, "cut.png": b""})
     columns = PairColumns(images=("before", "after"), instruction="text", mask="region")
     source = Source(name="s", kind="pairs", path=root, columns=columns)
-    read = kinds(read_media(source, index_pairs(source, workspace)))
-    ends = [line.partition(b"\n")[0] for line in broken["a.jsonl"].split(b"\n")]
-    offsets = [sum(len(line) + 1 for line in ends[:number]) for number in range(len(ends))]
-    types = [None, "missing", "no_pair", "no_instruction", "bad_text", None, "bad_json"]
-    assert read == {
-        **{f"a.jsonl#{offset}": type_ for offset, type_ in zip(offsets, types, strict=True)},
+    error_types = kinds(read_media(source, index_pairs(source, workspace)))
+    raw_lines = [line.partition(b"\n")[0] for line in broken["a.jsonl"].split(b"\n")]
+    offsets = [
+        sum(len(line) + 1 for line in raw_lines[:number]) for number in range(len(raw_lines))
+    ]
+    expected_types = [None, "missing", "no_pair", "no_instruction", "bad_text", None, "bad_json"]
+    # Keys contain the byte offset in JSON files, and the row number in CSV files.
+    assert error_types == {
+        **{
+            f"a.jsonl#{offset}": type_
+            for offset, type_ in zip(offsets, expected_types, strict=True)
+        },
         "a.csv#0": None,
         "a.csv#1": "ragged_row",
         "cut.json#1": None,

@@ -41,12 +41,14 @@ SHAREGPT = pa.list_(pa.struct([("from", pa.string()), ("value", pa.string())]))
 @pytest.mark.parametrize(
     "type_", [MESSAGES, pa.large_list(MESSAGES.value_type), pa.string(), SHAREGPT]
 )
-def test_parquet_of_chats(put, workspace, type_, index, samples_of):
+def test_chats_are_read_from_lists_json_strings_and_sharegpt_columns(
+    put, workspace, type_, index, samples_of
+):
     chats: list[Any] = [CHAT, None, [], CHAT[:1] * 3]
     if type_ == SHAREGPT:
-        name = {"user": "human", "assistant": "gpt"}
+        speakers = {"user": "human", "assistant": "gpt"}
         chats = [
-            chat and [{"from": name[m["role"]], "value": m["content"]} for m in chat]
+            chat and [{"from": speakers[m["role"]], "value": m["content"]} for m in chat]
             for chat in chats
         ]
     if type_ == pa.string():
@@ -65,7 +67,7 @@ def test_parquet_of_chats(put, workspace, type_, index, samples_of):
         == {
             "a.parquet#0": {"messages": CHAT},
             "a.parquet#1": {"text": "said"},
-            "a.parquet#2": {"messages": []},  # the probe reports the error
+            "a.parquet#2": {"messages": []},  # The probe reports the error later.
             "a.parquet#3": {"messages": CHAT[:1] * 3},
         }
     )
@@ -74,7 +76,9 @@ def test_parquet_of_chats(put, workspace, type_, index, samples_of):
     assert first_media(source, list_source(source)) == json.dumps({"messages": CHAT}).encode()
 
 
-def test_parquet_of_instructions_and_texts(tmp_path, workspace, index, samples_of):
+def test_instructions_and_texts_are_read_from_the_named_columns(
+    tmp_path, workspace, index, samples_of
+):
     table = pa.table(
         {
             "input": pa.array([CHAT[:1], None, CHAT[:1]], MESSAGES),
@@ -83,21 +87,22 @@ def test_parquet_of_instructions_and_texts(tmp_path, workspace, index, samples_o
     )
     (tmp_path / "a.parquet").write_bytes(parquet(table))
     source = text_source(str(tmp_path), prompt_column="input", response_column="output")
-    found = samples_of(source, index(workspace, source))
-    assert list(found.values()) == [{"messages": CHAT}, "load:no_text", "load:no_text"]
-    # A file with only a text column.
+    contents = samples_of(source, index(workspace, source))
+    assert list(contents.values()) == [{"messages": CHAT}, "load:no_text", "load:no_text"]
+
+    # This file has only a text column.
     (tmp_path / "a.parquet").write_bytes(parquet(pa.table({"output": ["a", "", None, "é"]})))
     source = text_source(str(tmp_path), text_column="output")
-    found = samples_of(source, index(workspace, source))
-    assert list(found.values()) == [{"text": "a"}, {"text": ""}, "load:no_text", {"text": "é"}]
+    contents = samples_of(source, index(workspace, source))
+    assert list(contents.values()) == [{"text": "a"}, {"text": ""}, "load:no_text", {"text": "é"}]
 
 
 def test_text_that_is_not_utf8_fails_its_row(tmp_path, workspace, index, samples_of):
     column = pa.array([b"fine", b"caf\xe9", b"fine"], pa.binary()).view(pa.string())
     (tmp_path / "a.parquet").write_bytes(parquet(pa.table({"text": column})))
     source = text_source(str(tmp_path))
-    found = samples_of(source, index(workspace, source))
-    assert list(found.values()) == [{"text": "fine"}, "load:bad_utf8", {"text": "fine"}]
+    contents = samples_of(source, index(workspace, source))
+    assert list(contents.values()) == [{"text": "fine"}, "load:bad_utf8", {"text": "fine"}]
 
 
 @pytest.mark.parametrize(
@@ -126,14 +131,15 @@ def test_parts_of_texts_are_bounded_by_bytes(tmp_path, workspace, monkeypatch, i
         (tmp_path / f"{number}.parquet").write_bytes(parquet(pa.table({"text": texts})))
     size = (tmp_path / "0.parquet").stat().st_size
     whole = index(workspace / "whole", text_source(str(tmp_path)))
-    for most, parts in ((3 * size + 5, 3), (size, 7), (1, 7), (8 * size, 1)):
+    # The limits fit three, one, none and all of the seven files. A part has at least one file.
+    for max_bytes, num_parts in ((3 * size + 5, 3), (size, 7), (1, 7), (8 * size, 1)):
         monkeypatch.setattr(
-            "nextscale.pipelines.sources.modalities.texts.Texts.max_parquet_bytes", most
+            "nextscale.pipelines.sources.modalities.texts.Texts.max_parquet_bytes", max_bytes
         )
         source = text_source(str(tmp_path))
         phase = index_phase(Storage(str(workspace)), source, list_source(source))
-        assert phase.num_parts == parts
-        assert index(workspace / str(most), text_source(str(tmp_path))).equals(whole)
+        assert phase.num_parts == num_parts
+        assert index(workspace / str(max_bytes), text_source(str(tmp_path))).equals(whole)
 
 
 def test_a_row_group_is_read_once_per_version(tmp_path, workspace, monkeypatch, index, samples_of):
@@ -143,15 +149,17 @@ def test_a_row_group_is_read_once_per_version(tmp_path, workspace, monkeypatch, 
     samples = load_order(index(workspace, source))
     parquet_source._reader.cache_clear()  # Indexing has read the row group, too.
     reads = []
-    whole = pq.ParquetFile.iter_batches
+    iter_batches = pq.ParquetFile.iter_batches
     monkeypatch.setattr(
         pq.ParquetFile,
         "iter_batches",
-        lambda self, *args, **named: reads.append(args) or whole(self, *args, **named),
+        lambda self, *args, **named: reads.append(args) or iter_batches(self, *args, **named),
     )
     for start in range(0, 1_000, 100):
         samples_of(source, samples[start : start + 100])
     assert len(reads) == 1
+
+    # A rewritten file is read again instead of being served from the cache.
     path.write_bytes(parquet(pa.table({"text": [f"{i:05d}" for i in range(1_000)]})))
     assert list(samples_of(source, samples[:2]).values()) == [{"text": "00000"}, {"text": "00001"}]
     path.write_bytes(parquet(pa.table({"words": ["a"] * 1_000})))

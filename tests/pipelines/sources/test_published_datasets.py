@@ -28,8 +28,8 @@ def as_lines(*rows):
 CLIPS = {"video_column": "videoID", "start_column": "timestamp", "end_column": "timestamp"}
 
 
-def test_panda70m(put, workspace, index):
-    """A row per video, with lists of its clips written by Python."""
+def test_a_row_of_panda70m_gives_one_sample_per_clip(put, workspace, index):
+    """Each row describes a video, and lists its clips as Python literals."""
     row = {
         "videoID": "--aa",
         "url": "https://www.youtube.com/watch?v=--aa",
@@ -37,9 +37,9 @@ def test_panda70m(put, workspace, index):
         "caption": "['A red patch.', \"A bar that isn't moving.\"]",
         "matching_score": "[0.44, 0.45]",
     }
-    unclear = row | {"caption": "['Only one.']"}
-    repeated = row | {"timestamp": "[['0:00', '0:01'], ['0:00', '0:01']]"}
-    files = {"panda70m.csv": as_csv([row, unclear, repeated]), "--aa.mp4": b"video"}
+    too_few_captions = row | {"caption": "['Only one.']"}
+    repeated_span = row | {"timestamp": "[['0:00', '0:01'], ['0:00', '0:01']]"}
+    files = {"panda70m.csv": as_csv([row, too_few_captions, repeated_span]), "--aa.mp4": b"video"}
     source = Source(name="s", kind="csv", path=put(files), **CLIPS)
     samples = index(workspace, source)
     clips = samples.to_pylist()
@@ -49,11 +49,12 @@ def test_panda70m(put, workspace, index):
     ]
     assert json.loads(clips[1]["metadata"]) == {"matching_score": 0.45, "url": row["url"]}
     assert clips[2]["error"]["type"] == "bad_span"
+    # The first and the third row give two clips each, and the second gives one failed row.
     assert len({clip["sample_id"] for clip in clips}) == 5
     assert read_media(source, samples)["file"][0]["uri"].as_py() == "--aa.mp4"
 
 
-def test_koala36m(put, workspace, index):
+def test_a_row_of_koala36m_gives_one_clip(put, workspace, index):
     row = {
         "videoID": "_w_HPjTkEUJg",
         "url": "https://www.youtube.com/watch?v=w_HPjTkEUJg",
@@ -80,7 +81,7 @@ URLS = ["https://a.org/1.jpg", "https://a.org/2.jpg"]
     ],
     ids=["laion", "coyo", "datacomp", "cc3m"],
 )
-def test_images_with_urls(put, workspace, index, columns):
+def test_url_and_caption_columns_of_web_datasets_are_detected(put, workspace, index, columns):
     """The recipe does not name any column."""
     buffer = io.BytesIO()
     pq.write_table(pa.Table.from_pylist([columns]), buffer)
@@ -90,7 +91,7 @@ def test_images_with_urls(put, workspace, index, columns):
     assert json.loads(row["metadata"]).keys() <= columns.keys()
 
 
-def test_obelics_and_omnicorpus(put, workspace, index):
+def test_rows_of_obelics_and_omnicorpus_become_web_documents(put, workspace, index):
     document = {"images": [URLS[0], None, URLS[1]], "texts": [None, "A text.", None]}
     table = pa.Table.from_pylist([document | {"metadata": "[]", "general_metadata": "{}"}])
     buffer = io.BytesIO()
@@ -101,8 +102,7 @@ def test_obelics_and_omnicorpus(put, workspace, index):
     assert json.loads(page["bytes"]) == document
 
 
-def test_mmc4(put, workspace, index):
-    """Sentences, and images that belong to one of them."""
+def test_images_of_mmc4_are_placed_before_their_matched_sentences(put, workspace, index):
     images = [
         {"image_name": "x.jpg", "raw_url": URLS[0], "matched_text_index": 1, "matched_sim": 0.3},
         {"image_name": "y.jpg", "raw_url": URLS[1], "matched_text_index": 0, "matched_sim": 0.2},
@@ -119,7 +119,9 @@ def test_mmc4(put, workspace, index):
 
 
 @pytest.mark.parametrize("kind", ["jsonl", "parquet"])
-def test_alpaca(put, workspace, index, samples_of, kind):
+def test_the_input_of_alpaca_is_appended_to_the_instruction(
+    put, workspace, index, samples_of, kind
+):
     rows = [
         {"instruction": "Translate.", "input": "The cat sleeps.", "output": "Le chat dort."},
         {"instruction": "Name a colour.", "input": "", "output": "Blue."},
@@ -135,8 +137,10 @@ def test_alpaca(put, workspace, index, samples_of, kind):
 
 
 @pytest.mark.parametrize("kind", ["jsonl", "parquet"])
-def test_chats_with_parts_and_images(tmp_path, index, samples_of, kind):
-    """OpenAI and TRL write the parts of a message, and LLaVA a mark where the image is."""
+def test_a_text_source_reads_text_parts_and_fails_chats_with_images(
+    tmp_path, index, samples_of, kind
+):
+    """OpenAI and TRL write an image as a part of a message, and LLaVA writes a placeholder."""
 
     def chat(*parts, answer="Blue."):
         answers = [{"role": "assistant", "content": [{"type": "text", "text": answer}]}]
@@ -153,7 +157,7 @@ def test_chats_with_parts_and_images(tmp_path, index, samples_of, kind):
     assert {error.partition(":")[2] for error in others} == {"has_images"}
 
 
-def test_chats_with_tools(put, workspace, index, samples_of):
+def test_chats_with_tool_calls_fail_as_unsupported(put, workspace, index, samples_of):
     """`datasets` 5 writes messages with different fields as JSON."""
     chat = [{"role": "user", "content": "Hi"}, {"role": "assistant", "content": "Hello"}]
     call = {"role": "assistant", "tool_calls": [{"function": {"name": "f"}}]}
@@ -163,12 +167,12 @@ def test_chats_with_tools(put, workspace, index, samples_of):
     pq.write_table(pa.table({"messages": pa.ListArray.from_arrays([0, 2, 4], messages)}), buffer)
     files = {"a.parquet": buffer.getvalue()}
     source = Source(name="s", kind="parquet", path=put(files), media="text")
-    found = samples_of(source, index(workspace, source))
-    assert list(found.values()) == [{"messages": chat}, "load:unsupported"]
+    contents = samples_of(source, index(workspace, source))
+    assert list(contents.values()) == [{"messages": chat}, "load:unsupported"]
 
 
-def test_conceptual_captions(put, workspace, index, fetched, jpegs):
-    """TSV without a header and with unbalanced quotes."""
+def test_conceptual_captions_is_read_without_a_header(put, workspace, index, fetched, jpegs):
+    """The TSV file also has unbalanced quotes."""
     lines = ['a cat , "\thttps://a.org/1.jpg', '"quote\thttps://a.org/2.jpg', "b\ta.jpg", "c\t"]
     data = "\n".join(lines).encode()
     source = Source(
@@ -181,8 +185,7 @@ def test_conceptual_captions(put, workspace, index, fetched, jpegs):
     assert samples["error"][3].as_py()["type"] == "no_image"
 
 
-def test_wit(put, workspace, index, monkeypatch):
-    """Cells contain line breaks. Large tables are indexed in pieces."""
+def test_multiline_cells_of_wit_survive_indexing_in_pieces(put, workspace, index, monkeypatch):
     urls = [f"https://a.org/{i}.jpg" for i in range(50)]
     rows = [
         {"image_url": url, "caption": f'"{url}",\n\n{"a" * i}', "width": i}

@@ -44,13 +44,13 @@ def packed(folder, archive):
 
 @pytest.mark.parametrize("archive", [None, "tar", "gztar", "zip"])
 @pytest.mark.parametrize("name", WRITERS)
-def test_texts_in_every_format(tmp_path, name, archive):
+def test_reference_texts_are_read_from_every_format(tmp_path, name, archive):
     (tmp_path / "data/test").mkdir(parents=True)
     WRITERS[name](tmp_path / "data/test" / name)
     (tmp_path / "data/README.md").write_text("This is not a problem of the benchmark.")
     rows = read_texts(packed(tmp_path / "data", archive), ())
-    found = [(place.rpartition("test/")[2], texts[0]) for place, texts in rows if any(texts)]
-    assert found == [(f"{name}:{number}", text) for number, text in enumerate(QUESTIONS, 1)]
+    actual = [(location.rpartition("test/")[2], texts[0]) for location, texts in rows if any(texts)]
+    assert actual == [(f"{name}:{number}", text) for number, text in enumerate(QUESTIONS, 1)]
 
 
 @pytest.mark.parametrize(
@@ -69,8 +69,9 @@ def test_a_damaged_file_is_not_skipped(tmp_path, name, content, message):
         list(read_texts(str(tmp_path), ()))
 
 
-def test_images_in_every_format(tmp_path, photos):
-    (folder := tmp_path / "data").mkdir()
+def test_reference_images_are_read_from_every_format(tmp_path, photos):
+    folder = tmp_path / "data"
+    folder.mkdir()
     data = (photos / "rocket.jpg").read_bytes()
     (folder / "a.jpg").write_bytes(data)
     (folder / "named.json").write_text(json.dumps([{"images": ["a.jpg"]}]))
@@ -86,6 +87,8 @@ def test_images_in_every_format(tmp_path, photos):
         tmp_path / "a.tsv": ["a.tsv:1"],
     }.items():
         assert list(read_images(str(path))) == [(name, data) for name in names]
+
+    # A table that refers to a missing image is an error.
     (folder / "a.jpg").unlink()
     with pytest.raises(ConfigError, match=r"named\.json:1: .*folder with the images"):
         list(read_images(str(folder)))
@@ -93,14 +96,18 @@ def test_images_in_every_format(tmp_path, photos):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("own_group", [False, True])
-def test_any_image_of_a_conversation_matches(tmp_path, photos, own_group):
-    (folder := tmp_path / "data").mkdir()
+def test_a_conversation_is_rejected_if_any_image_matches_a_reference(tmp_path, photos, own_group):
+    folder = tmp_path / "data"
+    folder.mkdir()
     for name in "astronaut.png", "chelsea.png", "rocket.jpg", "coffee.png":
         shutil.copy(photos / name, folder)
+
+    # The references are an identical file, a smaller copy and a mirrored copy.
     Image.open(photos / "chelsea.png").resize((300, 200)).save(tmp_path / "small.jpg")
     Image.open(photos / "rocket.jpg").transpose(0).save(tmp_path / "mirrored.png")
     files = photos / "astronaut.png", tmp_path / "small.jpg", tmp_path / "mirrored.png"
     pq.write_table(pa.table({"image": [f.read_bytes() for f in files]}), tmp_path / "test.parquet")
+    # The second image of each conversation is the one that may match.
     rows = [
         {"question": "Is <image 1> like <image 2>?", "answer": "No."}
         | {"image_1": "coffee.png", "image_2": name}

@@ -42,7 +42,7 @@ def uris(path, kind="jsonl", **settings):
         ([""], ("a/*.jsonl", "b/"), ["a/old/02.jsonl", "top.jsonl"]),
     ],
 )
-def test_files_lists_and_patterns(put, paths, exclude, expected):
+def test_paths_patterns_and_exclusions_select_the_files(put, paths, exclude, expected):
     root = put(dict.fromkeys(NAMES, LINE))
     assert uris(tuple(f"{root}/{path}" for path in paths), exclude=exclude) == expected
 
@@ -79,7 +79,9 @@ def test_images_of_a_pattern_keep_their_captions(tmp_path, jpegs, workspace, ind
         ("jsonl", ["test.jsonl"], []),
     ],
 )
-def test_only_the_training_split_is_read_and_the_run_says_so(tmp_path, caplog, kind, read, skipped):
+def test_only_the_training_split_is_read_and_skipping_is_logged(
+    tmp_path, caplog, kind, read, skipped
+):
     for name in read + skipped:
         Storage(str(tmp_path)).write(name, LINE)
     assert uris(tmp_path, kind) == sorted(read)
@@ -87,7 +89,7 @@ def test_only_the_training_split_is_read_and_the_run_says_so(tmp_path, caplog, k
     assert uris(tmp_path, kind, split="all") == sorted(read + skipped)
 
 
-def test_files_that_are_named_are_read(tmp_path):
+def test_a_test_split_is_read_if_the_path_names_it(tmp_path):
     names = ["test.jsonl", "train.jsonl"]
     for name in names:
         (tmp_path / name).write_bytes(LINE)
@@ -113,7 +115,7 @@ def test_the_advice_for_ignored_data_works(tmp_path, caplog):
     assert uris(tmp_path, kind, media="text") == ["large.parquet"]
 
 
-def test_other_stores_of_fsspec(tmp_path, workspace, index, fetched):
+def test_a_source_can_be_on_another_fsspec_file_system(tmp_path, workspace, index, fetched):
     root = f"memory://{tmp_path.name}"
     with fsspec.open(f"{root}/data/a.jsonl.gz", "wb", compression="gzip") as file:
         file.write(LINE)
@@ -121,7 +123,7 @@ def test_other_stores_of_fsspec(tmp_path, workspace, index, fetched):
     assert fetched(source, index(workspace, source)) == {"a.jsonl.gz#0": LINE}
 
 
-def test_arrays_are_read_next_to_lines(put):
+def test_json_arrays_are_listed_next_to_json_lines_but_objects_are_not(put):
     files = {"a.json": b"[" + LINE + b"]", "b.jsonl": LINE, "info.json": b'{"rows": 2}'}
     assert uris(put(files)) == ["a.json", "b.jsonl"]
 

@@ -27,21 +27,21 @@ from nextscale.pipelines.sources.source import Source, SourceEntry
 
 
 def listed(source, samples):
-    """key -> (uri, offset, length, start, end) of its file, or the type of its error."""
-    read = read_media(source, load_order(samples))
-    assert read.column_names == [*samples.column_names, "file"]
-    found: dict[str, Any] = {}
-    for row in read.to_pylist():
+    """Map each key to the (uri, offset, length, start, end) of its file, or to its error type."""
+    table = read_media(source, load_order(samples))
+    assert table.column_names == [*samples.column_names, "file"]
+    files_by_key: dict[str, Any] = {}
+    for row in table.to_pylist():
         file = row["file"]
         assert (file is None) == (row["error"] is not None)
         if file is not None:
             assert Storage(file["root"]).open(file["uri"]).read(0) == b""
             assert file["stream"] == source.video_stream
             names = ("uri", "offset", "length", "start_s", "end_s")
-            found[row["key"]] = tuple(file[name] for name in names)
+            files_by_key[row["key"]] = tuple(file[name] for name in names)
         else:
-            found[row["key"]] = row["error"]["type"]
-    return found
+            files_by_key[row["key"]] = row["error"]["type"]
+    return files_by_key
 
 
 def tar_of(members):
@@ -60,7 +60,7 @@ def parquet(rows):
     return buffer.getvalue()
 
 
-def test_folder(put, workspace, index):
+def test_a_folder_yields_its_videos_with_their_sidecars(put, workspace, index):
     files = {
         "a.mp4": b"abc",
         "a.txt": b"A given caption.",
@@ -78,7 +78,7 @@ def test_folder(put, workspace, index):
     assert listed(source, samples) == {
         "a.mp4": ("a.mp4", 0, None, None, None),
         "deep/b.WEBM": ("deep/b.WEBM", 0, None, None, None),
-        "empty.mkv": ("empty.mkv", 0, None, None, None),  # the decoder reports the error
+        "empty.mkv": ("empty.mkv", 0, None, None, None),  # The decoder reports the error later.
         "bad.mov": "bad_sidecar",
     }
     rows = {row["key"]: row for row in samples.to_pylist()}
@@ -87,7 +87,7 @@ def test_folder(put, workspace, index):
     assert set(samples["media"].to_pylist()) == {"video"}
 
 
-def test_tars(put, workspace, index):
+def test_a_video_in_a_tar_is_located_by_offset_and_length(put, workspace, index):
     members = {
         "0.mp4": b"first",
         "0.txt": b"said",
@@ -99,12 +99,14 @@ def test_tars(put, workspace, index):
     source = Source(
         name="s", kind="webdataset", path=put({"x/0.tar": tar_of(members)}), media="video"
     )
-    found = listed(source, index(workspace, source))
-    second = found.pop("x/0.tar/2")
-    assert found.pop("x/0.tar/0") == ("x/0.tar", 512, 5, None, None)
-    assert found.pop("x/0.tar/1") == "no_video"
-    assert list(found.values()) == ["duplicate_key"]
-    assert second[2] == 1
+    files = listed(source, index(workspace, source))
+    duplicated_video = files.pop("x/0.tar/2")
+    # The five bytes of the first video follow its 512-byte header.
+    assert files.pop("x/0.tar/0") == ("x/0.tar", 512, 5, None, None)
+    assert files.pop("x/0.tar/1") == "no_video"
+    assert list(files.values()) == ["duplicate_key"]
+    # Element 2 is the length, which is one byte for both videos with the key 2.
+    assert duplicated_video[2] == 1
 
 
 ROWS: list[dict[str, Any]] = [
@@ -135,9 +137,9 @@ def test_tables_refer_to_videos(put, workspace, kind, index):
     root = put({f"t.{kind}": table, "v/a.mp4": b"a", "v/b.mp4": b""})
     source = Source(name="s", kind=kind, path=root, media="video")
     samples = index(workspace, source)
-    ends = listed(source, samples)
+    files = listed(source, samples)
     rows: list[dict[str, Any]] = samples.to_pylist()
-    assert [ends[row["key"]] for row in rows] == [
+    assert [files[row["key"]] for row in rows] == [
         ("v/a.mp4", 0, None, 1.0, 2.5),
         ("v/a.mp4", 0, None, 1.0, 2.5),
         ("v/a.mp4", 0, None, 2.5, None),
@@ -147,11 +149,13 @@ def test_tables_refer_to_videos(put, workspace, kind, index):
         "missing",
         "bad_uri",
     ]
-    places = [row["table_row"].removeprefix(f"t.{kind}#") for row in rows]
+
+    # The position of a row is its byte offset in JSONL files, and otherwise its number.
+    positions = [row["table_row"].removeprefix(f"t.{kind}#") for row in rows]
     if kind == "jsonl":
-        assert [table[int(place) :][:9] for place in places] == [b'{"video":'] * len(ROWS)
+        assert [table[int(position) :][:9] for position in positions] == [b'{"video":'] * len(ROWS)
     else:
-        assert places == [str(number) for number in range(len(ROWS))]
+        assert positions == [str(number) for number in range(len(ROWS))]
     assert [row["key"].partition("#")[2] for row in rows[:4]] == [
         "t=1.000,2.500",
         "t=1.000,2.500",
@@ -164,7 +168,7 @@ def test_tables_refer_to_videos(put, workspace, kind, index):
     ]
 
 
-def test_files_in_another_folder_of_the_storage(put, workspace, index):
+def test_a_table_can_refer_to_videos_in_an_allowed_folder(put, workspace, index):
     root = put({"v/a.mp4": b"a", "tables/t.jsonl": b""})
     rows = [{"clip": f"{root}/v/a.mp4", "span": "[0:01, 0:02.5]"}, {"clip": "../v/a.mp4"}]
     Storage(root).write("tables/t.jsonl", b"\n".join(json.dumps(r).encode() for r in rows[:1]))
@@ -192,32 +196,33 @@ def test_streams_sources_and_spans_have_different_ids(put, workspace, index):
             for kind in ("folder", "csv"):
                 source = Source(name=name, kind=kind, path=root, media="video", video_stream=stream)
                 ids += index(workspace, source)["sample_id"].to_pylist()
+    # Each of 2 names and 2 streams has 1 sample from the folder and 2 from the table.
     assert len(set(ids)) == len(ids) == 12
-    again = Source(name="x", kind="folder", path=root, media="video")
-    assert index(workspace, again)["sample_id"].to_pylist() == ids[:1]
+    first_source = Source(name="x", kind="folder", path=root, media="video")
+    assert index(workspace, first_source)["sample_id"].to_pylist() == ids[:1]
 
 
-def test_only_options_of_the_media_change_the_samples(tmp_path):
+def test_only_options_of_its_own_modality_change_the_row_spec_of_a_source(tmp_path):
     (tmp_path / "a.jpg").write_bytes(b"")
     (tmp_path / "a.mp4").write_bytes(b"")
 
     files = [SourceEntry("a", None, 1, "")]
 
-    def made(**options):
+    def row_spec(**options):
         return index_phase(
             Storage(str(tmp_path / "ws")),
             Source(name="s", kind="folder", path=str(tmp_path), **options),
             files,
         ).row_spec
 
-    assert made() == made(video_column="x", video_stream=1, texts_column="y")
-    videos = [made(media="video"), made(media="video", video_stream=1), made()]
-    videos.append(made(media="video", start_column="from"))
-    assert len(set(videos)) == 4
-    assert made(media="video") == made(media="video", text_column="x", images_column="y")
+    assert row_spec() == row_spec(video_column="x", video_stream=1, texts_column="y")
+    specs = [row_spec(media="video"), row_spec(media="video", video_stream=1), row_spec()]
+    specs.append(row_spec(media="video", start_column="from"))
+    assert len(set(specs)) == 4
+    assert row_spec(media="video") == row_spec(media="video", text_column="x", images_column="y")
 
 
-def test_irregular_csv(put, workspace, index):
+def test_an_irregular_tsv_file_fails_only_its_malformed_rows(put, workspace, index):
     rows = [
         'video\tcaption\tscore\tid\t"a\tname"',
         'a.mp4\t"two\nlines"\t4.50\t007\tx',
@@ -229,8 +234,8 @@ def test_irregular_csv(put, workspace, index):
     source = Source(name="s", kind="csv", path=put({"t.tsv": data, "a.mp4": b"a"}))
     assert source.media == "video"
     samples = {row["table_row"]: row for row in index(workspace, source).to_pylist()}
-    kinds = {key: row["error"] and row["error"]["type"] for key, row in samples.items()}
-    assert kinds == {
+    error_types = {key: row["error"] and row["error"]["type"] for key, row in samples.items()}
+    assert error_types == {
         "t.tsv#0": None,
         "t.tsv#1": "ragged_row",
         "t.tsv#2": None,
@@ -244,7 +249,7 @@ def test_irregular_csv(put, workspace, index):
     ]
 
 
-def test_a_table_of_datasets_with_paths(tmp_path, index):
+def test_videos_are_read_from_the_paths_in_hugging_face_structs(tmp_path, index):
     """`Dataset.to_parquet` writes the paths of local videos."""
     (tmp_path / "source").mkdir()
     (tmp_path / "source/a.mp4").write_bytes(b"a")
@@ -278,18 +283,19 @@ LINES = st.fixed_dictionaries(
 @settings(max_examples=25, deadline=None, suppress_health_check=list(HealthCheck))
 @given(rows=st.lists(LINES.map(lambda row: json.dumps(row).encode()) | st.binary(), max_size=6))
 def test_any_line_gives_a_sample_or_an_error(tmp_path, media, rows, index):
-    """Arbitrary values in every column, and arbitrary bytes: a sample or an error."""
-    rows = [b"{}", *rows]  # a file that starts with an array is rejected
+    """The lines have arbitrary values in every column, or consist of arbitrary bytes."""
+    rows = [b"{}", *rows]  # A file that starts with an array would be rejected.
     (tmp_path / "a.jsonl").write_bytes(b"\n".join(rows))
     (tmp_path / "a.mp4").write_bytes(b"a")
     source = Source(name="s", kind="jsonl", path=str(tmp_path), media=media)
     shutil.rmtree(tmp_path / "ws", ignore_errors=True)
-    made = read_media(source, load_order(index(tmp_path / "ws", source)))
+    results = read_media(source, load_order(index(tmp_path / "ws", source)))
     lines = [line for row in rows for line in row.split(b"\n")]
-    assert len(made) == sum(line.removeprefix(b"\xef\xbb\xbf").strip() != b"" for line in lines)
-    for row in made.to_pylist():
-        found = row["file" if media == "video" else "bytes"]
-        assert (row["error"] is None) == (found is not None)
+    # Every line that has more than white space and a byte order mark gives one row.
+    assert len(results) == sum(line.removeprefix(b"\xef\xbb\xbf").strip() != b"" for line in lines)
+    for row in results.to_pylist():
+        content = row["file" if media == "video" else "bytes"]
+        assert (row["error"] is None) == (content is not None)
         assert row["error"] is None or None not in row["error"].values()
         json.loads(row["metadata"] or "{}")
 
@@ -312,25 +318,25 @@ def test_invalid_sources_are_rejected(tmp_path):
     ):
         list_source(source)
     (tmp_path / "t.csv").write_bytes(b"video,from\nx,1\n")
-    list_source(replace(source, start_column="from"))  # `end` is optional
+    list_source(replace(source, start_column="from"))  # The column `end` is optional.
     with pytest.raises(ConfigError, match="has no column `to`: set `end_column` to one of video"):
         list_source(replace(source, start_column="from", end_column="to"))
     (tmp_path / "t.csv").write_bytes(b"video,a,a\n")
     with pytest.raises(ConfigError, match="two columns `a`"):
         list_source(source)
     (tmp_path / "t.parquet").write_bytes(parquet([{"video": b"bytes", "texts": ["a"]}]))
-    table = replace(source, kind="parquet", media="video")
+    parquet_source = replace(source, kind="parquet", media="video")
     with pytest.raises(ConfigError, match=r"`video` is binary, expected names of video files"):
-        list_source(table)
+        list_source(parquet_source)
     with pytest.raises(ConfigError, match="has no column `said`: set `caption_column` to one of"):
-        list_source(replace(table, caption_column="said"))
+        list_source(replace(parquet_source, caption_column="said"))
     with pytest.raises(ConfigError, match="has no column `images`: set `images_column`"):
         list_source(Source(name="s", kind="parquet", path=str(tmp_path), media="web"))
     with pytest.raises(ValueError, match="video_stream is -1"):
         Source(name="s", kind="folder", path="x", media="video", video_stream=-1)
 
 
-def test_inputs_give_files_instead_of_bytes(tmp_path):
+def test_phases_receive_videos_as_files_and_images_as_bytes(tmp_path):
     (tmp_path / "v").mkdir()
     (tmp_path / "v/a.mp4").write_bytes(b"a")
     (tmp_path / "v/a.jpg").write_bytes(b"b")
@@ -338,9 +344,9 @@ def test_inputs_give_files_instead_of_bytes(tmp_path):
     for media, column in (("video", "file"), ("image", "bytes")):
         source = Source(name=media, kind="folder", path=str(tmp_path / "v"), media=media)  # type: ignore[arg-type]
         record = materialize(storage, index_phase(storage, source, list_source(source)))
-        rows = SampleInput(source, record)
-        assert rows.columns[-1] == column
-        loaded = rows.load(storage, rows.rows(storage, 0))
-        assert loaded.column_names == list(rows.columns)
-        kept = KeptInput(dataset_parts((source,), (record,)), record)
-        assert column in kept.columns
+        sample_input = SampleInput(source, record)
+        assert sample_input.columns[-1] == column
+        loaded = sample_input.load(storage, sample_input.rows(storage, 0))
+        assert loaded.column_names == list(sample_input.columns)
+        kept_input = KeptInput(dataset_parts((source,), (record,)), record)
+        assert column in kept_input.columns

@@ -42,22 +42,23 @@ def files_of(folder):
     return {str(path) for path in folder.rglob("*") if path.is_file()}
 
 
-def test_the_exception_of_a_custom_operator_is_raised(recipe, tmp_path):
+def test_debug_raises_the_original_exception_of_a_custom_operator(recipe, tmp_path):
+    # The operator fails because it reads the column `text`, but only declares `bytes`.
     with pytest.raises(PluginError):
         curate(load_recipe(recipe))
-    before = files_of(tmp_path / "workspace")
+    files_before = files_of(tmp_path / "workspace")
     with pytest.raises(KeyError, match="text") as raised:
         main(["workspace", "debug", recipe, "scores/s/lengths", "0:0"])
     assert "add_length" in [entry.name for entry in raised.traceback]
-    assert files_of(tmp_path / "workspace") == before
+    assert files_of(tmp_path / "workspace") == files_before
 
 
-def test_a_unit_of_tokens(recipe, tmp_path, capsys):
+def test_debug_runs_a_unit_of_tokens_and_rejects_unknown_units(recipe, tmp_path, capsys):
     curate(load_recipe(recipe, ["scores=[]"]))
-    before = files_of(tmp_path / "workspace")
+    files_before = files_of(tmp_path / "workspace")
     assert main(["workspace", "debug", recipe, "tokens/notes-256", "0:0", "scores=[]"]) == 0
     assert "0:0 of tokens/notes-256: 0 rows failed, no exception" in capsys.readouterr().out
-    assert files_of(tmp_path / "workspace") == before
+    assert files_of(tmp_path / "workspace") == files_before
     for table, unit, message in (
         ("tokens/notes-256", "0:64", "does not have to compute a unit 0:64"),
         ("tokens/notes-256", "first", "use PART:START"),

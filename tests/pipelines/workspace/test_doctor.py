@@ -26,21 +26,21 @@ def test_a_problem_does_not_hide_the_other_checks(photos, tmp_path, monkeypatch,
     assert main(["doctor", "good.yaml", "--ray", "auto"]) == 0
     assert "CPUs" in capsys.readouterr().out.splitlines()[-1]
     assert main(["doctor", "bad.yaml"]) == 1
-    *_, problem, last = capsys.readouterr().out.splitlines()
-    assert problem.startswith("PROBLEM  recipe")
-    assert "nowhere" in problem
-    assert last.startswith("ok       cluster")
+    *_, problem_line, last_line = capsys.readouterr().out.splitlines()
+    assert problem_line.startswith("PROBLEM  recipe")
+    assert "nowhere" in problem_line
+    assert last_line.startswith("ok       cluster")
     assert os.listdir("a/b") == []
 
 
-def test_an_extra_is_missing_with_the_extras_that_it_includes(monkeypatch):
+def test_a_missing_package_is_reported_for_every_extra_that_needs_it(monkeypatch):
     monkeypatch.setattr(doctor, "_has", lambda name: name != "torchvision")
     installed, _, advice = doctor.check_extras().partition(". ")
     assert installed.startswith("query, curate, train")
     assert advice.endswith(install_command("models", "tokenize"))
 
 
-def test_a_gpu_that_pytorch_cannot_use(tmp_path, monkeypatch):
+def test_a_gpu_that_pytorch_cannot_use_is_reported(tmp_path, monkeypatch):
     program = tmp_path / "nvidia-smi"
     program.write_text("#!/bin/sh\necho 'GPU 0: NVIDIA H100'\n")
     program.chmod(0o755)
@@ -50,14 +50,14 @@ def test_a_gpu_that_pytorch_cannot_use(tmp_path, monkeypatch):
         doctor.check_devices()
 
 
-def test_the_limit_of_a_container_counts(tmp_path, monkeypatch):
+def test_the_memory_check_uses_the_limit_of_the_container(tmp_path, monkeypatch):
     monkeypatch.setattr(memory, "MEMORY_LIMIT", tmp_path / "memory.max")
     memory.MEMORY_LIMIT.write_text("2000000000\n")
     with pytest.raises(ConfigError, match=r"^2\.0 GB are less"):
         doctor.check_memory()
 
 
-def test_a_full_disk_names_its_setting(tmp_path, monkeypatch):
+def test_the_error_for_a_full_disk_names_the_setting_to_change(tmp_path, monkeypatch):
     monkeypatch.setattr(doctor, "MIN_DISK_GB", 10**9)
     with pytest.raises(ConfigError, match="set HF_HOME to another disk"):
         doctor.check_disk(Storage(str(tmp_path)))
@@ -66,6 +66,7 @@ def test_a_full_disk_names_its_setting(tmp_path, monkeypatch):
 def test_a_store_must_refuse_to_create_a_file_twice(s3, monkeypatch):
     storage = Storage(f"{s3}/workspace")
     assert "supports leases" in doctor.check_store(storage)
+    # This simulates a store that overwrites an existing file instead of refusing.
     monkeypatch.setattr(Storage, "create", Storage.write)
     with pytest.raises(ConfigError, match="ignores conditional writes"):
         doctor.check_store(storage)

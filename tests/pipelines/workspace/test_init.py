@@ -67,12 +67,13 @@ def test_the_default_tokenizer_is_latent(tmp_path, monkeypatch):
 
 def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, capsys, photos):
     monkeypatch.chdir(tmp_path)
+    # The names contain spaces and `#`, so they need quotes in YAML and in the shell.
     (tmp_path / "PATH #1").mkdir()
     shutil.copy(photos / "chelsea.png", "PATH #1")
     assert main(["init", "images", "PATH #1", "--output", "my images.yaml", "--offline"]) == 0
-    notes, following = capsys.readouterr()
+    notes, next_steps = capsys.readouterr()
     assert "0 of 1 images have a caption: the others are kept without text" in notes
-    assert "curate 'my images.yaml'" in following
+    assert "curate 'my images.yaml'" in next_steps
     recipe = load_recipe("my images.yaml")
     assert recipe.documents.allow_no_text
     assert check(recipe).listings["mine"]
@@ -92,7 +93,7 @@ def test_each_starter_has_a_valid_section_for_training(starter, tmp_path):
 
 
 @pytest.mark.integration
-def test_the_advice_leads_from_packs_to_a_model(tmp_path, monkeypatch, capsys):
+def test_the_printed_next_steps_lead_from_packing_to_the_export(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     Path("texts.jsonl").write_text(json.dumps({"text": "A cat sits on the warm roof."}))
     assert main(["init", "texts", "texts.jsonl"]) == 0
@@ -107,7 +108,7 @@ def test_the_advice_leads_from_packs_to_a_model(tmp_path, monkeypatch, capsys):
     assert "Next: nextscale model export" in capsys.readouterr().err
 
 
-def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):
+def test_a_source_with_image_urls_gets_a_downloads_section(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     url = "http://a.org/1.jpg"
     for name, table in {
@@ -128,14 +129,15 @@ def test_images_with_urls_are_downloaded(tmp_path, monkeypatch, capsys):
     assert (recipe.sources[0].kind, recipe.downloads is None) == ("csv", False)
 
 
-def test_other_columns_are_reported(tmp_path, monkeypatch, capsys, photos):
+def test_init_prints_notes_about_unusual_or_missing_columns(tmp_path, monkeypatch, capsys, photos):
     monkeypatch.chdir(tmp_path)
     for name in ("urls", "texts", "edits", "tars"):
         (tmp_path / name).mkdir()
     links = pa.table({"links": ["http://a.org/1.jpg"], "TEXT": ["A cat"]})
     pq.write_table(links, "urls/a.parquet")
-    broken = '{"content": "Hello."}\n{"content": \n'  # a damaged row does not hide the others
-    Path("texts/a.jsonl").write_text(broken)
+    # A damaged row must not hide the fields of the other rows.
+    damaged_lines = '{"content": "Hello."}\n{"content": \n'
+    Path("texts/a.jsonl").write_text(damaged_lines)
     pq.write_table(
         pa.table({"old": [b"x"], "new": [b"x"], "todo": ["Add a cat"]}), "edits/a.parquet"
     )
@@ -165,7 +167,7 @@ def test_other_columns_are_reported(tmp_path, monkeypatch, capsys, photos):
         (["pairs", "."], "does not contain any pair files"),
     ],
 )
-def test_mistakes(tmp_path, monkeypatch, capsys, arguments, message):
+def test_invalid_arguments_of_init_are_reported(tmp_path, monkeypatch, capsys, arguments, message):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "used.yaml").write_text("")
     assert main(["init", *arguments]) == 2

@@ -286,14 +286,14 @@ def test_each_tar_has_its_own_table(tmp_path):
     assert read_samples(recipe) == [("0", CAT), ("1", DOG)]
 
 
-def test_unclear_roles_are_left_to_the_user(tmp_path):
+def test_the_user_is_asked_which_columns_are_input_and_output(tmp_path):
     table = [{"left": "a.png", "right": "b.png", "todo": CAT}]
     recipe, notes = init(tmp_path, "pairs", {"t.jsonl": table, "a.png": "", "b.png": ""})
     assert "t.jsonl has the fields left ('a.png'), right ('b.png'), todo" in notes
-    line = "columns: {images: [INPUT, OUTPUT], instruction: TEXT}"
-    assert f"uncomment `{line}`" in notes
-    completed = "columns: {images: [right, left], instruction: todo}"
-    recipe.write_text(recipe.read_text().replace(f"# {line}", completed))
+    template_line = "columns: {images: [INPUT, OUTPUT], instruction: TEXT}"
+    assert f"uncomment `{template_line}`" in notes
+    completed_line = "columns: {images: [right, left], instruction: todo}"
+    recipe.write_text(recipe.read_text().replace(f"# {template_line}", completed_line))
     assert read_samples(recipe) == [("b.png a.png", CAT)]
 
 

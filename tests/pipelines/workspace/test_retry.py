@@ -95,9 +95,13 @@ def linked(photos: Path, tmp_path: Path) -> Path:
     shutil.copytree(photos, folder)
     (folder / "none.jpg").write_bytes(b"")
     names = sorted(path.name for path in folder.iterdir() if path.suffix in (".jpg", ".png"))
-    late = sorted({"astronaut.png", "flower.jpg"})
-    for number, some in enumerate((sorted({*names} - {*late}), late)):
-        table = pa.table({"image": some, "caption": [f"An image of {name}." for name in some]})
+    second_table_names = sorted({"astronaut.png", "flower.jpg"})
+    for number, table_names in enumerate(
+        (sorted({*names} - {*second_table_names}), second_table_names)
+    ):
+        table = pa.table(
+            {"image": table_names, "caption": [f"An image of {name}." for name in table_names]}
+        )
         pq.write_table(table, folder / f"{number}.parquet")
     (folder / "later").mkdir()
     for name in MISSING:
@@ -106,22 +110,24 @@ def linked(photos: Path, tmp_path: Path) -> Path:
 
 
 @pytest.mark.integration
-def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
+def test_a_retry_recovers_the_rows_of_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", linked)
     curate(recipe)
     before = {r.table: r for r in catalog.records(recipe.storage)}
+    # The three files of `MISSING` and the empty `none.jpg` fail.
     assert before["scores/p/heuristics"].num_failed == 4
+    # This call resets the counts of computed rows.
     computed(recipe)
-    missing = Retry(stage="load", type="missing")
+    missing_rows = Retry(stage="load", type="missing")
 
     # The files are still missing: no table changes.
-    assert run_retry(recipe, missing) == [RetryCounts("scores/p/heuristics", 3, 0)]
+    assert run_retry(recipe, missing_rows) == [RetryCounts("scores/p/heuristics", 3, 0)]
     assert computed(recipe) == {"scores/p/heuristics": 3}
     assert {r.table: r for r in catalog.records(recipe.storage)} == before
 
     # One file has arrived: only its row is computed in later tables.
     (linked / "later" / MISSING[0]).rename(linked / MISSING[0])
-    assert run_retry(recipe, missing) == [RetryCounts("scores/p/heuristics", 3, 1)]
+    assert run_retry(recipe, missing_rows) == [RetryCounts("scores/p/heuristics", 3, 1)]
     assert computed(recipe) == {
         "scores/p/heuristics": 3,
         "captions/photos": 1,
@@ -131,9 +137,11 @@ def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
     for table in ("scores/p/heuristics", "captions/photos", "documents/photos"):
         # The other part keeps its file.
         assert after[table].parts[1] == before[table].parts[1]
+
+    # The other two files arrive.
     for name in MISSING[1:]:
         (linked / "later" / name).rename(linked / name)
-    # All failed rows: `none.jpg` is still empty.
+    # `Retry()` selects all three failed rows. Only the empty `none.jpg` fails again.
     assert run_retry(recipe, Retry()) == [RetryCounts("scores/p/heuristics", 3, 2)]
     curate(recipe)
     assert computed(recipe) == {
@@ -142,42 +150,47 @@ def test_missing_files_that_arrive_later(tmp_path: Path, linked: Path) -> None:
         "documents/photos": 2,
     }
 
+    # The result equals that of a new workspace that had all files from the start.
     fresh = make_recipe(tmp_path / "fresh", linked)
     curate(fresh)
     assert parts(recipe) == parts(fresh)
-    for ours, theirs in zip(
+    for retried_record, fresh_record in zip(
         catalog.records(recipe.storage), catalog.records(fresh.storage), strict=True
     ):
-        assert ours.version == theirs.version
+        assert retried_record.version == fresh_record.version
 
 
-def test_a_repaired_sidecar(tmp_path: Path, photos: Path) -> None:
-    """Only its file is indexed again."""
+def test_a_retry_indexes_a_repaired_sidecar(tmp_path: Path, photos: Path) -> None:
     folder = tmp_path / "images"
     shutil.copytree(photos, folder)
     sidecar = folder / "coffee.json"
-    whole = sidecar.read_bytes()
-    stamp = sidecar.stat().st_mtime_ns
-    sidecar.write_bytes(whole.replace(b"{", b"["))
-    os.utime(sidecar, ns=(stamp, stamp))
+    intact_bytes = sidecar.read_bytes()
+    # The sidecar keeps its size and modification time, so that the listing does not change.
+    modified_ns = sidecar.stat().st_mtime_ns
+    sidecar.write_bytes(intact_bytes.replace(b"{", b"["))
+    os.utime(sidecar, ns=(modified_ns, modified_ns))
     storage = Storage(str(tmp_path / "ws"))
     source = Source(name="p", kind="folder", path=str(folder), part_rows=5)
     phase = index_phase(storage, source, list_source(source))
-    broken = run_phase(storage, phase)
-    assert broken.num_failed == 1
-    sidecar.write_bytes(whole)
-    os.utime(sidecar, ns=(stamp, stamp))
-    assert index_phase(storage, source, list_source(source)).materialize(storage) == broken
-    repaired = run_phase(storage, index_phase(storage, source, list_source(source)), Retry())
-    assert (repaired.num_failed, repaired.num_rows) == (0, broken.num_rows)
-    assert repaired.fingerprint == broken.fingerprint
-    assert repaired.version != broken.version
-    fresh = run_phase(
+    failed_record = run_phase(storage, phase)
+    assert failed_record.num_failed == 1
+
+    # A normal run does not notice the repair, but a retry does.
+    sidecar.write_bytes(intact_bytes)
+    os.utime(sidecar, ns=(modified_ns, modified_ns))
+    assert index_phase(storage, source, list_source(source)).materialize(storage) == failed_record
+    repaired_record = run_phase(storage, index_phase(storage, source, list_source(source)), Retry())
+    assert (repaired_record.num_failed, repaired_record.num_rows) == (0, failed_record.num_rows)
+    assert repaired_record.fingerprint == failed_record.fingerprint
+    assert repaired_record.version != failed_record.version
+
+    # The repaired table equals the table of a new workspace.
+    fresh_record = run_phase(
         Storage(str(tmp_path / "fresh")), index_phase(storage, source, list_source(source))
     )
-    for number in range(len(fresh.parts)):
-        content = storage.read(repaired.path(number))
-        assert content == (tmp_path / "fresh" / fresh.path(number)).read_bytes()
+    for number in range(len(fresh_record.parts)):
+        content = storage.read(repaired_record.path(number))
+        assert content == (tmp_path / "fresh" / fresh_record.path(number)).read_bytes()
 
 
 def test_a_row_that_failed_in_several_noise_variants_is_counted_once(tmp_path: Path) -> None:
@@ -189,8 +202,8 @@ def test_a_row_that_failed_in_several_noise_variants_is_counted_once(tmp_path: P
             for n, type_ in enumerate(types)
         ]
         schema = pa.schema([("doc_id", pa.string()), ERROR.remove_metadata()])
-        made = pa.Table.from_pylist(rows, schema=schema)
-        storage.write_part(f"{name}/v/part-00000.parquet", made, schema, "doc_id")
+        failed_table = pa.Table.from_pylist(rows, schema=schema)
+        storage.write_part(f"{name}/v/part-00000.parquet", failed_table, schema, "doc_id")
         part = Part("v/part-00000.parquet", len(rows), len(rows))
         return TableRecord(name, "f", "r", "doc_id", (part,))
 
@@ -199,13 +212,14 @@ def test_a_row_that_failed_in_several_noise_variants_is_counted_once(tmp_path: P
         table("tokens/photos-256-r1", ["corrupt", "corrupt", *REJECTIONS]),
         table("tokens/photos-256-r2", ["corrupt", "corrupt", "lost"]),
     ]
+    # Documents 0 and 1 are corrupt in all variants. Rejections do not count as failures.
     assert failed_rows(storage, tokens) == {("codes", "corrupt"): 2, ("codes", "lost"): 1}
-    # The rows of several sources differ.
+    # Different sources have different rows, so their failures are added up.
     scores = [table(f"scores/{name}/heuristics", ["corrupt"] * 2) for name in ("a", "b")]
     assert failed_rows(storage, [*scores, *tokens])["codes", "corrupt"] == 4
 
 
-def test_mistakes_are_reported_before_the_work(curated: ImageRecipe) -> None:
+def test_an_invalid_retry_is_rejected_before_any_work(curated: ImageRecipe) -> None:
     def error_of(recipe: ImageRecipe, choice: Retry) -> str:
         with pytest.raises(ConfigError) as raised:
             check_choice(recipe, choice)
@@ -215,38 +229,47 @@ def test_mistakes_are_reported_before_the_work(curated: ImageRecipe) -> None:
     message = error_of(curated, Retry(stage="prob"))
     assert "no failed row matches prob:*" in message
     # `half.png` failed in the index and in all later tables, but is one row.
-    for row in ("probe:truncated (1)", "index:bad_sidecar (1)", "probe:unknown_format (1)"):
-        assert row in message
+    for failure_count in (
+        "probe:truncated (1)",
+        "index:bad_sidecar (1)",
+        "probe:unknown_format (1)",
+    ):
+        assert failure_count in message
     assert "no failed row matches probe:lost" in error_of(curated, Retry("probe", "lost"))
     check_choice(curated, Retry("probe", "truncated"))
     check_choice(curated, Retry())
-    other = dataclasses.replace(curated, documents=ImageDocuments(level=512))
-    assert "the parameters of documents/mixed have changed" in error_of(other, Retry())
-    new = dataclasses.replace(curated, dataset="other")
-    assert "decisions/other does not exist: run `nextscale curate`" in error_of(new, Retry())
+    changed_recipe = dataclasses.replace(curated, documents=ImageDocuments(level=512))
+    assert "the parameters of documents/mixed have changed" in error_of(changed_recipe, Retry())
+    renamed_recipe = dataclasses.replace(curated, dataset="other")
+    assert "decisions/other does not exist: run `nextscale curate`" in error_of(
+        renamed_recipe, Retry()
+    )
 
 
 @pytest.mark.integration
 def test_a_retry_requires_unchanged_rules(
     recipe: ImageRecipe, curate_here: Callable[[ImageRecipe], TableRecord]
 ) -> None:
-    copies = Duplicates(memory_gb=0.5)
-    made = dataclasses.replace(recipe, duplicates=copies)
-    curate_here(made)
-    check_choice(made, Retry())
+    duplicates = Duplicates(memory_gb=0.5)
+    curated_recipe = dataclasses.replace(recipe, duplicates=duplicates)
+    curate_here(curated_recipe)
+    check_choice(curated_recipe, Retry())
     rules = Decide(rules=(Rule(name="small", keep="width >= 100"),))
     changes: tuple[tuple[str, dict[str, Any]], ...] = (
         (
             "duplicates/mixed/perceptual",
             {"duplicates": Duplicates(memory_gb=0.5, perceptual=Perceptual(radius=2))},
         ),
-        ("duplicates/mixed/exact", {"duplicates": dataclasses.replace(copies, gate="width > 99")}),
+        (
+            "duplicates/mixed/exact",
+            {"duplicates": dataclasses.replace(duplicates, gate="width > 99")},
+        ),
         ("decisions/mixed", {"decide": rules}),
     )
     for table, change in changes:
         message = f"the parameters of {table} have changed.*nextscale curate"
         with pytest.raises(ConfigError, match=message):
-            check_choice(dataclasses.replace(made, **change), Retry())
+            check_choice(dataclasses.replace(curated_recipe, **change), Retry())
 
 
 @dataclass
@@ -254,13 +277,13 @@ class Endpoint:
     """Chat completions whose text contains a hash of the request."""
 
     url: str = ""
-    num_rejected: int = 5  # requests that always fail
+    num_rejected: int = 5  # The first requests, up to this number, always fail.
     pause_s: float = 0.0
     rejected: set[str] = field(default_factory=set)
     requests: list[str] = field(default_factory=list)
 
     def respond(self, request: Any) -> tuple[int, bytes]:
-        if request["max_tokens"] == 1:  # the check before a run
+        if request["max_tokens"] == 1:  # This is the check before a run.
             return 429, b"{}"
         name = hashlib.sha256(json.dumps(request).encode()).hexdigest()
         time.sleep(self.pause_s)
@@ -291,14 +314,17 @@ def captioned_recipe(workspace: Path, photos: Path, url: str) -> ImageRecipe:
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint: Endpoint) -> None:
+def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
+    tmp_path: Path, photos: Path, endpoint: Endpoint
+) -> None:
     workspace = tmp_path / "ws"
     recipe = captioned_recipe(workspace, photos, endpoint.url)
     curate(recipe)
     before = {r.table: r for r in catalog.records(recipe.storage)}
+    # There are eight photos, and the endpoint rejects the requests for five of them.
     assert before["captions/photos"].num_failed == before["documents/photos"].num_failed == 5
     assert len(endpoint.requests) == 8
-    failed = set(endpoint.rejected)
+    failed_requests = set(endpoint.rejected)
     endpoint.num_rejected = 0
     endpoint.pause_s = 0.4
     endpoint.rejected.clear()
@@ -315,18 +341,18 @@ def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint
             cwd=Path(__file__).parents[3],
         )
     deadline = time.monotonic() + 120
-    units = "captions/photos/_units/*/*.parquet"
-    while len(list(workspace.glob(units))) < 2:
+    unit_pattern = "captions/photos/_units/*/*.parquet"
+    while len(list(workspace.glob(unit_pattern))) < 2:
         assert driver.poll() is None, (tmp_path / "driver.log").read_text()
         assert time.monotonic() < deadline, (tmp_path / "driver.log").read_text()
         time.sleep(0.02)
     driver.send_signal(signal.SIGKILL)
     driver.wait()
-    time.sleep(1)  # its workers stop
+    time.sleep(1)  # The driver's workers need time to stop.
 
     # The previous version of the table is still in use.
-    stored = len(list(workspace.glob(units)))
-    assert 2 <= stored < 5
+    num_stored = len(list(workspace.glob(unit_pattern)))
+    assert 2 <= num_stored < 5
     curate(recipe)
     assert {r.table: r for r in catalog.records(recipe.storage)} == before
     num_requests = len(endpoint.requests)
@@ -334,26 +360,28 @@ def test_an_interrupted_retry_of_captions(tmp_path: Path, photos: Path, endpoint
     outcomes = run_retry(recipe, Retry(stage="caption"))
     assert outcomes == [RetryCounts("captions/photos", 5, 5), RetryCounts("documents/photos", 5, 5)]
     # Only failed rows were requested, and stored answers were not requested again.
-    assert set(endpoint.requests) == failed
-    assert len(endpoint.requests) - num_requests == 5 - stored
-    assert not list(workspace.glob(units))
+    assert set(endpoint.requests) == failed_requests
+    assert len(endpoint.requests) - num_requests == 5 - num_stored
+    assert not list(workspace.glob(unit_pattern))
 
+    # The result equals that of a new workspace in which no request failed.
     fresh = captioned_recipe(tmp_path / "fresh", photos, endpoint.url)
     curate(fresh)
-    ours = parts(recipe)
-    theirs = parts(fresh)
+    retried_hashes = parts(recipe)
+    fresh_hashes = parts(fresh)
     captions = [
         pa.concat_tables(
-            each.storage.read_table(record.path(part)) for part in range(len(record.parts))
+            compared_recipe.storage.read_table(record.path(part))
+            for part in range(len(record.parts))
         )
-        for each in (recipe, fresh)
-        if (record := load_record(each.storage, "captions/photos")) is not None
+        for compared_recipe in (recipe, fresh)
+        if (record := load_record(compared_recipe.storage, "captions/photos")) is not None
     ]
     # Everything except the duration of the requests is equal.
-    timed = [name for name in captions[0].column_names if name == "latency_s"]
-    assert captions[0].drop_columns(timed) == captions[1].drop_columns(timed)
-    for table in ours.keys() - ({"captions/photos"} if timed else set()):
-        assert ours[table] == theirs[table]
+    timing_columns = [name for name in captions[0].column_names if name == "latency_s"]
+    assert captions[0].drop_columns(timing_columns) == captions[1].drop_columns(timing_columns)
+    for table in retried_hashes.keys() - ({"captions/photos"} if timing_columns else set()):
+        assert retried_hashes[table] == fresh_hashes[table]
 
     # The same command again does not find anything to do.
     assert run_retry(recipe, Retry(stage="caption")) == []

@@ -40,7 +40,7 @@ TOKENIZER = TokenizerSettings(
 
 
 def write(folder: Path, **changes: Any) -> Path:
-    """Both encoders, as the hub has them."""
+    """Save a model with a vision and a text encoder, as on the hub."""
     torch.manual_seed(0)
     vision = {
         "hidden_size": 24,
@@ -54,7 +54,7 @@ def write(folder: Path, **changes: Any) -> Path:
         vision_config=vision | changes, text_config=text | {"num_attention_heads": 1}
     )
     model = transformers.Siglip2Model(config)
-    for parameter in model.parameters():  # biases too, which start at 0
+    for parameter in model.parameters():  # This includes the biases, which start at 0.
         torch.nn.init.normal_(parameter, std=0.2)
     model.save_pretrained(folder)
     return folder
@@ -66,7 +66,7 @@ def source(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def theirs(source: Path, images: list[np.ndarray[Any, Any]], patches: int) -> list[Tensor]:
-    """[C, h, w] of each image, as their processor and their model have it, padded and masked."""
+    """Return each image's features [C, h, w] from `transformers`, which pads and masks them."""
     processor = transformers.Siglip2ImageProcessor()
     inputs = processor(
         images, max_num_patches=patches, do_resize=False, return_tensors="pt",
@@ -95,19 +95,20 @@ def test_features_are_those_of_transformers_on_any_rectangle(source: Path) -> No
     expected = theirs(source, images, patches=24)
     with torch.no_grad():
         for image, (height, width), features in zip(images, sizes, expected, strict=True):
-            alone = encoder(unit(image))
-            assert alone.shape == (1, 24, height // 16, width // 16)
-            torch.testing.assert_close(alone[0], features, atol=2e-5, rtol=1e-5)
+            our_features = encoder(unit(image))
+            # The encoder has 24 channels, and a patch has 16 x 16 = 256 pixels.
+            assert our_features.shape == (1, 24, height // 16, width // 16)
+            torch.testing.assert_close(our_features[0], features, atol=2e-5, rtol=1e-5)
             (unpadded,) = theirs(source, [image], patches=height * width // 256)
-            torch.testing.assert_close(alone[0], unpadded, atol=2e-5, rtol=1e-5)
-            batch = encoder(torch.cat([unit(image), -unit(image)]))
-            torch.testing.assert_close(batch[0], alone[0], atol=2e-5, rtol=1e-5)
+            torch.testing.assert_close(our_features[0], unpadded, atol=2e-5, rtol=1e-5)
+            batch_features = encoder(torch.cat([unit(image), -unit(image)]))
+            torch.testing.assert_close(batch_features[0], our_features[0], atol=2e-5, rtol=1e-5)
         # The comparison distinguishes height from width: a transposed image has other features.
-        turned = encoder(unit(images[1]).mT).mT
-        assert (turned - encoder(unit(images[1]))).abs().max() > 0.1
+        transposed_features = encoder(unit(images[1]).mT).mT
+        assert (transposed_features - encoder(unit(images[1]))).abs().max() > 0.1
 
 
-def test_the_largest_image_of_level_1024(source: Path) -> None:
+def test_the_encoder_handles_the_largest_image_of_level_1024(source: Path) -> None:
     _, encoder = siglip2.read(source)
     schedule = max(ROWS, key=lambda s: s.grids[-1][0] * s.grids[-1][1])
     height, width = schedule.grids[-1]
@@ -136,26 +137,29 @@ def test_a_trained_tokenizer_needs_no_transformers(
 ) -> None:
     path = tmp_path / "full.safetensors"
     checkpoint.save(Tokenizer(TOKENIZER), path)
-    monkeypatch.setitem(sys.modules, "transformers", None)  # importing it is an error now
+    monkeypatch.setitem(sys.modules, "transformers", None)  # Importing it now fails.
+    # The features have 4 semantic and 4 pixel channels for each cell of 16 x 16 pixels.
     assert checkpoint.load(path).encode(torch.zeros(1, 3, 32, 48)).shape == (1, 8, 2, 3)
 
 
-def test_other_sizes_than_the_settings_are_reported(source: Path) -> None:
-    other = replace(TOKENIZER, siglip2=replace(TINY, num_layers=4))
+def test_weights_that_do_not_match_the_settings_are_reported(source: Path) -> None:
+    deeper_settings = replace(TOKENIZER, siglip2=replace(TINY, num_layers=4))
     with pytest.raises(ConfigError, match=r"siglip2.num_layers is 4, .* has 3: set it to 3"):
-        initialise(Tokenizer(other), source)
+        initialise(Tokenizer(deeper_settings), source)
     with pytest.raises(ConfigError, match="set it to initialize"):
         initialise(Tokenizer(TokenizerSettings(num_codes=4)), source)
 
 
-def test_a_folder_of_the_vision_tower_alone(source: Path, tmp_path: Path) -> None:
+def test_a_folder_with_only_the_vision_tower_gives_the_same_features(
+    source: Path, tmp_path: Path
+) -> None:
     transformers.Siglip2VisionModel.from_pretrained(source).save_pretrained(tmp_path)
     pixels = torch.randn(1, 3, 32, 48)
     assert torch.equal(siglip2.read(tmp_path)[1](pixels), siglip2.read(source)[1](pixels))
 
 
 def broken(case: str, source: Path, folder: Path) -> str:
-    """A copy of the source with one mistake."""
+    """Return a copy of the source with one mistake."""
     shutil.copytree(source, folder)
     weights = folder / "model.safetensors"
     config = folder / "config.json"
@@ -194,7 +198,9 @@ def broken(case: str, source: Path, folder: Path) -> str:
         ("other activation", "has hidden_act relu: only gelu_pytorch_tanh is supported"),
     ],
 )
-def test_a_broken_source_is_one_line(source: Path, tmp_path: Path, case: str, message: str) -> None:
+def test_a_broken_source_gives_a_short_one_line_error(
+    source: Path, tmp_path: Path, case: str, message: str
+) -> None:
     with pytest.raises(ConfigError, match=message) as caught:
         siglip2.read(broken(case, source, tmp_path / "broken"))
     assert "\n" not in str(caught.value)
@@ -208,7 +214,7 @@ def test_invalid_sources_are_rejected(name: str) -> None:
     assert "\n" not in str(caught.value)
 
 
-def test_a_revision_of_a_hub_id(hub, source: Path, tmp_path: Path) -> None:
+def test_a_hub_id_can_select_a_revision(hub, source: Path, tmp_path: Path) -> None:
     hub.publish("lab/siglip", source, "v1")
     hub.publish("lab/siglip", write(tmp_path / "deeper", num_hidden_layers=4))
     assert siglip2.read("lab/siglip")[0].num_layers == 4
@@ -219,7 +225,9 @@ def test_a_revision_of_a_hub_id(hub, source: Path, tmp_path: Path) -> None:
         siglip2.read("nowhere")
 
 
-def test_a_hub_id_without_a_connection_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_hub_id_without_a_connection_gives_a_one_line_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     import huggingface_hub
 
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
@@ -245,7 +253,9 @@ def test_impossible_sizes_are_rejected(changes: dict[str, int], message: str) ->
 
 
 @pytest.mark.integration
-def test_published_model_with_a_fixed_resolution(request: pytest.FixtureRequest) -> None:
+def test_the_published_fixed_resolution_model_matches_transformers(
+    request: pytest.FixtureRequest,
+) -> None:
     name = request.getfixturevalue("siglip2")
     settings, encoder = siglip2.read(name)
     assert (settings.hidden_size, settings.num_layers, settings.num_patches) == (768, 12, 196)
@@ -253,6 +263,7 @@ def test_published_model_with_a_fixed_resolution(request: pytest.FixtureRequest)
     model = transformers.SiglipVisionModel.from_pretrained(name, dtype=torch.float32).eval()
     with torch.no_grad():
         expected = model(pixels, output_hidden_states=True).hidden_states[-2]
-        found = encoder(pixels).flatten(2).mT
+        features = encoder(pixels).flatten(2).mT
+        # Other sizes work too: 96 x 224 pixels are 6 x 14 patches.
         assert encoder(pixels[:, :, :96]).shape == (1, 768, 6, 14)
-    torch.testing.assert_close(found, expected, atol=2e-3, rtol=1e-3)
+    torch.testing.assert_close(features, expected, atol=2e-3, rtol=1e-3)

@@ -23,7 +23,8 @@ SMALL = TokenizerSettings(
     semantic_channels=(8, 8),
     teacher_dim=12,
 )
-LIKE_FULL = dataclasses.replace(  # the full size's parts, tiny
+# These settings have the architecture of the full tokenizer, with tiny sizes.
+LIKE_FULL = dataclasses.replace(
     SMALL,
     semantic_encoder="siglip2",
     siglip2=Siglip2Settings(
@@ -36,7 +37,7 @@ RECIPES = Path(__file__).parents[3] / "pipelines/recipes/built_in"
 
 
 def trained(settings: TokenizerSettings, std: float = 0.1) -> Tokenizer:
-    """As if trained: nothing is an identity any more."""
+    """Return a tokenizer with random weights, in which no block is an identity."""
     torch.manual_seed(0)
     tokenizer = Tokenizer(settings)
     for parameter in tokenizer.parameters():
@@ -46,33 +47,37 @@ def trained(settings: TokenizerSettings, std: float = 0.1) -> Tokenizer:
 
 @pytest.mark.parametrize("settings", [SMALL, LIKE_FULL])
 @pytest.mark.parametrize("size", [(16, 16), (64, 256), (240, 272)])
-def test_any_size_in_whole_cells(settings: TokenizerSettings, size: tuple[int, int]) -> None:
+def test_any_image_size_that_is_a_multiple_of_16_is_encoded_and_decoded(
+    settings: TokenizerSettings, size: tuple[int, int]
+) -> None:
     tokenizer = Tokenizer(settings)
     pixels = torch.randn(2, 3, *size)
     features = tokenizer.encode(pixels)
+    # The features have 8 semantic and 16 pixel channels. The teacher has 12 channels.
     assert features.shape == (2, 24, size[0] // 16, size[1] // 16)
     assert tokenizer.decode(features).shape == pixels.shape
     assert tokenizer.decode_semantics(features).shape == (2, 12, size[0] // 16, size[1] // 16)
 
 
 @pytest.mark.parametrize("settings", [SMALL, LIKE_FULL])
-def test_meaning_looks_at_the_semantic_branch_only(settings: TokenizerSettings) -> None:
+def test_the_semantic_decoder_reads_only_the_semantic_channels(settings: TokenizerSettings) -> None:
     tokenizer = trained(settings)
     features = torch.randn(1, 24, 4, 4)
     changed = features.clone()
+    # The first 8 channels are the semantic channels.
     changed[:, 8:] = 0
     assert torch.equal(tokenizer.decode_semantics(features), tokenizer.decode_semantics(changed))
     assert not torch.equal(tokenizer.decode(features), tokenizer.decode(changed))
 
 
-def test_a_new_block_changes_nothing() -> None:
+def test_a_new_residual_block_is_an_identity() -> None:
     block = ResidualBlock(8)
     x = torch.randn(1, 8, 5, 5)
     assert torch.equal(block(x), x)
 
 
 @pytest.mark.parametrize("settings", [SMALL, LIKE_FULL])
-def test_doubling_the_decoder_keeps_every_image_and_all_that_was_learnt(
+def test_doubling_the_decoder_changes_no_output(
     settings: TokenizerSettings,
 ) -> None:
     tokenizer = trained(dataclasses.replace(settings, decoder_blocks=(1, 2, 1)))
@@ -84,46 +89,52 @@ def test_doubling_the_decoder_keeps_every_image_and_all_that_was_learnt(
     assert torch.equal(larger.quantizer.pixel, tokenizer.quantizer.pixel)
     pixels = torch.randn(1, 3, 48, 64)
     assert torch.equal(larger.encode(pixels), tokenizer.encode(pixels))
-    blocks = [
-        sum(isinstance(m, ResidualBlock) for m in t.pixel_decoder) for t in (tokenizer, larger)
+    num_blocks = [
+        sum(isinstance(module, ResidualBlock) for module in network.pixel_decoder)
+        for network in (tokenizer, larger)
     ]
-    assert blocks == [4, 8]
+    assert num_blocks == [4, 8]
 
 
-def test_standard_undoes_the_teachers_mean_and_deviation() -> None:
+def test_standardize_uses_the_teachers_mean_and_deviation() -> None:
     tokenizer = Tokenizer(SMALL)
     tokenizer.teacher_mean.fill_(3)
     tokenizer.teacher_deviation.fill_(2)
+    # The expected value is (7 - 3) / 2.
     assert torch.equal(
         tokenizer.standardize(torch.full((1, 12, 2, 2), 7.0)), torch.full((1, 12, 2, 2), 2.0)
     )
 
 
-def test_the_semantic_encoder_sees_the_whole_image_and_the_pixel_encoder_what_is_near() -> None:
+def test_the_semantic_encoder_is_global_and_the_pixel_encoder_is_local() -> None:
     tokenizer = trained(LIKE_FULL, std=0.3)
     pixels = torch.randn(1, 3, 64, 160)
     changed = pixels.clone()
     changed[:, :, :16, :16] += 1
-    different = tokenizer.encode(pixels) != tokenizer.encode(changed)
-    semantic, pixel = different.tensor_split([8], dim=1)
+    is_different = tokenizer.encode(pixels) != tokenizer.encode(changed)
+    semantic, pixel = is_different.tensor_split([8], dim=1)
     assert semantic.any(dim=1).all()
     assert pixel[..., 0, 0].any()
     assert not pixel[..., -1].any()
 
 
-def test_every_weight_of_the_full_size_learns() -> None:
+def test_all_encoder_and_decoder_weights_of_the_full_architecture_get_gradients() -> None:
     tokenizer = trained(LIKE_FULL)
     features = tokenizer.encode(torch.randn(1, 3, 32, 48))
     (
         tokenizer.decode(features).square().sum()
         + tokenizer.decode_semantics(features).square().sum()
     ).backward()
-    without = {name for name, p in tokenizer.named_parameters() if p.grad is None}
-    assert without == {"quantizer.semantic", "quantizer.pixel", "quantizer.log_magnitude"}
+    names_without_gradient = {name for name, p in tokenizer.named_parameters() if p.grad is None}
+    assert names_without_gradient == {
+        "quantizer.semantic",
+        "quantizer.pixel",
+        "quantizer.log_magnitude",
+    }
     assert all(p.grad.any() for p in tokenizer.pretrained() if p.grad is not None)
 
 
-def test_what_is_pretrained() -> None:
+def test_only_the_siglip2_encoder_counts_as_pretrained() -> None:
     assert list(Tokenizer(SMALL).pretrained()) == []
     tokenizer = Tokenizer(LIKE_FULL)
     names = {id(p): name for name, p in tokenizer.named_parameters()}
@@ -131,27 +142,29 @@ def test_what_is_pretrained() -> None:
     assert pretrained == {n for n in names.values() if n.startswith("semantic_encoder.0.")}
 
 
-def test_the_encoder_in_bfloat16_is_near_that_in_float32() -> None:
+def test_the_encoder_gives_nearly_the_same_features_in_bfloat16() -> None:
     tokenizer = trained(LIKE_FULL)
     pixels = torch.randn(2, 3, 64, 96)
     with torch.no_grad():
-        exact = tokenizer.encode(pixels)
+        fp32_features = tokenizer.encode(pixels)
         with torch.autocast("cpu", torch.bfloat16):
-            rough = tokenizer.encode(pixels).float()
-    assert (rough - exact).square().mean() < 1e-3 * exact.square().mean()
-    assert not torch.equal(rough, exact)
+            bf16_features = tokenizer.encode(pixels).float()
+    assert (bf16_features - fp32_features).square().mean() < 1e-3 * fp32_features.square().mean()
+    assert not torch.equal(bf16_features, fp32_features)
 
 
 def test_the_full_recipe_has_the_papers_sizes() -> None:
     recipe = config.load(TrainTokenizer, RECIPES / "train_tokenizer_full.yaml")
     with torch.device("meta"):
         tokenizer = Tokenizer(recipe.tokenizer)
-    millions = {
+    million_parameters = {
         name: round(sum(p.numel() for p in part.parameters()) / 1e6)
         for name, part in tokenizer.named_children()
     }
-    assert millions["semantic_encoder"] == 399  # so400m without its last layer and its pooling
-    assert 29 <= millions["pixel_encoder"] <= 35
+    # This is SigLIP 2 so400m without its last layer and its pooling.
+    assert million_parameters["semantic_encoder"] == 399
+    assert 29 <= million_parameters["pixel_encoder"] <= 35
+    # The recipe has 32 semantic and 8 pixel channels.
     assert tokenizer.encode(torch.empty(1, 3, 256, 512, device="meta")).shape == (1, 40, 16, 32)
 
 

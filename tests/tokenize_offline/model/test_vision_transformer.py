@@ -6,7 +6,7 @@ from nextscale.tokenize_offline.model.vision_transformer import VisionTransforme
 
 def transformer(num_layers: int = 1) -> VisionTransformer:
     torch.manual_seed(0)
-    made = VisionTransformer(
+    network = VisionTransformer(
         channels=3,
         patch_size=2,
         width=8,
@@ -15,31 +15,32 @@ def transformer(num_layers: int = 1) -> VisionTransformer:
         num_layers=num_layers,
         num_positions=16,
     )
-    for parameter in made.parameters():
+    for parameter in network.parameters():
         torch.nn.init.normal_(parameter, std=0.3)
-    return made
+    return network
 
 
-def test_features_come_back_where_their_patches_are() -> None:
-    """Without layers a cell's feature is its own patch's alone."""
+def test_each_feature_is_at_the_position_of_its_patch() -> None:
+    """Without layers, the feature of a cell depends only on its own patch."""
     network = transformer(num_layers=0)
-    x = torch.randn(1, 3, 4, 10)
-    changed = x.clone()
+    pixels = torch.randn(1, 3, 4, 10)
+    changed = pixels.clone()
+    # A patch has 2 x 2 pixels, so this changes the patch in row 1 and column 3.
     changed[:, :, 2:4, 6:8] += 1
-    different = (network(x) != network(changed)).any(dim=1)[0]
-    assert different.shape == (2, 5)
-    assert different.nonzero().tolist() == [[1, 3]]
+    is_different = (network(pixels) != network(changed)).any(dim=1)[0]
+    assert is_different.shape == (2, 5)
+    assert is_different.nonzero().tolist() == [[1, 3]]
 
 
-def test_the_table_is_read_row_by_row_and_resized() -> None:
+def test_position_embeddings_are_read_row_by_row_and_resized() -> None:
     network = transformer()
     assert torch.equal(network._positions((4, 4)), network.positions)
-    with torch.no_grad():  # a table that grows downwards only
+    with torch.no_grad():  # The values increase from row to row, and are constant in a row.
         network.positions.copy_(torch.arange(4.0).repeat_interleave(4)[:, None].expand(16, 8))
-    tall = network._positions((8, 3)).reshape(8, 3, 8)
-    assert (tall.diff(dim=0) >= 0).all()
-    assert tall[0, 0, 0] < tall[-1, 0, 0]
-    assert torch.allclose(tall.diff(dim=1), torch.zeros(()), atol=1e-6)
+    tall_grid = network._positions((8, 3)).reshape(8, 3, 8)
+    assert (tall_grid.diff(dim=0) >= 0).all()
+    assert tall_grid[0, 0, 0] < tall_grid[-1, 0, 0]
+    assert torch.allclose(tall_grid.diff(dim=1), torch.zeros(()), atol=1e-6)
 
 
 def test_a_new_layer_is_an_identity() -> None:
@@ -57,17 +58,19 @@ def test_a_new_layer_is_an_identity() -> None:
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_the_sum_through_the_layers_has_the_weights_precision(dtype: torch.dtype) -> None:
+def test_the_output_has_the_dtype_of_the_weights_even_with_autocast(dtype: torch.dtype) -> None:
     network = transformer(2).to(dtype)
-    x = torch.randn(1, 3, 4, 6).to(dtype)
-    assert network(x).dtype == dtype
+    pixels = torch.randn(1, 3, 4, 6).to(dtype)
+    assert network(pixels).dtype == dtype
     with torch.autocast("cpu", torch.bfloat16):
-        assert network(x).dtype == dtype
-    torch.testing.assert_close(network(x).float(), transformer(2)(x.float()), atol=0.1, rtol=0.1)
+        assert network(pixels).dtype == dtype
+    torch.testing.assert_close(
+        network(pixels).float(), transformer(2)(pixels.float()), atol=0.1, rtol=0.1
+    )
 
 
-def test_it_is_compiled_in_one_piece() -> None:
+def test_the_transformer_compiles_without_graph_breaks() -> None:
     network = transformer(2)
-    x = torch.randn(1, 3, 6, 10)
+    pixels = torch.randn(1, 3, 6, 10)
     compiled = torch.compile(network, fullgraph=True, backend="eager")
-    torch.testing.assert_close(compiled(x), network(x))
+    torch.testing.assert_close(compiled(pixels), network(pixels))

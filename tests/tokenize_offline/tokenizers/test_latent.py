@@ -46,7 +46,7 @@ def calibrated(model, images, path, bits=64):
 @pytest.mark.integration
 @pytest.mark.parametrize("name", ARCHITECTURES)
 @torch.inference_mode()
-def test_codes_describe_the_latents_of_diffusers(name, images, tmp_path):
+def test_codes_approximate_the_latents_of_diffusers(name, images, tmp_path):
     model = write_autoencoder(tmp_path / "pipeline/vae", name)
     tokenizer = calibrated(str(tmp_path / "pipeline"), images[1:], tmp_path / "calibration")
     assert {256, 512, 1024} <= {*tokenizer.schedules.levels}
@@ -55,24 +55,30 @@ def test_codes_describe_the_latents_of_diffusers(name, images, tmp_path):
     schedule = tokenizer.schedules.nearest(2, 3, 128)
     image = resize_crop(images[0], *tokenizer.schedules.image_size(schedule))[0]
 
-    theirs = getattr(diffusers, ARCHITECTURES[name][0]).from_pretrained(model)
-    has_time = name.startswith(("qwen", "wan"))
+    # Without quantization, the reconstruction equals that of diffusers.
+    reference = getattr(diffusers, ARCHITECTURES[name][0]).from_pretrained(model)
+    has_time_axis = name.startswith(("qwen", "wan"))
     pixels = to_unit([image])
-    encoded = theirs.encode(pixels.unsqueeze(2) if has_time else pixels)
+    encoded = reference.encode(pixels.unsqueeze(2) if has_time_axis else pixels)
     latents = encoded.latent if name == "dc" else encoded.latent_dist.mode()
-    expected = theirs.decode(latents).sample.reshape(pixels.shape)
+    expected = reference.decode(latents).sample.reshape(pixels.shape)
     features = network.encode(pixels)
     torch.testing.assert_close(network.decode(features), expected, atol=2e-3, rtol=0)
 
+    # Each scale reduces the error.
     codes = extract(network, [image], ["a"], schedule, Correction(rate=0)).target_codes
     quantized = network.codebook.accumulate(torch.from_numpy(codes), schedule.grids)
     errors = [float((values - features).square().mean()) for values in quantized]
     assert errors == sorted(errors, reverse=True)
-    assert errors[-1] < 0.5 * float(features.square().mean())  # 0.5 bits per number at the least
+    # The codes have at least 0.5 bits for each latent value.
+    assert errors[-1] < 0.5 * float(features.square().mean())
 
-    half = extract(network, [image], ["a"], schedule, Correction(rate=0), precision="bf16")
-    rounded = network.codebook.accumulate(torch.from_numpy(half.target_codes), schedule.grids)[-1]
-    assert (rounded - features).square().mean() < errors[-1] + 0.02 * features.square().mean()
+    # Encoding in bf16 adds little error.
+    bf16_encoded = extract(network, [image], ["a"], schedule, Correction(rate=0), precision="bf16")
+    bf16_features = network.codebook.accumulate(
+        torch.from_numpy(bf16_encoded.target_codes), schedule.grids
+    )[-1]
+    assert (bf16_features - features).square().mean() < errors[-1] + 0.02 * features.square().mean()
 
 
 @pytest.mark.parametrize(
@@ -90,21 +96,30 @@ def test_an_unsuitable_model_is_reported_before_its_weights_are_read(changes, me
         _ = Latent(model=str(tmp_path)).schedules
 
 
-def test_the_identity_is_that_of_the_calibration_and_its_weights(images, tmp_path):
-    first, second = (write_autoencoder(tmp_path / name) for name in "ab")
-    tokenizer = calibrated(first, images, tmp_path / "all")
-    assert tokenizer_id(replace(tokenizer, model=second)) == tokenizer_id(tokenizer)
-    assert tokenizer_id(calibrated(first, images, tmp_path / "again")) == tokenizer_id(tokenizer)
-    assert tokenizer_id(calibrated(first, images[1:], tmp_path / "x")) != tokenizer_id(tokenizer)
+def test_the_identity_depends_on_the_calibration_and_the_weights(images, tmp_path):
+    # Both folders contain the same weights.
+    first_model, second_model = (write_autoencoder(tmp_path / name) for name in "ab")
+    tokenizer = calibrated(first_model, images, tmp_path / "all")
+    assert tokenizer_id(replace(tokenizer, model=second_model)) == tokenizer_id(tokenizer)
+    assert tokenizer_id(calibrated(first_model, images, tmp_path / "again")) == tokenizer_id(
+        tokenizer
+    )
+    assert tokenizer_id(calibrated(first_model, images[1:], tmp_path / "x")) != tokenizer_id(
+        tokenizer
+    )
     with pytest.raises(ConfigError, match="has 64 bits, but `bits` is 32"):
         tokenizer_id(replace(tokenizer, bits=32))
     with pytest.raises(ConfigError, match=r"config\.json is not readable"):
-        tokenizer_id(replace(tokenizer, calibration=f"{first}/config.json"))
+        tokenizer_id(replace(tokenizer, calibration=f"{first_model}/config.json"))
     with pytest.raises(ConfigError, match="has no calibration yet: run `nextscale pack`"):
-        Latent(model=first).load(CPU)
-    sent = pickle.dumps(tokenizer)
-    (tmp_path / "all").unlink()  # as on another node
-    pickle.loads(sent).load(CPU)
+        Latent(model=first_model).load(CPU)
+
+    # A pickled tokenizer loads without the calibration file, as on another node.
+    pickled = pickle.dumps(tokenizer)
+    (tmp_path / "all").unlink()
+    pickle.loads(pickled).load(CPU)
+
+    # Weights that change after the calibration are rejected.
     write_autoencoder(tmp_path / "a", seed=1)
     with pytest.raises(ConfigError, match="has other weights than its calibration"):
         tokenizer.prepare()
@@ -112,7 +127,8 @@ def test_the_identity_is_that_of_the_calibration_and_its_weights(images, tmp_pat
 
 def test_missing_weights_are_not_replaced_by_random_ones(images, tmp_path):
     model = write_autoencoder(tmp_path / "a")
-    weights = load_file(file := tmp_path / "a/diffusion_pytorch_model.safetensors")
+    file = tmp_path / "a/diffusion_pytorch_model.safetensors"
+    weights = load_file(file)
     del weights["encoder.conv_in.bias"]
     save_file(weights, file)
     with pytest.raises(ConfigError, match=r"encoder\.conv_in\.bias"):
@@ -144,21 +160,25 @@ def test_the_default_is_nearly_as_good_as_its_autoencoder(images):
     astronaut = resize_crop(images[0], 256, 256)[0]
     network = Latent().load(CPU)
     features = network.encode(to_unit([astronaut]))
-    alone = to_pixels(network.decode(features))[0]
+    unquantized = to_pixels(network.decode(features))[0]
     noisy = extract(network, [astronaut], ["a"], schedule, Correction())
-    last = schedule.code_ends[-2]
-    assert (noisy.input_codes != noisy.target_codes)[:, :last].mean() > 0.2
-    corrected = np.concatenate([noisy.input_codes[:, :last], noisy.target_codes[:, last:]], axis=1)
-    [ours] = decode(network, corrected, schedule)
-    assert psnr_db(mse(astronaut, ours)) > psnr_db(mse(astronaut, alone)) - 2
+    last_scale_start = schedule.code_ends[-2]
+    assert (noisy.input_codes != noisy.target_codes)[:, :last_scale_start].mean() > 0.2
+    # No later scale corrects the noise of the last scale, so this scale uses its target codes.
+    corrected = np.concatenate(
+        [noisy.input_codes[:, :last_scale_start], noisy.target_codes[:, last_scale_start:]], axis=1
+    )
+    [reconstruction] = decode(network, corrected, schedule)
+    assert psnr_db(mse(astronaut, reconstruction)) > psnr_db(mse(astronaut, unquantized)) - 2
 
-    small = Nextscale().load(CPU)
-    codes = extract(small, [astronaut], ["a"], schedule, Correction(rate=0)).target_codes
-    assert psnr_db(mse(astronaut, ours)) > psnr_db(
-        mse(astronaut, decode(small, codes, schedule)[0])
+    # The default is better than the small bundled tokenizer.
+    bundled_network = Nextscale().load(CPU)
+    codes = extract(bundled_network, [astronaut], ["a"], schedule, Correction(rate=0)).target_codes
+    assert psnr_db(mse(astronaut, reconstruction)) > psnr_db(
+        mse(astronaut, decode(bundled_network, codes, schedule)[0])
     )
 
     # The first 30 of 900 codes contain the colours and the layout.
     [coarse] = decode(network, corrected, schedule, first_scales=4)
-    original, drawn = (F.avg_pool2d(to_unit([rgb]), 64) for rgb in (astronaut, coarse))
-    assert (original - drawn).square().mean() < 0.2 * original.var()
+    original, decoded = (F.avg_pool2d(to_unit([rgb]), 64) for rgb in (astronaut, coarse))
+    assert (original - decoded).square().mean() < 0.2 * original.var()

@@ -64,7 +64,7 @@ class Faulty(Mosaic):
         ("bits", "test_codebook_is_the_declared_one"),
     ],
 )
-def test_the_suite_finds_faults(fault, test):
+def test_the_tokenizer_test_suite_fails_for_a_faulty_tokenizer(fault, test):
     suite = TokenizerTests()
     suite.tokenizer = Faulty(fault)
     with pytest.raises(AssertionError):
@@ -72,7 +72,7 @@ def test_the_suite_finds_faults(fault, test):
 
 
 @pytest.mark.parametrize("num_bits", [1, 16, 32, 63, 64])
-def test_bits_are_those_of_the_unsigned_number(num_bits):
+def test_to_bits_gives_the_unsigned_binary_digits_and_from_bits_inverts_it(num_bits):
     numbers = [0, 1, 2 ** (num_bits - 1), 2**num_bits - 1]
     codes = torch.from_numpy(np.array(numbers, np.uint64).astype(np.int64))
     bits = to_bits(codes, num_bits)
@@ -92,37 +92,38 @@ def test_later_scales_correct_flipped_bits():
     flipped = to_bits(torch.from_numpy(noisy.input_codes ^ noisy.target_codes), 48).numpy()
     assert np.array_equal(plain.input_codes, plain.target_codes)
     assert not flipped[~noisy.sampled].any()
+    # The flip probability is uniform between 0 and `max_flipped`, so its mean is 0.2.
     assert flipped[noisy.sampled].mean() == pytest.approx(0.2, abs=0.03)
     # The same flips in the plain codes are not corrected.
     uncorrected = plain.input_codes ^ noisy.input_codes ^ noisy.target_codes
-    corrected_error, error = (
+    corrected_error, uncorrected_error = (
         np.square(decode(network, codes, schedule) - image.astype(float)).mean()
         for codes in (noisy.input_codes, uncorrected)
     )
-    assert corrected_error < 0.8 * error
+    assert corrected_error < 0.8 * uncorrected_error
 
 
-def test_other_schedules_have_another_id():
-    other = type("Mosaic", (Mosaic,), {"schedules": Schedules({64: [square(1, 4)]})})()
-    expected = tokenizer_id(Mosaic())
-    given = tokenizer_id(other)
-    with pytest.raises(ConfigError, match=f"model has the tokenizer {expected}, not {given}"):
-        find_tokenizer(other, expected, "model")
+def test_a_tokenizer_with_other_schedules_has_another_id():
+    other_tokenizer = type("Mosaic", (Mosaic,), {"schedules": Schedules({64: [square(1, 4)]})})()
+    model_id = tokenizer_id(Mosaic())
+    other_id = tokenizer_id(other_tokenizer)
+    with pytest.raises(ConfigError, match=f"model has the tokenizer {model_id}, not {other_id}"):
+        find_tokenizer(other_tokenizer, model_id, "model")
     with pytest.raises(ConfigError, match=r"not nextscale-\w+: set --tokenizer .* MODULE:CLASS"):
-        find_tokenizer("", expected, "model")
+        find_tokenizer("", model_id, "model")
 
 
-def test_a_worker_rejects_other_weights_than_those_of_the_driver(tmp_path):
+def test_a_worker_rejects_weights_that_differ_from_the_drivers(tmp_path):
     network = checkpoint.load()
     path = tmp_path / "t.safetensors"
     checkpoint.save(network, path)
-    sent = pickle.dumps(ExtractCodes(tokenizer=Nextscale(str(path))))
+    pickled = pickle.dumps(ExtractCodes(tokenizer=Nextscale(str(path))))
     network.quantizer.pixel += 1
     checkpoint.save(network, path)
     with pytest.raises(
         ConfigError, match=r"worker has the tokenizer nextscale-\w+, the driver has"
     ):
-        _ = pickle.loads(sent)._network
+        _ = pickle.loads(pickled)._network
 
 
 @pytest.mark.parametrize(
@@ -135,7 +136,7 @@ def test_a_worker_rejects_other_weights_than_those_of_the_driver(tmp_path):
         ({"tokenizer": "pathlib:Path"}, "not a dataclass with a method `load`"),
     ],
 )
-def test_mistakes_in_a_recipe(changes, message):
+def test_invalid_tokenizer_settings_in_a_recipe_are_reported(changes, message):
     with pytest.raises(ConfigError, match=message):
         nextscale.load_recipe("demo", changes)
 

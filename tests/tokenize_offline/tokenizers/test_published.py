@@ -41,14 +41,15 @@ def test_codes_and_pixels_are_those_of_the_authors(narrow, name):
     schedule = tokenizer.schedules.nearest(3, 4, LEVELS[name])
     image = seeded_image(*tokenizer.schedules.image_size(schedule))
     codes = extract(network, [image], ["a"], schedule, Correction(rate=0)).target_codes
-    assert (codes == expected["codes"]).mean() >= 0.99  # another processor may round differently
+    # A few codes may differ, because another processor may round differently.
+    assert (codes == expected["codes"]).mean() >= 0.99
     their_codes = torch.from_numpy(expected["codes"].astype(np.int64))
     pixels = network.decode(network.codebook.accumulate(their_codes, schedule.grids)[-1])
     np.testing.assert_allclose(pixels[0, :, ::16, ::16].clamp(-1, 1), expected["pixels"], atol=1e-3)
 
 
 @pytest.mark.parametrize("name", ["var", "infinity", "tokenflow_clip", "tokenflow_siglip"])
-def test_tensors_of_the_published_size_fit(narrow, name, monkeypatch):
+def test_the_adapters_accept_tensors_with_the_published_shapes(narrow, name, monkeypatch):
     shapes = read_shapes(name, narrow=False)
     empty = {key: torch.empty(shape, device="meta") for key, shape in shapes.items()}
     monkeypatch.setattr(tensors, "read_weights", lambda _: empty)
@@ -92,14 +93,14 @@ def test_published_weights_reconstruct_a_photograph(name, photos):
         ({"encoder.conv_in.weight": torch.ones(7, 3, 3, 3)}, r"is \[7, 3, 3, 3\]"),
     ],
 )
-def test_another_tensor_is_named(tmp_path, change, message):
+def test_a_missing_unexpected_or_misshapen_tensor_is_named(tmp_path, change, message):
     weights = {k: v for k, v in (seeded_weights("var") | change).items() if v is not None}
     torch.save(weights, tmp_path / "other.pth")
     with pytest.raises(ConfigError, match=f"other.pth is not the tokenizer of VAR .*{message}"):
         parse_tokenizer({"use": "var", "weights": f"{tmp_path}/other.pth"}).load(CPU)
 
 
-def test_wrong_files_and_parameters(narrow, tmp_path):
+def test_wrong_weight_files_and_bit_counts_are_reported(narrow, tmp_path):
     with pytest.raises(ConfigError, match=r"with 16 bits .*\[32, 128, 3, 3\], expected \[16, "):
         parse_tokenizer(narrow("infinity") | {"bits": 16, "file": "infinity_vae_d32reg.pth"}).load(
             CPU
@@ -114,27 +115,28 @@ def test_wrong_files_and_parameters(narrow, tmp_path):
             parse_tokenizer({"use": "var", "weights": weights})
 
 
-def test_a_revision_of_a_hub_id(hub, tmp_path):
-    (folder := tmp_path / "published/vae").mkdir(parents=True)
+def test_a_hub_id_can_select_a_revision(hub, tmp_path):
+    folder = tmp_path / "published/vae"
+    folder.mkdir(parents=True)
     for tag in ("v1", "v2"):
         (folder / "vae.pth").write_text(tag)
         hub.publish("lab/var", folder.parent, tag)
-    for names, tag in (
+    for settings, tag in (
         ({"weights": "lab/var"}, "v2"),
         ({"weights": "lab/var@v1"}, "v1"),
         ({"weights": "lab/var", "revision": "v1"}, "v1"),
     ):
-        tokenizer = parse_tokenizer({"use": "var", "file": "vae/vae.pth", **names})
+        tokenizer = parse_tokenizer({"use": "var", "file": "vae/vae.pth", **settings})
         assert tokenizer.path.read_text() == tag
         assert tokenizer.identity == hashlib.sha256(tag.encode()).hexdigest()
 
 
-def test_infinity_accepts_names_without_its_wrappers(narrow, tmp_path):
-    plain = {
+def test_infinity_accepts_tensor_names_without_its_wrapper_modules(narrow, tmp_path):
+    renamed_weights = {
         key.replace(".conv.weight", ".weight").replace(".norm.weight", ".weight"): value
         for key, value in seeded_weights("infinity").items()
     }
-    torch.save({"vae": plain}, tmp_path / "plain.pth")
+    torch.save({"vae": renamed_weights}, tmp_path / "plain.pth")
     networks = [
         parse_tokenizer(narrow("infinity") | changes).load(CPU)
         for changes in ({}, {"weights": f"{tmp_path}/plain.pth"})
@@ -143,7 +145,7 @@ def test_infinity_accepts_names_without_its_wrappers(narrow, tmp_path):
     assert networks[0].encode(pixels).equal(networks[1].encode(pixels))
 
 
-def test_the_id_depends_on_the_weights_but_not_on_their_place(narrow, tmp_path):
+def test_the_id_depends_on_the_weights_but_not_on_their_path(narrow, tmp_path):
     tokenizer = parse_tokenizer(narrow("var"))
     shutil.copy(tokenizer.path, tmp_path / "copy.pth")
     moved = parse_tokenizer({"use": "var", "weights": f"{tmp_path}/copy.pth"})

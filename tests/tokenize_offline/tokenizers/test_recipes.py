@@ -27,7 +27,7 @@ MODEL = {"hidden_size": 16, "intermediate_size": 16, "num_layers": 1, "num_heads
 
 def run_recipe(folder, photos, tokenizer, level, until="train", dataset="photos"):
     (folder / "images").mkdir(exist_ok=True)
-    for name in ("chelsea", "coffee"):  # 3:2
+    for name in ("chelsea", "coffee"):  # Both get the aspect ratio 3:2.
         Image.open(photos / f"{name}.png").resize((600, 400)).save(folder / f"images/{name}.png")
         (folder / f"images/{name}.txt").write_text(f"A photograph of {name}.")
     recipe = nextscale.ImageRecipe(
@@ -36,7 +36,7 @@ def run_recipe(folder, photos, tokenizer, level, until="train", dataset="photos"
         sources=[{"name": "mine", "kind": "folder", "path": str(folder / "images")}],
         scores=(),
         captions={"operator": {"engine": "given"}},
-        documents={"level": level, "max_cropped": 0.5},  # some tokenizers only have squares
+        documents={"level": level, "max_cropped": 0.5},  # Some tokenizers only have squares.
         tokenizer=tokenizer,
         tokenize={"operator": {"level": level}, "pool": {"workers": 1}},
         pack={"packing": {"tokens_per_pack": 5000}},
@@ -53,7 +53,9 @@ def run_recipe(folder, photos, tokenizer, level, until="train", dataset="photos"
         ("tokenflow_siglip", 384, (384, 384)),
     ],
 )
-def test_published_tokenizer(narrow, tmp_path, photos, name, level, size):
+def test_a_recipe_packs_trains_and_samples_with_a_published_tokenizer(
+    narrow, tmp_path, photos, name, level, size
+):
     recipe, result = run_recipe(tmp_path, photos, narrow(name), level)
     packs = nextscale.open_packs(result.packs)
     schedule = recipe.tokenizer.schedules.nearest(2, 3, level)
@@ -64,12 +66,13 @@ def test_published_tokenizer(narrow, tmp_path, photos, name, level, size):
     # The packs alone give the features of the tokenizer.
     codes = torch.from_numpy(images[0].input_codes)[None]
     network = recipe.tokenizer.load("cpu")
-    stored, own = (
+    pack_features, tokenizer_features = (
         codebook.accumulate(codes, schedule.grids)[-1]
         for codebook in (nextscale.load_codebook(packs), network.codebook)
     )
-    assert stored.equal(own)
+    assert pack_features.equal(tokenizer_features)
 
+    # The exported model samples images with this tokenizer, and rejects another tokenizer.
     folder = export_model(recipe)
     assert str(schedule) in json.loads((folder / "config.json").read_text())["schedules"]
     [image] = nextscale.TrainedModel(folder, recipe.tokenizer).draw(["A"], aspect="3:2", guidance=1)
@@ -78,14 +81,14 @@ def test_published_tokenizer(narrow, tmp_path, photos, name, level, size):
         nextscale.TrainedModel(folder, "nextscale")
 
 
-def test_tokenizers_are_never_mixed(tmp_path, photos):
+def test_a_mixture_rejects_tokens_of_different_tokenizers(tmp_path, photos):
     recipes = [
         run_recipe(tmp_path, photos, tokenizer, 64, "tokenize", name)[0]
         for name, tokenizer in (("a", "nextscale"), ("b", MOSAIC))
     ]
     components = tuple(MixtureComponent(name=n, tokens=f"{n}-64", share=1) for n in "ab")
-    first, second = (tokenizer_id(recipe.tokenizer) for recipe in recipes)
-    with pytest.raises(ConfigError, match=f"{second}, but tokens/a-64 has {first}"):
+    first_id, second_id = (tokenizer_id(recipe.tokenizer) for recipe in recipes)
+    with pytest.raises(ConfigError, match=f"{second_id}, but tokens/a-64 has {first_id}"):
         stored_mixture(Mixture(name="both", workspace=recipes[0].workspace, components=components))
 
 
@@ -118,16 +121,23 @@ def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):
         assert main(command) == 0, capsys.readouterr().err
 
 
-def test_comparison_of_tokenizers(narrow, tmp_path, photos, siglip2):
+def test_the_comparison_reports_the_size_and_quality_of_each_tokenizer(
+    narrow, tmp_path, photos, siglip2
+):
     recipe, _ = run_recipe(tmp_path, photos, "nextscale", 256, "curate")
-    others = [parse_tokenizer(narrow("var")), parse_tokenizer(MOSAIC)]
-    lines = compare_tokenizers(recipe, others, (), 12, 0, recipe.storage.path("report-codes.html"))
+    other_tokenizers = [parse_tokenizer(narrow("var")), parse_tokenizer(MOSAIC)]
+    lines = compare_tokenizers(
+        recipe, other_tokenizers, (), 12, 0, recipe.storage.path("report-codes.html")
+    )
     rows = {line.split("-")[0]: line.replace(",", "").split()[1:] for line in lines[2:5]}
     counts = {name: row[:3] for name, row in rows.items()}
+    # The columns are pixels, codes and bits. Both tokenizers have 12 bits per code.
     assert counts["nextscale"] == ["256", "900", "10800"]
     assert counts["var"] == ["256", "680", "8160"]
-    for column in (3, 4, 5):  # PSNR, SSIM and similarity: VAR has random weights here
+    # VAR has random weights here, so it has the lowest PSNR, SSIM and similarity.
+    for column in (3, 4, 5):
         assert float(rows["var"][column]) < min(
             float(rows[n][column]) for n in ("nextscale", "mosaic")
         )
+    # Each of the two photos appears as the original and as three reconstructions.
     assert Path(lines[-1].split()[-1]).read_text().count("<img") == 2 * 4

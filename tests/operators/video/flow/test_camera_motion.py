@@ -1,4 +1,4 @@
-"""The camera's share of flows that were made of known cameras, objects and noise."""
+"""Camera motion is fitted to synthetic flows with known cameras, objects and noise."""
 
 from collections.abc import Callable
 
@@ -38,7 +38,9 @@ def shifted(rgb: Pixels, dx: int, dy: int) -> Pixels:
 
 @settings(max_examples=20, deadline=None)
 @given(st.floats(-30, 30), st.floats(-30, 30), st.floats(-0.08, 0.08), st.floats(-0.08, 0.08))
-def test_exact_similarities_are_found(dx: float, dy: float, zoom: float, turn: float) -> None:
+def test_an_exact_similarity_transform_is_recovered(
+    dx: float, dy: float, zoom: float, turn: float
+) -> None:
     flow = similarity(dx, dy, zoom, turn)
     camera = fit_camera(flow)
     assert camera.inliers == 1
@@ -47,21 +49,24 @@ def test_exact_similarities_are_found(dx: float, dy: float, zoom: float, turn: f
 
 
 @pytest.mark.parametrize("at", [(0, 0), (60, 100), (100, 140)])
-def test_an_object_of_a_third_does_not_sway_the_camera(at: tuple[int, int]) -> None:
+def test_an_object_that_covers_a_third_of_the_frame_does_not_bias_the_fit(
+    at: tuple[int, int],
+) -> None:
     rng = np.random.default_rng(3)
     truth = similarity(4, -2, 0.02, 0.01)
     flow = truth + rng.normal(0, 0.1, truth.shape).astype(np.float32)
-    thing = box(*at, 110, 150)
-    flow[thing] += np.array([7, 5], np.float32)
+    object_mask = box(*at, 110, 150)
+    flow[object_mask] += np.array([7, 5], np.float32)
     camera = fit_camera(flow)
     assert np.abs(camera.flow - truth).max() < 0.4
-    assert camera.inliers == pytest.approx(1 - thing.mean(), abs=0.03)
-    assert camera.residual[thing].mean(0) == pytest.approx([7, 5], abs=0.4)
+    assert camera.inliers == pytest.approx(1 - object_mask.mean(), abs=0.03)
+    assert camera.residual[object_mask].mean(0) == pytest.approx([7, 5], abs=0.4)
 
 
 def test_noise_alone_is_a_camera_at_rest() -> None:
     flow = np.random.default_rng(0).normal(0, 0.1, (HEIGHT, WIDTH, 2)).astype(np.float32)
     camera = fit_camera(flow)
+    # A similarity transform has four parameters: two shifts, zoom and rotation.
     assert len(camera.parameters) == 4
     assert np.abs(camera.flow).max() < 0.08
     assert camera.inliers > 0.9
@@ -77,14 +82,14 @@ def test_a_tilted_plane_needs_eight_parameters() -> None:
 
 def test_the_same_flow_gives_the_same_camera() -> None:
     flow = np.random.default_rng(1).normal(0, 5, (HEIGHT, WIDTH, 2)).astype(np.float32)
-    one = fit_camera(flow)
-    two = fit_camera(flow.copy())
-    assert one.parameters == two.parameters
-    assert np.array_equal(one.flow, two.flow)
+    first = fit_camera(flow)
+    second = fit_camera(flow.copy())
+    assert first.parameters == second.parameters
+    assert np.array_equal(first.flow, second.flow)
 
 
 @pytest.mark.parametrize("shape", [(8, 8), (8, 64), (64, 8), (1, 1)])
-def test_flows_of_few_pixels(shape: tuple[int, int]) -> None:
+def test_a_flow_of_few_pixels_has_a_finite_residual(shape: tuple[int, int]) -> None:
     camera = fit_camera(np.full((*shape, 2), 2, np.float32))
     assert camera.residual.shape == (*shape, 2)
     assert np.isfinite(camera.residual).all()
@@ -105,9 +110,9 @@ Composer = Callable[[int, int], tuple[Pixels, Pixels, FlowField]]
 
 @pytest.fixture(scope="module")
 def compose(photo: Pixels, thing: Pixels) -> Composer:
-    """A patch of 40 x 40 that goes (dx, 2) against a view that goes (5, 0), and its true flow."""
+    """A 40 x 40 patch moves by (dx, 2) and the view by (5, 0). Return both frames and the flow."""
 
-    def made(left: int, dx: int) -> tuple[Pixels, Pixels, FlowField]:
+    def create_frames(left: int, dx: int) -> tuple[Pixels, Pixels, FlowField]:
         before = box(80, left, 40, 40)
         after = box(82, left + dx, 40, 40)
         first = np.where(before[..., None], thing, photo)
@@ -116,75 +121,79 @@ def compose(photo: Pixels, thing: Pixels) -> Composer:
         flow[before] = (dx, 2)
         return first, second, flow
 
-    return made
+    return create_frames
 
 
-def test_what_moves_by_itself_is_measured(compose: Composer) -> None:
+def test_the_area_and_the_speed_of_a_moving_object_are_measured(compose: Composer) -> None:
     first, second, flow = compose(100, -6)
-    found = find_moving(first, second, flow, fit_camera(flow))
-    assert found.fraction == pytest.approx(40 * 40 / (HEIGHT * WIDTH), rel=0.25)
-    assert found.length == pytest.approx(np.hypot(11, 2), rel=0.1)
+    motion = find_moving(first, second, flow, fit_camera(flow))
+    assert motion.fraction == pytest.approx(40 * 40 / (HEIGHT * WIDTH), rel=0.25)
+    # Relative to the view, the patch moves by (-6, 2) - (5, 0) = (-11, 2).
+    assert motion.length == pytest.approx(np.hypot(11, 2), rel=0.1)
 
 
-def test_flow_that_the_images_do_not_bear_out_is_noise(photo: Pixels) -> None:
+def test_flow_between_identical_images_is_treated_as_noise(photo: Pixels) -> None:
     flow = np.zeros((HEIGHT, WIDTH, 2), np.float32)
-    flow[box(50, 50, 40, 40)] = (6, 0)  # says the flow; nothing moves
-    found = find_moving(photo, photo, flow, fit_camera(flow))
-    assert (found.fraction, found.length, found.changed) == (0, 0, 0)
+    flow[box(50, 50, 40, 40)] = (6, 0)  # The flow reports motion, but nothing moves.
+    motion = find_moving(photo, photo, flow, fit_camera(flow))
+    assert (motion.fraction, motion.length, motion.changed) == (0, 0, 0)
 
 
-def test_compression_displaces_faint_details_of_a_moving_view(photo: Pixels) -> None:
-    """Blocks with little contrast stay where they were. They are not objects."""
-    there = box(80, 100, 40, 40)
+def test_faint_blocks_that_compression_leaves_in_place_are_not_objects(photo: Pixels) -> None:
+    """A block that does not follow the view only counts as an object at full contrast."""
+    block = box(80, 100, 40, 40)
     flow = field(3 + 0 * X, 0 * X)
-    flow[there] = 0
-    for contrast, share in ((0.2, 0), (1, there.mean())):
+    flow[block] = 0
+    for contrast, share in ((0.2, 0), (1, block.mean())):
         view = (128 + contrast * (photo - 128.0)).astype(np.uint8)
-        second = np.where(there[..., None], view, shifted(view, 3, 0))
-        found = find_moving(view, second, flow, fit_camera(flow))
-        assert found.fraction == pytest.approx(share, rel=0.25)
+        second = np.where(block[..., None], view, shifted(view, 3, 0))
+        motion = find_moving(view, second, flow, fit_camera(flow))
+        assert motion.fraction == pytest.approx(share, rel=0.25)
 
 
-def test_what_jumped_farther_than_flow_sees_has_changed(photo: Pixels, thing: Pixels) -> None:
+def test_an_object_that_jumps_too_far_for_the_flow_counts_as_a_change(
+    photo: Pixels, thing: Pixels
+) -> None:
     first = np.where(box(40, 30, 40, 40)[..., None], thing, photo)
     second = np.where(box(120, 180, 40, 40)[..., None], thing, photo)
     still = np.zeros((HEIGHT, WIDTH, 2), np.float32)
-    found = find_moving(first, second, still, fit_camera(still))
-    assert found.fraction == 0
-    assert found.changed > 0.02
+    motion = find_moving(first, second, still, fit_camera(still))
+    assert motion.fraction == 0
+    assert motion.changed > 0.02
 
 
-def test_flicker_and_noise_move_nothing(photo: Pixels) -> None:
+def test_flicker_and_noise_do_not_count_as_motion(photo: Pixels) -> None:
     rng = np.random.default_rng(0)
     second = np.clip(photo * 1.06 + rng.normal(0, 6, photo.shape), 0, 255).astype(np.uint8)
     flow = rng.normal(0, 0.2, (HEIGHT, WIDTH, 2)).astype(np.float32)
-    found = find_moving(photo, second, flow, fit_camera(flow))
-    assert (found.fraction, found.changed) == (0, 0)
+    motion = find_moving(photo, second, flow, fit_camera(flow))
+    assert (motion.fraction, motion.changed) == (0, 0)
 
 
-def test_parallax_at_the_edge_is_the_camera_s(compose: Composer) -> None:
-    """A nearer part of the scene goes the camera's way, faster, and reaches out of the frame."""
+def test_parallax_at_the_edge_counts_as_camera_motion(compose: Composer) -> None:
+    """A nearer part of the scene moves like the view, but faster, and extends out of the frame."""
     at_edge = compose(WIDTH - 40, 10)
     inside = compose(100, 10)
     flow = at_edge[2]
+    # Remove the vertical motion of the patch, so that it has the direction of the view.
     flow[..., 1][flow[..., 0] == 10] = 0
     assert find_moving(at_edge[0], at_edge[1], flow, fit_camera(flow)).fraction == 0
     assert find_moving(inside[0], inside[1], inside[2], fit_camera(inside[2])).fraction > 0.01
 
 
-def test_flow_of_a_real_pair() -> None:
+def test_a_rotation_is_recovered_from_computed_flow() -> None:
     case = make("tune", "rotation", 1)
     (flow,) = Flow(method="dis").flow([(case.now, case.after)])
     assert flow is not None
     camera = fit_camera(flow)
     assert camera.inliers > 0.8
-    # A turn about the centre: no shift, no zoom, and points go faster the farther out they are.
+    # A rotation about the centre has almost no shift and no zoom.
     dx, dy, zoom, turn = camera.parameters[:4]
     assert abs(turn) > 10 * max(abs(dx), abs(dy), abs(zoom))
 
 
-def test_lengths_do_not_depend_on_their_place_in_memory() -> None:
+def test_lengths_do_not_depend_on_the_memory_address() -> None:
     for flow in np.random.default_rng(0).normal(size=(20, 9, 25, 2)).astype(np.float32):
-        results = [lengths(flow) for _ in range(8)]  # each has another address
+        results = [lengths(flow) for _ in range(8)]  # Each result has another address.
         assert len({result.tobytes() for result in results}) == 1
         np.testing.assert_allclose(results[0], np.linalg.norm(flow, axis=2), rtol=1e-6)

@@ -36,42 +36,50 @@ def pairs_of(case: Case, flow: Flow) -> tuple[Pair, Pair]:
 
 
 def recalls(made: Sequence[Case], said: Sequence[MotionVerdict]) -> tuple[float, dict[str, float]]:
-    """Accuracy, and the share of each class that is called so."""
-    right = Counter(c.truth for c, v in zip(made, said, strict=True) if v.class_ == c.truth)
-    there = Counter(case.truth for case in made)
-    return right.total() / there.total(), {name: right[name] / there[name] for name in CLASSES}
+    """Return the accuracy, and the recall of each class."""
+    num_correct = Counter(c.truth for c, v in zip(made, said, strict=True) if v.class_ == c.truth)
+    num_cases = Counter(case.truth for case in made)
+    return num_correct.total() / num_cases.total(), {
+        name: num_correct[name] / num_cases[name] for name in CLASSES
+    }
 
 
 def test_cases_are_the_same_each_time_and_differ_by_seed() -> None:
-    one, again, other = (make("tune", "pan", seed) for seed in (1, 1, 2))
-    assert np.array_equal(one.now, again.now)
-    assert np.array_equal(one.before, again.before)
-    assert one.now.shape != other.now.shape or not np.array_equal(one.now, other.now)
+    first, repeated, other = (make("tune", "pan", seed) for seed in (1, 1, 2))
+    assert np.array_equal(first.now, repeated.now)
+    assert np.array_equal(first.before, repeated.before)
+    assert first.now.shape != other.now.shape or not np.array_equal(first.now, other.now)
     assert set(TRUTH.values()) == set(CLASSES)
 
 
 @pytest.mark.integration
-def test_known_motion_with_a_cheap_flow() -> None:
-    """Both rules on cases of the reported half, from both pairs and from the one 2 s apart."""
-    made = cases("report", seeds=range(200, 202))
-    pairs = [pairs_of(case, Flow(method="dis")) for case in made]
-    accuracy, by_class = recalls(made, [MotionRule().classify(*pair) for pair in pairs])
+def test_the_default_rule_with_both_pairs_is_the_most_accurate_on_known_motion() -> None:
+    """Compare the default rule with the paper's rule, and with only the pair that is 2 s apart."""
+    motion_cases = cases("report", seeds=range(200, 202))
+    pairs = [pairs_of(case, Flow(method="dis")) for case in motion_cases]
+    accuracy, class_recalls = recalls(
+        motion_cases, [MotionRule().classify(*pair) for pair in pairs]
+    )
     assert accuracy >= 0.95
-    assert min(by_class.values()) >= 0.75  # one miss in the smallest class
-    alone, _ = recalls(made, [MotionRule().classify(None, across) for _, across in pairs])
-    paper, _ = recalls(made, [MotionRule(rule="paper").classify(*pair) for pair in pairs])
-    assert alone < accuracy - 0.05
-    assert paper < accuracy - 0.2
+    assert min(class_recalls.values()) >= 0.75  # This allows one miss in the smallest class.
+    across_only_accuracy, _ = recalls(
+        motion_cases, [MotionRule().classify(None, across) for _, across in pairs]
+    )
+    paper_accuracy, _ = recalls(
+        motion_cases, [MotionRule(rule="paper").classify(*pair) for pair in pairs]
+    )
+    assert across_only_accuracy < accuracy - 0.05
+    assert paper_accuracy < accuracy - 0.2
 
 
-def test_verdicts_say_why_and_from_what() -> None:
+def test_a_verdict_contains_its_evidence_and_all_statistics() -> None:
     verdict = MotionRule().classify(*pairs_of(make("tune", "small_object", 1), Flow(method="dis")))
     assert verdict.class_ == "object"
     assert "0.125 s" in verdict.evidence
     assert list(verdict.statistics) == [name for name, *_ in STATISTICS]
 
 
-def test_nothing_to_compare_with() -> None:
+def test_a_frame_without_any_pair_is_static() -> None:
     for rule in (MotionRule(), MotionRule(rule="paper")):
         verdict = rule.classify(None, None)
         assert verdict.class_ == "static"
@@ -79,24 +87,24 @@ def test_nothing_to_compare_with() -> None:
 
 
 @pytest.mark.parametrize("kind", ["pan", "small_object", "still"])
-def test_the_first_candidate_has_no_pair_across(kind: str) -> None:
+def test_the_first_candidate_is_classified_from_its_short_pair_alone(kind: str) -> None:
     short, _ = pairs_of(make("tune", kind, 1), Flow(method="dis"))
     assert MotionRule().classify(short, None).class_ == TRUTH[kind]
 
 
 @pytest.mark.parametrize("kind", ["moved_between", "cut", "fade", "still"])
-def test_the_last_candidate_has_no_short_pair(kind: str) -> None:
+def test_the_last_candidate_is_classified_without_a_short_pair(kind: str) -> None:
     _, across = pairs_of(make("tune", kind, 2), Flow(method="dis"))
     assert MotionRule().classify(None, across).class_ == TRUTH[kind]
 
 
-def test_a_partner_of_another_scene_tells_nothing() -> None:
+def test_a_partner_from_another_scene_does_not_count_as_motion() -> None:
     """The frame is the last of its scene: the next candidate is the cut."""
     case = make("tune", "cut", 2)
-    (torn,) = Flow(method="dis").flow([(case.before, case.now)])
-    assert torn is not None
-    said = MotionRule().classify(Pair(case.before, case.now, torn, 0.125), None)
-    assert said.class_ == "static"
+    (flow_across_cut,) = Flow(method="dis").flow([(case.before, case.now)])
+    assert flow_across_cut is not None
+    verdict = MotionRule().classify(Pair(case.before, case.now, flow_across_cut, 0.125), None)
+    assert verdict.class_ == "static"
 
 
 def test_flow_on_one_colour_is_noise() -> None:
@@ -105,24 +113,25 @@ def test_flow_on_one_colour_is_noise() -> None:
     assert MotionRule().classify(Pair(black, black, flow, 0.125), None).class_ == "static"
 
 
-def test_a_fast_pan_is_no_cut_and_a_cut_under_a_slow_one_is() -> None:
-    gone = AT_REST | {"across_unlike": 0.9, "across_points": 0.0, "across_colours": 0.4}
-    fast = gone | {"short_camera_speed": 200.0}
-    slow = gone | {"short_camera_speed": 40.0}
+def test_a_fast_pan_explains_a_lost_scene_but_a_slow_pan_does_not() -> None:
+    scene_lost = AT_REST | {"across_unlike": 0.9, "across_points": 0.0, "across_colours": 0.4}
+    fast = scene_lost | {"short_camera_speed": 200.0}
+    slow = scene_lost | {"short_camera_speed": 40.0}
     assert MotionRule().decide(fast).class_ == "camera"
     assert MotionRule().decide(slow).class_ == "cut"
+    # Different colours indicate a cut, and many matching keypoints indicate the same scene.
     assert MotionRule().decide(fast | {"across_colours": 0.9}).class_ == "cut"
     assert MotionRule().decide(slow | {"across_points": 50.0}).class_ == "camera"
 
 
-def test_exposure_is_no_fade_but_a_fade_goes_on() -> None:
+def test_a_change_of_contrast_is_a_fade_only_if_it_continues_or_is_large() -> None:
     darker = AT_REST | {"across_unlike": 0.1, "across_contrast": 0.75}
     assert MotionRule().decide(darker | {"short_contrast": 1.0}).class_ == "static"
     assert MotionRule().decide(darker | {"short_contrast": 0.9}).class_ == "cut"
     assert MotionRule().decide(darker | {"across_contrast": 0.5}).class_ == "cut"
 
 
-def test_a_static_camera_shows_what_has_moved_even_if_its_flow_is_imprecise() -> None:
+def test_a_static_camera_detects_a_moved_object_despite_imprecise_flow() -> None:
     moved = AT_REST | {"across_changed_fraction": 0.02, "across_camera_fraction": 0.5}
     assert MotionRule().decide(moved | {"across_object_shift": 10.0}).class_ == "object"
     assert MotionRule().decide(moved | {"across_object_shift": 1.0}).class_ == "static"
@@ -130,15 +139,16 @@ def test_a_static_camera_shows_what_has_moved_even_if_its_flow_is_imprecise() ->
     assert MotionRule().decide(panned).class_ == "camera"
 
 
-def test_the_paper_s_rule() -> None:
+def test_the_papers_rule_classifies_by_speed_direction_and_colours() -> None:
     rule = MotionRule(rule="paper")
-    moves = AT_REST | {"short_speed": 20.0, "across_shift": 30.0, "across_colours": 0.1}
+    moving = AT_REST | {"short_speed": 20.0, "across_shift": 30.0, "across_colours": 0.1}
     assert rule.decide(AT_REST).class_ == "static"
-    assert rule.decide(moves | {"short_direction_variance": 0.01}).class_ == "camera"
-    assert rule.decide(moves | {"short_direction_variance": 0.5}).class_ == "object"
-    assert rule.decide(moves | {"across_shift": 200.0}).class_ == "cut"
+    assert rule.decide(moving | {"short_direction_variance": 0.01}).class_ == "camera"
+    assert rule.decide(moving | {"short_direction_variance": 0.5}).class_ == "object"
+    assert rule.decide(moving | {"across_shift": 200.0}).class_ == "cut"
     assert rule.decide(AT_REST | {"across_colours": 0.9}).class_ == "cut"
-    # A zoom has all directions: what the residual rule was made for.
+
+    # The flow of a zoom has all directions, so only the default rule recognises the camera.
     case = make("tune", "zoom_in", 1)
     pairs = pairs_of(case, Flow(method="dis"))
     assert rule.classify(*pairs).class_ == "object"
@@ -154,39 +164,41 @@ def test_the_threshold_for_cuts_must_be_a_fraction() -> None:
 @pytest.mark.parametrize(
     ("name", "time_s", "class_"),
     [
-        ("cars_topdown_30s.mp4", 6.0, "object"),  # a car comes, and the exposure follows it
+        ("cars_topdown_30s.mp4", 6.0, "object"),  # A car arrives, and the exposure adapts.
         ("cars_topdown_30s.mp4", 14.0, "static"),
-        ("bbb_0_30.webm", 6.0, "camera"),  # the view sinks, near trees faster than the hills
+        ("bbb_0_30.webm", 6.0, "camera"),  # The camera descends, with parallax.
         ("bbb_0_30.webm", 12.0, "cut"),
         ("bbb_5s.mp4", 2.0, "object"),
         ("persons_static_139s.mp4", 12.0, "static"),
         ("flower_bloom.mp4", 2.0, "object"),
     ],
 )
-def test_real_clips_look_as_a_person_says(
+def test_real_clips_get_the_class_that_a_person_assigned(
     assets: Path, name: str, time_s: float, class_: str
 ) -> None:
     file = VideoFile(str(assets / "videos"), name)
     before, now = read_frames(file, [time_s - 2, time_s], 256, SHORT_S, 256)
     flow = Flow()
-    one, two, after = (
+    previous, current, after = (
         flow.resize(rgb) for rgb in (before.rgb, now.rgb, now.partner) if rgb is not None
     )
-    short, across = flow.flow([(two, after), (one, two)])
+    short, across = flow.flow([(current, after), (previous, current)])
     assert short is not None
     assert across is not None
-    gap = (now.partner_s or 0) - (now.timestamp_s or 0)
-    since = 2.0
-    said = MotionRule().classify(Pair(two, after, short, gap), Pair(one, two, across, since))
-    assert said.class_ == class_, said.evidence
+    short_s = (now.partner_s or 0) - (now.timestamp_s or 0)
+    across_s = 2.0
+    verdict = MotionRule().classify(
+        Pair(current, after, short, short_s), Pair(previous, current, across, across_s)
+    )
+    assert verdict.class_ == class_, verdict.evidence
 
 
-def test_another_light_is_no_motion() -> None:
+def test_a_change_of_lighting_is_not_motion() -> None:
     """A lamp, a cloud or the exposure changes a scene that stays the same."""
     for seed in (1, 3, 4, 7):
         case = make("tune", "light", seed)
-        said = MotionRule().classify(*pairs_of(case, Flow(method="dis")))
-        assert said.class_ == "static", f"{seed}: {said.evidence}"
+        verdict = MotionRule().classify(*pairs_of(case, Flow(method="dis")))
+        assert verdict.class_ == "static", f"{seed}: {verdict.evidence}"
 
 
 def test_a_flash_is_not_a_fade() -> None:
@@ -194,8 +206,8 @@ def test_a_flash_is_not_a_fade() -> None:
     for seed in (1, 3):
         case = make("tune", "still", seed)
         flash = np.clip(case.now * 1.6, 0, 255).astype(np.uint8)
-        said = MotionRule().classify(*pairs_of(replace(case, now=flash), Flow(method="dis")))
-        assert said.class_ == "static", f"{seed}: {said.evidence}"
+        verdict = MotionRule().classify(*pairs_of(replace(case, now=flash), Flow(method="dis")))
+        assert verdict.class_ == "static", f"{seed}: {verdict.evidence}"
 
 
 @pytest.mark.parametrize("camera_motion", ["short_camera_speed", "across_camera_shift"])

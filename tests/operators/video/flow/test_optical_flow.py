@@ -1,4 +1,4 @@
-"""Flow of images moved by known amounts, and settings that cannot be."""
+"""Flow of images moved by known amounts, and invalid settings."""
 
 import pickle
 from collections.abc import Iterator
@@ -54,22 +54,24 @@ def test_raft_finds_known_shifts(photo: Pixels) -> None:
 
 
 @pytest.mark.parametrize("method", ["dis", "farneback"])
-def test_the_cheap_ones_find_a_small_shift(photo: Pixels, method: str) -> None:
-    cheap = Flow(method=method)  # type: ignore[arg-type]
+def test_dis_and_farneback_find_a_small_shift(photo: Pixels, method: str) -> None:
+    estimator = Flow(method=method)  # type: ignore[arg-type]
     for dx, dy in ((0, 0), (2, 1), (-2, 2)):
-        (flow,) = cheap.flow([moved(photo, dx, dy, 256, 320)])
+        (flow,) = estimator.flow([moved(photo, dx, dy, 256, 320)])
         assert flow is not None
-        # The median: in a flat sky they find nothing.
+        # The median is used, because these methods find no motion in the plain sky.
         assert np.median(np.hypot(flow[..., 0] - dx, flow[..., 1] - dy)) < 0.1
 
 
-def test_large_weights_by_path(photo: Pixels, assets: Path) -> None:
+def test_raft_large_from_a_weights_file_is_more_accurate_than_raft_small(
+    photo: Pixels, assets: Path
+) -> None:
     path = assets / "weights/raft_large_sintel_tv_fp16.safetensors"
     large = Flow(method="raft_large", weights=str(path), short_side=128)
     pair = moved(photo, 7, -4, 128, 160)
     (flow,) = large.flow([pair])
-    (by_small,) = SMALL.flow([pair])
-    assert error(flow, 7, -4) < min(0.1, error(by_small, 7, -4))
+    (small_flow,) = SMALL.flow([pair])
+    assert error(flow, 7, -4) < min(0.1, error(small_flow, 7, -4))
 
 
 @pytest.mark.integration
@@ -86,17 +88,17 @@ def test_a_pair_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
 
 
 @pytest.mark.parametrize("method", ["dis", "farneback"])
-def test_the_cheap_ones_remember_nothing(photo: Pixels, method: str) -> None:
-    cheap = Flow(method=method, short_side=128)  # type: ignore[arg-type]
+def test_dis_and_farneback_keep_no_state_between_pairs(photo: Pixels, method: str) -> None:
+    estimator = Flow(method=method, short_side=128)  # type: ignore[arg-type]
     pairs = [moved(photo, dx, 3, 128, 160) for dx in range(4)]
-    together = cheap.flow([*pairs, *pairs[::-1]])
+    together = estimator.flow([*pairs, *pairs[::-1]])
     for pair, first, second in zip(pairs, together, together[::-1], strict=False):
-        (alone,) = cheap.flow([pair])
+        (alone,) = estimator.flow([pair])
         assert np.array_equal(alone, first)  # type: ignore[arg-type]
         assert np.array_equal(first, second)  # type: ignore[arg-type]
 
 
-def test_nothing_gives_nothing() -> None:
+def test_missing_pairs_have_no_flow() -> None:
     assert Flow().flow([]) == []
     assert Flow().flow([None, None]) == [None, None]
 
@@ -110,10 +112,12 @@ def test_nothing_gives_nothing() -> None:
         ((90, 100), (256, 288)),
         ((100, 101), (256, 256)),
         ((1, 1), (256, 256)),
-        ((100, 1000), (256, 1024)),  # longer than 4:1: squeezed
+        ((100, 1000), (256, 1024)),  # The aspect ratio is limited to 4:1.
     ],
 )
-def test_working_sizes(given: tuple[int, int], working: tuple[int, int]) -> None:
+def test_the_working_size_has_a_short_side_of_256_and_multiples_of_8(
+    given: tuple[int, int], working: tuple[int, int]
+) -> None:
     flow = Flow()
     assert flow.working_size(*given) == working
     assert flow.working_size(*working) == working
@@ -121,7 +125,7 @@ def test_working_sizes(given: tuple[int, int], working: tuple[int, int]) -> None
     assert flow.resize(rgb).shape == (*working, 3)
 
 
-def test_an_image_of_the_size_is_left_alone(photo: Pixels) -> None:
+def test_an_image_of_the_working_size_is_not_resized(photo: Pixels) -> None:
     rgb, _ = moved(photo, 0, 0, 256, 320)
     assert Flow().resize(rgb) is rgb
 
@@ -137,7 +141,7 @@ def test_frames_of_two_sizes_do_not_seem_to_move(photo: Pixels) -> None:
 
 
 def test_black_frames_hardly_move() -> None:
-    """RAFT has nothing to hold on to: its flow is finite and small, not zero."""
+    """RAFT has no detail to track, so its flow is small but not zero."""
     black = np.zeros((128, 128, 3), np.uint8)
     for method in ("raft_small", "dis", "farneback"):
         (flow,) = Flow(method=method, short_side=128).flow([(black, black)])
@@ -145,7 +149,7 @@ def test_black_frames_hardly_move() -> None:
         assert np.abs(flow).mean() < 0.5, method
 
 
-def test_pickles_without_its_weights() -> None:
+def test_a_flow_is_pickled_without_its_weights() -> None:
     assert len(pickle.dumps(SMALL)) < 1000
     assert pickle.loads(pickle.dumps(SMALL)) == SMALL
 
@@ -162,6 +166,6 @@ def test_pickles_without_its_weights() -> None:
         ({"method": "raft_large"}, "method raft_large needs `weights`"),
     ],
 )
-def test_settings_that_cannot_be(settings: dict[str, object], message: str) -> None:
+def test_invalid_settings_are_refused(settings: dict[str, object], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         Flow(**settings)  # type: ignore[arg-type]

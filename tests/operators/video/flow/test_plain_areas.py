@@ -50,19 +50,21 @@ def film(scene, step, noise=2.5):
     ],
 )
 def test_only_real_motion_counts(scene, method):
+    # A step is 1/8 s, so step -16 is two seconds earlier.
     before, now, after = (film(scene, step) for step in (-16, 0, 1))
     short, across = Flow(method=method).flow([(now, after), (before, now)])
     class_, share = SCENES[scene]
     assert mean_length(short) == pytest.approx(STEP * share, rel=0.4, abs=0.05)
     if (scene, method) == ("moving square", "farneback"):
-        return  # it cannot follow an outline over 48 pixels, and finds a cut
+        return  # Farneback cannot follow an outline over 16 x 3 pixels, and reports a cut.
     verdict = MotionRule().classify(Pair(now, after, short, 0.125), Pair(before, now, across, 2))
     assert verdict.class_ == class_, verdict.evidence
-    if class_ == "static":  # the distance by which frames are selected
+    if class_ == "static":  # Frames are selected by this distance.
         assert mean_length(across) < 0.05
 
 
 @pytest.mark.parametrize("noise", [0.5, 1, 5, 8])
-def test_no_level_of_noise_moves(noise):
+def test_sensor_noise_of_any_level_is_not_motion(noise):
     (flow,) = Flow(method="dis").flow([tuple(film("still ground", i, noise) for i in (0, 1))])
+    # The frames are 1/8 s apart, so this is the speed in pixels per second.
     assert 8 * mean_length(flow) < 1

@@ -1,4 +1,4 @@
-"""Weights of RAFT: the carried ones, those of others, and files that are none."""
+"""RAFT loads its bundled weights and custom weights, and refuses invalid files."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -13,14 +13,14 @@ from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.video.flow.raft import load_raft
 
 
-def test_carried_weights_are_the_published_ones(assets: Path) -> None:
+def test_the_bundled_weights_are_the_published_weights_in_fp16(assets: Path) -> None:
     published = load_file(assets / "weights/raft_small_tv.safetensors")
-    carried = load_file(RAFT_SMALL)
-    assert carried.keys() == published.keys()
-    assert all(torch.equal(carried[name], published[name].half()) for name in carried)
+    bundled = load_file(RAFT_SMALL)
+    assert bundled.keys() == published.keys()
+    assert all(torch.equal(bundled[name], published[name].half()) for name in bundled)
 
 
-def test_loading_leaves_the_random_numbers_alone() -> None:
+def test_loading_is_cached_and_does_not_change_the_random_state() -> None:
     torch.manual_seed(1)
     expected = torch.rand(3)
     torch.manual_seed(1)
@@ -31,7 +31,7 @@ def test_loading_leaves_the_random_numbers_alone() -> None:
     assert {tensor.dtype for tensor in network.parameters()} == {torch.float32}
 
 
-def test_identity_is_the_content(tmp_path: Path) -> None:
+def test_weights_are_identified_by_their_content_and_not_by_their_path(tmp_path: Path) -> None:
     copy = tmp_path / "elsewhere.safetensors"
     copy.write_bytes(RAFT_SMALL.read_bytes())
     assert describe(Flow(weights=str(copy))) == describe(Flow())
@@ -39,13 +39,15 @@ def test_identity_is_the_content(tmp_path: Path) -> None:
     tensors["update_block.flow_head.conv2.bias"] += 1
     save_file(tensors, copy)
     assert describe(Flow(weights=str(copy))) != describe(Flow())
+
+    # A PyTorch checkpoint is accepted too. Reading `identity` raises for invalid weights.
     as_published = tmp_path / "raft.pth"
     torch.save(
         {name: tensor.float() for name, tensor in load_file(RAFT_SMALL).items()}, as_published
     )
     Flow(weights=str(as_published)).identity  # noqa: B018
     assert describe(Flow(method="dis"))["identity"] == ""
-    # The name of torchvision's download ends with its hash; nothing is loaded to tell it.
+    # The name of torchvision's file ends with its hash, so no download is needed.
     assert Flow(weights="torchvision").identity.startswith("raft_small_C_T_V2-")
     assert Flow(method="raft_large", weights="torchvision").identity.startswith("raft_large_C_T_")
 
@@ -80,7 +82,7 @@ def wrong_shape(path: Path) -> None:
     ],
 )
 @pytest.mark.parametrize("ending", ["safetensors", "pth"])
-def test_wrong_weights_are_told_before_work(
+def test_damaged_weights_are_reported_before_the_work_starts(
     damage: Callable[[Path], None], message: str, ending: str, tmp_path: Path
 ) -> None:
     path = tmp_path / "w.safetensors"
@@ -98,6 +100,6 @@ def test_wrong_weights_are_told_before_work(
     assert "\n" not in str(raised.value)
 
 
-def test_another_networks_weights_are_told() -> None:
+def test_the_weights_of_another_network_are_refused() -> None:
     with pytest.raises(ValueError, match=r"cannot be read .*torchvision's raft_large"):
         describe(Flow(method="raft_large", weights=str(RAFT_SMALL)))

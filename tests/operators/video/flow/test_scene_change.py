@@ -1,4 +1,4 @@
-"""Frames of one scene, of two, and of one that is blended away."""
+"""Frames are compared within a scene, across a cut, and during a fade."""
 
 import cv2
 import numpy as np
@@ -31,75 +31,84 @@ def other() -> Pixels:
 
 
 def test_a_frame_is_like_itself(scene: Pixels) -> None:
-    found = compare_frames(scene, scene, still(scene))
-    assert found.unlike == pytest.approx(0, abs=1e-6)
-    assert found.contrast == pytest.approx(1)
-    assert found.colours == 0
-    assert found.detail > 0.2
+    change = compare_frames(scene, scene, still(scene))
+    assert change.unlike == pytest.approx(0, abs=1e-6)
+    assert change.contrast == pytest.approx(1)
+    assert change.colours == 0
+    assert change.detail > 0.2
 
 
 def test_two_scenes_are_unlike(scene: Pixels, other: Pixels) -> None:
-    for one, two in ((scene, other), (other, scene)):
-        found = compare_frames(one, two, still(one))
-        assert found.unlike > 0.6
-        assert found.colours > 0.2
+    for first, second in ((scene, other), (other, scene)):
+        change = compare_frames(first, second, still(first))
+        assert change.unlike > 0.6
+        assert change.colours > 0.2
 
 
 @pytest.mark.parametrize("share", [0.3, 0.5, 0.7])
-def test_contrast_of_a_fade(scene: Pixels, share: float) -> None:
+def test_a_fade_changes_the_contrast_but_not_the_scene(scene: Pixels, share: float) -> None:
     faded = np.rint(scene * share).astype(np.uint8)
-    found = compare_frames(scene, faded, still(scene))
-    assert found.contrast == pytest.approx(share, abs=0.03)
-    assert found.unlike < 0.2
-    back = compare_frames(faded, scene, still(scene))
-    assert back.contrast == pytest.approx(1 / share, rel=0.05)
+    change = compare_frames(scene, faded, still(scene))
+    assert change.contrast == pytest.approx(share, abs=0.03)
+    assert change.unlike < 0.2
+    reverse_change = compare_frames(faded, scene, still(scene))
+    assert reverse_change.contrast == pytest.approx(1 / share, rel=0.05)
 
 
 def test_black_and_a_scene_are_unlike(scene: Pixels) -> None:
     black = np.zeros_like(scene)
     assert compare_frames(black, scene, still(scene)).unlike == pytest.approx(1, abs=0.1)
     assert compare_frames(scene, black, still(scene)).contrast is None
-    nothing = compare_frames(black, black, still(black))
-    assert (nothing.unlike, nothing.contrast, nothing.colours, nothing.detail) == (0, None, 0, 0)
+    both_black = compare_frames(black, black, still(black))
+    assert (both_black.unlike, both_black.contrast, both_black.colours, both_black.detail) == (
+        0,
+        None,
+        0,
+        0,
+    )
 
 
-def test_what_comes_into_a_view_leaves_the_scene_what_it_is(scene: Pixels, other: Pixels) -> None:
+def test_an_object_that_enters_the_view_does_not_change_the_scene(
+    scene: Pixels, other: Pixels
+) -> None:
     covered = scene.copy()
     covered[60:160, 60:160] = other[60:160, 60:160]
     assert compare_frames(scene, covered, still(scene)).unlike < 0.4
     assert compare_frames(covered, scene, still(scene)).unlike < 0.4
 
 
-def test_a_view_that_flow_explains_is_the_same(scene: Pixels) -> None:
-    one = scene[:, 40:]
-    two = scene[:, :-40]
-    along = still(one) + np.array([40, 0], np.float32)
-    assert compare_frames(one, two, still(one)).unlike > 0.3
-    assert compare_frames(one, two, along).unlike == pytest.approx(0, abs=0.01)
-    # What left the view is judged in place, as the rest would be.
-    gone = 40 / one.shape[1]
-    assert compare_frames(one, two, still(one), along).unlike == pytest.approx(gone, abs=0.05)
+def test_a_shifted_view_is_the_same_scene_if_the_flow_explains_the_shift(scene: Pixels) -> None:
+    first = scene[:, 40:]
+    second = scene[:, :-40]
+    true_flow = still(first) + np.array([40, 0], np.float32)
+    assert compare_frames(first, second, still(first)).unlike > 0.3
+    assert compare_frames(first, second, true_flow).unlike == pytest.approx(0, abs=0.01)
+    # With zero flow as an alternative, the strip that left the view is compared in place.
+    lost_fraction = 40 / first.shape[1]
+    assert compare_frames(first, second, still(first), true_flow).unlike == pytest.approx(
+        lost_fraction, abs=0.05
+    )
 
 
-def test_points_find_a_zoom_and_a_turn(scene: Pixels) -> None:
-    turn = cv2.getRotationMatrix2D((128, 128), 25, 1.4)
-    turned = np.asarray(cv2.warpAffine(scene, turn, (SIDE, SIDE)), np.uint8)
-    points, flow = match_points(scene, turned)
-    assert points >= 20
+def test_keypoints_recover_a_zoom_and_a_rotation(scene: Pixels) -> None:
+    matrix = cv2.getRotationMatrix2D((128, 128), 25, 1.4)
+    turned = np.asarray(cv2.warpAffine(scene, matrix, (SIDE, SIDE)), np.uint8)
+    num_points, flow = match_points(scene, turned)
+    assert num_points >= 20
     assert flow is not None
     rows, columns = np.mgrid[:SIDE, :SIDE]
-    truth = np.stack([columns, rows, np.ones_like(rows)], 2) @ turn.T
+    truth = np.stack([columns, rows, np.ones_like(rows)], 2) @ matrix.T
     truth -= np.stack([columns, rows], 2)
     assert np.abs(flow - truth).max() < 3
     assert compare_frames(scene, turned, flow).unlike < 0.2
 
 
-def test_points_of_two_scenes_do_not_agree(scene: Pixels, other: Pixels) -> None:
+def test_few_keypoints_of_two_scenes_match(scene: Pixels, other: Pixels) -> None:
     assert match_points(scene, other)[0] < 20
 
 
 @pytest.mark.parametrize("value", [0, 128])
-def test_frames_without_points(scene: Pixels, value: int) -> None:
+def test_a_plain_frame_has_no_matching_keypoints(scene: Pixels, value: int) -> None:
     flat = np.full_like(scene, value)
     assert match_points(flat, scene) == (0, None)
     assert match_points(scene, flat) == (0, None)

@@ -16,7 +16,7 @@ from nextscale.pipelines.sources.parts import dataset_parts
 
 UNUSUAL_NAME = 'evil <b>&amp;" \u202e name \U0001f469\u200d\U0001f680.png'
 EQUAL_FILES = ({"coffee.png", "no caption.png"}, {"astronaut.png", UNUSUAL_NAME})
-SIMILAR_IMAGES = ("chelsea.png", "soft.png", "below_level.webp", "tiny.png")  # the best one first
+SIMILAR_IMAGES = ("chelsea.png", "soft.png", "below_level.webp", "tiny.png")  # The first is best.
 
 
 def read_column(storage, record, name):
@@ -36,19 +36,22 @@ def test_one_image_of_each_group_is_kept(curated):
     parts = tuple(
         ScoredPart(part, (scores,)) for part in dataset_parts(curated.sources, (samples,))
     )
+
+    # Equal files are both exact and perceptual duplicates, and similar images only perceptual.
     records = [
         DuplicatesPhase("unique", kind, parts, config).materialize(storage)
         for kind in ("exact", "perceptual")
     ]
-    names = []
+    groups_by_kind = []
     for record in records:
         groups = {}
         for id_, group in read_column(storage, record, "group").items():
             groups.setdefault(group, set()).add(keys[id_])
-        names.append({frozenset(group) for group in groups.values() if len(group) > 1})
-    equal = {frozenset(group) for group in EQUAL_FILES}
-    assert names == [equal, equal | {frozenset(SIMILAR_IMAGES)}]
+        groups_by_kind.append({frozenset(group) for group in groups.values() if len(group) > 1})
+    exact_groups = {frozenset(group) for group in EQUAL_FILES}
+    assert groups_by_kind == [exact_groups, exact_groups | {frozenset(SIMILAR_IMAGES)}]
 
+    # The rule keeps the best similar image, and the equal file with the lowest id.
     rule = Rule(name="unique", keep="NOT exact_duplicate AND NOT perceptual_duplicate")
     parts = tuple(replace(part, duplicates=tuple(records)) for part in parts)
     decisions = Decision("unique", parts, Decide(rules=(rule,))).materialize(storage)
@@ -108,17 +111,17 @@ RARELY_FOUND = {"cropped 5%, one corner", "cropped 10%", "black bars of 10%"}
 
 
 @pytest.mark.integration
-def test_recall_of_each_alteration(benchmark, photos):
+def test_each_alteration_is_found_with_its_expected_recall(benchmark, photos):
     files = [path for path in sorted(photos.iterdir()) if path.suffix in (".png", ".jpg")]
     images = [benchmark.decode(file.read_bytes(), 256).rgb for file in files]
     variants = benchmark.hash_variants(images)
     assert variants.variants.keys() == RECALL.keys() | NEVER_FOUND | RARELY_FOUND
-    for name, (at_4, at_8) in RECALL.items():
-        bits = variants.distances(name)
-        assert (bits <= 4).mean() >= at_4, name
-        assert (bits <= 8).mean() >= at_8, name
+    for name, (recall_at_4, recall_at_8) in RECALL.items():
+        distances = variants.distances(name)
+        assert (distances <= 4).mean() >= recall_at_4, name
+        assert (distances <= 8).mean() >= recall_at_8, name
         if name.startswith(("JPEG", "WebP", "size")):
-            assert variants.confirmed(name).mean() >= CONFIRMED.get(name, at_4), name
+            assert variants.confirmed(name).mean() >= CONFIRMED.get(name, recall_at_4), name
     for name in NEVER_FOUND:
         assert (variants.distances(name) <= 4).mean() == 0, name
     assert variants.equal_files("the same file") == 1

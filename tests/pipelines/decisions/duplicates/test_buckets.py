@@ -37,17 +37,18 @@ def to_set(pairs):
 
 
 @pytest.mark.parametrize("num_links", [0, 1, 300, 500, 2000])
-def test_linked_sets_equal_those_of_scipy(num_links):
+def test_linked_sets_equal_the_connected_components_of_scipy(num_links):
     links = np.random.default_rng(num_links).integers(0, 1000, (2, num_links))
     _, labels = connected_components(coo_array((np.ones(num_links), links), (1000, 1000)))
-    lowest = np.unique(labels, return_index=True)[1][labels]
-    rows, roots = find_linked_sets(links << 33) >> 33  # numbers of rows exceed 32 bits
+    lowest_rows = np.unique(labels, return_index=True)[1][labels]
+    rows, roots = find_linked_sets(links << 33) >> 33  # Row numbers may exceed 32 bits.
     assert rows.tolist() == sorted(set(links.ravel().tolist()))
-    assert roots.tolist() == lowest[rows].tolist()
+    assert roots.tolist() == lowest_rows[rows].tolist()
 
 
 def test_a_long_chain_is_one_linked_set():
     chain = np.random.default_rng(0).permutation(100_000)
+    # The root of every row is the lowest row, 0.
     assert not find_linked_sets(np.stack([chain[1:], chain[:-1]]))[1].any()
 
 
@@ -58,8 +59,8 @@ def test_only_buckets_with_a_new_entry_are_returned(new_share):
     is_new = rng.random(1000) < new_share
     rows, sizes = find_shared_buckets(mix(values), is_new)
     buckets = [set(np.flatnonzero(values == value)) for value in set(values[is_new])]
-    found = {frozenset(bucket) for bucket in np.split(rows, np.cumsum(sizes))[:-1]}
-    assert found == {frozenset(bucket) for bucket in buckets if len(bucket) > 1}
+    shared_buckets = {frozenset(bucket) for bucket in np.split(rows, np.cumsum(sizes))[:-1]}
+    assert shared_buckets == {frozenset(bucket) for bucket in buckets if len(bucket) > 1}
 
 
 @pytest.mark.parametrize("num_ranges", [1, 2, 7])
@@ -68,6 +69,7 @@ def test_ranges_of_slots_return_each_row_once(tmp_path, monkeypatch, num_ranges)
     storage = Storage(str(tmp_path))
     runs = []
     rows = pa.table({"slot": np.arange(SLOTS, dtype=np.uint16)[::-1]})
+    # Write two runs that each contain every slot once, in one file and in three files.
     for num_files in (1, 3):
         paths = [f"{num_files}-{number}.parquet" for number in range(num_files)]
         for path, slots in zip(paths, divide_slots([SortedRun([], num_files, [])], 1), strict=True):
@@ -77,4 +79,6 @@ def test_ranges_of_slots_return_each_row_once(tmp_path, monkeypatch, num_ranges)
     assert (len(ranges), ranges[0].start, ranges[-1].stop) == (num_ranges, 0, SLOTS)
     for slots in ranges:
         assert slots.read(storage)["slot"].to_pylist() == [*range(slots.start, slots.stop)] * 2
+    # Each range reads one file per run, and a second file only where it crosses one of the two
+    # boundaries between files.
     assert sum(len(slots.files) for slots in ranges) <= 2 * num_ranges + 2

@@ -55,7 +55,7 @@ def test_neither_check_confirms_different_images(originals):
         assert local_differences(tiny[index], tiny[:index]).min() > DEFAULT_MAX_DIFFERENCE
 
 
-def test_ten_thousand_similar_charts_need_four_comparisons_each(tmp_path):
+def test_ten_thousand_similar_charts_need_at_most_four_comparisons_each(tmp_path):
     """All pairs are above the threshold. 100 charts have one copy, and one chart has 30."""
     rng = np.random.default_rng(0)
     charts = [*range(10_000), *range(50, 10_000, 100), *[7] * 30]

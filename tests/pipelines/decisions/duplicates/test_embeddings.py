@@ -61,8 +61,10 @@ def test_few_rows_are_compared_exactly(tmp_path, vectors):
 
 
 @pytest.mark.parametrize("threshold", [0.85, 0.95])
-def test_recall_of_the_clustered_search(tmp_path, vectors, monkeypatch, threshold):
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 6)  # so that linked sets have clusters, too
+def test_the_clustered_search_finds_at_least_98_percent_of_the_pairs(
+    tmp_path, vectors, monkeypatch, threshold
+):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 6)  # Linked sets are then clustered, too.
     pairs = find_pairs(tmp_path, vectors, Semantic(threshold=threshold))
     assert pairs <= compare_all(vectors, threshold - ROUNDING)
     expected = compare_all(vectors, threshold + ROUNDING)
@@ -73,23 +75,26 @@ def test_recall_of_the_clustered_search(tmp_path, vectors, monkeypatch, threshol
 def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
     monkeypatch.setattr(embeddings, "BLOCK_ROWS", 100)
     crowd = (1 + 0.1 * np.random.default_rng(0).normal(size=(2_000, 16))).astype(np.float16)
+    # The sizes of the masks that `np.nonzero` receives measure the work of the search.
     nonzero = np.nonzero
     sizes = []
     monkeypatch.setattr(np, "nonzero", lambda mask: sizes.append(mask.size) or nonzero(mask))
     pairs = find_pairs(tmp_path, crowd, Semantic(threshold=0.9))
+    # Comparing all rows with each other would take 2,000 comparisons per row.
     assert sum(sizes) < 250 * len(crowd)
     # All rows are paired with the first, so it remains as the only one.
     assert pairs >= {(a, b) for b in range(2_000) for a in range(min(b, MAX_PAIRS))}
     assert len(pairs) <= MAX_PAIRS * len(crowd)
 
 
-def test_invalid_settings(monkeypatch):
+def test_invalid_settings_and_a_missing_faiss_are_reported(monkeypatch):
     with pytest.raises(ValueError, match=r"threshold is 0\.3: use 0\.5 to 1"):
         Semantic(threshold=0.3)
     with pytest.raises(ValueError, match="probes is 0"):
         Semantic(probes=0)
     with pytest.raises(ConfigError, match="unknown key `treshold`: did you mean `threshold`"):
         build(Semantic, {"treshold": 0.9})
+    # A None in sys.modules makes the import fail.
     monkeypatch.setitem(sys.modules, "faiss", None)
     with pytest.raises(ConfigError, match=r"need faiss: .*pip install .*\[semantic\]'"):
         import_faiss()

@@ -60,18 +60,18 @@ def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
     st.sampled_from([1, 2, 5, 1000]),
 )
 @settings(max_examples=40, deadline=None)
-def test_groups_equal_those_of_a_loop(count, keys, pairs, seed, batch):
-    draw = random.Random(seed)
-    rows = [(f"s{i:03d}", draw.randrange(keys), draw.choice([None, 1, 2, 3])) for i in range(count)]
-    near = {(draw.randrange(keys), draw.randrange(keys)) for _ in range(pairs)}
-    near |= {(b, a) for a, b in near if draw.random() < 0.3}  # pairs can repeat
-    expected = group_in_a_loop(rows, near)
-    draw.shuffle(rows)
+def test_groups_equal_the_result_of_a_plain_loop(count, keys, pairs, seed, batch):
+    rng = random.Random(seed)
+    rows = [(f"s{i:03d}", rng.randrange(keys), rng.choice([None, 1, 2, 3])) for i in range(count)]
+    near_pairs = {(rng.randrange(keys), rng.randrange(keys)) for _ in range(pairs)}
+    near_pairs |= {(b, a) for a, b in near_pairs if rng.random() < 0.3}  # Pairs can repeat.
+    expected = group_in_a_loop(rows, near_pairs)
+    rng.shuffle(rows)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(groups_module, "BATCH_PAIRS", batch)
-        written = grouped(rows, near)
-    assert written.keys() == expected.keys()
-    for id_, row in written.items():
+        results = grouped(rows, near_pairs)
+    assert results.keys() == expected.keys()
+    for id_, row in results.items():
         captions = [key for other, key, _ in rows if expected[other] == expected[id_]]
         assert row["group"] == expected[id_]
         assert row["representative"] == (expected[id_] == id_)
@@ -85,12 +85,13 @@ def test_a_chain_is_not_one_group():
     assert groups == {"s0": "s0", "s1": "s0", "s2": "s2", "s3": "s2", "s4": "s4", "s5": "s4"}
 
 
-def test_long_chains_and_large_groups_are_linear():
+def test_long_chains_and_large_groups_take_linear_time():
     """An algorithm with quadratic cost would take very long for these rows."""
     count = 100_000
     chain = [(f"c{i}", i, -i) for i in range(count)]
-    equal = [(f"e{i}", -1, i) for i in range(count)]
-    rows = grouped(chain + equal, [(i, i + 1) for i in range(count - 1)])
+    equal_rows = [(f"e{i}", -1, i) for i in range(count)]
+    rows = grouped(chain + equal_rows, [(i, i + 1) for i in range(count - 1)])
+    # Every second row of the chain is a representative, and so is one of the equal rows.
     assert sum(row["representative"] for row in rows.values()) == count // 2 + 1
     assert rows["e0"]["group"] == f"e{count - 1}"
     sizes = {(row["group_size"], row["group_captions"]) for row in rows.values()}
@@ -100,6 +101,8 @@ def test_long_chains_and_large_groups_are_linear():
 def test_a_copy_finds_its_original_although_its_hash_is_also_near_another_image():
     rng = np.random.default_rng(0)
     first, second = (tiny_thumbnail(rng.integers(0, 256, (32, 32, 3), np.uint8)) for _ in range(2))
+    # Each row is (id, key, preference). The key of b2 is near both others, but only b has the same
+    # thumbnail.
     images = [("a", 1, 3), ("b", 2, 2), ("b2", 3, 1)]
     rows = grouped(images, [(1, 3), (2, 3)], [first, second, second])
     assert {id_: row["group"] for id_, row in rows.items()} == {"a": "a", "b": "b", "b2": "b"}

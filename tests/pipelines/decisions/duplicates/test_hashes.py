@@ -43,18 +43,19 @@ def comparisons(monkeypatch):
 )
 @example([0, 2**64 - 1, 1, 2**63], 4, 0)
 @settings(max_examples=25, deadline=None)
-def test_every_pair_is_found(centres, radius, seed):
+def test_every_pair_within_the_radius_is_found(centres, radius, seed):
     copies = [flipped(np.array(centres, np.uint64), bits, seed + bits) for bits in (0, *range(9))]
     hashes = np.concatenate(copies)
     search = HashSearch(radius)
     linked_sets = link_rows(search, hashes)
     assert all(linked_sets[a] == linked_sets[b] for a, b in all_pairs(hashes, radius))
-    distinct, first = np.unique(hashes, return_index=True)
-    pairs = search.find_pairs(pa.array(distinct), linked_sets[first])
+    distinct, first_rows = np.unique(hashes, return_index=True)
+    pairs = search.find_pairs(pa.array(distinct), linked_sets[first_rows])
     assert to_set(pairs) == all_pairs(distinct, radius)
 
 
 def test_a_large_linked_set_without_crowds_has_all_its_pairs():
+    # Both calls of `uniform` return the same hashes, so each has one copy at a distance of 4.
     hashes = np.unique(np.concatenate([uniform(400), flipped(uniform(400), 4)]))
     pairs = HashSearch(4).find_pairs(pa.array(hashes), np.zeros(len(hashes), np.int64))
     assert to_set(pairs) == all_pairs(hashes, 4)
@@ -62,7 +63,7 @@ def test_a_large_linked_set_without_crowds_has_all_its_pairs():
 
 
 @pytest.mark.parametrize(("bands", "radius"), [(5, 4), (6, 4), (8, 4), (3, 1), (9, 8)])
-def test_masks_cover_all_differences(bands, radius):
+def test_hashes_within_the_radius_agree_on_at_least_one_mask(bands, radius):
     masks = [int(mask) for mask in create_masks(52, bands, radius)]
     assert max(masks) < 1 << 52
     for bits in itertools.combinations(range(0, 52, 5), radius):
@@ -74,6 +75,8 @@ def test_known_pairs_are_found_with_few_comparisons(comparisons):
     copies = [flipped(base[k * 5_000 : (k + 1) * 5_000], k + 1, k) for k in range(5)]
     hashes = np.concatenate([base, *copies])
     linked_sets = link_rows(HashSearch(4), hashes)
+    # The 20,000 copies with 1 to 4 flipped bits join their originals. The 5,000 copies with 5
+    # flipped bits are outside the radius, and stay alone.
     assert linked_sets[75_000:].tolist() == [*range(20_000), *range(95_000, 100_000)]
     assert sum(comparisons) < 5 * len(hashes)
     # New rows are linked with old ones, and other buckets are not compared.
@@ -84,9 +87,10 @@ def test_known_pairs_are_found_with_few_comparisons(comparisons):
     assert sum(comparisons) < 2_000
 
 
-def test_masks_grow_with_the_number_of_hashes():
+def test_the_number_of_masks_grows_with_the_number_of_hashes():
     counts = [len(choose_masks(52, 4, 2**bits / 4096)) for bits in range(16, 33)]
     assert counts == sorted(counts)
+    # At a radius of 4, the minimum of 5 bands gives 5 masks, and the maximum of 8 gives 70.
     assert counts[0] == 5 < counts[-1] <= 70
 
 
@@ -98,6 +102,8 @@ def test_the_cost_of_a_crowd_is_linear(monkeypatch, comparisons):
     linked_sets = link_rows(search, hashes)
     assert not linked_sets.any()
     a, b = search.find_pairs(pa.array(hashes), linked_sets)
+    # The limit allows 40 masks, each with `REACH` (10) comparisons per hash.
     assert sum(comparisons) <= (25 + 15) * 10 * len(hashes)
+    # A pair (i, i) marks a hash whose pairs may be incomplete.
     assert (a == b).sum() > len(hashes) / 2
     assert np.bitwise_count(hashes[a] ^ hashes[b]).max() <= 4

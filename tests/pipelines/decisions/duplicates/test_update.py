@@ -1,4 +1,4 @@
-"""Updates of duplicates: equal to a search from nothing, with work that follows the change."""
+"""Incremental deduplication equals a fresh search, and its work depends on what has changed."""
 
 import random
 import re
@@ -75,38 +75,45 @@ def use_small_tasks(patch, task_bytes=2_000):
 
 
 @all_kinds
-def test_updates_with_small_tasks_equal_a_search_from_nothing(tmp_path, monkeypatch, kind):
+def test_updates_with_small_tasks_equal_a_fresh_search(tmp_path, monkeypatch, kind):
     storage = Storage(str(tmp_path / "grown"))
-    draw = random.Random(1)
+    rng = random.Random(1)
     config = CONFIG
-    unused = [row | {"aesthetic": draw.random()} for row in make_rows(3, 60, "a")]  # no ties
-    for row in unused:  # the length of those of `copies_of`
+    all_rows = [row | {"aesthetic": rng.random()} for row in make_rows(3, 60, "a")]  # No ties.
+    for row in all_rows:  # Pad the embeddings to the 32 values of `copies_of`.
         row["embedding"] = row["embedding"] and row["embedding"] + [0.0] * 29
-    sources = {"a": unused[:15], "b": copies_of([1, 2, 3, 1, 4, 5, 6, 7, 8, 9, 2, 4], "b")}
+    sources = {"a": all_rows[:15], "b": copies_of([1, 2, 3, 1, 4, 5, 6, 7, 8, 9, 2, 4], "b")}
     for step in ("first", "add", "replace", "prefer", "remove", "source", "return", "threshold"):
         rows = sources["a"]
         if step == "add":
-            rows += unused[15:30]
-        elif step == "replace":  # the file of a sample
-            rows[3] = unused[-1] | {"sample_id": rows[3]["sample_id"]}
+            rows += all_rows[15:30]
+        elif step == "replace":  # A sample gets another file.
+            rows[3] = all_rows[-1] | {"sample_id": rows[3]["sample_id"]}
         elif step == "prefer":
-            rows[10:20] = [row | {"aesthetic": 1 + draw.random()} for row in rows[10:20]]
+            rows[10:20] = [row | {"aesthetic": 1 + rng.random()} for row in rows[10:20]]
         elif step == "remove":
             del rows[20:]
             sources["b"][0] |= {"height": 0}
         elif step == "source":
             sources = {"c": copies_of([2, 5, 77], "c"), "a": rows}
         elif step == "return":
-            rows += unused[20:30]
+            rows += all_rows[20:30]
         elif step == "threshold":
-            other = {"perceptual": Perceptual(radius=2), "semantic": Semantic(threshold=0.95)}
-            config = replace(CONFIG, near_text=NearText(threshold=0.9), **other)
+            stricter_settings = {
+                "perceptual": Perceptual(radius=2),
+                "semantic": Semantic(threshold=0.95),
+            }
+            config = replace(CONFIG, near_text=NearText(threshold=0.9), **stricter_settings)
+
+        # After each change, the update must equal a search in an empty workspace.
         with monkeypatch.context() as patch:
             use_small_tasks(patch)
             record = search(storage, kind, sources, config=config)
         expected = search(Storage(str(tmp_path / step)), kind, sources, config=config)
         assert result_of(record) == result_of(expected), step
         assert step != "prefer" or record.metadata["searched"] == 0
+
+        # After a cleanup, only the state files that the record lists remain.
         remove_unused(storage, record.table, 0, 1e12)
         assert len(load_state(storage, record).runs) <= 2
         state_files = [path for path, *_ in storage.find(f"{record.table}/_state")]
@@ -117,24 +124,31 @@ def test_updates_with_small_tasks_equal_a_search_from_nothing(tmp_path, monkeypa
 def test_only_parts_of_changed_groups_are_read_and_written(tmp_path, monkeypatch, kind):
     storage = Storage(str(tmp_path))
     images = [*range(39), 25]
-    old = search(storage, kind, {"a": copies_of(images)})
+    old_record = search(storage, kind, {"a": copies_of(images)})
+    # Three rows are added. The last is a copy of row 15, which is in part 1.
     rows = copies_of([*images, 100, 101, 15])
     phase = make_phase(write_tables(storage, {"a": rows}, 10), kind)
-    untouched = {f"{table.table}/{table.parts[n].file}" for table in phase.inputs for n in (2, 3)}
-    for path in (*untouched, old.path(0), old.path(2), old.path(3)):
+
+    # Damage the files that the update must not read, and keep backups of them.
+    untouched_inputs = {
+        f"{table.table}/{table.parts[n].file}" for table in phase.inputs for n in (2, 3)
+    }
+    for path in (*untouched_inputs, old_record.path(0), old_record.path(2), old_record.path(3)):
         storage.write(f"hidden/{path}", storage.read(path))
         storage.write(path, b"damaged")
     record = phase.materialize(storage)
     assert record.metadata["searched"] == 3
-    is_same = [a.file == b.file for a, b in zip(old.parts, record.parts, strict=False)]
+    is_same = [a.file == b.file for a, b in zip(old_record.parts, record.parts, strict=False)]
     assert is_same == [True, False, True, True]
+
+    # Restore the files. Images 15 and 25 now have one copy each.
     for path, *_ in storage.find("hidden"):
         storage.copy(path, path.removeprefix("hidden/"))
     assert read_groups(storage, record) == group_in_a_loop(rows, kind)
     assert (record.metadata["groups"], record.metadata["copies"]) == (2, 2)
 
 
-def test_requests_grow_with_the_rows(tmp_path, monkeypatch):
+def test_requests_grow_less_than_quadratically_with_the_rows(tmp_path, monkeypatch):
     """With a request for each pair of tasks, 4 times the rows would need 16 times as many."""
     use_small_tasks(monkeypatch, 400)
     monkeypatch.setattr(sorted_runs, "MAX_RUNS", 4)
@@ -150,8 +164,8 @@ def test_requests_grow_with_the_rows(tmp_path, monkeypatch):
         rows = copies_of([*range(size // 2)] * 2)
         record = search(Storage(str(tmp_path / str(size))), "exact", {"a": rows})
         assert record.metadata["copies"] == size // 2
-    small, large = counts.values()
-    assert large < 8 * small
+    small_requests, large_requests = counts.values()
+    assert large_requests < 8 * small_requests
 
 
 class Killed(BaseException):
@@ -159,16 +173,18 @@ class Killed(BaseException):
 
 
 @all_kinds
-def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch):
+def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
+    tmp_path, kind, monkeypatch
+):
     use_small_tasks(monkeypatch, 12_000 if kind == "near_text" else 4_000)
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # the update needs centroids
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # The update then needs centroids.
     sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
-    whole = Storage(str(tmp_path / "whole"))
+    reference = Storage(str(tmp_path / "whole"))
     storage = Storage(str(tmp_path / "killed"))
-    for workspace in (whole, storage):
+    for workspace in (reference, storage):
         search(workspace, kind, {"a": sources["a"][:10]})
         phase = make_phase(write_tables(workspace, sources, 10), kind)
-    record = phase.materialize(whole)
+    record = phase.materialize(reference)
     write = Storage.write
     written = []
 
@@ -190,8 +206,12 @@ def test_an_update_that_is_killed_after_every_write(tmp_path, kind, monkeypatch)
     assert any("merge-entries" in path for path in written)
     assert len(written) == len(set(written)), "a finished step was repeated"
     files, expected = (
-        {path: each.read(path) for path, *_ in each.find("duplicates") if "/_versions/" not in path}
-        for each in (storage, whole)
+        {
+            path: store.read(path)
+            for path, *_ in store.find("duplicates")
+            if "/_versions/" not in path
+        }
+        for store in (storage, reference)
     )
     assert files == expected
     assert not any("_units" in path for path in files)
@@ -202,17 +222,19 @@ def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
     storage = Storage(str(tmp_path / "grown"))
     rows = copies_of([*range(28), 3, 3])
     search(storage, kind, {"a": rows[:20]}, config=replace(CONFIG, prefer=("width",)))
-    old = search(storage, kind, {"a": rows})
-    removed = read_groups(storage, old)[rows[3]["sample_id"]]
-    forget(storage, old.table, removed)
-    state = load_state(storage, load_record(storage, old.table))
-    assert list(state.parts) == ["a/00001"]  # the other parts had rows of its group
-    files = {path for path, *_ in storage.find(f"{old.table}/_state")}
-    assert files == {old.metadata["state"], *state.files}
-    assert not any(removed.encode() in storage.read(path) for path in files)
+    old_record = search(storage, kind, {"a": rows})
+    removed_id = read_groups(storage, old_record)[rows[3]["sample_id"]]
+    forget(storage, old_record.table, removed_id)
+    state = load_state(storage, load_record(storage, old_record.table))
+    assert list(state.parts) == ["a/00001"]  # The other parts had rows of its group.
+    files = {path for path, *_ in storage.find(f"{old_record.table}/_state")}
+    assert files == {old_record.metadata["state"], *state.files}
+    assert not any(removed_id.encode() in storage.read(path) for path in files)
     entries = pa.concat_tables(storage.read_table(f) for run in state.runs for f in run.files)
     assert set(entries["row"].to_numpy() >> PART_SHIFT) == {state.parts["a/00001"].number}
-    rows = [row | {"height": int(row["sample_id"] != removed)} for row in rows]
+
+    # The next update searches the 20 rows of the other two parts, except the removed one.
+    rows = [row | {"height": int(row["sample_id"] != removed_id)} for row in rows]
     record = search(storage, kind, {"a": rows})
     assert record.metadata["searched"] == 19
     fresh = search(Storage(str(tmp_path / "fresh")), kind, {"a": rows})
@@ -250,16 +272,18 @@ def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
     assert set(groups.values()) == {rows[2]["sample_id"]}
 
 
-def test_workers_write_the_same_files(tmp_path, ray_session, monkeypatch):
+def test_ray_workers_write_the_same_files_as_a_single_process(tmp_path, ray_session, monkeypatch):
     monkeypatch.setattr(update, "MAX_TASK_PARTS", 1)
-    alone = Storage(str(tmp_path / "alone"))
+    reference = Storage(str(tmp_path / "alone"))
     storage = Storage(str(tmp_path / "workers"))
     sources = {"a": make_rows(2, 20, "a")}
     for kind in CONFIG.kinds:
         with this_process():
-            expected = search(alone, kind, sources)
+            expected = search(reference, kind, sources)
         assert search(storage, kind, sources) == expected
-        assert all(storage.read(path) == alone.read(path) for path in expected.metadata["files"])
+        assert all(
+            storage.read(path) == reference.read(path) for path in expected.metadata["files"]
+        )
 
 
 def test_an_update_on_s3_writes_the_same_files(tmp_path, s3):

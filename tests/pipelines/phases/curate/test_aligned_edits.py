@@ -67,9 +67,11 @@ def test_moved_edits_are_aligned(edits, tmp_path):
     rejected = edits.sql("SELECT caption, reason FROM results WHERE status <> 'kept'")
     assert dict(rejected.values) == {"only moved": "unchanged", "unrelated": "not_aligned"}
     differences = document_differences(edits.recipe)
+    # Accidental moves are undone, but the zoom that the instruction asks for remains.
     assert max(differences["stretched"], differences["shifted"]) < 3
     assert differences["zoom in"] > 10
 
+    # The export has the five kept pairs, and only the two moved ones differ from their files.
     folder = Path(edits.export("folder").path)
     rows = [json.loads(line) for line in (folder / "train.jsonl").read_text().splitlines()]
     assert len(rows) == 5
@@ -82,19 +84,20 @@ def test_moved_edits_are_aligned(edits, tmp_path):
             assert difference(before, (tmp_path / "pairs/before.png").read_bytes()) == 0
             assert difference(after, (tmp_path / f"pairs/{row['caption']}.png").read_bytes()) == 0
 
+    # The shift of 9 and 5 pixels is a distance of about 10 pixels.
     page = Path(write_report(edits.recipe)).read_text()
     assert "2 of 5 pairs that pass the rules" in page
     assert "moved by 10 px" in page
 
 
 @pytest.mark.parametrize("setting", [{"align": False}, {"task": "subject"}])
-def test_documents_without_alignment(edits, setting):
+def test_documents_stay_shifted_without_alignment_or_for_subject_tasks(edits, setting):
     recipe = replace(edits.recipe, documents=replace(edits.recipe.documents, **setting))
     curate(recipe)
     assert document_differences(recipe)["shifted"] > 10
 
 
-def test_the_papers_recipe_judges_edits_of_the_view_and_the_brightness(edits):
+def test_the_papers_recipe_also_sends_zoom_and_brightness_edits_to_the_judge(edits):
     paper = yaml.safe_load((Path(recipes.__file__).parent / "built_in/edits.yaml").read_text())
     gate = paper["scores"][-1]["gate"]
     judged = edits.sql(f"SELECT caption FROM results WHERE status = 'kept' AND ({gate})")

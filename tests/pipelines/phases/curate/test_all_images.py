@@ -26,10 +26,12 @@ scored: list[Pixels] = []
 
 
 def is_marked(rgb: Pixels) -> bool:
+    """Return whether the image has the magenta square that represents unsafe content."""
     return bool(((rgb[..., 0] > 220) & (rgb[..., 1] < 30) & (rgb[..., 2] > 220)).mean() > 0.02)
 
 
 def detect(batch: pa.Table) -> pa.Table:
+    """Score marked images with 0.9 and others with 0.1, and record them in `scored`."""
     images = images_of(batch)
     scored.extend(rgb for rgb in images if rgb is not None)
     scores = [None if rgb is None else 0.1 + 0.8 * is_marked(rgb) for rgb in images]
@@ -47,7 +49,8 @@ def picture(marked: bool = False, side: int = 128) -> Image.Image:
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
     scored.clear()
-    (root := tmp_path / "data").mkdir()
+    root = tmp_path / "data"
+    root.mkdir()
     picture().save(root / "safe.png")
     picture(side=160).save(root / "other.png")
     picture(marked=True).save(root / "marked.png")
@@ -107,29 +110,35 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
 
     assert curate(clips, with_limit(0.5)) == [["kept", "rejected"], 0]
     assert curate(clips, with_limit(0.95)) == [["kept", "kept"], 1]
-    assert len(scored) == 2 * 5  # once for each candidate
+    # Each of the two clips has five candidate frames, which are scored only once.
+    assert len(scored) == 2 * 5
+
     # Each selected frame was scored itself, and not a neighbour in which the patch has moved.
     with catalog.connect(with_limit(0.95).storage) as con:
-        selected = con.sql("SELECT unnest(segments).image FROM documents").fetchall()
-    halved = np.array([Image.fromarray(rgb).convert("L").reduce(2) for rgb in scored], int)
-    for (data,) in selected:
+        selected_frames = con.sql("SELECT unnest(segments).image FROM documents").fetchall()
+    scored_frames = np.array([Image.fromarray(rgb).convert("L").reduce(2) for rgb in scored], int)
+    for (data,) in selected_frames:
         grey = np.asarray(Image.open(io.BytesIO(data)).convert("L"))
-        assert np.abs(halved - grey)[:, 30:54].mean(axis=(1, 2)).min() < 3
-    usual = [{"name": "g", "operators": [DETECTOR], "all_images": False}]
-    assert curate(clips, with_limit(0.5, scores=usual)) == [["kept", "kept"], 1]
+        assert np.abs(scored_frames - grey)[:, 30:54].mean(axis=(1, 2)).min() < 3
+
+    # Without `all_images`, the four scored frames miss the mark between 4 and 6.1 s.
+    usual_scores = [{"name": "g", "operators": [DETECTOR], "all_images": False}]
+    assert curate(clips, with_limit(0.5, scores=usual_scores)) == [["kept", "kept"], 1]
 
 
-def test_a_pair_is_rejected_for_any_input(folder: Path) -> None:
+def test_a_pair_is_rejected_if_any_of_its_images_is_unsafe(folder: Path) -> None:
     names = ["safe", "other", "safe"], ["safe", "marked", "other"], ["safe", "other", "marked"]
     rows = (dict(zip("abc", (f"{n}.png" for n in row), strict=True)) for row in names)
     write_rows(folder, *(row | {"text": "Edit it."} for row in rows))
     source = {"kind": "pairs", "columns": {"images": ["a", "b", "c"], "instruction": "text"}}
     recipe = recipe_of(folder, "pair", source, 0.5)
     results, num_marked = curate(pairs, recipe, "reason, round(unsafe_min * 10)")
+    # Every pair has a safe image, so its lowest score is 0.1.
     assert (sorted(results, key=str), num_marked) == ([("unsafe", 1), ("unsafe", 1), (None, 1)], 0)
     assert dict(funnel(recipe.storage, "d"))["rejected unsafe"] == 2
     [[*ids], _] = curate(pairs, recipe, "if(reason IS NULL, '', sample_id)")
     assert "unsafe (unsafe < 0.5)" in "\n".join(explain(recipe.storage, max(ids)))
+    # The three images of each of the three pairs were scored only once.
     assert len(scored) == 9
 
 
@@ -147,12 +156,16 @@ def test_a_page_is_rejected_only_for_images_that_it_keeps(folder: Path, is_later
 
     assert curate(web, with_limits(0.5, 100)) == [["kept", "rejected", "kept"], 0]
     assert curate(web, with_limits(0.95, 100)) == [["kept"] * 3, 1]
+    # The small icon, the missing image and the repeated image are not scored.
     assert len(scored) == 3
+
+    # A lower `min_side` keeps the marked icon.
     assert curate(web, with_limits(0.5, 70)) == [["rejected", "rejected", "kept"], 0]
+    # A later group only scores the changed page again (2 images), and a shared group all (4).
     assert len(scored) == (5 if is_later else 7)
 
 
-def test_a_conversation_has_the_lowest_score_of_its_images(folder: Path) -> None:
+def test_a_conversation_has_the_minimum_mean_and_maximum_of_its_image_scores(folder: Path) -> None:
     Image.new("RGB", (128, 128), "grey").save(folder / "grey.png")
     messages = [
         {"role": "user", "content": "<image><image>?"},
@@ -164,11 +177,12 @@ def test_a_conversation_has_the_lowest_score_of_its_images(folder: Path) -> None
     [[(status, low, mean, high)], _] = curate(
         web, recipe, "status, colourfulness_min, colourfulness, colourfulness_max"
     )
+    # The grey image has a colourfulness of 0, so the mean is half of the maximum.
     assert (status, low) == ("rejected", 0)
     assert mean == pytest.approx(high / 2) != 0
 
 
-def test_images_of_pages_are_scored_after_their_selection(folder: Path) -> None:
+def test_scoring_the_images_of_pages_before_their_selection_is_refused(folder: Path) -> None:
     scores = [{"name": "g", "operators": ["colour", SELECTION]}]
     with pytest.raises(ConfigError, match="Colour scores the images that `web_images` keeps"):
         recipe_of(folder, "web", {"kind": "jsonl"}, 0.5, scores=scores)

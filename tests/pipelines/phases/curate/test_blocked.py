@@ -67,7 +67,8 @@ def recipe_of(folder: Path, tree: dict[str, Any], **lists: str) -> Any:
 
 def source_of(folder: Path, layout: str, photos: Path, url: str | None) -> dict[str, Any]:
     """Return a recipe with two samples. The first contains the cat, but not as its first image."""
-    (path := folder / "source").mkdir()
+    path = folder / "source"
+    path.mkdir()
     for name in (CAT, CUP, ROCKET):
         (path / name).write_bytes((photos / name).read_bytes())
     cat, cup, rocket = (f"{url}/{name}" if url else name for name in (CAT, CUP, ROCKET))
@@ -152,7 +153,8 @@ def md5_of(photo: Path) -> str:
 
 def follow_advice(recipe: Any) -> None:
     """Run the command that the error of a run names, and then the run again."""
-    for _ in range(2):  # also if all tables are up to date
+    # The second run also fails, although all tables are up to date by then.
+    for _ in range(2):
         with pytest.raises(ConfigError, match="still has data of 1 samples") as error:
             run(recipe, name="my recipe.yaml")
     *command, where = shlex.split(str(error.value).split("`")[1])
@@ -187,12 +189,17 @@ def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photo
     recipe = recipe_of(tmp_path, tree, **({"md5": "0" * 32} if has_urls else {}))
     run(recipe)
     assert files_with(recipe.workspace, photos / CAT)
+
+    # The cat is added to the list.
     requests = server.requests.copy()
     recipe = recipe_of(tmp_path, tree, md5=md5_of(photos / CAT))
-    assert not shows(thumbnails(recipe), photos / CAT)  # before any run has applied the list
+    # The thumbnail is hidden even before a run has applied the list.
+    assert not shows(thumbnails(recipe), photos / CAT)
     follow_advice(recipe)
     assert sorted(reasons(recipe), key=str) == [None, "forgotten"]
     assert not files_with(recipe.workspace, photos / CAT)
+
+    # Nothing was downloaded again, and each of the two samples was computed only once.
     assert server.requests == requests
     for table in (f"scores/mine/{recipe.scores[0].name}", "documents/d"):
         assert sum(r["rows_computed"] for _, r in runs_of(recipe.storage, table)) == 2
@@ -209,6 +216,8 @@ def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -
     write_report(recipe)
     kinds = {path.split("/")[0] for path in files_with(recipe.workspace, photos / CAT)}
     assert kinds == {"documents", "exports", "report.html"}
+
+    # The cat is added to the list, so only the cup and the rocket remain.
     sha256 = hashlib.sha256((photos / CAT).read_bytes()).hexdigest()
     recipe = recipe_of(tmp_path, tree, sha256=sha256)
     with pytest.raises(ConfigError, match="not up to date"):
@@ -224,10 +233,11 @@ def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -
 
 @pytest.mark.parametrize("layout", ["image", "web"])
 def test_listed_domains_and_urls_are_not_requested(layout, server: Server, tmp_path) -> None:
-    by_name = server.url.replace("127.0.0.1", "localhost")
-    server.redirects = {"/to-domain": f"{by_name}/{CAT}", "/to-url": f"/{CAT}"}
+    localhost_url = server.url.replace("127.0.0.1", "localhost")
+    server.redirects = {"/to-domain": f"{localhost_url}/{CAT}", "/to-url": f"/{CAT}"}
+    # The URLs are a listed domain, a listed URL, a redirect to each, and an allowed image.
     urls = [
-        f"{by_name}/{ROCKET}",
+        f"{localhost_url}/{ROCKET}",
         *(f"{server.url}/{p}" for p in (CAT, "to-domain", "to-url", CUP)),
     ]
     images = {"image": urls, "caption": [TEXT] * 5}
@@ -244,6 +254,7 @@ def test_listed_domains_and_urls_are_not_requested(layout, server: Server, tmp_p
     assert reasons(recipe) == ["blocklist:domains", "blocklist:urls"] * 2 + [None]
     assert server.requests == dict.fromkeys(["/robots.txt", "/to-domain", "/to-url", f"/{CUP}"], 1)
 
+    # After the URL is removed from the list, a retry downloads it.
     recipe = recipe_of(tmp_path, tree, domains="localhost", urls="")
     run(recipe)
     retry_failed(recipe, Retry("blocklist"))
@@ -251,8 +262,11 @@ def test_listed_domains_and_urls_are_not_requested(layout, server: Server, tmp_p
 
 
 @pytest.mark.parametrize("kind", ["urls", "md5"])
-def test_downloads_of_failed_samples_are_also_found(kind, server: Server, photos, tmp_path) -> None:
+def test_listed_downloads_of_failed_samples_are_also_removed(
+    kind, server: Server, photos, tmp_path
+) -> None:
     tree = source_of(tmp_path, "pair", photos, server.url)
+    # Both pairs fail, because their output image is missing.
     del server.images[f"/{ROCKET}"]
     run(recipe_of(tmp_path, tree))
     entry = f"{server.url}/{CAT}" if kind == "urls" else md5_of(photos / CAT)
@@ -264,7 +278,8 @@ def test_downloads_of_failed_samples_are_also_found(kind, server: Server, photos
 
 def test_new_samples_on_the_list_need_no_removal(photos: Path, tmp_path: Path) -> None:
     """The first group has a gate, and img2dataset's metadata name the origin of a file."""
-    (folder := tmp_path / "source").mkdir()
+    folder = tmp_path / "source"
+    folder.mkdir()
     source = {"name": "mine", "kind": "folder", "path": str(folder)}
     tree = {"sources": [source], "scores": [SCORES[0] | {"gate": "key = 'none'"}]}
     recipe = recipe_of(tmp_path, tree, domains="example.com")
@@ -289,7 +304,9 @@ def test_new_samples_on_the_list_need_no_removal(photos: Path, tmp_path: Path) -
         ({"media": "video"}, "`blocklist` needs a recipe of images"),
     ],
 )
-def test_mistakes(changes: dict[str, Any], message: str, photos: Path, tmp_path: Path) -> None:
+def test_an_invalid_blocklist_configuration_is_reported(
+    changes: dict[str, Any], message: str, photos: Path, tmp_path: Path
+) -> None:
     source = {"name": "mine", "kind": "folder", "path": str(photos)}
     tree = {"dataset": "d", "workspace": str(tmp_path), "sources": [source], "scores": SCORES}
     recipe: Any = build_recipe(tree | {"blocklist": {"md5": __file__}} | changes)

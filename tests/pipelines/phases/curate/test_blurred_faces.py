@@ -1,4 +1,4 @@
-"""Boxes of faces from a source reach the documents, and no run leaves them sharp in silence."""
+"""Boxes of faces from a source reach the documents, and a run warns if faces stay visible."""
 
 import json
 
@@ -15,7 +15,8 @@ from tests.operators.image.test_blurred_boxes import BOX, portrait
 
 @pytest.fixture
 def folder(tmp_path):
-    (folder := tmp_path / "photos").mkdir()
+    folder = tmp_path / "photos"
+    folder.mkdir()
     for name, boxes in (("face", [BOX]), ("none", None), ("bad", [[0.1, 0.2]])):
         portrait().save(folder / f"{name}.png")
         values = {"caption": f"A chessboard called {name}.", "face_bboxes": boxes}
@@ -33,6 +34,7 @@ def recipe_for(folder, *others, **documents):
 @pytest.mark.integration
 def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
     def sharp_images(**documents):
+        """Return whether each image still has its contrast, by the last word of its caption."""
         recipe = recipe_for(folder, **documents)
         record = images.curate(recipe)
         rows = recipe.storage.read_table(record.path(0)).to_pylist()
@@ -43,6 +45,7 @@ def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
         }
 
     assert sharp_images() == {"face.": True, "none.": True, "bad.": True}
+    # The image with a malformed box gets no document.
     assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": True}
     values = {"caption": "A chessboard called none.", "face_bboxes": [BOX]}
     (folder / "none.json").write_text(json.dumps(values))
@@ -64,6 +67,6 @@ def test_faces_that_stay_visible_are_reported(folder, photos, monkeypatch):
 
 
 def test_init_blurs_faces(folder):
-    new = create_recipe("images", str(folder), folder.parent / "a.yaml", offline=True)
-    assert load_recipe(str(new.path)).documents.blur_boxes == "face_bboxes"
-    assert any("are blurred" in note for note in new.notes)
+    new_recipe = create_recipe("images", str(folder), folder.parent / "a.yaml", offline=True)
+    assert load_recipe(str(new_recipe.path)).documents.blur_boxes == "face_bboxes"
+    assert any("are blurred" in note for note in new_recipe.notes)

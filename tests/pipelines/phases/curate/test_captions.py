@@ -81,7 +81,7 @@ def openai(url: str, **settings: Any) -> Caption:
 
 
 @pytest.mark.integration
-def test_hostile_answers_are_only_text(
+def test_hostile_answers_are_treated_as_plain_text(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
@@ -100,12 +100,14 @@ def test_hostile_answers_are_only_text(
         con.execute("SELECT error.type FROM captions WHERE error IS NOT NULL").fetchall()
     )
     assert errors.keys() >= {("http_400",), ("bad_response",)}
-    # Stored answers are used again, and are not requested.
-    before = recipe.storage.read(captions.path(0))
+
+    # Stored answers are reused without new requests.
+    original_bytes = recipe.storage.read(captions.path(0))
     recipe.storage.remove("captions")
     answers[:] = [answer for answer in answers if isinstance(answer, tuple)]
-    again = caption_all(recipe, materialize, operator=caption)
-    assert recipe.storage.read(again.path(0)) == before
+    recomputed = caption_all(recipe, materialize, operator=caption)
+    assert recipe.storage.read(recomputed.path(0)) == original_bytes
+
     # Documents contain the same texts, and the report escapes them.
     segments = catalog.connect(recipe.storage).execute(
         "SELECT list_filter(segments, lambda s: s.kind = 'text')[1].text FROM documents "
@@ -129,7 +131,9 @@ RULES = (
 
 
 @pytest.mark.integration
-def test_rules_for_captions(recipe: ImageRecipe, endpoint: tuple[str, list[Any]]) -> None:
+def test_caption_rules_decide_which_samples_become_documents(
+    recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
+) -> None:
     url, answers = endpoint
     answers += [f"A quiet grey harbour{' by night' * n}." for n in range(4)]
     answers += ["I'm sorry, but I can't help with that.", (400, b"no")]
@@ -150,32 +154,33 @@ def test_rules_for_captions(recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
         ),
         key=lambda pair: (-pair[0], pair[1]),
     )
-    best = {id_ for _, id_ in passed[: -(-len(passed) // 2)]}
-    for id_, checks, value, failed, status, reason in rows:
+    # The rule `best` keeps the better half, rounded up.
+    best_ids = {id_ for _, id_ in passed[: -(-len(passed) // 2)]}
+    for id_, checks, similarity, failed, status, reason in rows:
         if failed:
             expected = ("failed", "caption:http_400")
         elif checks:
             expected = ("rejected", "checked")
-        elif value < 0.25:
+        elif similarity < 0.25:
             expected = ("rejected", "fits")
         else:
-            expected = ("kept", None) if id_ in best else ("rejected", "best")
+            expected = ("kept", None) if id_ in best_ids else ("rejected", "best")
         assert (status, reason) == expected
     reasons = {None, "checked", "fits", "best", "caption:http_400"}
     assert {reason for *_, reason in rows} == reasons
-    [(kept,)] = con.execute("SELECT count(*) FROM decisions WHERE status = 'kept'").fetchall()
-    assert len(rows) == kept
+    [(num_kept,)] = con.execute("SELECT count(*) FROM decisions WHERE status = 'kept'").fetchall()
+    assert len(rows) == num_kept
 
     # Every sample is in the results once, with the same result as in the tables.
     results = con.execute("SELECT sample_id, status, reason FROM results").fetchall()
-    [(samples,)] = con.execute("SELECT count(*) FROM samples").fetchall()
-    assert len(results) == len({id_ for id_, *_ in results}) == samples
-    ends = {id_: (status, reason) for id_, status, reason in results}
+    [(num_samples,)] = con.execute("SELECT count(*) FROM samples").fetchall()
+    assert len(results) == len({id_ for id_, *_ in results}) == num_samples
+    outcomes = {id_: (status, reason) for id_, status, reason in results}
     for id_, *_, status, reason in rows:
         if status != "kept":
-            assert ends[id_] == (status, reason)
+            assert outcomes[id_] == (status, reason)
     documents = con.execute("SELECT unnest(sample_ids) FROM documents").fetchall()
-    assert {id_ for (id_,) in documents} == best
+    assert {id_ for (id_,) in documents} == best_ids
 
 
 def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None:
@@ -185,16 +190,16 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
     def phase(**captions: Any) -> Phase:
         return caption_phase(dataclasses.replace(recipe, captions=Captions(**captions)), curated)
 
-    given = phase()
-    scored = phase(similarity=TextSimilarity())
-    assert "bytes" not in given.input.columns
-    assert [type(operator).__name__ for operator in given.operators] == ["Caption"]
-    assert "bytes" in scored.input.columns
-    assert scored.schema.names[-2:] == ["text_similarity", "error"]
+    given_phase = phase()
+    scored_phase = phase(similarity=TextSimilarity())
+    assert "bytes" not in given_phase.input.columns
+    assert [type(operator).__name__ for operator in given_phase.operators] == ["Caption"]
+    assert "bytes" in scored_phase.input.columns
+    assert scored_phase.schema.names[-2:] == ["text_similarity", "error"]
 
 
 @pytest.mark.integration
-def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
+def test_a_judge_is_checked_first_feeds_rules_and_loses_forgotten_answers(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
@@ -205,22 +210,27 @@ def test_judges_are_checked_before_the_scores_and_their_columns_are_in_rules(
     rules = Decide(rules=(Rule(name="clear", keep="clear >= 3"),))
     recipe = dataclasses.replace(recipe, scores=(*recipe.scores, group), decide=rules)
 
+    # The check fails if the endpoint does not know the model.
     answers[:] = [(404, b"unknown model")]
     with pytest.raises(ConfigError, match="does not answer for model `m`"):
         check(recipe)
+
+    # The rule uses the judge's column, and an unreadable answer fails its sample.
     answers[:] = ['{"reasons": "sharp", "clear": 5}', '{"reasons": "dark", "clear": 2}', "I refuse"]
     curate(recipe, run=materialize)
     con = catalog.connect(recipe.storage)
     results = {*con.execute("SELECT status, reason FROM results").fetchall()}
     unreadable = ("failed", "judge:unreadable_answer")
     assert results >= {("kept", None), ("rejected", "clear"), unreadable}
-    answers.clear()  # the server would fail now
+    # Without answers the server fails, so any further request would be noticed.
+    answers.clear()
     check(recipe)
 
     def stored_answers() -> str:
         paths = [path for path, _, _ in recipe.storage.find("responses")]
         return str([recipe.storage.read_table(path)["text"].to_pylist() for path in paths])
 
+    # `forget` also removes the stored answers of its samples.
     assert "sharp" in stored_answers()
     forget(recipe, select_samples(recipe.storage, "clear = 5", [], with_copies=False))
     assert "sharp" not in stored_answers()
@@ -257,13 +267,18 @@ def test_images_are_generated_from_a_table_of_captions(
     assert {*hashes.values()} == {hashlib.sha256(image).hexdigest() for image in images}
     con.close()
 
-    answers.clear()  # the server would fail now
+    # Without answers the server fails, so any further request would be noticed.
+    answers.clear()
     check(recipe)
     curate(recipe, run=materialize)
+
+    # `forget` removes only the image that was generated for the cat.
     forget(recipe, select_samples(recipe.storage, "caption = 'a cat'", [], with_copies=False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
     is_cup = [hashlib.sha256(image).hexdigest() == hashes["a cup"] for image in images]
     assert [image[:1000] in media for image in images] == is_cup
+
+    # Invalid configurations are reported.
     with pytest.raises(ConfigError, match=r"cannot have both `downloads` and `generate`"):
         build_recipe(tree | {"downloads": {}})
     unreachable = tree | {"workspace": str(tmp_path / "new")}

@@ -34,7 +34,8 @@ def folder(tmp_path, monkeypatch):
 
 def jpeg(seed):
     cells = np.random.default_rng(seed).integers(40, 200, (6, 6, 3), np.uint8)
-    Image.fromarray(cells).resize((64, 64)).save(file := io.BytesIO(), "jpeg")
+    file = io.BytesIO()
+    Image.fromarray(cells).resize((64, 64)).save(file, "jpeg")
     return file.getvalue()
 
 
@@ -107,7 +108,9 @@ def test_documents_have_the_usable_captions_of_all_layouts(capsys):
         "bare.jpg": {TAGS: 0.5, SHORT: 0.5},
         "weights.jpg": {TAGS: 0.75, SHORT: 0.25},
         "labels.jpg": {SHORT: 1},
+        # Rules reject two of the four captions, and the others keep their weights.
         "bad_first.jpg": {SHORT: 0.25, LONG: 0.25},
+        # The table has the weights 1, 2 and 3.
         "rows.jpg": {TAGS: 0.167, SHORT: 0.333, LONG: 0.5},
     }
     assert main(["explain", "cats.yaml", "bad_first.jpg"]) == 0
@@ -123,6 +126,7 @@ def test_styles_of_a_model_join_the_given_captions():
     with chat_server(lambda body: (200, completion(LONG))) as url:
         model = {"engine": "openai", "base_url": url, "model": "seer"}
         write_recipe(captions={"operator": model | {"styles": styles, "per_image": 2}})
+        # The styles have the weights 1 and 3, and the two given captions share theirs.
         assert curate() == {"a.jpg": {TAGS: 0.125, SHORT: 0.125, LONG: 0.75}}
 
 
@@ -136,9 +140,11 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
     [(key, choices)] = documents.items()
     assert choices == dict.fromkeys(CAPTIONS, 0.333)
 
-    other = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
+    # Forget a row of the first image other than the row that represents it.
+    other_row = next(f"train.parquet#{row}" for row in range(3) if not key.endswith(str(row)))
     assert (
-        main(["forget", "cats.yaml", "--where", f"table_row = '{other}'", "--yes", "--verify"]) == 0
+        main(["forget", "cats.yaml", "--where", f"table_row = '{other_row}'", "--yes", "--verify"])
+        == 0
     )
     for path in Path("workspace").rglob("*.parquet"):
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
@@ -158,13 +164,16 @@ def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(mo
     }
     write_recipe(pack=pack)
     assert main(["pack", "cats.yaml"]) == 0
+    # The six repeats use each of the three captions twice.
     assert packed_texts("cats-64") == [dict.fromkeys(CAPTIONS, 2)]
     assert main(["packs", "verify", "cats.yaml"]) == 0
 
+    # The repeats of an appended image follow its weights of 2 and 1.
     save("b.json", {"caption": [{"text": SHORT, "weight": 2}, TAGS]})
     assert main(["pack", "cats.yaml"]) == 0
     assert packed_texts("cats-64") == [{SHORT: 4, TAGS: 2}, dict.fromkeys(CAPTIONS, 2)]
 
+    # The three epochs of a mixture also follow the weights.
     component = {"name": "cats", "recipe": "cats.yaml", "share": 1, "max_epochs": 3, "chat": True}
     mixture = {
         "kind": "mixture",
@@ -179,13 +188,16 @@ def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(mo
         {chat(SHORT): 2, chat(TAGS): 1},
         dict.fromkeys(map(chat, CAPTIONS), 1),
     ]
+    # Each of the two images was encoded only once.
     assert len(encoded) == 2
 
 
-def test_rows_without_choices_keep_the_digests_of_files_without_the_field():
+def test_empty_choices_do_not_change_the_digests_of_older_files():
     segments = [[{"kind": "text", "text": SHORT}], None]
     type_ = DOCUMENTS.field("segments").type
-    old = pa.list_(pa.struct([field for field in type_.value_type if field.name != "choices"]))
+    old_type = pa.list_(pa.struct([field for field in type_.value_type if field.name != "choices"]))
     rows = pa.table({"segments": pa.array(segments, type_), "choices": pa.nulls(2, TEXT_CHOICES)})
-    before = content_digests(pa.table({"segments": pa.array(segments, old)}), ["segments"])
-    assert content_digests(rows, rows.column_names) == before
+    old_digests = content_digests(
+        pa.table({"segments": pa.array(segments, old_type)}), ["segments"]
+    )
+    assert content_digests(rows, rows.column_names) == old_digests

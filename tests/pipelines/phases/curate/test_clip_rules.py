@@ -29,11 +29,12 @@ def write_clip(name, images, crf=20):
         video.mux(stream.encode())
 
 
-def test_the_largest_clean_copy_stays_also_after_growth(photos, curate_here):
+def test_the_largest_clean_copy_is_kept_even_after_clips_are_added(photos, curate_here):
     def curate():
         starter = Path("videos.yaml").read_text(encoding="utf-8")
-        fast = starter.replace(" motion]", " {use: motion, flow: {method: dis}}]")
-        Path("fast.yaml").write_text(fast, encoding="utf-8")
+        # The test uses a fast method for the optical flow.
+        fast_starter = starter.replace(" motion]", " {use: motion, flow: {method: dis}}]")
+        Path("fast.yaml").write_text(fast_starter, encoding="utf-8")
         recipe = nextscale.load_recipe("fast.yaml", {"frames.flow.method": "dis"})
         curate_here(recipe)
         query = (
@@ -58,10 +59,12 @@ def test_the_largest_clean_copy_stays_also_after_growth(photos, curate_here):
     expected |= {rule: rule for rule in ("logo", "subtitles", "blurred", "small")}
     assert curate() == expected
 
+    # A larger copy replaces the original, which has 512 x 288 pixels.
     shutil.copy("data/reversed.mp4", "data/equal.mp4")
     larger = [image.resize((576, 324)) for image in clip]
     write_clip("larger", larger, crf=26)
     assert curate() == expected | {"equal": "copy", "larger": None, "original": "copy"}
 
+    # At equal size, the less compressed copy is kept.
     write_clip("better", larger)
     assert {name for name, reason in curate().items() if reason is None} == {"better", "reversed"}

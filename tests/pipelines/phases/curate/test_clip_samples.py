@@ -85,12 +85,13 @@ def make_samples(storage: Storage, source: Source, shots: Shots, run: TableActio
     return pa.concat_tables(tables)
 
 
-def test_a_clip_is_a_sample(videos: Path, tmp_path: Path) -> None:
+def test_each_shot_becomes_a_sample_with_its_own_key_and_id(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video", part_rows=2)
     samples = make_samples(Storage(str(tmp_path)), source, Shots(), materialize)
     rows = {row["key"]: row for row in samples.to_pylist()}
-    fine = {key: (r["start_s"], r["end_s"]) for key, r in rows.items() if r["error"] is None}
-    assert fine == {
+    spans = {key: (r["start_s"], r["end_s"]) for key, r in rows.items() if r["error"] is None}
+    # The shot of a.mp4 from 7 to 8 s is shorter than the default minimum of 2 s.
+    assert spans == {
         "a.mp4#t=0.000,3.000": (0.0, 3.0),
         "a.mp4#t=3.000,7.000": (3.0, 7.0),
         "a.mp4#t=8.000,13.000": (8.0, 13.0),
@@ -111,9 +112,11 @@ def test_a_clip_is_a_sample(videos: Path, tmp_path: Path) -> None:
 def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video", video_stream=1)
     samples = make_samples(Storage(str(tmp_path)), source, Shots(), materialize)
-    kinds = {row["key"]: row["error"] and row["error"]["stage"] for row in samples.to_pylist()}
-    assert kinds == {
-        "a.mp4#track=1": "shots",  # it has one stream
+    failed_stages = {
+        row["key"]: row["error"] and row["error"]["stage"] for row in samples.to_pylist()
+    }
+    assert failed_stages == {
+        "a.mp4#track=1": "shots",  # This file has only one stream.
         "b.mp4#track=1&t=0.000,6.000": None,
         "b.mp4#track=1&t=6.000,8.000": None,
         "broken.mp4#track=1": "shots",
@@ -124,25 +127,26 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="jsonl", path=str(videos), media="video")
     storage = Storage(str(tmp_path))
     samples = make_samples(storage, source, Shots(min_clip_s=1.0), materialize).to_pylist()
-    second = (videos / "t.jsonl").read_bytes().index(b"\n") + 1
-    fine = {
+    # A row of a JSONL file is named after its byte offset.
+    second_row_offset = (videos / "t.jsonl").read_bytes().index(b"\n") + 1
+    motion_by_clip = {
         (r["key"], r["table_row"]): json.loads(r["metadata"])["motion"]
         for r in samples
         if not r["error"]
     }
     assert len({row["sample_id"] for row in samples}) == len(samples)
-    assert fine == {
+    assert motion_by_clip == {
         ("a.mp4#t=1.000,3.000", "t.jsonl#0"): 5.5,
         ("a.mp4#t=3.000,7.000", "t.jsonl#0"): 5.5,
-        ("a.mp4#t=1.000,3.000", f"t.jsonl#{second}"): 6.5,
-        ("a.mp4#t=3.000,7.000", f"t.jsonl#{second}"): 6.5,
+        ("a.mp4#t=1.000,3.000", f"t.jsonl#{second_row_offset}"): 6.5,
+        ("a.mp4#t=3.000,7.000", f"t.jsonl#{second_row_offset}"): 6.5,
     }
     assert sorted(r["error"]["type"] for r in samples if r["error"]) == ["bad_span", "missing"]
     # The media of a clip contain its file and its span.
     record = records.load_record(storage, "samples/s")
     assert record is not None
-    rows = SampleInput(source, record)
-    files = rows.load(storage, rows.rows(storage, 0)).to_pylist()
+    sample_input = SampleInput(source, record)
+    files = sample_input.load(storage, sample_input.rows(storage, 0)).to_pylist()
     assert {(row["file"]["start_s"], row["file"]["end_s"]) for row in files if row["file"]} == {
         (1.0, 3.0),
         (3.0, 7.0),
@@ -157,7 +161,7 @@ def test_the_parts_of_a_long_take_keep_its_caption(tmp_path: Path) -> None:
     assert samples["caption"].to_pylist() == ["A red wall."] * 2
 
 
-def test_only_the_detector_outdates_the_cuts(videos: Path, tmp_path: Path) -> None:
+def test_only_detector_settings_invalidate_the_cuts(videos: Path, tmp_path: Path) -> None:
     source = Source(name="s", kind="folder", path=str(videos), media="video")
     storage = Storage(str(tmp_path))
     indexed = materialize(storage, index_phase(storage, source, list_source(source), "videos/s"))
@@ -169,7 +173,7 @@ def test_only_the_detector_outdates_the_cuts(videos: Path, tmp_path: Path) -> No
     assert row_spec() != row_spec(threshold=0.2)
 
 
-def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path) -> None:
+def test_a_retry_cuts_a_video_that_was_missing_at_first(videos: Path, tmp_path: Path) -> None:
     root = tmp_path / "videos"
     shutil.copytree(videos, root)
     source = Source(name="s", kind="jsonl", path=str(root), media="video")
@@ -179,9 +183,11 @@ def test_a_missing_file_that_arrives_later(videos: Path, tmp_path: Path) -> None
         rows = make_samples(storage, source, Shots(), run).to_pylist()
         return {(row["key"], row["error"] is None) for row in rows}
 
-    first = keys(materialize)
-    gone = "gone.mp4"
+    keys_before = keys(materialize)
+    missing_name = "gone.mp4"
     write_video(root / "gone.mp4", (3, 4))
-    after = keys(partial(materialize, retry=Retry()))
-    assert first - after == {(gone, False)}
-    assert after - first == {(f"{gone}#t={span}", True) for span in ("0.000,3.000", "3.000,7.000")}
+    keys_after = keys(partial(materialize, retry=Retry()))
+    assert keys_before - keys_after == {(missing_name, False)}
+    assert keys_after - keys_before == {
+        (f"{missing_name}#t={span}", True) for span in ("0.000,3.000", "3.000,7.000")
+    }

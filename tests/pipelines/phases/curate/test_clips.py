@@ -68,10 +68,10 @@ def workspace(clips: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
-def test_every_clip_ends_once(workspace: Path) -> None:
+def test_every_clip_has_exactly_one_result(workspace: Path) -> None:
     con = catalog.connect(Storage(str(workspace)))
-    ends = con.sql("SELECT key, status, reason FROM results ORDER BY key").fetchall()
-    assert ends == [
+    outcomes = con.sql("SELECT key, status, reason FROM results ORDER BY key").fetchall()
+    assert outcomes == [
         ("bigbuckbunny.mp4", "kept", None),
         ("china_pan.mp4", "kept", None),  # It has too few frames for a document.
         ("dahlia_on_grass.mp4", "kept", None),
@@ -80,7 +80,7 @@ def test_every_clip_ends_once(workspace: Path) -> None:
         ("rocket_short.mp4", "rejected", "short"),
     ]
     [(motion,)] = con.sql("SELECT DISTINCT motion FROM scores WHERE motion IS NOT NULL").fetchall()
-    assert motion == 7.5  # as given
+    assert motion == 7.5  # The value comes from the metadata, and is not computed.
 
 
 def test_documents_contain_the_kept_frames(workspace: Path) -> None:
@@ -98,28 +98,34 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
     for key, segments, candidates in rows:
         text, *images = segments
         assert (text["kind"], text["text"], text["loss"]) == ("text", f"about {key}", True)
-        kept = [frame["image"] for frame in candidates if frame["kept"]]
-        assert [image["image"] for image in images] == kept
+        kept_images = [frame["image"] for frame in candidates if frame["kept"]]
+        assert [image["image"] for image in images] == kept_images
         assert candidates[0]["kept"]
         assert all((frame["image"] is None) != frame["kept"] for frame in candidates)
+        # By default, candidate frames are 2 s apart.
         assert [frame["timestamp_s"] for frame in candidates] == pytest.approx(
             [0.33 + 2.0 * n for n in range(len(candidates))], abs=0.08 + 1 / FPS
         )
     classes = {key: [frame["class"] for frame in candidates] for key, _, candidates in rows}
+    # There is a cut before each of the last three images.
     assert classes["four_pictures.mp4"][1:] == ["cut"] * 3
 
 
 @pytest.mark.integration
-def test_pages_of_a_large_dataset(workspace: Path, clips: Path) -> None:
+def test_reports_show_the_same_clips_when_they_read_a_subset(workspace: Path, clips: Path) -> None:
     check_as_large(make_recipe(workspace, clips))
 
 
-def test_a_new_threshold_only_computes_decisions(workspace: Path, clips: Path) -> None:
+def test_a_new_threshold_invalidates_only_decisions_and_later_tables(
+    workspace: Path, clips: Path
+) -> None:
     assert outdated_tables(make_recipe(workspace, clips), with_tokens=False) == []
-    longer = {"rules": [{"name": "short", "keep": "duration_s >= 6"}]}
-    first, *later = outdated_tables(make_recipe(workspace, clips, decide=longer), with_tokens=False)
-    assert first.table.table.startswith("decisions/")
-    assert all(table.waits_for and not table.has_new_parameters for table in later)
+    stricter_rules = {"rules": [{"name": "short", "keep": "duration_s >= 6"}]}
+    first_table, *later_tables = outdated_tables(
+        make_recipe(workspace, clips, decide=stricter_rules), with_tokens=False
+    )
+    assert first_table.table.table.startswith("decisions/")
+    assert all(table.waits_for and not table.has_new_parameters for table in later_tables)
 
 
 @pytest.mark.parametrize(

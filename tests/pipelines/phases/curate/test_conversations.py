@@ -59,7 +59,7 @@ def write_layout(folder, layout, files):
     folder.mkdir(parents=True)
     if layout == "parquet":
         names = [np.atleast_1d(row["image"]) for row in ROWS]
-        images = [[{"bytes": files[name], "path": None} for name in some] for some in names]
+        images = [[{"bytes": files[name], "path": None} for name in row] for row in names]
         table = {"images": images, "conversations": [row["conversations"] for row in ROWS]}
         return pq.write_table(pa.table(table), folder / "train.parquet")
     (folder / "chats.json").write_text(json.dumps(ROWS, indent=2))
@@ -109,12 +109,14 @@ def test_init_recognises_the_layout_and_only_answers_have_loss(
 ):
     monkeypatch.chdir(tmp_path)
     write_layout(tmp_path / "data/subset", layout, files)
+    # An image next to the table has priority over this file with the same name.
     (tmp_path / "data/china.jpg").write_bytes(
         b"of another subset" if layout == "." else files["china.jpg"]
     )
     recipe = init(media, "duplicates.near_text={}")
     assert render(recipe, curate_here(recipe)) == sorted(RENDERED)
     con = nextscale.connect(recipe)
+    # Two conversations have the same text, but their images differ, so they are not duplicates.
     assert con.sql("SELECT max(group_size) FROM duplicates_near_text").fetchall() == [(1,)]
     choices = [Choice(id_) for (id_,) in con.sql("SELECT sample_id FROM samples").fetchall()]
     for preview in previews(con, recipe.sources, recipe.dataset, choices):
@@ -140,12 +142,13 @@ def test_a_damaged_archive_is_named(tmp_path, monkeypatch, files, curate_here):
     monkeypatch.chdir(tmp_path)
     write_layout(tmp_path / "data", "zip", files)
     (tmp_path / "data/images.zip").write_bytes(b"PK")
-    curate_here(recipe := init("conversations"))
+    recipe = init("conversations")
+    curate_here(recipe)
     assert "images.zip: it is damaged" in "".join(loss_lines(recipe))
 
 
 @pytest.mark.integration
-def test_no_document_lacks_an_image_and_forget_removes_one(
+def test_a_damaged_image_fails_its_conversations_and_forget_removes_one_document(
     tmp_path, monkeypatch, files, curate_here, rows_of
 ):
     monkeypatch.chdir(tmp_path)
@@ -154,9 +157,10 @@ def test_no_document_lacks_an_image_and_forget_removes_one(
     curate_here(recipe)
     documents = rows_of(recipe.storage)["documents/chats"].to_pylist()
     errors = sorted(str(row["error"] and row["error"]["type"]) for row in documents)
+    # Two of the four conversations contain the damaged china.jpg.
     assert errors == ["None", "None", "rejected_image", "rejected_image"]
-    [sample] = next(row["sample_ids"] for row in documents if not row["error"])
-    options = ["--where", f"sample_id = '{sample}'", "--keep-copies", "--verify"]
+    [sample_id] = next(row["sample_ids"] for row in documents if not row["error"])
+    options = ["--where", f"sample_id = '{sample_id}'", "--keep-copies", "--verify"]
     assert main(["forget", "chats.yaml", *options]) == 0
     assert len(rows_of(recipe.storage)["documents/chats"]) == 3
 
@@ -192,5 +196,5 @@ def test_a_model_answers_questions_about_new_images(tmp_path):
     for name, question in QUESTIONS.items():
         prompts = [[shapes.draw(scene, rng), question] for scene in shapes.PLAIN]
         answers = model.generate(prompts, mode="text", chat=True)
-        right = [a == [getattr(s, name)] for a, s in zip(answers, shapes.PLAIN, strict=True)]
-        assert np.mean(right) >= 0.9
+        is_correct = [a == [getattr(s, name)] for a, s in zip(answers, shapes.PLAIN, strict=True)]
+        assert np.mean(is_correct) >= 0.9

@@ -72,13 +72,14 @@ def test_originals_win_against_larger_but_worse_copies(run_starter):
     caption = "A red motorcycle in a garage."
     motorcycle = Image.fromarray(data.stereo_motorcycle()[0])
     save("motorcycle", motorcycle, caption)
-    marked = scale(motorcycle, 1.1)
-    draw = ImageDraw.Draw(marked, "RGBA")
-    for y in range(40, marked.height, 110):
-        for x in range(20, marked.width, 270):
+    watermarked = scale(motorcycle, 1.1)
+    draw = ImageDraw.Draw(watermarked, "RGBA")
+    for y in range(40, watermarked.height, 110):
+        for x in range(20, watermarked.width, 270):
             draw.text((x, y), "example stock", (255, 255, 255, 150), ImageFont.load_default(30))
-    save("motorcycle_watermark", marked, caption)
+    save("motorcycle_watermark", watermarked, caption)
 
+    # The cat has no caption, so it inherits the caption of its copy.
     expected = {"cat.jpg": [CAT], "cup.jpg": [CUP], "motorcycle.jpg": [caption]}
     assert texts_of(run_starter()) == expected
 
@@ -113,11 +114,13 @@ def test_an_inherited_caption_follows_growth_edits_and_forget(curate_here):
 
     cat = Image.fromarray(data.chelsea())
     cup = Image.fromarray(data.coffee())
+    # A caption that a rule rejects is not inherited.
     save("cup", cup)
     save("cup_spam", scale(cup, 0.5), "Buy it now.", folder="other")
     save("cat_crop", random_crop(cat, np.random.default_rng(0)), "A cat.", folder="other")
     assert update() == {"cat_crop.jpg": ["A cat."], "cup.jpg": []}
 
+    # The original replaces its crop, and inherits the crop's caption until it has its own.
     save("cat", cat)
     save("cup_crop", random_crop(cup, np.random.default_rng(0)))
     assert update() == {"cat.jpg": ["A cat."], "cup.jpg": []}
@@ -130,6 +133,7 @@ def test_an_inherited_caption_follows_growth_edits_and_forget(curate_here):
         paths = Path("workspace").rglob("*.parquet")
         return [path for path in paths if CAT in str(pq.read_table(path).to_pylist())]
 
+    # Forgetting the crop also removes its caption from older documents.
     assert any("documents" in path.parts for path in files_with_caption())
     where = "key IN ('cat_crop.jpg', 'cup.jpg')"
     options = ["--where", where, "--keep-copies", "--yes", "--verify"]

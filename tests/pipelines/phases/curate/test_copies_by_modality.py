@@ -73,9 +73,9 @@ def benchmark_sections(**settings):
     }
 
 
-def test_an_edit_is_its_inputs_its_instruction_and_its_output(curate, images):
+def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate, images):
     Image.open("data/0.png").filter(ImageFilter.GaussianBlur(0.6)).save("data/soft.png")
-    different = [
+    distinct_edits = [
         edit("original", ["0.png"], "Move it.", "1.png"),
         edit("other input", ["2.png"], "Move it.", "1.png"),
         edit("other small input", ["3.jpg"], "Move it.", "1.jpg"),
@@ -92,13 +92,14 @@ def test_an_edit_is_its_inputs_its_instruction_and_its_output(curate, images):
         edit("smaller", ["0.jpg"], "Move it.", "1.jpg"),
         edit("two smaller inputs", ["0.jpg", "2.jpg"], "Move it.", "1.jpg"),
     ]
-    write_rows(different + copies)
+    write_rows(distinct_edits + copies)
     recipe, *_ = curate("pairs")
-    kept = {(row["name"], None) for row in different}
+    kept = {(row["name"], None) for row in distinct_edits}
     assert set(results(recipe)) == kept | {(row["name"], "copy") for row in copies}
 
+    # With another instruction, the smaller edit is no longer a copy.
     copies[1]["instruction"] = "Push it."
-    write_rows(different + copies)
+    write_rows(distinct_edits + copies)
     recipe, *_ = curate("pairs")
     assert ("smaller", None) in results(recipe)
 
@@ -123,6 +124,7 @@ def test_the_longest_copy_of_a_session_stays_in_one_document(curate, images, has
     write_rows(rows)
     source = {"name": "mine", "kind": "pairs", "path": "data", "columns": columns}
     *_, [segments] = curate("pairs", {"sources": [source]})
+    # Each turn has three segments: the input, the instruction and the output.
     assert [segment["text"] for segment in segments[1::3]] == [f"Take step {n}." for n in range(5)]
 
 
@@ -141,7 +143,7 @@ def test_the_longest_of_similar_texts_stays(curate, images, media):
 
 
 @pytest.mark.integration
-def test_a_conversation_is_its_texts_and_its_images(curate, images):
+def test_conversations_are_copies_only_if_texts_and_images_match(curate, images):
     shutil.copy("data/0.png", "data/renamed.png")
     chat = {"name": "a", "image": "0.png", "question": "What is in <image>?", "answer": "A cup."}
     changes = [
@@ -161,6 +163,7 @@ def test_equal_spans_of_equal_videos_are_exact_copies(curate, photo):
     write_video("other", ImageOps.flip(photo), 0, 12)
     _, reasons, _ = curate("videos", CHEAP_CLIPS | COPY_RULE | {"duplicates.exact": True})
     copies = [key for key, reason in reasons.items() if reason == "copy"]
+    # Each of the three videos has two clips, and each span of `a` and `b` is kept once.
     assert [*reasons.values()].count(None) == 4
     assert len({key.removeprefix("a").removeprefix("b") for key in copies}) == 2
     assert not any(key.startswith("other") for key in copies)
@@ -179,6 +182,7 @@ def test_any_image_of_an_edit_matches_a_benchmark(curate, images):
     )
     recipe, _, documents = curate("pairs", benchmark_sections(by=["file", "hash"]))
     methods = [method for _, method in results(recipe, "reference_by")]
+    # The results are sorted by name. Only the JPEG has the same bytes as the benchmark.
     assert methods == [None, "file", None, "hash", "hash"]
     assert len(documents) == 1
 

@@ -122,7 +122,7 @@ def check_tables(workspace: Path) -> str:
     return str(path)
 
 
-def test_custom_scores_work_in_all_places(
+def test_custom_scores_work_in_rules_gates_statistics_and_reports(
     lab: Path,
     tmp_path: Path,
     curate_here: Callable[[Recipe], TableRecord],
@@ -130,8 +130,9 @@ def test_custom_scores_work_in_all_places(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.chdir(lab)
+    # Registering the name makes monkeypatch remove the imported module after the test.
     monkeypatch.setitem(sys.modules, "own_scores", None)
-    del sys.modules["own_scores"]  # the import below is undone after the test
+    del sys.modules["own_scores"]
 
     def output(*arguments: str) -> str:
         assert main(arguments) == 0
@@ -154,7 +155,7 @@ def test_custom_scores_work_in_all_places(
     assert "stale    scores/p/custom" in output("status", "recipe.yaml")
 
 
-# What `ray job submit --runtime-env-json …` sets for its driver.
+# `ray job submit --runtime-env-json …` sets this value for its driver.
 RAY_JOB = json.dumps({"runtime_env": {"env_vars": {"AWS_REGION": "eu-north-1"}}})
 
 
@@ -180,20 +181,21 @@ decide:"""
         "curate",
         str(lab / "recipe.yaml"),
     ]
-    path = os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(lab)])
+    python_path = os.pathsep.join([os.environ.get("PYTHONPATH", ""), str(lab)])
     # Ray adds the driver's working directory to the path of all workers, so this is another one.
     elsewhere = lab / "elsewhere"
     elsewhere.mkdir()
-    run = subprocess.run(
+    process = subprocess.run(
         [*command, "--ray", address],
         cwd=elsewhere,
-        env=os.environ | {"PYTHONPATH": path, "RAY_JOB_CONFIG_JSON_ENV_VAR": RAY_JOB},
+        env=os.environ | {"PYTHONPATH": python_path, "RAY_JOB_CONFIG_JSON_ENV_VAR": RAY_JOB},
         capture_output=True,
         text=True,
         timeout=240,
     )
-    assert run.returncode == 0, run.stderr
+    assert process.returncode == 0, process.stderr
     assert not check_tables(tmp_path / "workspace").startswith(str(lab))
     with catalog.connect(Storage(str(tmp_path / "workspace"))) as con:
         rows = con.sql("SELECT node, count(*) FROM scores GROUP BY node").fetchall()
+    # Each node has scored four of the eight photographs.
     assert sorted(count for _, count in rows) == [4, 4]

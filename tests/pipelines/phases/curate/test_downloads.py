@@ -46,8 +46,10 @@ def table(folder: Path, **columns: list[Any]) -> str:
     return str(folder)
 
 
-def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) -> None:
-    """LAION: columns URL and TEXT. A retry requests only the images that have failed."""
+def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
+    server: Server, photos: Path, tmp_path: Path
+) -> None:
+    """The table has LAION's columns URL and TEXT. A retry requests only the failed images."""
     paths = ["coffee.png", "unstable", "gone", "chelsea.png"]
     source = {
         "name": "laion",
@@ -87,6 +89,7 @@ def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) 
     assert len(documents) == 2
     assert sizes
 
+    # A second run sends no requests.
     requests = server.requests.copy()
     images.curate(recipe, materialize)
     assert server.requests == requests
@@ -94,6 +97,7 @@ def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) 
     def retry(storage: Storage, phase: Phase) -> TableRecord:
         return materialize(storage, phase, Retry("download"))
 
+    # The unstable URL succeeds in the retry, so three images are kept.
     images.curate(recipe, retry)
     assert server.requests - requests == {"/unstable": 1, "/gone": 1}
     with catalog.connect(recipe.storage) as con:
@@ -101,9 +105,11 @@ def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) 
             (3,)
         ]
 
+    # Only the leftover file is unused, even while the table is unfinished.
     recipe.storage.write(f"media/{1:032x}.bin", b"of an earlier version")
     record = recipe.storage.read("samples/laion/_table.json")
-    recipe.storage.remove("samples/laion/_table.json")  # as if the run were not finished
+    # Removing the record simulates an unfinished run.
+    recipe.storage.remove("samples/laion/_table.json")
     unused = unused_media(recipe.storage, 0, time.time() + 1)
     assert [file.path for file in unused] == [f"media/{1:032x}.bin"]
     recipe.storage.write("samples/laion/_table.json", record)
@@ -117,8 +123,10 @@ def test_an_image_table_with_urls(server: Server, photos: Path, tmp_path: Path) 
     assert cat[:1000] not in media
 
 
-def test_web_documents_with_urls(server: Server, tmp_path: Path) -> None:
-    """OBELICS and OmniCorpus: parallel lists of texts and URLs."""
+def test_pages_download_each_image_once_and_omit_opted_out_images(
+    server: Server, tmp_path: Path
+) -> None:
+    """OBELICS and OmniCorpus have parallel lists of texts and URLs."""
     pytest.importorskip("py3langid")
     text = "The lava lamp stands in the living room, and the bottle contains coloured wax."
     urls = [f"{server.url}/{path}" for path in ("coffee.png", "reserved", "chelsea.png")]
@@ -143,10 +151,10 @@ def test_web_documents_with_urls(server: Server, tmp_path: Path) -> None:
     check(recipe)
     web.curate(recipe, materialize)
     with catalog.connect(recipe.storage) as con:
-        [(images_of_pages,)] = con.execute(
+        [(reasons_by_page,)] = con.execute(
             "SELECT list([x.reason for x in images]) FROM scores_pages"
         ).fetchall()
-        assert sorted(images_of_pages) == [[None, "opted_out"], [None, "repeated"]]
+        assert sorted(reasons_by_page) == [[None, "opted_out"], [None, "repeated"]]
         documents = con.execute("SELECT segments FROM documents ORDER BY len(segments)").fetchall()
     kinds = [[segment["kind"] for segment in segments] for (segments,) in documents]
     assert sorted(kinds) == [["image", "text"], ["text", "image"]]
@@ -183,7 +191,7 @@ def test_a_stricter_setting_applies_to_downloaded_images(
         assert reasons == [(None if value == lax else reason,)]
 
 
-def test_downloads_work_inside_of_an_event_loop(server: Server, tmp_path: Path):
+def test_downloads_work_inside_a_running_event_loop(server: Server, tmp_path: Path):
     urls = table(tmp_path / "laion", URL=[f"{server.url}/coffee.png"], TEXT=["A cup."])
     tree = {"dataset": "d", "workspace": str(tmp_path / "workspace"), "downloads": DOWNLOADS}
     recipe: Any = build_recipe(tree | {"sources": [{"name": "a", "kind": "parquet", "path": urls}]})

@@ -130,13 +130,14 @@ def server() -> Iterator[Server]:
 
 
 @pytest.mark.integration
-def test_from_published_files_to_an_edited_image(
+def test_four_published_datasets_train_a_model_that_edits_an_image(
     photos: Path,
     server: Server,
     endpoint: tuple[str, list[Any]],
     tmp_path: Path,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    # Curate one edit of each dataset, with a judge that gives the best scores.
     url, answers = endpoint
     answers.append(json.dumps({"reasons": "Good.", **dict.fromkeys(SCORES, 5)}))
     write_datasets(tmp_path, [photos / "coffee.png"], server)
@@ -146,12 +147,16 @@ def test_from_published_files_to_an_edited_image(
     with catalog.connect(recipe.storage) as con:
         rows = con.execute("SELECT source, status, reason FROM results ORDER BY source").fetchall()
         assert rows == [(name, "kept", None) for name in sorted(EDITS)]
-        found = con.execute("SELECT segments[2].text FROM documents").fetchall()
-        assert sorted(found) == sorted((text,) for text, _ in EDITS.values())
+        instructions = con.execute("SELECT segments[2].text FROM documents").fetchall()
+        assert sorted(instructions) == sorted((text,) for text, _ in EDITS.values())
+
+    # Tokenize and pack the documents.
     [phase] = token_phases(recipe, documents)
     materialize(recipe.storage, pack_table(recipe, materialize(recipe.storage, phase)))
     packs = load_record(recipe.storage, f"packs/{recipe.tokens_name}")
     assert packs is not None
+
+    # Train a tiny model for one step, and export it.
     model = {"hidden_size": 32, "intermediate_size": 32, "num_layers": 1, "num_heads": 2}
     train = {
         "kind": "decoder_training",
@@ -166,9 +171,12 @@ def test_from_published_files_to_an_edited_image(
     [checkpoint] = (tmp_path / "run/checkpoints").glob("step-*")
     assert main(["model", "export", str(checkpoint), str(tmp_path / "model")]) == 0
     capsys.readouterr()
+
+    # Edit an image with the model.
     image = str(photos / "rocket.jpg")
     output = str(tmp_path / "edited")
     arguments = ["--image", image, "--output", output, "--device", "cpu", "--guidance", "3"]
     assert main(["model", "sample", str(tmp_path / "model"), "Add a red ball.", *arguments]) == 0
     with Image.open(capsys.readouterr().out.strip()) as edited:
-        assert edited.width > edited.height >= 192  # the ratio of the input
+        # The output is in landscape format, like the input.
+        assert edited.width > edited.height >= 192

@@ -62,14 +62,18 @@ def curate(model, photos, tmp_path):
 @pytest.mark.usefixtures("in_stages")
 @pytest.mark.parametrize("gate", [None, "width > 500", "width > 5000"])
 def test_each_image_is_encoded_once(curate, work, gate):
-    stored = curate("stored", {"operators": ["image_embedding"], "gate": gate}, similarity={})
+    from_embeddings = curate(
+        "stored", {"operators": ["image_embedding"], "gate": gate}, similarity={}
+    )
     assert work["images"] == len(NAMES)
-    direct = curate("direct", {"operators": ["clarity"]}, similarity={})
-    assert len(set(direct["text_similarity"])) == len(NAMES)
-    assert stored["text_similarity"] == pytest.approx(direct["text_similarity"], abs=1e-3)
+    from_images = curate("direct", {"operators": ["clarity"]}, similarity={})
+    assert len(set(from_images["text_similarity"])) == len(NAMES)
+    assert from_embeddings["text_similarity"] == pytest.approx(
+        from_images["text_similarity"], abs=1e-3
+    )
 
 
-def test_a_check_that_is_added_later_needs_no_image_tower(curate, work):
+def test_adding_the_caption_check_later_does_not_load_the_image_encoder(curate, work):
     group = {"operators": ["image_embedding"]}
     curate("workspace", group)
     assert work == {"images": len(NAMES), "checks": 1}

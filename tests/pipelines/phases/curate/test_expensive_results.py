@@ -48,6 +48,7 @@ def store(recipe, table, num_rows=5_000, gpu_s=0.0):
 
 
 def problem(recipe):
+    """Return the message that asks for confirmation, or an empty string if none is needed."""
     try:
         protect_results(recipe.storage, outdated_tables(recipe))
     except ConfirmationError as error:
@@ -55,17 +56,18 @@ def problem(recipe):
     return ""
 
 
-def test_captions_of_a_model(recipe):
+def test_repeating_many_caption_requests_needs_confirmation(recipe):
     def with_captions(**changes):
         return recipe(captions={"operator": CAPTIONS | changes})
 
-    assert not problem(with_captions())  # nothing is stored
+    assert not problem(with_captions())  # Nothing is stored yet.
     store(with_captions(), "captions/photos")
     assert not problem(with_captions(base_url="http://other:1/v1"))
     assert "would repeat 5,000 answers of a model" in problem(with_captions(max_tokens=99))
+    # Up to 100 requests (`MAX_REQUESTS`) are repeated without confirmation.
     store(with_captions(), "captions/photos", 50)
     assert not problem(with_captions(max_tokens=99))
-    store(recipe(), "captions/photos")  # given captions cost nothing
+    store(recipe(), "captions/photos")  # Given captions cost nothing.
     assert not problem(with_captions())
 
 
@@ -83,12 +85,12 @@ def test_another_key_column_repeats_all_answers(recipe, tmp_path_factory):
     assert "5,000 answers" in problem(with_source(key_column="id"))
 
 
-def test_answers_of_a_judge(recipe):
+def test_changing_the_judges_model_needs_confirmation(recipe):
     def with_scores(*operators):
         return recipe(scores=[{"name": "g", "operators": operators}])
 
     store(with_scores(JUDGE), "scores/a/g")
-    assert not problem(with_scores(JUDGE, "clarity"))  # its answers are stored
+    assert not problem(with_scores(JUDGE, "clarity"))  # The judge's answers are cached.
     assert "5,000 answers" in problem(with_scores(JUDGE | {"model": "other"}))
 
 
@@ -99,30 +101,35 @@ def test_answers_of_a_judge(recipe):
         ("downloads", {}, {"robots": False}, "the downloads of 5,000 samples"),
     ],
 )
-def test_generated_and_downloaded_images(recipe, tmp_path, section, operator, change, loss):
+def test_generating_or_downloading_images_again_needs_confirmation(
+    recipe, tmp_path, section, operator, change, loss
+):
     (tmp_path / "source").mkdir()
     pq.write_table(
         pa.table({"url": ["https://a.b/c"], "caption": ["d"]}), tmp_path / "source/0.parquet"
     )
     sources = [{"name": "a", "kind": "parquet", "path": str(tmp_path / "source")}]
-    before = recipe(sources=sources, **{section: {"operator": operator}})
-    store(before, "samples/a")
-    assert not problem(before)
+    original = recipe(sources=sources, **{section: {"operator": operator}})
+    store(original, "samples/a")
+    assert not problem(original)
     assert loss in problem(recipe(sources=sources, **{section: {"operator": operator | change}}))
 
 
-def test_an_upgrade_that_discards_gpu_time(recipe, monkeypatch):
+def test_an_upgrade_that_discards_much_gpu_time_needs_confirmation(recipe, monkeypatch):
+    # One run of 200 s is below the limit of 300 s (`MAX_GPU_S`).
     store(recipe(), "scores/a/g", gpu_s=200)
     with monkeypatch.context() as patch:
         patch.setattr(Clarity, "version", Clarity.version + 1)
         assert not problem(recipe())
-    store(recipe(), "scores/a/g", gpu_s=200)  # the dataset has grown
+
+    # The dataset grows, and the two runs add up to 400 s, or 0:06:40.
+    store(recipe(), "scores/a/g", gpu_s=200)
     assert not problem(recipe())
     monkeypatch.setattr(Clarity, "version", Clarity.version + 1)
     assert "scores/a/g have changed, so the run would repeat up to 0:06:40" in problem(recipe())
 
 
-def test_other_documents_discard_their_tokens(recipe):
+def test_new_document_settings_need_confirmation_if_tokens_were_expensive(recipe):
     store(recipe(tokenize={}), "documents/photos")
     store(recipe(tokenize={}), "tokens/photos-256", gpu_s=7200)
     assert not problem(recipe(tokenize={}, decide={"rules": [{"name": "a", "keep": "false"}]}))
@@ -133,20 +140,23 @@ def test_other_documents_discard_their_tokens(recipe):
     ("answer", "status", "message"),
     [(None, 2, "Add --yes"), ("", 2, "nothing was changed"), ("y", 0, "")],
 )
-def test_the_command_line_asks(recipe, monkeypatch, capsys, answer, status, message):
+def test_the_command_line_asks_before_it_repeats_expensive_work(
+    recipe, monkeypatch, capsys, answer, status, message
+):
     store(recipe(), "scores/a/g", gpu_s=3600)
     changed = recipe(scores=[{"name": "g", "operators": ["colour"]}])
     monkeypatch.setattr("nextscale.pipelines.recipes.load.load_recipe", lambda *_: changed)
-    monkeypatch.setattr(command, "open_run", lambda *_: sys.exit(0))  # the work starts
+    # The command exits with status 0 at the point where the work would start.
+    monkeypatch.setattr(command, "open_run", lambda *_: sys.exit(0))
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
     monkeypatch.setattr("sys.stdin.isatty", lambda: answer is not None)
-    with pytest.raises(SystemExit) as end:
+    with pytest.raises(SystemExit) as raised:
         sys.exit(main(["curate", "photos.yaml"]))
-    assert end.value.code == status
+    assert raised.value.code == status
     assert message in capsys.readouterr().err
 
 
-def test_transitions_of_other_frames(tmp_path):
+def test_selecting_other_frames_needs_confirmation_if_a_model_described_them(tmp_path):
     (tmp_path / "clips").mkdir()
     (tmp_path / "clips/a.mp4").write_bytes(b"only listed")
 

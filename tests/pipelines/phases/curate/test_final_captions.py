@@ -1,4 +1,4 @@
-"""Inherited and corrected captions take the same way as given ones."""
+"""Inherited and corrected captions are processed like given captions."""
 
 import json
 from pathlib import Path
@@ -56,6 +56,7 @@ def folder(tmp_path, monkeypatch):
     ids=["keep", "top"],
 )
 def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
+    # The first copy is too small, the second fails the judge's rule, and the third passes.
     copies = [(96, WRONG), (192, WRONG), (192, RIGHT)]
     for seed, (side, caption) in enumerate(copies):
         save_image(f"photos/{seed}.png", seed, 256)
@@ -125,10 +126,11 @@ def test_the_final_instruction_decides_whether_a_zoom_is_undone(origin):
         np.asarray(Image.open(f"export/{path}").resize((128, 128)), float)
         for path in (exported["inputs"][0], exported["image_path"])
     )
+    # The images still differ only if the final instruction asks for the zoom.
     assert (abs(before - after).mean() > 20) == (origin != "source")
 
 
-def test_a_row_with_a_repeated_key_has_the_same_name_in_every_workspace():
+def test_an_override_by_key_and_caption_matches_the_same_row_in_every_workspace():
     save_image("data/a.png", 0)
     rows = [{"image": "a.png", "caption": f"The {word} text."} for word in ("old", "bad", "good")]
     Path("overrides.csv").write_text("")
@@ -137,6 +139,7 @@ def test_a_row_with_a_repeated_key_has_the_same_name_in_every_workspace():
         save_rows("data/rows.jsonl", table)
         command("curate", recipe)
 
+    # The id of a repeated key depends on the workspace's history, so it causes a warning.
     [bad_id] = select("SELECT sample_id FROM results WHERE caption LIKE '%bad%'")
     for name, is_unstable in ((bad_id, True), ("a.png#The bad text.", False)):
         Path("overrides.csv").write_text(f"{name},drop\n")

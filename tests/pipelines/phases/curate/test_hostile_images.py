@@ -57,10 +57,10 @@ def encode(image: Image.Image, format_: str, **options: Any) -> bytes:
 
 @pytest.fixture(scope="module")
 def corpus(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Corpus:
-    made = Corpus(tmp_path_factory.mktemp("hostile") / "images")
+    files = Corpus(tmp_path_factory.mktemp("hostile") / "images")
     cat = Image.open(photos / "chelsea.png").convert("RGB").resize((300, 200))
     flower = Image.open(photos / "flower.jpg").convert("RGB").resize((320, 240))
-    whole = {
+    intact_files = {
         "jpg": encode(flower, "JPEG", quality=90),
         "progressive.jpg": encode(cat, "JPEG", progressive=True),
         "png": encode(cat, "PNG"),
@@ -72,20 +72,20 @@ def corpus(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Corpus:
         "lzw.tif": encode(cat, "TIFF", compression="tiff_lzw"),
         "avif": encode(flower, "AVIF"),
     }
-    _cut(made, whole)
-    _flip_bits(made, whole)
-    _mislabel(made, whole)
-    _odd_images(made, cat, flower)
-    _bombs(made, cat)
-    _odd_names(made, whole["jpg"])
-    return made
+    _cut(files, intact_files)
+    _flip_bits(files, intact_files)
+    _mislabel(files, intact_files)
+    _odd_images(files, cat, flower)
+    _bombs(files, cat)
+    _odd_names(files, intact_files["jpg"])
+    return files
 
 
 def _cut(made: Corpus, whole: dict[str, bytes]) -> None:
     for suffix, data in whole.items():
         for share in CUT_SHARES:
             made.add(f"cut/{share:.2f}.{suffix}", data[: int(len(data) * share)], *DAMAGED)
-        for rest in (1, 2, 7):  # some decoders accept a missing end marker
+        for rest in (1, 2, 7):  # Some decoders accept a missing end marker.
             made.add(f"cut/less_{rest}.{suffix}", data[:-rest], OK, *DAMAGED)
 
 
@@ -156,7 +156,8 @@ def _odd_images(made: Corpus, cat: Image.Image, flower: Image.Image) -> None:
         ("huge", srgb * 3_000),
     ):
         for format_, suffix in (("JPEG", "jpg"), ("PNG", "png"), ("WEBP", "webp")):
-            if len(profile) < 1_000_000 or format_ != "PNG":  # Pillow refuses to read such a chunk
+            # Pillow refuses to read a PNG with such a large profile.
+            if len(profile) < 1_000_000 or format_ != "PNG":
                 made.add(f"icc/{name}.{suffix}", encode(cat, format_, icc_profile=profile), OK)
     _exif(made, cat)
 
@@ -225,7 +226,7 @@ def _bombs(made: Corpus, cat: Image.Image) -> None:
     made.add("bombs/60000x60000.bmp", bytes(bmp), "too_many_pixels")
     bmp[18:26] = struct.pack("<ii", -300, -200)
     made.add("bombs/negative.bmp", bytes(bmp), OK, *DAMAGED)
-    plain = Image.new("1", (13_000, 13_000))  # below the limit
+    plain = Image.new("1", (13_000, 13_000))  # This size is below the pixel limit.
     made.add("bombs/169_megapixels.png", encode(plain, "PNG"), OK)
     made.add("bombs/169_megapixels.tif", encode(plain, "TIFF", compression="group4"), OK)
 
@@ -257,19 +258,19 @@ def recipe(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> ImageRec
 @pytest.mark.timeout(TIME_LIMIT_S, func_only=True)
 def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe) -> None:
     assert len(corpus.expected) >= 500
-    odd = _write_special_files(corpus.folder)
+    special_files = _write_special_files(corpus.folder)
     [source] = recipe.sources
     phase = index_phase(recipe.storage, source, list_source(source))
     samples = materialize(recipe.storage, phase)
     [scores] = score(recipe, source, samples, materialize)
     outcomes = _outcomes(recipe.storage, samples.path(0), scores.path(0))
-    assert outcomes.keys() - odd == corpus.expected.keys()
-    wrong = {
+    assert outcomes.keys() - special_files == corpus.expected.keys()
+    mismatches = {
         name: (outcomes[name], sorted(expected))
         for name, expected in corpus.expected.items()
         if outcomes[name] not in expected
     }
-    assert not wrong
+    assert not mismatches
     assert {OK, "empty", *DAMAGED} <= set(outcomes.values())
 
 
@@ -299,15 +300,15 @@ def _outcomes(storage: Storage, samples: str, scores: str) -> dict[str, str]:
 
 @pytest.mark.integration
 def test_no_hostile_file_takes_more_memory_than_the_limit(corpus: Corpus) -> None:
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-c", _ALONE, str(corpus.folder)],
         env=os.environ | ALLOCATOR,
         capture_output=True,
         text=True,
         cwd=Path(__file__).parents[4],
     )
-    assert done.returncode == 0, done.stderr
-    assert int(done.stdout) < MEMORY_LIMIT_MIB
+    assert process.returncode == 0, process.stderr
+    assert int(process.stdout) < MEMORY_LIMIT_MIB
 
 
 _ALONE = """

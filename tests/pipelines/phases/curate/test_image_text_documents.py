@@ -118,26 +118,28 @@ def test_captioning_documents_have_loss_on_their_text_alone(
     decisions = records.load_record(storage, "decisions/mixed")
     assert decisions is not None
     documents = materialize(storage, document_phase(curated, decisions, ocr, 0.5))
-    by_id = rows_of(storage, documents)
-    read = {row["sample_id"]: row["ocr_text"] for row in rows_of(storage, ocr).values()}
+    documents_by_id = rows_of(storage, documents)
+    ocr_texts = {row["sample_id"]: row["ocr_text"] for row in rows_of(storage, ocr).values()}
     captions = records.load_record(storage, "captions/mixed")
     assert captions is not None
     texts = {row["sample_id"]: row["text"] for row in rows_of(storage, captions).values()}
-    for id_, row in by_id.items():
-        [sample] = row["sample_ids"]
-        assert row["task"] == ("i2t" if uniform(sample, SEED) < 0.5 else "t2i")
-        assert id_ == doc_id("mixed", row["task"], [sample])
+    for id_, row in documents_by_id.items():
+        [sample_id] = row["sample_ids"]
+        assert row["task"] == ("i2t" if uniform(sample_id, SEED) < 0.5 else "t2i")
+        assert id_ == doc_id("mixed", row["task"], [sample_id])
         if row["error"] is None:
-            last = f" It reads: {read[sample]}" if read.get(sample) else ""
+            suffix = f" It reads: {ocr_texts[sample_id]}" if ocr_texts.get(sample_id) else ""
             [text] = [s for s in row["segments"] if s["kind"] == "text" and s["loss"]]
-            assert text["text"] == texts[sample] + last
+            assert text["text"] == texts[sample_id] + suffix
+
+    # The tokens have the same tasks, and their counts match the layout.
     tokens = rows_of(storage, materialize(storage, token_phase(documents)))
-    assert tokens.keys() == by_id.keys()
-    fine = [row for row in tokens.values() if row["error"] is None]
-    assert {row["task"] for row in fine} == {"t2i", "i2t"}
+    assert tokens.keys() == documents_by_id.keys()
+    valid_rows = [row for row in tokens.values() if row["error"] is None]
+    assert {row["task"] for row in valid_rows} == {"t2i", "i2t"}
     vocabulary = layout.Vocabulary(ExtractCodes().metadata["num_codes"])
-    for row in fine:
-        assert row["task"] == by_id[row["doc_id"]]["task"]
+    for row in valid_rows:
+        assert row["task"] == documents_by_id[row["doc_id"]]["task"]
         segments = [as_layout(segment) for segment in row["segments"]]
         sequence = layout.layout([segments], vocabulary)
         losses = [isinstance(segment, layout.Text) and segment.loss for segment in segments]
@@ -155,6 +157,7 @@ def test_captioning_documents_have_loss_on_their_text_alone(
                 [False, False, True],
             )
             assert row["num_loss"] == len(text.ids)
+            # The image has two more tokens, <boi> and <eoi>.
             assert row["num_tokens"] == image.num_codes + 2 + len(prompt.ids) + len(text.ids)
             # Each text id, with <|endoftext|> last, is predicted by the position before it.
             assert np.array_equal(sequence.targets[-len(text.ids) - 1 : -1], text.ids)
@@ -168,7 +171,9 @@ def as_layout(segment: dict) -> layout.Text | layout.Image:
     return layout.Image(parse_schedule(segment["schedule"]), *(segment[name] for name in names))
 
 
-def test_other_shares_only_compute_changed_documents(curated: Recipe, ocr: TableRecord) -> None:
+def test_changing_inversion_or_repeats_computes_only_new_documents(
+    curated: Recipe, ocr: TableRecord
+) -> None:
     storage = curated.storage
     parts = decided(storage, "mixed", curated.sources).parts
 
@@ -181,27 +186,35 @@ def test_other_shares_only_compute_changed_documents(curated: Recipe, ocr: Table
         assert phase.row_spec == previous.row_spec
         assert phase.fingerprint != previous.fingerprint
         job = Job(storage, phase, previous)
-        fresh = [split_part(job, part).rows for part in range(phase.num_parts)]
-        return {id_ for rows in fresh for id_ in rows["doc_id"].to_pylist()}
+        pending_rows = [split_part(job, part).rows for part in range(phase.num_parts)]
+        return {id_ for rows in pending_rows for id_ in rows["doc_id"].to_pylist()}
 
-    once = judged(1)
-    kept = {id_ for id_, row in rows_of(storage, once).items() if row["status"] == "kept"}
-    documents = materialize(storage, document_phase(curated, once, ocr, 0.1))
+    without_repeats = judged(1)
+    kept_ids = {
+        id_ for id_, row in rows_of(storage, without_repeats).items() if row["status"] == "kept"
+    }
+    documents = materialize(storage, document_phase(curated, without_repeats, ocr, 0.1))
     tokens = materialize(storage, token_phase(documents))
-    inverted = document_phase(curated, once, ocr, 0.6)
-    changed = [id_ for id_ in kept if 0.1 <= uniform(id_, SEED) < 0.6]
-    assert changed
-    assert to_compute(inverted, documents) == {doc_id("mixed", "i2t", [i]) for i in changed}
-    more = judged(3)
-    rows = rows_of(storage, more)
+
+    # A larger share of inverted tasks only computes the documents whose task changes.
+    inverted_phase = document_phase(curated, without_repeats, ocr, 0.6)
+    changed_ids = [id_ for id_ in kept_ids if 0.1 <= uniform(id_, SEED) < 0.6]
+    assert changed_ids
+    assert to_compute(inverted_phase, documents) == {
+        doc_id("mixed", "i2t", [i]) for i in changed_ids
+    }
+
+    # More repeats only compute the documents of newly kept samples.
+    with_repeats = judged(3)
+    rows = rows_of(storage, with_repeats)
     assert max(row["repeats"] for row in rows.values()) == 3
-    added = {id_ for id_, row in rows.items() if row["status"] == "kept"} - kept
-    phase = document_phase(curated, more, ocr, 0.1)
-    task = {id_: "i2t" if uniform(id_, SEED) < 0.1 else "t2i" for id_ in added}
-    new = {doc_id("mixed", task[i], [i]) for i in added}
-    assert to_compute(phase, documents) == new
+    added_ids = {id_ for id_, row in rows.items() if row["status"] == "kept"} - kept_ids
+    phase = document_phase(curated, with_repeats, ocr, 0.1)
+    task = {id_: "i2t" if uniform(id_, SEED) < 0.1 else "t2i" for id_ in added_ids}
+    new_doc_ids = {doc_id("mixed", task[i], [i]) for i in added_ids}
+    assert to_compute(phase, documents) == new_doc_ids
     # Tokens of reused documents are reused as well.
-    assert to_compute(token_phase(materialize(storage, phase)), tokens) == new
+    assert to_compute(token_phase(materialize(storage, phase)), tokens) == new_doc_ids
 
 
 def test_images_without_captions_can_have_other_text(photos: Path, tmp_path: Path) -> None:

@@ -42,23 +42,26 @@ def read_photo(path):
 
 def test_rules_apply_to_the_types_that_they_suit(curate, photos, siglip2):
     rng = np.random.default_rng(0)
-    good = {"shirt": draw_shirt(), "chart": draw_chart(), "sprite": draw_sprite()}
-    marked = {f"marked_{name}": tile_watermark(image, rng, "grey") for name, image in good.items()}
-    faulty = {
+    good_images = {"shirt": draw_shirt(), "chart": draw_chart(), "sprite": draw_sprite()}
+    marked_images = {
+        f"marked_{name}": tile_watermark(image, rng, "grey") for name, image in good_images.items()
+    }
+    faulty_images = {
         "frame": ImageOps.expand(read_photo(photos / "chelsea.png"), 30, "white"),
         "signature": sign(read_photo(photos / "coffee.png"), "12/03/2009"),
     }
-    recipe, reasons = curate(good | marked | faulty)
-    expected = dict.fromkeys(good) | dict.fromkeys(marked, "tiled_watermark")
-    assert reasons == expected | {name: name for name in faulty}
+    recipe, reasons = curate(good_images | marked_images | faulty_images)
+    expected = dict.fromkeys(good_images) | dict.fromkeys(marked_images, "tiled_watermark")
+    assert reasons == expected | {name: name for name in faulty_images}
 
-    # Only its type keeps the chart.
+    # The chart has high scores for a signature and a frame, so only its type keeps it.
     query = "SELECT signature > 0.7, border_fraction > 0.02 FROM scores WHERE key = 'chart.png'"
     assert nextscale.connect(recipe).sql(query).fetchall() == [(True, True)]
 
     page = Path(write_report(recipe)).read_text()
     table = page.partition("Losses by image type")[2].partition("</table>")[0]
     cells = " ".join(re.findall(r"<td.*?>(.*?)</td>", table))
+    # The type `text` has two images, of which the watermarked one is rejected.
     assert "text 2 1 50.0% tiled_watermark 1" in cells
     assert "frame 1, signature 1" in cells
 

@@ -93,7 +93,7 @@ def versions(workspace: Path) -> dict[str, str]:
 
 
 @pytest.mark.integration
-def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) -> None:
+def test_every_file_has_exactly_one_result(tmp_path: Path, broken: Path, curate: Any) -> None:
     curate(make_recipe(tmp_path / "ws", broken))
     con = catalog.connect(Storage(str(tmp_path / "ws")))
     results = con.execute("SELECT key, status, reason, failed_stage, failed_type FROM results")
@@ -103,8 +103,8 @@ def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) 
         for file in broken.iterdir()
         if file.suffix in (".jpg", ".png")
     }
-    [(in_results,)] = con.execute("SELECT count(*) FROM results").fetchall()
-    assert in_results == len(rows) == len(names)
+    [(num_results,)] = con.execute("SELECT count(*) FROM results").fetchall()
+    assert num_results == len(rows) == len(names)
     assert rows.keys() == names
     failed = {key: row[2:] for key, row in rows.items() if row[0] == "failed"}
     assert failed == {
@@ -127,47 +127,49 @@ def test_every_row_ends_exactly_once(tmp_path: Path, broken: Path, curate: Any) 
 
 
 @pytest.mark.integration
-def test_only_what_depends_on_a_change_runs_again(
+def test_only_tables_that_depend_on_a_change_are_recomputed(
     tmp_path: Path, photos: Path, curate: Any
 ) -> None:
     workspace = tmp_path / "ws"
-    first = make_recipe(workspace, photos)
-    curate(first)
-    every = {"samples/p", "scores/p/heuristics", "decisions/photos", "captions/photos"}
-    every.add("documents/photos")
-    assert ran(workspace) == every
-    curate(first)
+    original = make_recipe(workspace, photos)
+    curate(original)
+    all_tables = {"samples/p", "scores/p/heuristics", "decisions/photos", "captions/photos"}
+    all_tables.add("documents/photos")
+    assert ran(workspace) == all_tables
+    curate(original)
     assert ran(workspace) == set()
 
-    # A threshold: scores are unchanged, and captions and documents of kept rows are reused.
-    looser = dataclasses.replace(first, decide=Decide(rules=(SMALL,)))
-    before = fingerprints(workspace)
+    # Looser rules keep the scores, and give the same tables as a run in a new workspace.
+    looser = dataclasses.replace(original, decide=Decide(rules=(SMALL,)))
+    old_fingerprints = fingerprints(workspace)
     curate(looser)
     assert ran(workspace) == {"decisions/photos", "captions/photos", "documents/photos"}
-    assert before["scores/p/heuristics"] == fingerprints(workspace)["scores/p/heuristics"]
+    assert old_fingerprints["scores/p/heuristics"] == fingerprints(workspace)["scores/p/heuristics"]
     fresh = dataclasses.replace(looser, workspace=str(tmp_path / "looser"))
     curate(fresh)
     assert versions(workspace) == versions(tmp_path / "looser")
 
-    # A parameter of an operator: its group and all later tables.
-    other = dataclasses.replace(first, scores=(heuristics(Clarity(short_side=128)),))
-    curate(other)
-    assert ran(workspace) == every - {"samples/p"}
+    # A new parameter of an operator recomputes its group and all later tables.
+    new_operator = dataclasses.replace(original, scores=(heuristics(Clarity(short_side=128)),))
+    curate(new_operator)
+    assert ran(workspace) == all_tables - {"samples/p"}
 
-    # The number of workers: nothing.
-    workers = dataclasses.replace(
-        other, scores=(heuristics(Clarity(short_side=128), Pool(workers=2)),)
+    # Another number of workers recomputes nothing.
+    more_workers = dataclasses.replace(
+        new_operator, scores=(heuristics(Clarity(short_side=128), Pool(workers=2)),)
     )
-    curate(workers)
+    curate(more_workers)
     assert ran(workspace) == set()
 
-    # The level of the documents: only the documents.
-    curate(dataclasses.replace(workers, documents=ImageDocuments(level=512, pool=POOL)))
+    # Another level recomputes only the documents.
+    curate(dataclasses.replace(more_workers, documents=ImageDocuments(level=512, pool=POOL)))
     assert ran(workspace) == {"documents/photos"}
 
 
 @pytest.mark.integration
-def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, curate: Any) -> None:
+def test_balancing_caps_each_format_across_two_sources(
+    tmp_path: Path, photos: Path, broken: Path, curate: Any
+) -> None:
     sources = (
         Source(name="a", kind="folder", path=str(photos), part_rows=3),
         Source(name="b", kind="folder", path=str(broken), part_rows=100),
@@ -181,6 +183,7 @@ def test_two_sources_and_balancing(tmp_path: Path, photos: Path, broken: Path, c
     curate(recipe)
     con = catalog.connect(recipe.storage)
     counts = con.execute("SELECT count(*), count(DISTINCT sample_id) FROM results").fetchall()
+    # Both sources have the 8 photographs, and the second has 5 more image files.
     assert counts == [(8 + 13, 8 + 13)]
     kept = con.execute("SELECT topic, count(*) FROM decisions WHERE repeats > 0 GROUP BY topic")
     assert dict(kept.fetchall()) == {"JPEG": 3, "PNG": 3}
@@ -202,8 +205,8 @@ def test_mistakes_are_reported_before_any_work(tmp_path: Path, photos: Path) -> 
     def rule(keep: str) -> Decide:
         return Decide(rules=(Rule(name="mine", keep=keep),))
 
-    gone = Source(name="p", kind="folder", path=str(tmp_path / "gone"))
-    assert "does not exist: check `path`" in check(sources=(gone,))
+    missing_source = Source(name="p", kind="folder", path=str(tmp_path / "gone"))
+    assert "does not exist: check `path`" in check(sources=(missing_source,))
     assert "unknown column `clarty`: did you mean `clarity`" in check(decide=rule("clarty > 1"))
     assert "rule `mine`" in check(decide=rule("1) ok from s; copy s to 'x'; select (1"))
     unreachable = Caption(engine="openai", base_url="http://127.0.0.1:9/v1", model="m")
@@ -214,7 +217,9 @@ def test_mistakes_are_reported_before_any_work(tmp_path: Path, photos: Path) -> 
     assert not (workspace / "samples").exists()
 
 
-def test_prompts_name_existing_scores(tmp_path: Path, photos: Path) -> None:
+def test_a_prompt_may_only_name_scores_that_an_operator_writes(
+    tmp_path: Path, photos: Path
+) -> None:
     caption = Caption(engine="vllm", model="m", prompt="It reads {ocr_text}.")
     recipe = make_recipe(tmp_path, photos, captions=Captions(operator=caption))
     with pytest.raises(

@@ -35,7 +35,7 @@ CHEAP = {
 @pytest.fixture(autouse=True)
 def folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(init, "pin_models", lambda text: text)  # it asks Hugging Face
+    monkeypatch.setattr(init, "pin_models", lambda text: text)  # It would contact Hugging Face.
     Path("data").mkdir()
 
 
@@ -62,9 +62,10 @@ def texts_of(recipe):
     return dict(nextscale.connect(recipe).sql(sql).fetchall())
 
 
-def test_every_image_becomes_a_document(curate_here):
+def test_images_without_a_usable_caption_also_become_documents(curate_here):
     save(GIVEN, JUNK, None)
-    curate_here(recipe := starter())
+    recipe = starter()
+    curate_here(recipe)
     assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [], "2.png": []}
     sql = "SELECT engine, caption FROM results JOIN captions USING (sample_id) ORDER BY key"
     rows = nextscale.connect(recipe).sql(sql).fetchall()
@@ -75,7 +76,9 @@ def test_every_image_becomes_a_document(curate_here):
     captions = pq.read_table(f"{export.path}/data")["caption"].to_pylist()
     assert sorted(captions) == ["", "", GIVEN]
 
-    curate_here(recipe := starter({"documents.inversion": 1.0}))
+    # Only the image with a caption can become a captioning task.
+    recipe = starter({"documents.inversion": 1.0})
+    curate_here(recipe)
     tasks = nextscale.connect(recipe).sql("SELECT task FROM documents WHERE error IS NULL")
     assert sorted(tasks.fetchall()) == [("i2t",), ("t2i",), ("t2i",)]
 
@@ -86,7 +89,7 @@ def test_images_without_text_are_packed_like_those_whose_prompt_is_dropped():
     packs = nextscale.open_packs(nextscale.run(starter({"pack.drop_captions": 1.0})).packs)
     documents = [document for i in range(len(packs)) for document in packs[i].documents]
     kinds = [[type(segment).__name__ for segment in d.segments] for d in documents]
-    assert kinds == [["Image", "Text"]] * 2  # the text is the end token
+    assert kinds == [["Image", "Text"]] * 2  # The text is only the end token.
 
 
 def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
@@ -95,7 +98,8 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
     with chat_server(lambda body: requests.append(body) or (200, completion(WRITTEN))) as url:
         model = {"engine": "openai", "base_url": url, "model": "seer"}
         changes = {f"captions.operator.{name}": value for name, value in model.items()}
-        curate_here(recipe := starter(changes))
+        recipe = starter(changes)
+        curate_here(recipe)
         assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [WRITTEN], "2.png": [WRITTEN]}
         assert len(requests) == 2
         assert len(loss_lines(recipe)) == 1
@@ -105,26 +109,30 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
         assert texts_of(recipe)["2.png"] == ["A quilt"]
         assert len(requests) == 2
 
-        curate_here(recipe := starter(changes | {"captions.operator.keep_given": False}))
+        recipe = starter(changes | {"captions.operator.keep_given": False})
+        curate_here(recipe)
         assert [*texts_of(recipe).values()] == [[WRITTEN]] * 3
-        assert len(requests) == 3  # the other answers are stored
+        assert len(requests) == 3  # The other two answers are cached.
 
 
 def test_the_printed_fixes_work_with_rules_for_captions(curate_here):
+    # The recipe is created while every image has a caption, so it requires text.
     save(GIVEN)
     starter()
     save(GIVEN, None, None)
-    curate_here(recipe := starter())
+    recipe = starter()
+    curate_here(recipe)
     fix = loss_lines(recipe)[-1]
     assert "set `documents.allow_no_text` to true" in fix
     for changes in {"documents.allow_no_text": True}, {"documents.text": ["{key}"]}:
-        curate_here(recipe := starter(changes))
+        recipe = starter(changes)
+        curate_here(recipe)
         assert len(texts_of(recipe)) == 3
     operator = yaml.safe_load(re.search(r"\{.*\}", fix)[0])
     assert starter({"captions.operator": operator}).captions.operator.keep_given
 
 
-def test_a_source_without_any_caption_needs_the_setting():
+def test_a_source_without_any_caption_needs_allow_no_text():
     save(None, None)
     check(starter())
     with pytest.raises(ConfigError, match="allow_no_text"):
@@ -134,7 +142,8 @@ def test_a_source_without_any_caption_needs_the_setting():
 def test_a_larger_copy_without_caption_does_not_replace_the_captioned_one(curate_here):
     save(GIVEN)
     Image.open("data/0.png").resize((192, 192)).save("data/larger.png")
-    curate_here(recipe := starter())
+    recipe = starter()
+    curate_here(recipe)
     assert texts_of(recipe) == {"0.png": [GIVEN]}
 
 
@@ -151,9 +160,11 @@ def test_a_larger_copy_without_caption_does_not_replace_the_captioned_one(curate
         ([GIVEN, None], {"offline": True}, "given", True, "--captions instead of --offline"),
     ],
 )
-def test_init_chooses_by_the_count(monkeypatch, captions, options, engine, allows_no_text, note):
+def test_init_chooses_the_captioner_by_the_number_of_missing_captions(
+    monkeypatch, captions, options, engine, allows_no_text, note
+):
     monkeypatch.setattr(init, "MAX_WRITTEN", 3)
-    monkeypatch.setattr(init, "check", lambda *_, **__: None)  # it would load the models
+    monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
     save(*captions)
     notes = init.create_recipe("images", "data", **options).notes
     assert note in notes[0]
@@ -174,7 +185,9 @@ def test_init_chooses_by_the_count(monkeypatch, captions, options, engine, allow
         ([1], {"offline": True}, "none", "--captions instead of --offline"),
     ],
 )
-def test_init_chooses_by_the_amount_of_video(monkeypatch, sizes, options, engine, note):
+def test_init_chooses_the_captioner_by_the_number_and_size_of_videos(
+    monkeypatch, sizes, options, engine, note
+):
     monkeypatch.setattr(init, "MAX_WRITTEN", 2)
     monkeypatch.setattr(init, "MAX_CAPTIONED_VIDEO_BYTES", 100)
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
@@ -192,9 +205,9 @@ def test_the_advice_for_clips_without_text_gives_the_captioner_of_init(monkeypat
     Path("data/a.mp4").write_bytes(b"x")
     recipe = nextscale.load_recipe(init.create_recipe("videos", "data").path)
     operator = yaml.safe_load(re.search(r"\{.*\}", recipe.modality.with_captioner)[0])
-    offline = init.create_recipe("videos", "data", "offline.yaml", offline=True).path
-    advised = nextscale.load_recipe(offline, {"transitions.operator": operator})
-    assert advised.transitions == recipe.transitions
+    offline_path = init.create_recipe("videos", "data", "offline.yaml", offline=True).path
+    advised_recipe = nextscale.load_recipe(offline_path, {"transitions.operator": operator})
+    assert advised_recipe.transitions == recipe.transitions
 
 
 def test_large_sources_are_sampled_from_start_to_end(monkeypatch):
@@ -204,6 +217,7 @@ def test_large_sources_are_sampled_from_start_to_end(monkeypatch):
         Path(f"data/{number:03}.txt").write_text(GIVEN * (number >= 200))
     count = caption_count.count_captions(Source(name="s", kind="folder", path="data"))
     assert (count.num_samples, count.is_complete) == (100, False)
+    # Only the second half of the files has captions, so about 50 are expected.
     assert 35 < count.num_usable < 65
     for number, caption in enumerate(["", GIVEN]):
         table = pa.table({"image": [b"x"] * 80, "caption": [caption] * 80})

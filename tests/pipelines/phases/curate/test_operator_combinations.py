@@ -24,7 +24,7 @@ IMAGE = (
     "perceptual_hash clarity borders colour aesthetics topics image_embedding similarity "
     "image_type overlays signature image_classifier text_in_image text_rendering judge"
 ).split()
-WITH_CAPTION = ("similarity", "text_rendering", "judge")  # frames have none
+WITH_CAPTION = ("similarity", "text_rendering", "judge")  # Frames have no caption.
 OPERATORS = {
     "image": [*IMAGE, "defects", "detail", "generated"],
     "video": [
@@ -39,7 +39,7 @@ OPERATORS = {
 }
 # They need an earlier group or files of references: see tests/pipelines/phases/fitted.
 WITH_OTHER_INPUTS = "clusters learned reference_images reference_texts inner_embeddings".split()
-# A measure of the file, which rules know with any operators
+# Rules can use these measures of a file with any operators.
 MEASURES = {"text": "num_chars", "web": "num_images", "conversation": "num_images"}
 
 
@@ -105,7 +105,7 @@ def make_tree(parameters, photos, demo_clips, tmp_path):
     return make
 
 
-def test_the_lists_contain_all_documented_operators():
+def test_the_operator_lists_of_this_file_match_the_documentation():
     page = (Path(__file__).parents[4] / "docs/guides/operators.md").read_text(encoding="utf-8")
     table = page.partition("| name | columns | cost |")[2].partition("\n\n")[0]
     assert {*re.findall(r"^\| `(\w+)`", table, re.MULTILINE)} == {
@@ -115,8 +115,9 @@ def test_the_lists_contain_all_documented_operators():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("media", OPERATORS)
-def test_every_pair_is_a_valid_group(make_tree, media):
-    for names in itertools.product(OPERATORS[media], repeat=2):  # also each one alone
+def test_any_two_operators_form_a_valid_score_group(make_tree, media):
+    # An operator that is paired with itself is tested alone.
+    for names in itertools.product(OPERATORS[media], repeat=2):
         required = ["web_images"] * ("web_images" in OPERATORS[media]) + ["text_in_image"] * (
             "text_rendering" in names
         )
@@ -133,8 +134,10 @@ def test_every_pair_is_a_valid_group(make_tree, media):
 def test_all_operators_run_together(make_tree, media, names, tmp_path, capsys):
     tree = make_tree(media, names)
     measure = MEASURES.get(media, "width")
-    later = {"use": f"{__name__}:count", "reads": ["key"], "columns": {"number": "int64"}}
-    tree["scores"].append({"name": "later", "gate": f"{measure} > 0", "operators": [later]})
+    later_operator = {"use": f"{__name__}:count", "reads": ["key"], "columns": {"number": "int64"}}
+    tree["scores"].append(
+        {"name": "later", "gate": f"{measure} > 0", "operators": [later_operator]}
+    )
     recipe = build_recipe(tree)
     curate(recipe, materialize, check(recipe).listings)
     with catalog.connect(recipe.storage) as con:
@@ -145,23 +148,24 @@ def test_all_operators_run_together(make_tree, media, names, tmp_path, capsys):
     path.write_text(yaml.safe_dump(tree))
     for command in (["stats"], ["report"], ["explain", key, "-w"]):
         assert main([*command, str(path)]) == 0
-    assert max(map(len, capsys.readouterr().out.splitlines())) < 1000  # without the embedding
+    # All lines are short, so no embedding is printed.
+    assert max(map(len, capsys.readouterr().out.splitlines())) < 1000
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("media", OPERATORS)
 def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
-    expected = {*OPERATORS[media], "reference_texts"}
+    supported_names = {*OPERATORS[media], "reference_texts"}
     if media != "text":
-        expected |= {"reference_images", "clusters", "learned"}
-    if "web_images" in expected:
-        expected |= set(IMAGE) - set(WITH_CAPTION)
+        supported_names |= {"reference_images", "clusters", "learned"}
+    if "web_images" in supported_names:
+        supported_names |= set(IMAGE) - set(WITH_CAPTION)
     if media in ("video", "web", "conversation"):
-        expected.add("inner_embeddings")
+        supported_names.add("inner_embeddings")
 
     # Operators of other modalities must either be refused before the run, or work.
     names = dict.fromkeys(itertools.chain(OPERATORS[media], *OPERATORS.values(), WITH_OTHER_INPUTS))
-    if "web_images" in expected:
+    if "web_images" in supported_names:
         names = {"web_images": None} | names
     tree = make_tree(media, names)
     groups = []
@@ -171,7 +175,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
             recipe = build_recipe(tree | {"scores": [*groups, group]})
             pipeline_of(recipe).check_rules(recipe)
         except ConfigError:
-            if group["name"] in expected:
+            if group["name"] in supported_names:
                 raise
         else:
             groups.append(group)
@@ -180,6 +184,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
     curate(recipe, materialize, check(recipe).listings)
     with catalog.connect(recipe.storage) as con:
         assert con.sql("SELECT status, reason FROM decisions").fetchall() == [("kept", None)]
+        # The sample's text matches the first line of the reference file.
         assert con.sql("SELECT quote FROM scores").fetchall() == [("a.txt:1",)]
 
 

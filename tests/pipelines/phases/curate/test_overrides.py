@@ -54,6 +54,7 @@ def texts(dataset):
 
 
 def test_overrides_outrank_all_kinds_of_rules(caplog):
+    # Without overrides, `a` fails for its gate, `b` for its rank, and `c` or `d` for the cap.
     rules = [
         {"name": "gated", "keep": "width > 0"},
         {"name": "best", "top": 0.8, "by": "if(key = 'b.png', 0, 1)"},
@@ -68,10 +69,11 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
         scores=[{"name": "first", "gate": "key <> 'a.png'", "operators": ["clarity"]}],
         probe={"crop_bars": True},
         decide={"rules": rules, "balance": balance},
+        # This caption rule rejects every sample without an override.
         captions=NOTHING,
     )
-    others = {"e": DROPPED, "f": ("rejected", "nothing")}
-    assert curate(dataset) == dict.fromkeys("abcd", RESCUED) | others
+    rejected = {"e": DROPPED, "f": ("rejected", "nothing")}
+    assert curate(dataset) == dict.fromkeys("abcd", RESCUED) | rejected
     assert texts(dataset) == {f"The image {name}." for name in "abcd"}
     rows = dataset.df()
     assert list(rows.repeats) == [1, 1, 1, 1, 0, 0]
@@ -107,11 +109,14 @@ def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, cap
 def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     rule = {"name": "copy", "keep": "NOT (exact_duplicate OR perceptual_duplicate)"}
     dataset = open_images("abc", duplicates={"prefer": ["width"]}, decide={"rules": [rule]})
+    # `a` becomes a resized copy of `c` without a caption, and is preferred for its width.
     shutil.copy("data/a.png", "data/c.png")
     with Image.open("data/c.png") as image:
         image.resize((300, 300)).save("data/a.png")
     Path("data/a.txt").unlink()
     assert curate(dataset)["c"] == ("rejected", "copy")
+
+    # Keeping the copy does not reject the original.
     dataset.recaption("a.png", CAPTION)
     dataset.keep("c.png")
     assert curate(dataset) == {"a": RESCUED, "b": KEPT, "c": RESCUED}
@@ -119,34 +124,37 @@ def test_a_copy_replaces_a_dropped_original_but_a_kept_copy_does_not():
     assert query(dataset.recipe, "SELECT key FROM results WHERE len(failed_rules) > 0") == [
         ("c.png",)
     ]
+
+    # Dropping the original keeps the copy instead.
     dataset.undo("c.png")
     dataset.drop("a.png")
     assert curate(dataset) == {"a": DROPPED, "b": KEPT, "c": KEPT}
 
 
 def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
-    generated = "A pattern of coloured spots fills the image."
-    with chat_server(lambda body: (200, completion(generated))) as url:
+    generated_caption = "A pattern of coloured spots fills the image."
+    with chat_server(lambda body: (200, completion(generated_caption))) as url:
         operator = {"engine": "openai", "base_url": url, "model": "seer"}
         dataset = open_images("abcd", captions={"operator": operator})
         storage = dataset.recipe.storage
         dataset.curate()
-        before = [load_record(storage, f"{kind}/d") for kind in ("captions", "documents")]
+        old_records = [load_record(storage, f"{kind}/d") for kind in ("captions", "documents")]
         dataset.recaption("a.png", CAPTION)
         with pytest.raises(ConfigError, match="not up to date"):
             dataset.export()
         dataset.curate()
-        for old in before:
-            _, run = next(runs_of(storage, old.table))
+        for old_record in old_records:
+            _, run = next(runs_of(storage, old_record.table))
             assert run["rows_computed"] == 1
-            assert load_record(storage, old.table).parts[1] == old.parts[1]
+            assert load_record(storage, old_record.table).parts[1] == old_record.parts[1]
 
+        # The correction stays with its image when a new image comes before it.
         add_image("0", None)
         dataset.curate()
-        assert list(dataset.df().caption) == [generated, CAPTION, *[generated] * 3]
+        assert list(dataset.df().caption) == [generated_caption, CAPTION, *[generated_caption] * 3]
         dataset.undo("a.png")
         assert curate(dataset)["a"] == KEPT
-        assert texts(dataset) == {generated}
+        assert texts(dataset) == {generated_caption}
 
 
 def test_blocked_and_unusable_samples_stay_out_with_a_message(caplog):
@@ -167,24 +175,29 @@ def tables_with_caption():
 
 @pytest.mark.integration
 @pytest.mark.parametrize("modality", MODALITIES)
-def test_each_modality_until_a_takedown(modality, request, monkeypatch):
+def test_overrides_work_in_each_modality_until_the_sample_is_forgotten(
+    modality, request, monkeypatch
+):
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # Reports then read a subset.
     add_sample = MODALITIES[modality][0]
     for name in "ab":
         add_sample(name, request)
     dataset = nextscale.open(write_recipe(modality, decide=NOTHING))
     dataset.curate()
-    first, *_, last = dataset.df().itertuples()
-    dataset.keep(first.key)
-    dataset.drop(last.sample_id)
+    first_sample, *_, last_sample = dataset.df().itertuples()
+    dataset.keep(first_sample.key)
+    dataset.drop(last_sample.sample_id)
     dataset.curate()
-    assert query(dataset.recipe, "SELECT sample_ids FROM documents") == [([first.sample_id],)]
+    assert query(dataset.recipe, "SELECT sample_ids FROM documents") == [
+        ([first_sample.sample_id],)
+    ]
     with closing(Explorer(dataset.recipe)) as explorer:
         tiles = explorer.grid(GridQuery(doubtful="1"))["tiles"]
     assert {tile.outcome for tile in tiles[-2:]} == {"kept: override", "rejected: override"}
 
+    # Only these modalities have captions that can be corrected.
     if modality in ("image", "video", "pair"):
-        dataset.recaption(first.key, CAPTION)
+        dataset.recaption(first_sample.key, CAPTION)
         dataset.curate()
         assert texts(dataset) == {CAPTION} == set(dataset.df("status = 'kept'").caption)
         assert tables_with_caption() >= {"labels", "overrides", "documents"}
@@ -192,12 +205,13 @@ def test_each_modality_until_a_takedown(modality, request, monkeypatch):
         assert any(CAPTION in file.read_text() for file in export.rglob("*.jsonl"))
     else:
         with pytest.raises(ConfigError, match="have no captions"):
-            dataset.recaption(first.key, CAPTION)
+            dataset.recaption(first_sample.key, CAPTION)
 
-    where = f"sample_id = '{first.sample_id}'"
+    # An override cannot restore a forgotten sample.
+    where = f"sample_id = '{first_sample.sample_id}'"
     assert main(["forget", "d.yaml", "--where", where, "--verify", "--yes", "--keep-copies"]) == 0
     assert not tables_with_caption()
-    dataset.keep(first.key)
+    dataset.keep(first_sample.key)
     funnel = dataset.curate().funnel
     assert (funnel["kept"], funnel["rejected override"]) == (0, 1)
 
@@ -214,4 +228,6 @@ def test_doubtful_decisions_are_those_that_a_small_change_would_reverse():
     dataset.curate()
     with closing(Explorer(dataset.recipe)) as explorer:
         tiles = explorer.grid(GridQuery(doubtful="1"))["tiles"]
+    # `a` is at the cut-off of `wide`, and `b` to `e` are 5, 10, 20 and 99 pixels from a limit. No
+    # change of a number would keep `f`.
     assert [tile.preview.key[0] for tile in tiles] == list("abcdef")

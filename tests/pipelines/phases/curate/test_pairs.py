@@ -28,7 +28,7 @@ SIZES = {"wide": (640, 480), "tiny": (64, 48)}
 
 @pytest.fixture(scope="module")
 def imgedit(photos, tmp_path_factory):
-    """A folder as sysuyy/ImgEdit: tables with paths, and a tar in two pieces."""
+    """A folder in the layout of sysuyy/ImgEdit: tables with paths, and a tar in two pieces."""
     root = tmp_path_factory.mktemp("imgedit")
     (root / "Parquet").mkdir()
     (root / "Singleturn").mkdir()
@@ -87,7 +87,7 @@ def edit(*numbers):
 
 
 @pytest.mark.integration
-def test_from_files_to_packs(imgedit, tmp_path):
+def test_the_imgedit_layout_becomes_documents_a_report_and_packs(imgedit, tmp_path):
     recipe = make_recipe(imgedit, tmp_path)
     assert [len(files) for files in check(recipe).listings.values()] == [3]
     record = curate(recipe, run=materialize)
@@ -97,20 +97,25 @@ def test_from_files_to_packs(imgedit, tmp_path):
         assert con.execute("SELECT reason FROM results WHERE status = 'failed'").fetchall() == [
             ("load:missing",)
         ]
+
+    # A thumbnail has the input and the output, each up to 160 pixels wide, with a gap of 6.
     write_report(recipe)
     page = Path(storage.path("report.html")).read_text()
     thumbnails = re.findall(
         r'class="wide"[^<]*<div class="frame">\s*<img src="data:image/jpeg;base64,([^"]+)', page
     )
     widths = {Image.open(io.BytesIO(base64.b64decode(data))).width for data in thumbnails}
-    assert widths == {160 + 6 + 160, 64 + 6 + 64}  # input and output
+    assert widths == {160 + 6 + 160, 64 + 6 + 64}
+
+    # The pack has the single edit and the conversation of three turns.
     [phase] = token_phases(recipe, record)
     tokens = materialize(storage, phase)
     materialize(storage, pack_table(recipe, tokens))
     [pack] = open_packs(storage.path(f"packs/{recipe.tokens_name}"))
     roles = [[getattr(segment, "role", "text") for segment in s] for s in pack.segments]
     turn = ["condition", "text", "target"]
-    assert sorted(roles, key=len) == [[*turn, "text"], [*turn * 3, "text"]]  # the end of text
+    # The last text of each document is the end token.
+    assert sorted(roles, key=len) == [[*turn, "text"], [*turn * 3, "text"]]
     check_as_large(recipe)
 
 
@@ -118,10 +123,11 @@ def test_a_rejected_turn_ends_the_document(imgedit, tmp_path):
     rules = [{"name": "second", "keep": "caption <> 'Add ball 1.'"}]
     recipe = make_recipe(imgedit, tmp_path, decide={"rules": rules})
     curate(recipe, run=materialize)
+    # The conversation is split into turns 0 and 2. The other `edit(0)` is the single edit.
     assert documents(recipe.storage) == sorted([edit(0), edit(0), edit(2), "too_small_for_level"])
 
 
-def test_a_source_without_kept_pairs(imgedit, tmp_path):
+def test_a_source_without_kept_pairs_has_no_documents(imgedit, tmp_path):
     rules = [{"name": "none", "keep": "false"}]
     recipe = make_recipe(imgedit, tmp_path, decide={"rules": rules}, scores=[])
     curate(recipe, run=materialize)

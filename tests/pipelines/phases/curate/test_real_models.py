@@ -28,7 +28,8 @@ def curate(photos, tmp_path, monkeypatch):
     return run
 
 
-def test_topics_captions_and_copies(curate, photos, tmp_path):
+def test_the_starter_finds_topics_and_a_wrong_caption_but_no_false_copies(curate, photos, tmp_path):
+    # The captions are a correct one, a trigger word and a wrong one.
     captions = ["AN ASTRONAUT IN AN ORANGE SUIT", "ohwx", "A red bus in a street."]
     for name, caption in zip(TOPICS, captions, strict=True):
         shutil.copy(photos / name, "photos")
@@ -58,11 +59,12 @@ def test_general_captions_trigger_words_and_tags_are_not_wrong(curate, photos, t
     for name, caption in zip(TOPICS, captions, strict=True):
         shutil.copy(photos / name, "photos")
         (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
+    # All three images are kept, although a caption has a very low similarity.
     sql = "SELECT count(*), min(caption_similarity) < 0.05 FROM results WHERE status = 'kept'"
     assert curate([], []).sql(sql).fetchall() == [(3, True)]
 
 
-def test_a_local_captioner_and_judge(curate, photos, smolvlm):
+def test_a_local_model_captions_and_judges_images(curate, photos, smolvlm):
     for name in ("chelsea.png", "coffee.png"):
         shutil.copy(photos / name, "photos")
     rubric = "kind (a bus | a cat | a cup): What does the image show?"
@@ -72,9 +74,9 @@ def test_a_local_captioner_and_judge(curate, photos, smolvlm):
     con = curate(["--captions"], overrides)
     assert con.sql("SELECT kind FROM scores ORDER BY key").fetchall() == [("a cat",), ("a cup",)]
     sql = "SELECT lower(text) FROM captions JOIN samples USING (sample_id) ORDER BY key"
-    [(cat,), (cup,)] = con.sql(sql).fetchall()
-    assert "cat" in cat
-    assert "cup" in cup
+    [(cat_caption,), (cup_caption,)] = con.sql(sql).fetchall()
+    assert "cat" in cat_caption
+    assert "cup" in cup_caption
     assert con.sql("SELECT DISTINCT status FROM results").fetchall() == [("kept",)]
     sql = "SELECT cpu_s, duration_s FROM runs WHERE \"table\" LIKE 'captions/%'"
     [(cpu_s, duration_s)] = con.sql(sql).fetchall()

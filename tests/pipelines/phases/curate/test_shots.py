@@ -42,22 +42,24 @@ def clips(folder, source, run=materialize, **settings):
 
 @pytest.mark.parametrize("section_s", [1.0, 3.7, 7.5])
 def test_sections_do_not_change_the_clips(source, tmp_path, section_s):
-    whole = clips(tmp_path / "whole", source)
-    np.testing.assert_allclose(whole, [(0, 4), (4, 7), (8, 11), (11, 15), (30, 34)], atol=0.25)
-    assert clips(tmp_path / "shared", source, section_s=section_s) == whole
+    unsplit_clips = clips(tmp_path / "whole", source)
+    np.testing.assert_allclose(
+        unsplit_clips, [(0, 4), (4, 7), (8, 11), (11, 15), (30, 34)], atol=0.25
+    )
+    assert clips(tmp_path / "shared", source, section_s=section_s) == unsplit_clips
 
 
-def test_ray_workers_share_a_video(source, tmp_path, ray_session):
+def test_ray_workers_that_share_a_video_find_the_same_clips(source, tmp_path, ray_session):
     assert clips(tmp_path / "shared", source, section_s=7.5) == clips(tmp_path / "whole", source)
 
 
 def test_retries_and_new_lengths_decode_no_section_again(source, tmp_path, monkeypatch):
-    decoded = []
+    decoded_starts_s = []
     decode = SectionCuts._decode
 
     def time_out_once(self, row):
-        decoded.append(row["section"]["start_s"])
-        if len(decoded) == 2:
+        decoded_starts_s.append(row["section"]["start_s"])
+        if len(decoded_starts_s) == 2:
             raise DecodeError("timeout", "not finished")
         return decode(self, row)
 
@@ -68,5 +70,7 @@ def test_retries_and_new_lengths_decode_no_section_again(source, tmp_path, monke
     [error] = clips(tmp_path, source, section_s=10)
     assert error["type"] == "timeout"
     assert len(clips(tmp_path, source, retry, section_s=10)) == 5
+    # Three of the five clips last 4 s, and the others 3 s.
     assert len(clips(tmp_path, source, section_s=10, min_clip_s=3.5)) == 3
-    assert decoded == [0, 10, 20, 30, 10]
+    # Only the section that timed out was decoded twice.
+    assert decoded_starts_s == [0, 10, 20, 30, 10]

@@ -33,7 +33,9 @@ def data(tmp_path, monkeypatch):
 
 @pytest.fixture
 def photo(photos):
-    return Image.fromarray(decode((photos / "coffee.png").read_bytes()).rgb)  # 600 x 400
+    return Image.fromarray(
+        decode((photos / "coffee.png").read_bytes()).rgb
+    )  # It has 600 x 400 pixels.
 
 
 @pytest.fixture
@@ -94,7 +96,7 @@ def templates(photo):
         yield colour[1:], product
 
 
-def test_images_of_one_template_are_no_duplicates_but_their_copies_are(curate, photo):
+def test_images_of_one_template_are_not_duplicates_but_their_copies_are(curate, photo):
     for name, image in templates(photo):
         save(name, image)
         save(
@@ -103,11 +105,12 @@ def test_images_of_one_template_are_no_duplicates_but_their_copies_are(curate, p
     changes = NO_MODELS | {"decide.rules": [COPY], "duplicates.perceptual.radius": 8}
     _, reasons, _ = curate("images", changes)
     assert reasons == {key: "copy" if "copy" in key else None for key in reasons}
+    # With hashes alone, only one image of each of the three templates is kept.
     _, reasons, _ = curate("images", changes | {"duplicates.perceptual.max_difference": None})
     assert [*reasons.values()].count(None) == 3
 
 
-def test_a_notice_with_many_captions_is_not_kept_once(curate, photo):
+def test_all_copies_of_a_placeholder_image_with_many_captions_are_rejected(curate, photo):
     for number in range(3):
         save(
             f"notice{number}", ImageOps.flip(photo), f"A lost image, number {number}.", 90 + number
@@ -117,13 +120,14 @@ def test_a_notice_with_many_captions_is_not_kept_once(curate, photo):
     recipe, reasons, _ = curate("images", NO_MODELS | {"decide.rules": rules})
     assert [reasons[key] for key in sorted(reasons)][:3] == ["notice"] * 3
     assert [key[:7] for key, reason in reasons.items() if reason is None] == ["popular"]
-    sizes = "SELECT DISTINCT group_size FROM duplicates_perceptual"
-    assert nextscale.connect(recipe).sql(sizes).fetchall() == [(3,)]
+    size_query = "SELECT DISTINCT group_size FROM duplicates_perceptual"
+    assert nextscale.connect(recipe).sql(size_query).fetchall() == [(3,)]
 
 
 @pytest.mark.integration
 def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
-    save("padded", ImageOps.pad(photo, (900, 900), color="white"))  # as img2dataset does
+    # img2dataset pads images in this way.
+    save("padded", ImageOps.pad(photo, (900, 900), color="white"))
     enlarged = ImageOps.flip(photo)
     save("enlarged", enlarged, original_width=150, original_height=100)
     recipe, reasons, [segments] = curate("images")
@@ -132,10 +136,11 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     assert image.shape == (208, 304, 3)
     assert border_scores(image).border_fraction == 0
     query = "SELECT crop, height FROM scores WHERE crop IS NOT NULL"
+    # The photograph fills 900 x 600 pixels of the padded image. The crop has two rows fewer.
     assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
 
 
-def test_a_prompt_its_reasoning_and_the_image(curate, photo):
+def test_reasoning_comes_between_the_prompt_and_the_image_and_has_loss(curate, photo):
     save("cup", photo, "What Italians drink.", why="That is espresso.")
     changes = NO_MODELS | {"decide.rules": []}
     with pytest.raises(ConfigError, match=r"write \{metadata.why\}"):
@@ -148,8 +153,11 @@ def test_a_prompt_its_reasoning_and_the_image(curate, photo):
 
 
 @pytest.mark.integration
-def test_commoncatalog_has_encoded_titles_and_better_captions(curate, photo, capsys):
-    photo.save(file := io.BytesIO(), "JPEG")
+def test_encoded_commoncatalog_titles_are_dropped_and_another_column_is_suggested(
+    curate, photo, capsys
+):
+    file = io.BytesIO()
+    photo.save(file, "JPEG")
     row = {
         "jpg": file.getvalue(),
         "caption": "At+the+caf%C3%A9",
@@ -183,7 +191,9 @@ def time_s(rgb):
 @pytest.mark.integration
 @pytest.mark.parametrize("shots", [None, {}])
 @pytest.mark.parametrize("is_cut", [False, True])
-def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots):
+def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
+    curate, photo, is_cut, shots
+):
     spans = [(2, 8), (12, 16)]
     with open("data/Koala_36M_1.csv", "w", newline="") as file:
         rows = [
@@ -197,6 +207,7 @@ def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots
     changes |= {"duplicates": None, "decide.rules": [], "frames.flow.method": "dis"}
     recipe, _, documents = curate("videos", changes)
     frames = [images_of(segments) for segments in documents]
+    # Frames are 2 s apart, and their corner shows the time in the whole video.
     assert sorted([*map(time_s, clip)] for clip in frames) == [[2, 4], [12, 14]]
     assert all(border_scores(rgb).border_fraction == 0 for clip in frames for rgb in clip)
     durations = nextscale.connect(recipe).sql("SELECT duration_s FROM scores ORDER BY 1").fetchall()
@@ -204,7 +215,7 @@ def test_koala_with_whole_videos_and_with_cut_clips(curate, photo, is_cut, shots
 
 
 @pytest.mark.parametrize("encode", [list, lambda values: json.dumps(values).encode()])
-def test_the_images_of_omnicorpus_yt_are_times(curate, photo, encode):
+def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate, photo, encode):
     write_video("ab", photo, 0, 6)
     text = (
         "After I have fed the cat, I make a small cup of strong coffee and drink it at the table."
@@ -220,7 +231,7 @@ def test_the_images_of_omnicorpus_yt_are_times(curate, photo, encode):
     assert [*map(time_s, images_of(segments))] == [1, 5]
 
 
-def test_init_chooses_by_bytes(photo):
+def test_init_chooses_the_source_kind_with_the_most_bytes(photo):
     save("0", photo)
     with tarfile.open("data/0.tar.gz", "w:gz") as tar:
         for name in "0.jpg", "0.json":

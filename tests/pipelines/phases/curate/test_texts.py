@@ -47,14 +47,15 @@ def chat(number: int) -> list[dict[str, str]]:
 
 def lines() -> list[str]:
     """Return 40 lines. The first 20 are kept, and the others cover all other results."""
-    made = [json.dumps({"text": ENGLISH.format(number), "n": number}) for number in range(20)]
-    made += [json.dumps({"text": ENGLISH.format(number) + "  "}) for number in range(4)]  # copies
-    made += [json.dumps({"text": GERMAN})] * 3  # not English
-    made += [json.dumps({"text": ENGLISH.format("x") * 60})]
-    made += ["{broken", '{"title": "none"}', '{"text": 5}', '{"text": " "}']
-    made += [json.dumps({"messages": chat(number)}) for number in range(6)]
-    made += [json.dumps({"messages": chat(7)[:1]}), json.dumps({"messages": [{"role": "x"}]})]
-    return made
+    rows = [json.dumps({"text": ENGLISH.format(number), "n": number}) for number in range(20)]
+    # These copies only differ in trailing spaces.
+    rows += [json.dumps({"text": ENGLISH.format(number) + "  "}) for number in range(4)]
+    rows += [json.dumps({"text": GERMAN})] * 3  # These are not English.
+    rows += [json.dumps({"text": ENGLISH.format("x") * 60})]
+    rows += ["{broken", '{"title": "none"}', '{"text": 5}', '{"text": " "}']
+    rows += [json.dumps({"messages": chat(number)}) for number in range(6)]
+    rows += [json.dumps({"messages": chat(7)[:1]}), json.dumps({"messages": [{"role": "x"}]})]
+    return rows
 
 
 @pytest.fixture(scope="module")
@@ -62,9 +63,9 @@ def texts(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("texts")
     (folder / "jsonl/deep").mkdir(parents=True)
     (folder / "parquet").mkdir()
-    every = lines()
-    (folder / "jsonl/a.jsonl").write_text("\n".join(every[:25]) + "\n\n")
-    (folder / "jsonl/deep/b.jsonl").write_text("\r\n".join(every[25:]), newline="")
+    all_lines = lines()
+    (folder / "jsonl/a.jsonl").write_text("\n".join(all_lines[:25]) + "\n\n")
+    (folder / "jsonl/deep/b.jsonl").write_text("\r\n".join(all_lines[25:]), newline="")
     table = pa.table({"messages": [chat(number) for number in range(10, 16)], "level": [1] * 6})
     pq.write_table(table, folder / "parquet/a.parquet", row_group_size=4)
     return folder
@@ -115,31 +116,33 @@ def results(storage: Storage) -> dict[str, tuple[str, str | None]]:
         rows = con.execute(
             "SELECT source || '/' || table_row, status, reason FROM results"
         ).fetchall()
-    found = {key: (status, reason) for key, status, reason in rows}
-    assert len(found) == len(rows)
-    return found
+    outcomes = {key: (status, reason) for key, status, reason in rows}
+    assert len(outcomes) == len(rows)
+    return outcomes
 
 
 def expected_ends(folder: Path) -> dict[str, tuple[str, str | None]]:
     """Return status and reason of each line, by its key."""
     kept: tuple[str, str | None] = ("kept", None)
-    ends = [kept] * 20 + [("rejected", "original")] * 4 + [("rejected", "english")] * 3
-    ends += [("rejected", "length"), ("failed", "index:bad_json"), ("failed", "index:no_text")]
-    ends += [("failed", "probe:bad_text"), ("failed", "probe:empty")]
-    ends += [kept] * 6 + [("failed", "documents:no_response"), ("failed", "probe:bad_messages")]
-    found = {f"chats/a.parquet#{number}": kept for number in range(6)}
-    at = 0
-    for number, (line, end) in enumerate(zip(lines(), ends, strict=True)):
-        at = 0 if number == 25 else at
-        name, step = ("a.jsonl", 1) if number < 25 else ("deep/b.jsonl", 2)
-        found[f"lines/{name}#{at}"] = end
-        at += len(line) + step
-    return found
+    outcomes = [kept] * 20 + [("rejected", "original")] * 4 + [("rejected", "english")] * 3
+    outcomes += [("rejected", "length"), ("failed", "index:bad_json"), ("failed", "index:no_text")]
+    outcomes += [("failed", "probe:bad_text"), ("failed", "probe:empty")]
+    outcomes += [kept] * 6 + [("failed", "documents:no_response"), ("failed", "probe:bad_messages")]
+    outcome_by_key = {f"chats/a.parquet#{number}": kept for number in range(6)}
+    offset = 0
+    for number, (line, outcome) in enumerate(zip(lines(), outcomes, strict=True)):
+        offset = 0 if number == 25 else offset
+        name, newline_bytes = ("a.jsonl", 1) if number < 25 else ("deep/b.jsonl", 2)
+        outcome_by_key[f"lines/{name}#{offset}"] = outcome
+        offset += len(line) + newline_bytes
+    return outcome_by_key
 
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_path: Path) -> None:
+def test_jsonl_and_parquet_rows_become_tokens_with_loss_on_responses(
+    texts: Path, local: TextRecipe, tmp_path: Path
+) -> None:
     recipe = make_recipe(tmp_path / "ws", texts, documents={"loss_on": "responses"})
     storage = recipe.storage
     check(recipe)
@@ -148,14 +151,15 @@ def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_pa
 
     # Without Ray and with other units, the bytes are equal.
     assert content(storage, TABLES) == content(local.storage, TABLES)
-    assert sum(map(len, content(storage, TABLES).values())) == 3 * 5  # parts of every table
+    # Each of the 5 kinds of tables has a part for each of the 3 files.
+    assert sum(map(len, content(storage, TABLES).values())) == 3 * 5
     tokens = materialize(storage, phase)
 
     # Another run does not compute anything, and every table is complete.
-    before = storage.names("runs")
+    earlier_runs = storage.names("runs")
     [phase] = token_phases(recipe, text_pipeline.curate(recipe))
     assert materialize(storage, phase) == tokens
-    assert storage.names("runs") == before
+    assert storage.names("runs") == earlier_runs
     states = [state_of(recipe.storage, t) for t in compare_recipe(recipe, with_tokens=False)]
     assert [state.table for state in states] == [
         "samples/lines",
@@ -169,22 +173,27 @@ def test_from_jsonl_and_parquet_to_tokens(texts: Path, local: TextRecipe, tmp_pa
     assert {state.state for state in states} == {"done"}
 
     # The loss of a chat is on its responses only.
-    words = text.load()
+    tokenizer = text.load()
     with catalog.connect(storage) as con:
         rows = con.execute(
             "SELECT table_row, token_segments FROM tokens "
             "JOIN samples ON sample_id = sample_ids[1] WHERE tokens.error IS NULL"
         ).fetchall()
     predicted = {
-        key: words.decode([id_ for s in segments if s["loss"] for id_ in s["text_ids"]])
+        key: tokenizer.decode([id_ for s in segments if s["loss"] for id_ in s["text_ids"]])
         for key, segments in rows
     }
+    # There are 20 texts and 6 chats from JSONL, and 6 chats from Parquet.
     assert len(predicted) == 20 + 6 + 6
     assert predicted["a.jsonl#0"] == ENGLISH.format(0) + "<|endoftext|>"
     assert predicted["a.parquet#2"] == chat(12)[1]["content"] + "<|im_end|>"
-    [evil] = [segments for _, segments in rows if "1234" in _decoded(words, segments)]
-    ids = [id_ for segment in evil for id_ in segment["text_ids"]]
-    assert ids.count(words.turn_tokens.end) == 2  # type: ignore[union-attr]
+
+    # The `<|im_end|>` in the user's text stays text, so only the two real turns have an end token.
+    [malicious_segments] = [
+        segments for _, segments in rows if "1234" in _decoded(tokenizer, segments)
+    ]
+    ids = [id_ for segment in malicious_segments for id_ in segment["text_ids"]]
+    assert ids.count(tokenizer.turn_tokens.end) == 2  # type: ignore[union-attr]
 
 
 def _decoded(words: text.TextTokenizer, segments: list[dict[str, Any]]) -> str:
@@ -211,14 +220,17 @@ def test_similar_texts_are_rejected(texts: Path, tmp_path: Path) -> None:
     )
     check(recipe)
     text_pipeline.curate(recipe, run=materialize)
-    ends = results(recipe.storage)
-    similar = [ends[key] for key in list(expected_ends(texts))[6:30]]  # differ in one word
-    assert sorted(similar) == [("kept", None)] + [("rejected", "copy")] * 23
+    outcomes = results(recipe.storage)
+    # The 24 English texts, which follow the 6 Parquet rows, differ only in their last word.
+    similar_outcomes = [outcomes[key] for key in list(expected_ends(texts))[6:30]]
+    assert sorted(similar_outcomes) == [("kept", None)] + [("rejected", "copy")] * 23
 
 
 @pytest.mark.integration
-def test_stats_and_report_of_texts(local: TextRecipe) -> None:
+def test_stats_and_the_report_show_the_counts_and_escape_the_texts(local: TextRecipe) -> None:
     steps = dict(funnel.funnel(local.storage, "words"))
+    # There are 40 lines and 6 Parquet rows. The rules select 20 texts and 13 chats, of which one
+    # fails later.
     assert (steps["seen"], steps["selected"], steps["kept"]) == (46, 33, 32)
     assert steps["documents"] == 32
     assert steps["failed later documents:no_response"] == 1
@@ -233,35 +245,38 @@ def test_stats_and_report_of_texts(local: TextRecipe) -> None:
 
 
 @pytest.mark.integration
-def test_only_what_depends_on_a_change_runs_again(texts: Path, tmp_path: Path) -> None:
+def test_only_tables_that_depend_on_a_change_are_recomputed(texts: Path, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", texts)
-    ran: list[str] = []
+    computed_tables: list[str] = []
 
     def run(storage: Storage, phase: Any) -> TableRecord:
         if Comparison(phase, stored(storage, phase)).is_outdated:
-            ran.append(phase.table)
+            computed_tables.append(phase.table)
         return materialize(storage, phase)
 
-    def again(recipe: TextRecipe) -> list[str]:
-        ran.clear()
+    def recomputed_tables(recipe: TextRecipe) -> list[str]:
+        computed_tables.clear()
         text_pipeline.curate(recipe, run=run)
-        return list(ran)
+        return list(computed_tables)
 
-    assert len(again(recipe)) == 7
-    assert again(recipe) == []
-    everything = dataclasses.replace(recipe.documents, loss_on="all")
-    assert again(dataclasses.replace(recipe, documents=everything)) == ["documents/words"]
+    # Both sources have samples and scores. The dataset has duplicates, decisions and documents.
+    assert len(recomputed_tables(recipe)) == 7
+    assert recomputed_tables(recipe) == []
+    loss_on_all = dataclasses.replace(recipe.documents, loss_on="all")
+    assert recomputed_tables(dataclasses.replace(recipe, documents=loss_on_all)) == [
+        "documents/words"
+    ]
     decide = build(type(recipe.decide), {"rules": RULES[1:]})
-    assert again(dataclasses.replace(recipe, decide=decide)) == [
-        "duplicates/words/exact",  # its representatives depend on the rules
+    assert recomputed_tables(dataclasses.replace(recipe, decide=decide)) == [
+        "duplicates/words/exact",  # Its representatives depend on the rules.
         "decisions/words",
         "documents/words",
     ]
     # Other columns of the same files contain other texts.
     [first, second] = recipe.sources
-    other = dataclasses.replace(second, messages_column="chat", text_column="level")
+    other_columns = dataclasses.replace(second, messages_column="chat", text_column="level")
     with pytest.raises(ConfigError, match="column `level` is int64, expected text"):
-        again(dataclasses.replace(recipe, sources=(first, other)))
+        recomputed_tables(dataclasses.replace(recipe, sources=(first, other_columns)))
 
 
 def test_mistakes_are_reported_before_any_work(
@@ -283,14 +298,15 @@ def test_mistakes_are_reported_before_any_work(
     sources = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/jsonl"}, images]
     with pytest.raises(ConfigError, match=r"does not contain any text files .*: set `kind: jsonl`"):
         check(make_recipe(workspace, texts, sources=sources))
-    gone = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/gone"}]
-    assert "does not exist: check `path`" in error_of(sources=gone)
+    missing_sources = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/gone"}]
+    assert "does not exist: check `path`" in error_of(sources=missing_sources)
 
-    plain = dataclasses.replace(text.load(), turn_tokens=None)
-    monkeypatch.setattr(text, "load", lambda source="": plain)
+    # This tokenizer has no tokens for the turns of a chat.
+    plain_tokenizer = dataclasses.replace(text.load(), turn_tokens=None)
+    monkeypatch.setattr(text, "load", lambda source="": plain_tokenizer)
     assert "source `chats` contains chats, but the vocabulary of tokenize.operator" in error_of()
     only_texts = make_recipe(workspace, texts, sources=[sources[0]])
-    check(only_texts)  # only the first line is checked
+    check(only_texts)  # Only the first line is checked, and it is not a chat.
 
     def missing(name: str) -> str:
         raise PackageNotFoundError(name)

@@ -163,9 +163,9 @@ def write(
     files = []
     for number, rows in enumerate(parts):
         plain = pa.schema([field.remove_metadata() for field in schema])
-        made = pa.Table.from_pylist(rows, schema=plain)
+        data = pa.Table.from_pylist(rows, schema=plain)
         file = f"part-{number:05d}.parquet"
-        version = storage.write_part(f"{table}/{file}", made, schema, "sample_id")
+        version = storage.write_part(f"{table}/{file}", data, schema, "sample_id")
         failed = sum(row.get("error") is not None for row in rows)
         files.append(
             Part(
@@ -203,6 +203,7 @@ def endpoint(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[dict[str, Any], 
 @pytest.mark.parametrize("whole", [True, False])
 def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
     clip_input = FramesInput(clips.parts, clips.frames, whole=whole)
+    # Each of the two sources has two parts, and each part has two slices.
     assert clip_input.num_parts == (4 if whole else 8)
     frames = rows_of(clips.storage, clips.frames)
     samples = {
@@ -215,21 +216,22 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
         frames = [frames[n] + frames[n + 1] for n in range(0, 8, 2)]
     for number, expected in enumerate(frames):
         rows = clip_input.rows(clips.storage, number)
-        assert rows.nbytes < 20_000  # without images
+        assert rows.nbytes < 20_000  # The rows do not contain the images yet.
         loaded = clip_input.load(clips.storage, rows)
         assert loaded.column_names == list(clip_input.columns)
         assert loaded.schema.field("candidates").type == FRAMES.field("candidates").type
         for row, frame in zip(loaded.to_pylist(), expected, strict=True):
             assert row.pop("candidates") == frame["candidates"]
             assert row.pop("error") == frame["error"]
-            assert row.pop(FILE_VERSION) == 0  # the frames were not computed by a phase
+            # The version is 0, because no phase has computed the frames.
+            assert row.pop(FILE_VERSION) == 0
             assert row.pop("corrected_caption") is None
             assert row == {k: v for k, v in samples[row["sample_id"]].items() if k != "error"}
         # Any subset of the rows, such as a batch or a retry, gets the same frames.
-        some = pa.array([0, len(rows) // 2, len(rows) - 1])
-        assert clip_input.load(clips.storage, rows.take(some)).equals(loaded.take(some))
-        nothing = clip_input.load(clips.storage, rows.slice(0, 0))
-        assert (len(nothing), nothing.schema) == (0, loaded.schema)
+        indices = pa.array([0, len(rows) // 2, len(rows) - 1])
+        assert clip_input.load(clips.storage, rows.take(indices)).equals(loaded.take(indices))
+        empty_batch = clip_input.load(clips.storage, rows.slice(0, 0))
+        assert (len(empty_batch), empty_batch.schema) == (0, loaded.schema)
 
 
 def test_images_are_read_only_for_requests(clips: Clips, endpoint: Any) -> None:
@@ -241,41 +243,45 @@ def test_images_are_read_only_for_requests(clips: Clips, endpoint: Any) -> None:
 
 @pytest.mark.integration
 @pytest.mark.parametrize("engine", ["none", "given"])
-def test_without_a_model(clips: Clips, engine: str) -> None:
+def test_clips_get_captions_and_documents_without_a_model(clips: Clips, engine: str) -> None:
     phase = clips.transitions(engine=engine)
     check_columns(phase)
     captions = materialize(clips.storage, phase)
     rows = rows_of(clips.storage, captions)
     # Captions have the parts of the decisions and the rows of the frames.
     decisions = rows_of(clips.storage, clips.decisions)
-    for part, judged in zip(rows, decisions, strict=True):
-        kept = {row["sample_id"] for row in judged if row["status"] == "kept"}
+    for part, decision_rows in zip(rows, decisions, strict=True):
+        kept = {row["sample_id"] for row in decision_rows if row["status"] == "kept"}
         assert {row["sample_id"] for row in part} == kept
     failed = [row for part in rows for row in part if row["error"]]
     types = {row["error"]["type"] for row in failed}
     assert types == ({"timeout"} if engine == "none" else {"timeout", "no_caption"})
-    documents = clips.documents(captions)
-    check_columns(documents)
-    made = materialize(clips.storage, documents)
-    assert made.metadata == {"level": LEVEL, "dataset": "clips"}
+
+    # Each clip has one document, with its caption before its frames.
+    document_phase = clips.documents(captions)
+    check_columns(document_phase)
+    document_record = materialize(clips.storage, document_phase)
+    assert document_record.metadata == {"level": LEVEL, "dataset": "clips"}
     by_sample = {row["sample_id"]: row for part in rows for row in part}
-    count = 0
-    for row in [row for part in rows_of(clips.storage, made) for row in part]:
+    num_documents = 0
+    for row in [row for part in rows_of(clips.storage, document_record) for row in part]:
         [sample] = row["sample_ids"]
         assert row["doc_id"] == doc_id("clips", "interleaved", [sample])
         assert row["task"] == "interleaved"
         assert row["error"] == by_sample[sample]["error"]
-        count += 1
+        num_documents += 1
         if row["error"] is None:
             kinds = [segment["kind"] for segment in row["segments"]]
             texts = [by_sample[sample]["text"]] if by_sample[sample]["text"] else []
             assert kinds == ["text"] * len(texts) + ["image"] * (len(kinds) - len(texts))
             assert [segment["text"] for segment in row["segments"][: len(texts)]] == texts
-    assert count == len(by_sample)
+    assert num_documents == len(by_sample)
 
 
 @pytest.mark.integration
-def test_from_frames_to_tokens(clips: Clips, endpoint: Any) -> None:
+def test_transitions_alternate_with_frames_and_all_tokens_have_loss(
+    clips: Clips, endpoint: Any
+) -> None:
     settings, _ = endpoint
     captions = materialize(clips.storage, clips.transitions(**settings))
     documents = materialize(clips.storage, clips.documents(captions))
@@ -284,22 +290,26 @@ def test_from_frames_to_tokens(clips: Clips, endpoint: Any) -> None:
     assert [part.num_rows for part in documents.parts] == sizes
     rows = {row["doc_id"]: row for part in rows_of(clips.storage, documents) for row in part}
     assert any(row["source"] == "new" for row in rows.values())
-    fine = [row for row in rows.values() if row["error"] is None]
-    for row in fine:
+    valid_rows = [row for row in rows.values() if row["error"] is None]
+    for row in valid_rows:
         segments = row["segments"]
         if segments[0]["kind"] == "text":
             assert segments[0]["text"].startswith("Clip ")
             segments = segments[1:]
-        assert [one["kind"] for one in segments[::2]] == ["image"] * len(segments[::2])
-        assert [one["text"] for one in segments[1::2]] == [ANSWER] * len(segments[1::2])
-        assert all(one["loss"] for one in segments)
-    two = DocumentInput(documents).rows(clips.storage, 0).filter(pc.field("error").is_null())[:2]
-    batch = DocumentInput(documents).load(clips.storage, two)
+        assert [segment["kind"] for segment in segments[::2]] == ["image"] * len(segments[::2])
+        assert [segment["text"] for segment in segments[1::2]] == [ANSWER] * len(segments[1::2])
+        assert all(segment["loss"] for segment in segments)
+
+    # Tokenize two of the documents.
+    two_rows = (
+        DocumentInput(documents).rows(clips.storage, 0).filter(pc.field("error").is_null())[:2]
+    )
+    batch = DocumentInput(documents).load(clips.storage, two_rows)
     for row in ExtractCodes()(batch).to_pylist():
         assert row["error"] is None
         # The end of the document is a separate text if its last segment is an image.
-        kinds = [one["kind"] for one in rows[row["doc_id"]]["segments"]]
-        assert [one["kind"] for one in row["segments"]] == [*kinds, "text"]
+        kinds = [segment["kind"] for segment in rows[row["doc_id"]]["segments"]]
+        assert [segment["kind"] for segment in row["segments"]] == [*kinds, "text"]
         # Every position except the first is predicted.
         assert row["num_loss"] == row["num_tokens"] - 1
 
@@ -310,73 +320,77 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     settings |= {"concurrency": 1, "max_retries": 0}
     answers += [ANSWER, ANSWER, ANSWER, (503, b"down"), (400, b"refused")]
     phase = clips.transitions(**settings)
-    first = materialize(clips.storage, phase)
-    before = rows_of(clips.storage, first)
-    failed = {
-        row["sample_id"]: row["error"]["type"] for part in before for row in part if row["error"]
+    first_captions = materialize(clips.storage, phase)
+    old_parts = rows_of(clips.storage, first_captions)
+    error_types = {
+        row["sample_id"]: row["error"]["type"] for part in old_parts for row in part if row["error"]
     }
-    own = {id_ for id_, type_ in failed.items() if type_ != "timeout"}
-    assert sorted(failed[id_] for id_ in own) == ["http_400", "http_503"]
-    documents = clips.documents(first)
-    made = materialize(clips.storage, documents)
-    assert sum(part.num_failed for part in made.parts) == len(failed)
+    # The error `timeout` comes from the frames, and the other errors come from requests.
+    failed_request_ids = {id_ for id_, type_ in error_types.items() if type_ != "timeout"}
+    assert sorted(error_types[id_] for id_ in failed_request_ids) == ["http_400", "http_503"]
+    documents = clips.documents(first_captions)
+    document_record = materialize(clips.storage, documents)
+    assert sum(part.num_failed for part in document_record.parts) == len(error_types)
+
     # A retry does not compute clips whose frames failed.
-    job = Job(clips.storage, phase, first, Retry())
-    tried = {
+    job = Job(clips.storage, phase, first_captions, Retry())
+    pending_ids = {
         id_ for part in range(4) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
     }
-    assert tried == own
+    assert pending_ids == failed_request_ids
     answers += ["An answer to the retry."] * 2
-    second = materialize(clips.storage, phase, Retry())
-    assert not answers  # two requests were sent
-    for old, new in zip(before, rows_of(clips.storage, second), strict=True):
-        for one, other in zip(old, new, strict=True):
-            if one["sample_id"] not in own:
-                assert other == one
+    retried_captions = materialize(clips.storage, phase, Retry())
+    assert not answers  # Two requests were sent.
+    for old_part, new_part in zip(old_parts, rows_of(clips.storage, retried_captions), strict=True):
+        for old_row, new_row in zip(old_part, new_part, strict=True):
+            if old_row["sample_id"] not in failed_request_ids:
+                assert new_row == old_row
             else:
-                assert other["error"] is None
-                texts = [transition["text"] for transition in other["transitions"]]
+                assert new_row["error"] is None
+                texts = [transition["text"] for transition in new_row["transitions"]]
                 assert sorted(set(texts) - {ANSWER}) == ["An answer to the retry."]
+
     # Documents of the other clips are reused.
-    newer = clips.documents(second)
-    assert newer.row_spec == documents.row_spec
-    job = Job(clips.storage, newer, made)
-    tried = {
+    new_documents = clips.documents(retried_captions)
+    assert new_documents.row_spec == documents.row_spec
+    job = Job(clips.storage, new_documents, document_record)
+    pending_ids = {
         id_ for part in range(8) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
     }
-    assert tried == own
+    assert pending_ids == failed_request_ids
 
 
 @pytest.mark.integration
-def test_new_clips_do_not_change_the_others(tmp_path: Path) -> None:
+def test_only_new_clips_get_captions_and_documents_computed(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "workspace"))
-    few = make_clips(storage, num_kept=8)
-    captions = materialize(storage, few.transitions())
-    documents = materialize(storage, few.documents(captions))
-    all_ = make_clips(storage)
+    few_clips = make_clips(storage, num_kept=8)
+    captions = materialize(storage, few_clips.transitions())
+    documents = materialize(storage, few_clips.documents(captions))
+    all_clips = make_clips(storage)
+    # The first set has the earlier clips, and the second has all clips.
     ids = [
         {row["sample_id"] for part in rows_of(storage, record) for row in part}
-        for record in (captions, all_.frames)
+        for record in (captions, all_clips.frames)
     ]
-    job = Job(storage, all_.transitions(), captions)
-    tried = {
+    job = Job(storage, all_clips.transitions(), captions)
+    pending_ids = {
         id_ for part in range(4) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
     }
-    assert tried == ids[1] - ids[0]
-    more = materialize(storage, all_.transitions())
-    job = Job(storage, all_.documents(more), documents)
-    tried = {
+    assert pending_ids == ids[1] - ids[0]
+    all_captions = materialize(storage, all_clips.transitions())
+    job = Job(storage, all_clips.documents(all_captions), documents)
+    pending_ids = {
         id_ for part in range(8) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
     }
-    assert tried == ids[1] - ids[0]
+    assert pending_ids == ids[1] - ids[0]
 
 
 def test_a_clip_with_too_few_frames_gets_a_caption_but_no_document(clips: Clips) -> None:
     storage = clips.storage
-    few = {"stage": "frames", "type": "too_few_frames", "message": "1 frame qualifies"}
+    too_few_frames = {"stage": "frames", "type": "too_few_frames", "message": "1 frame qualifies"}
     parts = rows_of(storage, clips.frames)
     for row in chain(*parts):
-        row["error"] = row["error"] or few
+        row["error"] = row["error"] or too_few_frames
     clips.frames = write(storage, clips.frames.table, FRAMES, parts)
 
     failures = [(503, b"down")]
@@ -389,7 +403,7 @@ def test_a_clip_with_too_few_frames_gets_a_caption_but_no_document(clips: Clips)
 
     errors = {row["sample_id"]: row["error"] for row in chain(*parts)}
     captioned = {row["sample_id"] for row in chain(*rows_of(storage, captions)) if row["text"]}
-    assert captioned == {id_ for id_, error in errors.items() if error == few}
+    assert captioned == {id_ for id_, error in errors.items() if error == too_few_frames}
     documents = rows_of(storage, materialize(storage, clips.documents(captions)))
     assert {row["sample_ids"][0]: row["error"] for row in chain(*documents)} == errors
 
@@ -398,20 +412,26 @@ def test_captions_depend_on_the_frames(clips: Clips) -> None:
     """This is also true without an engine, because captions inherit the errors of the frames."""
     first, *parts = clips.frames.parts
     parts = (dataclasses.replace(first, version="other"), *parts)
-    other = dataclasses.replace(clips, frames=dataclasses.replace(clips.frames, parts=parts))
-    assert other.transitions().fingerprint != clips.transitions().fingerprint
+    changed_clips = dataclasses.replace(
+        clips, frames=dataclasses.replace(clips.frames, parts=parts)
+    )
+    assert changed_clips.transitions().fingerprint != clips.transitions().fingerprint
+
+    # The engine, the prompt and the language change the results. Concurrency and URL do not.
     settings: Any = {"engine": "openai", "base_url": "http://localhost/v1", "model": "m"}
     specs = {
         clips.transitions(**changed).row_spec
         for changed in ({}, settings, settings | {"prompt": "?"}, settings | {"language": "en"})
     }
     assert len(specs) == 4
-    same = clips.transitions(**settings | {"concurrency": 3, "base_url": "http://there/v1"})
-    assert same.row_spec in specs
+    equivalent_phase = clips.transitions(
+        **settings | {"concurrency": 3, "base_url": "http://there/v1"}
+    )
+    assert equivalent_phase.row_spec in specs
 
 
 @pytest.mark.integration
-def test_rules_for_captions_of_clips(clips: Clips, endpoint: Any) -> None:
+def test_caption_rules_decide_which_clips_become_documents(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     refusal = "I'm sorry, but I can't help with that."
     answers += [refusal] * 3
@@ -421,55 +441,58 @@ def test_rules_for_captions_of_clips(clips: Clips, endpoint: Any) -> None:
         Rule(name="long", keep="len(transitions) >= 2"),
     )
     Decide(rules=rules).check(rule_columns(CLIP_CAPTIONS))
-    places = dataset_parts(clips.sources, clips.samples)
-    scored = tuple(ScoredPart(place, (), captions=captions) for place in places)
-    decision = Decision("clips", scored, Decide(rules=rules), "caption_decisions")
-    judged = decide(clips.storage, decision)
-    documents = materialize(clips.storage, clips.documents(captions, judged))
-    kept = {
+    parts = dataset_parts(clips.sources, clips.samples)
+    scored_parts = tuple(ScoredPart(place, (), captions=captions) for place in parts)
+    decision = Decision("clips", scored_parts, Decide(rules=rules), "caption_decisions")
+    decisions = decide(clips.storage, decision)
+    documents = materialize(clips.storage, clips.documents(captions, decisions))
+    kept_ids = {
         row["sample_id"]
         for part in rows_of(clips.storage, captions)
         for row in part
         if not row["error"] and not row["checks"] and len(row["transitions"]) >= 2
     }
-    made = [row for part in rows_of(clips.storage, documents) for row in part]
-    assert {sample for row in made for sample in row["sample_ids"]} == kept
-    assert not any(row["error"] for row in made)
-    segments = [segment for row in made for segment in row["segments"]]
+    document_rows = [row for part in rows_of(clips.storage, documents) for row in part]
+    assert {sample for row in document_rows for sample in row["sample_ids"]} == kept_ids
+    assert not any(row["error"] for row in document_rows)
+    segments = [segment for row in document_rows for segment in row["segments"]]
     texts = {segment["text"] for segment in segments if segment["kind"] == "text"}
     assert ANSWER in texts
     assert refusal not in texts
 
 
 @pytest.mark.integration
-def test_hostile_answers_are_only_text(clips: Clips, endpoint: Any) -> None:
+def test_hostile_answers_are_treated_as_plain_text(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     answers += HOSTILE
     captions = materialize(clips.storage, clips.transitions(**settings))
     documents = materialize(clips.storage, clips.documents(captions))
-    made = [row for part in rows_of(clips.storage, documents) for row in part]
-    texts = {s["text"] for row in made for s in row["segments"] or () if s["text"]}
+    document_rows = [row for part in rows_of(clips.storage, documents) for row in part]
+    texts = {s["text"] for row in document_rows for s in row["segments"] or () if s["text"]}
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
     # An empty answer fails the document.
-    [empty] = [row for row in made if row["error"] and row["error"]["type"] == "no_text"]
+    [failed_document] = [
+        row for row in document_rows if row["error"] and row["error"]["type"] == "no_text"
+    ]
     [caption] = [
         row
         for part in rows_of(clips.storage, captions)
         for row in part
-        if row["sample_id"] == empty["sample_ids"][0]
+        if row["sample_id"] == failed_document["sample_ids"][0]
     ]
     assert caption["error"] is None
     assert "empty" in caption["checks"]
-    lost = {transition["text"] for transition in caption["transitions"]}
-    assert expected - lost <= texts
+    # Only the answers for this clip, which has at most three transitions, may be missing.
+    lost_texts = {transition["text"] for transition in caption["transitions"]}
+    assert expected - lost_texts <= texts
     assert len(expected & texts) >= len(HOSTILE) - 4
 
 
-def test_captions_of_different_clips_are_a_bug(clips: Clips) -> None:
+def test_captions_that_do_not_match_the_frames_raise_an_assertion_error(clips: Clips) -> None:
     captions = materialize(clips.storage, clips.transitions())
     part = rows_of(clips.storage, captions)[0]
     write(clips.storage, "captions/clips", CLIP_CAPTIONS, [part[1:]] * 4)
-    [record] = [records.load_record(clips.storage, "captions/clips")]
+    record = records.load_record(clips.storage, "captions/clips")
     assert record is not None
     with pytest.raises(AssertionError, match="different clips"):
         clips.documents(record).input.rows(clips.storage, 0)
@@ -480,7 +503,8 @@ def test_tables_do_not_depend_on_ray(clips: Clips, endpoint: Any, ray_session: N
     storage = clips.storage
     with this_process():
         captions = materialize(storage, clips.transitions(**settings))
-    written = [storage.read(captions.path(n)) for n in range(4)]
+    local_parts = [storage.read(captions.path(n)) for n in range(4)]
     storage.remove("captions")
-    again = run_phase(storage, clips.transitions(**settings))  # in units and batches
-    assert [storage.read(again.path(n)) for n in range(4)] == written
+    # Ray workers compute the table in units and batches.
+    ray_captions = run_phase(storage, clips.transitions(**settings))
+    assert [storage.read(ray_captions.path(n)) for n in range(4)] == local_parts

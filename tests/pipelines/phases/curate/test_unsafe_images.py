@@ -37,20 +37,23 @@ def write_table(media, urls):
 
 
 @pytest.mark.parametrize("modality", all_modalities(), ids=lambda modality: modality.plural)
-def test_the_comments_of_each_starter_with_images_are_a_valid_rule(modality):
+def test_the_commented_safety_rule_of_each_starter_is_valid_when_enabled(modality):
     if modality.plural == "texts":
         return
     text = modality.starter.read_text()
     if modality.plural == "pairs":
         text = text.replace("kind: KIND", "kind: KIND\n    format: magicbrush")
-    Path("off.yaml").write_text(text := text.replace("KIND", modality.kinds[0]))
+    text = text.replace("KIND", modality.kinds[0])
+    Path("off.yaml").write_text(text)
     text = re.sub("# blocklist: ", "blocklist: ", init.enable_safety(text, is_offline=False)[0])
     Path("on.yaml").write_text(text)
-    off = nextscale.load_recipe("off.yaml")
-    on = nextscale.load_recipe("on.yaml")
-    pipeline_of(on).check_rules(on)
-    assert on.scores[:-1] == off.scores
-    assert {rule.name for rule in {*on.decide.rules} - {*off.decide.rules}} == {"unsafe"}
+    without_safety = nextscale.load_recipe("off.yaml")
+    with_safety = nextscale.load_recipe("on.yaml")
+    pipeline_of(with_safety).check_rules(with_safety)
+    assert with_safety.scores[:-1] == without_safety.scores
+    assert {rule.name for rule in {*with_safety.decide.rules} - {*without_safety.decide.rules}} == {
+        "unsafe"
+    }
 
 
 @pytest.mark.parametrize(

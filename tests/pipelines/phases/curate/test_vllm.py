@@ -54,12 +54,14 @@ def make_phase(recipe: ImageRecipe, run: TableAction, caption: Caption) -> Phase
     rules = Decide(rules=(Rule(name="small", keep="least(width, height) >= 300"),))
     recipe = replace(recipe, decide=rules, captions=Captions(operator=caption, vllm=VLLM))
     phase = caption_phase(recipe, score_and_decide(recipe, index_sources(recipe, run, None), run))
-    return replace(phase, prepare=None)  # the tests fetch the answers themselves
+    return replace(phase, prepare=None)  # The tests fetch the answers themselves.
 
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path: Path) -> None:
+def test_the_vllm_processor_stores_answers_and_retries_only_failed_requests(
+    recipe: ImageRecipe, tmp_path: Path
+) -> None:
     with ray_llm():
         from ray.llm._internal.batch.stages.base import StatefulStage, StatefulStageUDF
 
@@ -101,6 +103,7 @@ def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path:
                     "__inference_error__": "" if width != height else f"no squares: {max_tokens}",
                 }
 
+    # The fake engine replaces the stage of vLLM.
     processor.stages.clear()
     processor.stages["Engine"] = StatefulStage(fn=Engine)
     fetch_answers(recipe.storage, phase, processor)
@@ -124,13 +127,14 @@ def test_the_processor_of_vllm_without_its_engine(recipe: ImageRecipe, tmp_path:
         log.write_text("")
         return count
 
+    # Each image needs one request for each of the two styles.
     assert num_requests() == 2 * len(rows)
     # The answers of each part are one file. A retry only asks open questions.
     job = make_job(recipe.storage, phase)
     for part in range(phase.num_parts):
         assert len(recipe.storage.names(job.answers(part).folder)) <= 1
     fetch_answers(recipe.storage, phase, processor)
-    assert num_requests() == 0  # the table is up to date
+    assert num_requests() == 0  # The table is up to date.
     fetch_answers(recipe.storage, phase, processor, retry=Retry())
     assert num_requests() == 2 * (len(rows) - len(answered))
 
@@ -156,15 +160,17 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
         return pa.concat_tables([table for task in tasks for table in worker(task)]).to_pylist()
 
     # The part contains copies of `coffee.png` and `astronaut.png` with other names.
-    asked = questions()
-    assert len({(q["folder"], q["key"]) for q in asked}) < len(asked)
+    all_questions = questions()
+    assert len({(q["folder"], q["key"]) for q in all_questions}) < len(all_questions)
     tokens = {"num_tokens": 3, "num_prompt_tokens": 7}
-    answered = [q | tokens | {"text": f"It is {q['sample_id']}."} for q in asked]
+    answers = [q | tokens | {"text": f"It is {q['sample_id']}."} for q in all_questions]
     # If one copy has an answer, the others still need theirs.
-    first = list({q["key"]: q for q in answered}.values())
-    keep_answers(pa.Table.from_pylist(first), recipe.storage)
-    rest = {q["sample_id"] for q in asked} - {q["sample_id"] for q in first}
-    assert {q["sample_id"] for q in questions()} == rest != set()
+    first_answers = list({q["key"]: q for q in answers}.values())
+    keep_answers(pa.Table.from_pylist(first_answers), recipe.storage)
+    unanswered_ids = {q["sample_id"] for q in all_questions} - {
+        q["sample_id"] for q in first_answers
+    }
+    assert {q["sample_id"] for q in questions()} == unanswered_ids != set()
 
     def captions(batch_rows: int) -> list[dict[str, Any]]:
         pool = replace(phase.pool, batch_rows=batch_rows)
@@ -176,35 +182,41 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
         tables = [table for unit in units for table in worker.compute(unit).computed]
         return pa.concat_tables(tables).select(["sample_id", "text", "error"]).to_pylist()
 
-    alone = captions(1)
-    assert {row["sample_id"] for row in alone if row["error"]} == rest
-    assert captions(64) == alone
-    keep_answers(pa.Table.from_pylist(answered), recipe.storage)
+    unbatched_captions = captions(1)
+    assert {row["sample_id"] for row in unbatched_captions if row["error"]} == unanswered_ids
+    assert captions(64) == unbatched_captions
+    keep_answers(pa.Table.from_pylist(answers), recipe.storage)
     assert questions() == []
-    assert {row["text"] for row in captions(64)} == {q["text"] for q in answered}
+    assert {row["text"] for row in captions(64)} == {q["text"] for q in answers}
 
 
 def test_only_matching_failed_rows_start_the_engine(
     recipe: ImageRecipe, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    started: list[Caption] = []
+    engine_starts: list[Caption] = []
     monkeypatch.setattr(vllm_module, "require_vllm", lambda caption, vllm: None)
-    monkeypatch.setattr(vllm_module, "vllm_processor", lambda c, vllm: started.append(c))
+    monkeypatch.setattr(vllm_module, "vllm_processor", lambda c, vllm: engine_starts.append(c))
     monkeypatch.setattr(vllm_module, "fetch_answers", lambda *rest: None)
     phase = make_phase(recipe, materialize, Caption(engine="vllm", model="m"))
     answer_with_vllm(VLLM, recipe.storage, phase, Retry(stage="load"))
-    assert len(started) == 1  # the table does not exist
+    assert len(engine_starts) == 1  # The table does not exist yet.
     record = materialize(recipe.storage, phase)
-    assert record.num_failed  # not_answered
+    assert record.num_failed  # The rows fail with `not_answered`.
+
+    # Retries of other errors do not start the engine.
     for retry in (None, Retry(stage="load"), Retry(type="timeout")):
         answer_with_vllm(VLLM, recipe.storage, phase, retry)
-    assert len(started) == 1
+    assert len(engine_starts) == 1
+
+    # Each of these three retries matches the error.
     for retry in (Retry(), Retry(stage="caption"), Retry(type="not_answered")):
         answer_with_vllm(VLLM, recipe.storage, phase, retry)
-    assert len(started) == 4
-    changed = replace(phase, row_filter="others")
-    answer_with_vllm(VLLM, recipe.storage, changed, Retry(stage="load"))
-    assert len(started) == 5
+    assert len(engine_starts) == 4
+
+    # A changed phase starts the engine regardless of the retry.
+    changed_phase = replace(phase, row_filter="others")
+    answer_with_vllm(VLLM, recipe.storage, changed_phase, Retry(stage="load"))
+    assert len(engine_starts) == 5
 
 
 def test_engines_start_once_for_all_parts(
@@ -221,5 +233,6 @@ def test_engines_start_once_for_all_parts(
 def test_failures_are_counted_and_not_stored(tmp_path: Path) -> None:
     failed = pa.table({"__inference_error__": ["out of memory " * 99, ""], "key": ["k", None]})
     counts = keep_answers(failed, Storage(str(tmp_path))).to_pylist()
+    # The error message is truncated to 300 characters.
     assert [(row["kept"], row["failed"], len(row["message"])) for row in counts] == [(0, 1, 300)]
     assert not list(tmp_path.iterdir())

@@ -16,7 +16,7 @@ from nextscale.pipelines.recipes.images import Vllm
 VLLM = Vllm(batch_rows=4, batches=1)
 
 
-def test_the_configuration_is_that_of_ray() -> None:
+def test_the_settings_become_rays_engine_configuration() -> None:
     caption = Caption(
         engine="vllm",
         model="Qwen/Qwen2.5-VL-7B-Instruct",
@@ -34,9 +34,11 @@ def test_the_configuration_is_that_of_ray() -> None:
         "limit_mm_per_prompt": {"image": 1},
         "task_type": "generate",
     }
+    # By default, an engine processes 8 batches concurrently.
     assert (config.concurrency, config.batch_size, config.max_concurrent_batches) == (3, 16, 8)
     assert config.accelerator_type == "H100"
-    assert caption.engine_kwargs == {"tensor_parallel_size": 2, "max_model_len": 8192}  # untouched
+    # The caption's own settings are not modified.
+    assert caption.engine_kwargs == {"tensor_parallel_size": 2, "max_model_len": 8192}
 
 
 @pytest.mark.parametrize(
@@ -56,7 +58,9 @@ def test_two_revisions_are_refused() -> None:
         Caption(engine="vllm", model="lab/m@v1", revision="v2")
 
 
-def test_vllm_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_zero_engines_and_a_missing_vllm_package_are_reported(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     with pytest.raises(ConfigError, match="engines is 0: use at least 1"):
         build(Vllm, {"engines": 0})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
@@ -64,7 +68,7 @@ def test_vllm_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
         check_vllm(Caption(engine="vllm", model="m"), VLLM)
 
 
-def test_invalid_settings(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_invalid_engine_arguments_are_reported_in_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     @dataclass
     class AsyncEngineArgs:
         """Replaces the class of vLLM, which is not installed."""
@@ -91,7 +95,9 @@ def test_invalid_settings(monkeypatch: pytest.MonkeyPatch) -> None:
         with pytest.raises(ConfigError, match=message) as raised:
             check(settings)
         assert "\n" not in str(raised.value)
-    monkeypatch.setattr("inspect.signature", lambda of: SimpleNamespace(parameters={1: None}))
+
+    # The patch lets a numeric key pass our own check, so that Ray's configuration rejects it.
+    monkeypatch.setattr("inspect.signature", lambda function: SimpleNamespace(parameters={1: None}))
     with pytest.raises(ConfigError, match="valid string") as raised:
-        check({1: 2})  # rejected by Ray's configuration
+        check({1: 2})
     assert "\n" not in str(raised.value)

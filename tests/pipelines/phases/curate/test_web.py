@@ -147,15 +147,18 @@ def storage(web: Path, tmp_path_factory: pytest.TempPathFactory) -> Storage:
     return recipe.storage
 
 
-def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None:
+def test_every_page_has_one_result_and_documents_keep_their_order(storage: Storage) -> None:
     assert results(storage) == [end for _, end in PAGES]
-    found = documents(storage)
-    assert len(found) == 5
-    assert found["pages.jsonl#0"] == [WORDS, "304x208", "A cup.", "304x208", "A night."]
-    assert found["pages.parquet#0"] == ["A flower.", "304x208", f"{WORDS} Again."]
-    by_start = [found[key] for key in sorted(found, key=lambda key: int(key.partition("#")[2]))]
-    assert by_start[2] == ["304x208", WORDS, "256x256"]
-    assert by_start[3] == [f"{WORDS}\n\nBut the cat is here.", "304x208"]
+    contents = documents(storage)
+    # Four lines and the one Parquet row are kept.
+    assert len(contents) == 5
+    assert contents["pages.jsonl#0"] == [WORDS, "304x208", "A cup.", "304x208", "A night."]
+    assert contents["pages.parquet#0"] == ["A flower.", "304x208", f"{WORDS} Again."]
+    contents_by_offset = [
+        contents[key] for key in sorted(contents, key=lambda key: int(key.partition("#")[2]))
+    ]
+    assert contents_by_offset[2] == ["304x208", WORDS, "256x256"]
+    assert contents_by_offset[3] == [f"{WORDS}\n\nBut the cat is here.", "304x208"]
     with catalog.connect(storage) as con:
         ids = con.execute("SELECT doc_id, task, sample_ids FROM documents").fetchall()
         removed = con.execute(
@@ -168,28 +171,34 @@ def test_every_line_ends_once_and_documents_keep_order(storage: Storage) -> None
         "missing": 2,
         "unknown_format": 1,
         "outside_source": 1,
+        # Only the first 100 of the last page's 10,001 images are read: one is outside the source,
+        # one is kept, and 98 are repeated. The third page also repeats an image.
         "repeated": 1 + 98,
         "too_many_images": 9_901,
     }
 
 
 @pytest.mark.integration
-def test_pages_of_a_large_dataset(web: Path, storage: Storage) -> None:
+def test_reports_show_the_same_pages_when_they_read_a_subset(web: Path, storage: Storage) -> None:
     check_as_large(make_recipe(storage.root, web))
 
 
 @pytest.mark.integration
 @pytest.mark.usefixtures("ray_session")
-def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None:
+def test_ray_gives_the_same_tables_and_the_documents_become_tokens(
+    web: Path, storage: Storage, tmp_path: Path
+) -> None:
     recipe = make_recipe(tmp_path / "ws", web, documents={})
     [phase] = token_phases(recipe, curate(recipe))
     # Without Ray and with other units, the bytes are equal.
     assert content(recipe.storage) == content(storage)
     tokens = materialize(recipe.storage, phase)
     assert (sum(part.num_rows for part in tokens.parts), tokens.num_failed) == (5, 0)
-    before = recipe.storage.names("runs")
+
+    # A second run computes nothing.
+    earlier_runs = recipe.storage.names("runs")
     curate(recipe)
-    assert recipe.storage.names("runs") == before
+    assert recipe.storage.names("runs") == earlier_runs
     states = [state_of(recipe.storage, t) for t in compare_recipe(recipe, with_tokens=False)]
     assert [state.table for state in states] == [
         "samples/a",
@@ -200,46 +209,51 @@ def test_with_ray_to_tokens(web: Path, storage: Storage, tmp_path: Path) -> None
         "decisions/pages",
         "documents/pages",
     ]
+
+    # The tokens of the first page keep the order of its texts and images.
     with catalog.connect(recipe.storage) as con:
-        kinds = con.execute(
+        rows = con.execute(
             "SELECT [s.kind FOR s IN token_segments], num_loss FROM tokens "
             "JOIN samples ON sample_id = sample_ids[1] WHERE table_row = 'pages.jsonl#0'"
         ).fetchall()
-    [(kinds_of, num_loss)] = kinds
-    assert kinds_of[:5] == ["text", "image", "text", "image", "text"]
+    [(segment_kinds, num_loss)] = rows
+    assert segment_kinds[:5] == ["text", "image", "text", "image", "text"]
     assert num_loss > 500
 
 
 @pytest.mark.integration
-def test_only_what_depends_on_a_change_runs_again(web: Path, tmp_path: Path) -> None:
+def test_only_tables_that_depend_on_a_change_are_recomputed(web: Path, tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path / "ws", web)
-    ran: list[str] = []
+    computed_tables: list[str] = []
 
     def run(storage: Storage, phase: Any) -> TableRecord:
         if Comparison(phase, stored(storage, phase)).is_outdated:
-            ran.append(phase.table)
+            computed_tables.append(phase.table)
         return materialize(storage, phase)
 
-    def again(recipe: WebRecipe) -> list[str]:
-        ran.clear()
+    def recomputed_tables(recipe: WebRecipe) -> list[str]:
+        computed_tables.clear()
         curate(recipe, run=run)
-        return list(ran)
+        return list(computed_tables)
 
-    assert len(again(recipe)) == 7
-    assert again(recipe) == []
+    # Both sources have samples and scores. The dataset has duplicates, decisions and documents.
+    assert len(recomputed_tables(recipe)) == 7
+    assert recomputed_tables(recipe) == []
     decide = build(type(recipe.decide), {"rules": RULES[1:]})
-    assert again(dataclasses.replace(recipe, decide=decide)) == [
-        "duplicates/pages/exact",  # its representatives depend on the rules
+    assert recomputed_tables(dataclasses.replace(recipe, decide=decide)) == [
+        "duplicates/pages/exact",  # Its representatives depend on the rules.
         "decisions/pages",
         "documents/pages",
     ]
     # The document whose images were all removed is kept now, with its words.
     assert [WORDS] in documents(recipe.storage).values()
-    quality = dataclasses.replace(recipe.documents, jpeg_quality=80)
-    changed = dataclasses.replace(recipe, documents=quality, decide=decide)
-    assert again(changed) == ["documents/pages"]
-    higher = dataclasses.replace(recipe, documents=dataclasses.replace(quality, level=512))
-    assert again(higher) == ["documents/pages"]
+    lower_quality = dataclasses.replace(recipe.documents, jpeg_quality=80)
+    changed = dataclasses.replace(recipe, documents=lower_quality, decide=decide)
+    assert recomputed_tables(changed) == ["documents/pages"]
+    higher_level = dataclasses.replace(
+        recipe, documents=dataclasses.replace(lower_quality, level=512)
+    )
+    assert recomputed_tables(higher_level) == ["documents/pages"]
 
 
 @pytest.mark.integration
@@ -250,15 +264,15 @@ def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage
     curate(remote, run=materialize)
     assert results(remote.storage) == [end for _, end in PAGES]
     kinds = ("scores", "decisions", "documents")
-    ours = content(storage)
-    theirs = content(remote.storage)
-    assert [ours[k] for k in ours if k.startswith(kinds)] == [
-        theirs[k] for k in theirs if k.startswith(kinds)
+    local_digests = content(storage)
+    s3_digests = content(remote.storage)
+    assert [local_digests[k] for k in local_digests if k.startswith(kinds)] == [
+        s3_digests[k] for k in s3_digests if k.startswith(kinds)
     ]
 
 
 @pytest.mark.integration
-def test_real_pages_with_defects(assets: Path, tmp_path: Path) -> None:
+def test_real_pages_are_kept_although_some_images_are_missing(assets: Path, tmp_path: Path) -> None:
     lines = (assets / "docs/interleaved.jsonl").read_text().splitlines()
     (tmp_path / "web").mkdir()
     (tmp_path / "web/images").symlink_to(assets / "images")
@@ -292,10 +306,13 @@ def test_mistakes_are_reported_before_any_work(web: Path, tmp_path: Path) -> Non
     assert "compares `phash`" in error_of(duplicates={"perceptual": {}})
     assert "min_aesthetic needs a score" in error_of(scores=score_group(min_aesthetic=4.0))
     assert "level is 300" in error_of(documents={"level": 300})
-    no_images = [{"name": "pages", "operators": ["web_text"]}]
-    assert "no score group contains `web_images`" in error_of(scores=no_images)
-    gone = {"nsfw": {"model": str(tmp_path / "gone"), "columns": {"nsfw": "porn"}}, "max_nsfw": 0.5}
-    assert "WebImages" in error_of(scores=score_group(**gone))
+    text_scores = [{"name": "pages", "operators": ["web_text"]}]
+    assert "no score group contains `web_images`" in error_of(scores=text_scores)
+    missing_model = {
+        "nsfw": {"model": str(tmp_path / "gone"), "columns": {"nsfw": "porn"}},
+        "max_nsfw": 0.5,
+    }
+    assert "WebImages" in error_of(scores=score_group(**missing_model))
     source = {"name": "a", "kind": "jsonl", "path": f"{web}/gone"}
     assert "does not exist: check `path`" in error_of(sources=[source])
     assert not (workspace / "samples").exists()
@@ -317,6 +334,7 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path:
         documents = [d for n in range(packs.num_packs) for d in read_pack(packs, n).documents]
         return sum(hasattr(segment, "schedule") for d in documents for segment in d.segments)
 
+    # The short sides of the page's images have 400 and 427 pixels, so 410 removes one.
     assert count_images(150) == 2
     with pytest.raises(ConfigError, match="1 packed documents were since rejected"):
         count_images(410)

@@ -42,16 +42,17 @@ def test_images_are_read_relative_to_the_source(put: Put, tmp_path: Path) -> Non
     pages = line("a.png", None, "deep/b c.png", "gone.png", "a.png") + b"{broken\n" + line("a.png")
     root = put({"pages.jsonl": pages, "a.png": b"A", "deep/b c.png": b"BC"})
     first, broken, last = load(root, tmp_path / "ws")
+    # The second mention of a.png is not read again, and position 1 is not an image.
     assert files(first) == [b"A", b"BC", "missing"]
     assert [image["place"] for image in first["page_images"]] == [0, 2, 3]
     assert (broken["error"]["type"], broken["page_images"]) == ("bad_json", [])
     assert files(last) == [b"A"]
-    some = load(root, tmp_path / "ws", max_images=2)
-    assert [len(row["page_images"]) for row in some] == [2, 0, 1]
+    limited_rows = load(root, tmp_path / "ws", max_images=2)
+    assert [len(row["page_images"]) for row in limited_rows] == [2, 0, 1]
 
 
 def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path) -> None:
-    wild = [
+    unsafe_names = [
         "../outside.png",
         "deep/../../outside.png",
         "a\0.png",
@@ -59,19 +60,22 @@ def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path) -> None
         "x" * 1_000_000,
         "y/" * 5_000 + "a.png",
     ]
-    root = put({"pages.jsonl": line(*wild, "a.png"), "a.png": b"A", "../outside.png": b"secret"})
+    root = put(
+        {"pages.jsonl": line(*unsafe_names, "a.png"), "a.png": b"A", "../outside.png": b"secret"}
+    )
     [row] = load(root, tmp_path / "ws")
     assert row["error"] is None
     assert files(row) == ["outside_source"] * 2 + ["bad_uri"] * 4 + [b"A"]
+    # Each message is one short line, even for a name of a million characters.
     for image in row["page_images"][:-1]:
         assert "\n" not in image["error"]["message"]
         assert len(image["error"]["message"]) < 300
 
 
-def test_only_files_are_opened(tmp_path: Path) -> None:
+def test_only_regular_files_are_opened(tmp_path: Path) -> None:
     root = tmp_path / "source"
     (root / "folder").mkdir(parents=True)
-    os.mkfifo(root / "pipe.png")  # reading it would never end
+    os.mkfifo(root / "pipe.png")  # Reading it would never end.
     (root / "real.png").write_bytes(b"A")
     (root / "link.png").symlink_to(root / "real.png")
     names = ["folder", "pipe.png", "/dev/zero", str(root / "real.png"), "link.png", "real.png/x"]
@@ -81,7 +85,7 @@ def test_only_files_are_opened(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_a_forbidden_image(tmp_path: Path) -> None:
+def test_an_image_without_read_permission_fails_as_forbidden(tmp_path: Path) -> None:
     (tmp_path / "a.png").write_bytes(b"A")
     (tmp_path / "a.png").chmod(0)
     (tmp_path / "pages.jsonl").write_bytes(line("a.png"))

@@ -25,7 +25,7 @@ def keys(recipe, *arguments, **options):
 
 
 @pytest.mark.integration
-def test_results_are_those_of_sql(capsys):
+def test_an_image_search_returns_the_same_results_as_sql(capsys):
     add_shapes(range(60))
     recipe = curate_scenes(decide={"rules": [{"name": "red", "keep": "caption NOT LIKE '%red%'"}]})
     expected = query(
@@ -35,11 +35,13 @@ def test_results_are_those_of_sql(capsys):
         "ORDER BY list_dot_product(e.embedding::FLOAT[], (SELECT embedding::FLOAT[] FROM scores "
         "WHERE key = '007.png')) DESC LIMIT 5",
     )
-    found = keys(recipe, Path("images/007.png"), "status = 'rejected'", 5)
-    assert found == [key for (key,) in expected]
+    result_keys = keys(recipe, Path("images/007.png"), "status = 'rejected'", 5)
+    assert result_keys == [key for (key,) in expected]
     assert keys(recipe, Path("images/007.png"), "width = 1") == []
     assert main(["search", "scenes.yaml", "--image", "images/007.png", "--limit", "1"]) == 0
     assert capsys.readouterr().out.split()[::3] == ["1.000", "007.png"]
+
+    # Invalid searches are reported.
     for arguments, message in (
         (("a red bus",), "no encoder for texts"),
         ((Path("missing.png"),), "image missing.png"),
@@ -47,22 +49,23 @@ def test_results_are_those_of_sql(capsys):
     ):
         with pytest.raises(ConfigError, match=message):
             nextscale.open(recipe).search(*arguments)
-    other = nextscale.load_recipe("scenes.yaml", {"probe.short_side": 64})
+    changed_recipe = nextscale.load_recipe("scenes.yaml", {"probe.short_side": 64})
     with pytest.raises(ConfigError, match=r"has other parameters: call `dataset\.curate"):
-        nextscale.open(other).search(Path("images/007.png"))
+        nextscale.open(changed_recipe).search(Path("images/007.png"))
 
 
 @pytest.mark.integration
-def test_the_index_grows_and_forgets(monkeypatch):
+def test_the_index_follows_added_deleted_and_forgotten_images(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_PROBED_FRACTION", 0.5)
     add_shapes(range(50))
     recipe = curate_scenes()
     image = Path("images/007.png")
     for where in ("", "caption LIKE '%blue%'", "key = '033.png'"):
-        found, exact = (keys(recipe, image, where, 3, exact) for exact in (False, True))
-        assert (found[0], {*found}) == (exact[0], {*exact})
+        indexed, scanned = (keys(recipe, image, where, 3, exact) for exact in (False, True))
+        assert (indexed[0], {*indexed}) == (scanned[0], {*scanned})
 
+    # Adding 20 images and deleting one updates the index, but does not fit it again.
     add_shapes(range(50, 70))
     shutil.copy("images/060.png", "old.png")
     Path("images/007.png").rename("removed.png")
@@ -72,6 +75,7 @@ def test_the_index_grows_and_forgets(monkeypatch):
     assert search.Searcher(recipe)._index.vectors.ntotal == 69
     assert recipe.storage.read_json("indexes/scenes/_index.json")["fitted_rows"] == 50
 
+    # A takedown removes one more vector.
     assert main(["forget", "scenes.yaml", "--where", "key = '060.png'", "--verify"]) == 0
     assert search.Searcher(recipe)._index.vectors.ntotal == 68
     assert "060.png" not in keys(recipe, Path("old.png"))
@@ -86,7 +90,9 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     image = Path("images/007.png")
     storage = recipe.storage
     rows = query(recipe, "SELECT sample_id FROM samples")
-    fitted, *_, other = sorted((id_ for (id_,) in rows), key=lambda id_: uniform(id_, 0))
+    # The centres are fitted on the samples with the lowest random numbers.
+    fitted_id, *_, unfitted_id = sorted((id_ for (id_,) in rows), key=lambda id_: uniform(id_, 0))
+    # The first search builds the index.
     keys(recipe, image)
 
     def content():
@@ -97,30 +103,35 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
         centres = vectors.quantizer.reconstruct_n().tobytes()
         return centres, codes, keys(recipe, image)
 
+    # The removed vector is in no file, and a rebuilt index has the same content.
     before = content()
-    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{other}'"]) == 0
+    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{unfitted_id}'"]) == 0
     files = storage.find("indexes")
     updated = content()
     assert storage.find("indexes") == files != []
-    [removed] = {c for codes in before[1] for c in codes} - {c for cs in updated[1] for c in cs}
-    assert not any(removed in storage.read(path) for path, _, _ in files)
+    [removed_vector] = {c for codes in before[1] for c in codes} - {
+        c for cs in updated[1] for c in cs
+    }
+    assert not any(removed_vector in storage.read(path) for path, _, _ in files)
     storage.remove("indexes")
     assert content() == updated
 
-    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{fitted}'"]) == 0
+    # Removing a sample on which the centres were fitted does not change them.
+    assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{fitted_id}'"]) == 0
     assert storage.find("indexes") != []
     assert content()[0] == before[0]
 
 
 @pytest.mark.integration
-def test_forget_is_killed_while_it_updates_the_index(monkeypatch):
+def test_forget_resumes_after_a_kill_while_it_updates_the_index(monkeypatch):
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     add_shapes(range(12))
     recipe = curate_scenes()
     copies = []
     keys(recipe, Path("images/007.png"))
-    old = {path for path, _, _ in recipe.storage.find("indexes") if path.endswith(".faiss")}
+    old_files = {path for path, _, _ in recipe.storage.find("indexes") if path.endswith(".faiss")}
 
+    # A copy of the workspace before each change of the index simulates a kill at that point.
     def copy_before(change):
         def run(storage, path, *data):
             if path.startswith("indexes/"):
@@ -134,54 +145,62 @@ def test_forget_is_killed_while_it_updates_the_index(monkeypatch):
         patch.setattr(Storage, "remove", copy_before(Storage.remove))
         assert main(["forget", "scenes.yaml", "--where", "key = '007.png'"]) == 0
     assert len(copies) == 3
+
+    # From each of these states, `forget` leaves one new index file with 11 of the 12 images.
     for copy in copies:
         shutil.rmtree(recipe.storage.root)
         shutil.move(copy, recipe.storage.root)
         recipe.storage.remove("leases")
         assert main(["forget", "scenes.yaml"]) == 0
-        [_] = new = {path for path, _, _ in recipe.storage.find("indexes") if ".faiss" in path}
-        assert new != old
+        new_files = {path for path, _, _ in recipe.storage.find("indexes") if ".faiss" in path}
+        assert len(new_files) == 1
+        assert new_files != old_files
         assert search.Searcher(recipe)._index.vectors.ntotal == 11
 
 
 def test_no_centre_of_the_index_is_a_single_image(monkeypatch):
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
+    # The sample has four large clusters, and three copies of an outlier.
     outlier = np.eye(16, dtype=np.float32)[-1]
-    sample = (np.eye(16)[np.arange(200) % 4] + draw.normal(0, 0.01, (200, 16))).astype(np.float32)
+    sample = (np.eye(16)[np.arange(200) % 4] + rng.normal(0, 0.01, (200, 16))).astype(np.float32)
     sample[:3] = outlier
     monkeypatch.setattr(index, "choose_ids", lambda *_: [])
     monkeypatch.setattr(index, "vectors_of", lambda *_: ([], sample))
+    # An index of 100**2 rows has up to 100 lists, so the outlier could get its own.
     vectors = index._create_index(None, [SimpleNamespace(num_rows=100**2)], "embedding")
     assert (vectors.quantizer.reconstruct_n() @ outlier).max() < 0.9
+    # A search still finds one of the outlier's rows.
     vectors.add(sample)
     assert set(index.Index(vectors, {"file": 0}).search(outlier, 1)[0][2:]) < {0, 1, 2}
 
 
 @pytest.mark.integration
-def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
+def test_a_text_search_finds_photos_images_in_documents_and_video_frames(photos, siglip2):
     add_photos(photos)
     encoder = {"model": siglip2, "batch_rows": 1}
     assert keys(curate_scenes(encoder=encoder), "a cat")[0] == "chelsea.png"
 
+    # In a web document, `place` is the position of the matching image, after the text at 0.
     pages = [("astronaut.png", "chelsea.png"), ("rocket.jpg", "missing.png", "coffee.png")]
     rows = [{"texts": ["Look.", *[None] * len(p)], "images": [None, *p]} for p in pages]
     Path("images/pages.jsonl").write_text("\n".join(map(json.dumps, rows)))
-    web = nextscale.WebRecipe(
+    web_recipe = nextscale.WebRecipe(
         dataset="pages",
         workspace="workspace",
         encoder=encoder,
         sources=[{"name": "pages", "kind": "jsonl", "path": "images/pages.jsonl"}],
         scores=[{"name": "images", "operators": ["web_images", "inner_embeddings"]}],
     )
-    curate(web)
+    curate(web_recipe)
     cat, cup = (
-        nextscale.open(web).search(text).table.to_pylist()[0]
+        nextscale.open(web_recipe).search(text).table.to_pylist()[0]
         for text in ("a cat", "a cup of coffee")
     )
     assert (cat["num_images"], cat["place"], cup["num_images"], cup["place"]) == (2, 2, 3, 3)
 
     import av
 
+    # In a video, `place` is a time. This one shows a cup for 4 s, and then a cat for 4 s.
     Path("clips").mkdir()
     with av.open("clips/two.mp4", "w") as file:
         stream = file.add_stream("mpeg4", 4, width=320, height=240, bit_rate=2_000_000)
@@ -190,15 +209,16 @@ def test_texts_find_photographs_frames_and_images_of_documents(photos, siglip2):
                 pixels = np.asarray(image.convert("RGB").resize((320, 240)))
             file.mux(stream.encode(av.VideoFrame.from_ndarray(pixels)))
         file.mux(stream.encode())
-    clips = nextscale.VideoRecipe(
+    video_recipe = nextscale.VideoRecipe(
         dataset="clips",
         workspace="workspace",
         encoder=encoder,
         sources=[{"name": "clips", "kind": "folder", "path": "clips"}],
         scores=[{"name": "frames", "operators": ["inner_embeddings"]}],
     )
-    curate(clips)
+    curate(video_recipe)
     cup_s, cat_s = (
-        nextscale.open(clips).search(text).table["place"][0].as_py() for text in ("a cup", "a cat")
+        nextscale.open(video_recipe).search(text).table["place"][0].as_py()
+        for text in ("a cup", "a cat")
     )
     assert cup_s < 4 <= cat_s

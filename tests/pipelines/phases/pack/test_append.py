@@ -68,28 +68,37 @@ def ids_of(packs, numbers):
     return [[d.doc_id for d in read_pack(packs, number).documents] for number in numbers]
 
 
-def test_new_documents_are_new_packs(storage, pack):
+def test_new_documents_are_appended_as_new_packs(storage, pack):
     pack(0, 60)
-    before = open_packs(storage.path("packs/photos-256"))
+    old_packs = open_packs(storage.path("packs/photos-256"))
     files = {path: storage.read(path) for path, *_ in storage.find("packs") if "/v-" in path}
-    stream = iter(PackStream(before))
-    started = [next(stream).index for _ in range(2)]
+    stream = iter(PackStream(old_packs))
+    first_numbers = [next(stream).index for _ in range(2)]
 
+    # Appending 30 documents changes no existing file or pack.
     phase, second = pack(0, 90)
     assert len(second.parts) == 2
     assert {path: storage.read(path) for path in files} == files
-    after = open_packs(storage.path("packs/photos-256"))
-    assert after.num_packs == second.num_rows == second.metadata["num_packs"] > before.num_packs
-    assert after.index["pack"].to_pylist() == list(range(after.num_packs))
-    old = range(before.num_packs)
-    assert ids_of(after, old) == ids_of(before, old)
-    added = [id_ for ids in ids_of(after, range(before.num_packs, after.num_packs)) for id_ in ids]
-    assert sorted(added) == [f"d{number:03d}" for number in range(60, 90)]
+    all_packs = open_packs(storage.path("packs/photos-256"))
+    assert (
+        all_packs.num_packs == second.num_rows == second.metadata["num_packs"] > old_packs.num_packs
+    )
+    assert all_packs.index["pack"].to_pylist() == list(range(all_packs.num_packs))
+    old_numbers = range(old_packs.num_packs)
+    assert ids_of(all_packs, old_numbers) == ids_of(old_packs, old_numbers)
+    added_ids = [
+        id_
+        for ids in ids_of(all_packs, range(old_packs.num_packs, all_packs.num_packs))
+        for id_ in ids
+    ]
+    assert sorted(added_ids) == [f"d{number:03d}" for number in range(60, 90)]
     assert list(find_errors(storage, phase, Counter())) == []
     # A reader that was open continues, and a new one starts at the same position.
-    assert started + [pack.index for pack in stream] == list(old)
-    resumed = PackStream(after, packs_consumed=before.num_packs)
-    assert [pack.index for pack in resumed] == list(range(before.num_packs, after.num_packs))
+    assert first_numbers + [pack.index for pack in stream] == list(old_numbers)
+    resumed_stream = PackStream(all_packs, packs_consumed=old_packs.num_packs)
+    assert [pack.index for pack in resumed_stream] == list(
+        range(old_packs.num_packs, all_packs.num_packs)
+    )
 
     # Nothing is new, although a document is missing now.
     _, third = pack(1, 90, outdated="keep")
@@ -99,35 +108,38 @@ def test_new_documents_are_new_packs(storage, pack):
 
 def test_new_documents_that_do_not_fit_leave_the_packs_unchanged(storage, pack, token_table):
     table, first = pack(0, 5)
+    # A pack has room for 400 tokens.
     too_long = {"long": ("text", [Text(np.zeros(900, np.int32))])}
     tokens = token_table(storage, "photos-256", documents(0, 5) | too_long)
-    grown = replace(table, components=(PackComponent("photos-256", tokens),))
-    assert grown.materialize(storage).parts == first.parts
+    grown_table = replace(table, components=(PackComponent("photos-256", tokens),))
+    assert grown_table.materialize(storage).parts == first.parts
 
 
 def packed_ids(storage):
     packs = open_packs(storage.path("packs/photos-256"))
-    return [id_ for some in ids_of(packs, range(packs.num_packs)) for id_ in some]
+    return [id_ for ids in ids_of(packs, range(packs.num_packs)) for id_ in ids]
 
 
 @pytest.mark.parametrize("was_kept", [False, True])
 @pytest.mark.parametrize(
     "choice", [{"outdated": "remove"}, {"outdated": "rebuild"}, {"append": False}], ids=str
 )
-def test_rejected_documents_need_a_choice(storage, pack, choice, was_kept):
+def test_outdated_packed_documents_stop_a_run_until_the_user_chooses(
+    storage, pack, choice, was_kept
+):
     _, first = pack(0, 60)
-    before = packed_ids(storage)
+    ids_before = packed_ids(storage)
     if was_kept:
         pack(10, 60, outdated="keep")
     with pytest.raises(ConfigError, match=r"10 packed documents .*=remove.*=rebuild.*=keep"):
         pack(10, 60)
-    assert packed_ids(storage) == before
+    assert packed_ids(storage) == ids_before
     phase, second = pack(10, 60, **choice)
     assert sorted(packed_ids(storage)) == list(documents(10, 60))
     assert list(find_errors(storage, phase, Counter())) == []
-    if choice == {"outdated": "remove"}:  # a trainer can continue
+    if choice == {"outdated": "remove"}:  # The packs keep their order, so a trainer can resume.
         assert second.num_rows == first.num_rows
-        assert packed_ids(storage) == [id_ for id_ in before if id_ >= "d010"]
+        assert packed_ids(storage) == [id_ for id_ in ids_before if id_ >= "d010"]
     assert pack(10, 60)[1] == second
 
 
@@ -144,16 +156,18 @@ def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
     packs = open_packs(storage.path("packs/photos-256"))
     expected = ids_of(packs, range(packs.num_packs))
     stream = PackStream(packs, prefetch=0)
-    seen = []
-    while len(seen) < 1000:
-        for pack_ in stream:  # an epoch
-            seen.append([document.doc_id for document in pack_.documents])
-            if len(seen) in (2, 500):
-                pack(0, 90 if len(seen) == 2 else 120)
-            elif len(seen) == 700:
+    read_ids = []
+    while len(read_ids) < 1000:
+        for pack_ in stream:  # Each pass is one epoch.
+            read_ids.append([document.doc_id for document in pack_.documents])
+            if len(read_ids) in (2, 500):
+                pack(0, 90 if len(read_ids) == 2 else 120)
+            elif len(read_ids) == 700:
                 assert main(["workspace", "gc", "-w", storage.root, "--days", "0"]) == 0
-    for start in range(0, len(seen), len(expected)):
-        assert sorted(seen[start : start + len(expected)]) == sorted(expected)
+
+    # Every epoch has exactly the packs that existed when the reader was opened.
+    for start in range(0, len(read_ids), len(expected)):
+        assert sorted(read_ids[start : start + len(expected)]) == sorted(expected)
     record = load_record(storage, "packs/photos-256")
     assert len(record.parts) == 3
     card = storage.read("packs/photos-256/README.md").decode()
@@ -172,18 +186,21 @@ def test_a_recipe_trains_on_all_packs_and_keeps_them(storage, pack, monkeypatch)
         tokenize=Tokenize(operator=operator),
         train={"steps": 1},
     )
-    seen = []
+    read_ids = []
 
     def train(config, *_):
         packs = open_packs(config.packs)
         assert packs.num_packs == record.num_rows
+        # The packs are replaced and garbage is collected while the training reads them.
         pack(0, 90, append=False)
         remove_unused(storage, record.table, 0, time.time() + 1)
-        seen.extend(ids_of(packs, range(packs.num_packs)))
+        read_ids.extend(ids_of(packs, range(packs.num_packs)))
 
     monkeypatch.setattr("nextscale.pipelines.phases.train.train._train", train)
     train_packs(recipe, replace(record, metadata=record.metadata | operator.metadata))
-    assert len(seen) == record.num_rows
+    assert len(read_ids) == record.num_rows
+
+    # After the training, garbage collection removes the replaced packs.
     remove_unused(storage, record.table, 0, time.time() + 1)
     assert not storage.exists(record.path(0))
 
@@ -194,19 +211,20 @@ def test_a_rebuild_mixes_all_documents(storage, pack):
     _, rebuilt = pack(0, 90, append=False)
     assert len(rebuilt.parts) == 1
     packs = open_packs(storage.path("packs/photos-256"))
-    ids = [id_ for some in ids_of(packs, range(packs.num_packs)) for id_ in some]
+    ids = [id_ for pack_ids in ids_of(packs, range(packs.num_packs)) for id_ in pack_ids]
     assert sorted(ids) == [f"d{number:03d}" for number in range(90)]
     assert ids[:60] != sorted(ids)[:60]
-    assert storage.exists(first.path(0))  # for trainers that still read them
+    assert storage.exists(first.path(0))  # Trainers may still read the old packs.
 
 
-def test_other_settings_write_new_packs(storage, pack):
+def test_changed_settings_rebuild_the_packs_instead_of_appending(storage, pack):
     pack(0, 60)
-    _, changed = pack(0, 90, coefficients=Coefficients(1.0, 0.0, 1.0))
-    assert len(changed.parts) == 1
+    _, record = pack(0, 90, coefficients=Coefficients(1.0, 0.0, 1.0))
+    # Appending would have added a second part.
+    assert len(record.parts) == 1
 
 
-def test_a_damaged_generation_is_reported(storage, pack):
+def test_a_missing_shard_of_appended_packs_is_reported(storage, pack):
     pack(0, 60)
     _, second = pack(0, 90)
     folder = second.path(1).rpartition("/")[0]
@@ -238,10 +256,11 @@ def test_an_index_of_two_levels_has_the_rows_of_a_flat_one(storage, pack, two_le
         levels = [table.drop_columns("shard") for table in (packs.index, packs.shards)]
         return names, *levels, packs.longest(), repr(packs), packed_ids(storage)
 
-    names, *listed = grow()
+    names, *contents = grow()
+    # The second run adds only two documents, which are too few for an index of two levels.
     assert names == ["shards.parquet", "index.parquet", "shards.parquet"]
     monkeypatch.setattr(index, "MAX_FLAT_PACKS", 1000)
-    assert grow() == (["index.parquet"] * 3, *listed)
+    assert grow() == (["index.parquet"] * 3, *contents)
 
 
 @pytest.mark.parametrize("interrupted_at", [None, "index/", "shards.parquet"])
@@ -250,10 +269,10 @@ def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
 ):
     _, record = pack(0, 60)
     folder = record.path(0).rpartition("/")[0]
-    before = open_packs(storage.path(record.table))
+    old_packs = open_packs(storage.path(record.table))
     expected = [id_ for id_ in packed_ids(storage) if id_ != "d000"]
-    ids_of(before, range(len(before)))  # this reader has the old index in its cache
-    files = {path: storage.read(path) for path, *_ in storage.find(folder)}
+    ids_of(old_packs, range(len(old_packs)))  # This reader now caches the old index.
+    files_before = {path: storage.read(path) for path, *_ in storage.find(folder)}
     write = Storage.write
 
     def write_or_stop(self, path, data):
@@ -267,16 +286,19 @@ def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
             pack(1, 60, outdated="remove")
         monkeypatch.setattr(Storage, "write", write)
         assert {*packed_ids(storage)} >= {*expected}
+    # This run removes d000, or completes the interrupted removal.
     phase, _ = pack(1, 60, outdated="remove")
 
-    after = open_packs(storage.path(record.table))
+    new_packs = open_packs(storage.path(record.table))
     assert packed_ids(storage) == expected
-    assert {*chain(*ids_of(before, range(len(before))))} == {*expected}
+    assert {*chain(*ids_of(old_packs, range(len(old_packs))))} == {*expected}
     assert list(find_errors(storage, phase, Counter())) == []
-    assert after.total("num_documents") == 59
-    assert identify_shards(after) == identify_shards(before)  # so that a training resumes
-    now = {path: storage.read(path) for path, *_ in storage.find(folder)}
-    assert not any(b"d000" in data for path, data in now.items() if path.endswith(".tar"))
-    changed = [path for path in now if now[path] != files.get(path)]
-    assert [sum(kind in path for path in changed) for kind in (".tar", "/index/")] == [1, 1]
-    assert len(now) == len(files)
+    assert new_packs.total("num_documents") == 59
+    assert identify_shards(new_packs) == identify_shards(old_packs)  # A training can resume.
+
+    # Only one shard and one index file have changed.
+    files_after = {path: storage.read(path) for path, *_ in storage.find(folder)}
+    assert not any(b"d000" in data for path, data in files_after.items() if path.endswith(".tar"))
+    changed_paths = [path for path in files_after if files_after[path] != files_before.get(path)]
+    assert [sum(kind in path for path in changed_paths) for kind in (".tar", "/index/")] == [1, 1]
+    assert len(files_after) == len(files_before)

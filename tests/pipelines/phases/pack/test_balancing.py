@@ -45,23 +45,26 @@ def pack_and_count(recipe):
     return Counter(d.source for number in range(len(packs)) for d in packs[number].documents)
 
 
-def test_balancing_is_removed_and_restored(make_recipe):
-    balanced = make_recipe(decide=BALANCED)
-    assert pack_and_count(balanced) == {"common": 8, "rare": 8}
+def test_packs_follow_when_balancing_is_removed_and_restored(make_recipe):
+    # Balancing repeats each of the 2 rare texts 4 times.
+    balanced_recipe = make_recipe(decide=BALANCED)
+    assert pack_and_count(balanced_recipe) == {"common": 8, "rare": 8}
 
-    keeping = make_recipe(pack={"outdated": "keep"})
-    assert pack_and_count(keeping) == {"common": 8, "rare": 8}
-    assert "2 outdated documents" in status(keeping)[-1].reason
+    # Without balancing, the repeats stay until the recipe asks to remove them.
+    keeping_recipe = make_recipe(pack={"outdated": "keep"})
+    assert pack_and_count(keeping_recipe) == {"common": 8, "rare": 8}
+    assert "2 outdated documents" in status(keeping_recipe)[-1].reason
     assert pack_and_count(make_recipe(pack={"outdated": "remove"})) == {"common": 8, "rare": 2}
 
-    assert status(balanced)[-1].state != "done"
-    run(balanced, "tokenize")
-    assert status(balanced)[-1].state == "stale"
-    assert pack_and_count(balanced) == {"common": 8, "rare": 8}
-    assert status(balanced)[-1].state == "done"
+    # With balancing again, `status` shows that the packs must be updated.
+    assert status(balanced_recipe)[-1].state != "done"
+    run(balanced_recipe, "tokenize")
+    assert status(balanced_recipe)[-1].state == "stale"
+    assert pack_and_count(balanced_recipe) == {"common": 8, "rare": 8}
+    assert status(balanced_recipe)[-1].state == "done"
 
 
-def test_validation_packs_end_with_the_split(make_recipe):
+def test_validation_packs_are_removed_when_nothing_is_held_out_any_more(make_recipe):
     run(make_recipe(hold_out=0.4))
     recipe = make_recipe()
     assert pack_and_count(recipe).total() == 10

@@ -35,6 +35,8 @@ def test_the_card_keeps_what_users_have_added(tmp_path: Path) -> None:
     assert header["license"] == "cc-by-4.0"
     assert header["configs"][0]["data_files"] == [{"split": "train", "path": SHARDS}]
     assert path.read_text().endswith("\n---\nOurs.\n")
+
+    # A header that is not valid YAML is reported.
     path.write_text("---\nlicense: [\n---\n")
     with pytest.raises(ConfigError, match="invalid header"):
         write_card(storage, "packs", SHARDS, 100)

@@ -35,6 +35,7 @@ def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
     training, validation = deliver(128)
     assert training
     assert validation
+    # Each delivery has larger copies of the same 16 images, which are kept instead.
     assert deliver(192) == deliver(256) == (training, validation)
 
     # A mixture has never seen the first copies.
@@ -42,5 +43,5 @@ def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
     mixture = {"kind": "mixture", "name": "m", "workspace": "workspace", "components": components}
     Path("mixture.yaml").write_text(json.dumps(mixture))
     command("pack", "mixture.yaml")
-    held_out = "FROM held_out JOIN samples USING (sample_id) WHERE role = 'validation'"
-    assert select(f"SELECT caption {held_out} AND mixture = 'm'") == validation
+    held_out_sql = "FROM held_out JOIN samples USING (sample_id) WHERE role = 'validation'"
+    assert select(f"SELECT caption {held_out_sql} AND mixture = 'm'") == validation

@@ -61,55 +61,66 @@ def test_rows_are_sorted_and_complete(
     epochs = [write_epoch(epoch) for epoch in range(3)]
     rows = pa.concat_tables(storage.read_table(path) for epoch in epochs for path in epoch.files)
     assert rows.schema.equals(MANIFEST)
-    fitting = sorted(name for name, n in lengths.items() if n <= PACKING.token_cap)
+
+    # Each epoch has two repeats of every text that fits, sorted by their order keys.
+    fitting_ids = sorted(name for name, n in lengths.items() if n <= PACKING.token_cap)
     expected = []
     for epoch in range(3):
-        pairs = [(name, repeat) for name in fitting for repeat in (2 * epoch, 2 * epoch + 1)]
+        pairs = [(name, repeat) for name in fitting_ids for repeat in (2 * epoch, 2 * epoch + 1)]
         names, repeats = (list(values) for values in zip(*pairs, strict=True))
         keys = order_keys(names, repeats, [0] * len(pairs), PACKING.seed).tolist()
         expected += [(epoch, *row) for row in sorted(zip(keys, names, repeats, strict=True))]
     names = ("epoch", "key", "doc_id", "repeat")
     assert list(zip(*(rows[name].to_pylist() for name in names), strict=True)) == expected
+
+    # Each row refers to its document in the tokens table, which has 9 parts of 10 rows.
     doc_ids = [storage.read_table(tokens.path(part))["doc_id"] for part in range(9)]
     for row in rows.to_pylist():
         assert doc_ids[row["part"]][row["token_row"]].as_py() == row["doc_id"]
         assert row["num_tokens"] == lengths[row["doc_id"]]
+
+    # A text that is too long is rejected 6 times: twice in each of the 3 epochs.
     rejected = pa.concat_tables(storage.read_table(f) for epoch in epochs for f in epoch.rejected)
     assert set(rejected["reason"].to_pylist()) == {"over_token_cap"}
-    too_long = [name for name in lengths if name not in fitting]
-    assert sorted(rejected["doc_id"].to_pylist()) == sorted(6 * too_long)
-    size = 2 * len(fitting), 2 * sum(lengths[name] for name in fitting)
+    too_long_ids = [name for name in lengths if name not in fitting_ids]
+    assert sorted(rejected["doc_id"].to_pylist()) == sorted(6 * too_long_ids)
+    size = 2 * len(fitting_ids), 2 * sum(lengths[name] for name in fitting_ids)
     assert [(epoch.num_rows, epoch.num_tokens) for epoch in epochs] == [size] * 3
 
 
 def test_a_resumed_run_does_not_slice_documents_again(storage, tokens, write_epoch, monkeypatch):
     monkeypatch.setattr(module, "FILE_ROWS", 50)
     with monkeypatch.context() as patch:
+        # Calling None raises a TypeError, which simulates a crash at the first JSON file.
         patch.setattr(Storage, "write_json", None)
         with pytest.raises(TypeError):
             write_epoch(0)
+    # Without the tokens, the run can only succeed with the slices of the first attempt.
     storage.remove(tokens.table)
+    # Most of the 90 texts fit into a pack, and each has 2 repeats.
     assert write_epoch(0).num_rows > 150
 
 
 @pytest.mark.parametrize("cut", [1, 3, 100])
 def test_a_stream_ends_with_the_document_that_reaches_the_quota(cut):
+    """`cut` is the number of rows per batch."""
     rng = np.random.default_rng(0)
     tokens = rng.integers(1, 50, 60)
     table = pa.table({"num_tokens": tokens, "piece": np.zeros(60, np.int32)})
-    for wanted in (0, 1, int(tokens[0]), int(tokens[0]) + 1, 700, int(tokens.sum()), 10_000):
-        batches = [table.slice(at, cut) for at in range(0, len(table), cut)]
-        found = pa.concat_tables([table.slice(0, 0), *take_tokens(iter(batches), wanted)])
-        before = np.cumsum(tokens) - tokens
-        assert found["num_tokens"].to_pylist() == tokens[before < wanted].tolist()
+    for quota in (0, 1, int(tokens[0]), int(tokens[0]) + 1, 700, int(tokens.sum()), 10_000):
+        batches = [table.slice(start, cut) for start in range(0, len(table), cut)]
+        taken_rows = pa.concat_tables([table.slice(0, 0), *take_tokens(iter(batches), quota)])
+        tokens_before = np.cumsum(tokens) - tokens
+        assert taken_rows["num_tokens"].to_pylist() == tokens[tokens_before < quota].tolist()
 
 
 @pytest.mark.parametrize("cut", [1, 2, 5, 100])
 def test_a_quota_never_ends_between_the_pieces_of_a_document(cut):
+    """`cut` is the number of rows per batch. Piece 0 starts a new document."""
     pieces = [0, 0, 1, 2, 0, 1, 0, 0, 1, 2, 3]
     table = pa.table({"num_tokens": [10] * len(pieces), "piece": pieces})
-    whole = [0, 1, 4, 6, 7, 11]  # where a document may end
-    for wanted in range(0, 120, 5):
-        batches = [table.slice(at, cut) for at in range(0, len(table), cut)]
-        found = sum(len(one) for one in take_tokens(iter(batches), wanted))
-        assert found == next((n for n in whole if 10 * n >= wanted), len(pieces))
+    document_ends = [0, 1, 4, 6, 7, 11]
+    for quota in range(0, 120, 5):
+        batches = [table.slice(start, cut) for start in range(0, len(table), cut)]
+        num_taken = sum(len(batch) for batch in take_tokens(iter(batches), quota))
+        assert num_taken == next((n for n in document_ends if 10 * n >= quota), len(pieces))

@@ -89,38 +89,45 @@ def rows_of(storage, record):
 
 
 def test_the_tokenizer_does_not_change_the_fingerprint(workspace):
-    own, carried = (
-        stored_mixture(mixture_of(workspace, T2I, VIDEO, **more))
-        for more in ({"tokenizer": {"use": "nextscale", "weights": "ours.safetensors"}}, {})
+    custom, bundled = (
+        stored_mixture(mixture_of(workspace, T2I, VIDEO, **settings))
+        for settings in ({"tokenizer": {"use": "nextscale", "weights": "ours.safetensors"}}, {})
     )
-    assert (own.tokenizer, carried.tokenizer) == (Nextscale("ours.safetensors"), Nextscale())
-    assert own.fingerprint == carried.fingerprint
+    assert (custom.tokenizer, bundled.tokenizer) == (Nextscale("ours.safetensors"), Nextscale())
+    assert custom.fingerprint == bundled.fingerprint
 
 
-def test_shares_are_met_in_all_packs(workspace):
+def test_each_component_gets_its_share_of_the_tokens(workspace):
     mixture = mixture_of(workspace, TEXT, T2I, VIDEO)
     record = stored_mixture(mixture).materialize(workspace)
     rows = rows_of(workspace, record)
     tokens = rows["num_tokens"].to_numpy()
     component = rows["component"].to_numpy()
     by_component = np.bincount(component, tokens)
-    for number, one in enumerate(record.metadata["components"]):
-        assert by_component[number] == one["num_tokens"]
+    for number, summary in enumerate(record.metadata["components"]):
+        assert by_component[number] == summary["num_tokens"]
         assert abs(by_component[number] / tokens.sum() - (0.3, 0.5, 0.2)[number]) < 0.005
-        assert one["deviation"] < 0.02  # 100 packs of 300 tokens, documents of up to 250
-    # One component ends with its last document, the others within one of their quota.
-    assert min(one["left_out_documents"] for one in record.metadata["components"]) == 0
-    assert max(one["left_out_documents"] for one in record.metadata["components"]) > 0
-    for one, num_documents in zip(record.metadata["components"], (900, 500, 60), strict=True):
-        place = record.metadata["components"].index(one)
-        taken = rows.filter(pa.array(component == place))["doc_id"].to_pylist()
-        assert len(taken) == len(set(taken)) == num_documents - one["left_out_documents"]
-    # The packs hold what the plan says, and are of the tokenizer of those with images.
+        # The shares vary slightly, because a document has up to 250 of a pack's 300 tokens.
+        assert summary["deviation"] < 0.02
+
+    # One component is used completely, and limits how much of the others is packed.
+    assert min(summary["left_out_documents"] for summary in record.metadata["components"]) == 0
+    assert max(summary["left_out_documents"] for summary in record.metadata["components"]) > 0
+    # The workspace has 900 texts, 500 t2i documents and 60 videos.
+    for summary, num_documents in zip(record.metadata["components"], (900, 500, 60), strict=True):
+        component_number = record.metadata["components"].index(summary)
+        taken_ids = rows.filter(pa.array(component == component_number))["doc_id"].to_pylist()
+        assert (
+            len(taken_ids) == len(set(taken_ids)) == num_documents - summary["left_out_documents"]
+        )
+
+    # The packs follow the plan, and have the tokenizer of the components with images.
     packs = open_packs(workspace.path("packs/all"))
     assert (packs.metadata.level, packs.metadata.tokenizer_id) == (256, "t")
-    packed = [d.doc_id for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
-    assert packed == rows["doc_id"].to_pylist()
-    # So do the views, the simulator and the report.
+    packed_ids = [d.doc_id for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
+    assert packed_ids == rows["doc_id"].to_pylist()
+
+    # The views, the report and the simulator agree with the plan.
     with catalog.connect(workspace) as con:
         assert con.sql("SELECT count(*) FROM pack_plan").fetchall() == [(len(rows),)]
         section = dict(pack_section(con, workspace, record).metadata)
@@ -130,22 +137,24 @@ def test_shares_are_met_in_all_packs(workspace):
 
 
 def test_a_component_is_repeated_to_reach_its_share(workspace):
-    again = VIDEO | {"share": 0.6, "max_epochs": 3}
-    record = stored_mixture(mixture_of(workspace, TEXT, again)).materialize(workspace)
+    repeated_video = VIDEO | {"share": 0.6, "max_epochs": 3}
+    record = stored_mixture(mixture_of(workspace, TEXT, repeated_video)).materialize(workspace)
     video = record.metadata["components"][1]
     assert 1 < video["epochs"] <= 3
     rows = rows_of(workspace, record)
     rows = rows.filter(pa.array(rows["component"].to_numpy() == 1))
     epoch = rows["epoch"].to_numpy()
     repeat = rows["repeat"].to_numpy()
-    assert np.array_equal(epoch, repeat)  # every document is packed once an epoch
-    times = np.bincount(epoch)
-    assert set(times[:-1].tolist()) == {60}
-    assert 0 < times[-1] <= 60
+    assert np.array_equal(epoch, repeat)  # Every document is packed once per epoch.
+    # Every epoch but the last contains all 60 videos.
+    rows_per_epoch = np.bincount(epoch)
+    assert set(rows_per_epoch[:-1].tolist()) == {60}
+    assert 0 < rows_per_epoch[-1] <= 60
     assert len(set(zip(rows["doc_id"].to_pylist(), repeat.tolist(), strict=True))) == len(rows)
-    # One after another, but for what a window mixes; each in an order of its own.
-    first = [np.flatnonzero(epoch == e).mean() for e in range(len(times))]
-    assert first == sorted(first)
+
+    # The epochs follow each other, apart from mixing within a window. Each has its own order.
+    mean_positions = [np.flatnonzero(epoch == e).mean() for e in range(len(rows_per_epoch))]
+    assert mean_positions == sorted(mean_positions)
     orders = [rows["doc_id"].to_numpy()[epoch == e].tolist() for e in range(2)]
     assert orders[0] != orders[1]
 
@@ -153,7 +162,8 @@ def test_a_component_is_repeated_to_reach_its_share(workspace):
 def test_the_number_of_tokens_can_be_set(workspace):
     mixture = mixture_of(workspace, TEXT, T2I, num_tokens=6_000)
     record = stored_mixture(mixture).materialize(workspace)
-    tokens = sum(one["num_tokens"] for one in record.metadata["components"])
+    tokens = sum(summary["num_tokens"] for summary in record.metadata["components"])
+    # Each of the two components may round its quota down, or exceed it by its last document.
     assert 6_000 - 2 <= tokens <= 6_000 + 2 * 90
     with pytest.raises(
         ConfigError,
@@ -164,6 +174,7 @@ def test_the_number_of_tokens_can_be_set(workspace):
 
 def test_long_edits_are_rejected_while_videos_are_cut(workspace, token_table, caplog):
     rng = np.random.default_rng(0)
+    # Five edits have one condition image. The other five have nine, and do not fit into a pack.
     edits = {
         f"e{i:04d}": ("edit", [*(image(rng, "condition") for _ in range(n)), prompt, image(rng)])
         for i, (n, prompt) in enumerate([(n, Text(np.arange(5), False)) for n in (1, 9)] * 5)
@@ -177,9 +188,9 @@ def test_long_edits_are_rejected_while_videos_are_cut(workspace, token_table, ca
     assert "(5 cannot_be_cut): raise packing.tokens_per_pack" in caplog.text
     assert metadata["cut"] > 0
     packs = open_packs(workspace.path("packs/all"))
-    found = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
+    documents = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
     roles = [
-        [s.role for s in d.segments if isinstance(s, Image)] for d in found if d.task == "edit"
+        [s.role for s in d.segments if isinstance(s, Image)] for d in documents if d.task == "edit"
     ]
     assert roles == [["condition", "target"]] * 5
 
@@ -192,20 +203,23 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     record = stored_mixture(mixture).materialize(workspace)
     metadata = record.metadata
     rows = rows_of(workspace, record)
-    component, first = (rows[name].to_numpy() for name in ("component", "first_segment"))
-    photos = component == 0
-    assert metadata["dropped_captions"] == (first[photos] == 1).sum()
-    assert 0.4 < metadata["dropped_captions"] / photos.sum() < 0.6
+    component, first_segment = (rows[name].to_numpy() for name in ("component", "first_segment"))
+    is_photo = component == 0
+    # A photo without its caption starts at segment 1.
+    assert metadata["dropped_captions"] == (first_segment[is_photo] == 1).sum()
+    assert 0.4 < metadata["dropped_captions"] / is_photo.sum() < 0.6
     assert metadata["cut"] > 0
     assert metadata["rejected"] == {}
     packs = open_packs(workspace.path("packs/all"))
-    found = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
-    assert [d.first_segment for d in found] == first.tolist()
-    assert [bool(d.dropped) for d in found] == (photos & (first == 1)).tolist()
-    assert [len(d.segments) for d in found] == rows["num_segments"].to_pylist()
-    whole = mixture_of(workspace, T2I, VIDEO, packing=packing)
+    documents = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
+    assert [d.first_segment for d in documents] == first_segment.tolist()
+    assert [bool(d.dropped) for d in documents] == (is_photo & (first_segment == 1)).tolist()
+    assert [len(d.segments) for d in documents] == rows["num_segments"].to_pylist()
+
+    # Without splitting, no video fits into a pack.
+    unsplit_mixture = mixture_of(workspace, T2I, VIDEO, packing=packing)
     with pytest.raises(ConfigError, match="component video has no document that fits"):
-        stored_mixture(whole).materialize(workspace)
+        stored_mixture(unsplit_mixture).materialize(workspace)
 
 
 @pytest.mark.parametrize(
@@ -251,11 +265,11 @@ def test_missing_tables_and_overlapping_components_are_reported(workspace):
         stored_mixture(missing)
     with pytest.raises(ConfigError, match="tokens/photos-256-r1 does not exist"):
         stored_mixture(mixture_of(workspace, T2I | {"noise_variants": 2}))
-    twice = mixture_of(workspace, T2I, T2I | {"name": "again"})
+    overlapping = mixture_of(workspace, T2I, T2I | {"name": "again"})
     with pytest.raises(
         ConfigError, match="components t2i and again both contain documents of photos"
     ):
-        stored_mixture(twice).materialize(workspace)
+        stored_mixture(overlapping).materialize(workspace)
 
 
 def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
@@ -273,10 +287,13 @@ def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
     record = load_record(workspace, "packs/all")
     assert record is not None
     num_packed = Counter(rows_of(workspace, record)["component"].to_pylist())[1]
+    # The table has 500 t2i documents, and 80 i2t documents that `tasks` excludes.
     removed = f"80 tasks - {500 - num_packed} beyond its share"
     assert lines[4] == f"images: 580 documents - {removed} = {num_packed} packed"
     assert lines[6] == f"{record.num_rows} packs in {workspace.root}/packs/all"
     assert mix(path, ["num_tokens=8000"]).packs == record
+
+    # An invalid mixture is reported with exit status 2.
     assert main(["pack", str(path), "components=[]"]) == 2
     assert capsys.readouterr().err.splitlines()[-1].startswith("nextscale pack: ")
 
@@ -294,13 +311,15 @@ TABLE_2 = {  # level, then millions of texts, t2i, i2t, editing and interleaved 
 @pytest.mark.parametrize("stage", TABLE_2)
 def test_the_recipes_have_the_shares_of_table_2(stage):
     level, *millions = TABLE_2[stage]
-    codes = np.mean([row.at(level).num_codes for row in ROWS])
+    mean_codes = np.mean([row.at(level).num_codes for row in ROWS])
+    # These are the assumed tokens per document. A target image adds one position to its codes, and
+    # a condition image adds two.
     lengths = {
         "text": 470,
-        "t2i": 100 + codes + 1,
-        "i2t": codes + 2 + 100,
-        "edit": codes + 2 + 60 + codes + 1,
-        "interleaved": 4 * (100 + codes + 1),
+        "t2i": 100 + mean_codes + 1,
+        "i2t": mean_codes + 2 + 100,
+        "edit": mean_codes + 2 + 60 + mean_codes + 1,
+        "interleaved": 4 * (100 + mean_codes + 1),
     }
     tokens = {
         name: number * length
@@ -308,14 +327,14 @@ def test_the_recipes_have_the_shares_of_table_2(stage):
         if number
     }
     mixture = config.load(Mixture, recipe_path(f"mixture_{stage}"))
-    found = Counter()
-    for one in mixture.components:
-        found[one.name.partition("-")[0]] += one.share
-    assert found.keys() == tokens.keys()
-    for name, share in found.items():
+    shares = Counter()
+    for component in mixture.components:
+        shares[component.name.partition("-")[0]] += component.share
+    assert shares.keys() == tokens.keys()
+    for name, share in shares.items():
         assert abs(share - tokens[name] / sum(tokens.values())) < 1e-4
-    for one in mixture.components:
-        assert one.level == (None if one.name == "text" else level)
+    for component in mixture.components:
+        assert component.level == (None if component.name == "text" else level)
     # Without a limit, a stage would use the far larger datasets of the earlier stages.
     if stage not in ("pretrain_256", "pretrain_512"):
         assert mixture.num_tokens == pytest.approx(1e6 * sum(tokens.values()), rel=0.01)
@@ -327,14 +346,14 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
 ):
     """Otherwise, the model would see these images, but never their captions."""
     storage = Storage(str(tmp_path))
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
 
     def image():
-        codes = draw.integers(0, 64, (2, first_scales(20, 4).num_codes))
+        codes = rng.integers(0, 64, (2, first_scales(20, 4).num_codes))
         return Image(first_scales(20, 4), *codes)
 
     def text(length):
-        return Text(draw.integers(0, 100, length))
+        return Text(rng.integers(0, 100, length))
 
     documents = {f"p{i:03d}": ("t2i", [text(200), image()]) for i in range(40)}
     documents |= {f"t{i:03d}": ("t2i", [text(5), image()]) for i in range(20)}
@@ -350,17 +369,18 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     rows = pa.concat_tables([storage.read_table(path) for path in record.metadata["plan"]])
     planned = rows.group_by("doc_id").aggregate([("repeat", "count_distinct")])
     assert set(planned["repeat_count_distinct"].to_pylist()) == {3}
-    over = pc.sum(pc.equal(rows["reason"], "over_token_cap")).as_py()
-    assert record.metadata["rejected"] == {"over_token_cap": over}
-    assert over == 3 * 40
+    num_over_cap = pc.sum(pc.equal(rows["reason"], "over_token_cap")).as_py()
+    assert record.metadata["rejected"] == {"over_token_cap": num_over_cap}
+    # The 40 documents with long prompts are rejected in each of the 3 epochs.
+    assert num_over_cap == 3 * 40
     assert list(find_errors(storage, packs, Counter())) == []
 
 
 def test_impossible_quotas_and_names_are_reported(tmp_path, token_table):
     storage = Storage(str(tmp_path))
-    draw = np.random.default_rng(0)
+    rng = np.random.default_rng(0)
     for name in ("a", "b"):
-        documents = {f"{name}{i}": ("text", [text(draw, 20)]) for i in range(20)}
+        documents = {f"{name}{i}": ("text", [text(rng, 20)]) for i in range(20)}
         token_table(storage, f"{name}-256", documents, 10)
     components = [{"name": n, "tokens": f"{n}-256", "share": 0.5} for n in ("a", "b")]
     tree = {"name": "all", "workspace": storage.root, "components": components, "num_tokens": 1}

@@ -21,14 +21,15 @@ from nextscale.pipelines.phases.pack.noise_variants import (
 from tests.schedules import first_scales
 
 
-def test_names_of_noise_variants() -> None:
+def test_the_table_of_a_noise_variant_has_its_number_as_a_suffix() -> None:
     assert noise_variant_table("photos-256") == "tokens/photos-256"
     assert noise_variant_table("photos-256", 2) == "tokens/photos-256-r2"
 
 
-def test_metadata_must_be_equal_except_for_images(
+def test_a_table_without_images_only_needs_the_same_text_vocabulary(
     tmp_path: Path, token_table: Callable[..., TableRecord]
 ) -> None:
+    """A table with images must agree in all shared metadata."""
     storage = Storage(str(tmp_path))
     ids = np.zeros(3, np.int32)
     image = Image(first_scales(0, 1), ids[:1], ids[:1])
@@ -37,19 +38,19 @@ def test_metadata_must_be_equal_except_for_images(
     assert has_images(storage, photos)
     assert not has_images(storage, texts)
     for name in SHARED:
-        changed = {name: "other"}
-        other = dataclasses.replace(photos, metadata=photos.metadata | changed)
+        change = {name: "other"}
+        changed_table = dataclasses.replace(photos, metadata=photos.metadata | change)
         with pytest.raises(ConfigError, match=f"tokens/photos-256 has {name} other, but"):
-            check_metadata(storage, other, photos)
-        other = dataclasses.replace(texts, metadata=texts.metadata | changed)
+            check_metadata(storage, changed_table, photos)
+        changed_table = dataclasses.replace(texts, metadata=texts.metadata | change)
         if name in ("vocabulary_id", "text_vocab_size"):
             with pytest.raises(ConfigError, match=f"tokens/texts-256 has {name} other, but"):
-                check_metadata(storage, other, photos)
+                check_metadata(storage, changed_table, photos)
         else:
-            check_metadata(storage, other, photos)
+            check_metadata(storage, changed_table, photos)
 
 
-def test_documents_and_lengths_must_be_equal(
+def test_noise_variants_must_have_the_same_documents_and_lengths(
     tmp_path: Path, token_table: Callable[..., TableRecord]
 ) -> None:
     storage = Storage(str(tmp_path))
@@ -60,6 +61,7 @@ def test_documents_and_lengths_must_be_equal(
 
     tokens = write(0, 5, 6, 7, 8)
     assert all(find_mismatch(storage, tokens, write(1, 5, 6, 7, 8), i) is None for i in (0, 1))
+    # Parts have two rows, so the longer last document is in part 1.
     longer = write(2, 5, 6, 7, 9)
     assert find_mismatch(storage, tokens, longer, 0) is None
     message = find_mismatch(storage, tokens, longer, 1)

@@ -106,6 +106,7 @@ def read_blocks(monkeypatch):
 
 def test_only_new_and_changed_blocks_are_read(storage, pack, read_blocks):
     pack("abc", "def", "gh", held_out="b")
+    # Garbage collection runs as if in 2033, when all unused versions have expired.
     remove_unused(storage, TABLE, 0, 2e9)
     read_blocks.clear()
     assert pack("abc", "def", "ghi", "jk", held_out="bk", repeats={"j": 2}) == "acdefghijj"
@@ -122,7 +123,10 @@ def test_only_new_and_changed_blocks_are_read(storage, pack, read_blocks):
         pytest.param(("ac", "Bdef"), "", "Bacdef", id="moved and changed"),
     ],
 )
-def test_the_documents_are_those_of_a_first_run(pack, blocks, held_out, expected):
+def test_removing_outdated_documents_gives_the_same_documents_as_a_first_run(
+    pack, blocks, held_out, expected
+):
+    """A letter is a document, and its capital is a changed version of it."""
     pack("abc", "de")
     with pytest.raises(ConfigError, match=": 1 packed documents"):
         pack(*blocks, held_out=held_out)
@@ -130,7 +134,8 @@ def test_the_documents_are_those_of_a_first_run(pack, blocks, held_out, expected
     assert pack("abc", "de", outdated="remove") == "abcde"
 
 
-def test_a_kept_version_is_not_packed_again(pack):
+def test_a_changed_document_is_not_packed_again_if_its_old_version_is_kept(pack):
+    """A letter is a document, and its capital is a changed version of it."""
     pack("abc", "de")
     assert pack("aBc", "dEf", outdated="keep") == "abcdef"
 
@@ -140,7 +145,7 @@ def test_a_document_is_added_when_it_gets_a_repeat(pack):
     assert pack("abc", "de") == "abcde"
 
 
-def test_a_block_is_not_complete_after_a_purge(storage, pack):
+def test_a_purged_document_is_packed_again_if_its_block_still_has_it(storage, pack):
     pack("abc", "de")
     purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
     assert pack("abc", "de", "f") == "abcdef"
@@ -164,12 +169,14 @@ def test_missing_repeats_are_appended_with_the_next_numbers(storage, pack):
 )
 def test_surplus_repeats_are_outdated(pack, choice, expected):
     pack("abc", repeats={"a": 3})
+    # Two documents are outdated: a now needs fewer repeats, and c needs none.
     with pytest.raises(ConfigError, match=r": 2 packed documents .*pack\.outdated"):
         pack("abc", repeats={"b": 2, "c": 0})
     assert pack("abc", repeats={"b": 2, "c": 0}, outdated=choice) == expected
 
 
 def test_kept_repeats_of_two_versions_are_replaced(storage, pack):
+    """`A` is a changed version of the document `a`."""
     pack("ab")
     assert pack("Ab", repeats={"a": 2}, outdated="keep") == "Aab"
     assert pack("Ab", repeats={"a": 2}, outdated="remove") == "AAb"
@@ -202,12 +209,13 @@ def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
 def test_growth_can_be_interrupted_before_each_write(pack, monkeypatch):
     pack("abc", "de")
     write = Storage.write
-    seen = set()
+    interrupted_paths = set()
     letters = None
 
+    # The first attempt to write each file is interrupted, and the run then starts again.
     def write_or_stop(self, path, data):
-        if path.startswith(TABLE) and "/_versions/" not in path and path not in seen:
-            seen.add(path)
+        if path.startswith(TABLE) and "/_versions/" not in path and path not in interrupted_paths:
+            interrupted_paths.add(path)
             raise KeyboardInterrupt
         write(self, path, data)
 
@@ -243,12 +251,14 @@ def test_packed_texts_are_removed_if_new_duplicates_are_held_out(tmp_path, read_
 
     add_file("a", range(20))
     add_file("b", range(20, 40))
-    before = update("grown")
+    ids_before = update("grown")
+    # The seeds 30 to 39 give near duplicates of texts in file b.
     add_file("c", range(30, 50))
     # Without the remembered split, a new copy may take its packed original out of training.
     Storage(str(tmp_path / "grown")).remove(f"held_out/texts/{DRAWS}")
     read_blocks.clear()
-    after = update("grown")
+    ids_after = update("grown")
+    # Only the blocks of the files b and c are read.
     assert read_blocks == {"s.00001", "s.00002"}
-    assert set(before) - set(after)
-    assert after == update("fresh")
+    assert set(ids_before) - set(ids_after)
+    assert ids_after == update("fresh")

@@ -67,34 +67,47 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
         return storage, PackTable("all", tuple(components), packing, Coefficients(1, 0.01, 0.5))
 
     def content(storage, packs):
-        found = [path for path, _, _ in storage.find(packs.folder)]
-        return {path: storage.read(path) for path in [*found, f"{packs.table}/_table.json"]}
+        paths = [path for path, _, _ in storage.find(packs.folder)]
+        return {path: storage.read(path) for path in [*paths, f"{packs.table}/_table.json"]}
 
+    # An uninterrupted run writes the reference, with the same small sizes as `RUN`.
     storage, packs = packs_in("whole")
     monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.FILE_ROWS", 30)
     monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 64)
     monkeypatch.setattr("nextscale.pipelines.phases.pack.write_shards.PACKS_PER_SHARD", 8)
     packs.materialize(storage)
-    whole = content(storage, packs)
-    names = [path.rpartition("/")[2] for path in whole]
+    expected_files = content(storage, packs)
+    names = [path.rpartition("/")[2] for path in expected_files]
     assert sum(name.startswith("part-") for name in names) > 2
     assert sum(name.startswith("shard-") for name in names) > 5
-    numbered = ("part-", "shard-", "00-part.", "01-part.")  # The last two contain versions.
-    others = sorted(name for name in names if not name.startswith(numbered))
-    assert others == ["README.md", "_table.json", "index.parquet", "packs.json", "provenance.json"]
+    numbered_prefixes = (
+        "part-",
+        "shard-",
+        "00-part.",
+        "01-part.",
+    )  # The last two contain versions.
+    other_names = sorted(name for name in names if not name.startswith(numbered_prefixes))
+    assert other_names == [
+        "README.md",
+        "_table.json",
+        "index.parquet",
+        "packs.json",
+        "provenance.json",
+    ]
 
-    killed, packs = packs_in("killed")
+    # The script `RUN` kills and resumes the same job in another workspace.
+    killed_storage, packs = packs_in("killed")
     job = tmp_path / "job"
     script = tmp_path / "run.py"
-    job.write_bytes(pickle.dumps((killed, packs)))
+    job.write_bytes(pickle.dumps((killed_storage, packs)))
     script.write_text(RUN)
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, str(script), str(job)],
         env=os.environ,
         capture_output=True,
         text=True,
     )
-    assert done.returncode == 0, done.stderr
-    status, runs = map(int, done.stdout.split())
-    assert (status, runs > 3) == (0, True)
-    assert content(killed, packs) == whole
+    assert process.returncode == 0, process.stderr
+    status, num_runs = map(int, process.stdout.split())
+    assert (status, num_runs > 3) == (0, True)
+    assert content(killed_storage, packs) == expected_files

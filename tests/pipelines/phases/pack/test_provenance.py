@@ -53,6 +53,7 @@ def test_the_card_counts_appended_samples_and_identifies_none(tmp_path):
     first_counts = {"CC0": 2, "CC BY-NC 4.0": 1, "other terms": 1, "not stated": 1}
     assert read_licences(PACKS) == first_counts
 
+    # Two samples are appended, one is rejected and one is forgotten. The counts only grow.
     link = "creativecommons.org/licenses/by/2.0/"
     licences += ["CC0", f"https://me:secret@{link}?sig=secret"]
     write_dataset("news", licences, "key <> 'story-2'")
@@ -61,6 +62,7 @@ def test_the_card_counts_appended_samples_and_identifies_none(tmp_path):
     assert main(["forget", "news.yaml", "--ids", "ids.txt", "--yes"]) == 0
     assert read_licences(PACKS) == first_counts | {"CC0": 3, f"https://{link}": 1}
 
+    # A copy of the packs has the provenance of both runs, even without the workspace.
     copy = shutil.copytree(PACKS, tmp_path / "copy")
     shutil.rmtree("ws")
     first, second = open_packs(copy).read_provenance()

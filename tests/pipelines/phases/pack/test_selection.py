@@ -63,7 +63,7 @@ def _totals(storage, component, packing):
 
 
 @pytest.mark.parametrize("num_stages", [0, 1, 2])
-def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
+def test_repeats_and_totals_equal_a_computation_in_python(tmp_path, num_stages):
     """A document has the minimum of its samples' repeats, a sample the product of its stages.
 
     A sample without any decision was deleted.
@@ -77,8 +77,8 @@ def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
     records = []
     for name, share in (("decisions", 0.8), ("caption_decisions", 0.4))[:num_stages]:
         stage = {id_: int(rng.integers(4)) for id_ in samples if rng.random() < share}
-        decided = [{"sample_id": id_, "repeats": n} for id_, n in stage.items()]
-        records.append(write(storage, f"{name}/photos", decided, DECISIONS, "sample_id"))
+        decision_rows = [{"sample_id": id_, "repeats": n} for id_, n in stage.items()]
+        records.append(write(storage, f"{name}/photos", decision_rows, DECISIONS, "sample_id"))
         stages.append(stage)
 
     def repeats_of(id_):
@@ -88,27 +88,39 @@ def test_repeats_and_totals_are_those_of_the_rows(tmp_path, num_stages):
     packing = Packing(tokens_per_pack=300, token_slack=1.1)
     for tasks in ((), ("t2i",)):
         component = PackComponent("p", tokens, (), tuple(records), repeats=3, tasks=tasks)
-        due = [3 * min(map(repeats_of, row["sample_ids"]), default=1) for row in rows]
-        fine = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
+        expected_repeats = [3 * min(map(repeats_of, row["sample_ids"]), default=1) for row in rows]
+        usable = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
+
+        # The table only lists documents whose repeats differ from the default. Parts have 17 rows.
         with catalog.connect(storage, views=False) as con:
             create_repeats_table(con, storage, component, 0)
-            other = con.sql("SELECT 17 * part + token_row, 3 * repeats FROM repeats_0").fetchall()
-        assert other == [(row, n) for row, n in enumerate(due) if fine[row] and n != 3]
+            listed_repeats = con.sql(
+                "SELECT 17 * part + token_row, 3 * repeats FROM repeats_0"
+            ).fetchall()
+        assert listed_repeats == [
+            (row, n) for row, n in enumerate(expected_repeats) if usable[row] and n != 3
+        ]
+
+        # The totals and the budget count each document once per repeat.
         totals = _totals(storage, component, packing)
-        chosen = [(row, n) for row, n, is_fine in zip(rows, due, fine, strict=True) if is_fine]
-        assert totals.max_repeats == max(n for _, n in chosen)
+        chosen_rows = [
+            (row, n)
+            for row, n, is_usable in zip(rows, expected_repeats, usable, strict=True)
+            if is_usable
+        ]
+        assert totals.max_repeats == max(n for _, n in chosen_rows)
         for name in COUNTS:
-            assert getattr(totals, name) == sum(row[name] * n for row, n in chosen)
-        repeated = [row for row, n in chosen for _ in range(n)]
-        counts = [np.array([r[name] for r in repeated]) for name in COUNTS]
+            assert getattr(totals, name) == sum(row[name] * n for row, n in chosen_rows)
+        repeated_rows = [row for row, n in chosen_rows for _ in range(n)]
+        counts = [np.array([r[name] for r in repeated_rows]) for name in COUNTS]
         costs = cost(*counts, COST)
-        within = costs[counts[0] <= packing.token_cap]
-        assert totals.max_cost == within.max()
-        mine = mixture_budget([component], [totals], packing, COST)
-        assert math.isclose(mine, default_budget(counts[0], costs, packing), rel_tol=1e-12)
+        fitting_costs = costs[counts[0] <= packing.token_cap]
+        assert totals.max_cost == fitting_costs.max()
+        budget = mixture_budget([component], [totals], packing, COST)
+        assert math.isclose(budget, default_budget(counts[0], costs, packing), rel_tol=1e-12)
 
 
-def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
+def test_the_budget_of_a_mixture_weights_its_components_by_their_shares(tmp_path):
     storage = Storage(str(tmp_path))
     rng = np.random.default_rng(0)
     components = [
@@ -116,13 +128,19 @@ def test_the_budget_of_a_mixture_is_that_of_its_shares(tmp_path):
         for name, size, share in (("a-256", 50, 3.0), ("b-256", 20, 1.0))
     ]
     packing = Packing(tokens_per_pack=5_000, token_slack=1.5)
-    a, b = (_totals(storage, component, packing) for component in components)
-    means = [
-        float(cost(t.num_tokens, t.num_loss, t.num_pairs, COST)) / t.num_tokens for t in (a, b)
+    totals_a, totals_b = (_totals(storage, component, packing) for component in components)
+    costs_per_token = [
+        float(cost(t.num_tokens, t.num_loss, t.num_pairs, COST)) / t.num_tokens
+        for t in (totals_a, totals_b)
     ]
-    wanted = 5_000 * (0.75 * means[0] + 0.25 * means[1])
-    assert math.isclose(mixture_budget(components, [a, b], packing, COST), wanted)
-    assert mixture_budget(components, [a, b], Packing("fixed_length"), COST) == math.inf
+    # The shares 3 and 1 are 75% and 25% of a pack's 5,000 tokens.
+    expected_budget = 5_000 * (0.75 * costs_per_token[0] + 0.25 * costs_per_token[1])
+    assert math.isclose(
+        mixture_budget(components, [totals_a, totals_b], packing, COST), expected_budget
+    )
+    assert (
+        mixture_budget(components, [totals_a, totals_b], Packing("fixed_length"), COST) == math.inf
+    )
 
 
 def test_missing_documents_are_reported_with_the_task(tmp_path):

@@ -72,28 +72,30 @@ def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) ->
     storage = Storage(str(tmp_path))
     table, planned = make(storage)
     num_packs = planned[-1]["pack"] + 1
+    # A group has 4 packs, and a pack has 3 documents.
     groups = shuffle_documents(storage, "x", ["plan"], [[table]], range(0, num_packs, 4), num_codes)
+    # Each of the two parts is marked as finished, and they need more than two run files.
     assert len(storage.names("x/runs")) > len(storage.names("x/finished")) == 2
-    seen = []
+    seen_positions = []
     for group, section in enumerate(groups):
         rows = section.read(storage)
-        places = list(zip(rows["pack"].to_pylist(), rows["position"].to_pylist(), strict=True))
-        for (pack, position), row in zip(places, rows.to_pylist(), strict=True):
+        positions = list(zip(rows["pack"].to_pylist(), rows["position"].to_pylist(), strict=True))
+        for (pack, position), row in zip(positions, rows.to_pylist(), strict=True):
             assert pack // 4 == group
-            wanted = planned[3 * pack + position]
+            plan_row = planned[3 * pack + position]
             assert (row["repeat"], row["first_segment"]) == (
-                wanted["repeat"],
-                wanted["first_segment"],
+                plan_row["repeat"],
+                plan_row["first_segment"],
             )
-            assert row["without_text"] == wanted["without_text"]
-            first = wanted["first_segment"]
+            assert row["without_text"] == plan_row["without_text"]
+            first = plan_row["first_segment"]
             assert [(segment["text_ids"] or [])[:3] for segment in row["segments"]] == [
-                [wanted["part"], wanted["token_row"], first + i]
-                for i in range(wanted["num_segments"])
+                [plan_row["part"], plan_row["token_row"], first + i]
+                for i in range(plan_row["num_segments"])
             ]
-            assert row["doc_id"] == f"{wanted['part']}-{wanted['token_row']:03d}"
-            seen.append((pack, position))
-    assert sorted(seen) == [(row["pack"], row["position"]) for row in planned]
+            assert row["doc_id"] == f"{plan_row['part']}-{plan_row['token_row']:03d}"
+            seen_positions.append((pack, position))
+    assert sorted(seen_positions) == [(row["pack"], row["position"]) for row in planned]
 
 
 def test_a_resumed_run_reads_only_unfinished_parts(
@@ -103,34 +105,38 @@ def test_a_resumed_run_reads_only_unfinished_parts(
     table, planned = make(storage)
     groups = range(0, planned[-1]["pack"] + 1, 9)
     sections = shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64)
-    runs = {path: storage.read(path) for path, *_ in storage.find("x")}
+    files = {path: storage.read(path) for path, *_ in storage.find("x")}
+    # Part 1 loses its marker and one of its files, as if the run had been killed.
     storage.remove(f"x/finished/{storage.names('x/finished')[1]}")
     storage.remove("x/runs/000001-0000")
-    opened = []
-    plain = Storage.open
+    opened_paths = []
+    original_open = Storage.open
 
     def watched(self: Storage, path: str) -> BinaryIO:
-        opened.append(path)
-        return plain(self, path)
+        opened_paths.append(path)
+        return original_open(self, path)
 
     monkeypatch.setattr(Storage, "open", watched)
     assert shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64) == sections
-    assert opened == ["t/part-1.parquet"]
-    assert {path: storage.read(path) for path, *_ in storage.find("x")} == runs
+    assert opened_paths == ["t/part-1.parquet"]
+    assert {path: storage.read(path) for path, *_ in storage.find("x")} == files
 
 
 def test_parts_without_packed_documents_are_not_read(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     table, planned = make(storage, range(17, 18))
-    one = [row | {"row": 0, "pack": 0, "position": 0} for row in planned if row["part"]][:1]
-    storage.write_part("plan", pa.Table.from_pylist(one, schema=PLAN), PLAN, "row")
+    # The plan has a single document, which is row 17 of part 1. Part 0 is deleted.
+    plan_rows = [row | {"row": 0, "pack": 0, "position": 0} for row in planned if row["part"]][:1]
+    storage.write_part("plan", pa.Table.from_pylist(plan_rows, schema=PLAN), PLAN, "row")
     storage.remove(table.path(0))
     [group] = shuffle_documents(storage, "x", ["plan"], [[table]], range(1), 64)
     assert group.read(storage)["doc_id"].to_pylist() == ["1-017"]
 
 
-def test_batches_follow_the_packed_bytes() -> None:
+def test_parts_are_batched_by_their_packed_bytes() -> None:
     """Appended packs only use the last parts, which several tasks must share."""
-    appended = np.array([0] * 1000 + [1000] * 4)
-    assert batch_parts(appended) == [range(1002), range(1002, 1004)]
+    part_bytes = np.array([0] * 1000 + [1000] * 4)
+    # A batch has 2,000 bytes (`RUN_BYTES` in this file), which are two of the used parts.
+    assert batch_parts(part_bytes) == [range(1002), range(1002, 1004)]
+    # Tiny parts are limited to roughly `MAX_BATCH_PARTS` (256) per batch.
     assert max(map(len, batch_parts(np.ones(1000, np.int64)))) < 300

@@ -32,8 +32,8 @@ PHASE = PackPhase("p", (COMPONENT,), Packing(), Coefficients(1.0, 1.0, 1.0))
         {"slicing": Slicing(split_at_images=True)},
         {"num_tokens": 100},
         *(
-            {"components": (dataclasses.replace(COMPONENT, **one),)}
-            for one in (
+            {"components": (dataclasses.replace(COMPONENT, **setting),)}
+            for setting in (
                 {"repeats": 2},
                 {"tasks": ("t2i",)},
                 {"max_epochs": 2},
@@ -45,7 +45,7 @@ PHASE = PackPhase("p", (COMPONENT,), Packing(), Coefficients(1.0, 1.0, 1.0))
         ),
     ],
 )
-def test_every_setting_changes_the_fingerprint(change):
+def test_every_setting_except_the_name_changes_the_fingerprint(change):
     assert dataclasses.replace(PHASE, **change).fingerprint != PHASE.fingerprint
     assert dataclasses.replace(PHASE, name="q").fingerprint == PHASE.fingerprint
 
@@ -58,6 +58,8 @@ def test_different_text_ids_are_counted(tmp_path, token_table):
         "b": ("text", [Text(np.array([5, 99])), Text(np.array([0]))]),
         "c": ("text", [Text(np.array([7]))]),
     }
+    # The different ids are 0, 3, 5, 7 and 99.
     assert count_text_ids(storage, token_table(storage, "a-256", documents, part_rows=2)) == 5
-    image = {"a": ("i2t", [Image(first_scales(0, 1), code, code)])}
-    assert count_text_ids(storage, token_table(storage, "b-256", image)) == 1
+    # The count is at least 1, even for a table without text.
+    image_only = {"a": ("i2t", [Image(first_scales(0, 1), code, code)])}
+    assert count_text_ids(storage, token_table(storage, "b-256", image_only)) == 1

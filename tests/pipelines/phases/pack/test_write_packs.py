@@ -141,11 +141,11 @@ def test_packs_are_written_again_only_if_settings_or_tokens_change(
     [component] = first.metadata["components"]
     assert component["versions"] == [tokens.version]
     part = dataclasses.replace(tokens.parts[0], version="other")
-    retried = dataclasses.replace(tokens, parts=(part, *tokens.parts[1:]))
-    assert pack_table(retried).fingerprint != first.fingerprint
+    changed_tokens = dataclasses.replace(tokens, parts=(part, *tokens.parts[1:]))
+    assert pack_table(changed_tokens).fingerprint != first.fingerprint
 
 
-def test_the_plan_equals_a_plan_in_memory(
+def test_the_stored_plan_equals_a_plan_that_is_computed_in_memory(
     storage: Storage, tokens: TableRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 20)
@@ -155,6 +155,7 @@ def test_the_plan_equals_a_plan_in_memory(
     assert len(metadata["plan"]) > 2
     rows = pa.concat_tables([storage.read_table(path) for path in metadata["plan"]])
 
+    # The reference has two repeats of each document, except for the failed d07.
     segments = {doc_id: s for doc_id, (_, s) in make_documents().items() if doc_id != "d07"}
     doc_ids = np.repeat(sorted(segments), 2)
     repeats = np.tile([0, 1], len(segments))
@@ -174,31 +175,38 @@ def test_the_plan_equals_a_plan_in_memory(
 def test_the_codebook_is_stored_if_the_tokenizer_matches(
     storage: Storage, tokens: TableRecord
 ) -> None:
-    other = pack_table(tokens)
-    other.materialize(storage)
-    assert not storage.exists(f"{other.folder}/{CODEBOOK}")
+    # These tokens are from an unknown tokenizer, so the packs get no codebook.
+    unknown_packs = pack_table(tokens)
+    unknown_packs.materialize(storage)
+    assert not storage.exists(f"{unknown_packs.folder}/{CODEBOOK}")
+
+    # Tokens of the bundled tokenizer get its codebook.
     identity = tokenizer_id(Nextscale())
     num_codes = checkpoint.read_settings().num_codes
     metadata = tokens.metadata | {"tokenizer_id": identity, "num_codes": num_codes}
-    own = pack_table(dataclasses.replace(tokens, metadata=metadata, fingerprint="e" * 32))
-    own.materialize(storage)
-    path = codebook.find_codebook(open_packs(storage.path(own.table)))
-    assert path == storage.path(f"{own.folder}/{CODEBOOK}")
+    bundled_packs = pack_table(dataclasses.replace(tokens, metadata=metadata, fingerprint="e" * 32))
+    bundled_packs.materialize(storage)
+    path = codebook.find_codebook(open_packs(storage.path(bundled_packs.table)))
+    assert path == storage.path(f"{bundled_packs.folder}/{CODEBOOK}")
     assert len(codebook.read(path, num_codes, identity).vectors) == num_codes
-    missing = dataclasses.replace(own, name="other", tokenizer=Nextscale("nowhere.safetensors"))
+
+    # Missing weights stop the run before it writes anything.
+    packs_without_weights = dataclasses.replace(
+        bundled_packs, name="other", tokenizer=Nextscale("nowhere.safetensors")
+    )
     with pytest.raises(ConfigError, match=r"nowhere\.safetensors does not exist"):
-        missing.materialize(storage)
-    assert not storage.exists(missing.table)
+        packs_without_weights.materialize(storage)
+    assert not storage.exists(packs_without_weights.table)
 
 
 def test_the_codebook_contains_the_vectors_and_the_search_keys(tmp_path: Path) -> None:
     write_codebook(str(tmp_path / CODEBOOK), Nextscale())
     num_codes = checkpoint.read_settings().num_codes
-    stored = codebook.read(tmp_path / CODEBOOK, num_codes, tokenizer_id(Nextscale()))
+    stored_codebook = codebook.read(tmp_path / CODEBOOK, num_codes, tokenizer_id(Nextscale()))
     quantizer = checkpoint.load().quantizer
-    own, keys = stored.embeddings.tensor_split([sum(quantizer.dims)], dim=1)
-    assert torch.equal(own, torch.cat([quantizer.semantic, quantizer.pixel], dim=1))
-    assert torch.equal(own, stored.vectors)
+    vectors, keys = stored_codebook.embeddings.tensor_split([sum(quantizer.dims)], dim=1)
+    assert torch.equal(vectors, torch.cat([quantizer.semantic, quantizer.pixel], dim=1))
+    assert torch.equal(vectors, stored_codebook.vectors)
     assert torch.equal(keys, quantizer.search_keys().T)
 
 

@@ -73,7 +73,7 @@ def make_job(storage: Storage) -> tuple[ShardJob, dict[str, bytes]]:
     rng = np.random.default_rng(7)
     alone = write_table(storage, "alone", 1, (60, 3, 30))
     pair = [write_table(storage, "pair", 2, (50, 20)) for _ in range(2)]
-    # The noise_variant has other codes in the same places.
+    # The noise variant has other codes in the same places.
     mirrored = []
     for number, table in enumerate(pair[0][1]):
         rows = table.to_pylist()
@@ -92,24 +92,24 @@ def make_job(storage: Storage) -> tuple[ShardJob, dict[str, bytes]]:
             for row, segments in enumerate(table["segments"].to_pylist()):
                 for repeat in range(int(rng.integers(0, 4)) if segments else 0):
                     start = int(rng.integers(len(segments)))
-                    where = {
+                    location = {
                         "component": component,
                         "part": part,
                         "token_row": row,
                         "repeat": repeat,
                     }
                     length = int(rng.integers(1, len(segments) - start + 1))
-                    sliced = where | {"first_segment": start, "num_segments": length}
+                    sliced = location | {"first_segment": start, "num_segments": length}
                     id_ = table["doc_id"][row].as_py()
                     slices.append(sliced | {"doc_id": id_, "num_tokens": 50 * length})
     order = rng.permutation(len(slices))
     rejected = [slices[i] | {"reason": "over_budget"} for i in order[:5]]
     packs: list[list[dict[str, object]]] = []
-    at = 5
-    while at < len(order):
+    offset = 5
+    while offset < len(order):
         size = int(rng.integers(1, 9))
-        packs.append([slices[i] for i in order[at : at + size]])
-        at += size
+        packs.append([slices[i] for i in order[offset : offset + size]])
+        offset += size
     rows = [
         document | {"pack": pack, "position": position}
         for pack, documents in enumerate(packs)
@@ -130,14 +130,14 @@ def expected_files(
 ) -> dict[str, bytes]:
     """Return the shards and the index of documents that are read one by one."""
 
-    def read(of: dict[str, int]) -> Document:
-        noise_variants = content[of["component"]]
-        table = noise_variants[of["repeat"] % len(noise_variants)][of["part"]].slice(
-            of["token_row"], 1
+    def read(entry: dict[str, int]) -> Document:
+        noise_variants = content[entry["component"]]
+        table = noise_variants[entry["repeat"] % len(noise_variants)][entry["part"]].slice(
+            entry["token_row"], 1
         )
-        [document] = documents_from_tokens(table.take([0]), [of["repeat"]])
-        start = of["first_segment"]
-        kept = document.segments[start : start + of["num_segments"]]
+        [document] = documents_from_tokens(table.take([0]), [entry["repeat"]])
+        start = entry["first_segment"]
+        kept = document.segments[start : start + entry["num_segments"]]
         before = document.segments[:start] if document.task == "t2i" else ()
         prompt = tuple(segment for segment in before if segment.kind == "text")
         return dataclasses.replace(document, segments=kept, first_segment=start, dropped=prompt)
@@ -147,8 +147,8 @@ def expected_files(
     for start in range(0, len(packs), PACKS_PER_SHARD):
         name = shard_name(start // PACKS_PER_SHARD)
         buffer = io.BytesIO()
-        here = enumerate(packs[start : start + PACKS_PER_SHARD], start)
-        documents = ((pack, [read(row) for row in rows]) for pack, rows in here)
+        shard_packs = enumerate(packs[start : start + PACKS_PER_SHARD], start)
+        documents = ((pack, [read(row) for row in rows]) for pack, rows in shard_packs)
         index.append(write_shard(buffer, name, documents, COST, NUM_CODES))
         files[name] = buffer.getvalue()
     files[INDEX] = index_bytes(pa.concat_tables(index))
@@ -208,13 +208,15 @@ def shrink(
 
 
 @pytest.mark.integration
-def test_shards_are_those_of_documents_read_one_by_one(
+def test_shards_equal_those_of_documents_that_are_read_one_by_one(
     storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, shards = make_job(storage)
     assert len(shards) > 8
     write_shards.write_shards(storage, job)
     assert written_files(storage, job) == shards
+
+    # A second run leaves the same files.
     write_shards.write_shards(storage, job)
     assert written_files(storage, job) == shards
 
@@ -231,7 +233,7 @@ def test_sizes_of_runs_and_groups_do_not_change_the_shards(
     assert written_files(local, job) == shards
 
 
-def test_ray_workers_write_the_same(
+def test_ray_workers_write_the_same_shards(
     local: Storage, monkeypatch: pytest.MonkeyPatch, ray_session: None
 ) -> None:
     job, shards = make_job(local)
@@ -240,9 +242,10 @@ def test_ray_workers_write_the_same(
 
 
 def test_a_billion_documents_need_few_requests(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.undo()  # the real sizes
+    monkeypatch.undo()  # This restores the real sizes, which the fixture `small` has reduced.
 
-    def per_document(count: int) -> float:  # level 256, in parts of 2,048 samples
+    def per_document(count: int) -> float:
+        """Assume level 256, with 2,048 documents per part and 21 per pack."""
         return estimate_requests(count, count // 2048, count // 21, 25_600, 16_384) / count
 
     assert per_document(10**9) * 10**9 < 15_000_000
@@ -251,7 +254,7 @@ def test_a_billion_documents_need_few_requests(monkeypatch: pytest.MonkeyPatch) 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("max_sections", [4, 1024])
-def test_the_estimated_requests_are_those_of_a_run(
+def test_the_estimated_number_of_requests_is_close_to_that_of_a_run(
     s3: str, monkeypatch: pytest.MonkeyPatch, max_sections: int
 ) -> None:
     shrink(monkeypatch.setattr, 15_000, 1, max_sections)
@@ -268,11 +271,12 @@ def test_the_estimated_requests_are_those_of_a_run(
 
     monkeypatch.setattr(S3Client, "_call_s3", counted)
     write_shards.write_shards(storage, job)
+    # The job reads 7 parts: 3 of the first component, and 2 of each variant of the second.
     estimate = estimate_requests(num_documents, 7, job.num_packs, job.token_cap, NUM_CODES)
     assert 0.8 * estimate < len(methods) < 1.25 * estimate
 
 
-def test_a_run_can_resume_with_other_groups(
+def test_a_run_can_resume_with_another_group_size(
     local: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     job, shards = make_job(local)
@@ -294,19 +298,23 @@ def test_a_run_can_resume_with_other_groups(
 
 def test_a_plan_that_the_tokens_contradict_is_refused(local: Storage) -> None:
     job, _ = make_job(local)
-    [first, *_] = job.plan
-    rows = local.read_table(first).to_pylist()
-    local.write_part(first, pa.Table.from_pylist(rows[1:], schema=PLAN), PLAN, "row")
+    [first_file, *_] = job.plan
+    rows = local.read_table(first_file).to_pylist()
+    # The plan lacks its first row.
+    local.write_part(first_file, pa.Table.from_pylist(rows[1:], schema=PLAN), PLAN, "row")
     with pytest.raises(ValueError, match="lacks a pack"):
         write_shards.write_shards(local, job)
+
+    # The plan selects more segments than a document has.
     local.remove(f"{job.folder}/_shuffle")
     rows[3]["num_segments"] = 99
-    local.write_part(first, pa.Table.from_pylist(rows, schema=PLAN), PLAN, "row")
+    local.write_part(first_file, pa.Table.from_pylist(rows, schema=PLAN), PLAN, "row")
     with pytest.raises(ValueError, match="lacks segments that the plan selects"):
         write_shards.write_shards(local, job)
 
 
 def test_codes_that_the_tokenizer_does_not_have_are_refused(local: Storage) -> None:
     job, _ = make_job(local)
+    # The documents use 64 codes (`NUM_CODES`), which is one too many.
     with pytest.raises(ValueError, match="the tokenizer has 63"):
         write_shards.write_shards(local, dataclasses.replace(job, num_codes=63))

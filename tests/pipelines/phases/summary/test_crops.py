@@ -32,6 +32,8 @@ def curate(folder: Path, source: dict[str, Any], **sections: Any) -> Any:
 
 def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
+    # Images are cropped to at most 1:4, so 1:5 loses 20%. 1:6 would lose 33% and fails, because the
+    # default limit is 30%.
     for ratio in (1, 4, 5, 6):
         Image.new("RGB", (300, 300 * ratio), "red").save(tmp_path / f"data/{ratio}.png")
         (tmp_path / f"data/{ratio}.txt").write_text("A poster with a headline at its top.")
@@ -43,10 +45,15 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
     section = Path(write_report(recipe)).read_text().partition('id="crops"')[2]
     assert "1 of 3 documents" in section
     assert "5.png" in section.partition("What the model sees")[2]
+
+    # The report hides an image that is on the blocklist.
     (tmp_path / "md5.txt").write_text(md5((tmp_path / "data/5.png").read_bytes()).hexdigest())
-    listed = replace(recipe, blocklist=Blocklist(md5=str(tmp_path / "md5.txt")))
-    hidden = Path(write_report(listed)).read_text().partition('id="crops"')[2]
-    assert section.count("data:image") - hidden.count("data:image") == 2  # original and crop
+    blocking_recipe = replace(recipe, blocklist=Blocklist(md5=str(tmp_path / "md5.txt")))
+    blocked_section = Path(write_report(blocking_recipe)).read_text().partition('id="crops"')[2]
+    # The original and its crop are both missing.
+    assert section.count("data:image") - blocked_section.count("data:image") == 2
+
+    # With a limit of 10%, no strongly cropped document remains.
     recipe, _ = curate(tmp_path, {"kind": "folder"}, scores=[], documents={"max_cropped": 0.1})
     assert "lack more than" not in "".join(loss_lines(recipe))
 
@@ -75,13 +82,15 @@ def test_unclear_coordinates_are_reported_with_a_fix(tmp_path: Path, media: str)
     recipe, _ = curate(tmp_path, source, media=media, **scores)
     assert dict(funnel(recipe.storage, "d"))["not packed documents:coordinates_unclear"] == 1
     assert "set documents.coordinates to `pixels`" in loss_lines(recipe)[-1]
+
+    # With the fix, the box is halved, because the image is resized from 512 to 256 pixels.
     curate(tmp_path, source, media=media, **scores, documents={"coordinates": "pixels"})
     with catalog.connect(recipe.storage) as con:
         texts = con.sql("SELECT unnest(segments).text FROM documents").fetchall()
     assert ('Remove {"bbox_2d": [50, 100, 150, 200]}.',) in texts
 
 
-def test_the_boxes_of_ms_swift_are_pixels(tmp_path: Path) -> None:
+def test_boxes_in_the_ms_swift_format_are_read_as_pixels(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     Image.new("RGB", (512, 512), "red").save(tmp_path / "data/a.png")
     row = {"image": "a.png", "query": "Where?", "response": "<bbox>"}
@@ -90,4 +99,5 @@ def test_the_boxes_of_ms_swift_are_pixels(tmp_path: Path) -> None:
     recipe, _ = curate(tmp_path, {"kind": "jsonl"}, media="conversation")
     with catalog.connect(recipe.storage) as con:
         texts = con.sql("SELECT unnest(segments).text FROM documents").fetchall()
+    # The box is halved, because the image is resized from 512 to 256 pixels.
     assert ('{"bbox_2d": [50, 100, 150, 200]}',) in texts

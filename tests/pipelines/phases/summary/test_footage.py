@@ -94,6 +94,7 @@ def test_plain_duckdb_lists_every_span(recipe: Recipe) -> None:
             "SELECT split_part(key, '#', 1), round(start_s, 2), round(duration_s, 2), status "
             "FROM footage ORDER BY ALL"
         ).fetchall()
+    # Shots of 1 s are too short, and the rule `long` rejects the shot of 5 s.
     assert rows == [
         ("brief.mp4", 0, 1, "rejected"),
         ("cuts.mp4", 0, 3, "kept"),
@@ -104,6 +105,7 @@ def test_plain_duckdb_lists_every_span(recipe: Recipe) -> None:
 
 
 def test_the_summary_and_the_report_show_seconds(recipe: Recipe) -> None:
+    # The shots of `videos` last 3 s (kept), 5 s (too long), and twice 1 s (too short).
     assert loss_lines(recipe)[0].splitlines()[1:] == [
         "  kept 3.0 s (30.0%) of 10.0 s of video",
         "  rejected 5.0 s (50.0%): long",
@@ -118,6 +120,7 @@ def test_the_summary_and_the_report_show_seconds(recipe: Recipe) -> None:
 
 def test_a_video_without_a_clip_is_rejected_in_the_funnel(recipe: Recipe) -> None:
     steps = dict(funnel(recipe.storage, recipe.dataset))
+    # The only shot of brief.mp4 is too short.
     assert steps["rejected shots:no_clip"] == 1
     for status, count in query(recipe, "SELECT status, count(*) FROM results GROUP BY status"):
         assert count == sum(steps[step] for step in steps if step.startswith(status))
@@ -132,8 +135,9 @@ def test_the_subset_of_a_large_dataset_has_the_left_out_spans(
     assert seconds_of(recipe) == expected
     assert "estimated from a random subset" in loss_lines(recipe)[0]
 
-    tenth = subset.Subset(recipe.storage, recipe.storage, num_rows=4, num_all=40)
-    assert sum_footage(recipe, tenth).total_s == pytest.approx(100, abs=0.1)
+    # If the 10 s of video are a tenth of the dataset, its total is 100 s.
+    tenth_subset = subset.Subset(recipe.storage, recipe.storage, num_rows=4, num_all=40)
+    assert sum_footage(recipe, tenth_subset).total_s == pytest.approx(100, abs=0.1)
 
 
 def test_transitions_are_counted(tmp_path: Path) -> None:
@@ -144,6 +148,7 @@ def test_transitions_are_counted(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     write_video(tmp_path / "data/a.mp4", first + dissolve + second)
     seconds = seconds_of(curate_videos(tmp_path / "workspace", tmp_path / "data"))
+    # The video has two shots of 3 s, and a dissolve of 1 s between them.
     assert seconds["seen"] == 7
     assert seconds["rejected shots:transition"] == pytest.approx(1, abs=0.5)
 
@@ -158,16 +163,25 @@ def test_only_the_spans_of_a_table_are_counted(videos: Path, tmp_path: Path, sho
         tmp_path / "workspace", folder / "spans.jsonl", "jsonl", clips={"shots": shots}
     )
     rows = query(recipe, "SELECT status, round(duration_s, 2) FROM footage ORDER BY ALL")
+    # The spans last 7 s (damaged), 2.5 s, and 4.5 s (rejected by the rule `long`).
     assert rows == [("failed", 7), ("kept", 2.5), ("rejected", 4.5)]
 
 
 @pytest.mark.integration
-def test_two_datasets_of_one_source_and_a_takedown(videos: Path, tmp_path: Path) -> None:
-    cut = curate_videos(tmp_path, videos)
-    whole = curate_videos(tmp_path, videos, dataset="whole", clips={"shots": None})
-    assert seconds_of(whole) == {"seen": 10, "rejected long": 9, "kept": 1}
-    assert seconds_of(cut) == {"seen": 10, "rejected long": 5, "rejected shots:short": 2, "kept": 3}
+def test_datasets_of_one_source_count_their_own_seconds_also_after_a_takedown(
+    videos: Path, tmp_path: Path
+) -> None:
+    cut_recipe = curate_videos(tmp_path, videos)
+    uncut_recipe = curate_videos(tmp_path, videos, dataset="whole", clips={"shots": None})
+    # The videos last 9 s and 1 s. The first has shots of 3 s, 1 s and 5 s.
+    assert seconds_of(uncut_recipe) == {"seen": 10, "rejected long": 9, "kept": 1}
+    assert seconds_of(cut_recipe) == {
+        "seen": 10,
+        "rejected long": 5,
+        "rejected shots:short": 2,
+        "kept": 3,
+    }
 
-    assert forget_samples(cut, Request(where="key LIKE 'cuts%'", yes=True))
-    curate(cut)
-    assert seconds_of(cut) == {"seen": 1, "rejected shots:short": 1, "kept": 0}
+    assert forget_samples(cut_recipe, Request(where="key LIKE 'cuts%'", yes=True))
+    curate(cut_recipe)
+    assert seconds_of(cut_recipe) == {"seen": 1, "rejected shots:short": 1, "kept": 0}

@@ -58,8 +58,8 @@ def test_a_frequent_reason_is_explained(
         assert part in text
 
 
-def test_lost_images_of_web_documents(tmp_path: Path) -> None:
-    """The documents are kept with their texts, so that the lost images would not be noticed."""
+def test_missing_images_of_web_documents_are_reported(tmp_path: Path) -> None:
+    """The documents are kept with their texts, so nobody would notice the loss otherwise."""
     page = {"texts": ["A cat.", None, None], "images": [None, "a.jpg", "b.jpg"]}
     (tmp_path / "pages.jsonl").write_text(json.dumps(page))
     source = {"name": "s", "kind": "jsonl", "path": str(tmp_path)}
@@ -67,9 +67,9 @@ def test_lost_images_of_web_documents(tmp_path: Path) -> None:
         {"dataset": "d", "media": "web", "workspace": f"{tmp_path}/w", "sources": [source]}
     )
     curate(recipe)
-    first, lost, example, fix = "\n".join(loss_lines(recipe)).splitlines()
-    assert first == "d: 1 of 1 samples kept, documents: 1"
-    assert lost == "2 of 2 images in documents of d rejected: missing"
+    kept_line, lost_line, example, fix = "\n".join(loss_lines(recipe)).splitlines()
+    assert kept_line == "d: 1 of 1 samples kept, documents: 1"
+    assert lost_line == "2 of 2 images in documents of d rejected: missing"
     assert example in ("  example: a.jpg", "  example: b.jpg")
     assert "check `path`" in fix
 
@@ -81,6 +81,7 @@ def test_a_damaged_line_is_located(tmp_path: Path) -> None:
         {"dataset": "d", "media": "text", "workspace": f"{tmp_path}/w", "sources": [source]}
     )
     curate(recipe)
+    # The two damaged lines start at bytes 19 and 33. Either may be the example.
     *_, example, fix = loss_lines(recipe)
     assert (
         "a.jsonl#19 (byte 19: the line is not JSON" in example or "a.jsonl#33 (byte 33" in example
@@ -88,7 +89,7 @@ def test_a_damaged_line_is_located(tmp_path: Path) -> None:
     assert fix == "  fix: correct this line of the file"
 
 
-def test_the_exit_status_without_kept_samples(
+def test_a_run_that_keeps_no_sample_fails_unless_this_is_allowed(
     curated: ImageRecipe,
     curate_here: Callable[[ImageRecipe], None],
     capsys: pytest.CaptureFixture[str],
@@ -99,6 +100,8 @@ def test_the_exit_status_without_kept_samples(
     assert not_packed.endswith("not packed: documents:too_small_for_level")
     assert all(rule.startswith("  rejected ") for rule in rules)
     assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", line)
+
+    # No image passes this rule.
     recipe = replace(curated, decide=keep("width > 9000"))
     curate_here(recipe)
     log_kept_samples(recipe)

@@ -97,14 +97,17 @@ def record_calls(monkeypatch, module, name: str) -> list[tuple]:
 
 def test_the_subset_has_the_rows_with_low_ids_and_examples_of_all_reasons(large):
     rows = results(large.storage)
-    with open_subset(large.storage, "d") as some:
-        random = results(some.storage)
-        examples = results(some.examples)
-    assert random == [row for row in rows if int(row[1][:8], 16) < 0.2 * 2**32]
-    assert some.num_rows == len(random)
-    assert 160 < len(random) < 240
+    with open_subset(large.storage, "d") as sample:
+        random_rows = results(sample.storage)
+        examples = results(sample.examples)
+    # Ids are uniform, so about 200 of the 1,000 rows are in the lowest 20% of their range.
+    assert random_rows == [row for row in rows if int(row[1][:8], 16) < 0.2 * 2**32]
+    assert sample.num_rows == len(random_rows)
+    assert 160 < len(random_rows) < 240
     assert all(row in rows for row in examples)
     assert len(examples) < len(rows) / 2
+    # These reasons are rare, so all their rows are examples. Columns 4 and 5 are the status and the
+    # reason.
     for reason in ("rare", "copy", next(row[5] for row in rows if row[4] == "failed")):
         assert [r for r in examples if r[5] == reason] == [r for r in rows if r[5] == reason] != []
 
@@ -119,23 +122,27 @@ def test_commands_only_read_the_summary(large, first_run):
     assert re.search(r"estimated from a random subset of \d+ of the 1,000", dataset_stats(large))
     page = " ".join(Path(write_report(large)).read_text().split())
     assert "The funnel and the totals are exact" in page
+    # Each of the 4 files has a damaged line. Only the 3 large files have a text number 295.
     assert "996 checked, 3 fail" in page
     assert "3 of 3</span>" in page
+    # A contact sheet shows 24 samples.
     assert f"24 of {steps['kept']}<" in page
     assert f"24 of {steps['rejected balance']}<" in page
+    # The 4 files have 3 copies each of the same text, and a group shows 4 of its samples.
     assert "12 samples, 4 of them shown" in page
     with closing(Explorer(large)) as explorer:
         assert len(explorer.grid(GridQuery(where="reason = 'rare'"))["tiles"]) == 3
         assert explorer.grid(GridQuery())["estimate"] == "~1,000"
 
 
-def test_exact_reads_all_rows(large, first_run):
+def test_the_option_exact_reads_all_rows_instead_of_the_subset(large, first_run):
     assert "subset" not in dataset_stats(large, exact=True)
     assert "random subset" not in Path(write_report(large, exact=True)).read_text()
     with closing(Explorer(large)) as explorer:
         page = explorer.grid(GridQuery(where="status = 'kept'", exact="1"))
         assert (page["total"], page["subset"]) == (dict(first_run[1])["kept"], None)
         explorer.save("bad", {tile.sample_id: True for tile in page["tiles"]})
+        # Without `exact`, the grid still uses the subset of about 200 rows.
         assert explorer.grid(GridQuery())["total"] < 500
 
 
@@ -147,25 +154,30 @@ def test_what_if_applies_caps_to_the_whole_dataset(large, balance):
     curate(recipe)
     exact, estimated = (dataset_stats(recipe, ["early:"], exact) for exact in (True, False))
     assert "estimated from" in estimated
+    # The estimate has the same numbers of selected samples as the exact computation.
     [line] = [line.split() for line in exact.splitlines() if line.startswith("selected")]
     assert re.search(rf"\nselected +~{line[1]} +~{line[2]} ", estimated)
 
 
-def test_growth_counts_only_new_parts_and_equals_all_rows(large, tmp_path, monkeypatch):
-    run(large)  # the sources have moved
+def test_a_grown_dataset_counts_only_new_parts_and_gets_exact_totals(large, tmp_path, monkeypatch):
+    run(large)  # The fixture has copied the sources to another folder.
     write_texts(tmp_path / "b" / "1.jsonl", 300)
-    old = stored_subsets(large.storage)
+    old_subsets = stored_subsets(large.storage)
     rules = tuple(rule for rule in large.decide.rules if rule.name == "early")
     large = replace(large, decide=replace(large.decide, rules=rules, balance=None))
     run(large)
+
+    # One new file is counted once, and one new subset replaces the old subset.
     write_texts(tmp_path / "b" / "2.jsonl", 20)
-    counted = record_calls(monkeypatch, counts, "_count_in_task")
-    written = record_calls(monkeypatch, subset, "_write_subset")
+    count_calls = record_calls(monkeypatch, counts, "_count_in_task")
+    write_calls = record_calls(monkeypatch, subset, "_write_subset")
     result = run(large)
     assert run(large).funnel == result.funnel
-    assert (len(counted), len(written)) == (1, 1)
+    assert (len(count_calls), len(write_calls)) == (1, 1)
     assert len(stored_subsets(large.storage)) == 1
-    assert stored_subsets(large.storage) != old
+    assert stored_subsets(large.storage) != old_subsets
+
+    # The funnel equals a count of all rows, and a dataset below the limit keeps no subset.
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 10**6)
     assert list(result.funnel.items()) == funnel(large.storage, "d")
     run(large)
@@ -174,37 +186,39 @@ def test_growth_counts_only_new_parts_and_equals_all_rows(large, tmp_path, monke
 
 def test_a_killed_run_leaves_a_working_workspace(large, first_run):
     storage = large.storage
-    with open_subset(storage, "d") as some:
-        expected = results(some.examples)
+    with open_subset(storage, "d") as sample:
+        expected = results(sample.examples)
+
+    # A killed run leaves a temporary file instead of the subset, and no counts.
     [path] = stored_subsets(storage)
     Path(storage.path(path)).rename(storage.path(f"{path}.tmp-{'0' * 32}"))
     storage.remove("summaries/d/_counts.json")
-    with open_subset(storage, "d") as some:
-        assert results(some.examples) == expected
+    with open_subset(storage, "d") as sample:
+        assert results(sample.examples) == expected
     assert funnel(storage, "d") == first_run[1]
     collect_garbage(storage.root)
-    assert not storage.find("summaries")  # commands that look do not write
+    assert not storage.find("summaries")  # Reading has not stored a new summary.
     save_summary(storage, "d")
     collect_garbage(storage.root, days=0)
     assert stored_subsets(storage) == [path]
 
 
 def test_forget_removes_a_sample_from_the_subset(large):
-    with open_subset(large.storage, "d") as some:
-        _, id_, source, key, *_ = results(some.storage)[0]
+    with open_subset(large.storage, "d") as sample:
+        _, id_, source, key, *_ = results(sample.storage)[0]
     assert id_ == sample_id(source, key)
     assert forget_samples(large, Request(where=f"sample_id = '{id_}'"))
     assert not stored_subsets(large.storage)
     assert funnel(large.storage, "d")[0] == ("seen", 999)
-    with open_subset(large.storage, "d") as some:
-        assert id_ not in {row[1] for row in results(some.examples)}
+    with open_subset(large.storage, "d") as sample:
+        assert id_ not in {row[1] for row in results(sample.examples)}
 
 
-def test_on_s3(large, s3):
+def test_a_workspace_on_s3_has_the_same_examples_as_a_local_one(large, s3):
     remote = Storage(f"{s3}/workspace")
     for path, *_ in large.storage.find():
         if not path.startswith("summaries/"):
             remote.write(path, large.storage.read(path))
     save_summary(remote, "d")
-    with open_subset(remote, "d") as theirs, open_subset(large.storage, "d") as ours:
-        assert results(theirs.examples) == results(ours.examples)
+    with open_subset(remote, "d") as remote_subset, open_subset(large.storage, "d") as local_subset:
+        assert results(remote_subset.examples) == results(local_subset.examples)

@@ -12,13 +12,15 @@ from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.train.calibrate import calibrate, cut_pieces, read_config
 
 
-def test_pieces_separate_tokens_pairs_and_targets(workspace: Path) -> None:
+def test_the_timed_pieces_vary_tokens_pairs_and_targets_independently(workspace: Path) -> None:
     packs = open_packs(workspace / "packs/small")
     pieces = cut_pieces(packs, 32)
     counts = np.array([np.sum([count(document) for document in p], axis=0) for p in pieces])
     assert len(counts) == 32
+    # A low condition number means that a fit can tell the cost coefficients apart.
     scaled = np.column_stack([counts, np.ones(32)]) / (counts[:, :1] + 50)
     assert np.linalg.cond(scaled / np.linalg.norm(scaled, axis=0)) < 30
+    # No piece is larger than a pack. The columns are tokens, targets and pairs.
     assert counts[:, 0].max() == packs.index["num_tokens"][0].as_py()
     assert counts[:, 2].max() <= packs.index["num_pairs"][0].as_py()
 
@@ -31,9 +33,9 @@ def test_the_command_writes_costs_in_seconds(
     sizes = ["--pieces", "16", "--repeats", "2"]
     assert main(["packs", "calibrate", "small", "-w", str(workspace), *arguments, *sizes]) == 0
     assert read_calibration(str(output)).unit == "s"
-    printed = capsys.readouterr().out
+    stdout = capsys.readouterr().out
     for word in ("cpu", "token", "pair", "target", "pack", "condition", "calibration.json"):
-        assert word in printed
+        assert word in stdout
 
 
 def test_a_restricted_vocabulary_is_measured_as_it_is_trained(workspace: Path) -> None:
@@ -41,10 +43,11 @@ def test_a_restricted_vocabulary_is_measured_as_it_is_trained(workspace: Path) -
     packs = open_packs(workspace / "packs/full")
     config = read_config("p", str(workspace / "train.yaml"), ["restrict_text_vocabulary=true"])
     rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary
-    assert rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1  # all others share a row
+    assert rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1  # Unused ids share one row.
 
 
 def test_the_model_comes_from_any_recipe(workspace: Path) -> None:
+    # The hidden size is 32 in train.yaml, 256 by default, and 128 in the demo recipe.
     config = read_config("p", str(workspace / "train.yaml"), ["micro_batches=2"])
     assert (config.packs, config.model.hidden_size, config.micro_batches) == ("p", 32, 2)
     assert read_config("p", None).model.hidden_size == 256

@@ -50,6 +50,8 @@ def test_forget_names_the_later_stages_that_have_seen_a_sample():
     for step in (1, 2):
         in_process("model", "export", f"first/checkpoints/step-{step:08d}", f"model-{step}")
     shutil.move("model-2", "moved")
+
+    # `early` starts from step 1 of `first`. `second` starts from step 2, and `third` from `second`.
     train("manuals-256", "early", 1, initialise_from="model-1")
     train("manuals-256", "second", 1, initialise_from="moved")
     in_process("model", "export", "second/checkpoints/step-00000001", "model-3")
@@ -57,6 +59,7 @@ def test_forget_names_the_later_stages_that_have_seen_a_sample():
     [first_id] = select("SELECT run_id FROM training_runs WHERE starts_from IS NULL")
     assert first_id in Path("third/checkpoints/step-00000001/README.md").read_text()
 
+    # `third` has inherited the sample of step 2, even though `second` is released.
     command("workspace", "gc", web, "--release", "second")
     [sample] = select("SELECT sample_id FROM training_samples WHERE step = 2")
     output = command("forget", web, "--where", f"sample_id = '{sample}'")
@@ -85,9 +88,12 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
     web = pack_texts("web", 24, hold_out=hold_out, train=settings)
     in_process("train", web)
     [(run, pin)] = select("SELECT training_run, pin FROM training_runs")
+
+    # Another split replaces the packs, and garbage is collected.
     command("pack", web, "hold_out=0.5")
     command("workspace", "gc", web, "--days", 0)
 
+    # The run resumes on its pinned packs.
     pin = Path("workspace", pin).resolve()
     output = in_process("train", web, "hold_out=0.5", f"train.packs={pin}", "train.steps=2")
     first, second = (entry.get("validation") for entry in read_log(f"workspace/{run}/log.jsonl"))
@@ -96,10 +102,11 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
         return
     assert second["loss"] == pytest.approx(first["loss"], abs=1e-6)
     validation = nextscale.open_packs(str(pin).replace("web-256", "web-256-validation"))
+    # Each of the 24 texts fills one pack.
     assert len(validation) + len(nextscale.open_packs(pin)) == 24
 
 
-def test_a_run_is_still_named_after_another_has_used_its_folder():
+def test_forget_still_names_a_run_whose_folder_another_run_has_reused():
     web = pack_texts("web", 2)
     pack_texts("manuals", 1)
     train("web-256", "run", 2)

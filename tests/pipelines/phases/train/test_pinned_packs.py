@@ -64,32 +64,36 @@ def letters_in(path):
 
 def test_pinned_packs_stay_until_all_their_runs_are_released(storage, pack, capsys):
     pack("abc")
-    trained = pack("abcd", append=True)
+    trained_record = pack("abcd", append=True)
     for run in ("train/first", "train/second"):
         pin_or_warn(open_packs(storage.path(TABLE)), storage.path(run))
     pin = storage.path(min(list_pins(storage, TABLE)))
     pack("xyz")
 
+    # The replaced packs survive expiry and garbage collection.
     save_keep_days(storage, "texts", 0)
     remove_expired(storage, [TABLE])
     assert gc(storage) == 0
     assert "--release train/first" in capsys.readouterr().out
     assert letters_in(pin) == "abcd"
 
+    # A takedown also applies to pinned packs.
     assert list(unfinished_files(storage, TABLE)) == []
     forget(storage, "d")
     assert letters_in(pin) == "abc"
 
+    # A parent folder is not a run, and a dry run releases nothing. The packs are only deleted when
+    # both runs are released.
     assert gc(storage, "--release", "train") == 2
     assert gc(storage, "--release", "train/first") == 0
     assert gc(storage, "--release", "train/second", "--dry-run") == 0
-    assert storage.exists(trained.path(0))
+    assert storage.exists(trained_record.path(0))
     assert gc(storage, "--release", storage.path("train/second")) == 0
-    assert not storage.exists(trained.path(0))
+    assert not storage.exists(trained_record.path(0))
     assert letters_in(storage.path(TABLE)) == "xyz"
 
 
-def test_a_read_only_workspace_only_warns(storage, pack, monkeypatch, caplog):
+def test_pinning_in_a_read_only_workspace_only_warns(storage, pack, monkeypatch, caplog):
     def refuse(*_):
         raise PermissionError("read-only")
 
@@ -99,7 +103,8 @@ def test_a_read_only_workspace_only_warns(storage, pack, monkeypatch, caplog):
     assert "cannot pin" in caplog.text
 
 
-def test_appended_packs_do_not_move_a_skipped_step(storage, pack, tmp_path):
+def test_skipping_steps_after_an_append_needs_the_pinned_packs(storage, pack, tmp_path):
+    """With more packs, the skipped step could have other documents than before."""
     pack("abcd")
     config = TrainConfig(packs=storage.path(TABLE), output=str(tmp_path / "run"), steps=4)
     config = replace(config, model=TINY, epochs=9, checkpoint_every=2)
@@ -131,19 +136,21 @@ def test_a_recipe_names_the_packs_of_its_earlier_run(storage, pack, monkeypatch,
     source = {"name": "s", "kind": "jsonl", "path": "texts"}
     tree = {"media": "text", "dataset": "texts", "workspace": storage.root, "sources": [source]}
     recipe = build_recipe(tree | {"tokenize": {}, "pack": {}, "train": {"steps": 1}})
-    earlier = train_config(recipe, pack("abc"))
-    pin_or_warn(open_packs(earlier.packs), earlier.output)
-    current = replace(pack("xyz"), metadata={})
+    earlier_config = train_config(recipe, pack("abc"))
+    pin_or_warn(open_packs(earlier_config.packs), earlier_config.output)
+    current_packs = replace(pack("xyz"), metadata={})
     monkeypatch.setattr("nextscale.pipelines.phases.train.train._train", lambda *_: None)
 
-    assert train_packs(recipe, current) != earlier.output
+    assert train_packs(recipe, current_packs) != earlier_config.output
     [pin] = re.findall(r"train\.packs=(\S+)", caplog.text)
-    resumed = train_config(replace(recipe, train={"steps": 1, "packs": pin}), current)
-    assert resumed.output == earlier.output
-    assert letters_in(resumed.packs) == "abc"
+    resumed_config = train_config(replace(recipe, train={"steps": 1, "packs": pin}), current_packs)
+    assert resumed_config.output == earlier_config.output
+    assert letters_in(resumed_config.packs) == "abc"
 
 
-def test_a_checkpoint_of_reinforcement_learning_is_left_to_the_check_of_settings(storage, pack):
+def test_a_checkpoint_without_pack_versions_is_not_refused_for_replaced_packs(storage, pack):
+    """Reinforcement learning writes such checkpoints. The check of the settings reports them."""
     pack("abc")
     storage.write_json("checkpoint/state.json", {"settings": {}, "step": 1})
+    # This call must not raise.
     refuse_replaced_packs(open_packs(storage.path(TABLE)), {}, storage.path("checkpoint"))

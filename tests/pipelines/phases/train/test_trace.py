@@ -102,7 +102,9 @@ def train_and_watch(packs, output, epochs):
 
 
 @pytest.mark.integration
-def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token_table, tmp_path):
+def test_the_views_match_the_model_inputs_on_two_ranks_and_after_resuming_on_one(
+    storage, token_table, tmp_path
+):
     images = make_documents("t2i", range(12))
     tokens = token_table(storage, "my-images-256", images)
     variant = token_table(storage, "my-images-256-r1", images)
@@ -130,36 +132,42 @@ def test_two_ranks_and_a_resume_on_one_from_an_earlier_checkpoint(storage, token
         for row, expected in zip(sorted(rows), sorted(received), strict=True):
             assert row == (*expected[:-1], pytest.approx(expected[-1], rel=1e-5))
         assert sorted(query(storage, f"SELECT {columns} FROM training_samples")) == sorted(rows)
-        logged = [entry["loss"] for entry in read_log(f"{output}/log.jsonl")]
+        logged_losses = [entry["loss"] for entry in read_log(f"{output}/log.jsonl")]
         for losses in (
             "weighted_avg(loss, loss_weight) FROM training_documents GROUP BY step",
             "weighted_avg(loss, loss_weight) FROM training_packs GROUP BY step",
             "loss FROM training_steps",
         ):
             rows = query(storage, f"SELECT {losses} ORDER BY step")
-            assert [loss for (loss,) in rows] == pytest.approx(logged)
+            assert [loss for (loss,) in rows] == pytest.approx(logged_losses)
 
+    # The first run trains for two epochs on two ranks.
     code = "from tests.pipelines.phases.train.test_trace import *; train_and_watch(*sys.argv[1:])"
     run_code(code, storage.path(TABLE), output, 2, num_ranks=2)
-    on_two_ranks = take_received()
-    compare(on_two_ranks)
+    first_inputs = take_received()
+    compare(first_inputs)
 
+    # A reader lists the same packs for the second epoch as the trace has recorded.
     stream = PackStream(
         open_packs(storage.path(TABLE)), num_ranks=2, micro_steps=2, epoch=1, seed=3
     )
-    listed = stream.list_steps(first_step=stream.num_steps + 1).to_pylist()
-    recorded = query(
+    listed_steps = stream.list_steps(first_step=stream.num_steps + 1).to_pylist()
+    recorded_steps = query(
         storage, "SELECT step, epoch, rank, pinned_pack FROM training_packs WHERE epoch = 1"
     )
-    assert sorted(recorded) == sorted(tuple(row.values()) for row in listed)
+    assert sorted(recorded_steps) == sorted(tuple(row.values()) for row in listed_steps)
 
+    # The run resumes on one rank from its first checkpoint, which is at step 7.
     for checkpoint in sorted(output.glob("checkpoints/step-*"))[1:]:
         shutil.rmtree(checkpoint)
     train_and_watch(storage.path(TABLE), str(output), 2)
-    compare([row for row in on_two_ranks if row[0] <= 7] + take_received())
+    compare([row for row in first_inputs if row[0] <= 7] + take_received())
 
-    kinds = "SELECT dataset, doc_id::INT < 12, max(piece) > 0 FROM training_documents GROUP BY ALL"
-    assert sorted(query(storage, kinds)) == [("my-images", True, False), ("pages", False, True)]
+    # The ids below 12 are images. Only the pages were split into pieces.
+    kinds_sql = (
+        "SELECT dataset, doc_id::INT < 12, max(piece) > 0 FROM training_documents GROUP BY ALL"
+    )
+    assert sorted(query(storage, kinds_sql)) == [("my-images", True, False), ("pages", False, True)]
     # Two components have put the same repeat into one pack.
     assert query(
         storage, "SELECT 1 FROM pack_plan GROUP BY pack, doc_id, repeat HAVING count() > 1"
@@ -194,11 +202,14 @@ def list_trained(storage):
 @pytest.mark.integration
 @pytest.mark.parametrize("storage", ["local", *OBJECT_STORES], indirect=True)
 def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
+    """Each digit is a document, whose loss weight equals the digit."""
+
     def forget(sample):
         documents = find_documents(storage, [sample])
         purge_traces(storage, documents)
         purge_packs(storage, TABLE, pack_folders(storage, TABLE), documents)
 
+    # Step 1 reads 12345, of which 5 is then forgotten. Steps 2 to 4 read the changed packs.
     pack("12345")
     output = storage.path("train/run")
     config = TrainConfig(packs=storage.path(TABLE), output=output, model=TINY, steps=9)
@@ -214,16 +225,19 @@ def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     with pytest.raises(duckdb.BinderException):  # The rebuilt packs have other numbers.
         query(storage, "FROM training_packs JOIN pack_plan USING (pack)")
 
+    # A takedown removes documents from the steps that have read them.
     forget("4")
     forget("6")
     assert list_trained(storage) == ["123", "12"]
     assert not find_documents(storage, ["4"])
     weights = query(storage, "SELECT loss_weight FROM training_packs ORDER BY step")
+    # The remaining weights are 1 + 2 + 3 in the first step, and 1 + 2 in the last.
     assert weights == [(6,), (0,), (0,), (3,)]
     assert query(storage, "SELECT * EXCLUDE (pin, run_id, starts_from) FROM training_runs") == [
         ("train/run", "all", 4)
     ]
 
+    # Releasing the run removes its trace and its views.
     assert main([*gc, "--release", "train/run"]) == 0
     assert not storage.find("traces")
     assert b"training_" not in storage.read("catalog.sql")
@@ -283,24 +297,30 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
     script = Path(catalog.write_catalog(storage)).read_text()
     assert_steps(0)
 
+    # A kill cuts off the journal's last line, which is step 14.
     trace = resume(0, until=14)
     [journal] = Path(storage.root).glob("traces/*/*.jsonl")
-    cut_off = journal.read_bytes()[:-9]
-    journal.write_bytes(cut_off)
+    truncated_journal = journal.read_bytes()[:-9]
+    journal.write_bytes(truncated_journal)
     assert_steps(13)
     trace.compact()
-    journal.write_bytes(cut_off)  # The kill comes before the journal is emptied.
+    journal.write_bytes(truncated_journal)  # The kill comes before the journal is emptied.
     assert_steps(13)
+
+    # A resumed run replaces all steps after its checkpoint.
     resume(13, until=14)
     assert_steps(14)
     resume(4, until=5)
     assert_steps(5)
 
+    # A takedown also cleans a journal whose last line is cut off.
     assert "still training" in "".join(describe_trained_runs(storage, frozenset("1")))
     journal.write_bytes(journal.read_bytes()[:-9])
     purge_traces(storage, frozenset("1"))
     assert str(documents[0]["hash"]) not in journal.read_text()
     assert_steps(0)
+
+    # The catalog still works after the workspace has moved.
     resume(0, until=4)
     monkeypatch.chdir(Path(storage.root).rename(tmp_path / "moved"))
     assert_steps(4)
@@ -334,13 +354,14 @@ train:
 
     assert main(["run", recipe, "--until", "pack"]) == 0
     assert main(["train", recipe]) == 0
-    keys = list_keys()
-    assert main(["explain", keys[2], "-w", recipe]) == 0
+    keys_by_step = list_keys()
+    assert main(["explain", keys_by_step[2], "-w", recipe]) == 0
     assert "step 2 epoch 0, pack 1, loss" in " ".join(capsys.readouterr().out.split())
 
-    assert main(["forget", recipe, "--where", f"key = '{keys[2]}'", "--verify"]) == 0
-    printed = capsys.readouterr().out
-    assert "checkpoints/step-00000002" in printed
-    assert "checkpoints/step-00000001" not in printed
-    assert "still training" not in printed
-    assert list_keys() == {1: keys[1]}
+    # Only the checkpoint of step 2 has seen the sample of step 2.
+    assert main(["forget", recipe, "--where", f"key = '{keys_by_step[2]}'", "--verify"]) == 0
+    stdout = capsys.readouterr().out
+    assert "checkpoints/step-00000002" in stdout
+    assert "checkpoints/step-00000001" not in stdout
+    assert "still training" not in stdout
+    assert list_keys() == {1: keys_by_step[1]}

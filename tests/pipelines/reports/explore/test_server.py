@@ -80,18 +80,24 @@ def total(page):
 
 @pytest.mark.integration
 def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
+    # The dataset has 60 shapes and 9 photos, and a page shows 48 samples.
     assert (total(page), page.locator("figure img").count()) == (69, 48)
     show(page, "status = 'rejected' OR width > 500")
-    before = total(page)
-    assert page.locator("#rule").count() == 0  # a rule cannot use the status
+    total_before = total(page)
+    assert page.locator("#rule").count() == 0  # A rule cannot use the status.
+
+    # A click on a histogram bar shows as many samples as the bar's title counts.
     bar = page.locator("svg[aria-label=width] a").first
     title = bar.locator("title").text_content()
     bar.click()
     page.wait_for_url("**AND**")
     assert (
-        total(page) == sum(int(w) for w in title.partition(": ")[2].split() if w.isdigit()) < before
+        total(page)
+        == sum(int(w) for w in title.partition(": ")[2].split() if w.isdigit())
+        < total_before
     )
 
+    # After a click on a cluster, the copied rule rejects exactly the shown samples.
     page.locator("#clusters a").first.click()
     page.wait_for_url("**cluster**")
     page.click("#copy")
@@ -104,18 +110,20 @@ def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
 
 @pytest.mark.integration
 def test_a_click_finds_similar_images_and_the_history(page):
-    clicked = page.locator("figure").nth(5).get_attribute("data-id")
+    clicked_id = page.locator("figure").nth(5).get_attribute("data-id")
     page.locator("a.similar").nth(5).click()
     page.wait_for_url("**like=**")
-    assert page.locator("figure").first.get_attribute("data-id") == clicked
+    assert page.locator("figure").first.get_attribute("data-id") == clicked_id
     page.locator("a.history").first.click()
     expect(page.locator("main")).to_contain_text("decisions/scenes")
 
 
 @pytest.mark.integration
-def test_keys_write_labels(page, recipe):
+def test_keyboard_shortcuts_save_labels(page, recipe):
     show(page, "key LIKE '00%'")
     ids = [tile.get_attribute("data-id") for tile in page.locator("figure").all()]
+    # `y` answers yes and moves on, so tiles 0 and 2 get a yes. `r` answers no for the rest, and `u`
+    # removes the label of tile 2.
     for key in ("y", "ArrowRight", "y", "r", "ArrowLeft", "u"):
         page.keyboard.press(key)
     expect(page.locator("#status")).to_have_text("Saved.")
@@ -126,11 +134,12 @@ def test_keys_write_labels(page, recipe):
     assert page.locator("figure[data-label=true]").get_attribute("data-id") == ids[0]
     page.check("[name=unlabelled]")
     show(page, "key LIKE '00%'")
+    # Only tile 2 has no label.
     assert total(page) == 1
 
 
 @pytest.mark.integration
-def test_captions_names_and_conditions_are_not_html(page):
+def test_captions_names_and_conditions_cannot_inject_html(page):
     show(page, f"caption = '{HOSTILE}'")
     assert page.inner_text(".caption") == HOSTILE
     assert page.inner_text(".key") == "<b>x&.png"
@@ -159,27 +168,30 @@ def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
     def tile(name):
         return page.locator(f"figure[data-id='{sample_id('s', f'{name}.png')}']")
 
-    corrected = f"kept, edited {HOSTILE}"  # Typing it must not trigger the keys k, d and e.
+    new_caption = f"kept, edited {HOSTILE}"  # Typing it must not trigger the keys k, d and e.
     with serve(dataset.recipe) as address:
         page.goto(address)
         tile("a").get_by_text("keep").click()
+        # Each pair is a tile and a key: b is dropped, d is dropped and restored, and c is edited.
         for name, key in ("bd", "dd", "dd", "ce"):
             tile(name).press(key)
         expect(page.locator("textarea")).to_have_value(long_caption)
         page.fill("textarea", "")
-        page.keyboard.type(corrected)
+        page.keyboard.type(new_caption)
         page.get_by_text("Save and keep").click()
         expect(page.locator("#status")).to_have_text("Saved.")
         page.reload()
-        assert tile("c").locator(".caption").inner_text() == corrected
+        assert tile("c").locator(".caption").inner_text() == new_caption
         assert tile("b").get_attribute("data-keep") == "false"
+
+        # The view of copies shows the copy next to its original.
         page.check("[name=copies]")
         show(page, "")
         assert (total(page), tile("copy").locator("img").count()) == (1, 2)
         expect(tile("copy")).to_contain_text("original (right): d.png")
 
     dataset.pack()
-    expected = {"The image a.", corrected, "The image d."}
+    expected = {"The image a.", new_caption, "The image d."}
     export = Path(dataset.export("folder").path)
     assert {path.read_text().strip() for path in export.rglob("*.txt")} == expected
     assert {text for texts in packed_texts("d-256") for text in texts} == expected
@@ -200,7 +212,7 @@ def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
     folder.mkdir()
     for seconds in (1, 2, 3):
         write_clip(folder / f"{seconds}.mp4", range(0, 1000 * seconds, 100))
-    clips = build_recipe(
+    video_recipe = build_recipe(
         {
             "media": "video",
             "dataset": "clips",
@@ -211,12 +223,13 @@ def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
             "frames": {"flow": {"method": "dis"}},
         }
     )
-    curate(clips)
+    curate(video_recipe)
     (folder / "3.mp4").write_bytes(b"")
 
-    page.goto(f"file://{write_report(clips)}")
+    # The report and the explorer show all three clips, of which two play.
+    page.goto(f"file://{write_report(video_recipe)}")
     assert (page.locator(".edge figure").count(), count_playing_videos(page)) == (3, 2)
-    with serve(clips) as address:
+    with serve(video_recipe) as address:
         for key, num_videos in (("2.mp4", 1), ("3.mp4", 0)):
             page.goto(address)
             assert (total(page), count_playing_videos(page)) == (3, 2)
@@ -234,15 +247,18 @@ def status_of(url, **options):
         return error.code
 
 
-def test_requests_need_the_token_and_a_local_name(address):
+def test_requests_need_the_token_and_a_local_host_name(address):
+    # The last folder of the address is the token.
     root = address.rsplit("/", 2)[0]
     assert status_of(address) == 200
     assert {status_of(f"{root}{path}") for path in ("/", "/x/", "/x/sample?id=0")} == {403}
     assert status_of(address, headers={"Host": "example.com"}) == 400
-    json = {"Content-Type": "application/json"}
-    assert status_of(f"{root}/x/labels/bad", data=b"{}", headers=json) == 403
+    json_headers = {"Content-Type": "application/json"}
+    assert status_of(f"{root}/x/labels/bad", data=b"{}", headers=json_headers) == 403
+
+    # Invalid labels are refused even with the token.
     for name, data in ("bad", b'{"unknown": true}'), ("bad", b"[1]"), ("Bad-name", b"{}"):
-        assert status_of(f"{address}labels/{name}", data=data, headers=json) == 400
+        assert status_of(f"{address}labels/{name}", data=data, headers=json_headers) == 400
 
 
 @pytest.mark.parametrize("field", ["where", "order"])

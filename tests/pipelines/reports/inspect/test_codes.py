@@ -59,7 +59,7 @@ def tokenizer() -> Any:
 
 @pytest.fixture(scope="module")
 def coded_once(curated_once: Recipe, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The workspace of `coded`, made once; do not write here."""
+    """The workspace of `coded`, which is created once. Do not write here."""
     workspace = tmp_path_factory.mktemp("coded") / "workspace"
     shutil.copytree(curated_once.workspace, workspace)
     return workspace
@@ -69,10 +69,10 @@ def coded_once(curated_once: Recipe, tmp_path_factory: pytest.TempPathFactory) -
 def coded(recipe: Recipe, coded_once: Path) -> Recipe:
     """The small dataset of the tests with its tokens."""
     recipe = dataclasses.replace(recipe, tokenize=Tokenize())
-    made = dataclasses.replace(recipe, workspace=str(coded_once))
-    if tokens_of(made) is None:
-        documents = documents_of(made)
-        materialize(made.storage, token_phases(made, documents)[0])
+    shared_recipe = dataclasses.replace(recipe, workspace=str(coded_once))
+    if tokens_of(shared_recipe) is None:
+        documents = documents_of(shared_recipe)
+        materialize(shared_recipe.storage, token_phases(shared_recipe, documents)[0])
     shutil.copytree(coded_once, recipe.workspace)
     return recipe
 
@@ -94,13 +94,13 @@ def rows_of(recipe: Recipe, record: TableRecord | None) -> list[dict[str, Any]]:
 
 
 def rewrite(recipe: Recipe, table: str, rows: list[dict[str, Any]], schema: pa.Schema) -> None:
-    """Replace a table's rows, its record otherwise as it was."""
+    """Replace a table's rows, and keep the rest of its record."""
     record = records.load_record(recipe.storage, table)
     assert record is not None
     bare = pa.schema([field.remove_metadata() for field in schema])
     file = "part-90000.parquet"
-    made = pa.Table.from_pylist(rows, schema=bare)
-    version = recipe.storage.write_part(f"{table}/{file}", made, schema, "doc_id")
+    new_table = pa.Table.from_pylist(rows, schema=bare)
+    version = recipe.storage.write_part(f"{table}/{file}", new_table, schema, "doc_id")
     parts = (Part(file, len(rows), version=version),)
     records.save_record(recipe.storage, dataclasses.replace(record, parts=parts))
 
@@ -115,26 +115,29 @@ def page_of(recipe: Recipe, **more: Any) -> tuple[str, list[str]]:
 
 
 @pytest.mark.integration
-def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
+def test_the_summary_equals_statistics_that_are_computed_from_the_codes(
+    coded: Recipe, tokenizer: Any
+) -> None:
     rows = [row for row in rows_of(coded, tokens_of(coded)) if images_of([row])][:2]
     images = images_of(rows)
     documents = {row["doc_id"]: row for row in rows_of(coded, documents_of(coded))}
     assert len(images) == 2
     page, lines = page_of(coded, ids=[row["doc_id"] for row in rows])
     table = [line.split() for line in lines]
-    shown = {line[0]: line[1:] for line in table if len(line) == 9}
+    # The rows of the printed table have nine cells, of which the first is the scale.
+    cells_by_scale = {line[0]: line[1:] for line in table if len(line) == 9}
     for scale in (1, 7, NUM_SCALES):
         psnr: list[list[float]] = [[], []]
         codes = []
-        flipped = 0
-        drawn = 0
+        num_flipped = 0
+        num_sampled = 0
         for row in rows:
             for segment in images_of([row]):
                 schedule = parse_schedule(segment["schedule"])
                 ends = [0, *schedule.code_ends]
                 span = slice(ends[scale - 1], ends[scale])
-                [stored] = [s for s in documents[row["doc_id"]]["segments"] if s["image"]]
-                original = decode_picture(stored["image"]).rgb.astype(float)
+                [stored_segment] = [s for s in documents[row["doc_id"]]["segments"] if s["image"]]
+                original = decode_picture(stored_segment["image"]).rgb.astype(float)
                 for kind, name in enumerate(("target_codes", "input_codes")):
                     decoded = decode(tokenizer, np.array([segment[name]]), schedule, scale)[0]
                     error = ((decoded - original) ** 2).mean()
@@ -142,25 +145,27 @@ def test_numbers_of_the_summary(coded: Recipe, tokenizer: Any) -> None:
                 pairs = zip(
                     segment["target_codes"][span], segment["input_codes"][span], strict=True
                 )
-                flipped += sum(a != b for a, b in pairs)
-                drawn += segment["sampled"][scale - 1]
+                num_flipped += sum(a != b for a, b in pairs)
+                num_sampled += segment["sampled"][scale - 1]
                 codes += segment["target_codes"][span]
+        # The columns are the codes, the sampled and flipped shares, both PSNRs, the different
+        # codes, and their share of the 4,096 codes of the codebook.
         expected = [
             f"{len(codes):,}",
-            f"{drawn / len(codes):.1%}",
-            f"{flipped / len(codes):.1%}",
+            f"{num_sampled / len(codes):.1%}",
+            f"{num_flipped / len(codes):.1%}",
             *(f"{np.mean(values):.2f}" for values in psnr),
             f"{len(set(codes)):,}",
             f"{len(set(codes)) / 4096:.1%}",
         ]
-        assert shown[str(scale)][:7] == expected
+        assert cells_by_scale[str(scale)][:7] == expected
         for value in expected:
             assert value in page
     assert page.count('class="complete"') == len(images)
     assert page.rindex("<img") < page.index("<table")
-    every = [code for image in images for code in image["target_codes"]]
-    assert shown["all"][0] == f"{len(every):,}"
-    assert shown["all"][5] == f"{len(set(every)):,}"
+    all_codes = [code for image in images for code in image["target_codes"]]
+    assert cells_by_scale["all"][0] == f"{len(all_codes):,}"
+    assert cells_by_scale["all"][5] == f"{len(set(all_codes)):,}"
 
 
 @pytest.mark.integration
@@ -173,10 +178,14 @@ def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.Mon
         ]
         for name in ("original", "reconstruction")
     )
-    shown = [float(value) for value in re.findall(r"from its codes, (\S+) dB", page)]
+    shown_db = [float(value) for value in re.findall(r"from its codes, (\S+) dB", page)]
     errors = [((a - b) ** 2).mean() for a, b in zip(originals, decoded, strict=True)]
-    assert len(shown) == 6
-    assert 10 * np.log10(255**2 / np.array(errors)) == pytest.approx(shown, abs=1)  # as JPEGs
+    # The report shows six reconstructions (`RECONSTRUCTIONS`).
+    assert len(shown_db) == 6
+    # The tolerance of 1 dB allows for the JPEG compression of the page's images.
+    assert 10 * np.log10(255**2 / np.array(errors)) == pytest.approx(shown_db, abs=1)
+
+    # None makes the import fail, so the report names the missing extra instead.
     monkeypatch.setitem(sys.modules, "tiktoken", None)
     page = Path(write_report(coded)).read_text(encoding="utf-8")
     assert "[tokenize]" in page
@@ -184,14 +193,14 @@ def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.Mon
 
 
 @pytest.mark.integration
-def test_images_of_a_diffusion_decoder(
+def test_the_page_shows_the_images_of_a_diffusion_decoder(
     coded: Recipe, tokenizer: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """Train for one step on the dataset, and show the result next to the tokenizer's images."""
     dataset = tmp_path / "dataset.yaml"
     output = tmp_path / "decoder"
-    stored = config.as_dict(coded)
-    settings = {name: stored[name] for name in ("dataset", "workspace", "sources")}
+    recipe_dict = config.as_dict(coded)
+    settings = {name: recipe_dict[name] for name in ("dataset", "workspace", "sources")}
     dataset.write_text(yaml.safe_dump(settings | {"scores": [], "tokenize": {}}))
     recipe = tmp_path / "decoder.yaml"
     network = {"channels": [16], "num_layers": 1}
@@ -205,31 +214,44 @@ def test_images_of_a_diffusion_decoder(
     assert main(["train", str(recipe)]) == 0, capsys.readouterr().err
     page, _ = page_of(coded, num_documents=1, decoder=str(output))
     assert page.count("diffusion decoder, from inputs, ") == 1
+
+    # The decoder's training examples have the codes that belong to their images.
     tokens = tokens_of(coded)
     assert tokens is not None
     images = TokenizedImages(coded, tokens)
     rng = np.random.default_rng(0)
     for _ in range(2):
         image = images.draw(rng, rng, 1)
-        [drawn] = decode(tokenizer, image.codes[None], image.schedule)
-        assert psnr_db(mse(image.rgb, drawn)) > 16  # the codes belong to the image
+        [decoded] = decode(tokenizer, image.codes[None], image.schedule)
+        assert psnr_db(mse(image.rgb, decoded)) > 16
 
 
 @pytest.mark.integration
-def test_more_scales_are_better_and_inputs_are_not_worse(coded: Recipe, tokenizer: Any) -> None:
+def test_psnr_rises_with_the_scales_and_input_codes_decode_better_than_targets(
+    coded: Recipe, tokenizer: Any
+) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
     images = find_images(coded.storage, tokens, documents_of(coded), PAPER, num_documents=4)
-    found = [decode_scales(tokenizer, image) for image in images]
+    reconstructions = [decode_scales(tokenizer, image) for image in images]
     for kind in ("target_db", "input_db"):
-        mean = np.mean([getattr(one, kind) for one in found], axis=0)
-        assert mean.shape == (NUM_SCALES,)
-        assert (np.diff(mean) > -0.1).all()
-        assert mean[-1] > mean[0] + 3
-    worse = np.mean([one.target_db[-1] - one.input_db[-1] for one in found])
-    assert worse < 0
-    for image, one in zip(images, found, strict=True):
-        assert {p.shape for p in one.from_targets + one.from_inputs} == {image.original.shape}
+        mean_db = np.mean(
+            [getattr(reconstruction, kind) for reconstruction in reconstructions], axis=0
+        )
+        assert mean_db.shape == (NUM_SCALES,)
+        assert (np.diff(mean_db) > -0.1).all()
+        assert mean_db[-1] > mean_db[0] + 3
+    target_advantage_db = np.mean(
+        [
+            reconstruction.target_db[-1] - reconstruction.input_db[-1]
+            for reconstruction in reconstructions
+        ]
+    )
+    assert target_advantage_db < 0
+    for image, reconstruction in zip(images, reconstructions, strict=True):
+        assert {p.shape for p in reconstruction.from_targets + reconstruction.from_inputs} == {
+            image.original.shape
+        }
         assert image.num_codes.sum() == len(image.target_codes)
 
 
@@ -247,6 +269,7 @@ def test_data_cannot_inject_html(coded: Recipe) -> None:
     assert "onerror=alert(2)&gt;" in page
     assert "\u202e" not in page
     uris = re.findall(r'src="([^"]*)"', page)
+    # The page shows the original, two complete reconstructions, and two images per scale.
     assert len(uris) == 3 + 2 * NUM_SCALES
     for uri in uris:
         assert uri.startswith("data:image/jpeg;base64,")
@@ -254,42 +277,44 @@ def test_data_cannot_inject_html(coded: Recipe) -> None:
 
 
 @pytest.mark.integration
-def test_images_by_the_start_of_their_ids(coded: Recipe) -> None:
+def test_images_are_found_by_a_prefix_of_their_document_or_sample_id(coded: Recipe) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
-    find = (coded.storage, tokens, documents_of(coded), PAPER)
-    every = find_images(*find, num_documents=50)
-    first = every[0]
-    second = every[-1]
-    for words in ([first.doc_id, second.sample_id], [first.sample_id[:12], second.doc_id[:12]]):
-        found = {image.doc_id for image in find_images(*find, words)}
-        assert found == {first.doc_id, second.doc_id}
-    [one] = find_images(*find, [first.doc_id])
+    arguments = (coded.storage, tokens, documents_of(coded), PAPER)
+    all_images = find_images(*arguments, num_documents=50)
+    first = all_images[0]
+    second = all_images[-1]
+    for ids in ([first.doc_id, second.sample_id], [first.sample_id[:12], second.doc_id[:12]]):
+        doc_ids = {image.doc_id for image in find_images(*arguments, ids)}
+        assert doc_ids == {first.doc_id, second.doc_id}
+    [coded_image] = find_images(*arguments, [first.doc_id])
     [segment] = images_of([r for r in rows_of(coded, tokens) if r["doc_id"] == first.doc_id])
-    assert one.input_codes.tolist() == segment["input_codes"]
-    assert one.target_codes.tolist() == segment["target_codes"]
-    assert one.flipped.tolist() == segment["flipped"]
-    for words in ([""], [first.doc_id, ""]):
+    assert coded_image.input_codes.tolist() == segment["input_codes"]
+    assert coded_image.target_codes.tolist() == segment["target_codes"]
+    assert coded_image.flipped.tolist() == segment["flipped"]
+
+    # Empty and unknown ids are reported.
+    for ids in ([""], [first.doc_id, ""]):
         with pytest.raises(ConfigError, match="--id is empty"):
-            find_images(*find, words)
+            find_images(*arguments, ids)
     with pytest.raises(
         ConfigError, match="does not contain an image of a document or sample `'; DROP`"
     ):
-        find_images(*find, [first.doc_id, "'; DROP"])
+        find_images(*arguments, [first.doc_id, "'; DROP"])
 
 
 def test_the_random_choice_depends_on_the_seed(coded: Recipe) -> None:
     tokens = tokens_of(coded)
     assert tokens is not None
-    find = (coded.storage, tokens, documents_of(coded), PAPER)
-    every = [image.doc_id for image in find_images(*find, num_documents=50)]
+    arguments = (coded.storage, tokens, documents_of(coded), PAPER)
+    all_ids = [image.doc_id for image in find_images(*arguments, num_documents=50)]
     draws = [
-        tuple(image.doc_id for image in find_images(*find, num_documents=2, seed=seed))
+        tuple(image.doc_id for image in find_images(*arguments, num_documents=2, seed=seed))
         for seed in (0, 0, 1, 2, 3, 4)
     ]
     assert draws[0] == draws[1]
     assert len(set(draws)) > 1
-    assert all(set(draw) <= set(every) and len(draw) == 2 for draw in draws)
+    assert all(set(draw) <= set(all_ids) and len(draw) == 2 for draw in draws)
 
 
 @pytest.mark.integration
@@ -297,17 +322,18 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
     rows = rows_of(coded, tokens_of(coded))
     for image in images_of(rows):
         image["sampled"] = None
-    shown = [row for row in rows if images_of([row])][:3]
-    images = images_of(shown)
+    shown_rows = [row for row in rows if images_of([row])][:3]
+    images = images_of(shown_rows)
     images[0]["role"] = "condition"
     images[0]["input_codes"] = images[0]["target_codes"]
     rewrite(coded, "tokens/mixed-256", rows, TOKENS)
-    page, lines = page_of(coded, ids=[row["doc_id"] for row in shown])
+    page, lines = page_of(coded, ids=[row["doc_id"] for row in shown_rows])
     assert [line for line in lines if line.endswith(("image", "images"))] == [
         f"{len(images) - 1} target images",
         "1 condition image",
     ]
     target, condition = [line.split() for line in lines if line.startswith("all ")]
+    # Cells 2 to 5 are the sampled share, the flipped share, and the PSNRs of targets and inputs.
     assert target[2] == condition[2] == "-"
     assert condition[3] == "0.0%" != target[3]
     assert condition[4] == condition[5]
@@ -316,15 +342,16 @@ def test_roles_are_summarized_separately(coded: Recipe) -> None:
 
 
 @pytest.mark.integration
-def test_noise_variants(coded: Recipe) -> None:
+def test_a_noise_variant_can_be_inspected_only_if_it_exists(coded: Recipe) -> None:
     assert coded.tokenize is not None
     coded = dataclasses.replace(coded, tokenize=Tokenize(noise_variants=3))
+    # Variant 1 is tokenized in addition to variant 0, but variant 2 is not.
     materialize(coded.storage, token_phases(coded, documents_of(coded))[1])
-    first = inspect_codes(coded, [], 1)
-    second = inspect_codes(coded, [], 1, noise_variant=1)
-    assert not first[0].startswith("note")
-    assert not second[0].startswith("note")
-    assert first != second
+    first_lines = inspect_codes(coded, [], 1)
+    second_lines = inspect_codes(coded, [], 1, noise_variant=1)
+    assert not first_lines[0].startswith("note")
+    assert not second_lines[0].startswith("note")
+    assert first_lines != second_lines
     with pytest.raises(
         ConfigError, match=r"mixed-256-r2 does not exist: run `nextscale run --until tokenize`"
     ):
@@ -332,46 +359,54 @@ def test_noise_variants(coded: Recipe) -> None:
     for noise_variant in (-1, 3):
         with pytest.raises(ConfigError, match=f"--noise-variant is {noise_variant}, but"):
             inspect_codes(coded, noise_variant=noise_variant)
-    once = dataclasses.replace(coded, tokenize=Tokenize())
+    single_variant_recipe = dataclasses.replace(coded, tokenize=Tokenize())
     with pytest.raises(ConfigError, match=r"tokenize\.noise_variants is 1: use"):
-        inspect_codes(once, noise_variant=1)
+        inspect_codes(single_variant_recipe, noise_variant=1)
 
 
 def test_the_output_is_checked_before_any_work(
     coded: Recipe, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(checkpoint, "load", lambda weights: pytest.fail("work was done"))
-    before = sorted(tmp_path.rglob("*"))
-    for wrong in ("", str(tmp_path), f"{coded.workspace}/tokens/mixed-256/_table.json/page"):
+    files_before = sorted(tmp_path.rglob("*"))
+    for invalid_output in (
+        "",
+        str(tmp_path),
+        f"{coded.workspace}/tokens/mixed-256/_table.json/page",
+    ):
         with pytest.raises(ConfigError):
-            inspect_codes(coded, output=wrong)
-    assert sorted(tmp_path.rglob("*")) == before
+            inspect_codes(coded, output=invalid_output)
+    assert sorted(tmp_path.rglob("*")) == files_before
 
 
 @pytest.mark.integration
-def test_outdated_tokens(coded: Recipe) -> None:
-    changed = dataclasses.replace(coded, tokenize=Tokenize(operator=ExtractCodes(rate=0.1)))
-    page, lines = page_of(changed, num_documents=1)
+def test_outdated_tokens_are_shown_with_a_note(coded: Recipe) -> None:
+    changed_recipe = dataclasses.replace(coded, tokenize=Tokenize(operator=ExtractCodes(rate=0.1)))
+    page, lines = page_of(changed_recipe, num_documents=1)
     assert lines[0].startswith("note: these tokens are outdated")
     assert lines[0].split("`")[0] in page
 
 
-def test_mistakes(coded: Recipe, tmp_path: Path) -> None:
+def test_invalid_options_and_unsuitable_recipes_are_reported(coded: Recipe, tmp_path: Path) -> None:
     for number in (0, 201):
         with pytest.raises(ConfigError, match=f"--images is {number}: use 1 to 200"):
             inspect_codes(coded, num_documents=number)
     with pytest.raises(ConfigError, match="no `tokenize` section"):
         inspect_codes(dataclasses.replace(coded, tokenize=None))
-    texts = (Source(name="some", kind="jsonl", path=str(tmp_path), media="text"),)
+    text_sources = (Source(name="some", kind="jsonl", path=str(tmp_path), media="text"),)
     with pytest.raises(ConfigError, match="dataset mixed contains texts"):
-        inspect_codes(TextRecipe(dataset="mixed", workspace=coded.workspace, sources=texts))
+        inspect_codes(TextRecipe(dataset="mixed", workspace=coded.workspace, sources=text_sources))
+
+    # An added line break in the settings gives the copied tokenizer another id.
     weights = tmp_path / "other.safetensors"
     shutil.copy(checkpoint.bundled(), weights)
     settings = checkpoint.bundled().with_suffix(".json").read_text(encoding="utf-8")
     weights.with_suffix(".json").write_text(settings + "\n")
-    other = Nextscale(weights=str(weights))
+    other_tokenizer = Nextscale(weights=str(weights))
     with pytest.raises(ConfigError, match=f"was created by {tokenizer_id(Nextscale())}"):
-        inspect_codes(dataclasses.replace(coded, tokenizer=other))
+        inspect_codes(dataclasses.replace(coded, tokenizer=other_tokenizer))
+
+    # The tokens are missing.
     coded.storage.remove("tokens/mixed-256")
     with pytest.raises(
         ConfigError, match="mixed-256 does not exist: run `nextscale run --until tokenize`"
@@ -379,42 +414,61 @@ def test_mistakes(coded: Recipe, tmp_path: Path) -> None:
         inspect_codes(coded)
 
 
-def test_failed_and_changed_documents(coded: Recipe) -> None:
+def test_failed_and_changed_documents_are_reported(coded: Recipe) -> None:
+    # A document has failed during tokenization.
     rows = rows_of(coded, tokens_of(coded))
-    bad = next(row for row in rows if images_of([row]))
-    bad |= {"segments": None, "error": {"stage": "codes", "type": "corrupt", "message": "bad"}}
+    failed_row = next(row for row in rows if images_of([row]))
+    failed_row |= {
+        "segments": None,
+        "error": {"stage": "codes", "type": "corrupt", "message": "bad"},
+    }
     rewrite(coded, "tokens/mixed-256", rows, TOKENS)
     with pytest.raises(
-        ConfigError, match=rf"{bad['doc_id']} has no codes because it failed .codes:corrupt"
+        ConfigError, match=rf"{failed_row['doc_id']} has no codes because it failed .codes:corrupt"
     ):
-        inspect_codes(coded, [bad["doc_id"]])
-    before = rows_of(coded, documents_of(coded))
-    good = next(row for row in rows if images_of([row]))["doc_id"]
-    rewrite(coded, "documents/mixed", [row for row in before if row["doc_id"] != good], DOCUMENTS)
+        inspect_codes(coded, [failed_row["doc_id"]])
+
+    # Another document was removed after it was tokenized.
+    documents = rows_of(coded, documents_of(coded))
+    doc_id = next(row for row in rows if images_of([row]))["doc_id"]
+    rewrite(
+        coded, "documents/mixed", [row for row in documents if row["doc_id"] != doc_id], DOCUMENTS
+    )
     with pytest.raises(
-        ConfigError, match=f"has changed since .*{good}.*nextscale run --until tokenize"
+        ConfigError, match=f"has changed since .*{doc_id}.*nextscale run --until tokenize"
     ):
-        inspect_codes(coded, [good])
-    now_failed = [row | {"segments": None} if row["doc_id"] == good else row for row in before]
-    rewrite(coded, "documents/mixed", now_failed, DOCUMENTS)
+        inspect_codes(coded, [doc_id])
+
+    # This document has lost its segments.
+    without_segments = [
+        row | {"segments": None} if row["doc_id"] == doc_id else row for row in documents
+    ]
+    rewrite(coded, "documents/mixed", without_segments, DOCUMENTS)
     with pytest.raises(
-        ConfigError, match=f"has changed since .*{good}.*nextscale run --until tokenize"
+        ConfigError, match=f"has changed since .*{doc_id}.*nextscale run --until tokenize"
     ):
-        inspect_codes(coded, [good])
-    turned = [
+        inspect_codes(coded, [doc_id])
+
+    # This document's image is damaged.
+    damaged_segments = [
         segment | {"image": segment["image"] and b"damaged"}
-        for row in before
-        if row["doc_id"] == good
+        for row in documents
+        if row["doc_id"] == doc_id
         for segment in row["segments"]
     ]
-    changed = [row | {"segments": turned} if row["doc_id"] == good else row for row in before]
-    rewrite(coded, "documents/mixed", changed, DOCUMENTS)
+    damaged_documents = [
+        row | {"segments": damaged_segments} if row["doc_id"] == doc_id else row
+        for row in documents
+    ]
+    rewrite(coded, "documents/mixed", damaged_documents, DOCUMENTS)
     with pytest.raises(
-        ConfigError, match=f"has changed since .*{good}.*nextscale run --until tokenize"
+        ConfigError, match=f"has changed since .*{doc_id}.*nextscale run --until tokenize"
     ):
-        inspect_codes(coded, [good])
-    texts = [row | {"task": "text"} for row in rows]
-    rewrite(coded, "tokens/mixed-256", texts, TOKENS)
+        inspect_codes(coded, [doc_id])
+
+    # The tokens contain only texts.
+    text_rows = [row | {"task": "text"} for row in rows]
+    rewrite(coded, "tokens/mixed-256", text_rows, TOKENS)
     with pytest.raises(ConfigError, match="does not contain images"):
         inspect_codes(coded)
 
@@ -432,12 +486,14 @@ def test_summaries_add_up_scales_and_images() -> None:
         images.append(
             (image, Reconstruction([], [], np.array([10.0, 20 + number]), np.array([9.0, 21])))
         )
+    # The codebook has 8 codes.
     summary = summarize("target", images, 8)
     codes = np.concatenate([image.target_codes for image, _ in images])
     assert [scale.name for scale in (*summary.scales, summary.total)] == ["1", "2", "all"]
     assert summary.total.num_codes == sum(scale.num_codes for scale in summary.scales) == len(codes)
     flipped = np.mean([image.target_codes != image.input_codes for image, _ in images])
     assert summary.total.flipped == pytest.approx(flipped)
+    # The total has the PSNR after the last scale. For targets, it is the mean of 20, 21 and 22.
     assert (summary.total.sampled, summary.total.target_db, summary.total.input_db) == (
         None,
         21,

@@ -54,7 +54,7 @@ def documents() -> list[list[Document]]:
 
 @pytest.fixture
 def packs(tmp_path: Path, documents: list[list[Document]]) -> Storage:
-    """``packs/photos-256`` of the carried tokenizer and vocabulary."""
+    """``packs/photos-256`` of the bundled tokenizer and vocabulary."""
     return write_packs(tmp_path, documents)
 
 
@@ -92,22 +92,23 @@ def test_the_page_shows_the_content_of_the_pack(
 ) -> None:
     page, lines = page_of(packs)
     assert lines == [f"page      {packs.path('inspect-photos-256-0.html')}"]
+    # Both images are decoded from their inputs and their targets. The PNG is the attention mask.
     assert len(re.findall(r'<img src="data:image/jpeg;base64,', page)) == 4
     assert len(re.findall(r'<image href="data:image/png;base64,', page)) == 1
     assert "A cup of coffee on a saucer." in page
     counts = [count(document.segments) for document in documents[0]]
-    total = sum(float(cost(*counted, OF)) for counted in counts)
-    for document, counted in zip(documents[0], counts, strict=True):
+    total_cost = sum(float(cost(*document_counts, OF)) for document_counts in counts)
+    for document, document_counts in zip(documents[0], counts, strict=True):
         assert page.count(document.doc_id) >= 2
-        assert f"{counted.num_pairs:,}" in page
-        assert f"{float(cost(*counted, OF)) / total:.1%}" in page
+        assert f"{document_counts.num_pairs:,}" in page
+        assert f"{float(cost(*document_counts, OF)) / total_cost:.1%}" in page
     checksum = packs.read_table(f"{FOLDER}/index.parquet")["checksum"][0].as_py()
     assert checksum in page
     assert f"{sum(c.num_tokens for c in counts):,}" in page
-    flipped = np.mean(
+    flipped_fraction = np.mean(
         documents[0][0].segments[1].input_codes != documents[0][0].segments[1].target_codes
     )
-    assert f"{flipped:.1%} of the input codes differ" in page
+    assert f"{flipped_fraction:.1%} of the input codes differ" in page
 
 
 def test_data_cannot_inject_html(packs: Storage) -> None:
@@ -126,8 +127,11 @@ def test_long_texts_are_shortened(packs: Storage) -> None:
     assert "the first 4,000 characters" in page
 
 
-def test_without_tokenizer_or_vocabulary(tmp_path: Path, documents: list[list[Document]]) -> None:
+def test_a_pack_of_an_unknown_tokenizer_and_vocabulary_is_shown_with_notes(
+    tmp_path: Path, documents: list[list[Document]]
+) -> None:
     storage = write_packs(tmp_path, documents, tokenizer_id="t" * 32, vocabulary_id="v" * 32)
+    # Without the log of the run, the cost model is unknown too.
     for name in storage.names("runs"):
         storage.remove(f"runs/{name}")
     page, lines = page_of(storage)
@@ -138,6 +142,8 @@ def test_without_tokenizer_or_vocabulary(tmp_path: Path, documents: list[list[Do
     assert "<img" not in page
     ids = documents[0][0].segments[0].ids.tolist()
     assert " ".join(map(str, ids)) in page
+
+    # Passing a tokenizer or vocabulary that does not match is an error.
     with pytest.raises(ConfigError, match=r"--tokenizer .* is .*, but the packs need tttt"):
         page_of(storage, tokenizer="")
     with pytest.raises(ConfigError, match=r"--vocabulary .* is .*, but the packs need vvvv"):
@@ -147,16 +153,22 @@ def test_without_tokenizer_or_vocabulary(tmp_path: Path, documents: list[list[Do
 
 
 @pytest.mark.parametrize("number", [-1, 2, 1000])
-def test_unknown_pack_numbers(packs: Storage, number: int) -> None:
+def test_an_unknown_pack_number_is_reported_with_the_valid_range(
+    packs: Storage, number: int
+) -> None:
     with pytest.raises(ConfigError, match=f"has no pack {number}: use 0 to 1"):
         page_of(packs, number)
 
 
-def test_mistakes(packs: Storage, tmp_path: Path) -> None:
+def test_missing_packs_invalid_outputs_and_damaged_shards_are_reported(
+    packs: Storage, tmp_path: Path
+) -> None:
     with pytest.raises(ConfigError, match="packs/other does not exist"):
         inspect_pack("other", 0, packs.root)
     with pytest.raises(ConfigError, match="is a folder"):
         page_of(packs, output=str(tmp_path))
+
+    # One bit of the first pack is flipped.
     data = bytearray(packs.read(f"{FOLDER}/shard-000000.tar"))
     data[700] ^= 1
     packs.write(f"{FOLDER}/shard-000000.tar", bytes(data))

@@ -43,36 +43,39 @@ def sequence():
 
 def test_bars_count_every_position_once(sequence):
     kinds, predictions = position_bars(sequence)
-    n = first_scales(3, 4).num_codes
+    num_codes = first_scales(3, 4).num_codes
+    # The texts have 7 + 5 + 9 ids. A target image has one position less than it has codes.
     assert {piece.name: piece.amount for piece in kinds.pieces} == {
         "text": "21",
         "<boi>, <eoi>": "4",
-        "codes of targets": str(n - 1),
-        "codes of conditions": str(n),
+        "codes of targets": str(num_codes - 1),
+        "codes of conditions": str(num_codes),
     }
     counts = sequence.counts
     assert {piece.name: piece.amount for piece in predictions.pieces} == {
-        "text ids": str(5 + 1 + 8),  # <boi> of the target too, not the document's first id
-        "codes": str(n),
+        # These are the text of 5 ids, the target's <boi>, and the text of 9 without its first id.
+        "text ids": str(5 + 1 + 8),
+        "codes": str(num_codes),
         "nothing": str(counts.num_tokens - counts.num_loss),
     }
     for bar in (kinds, predictions):
         assert sum(piece.fraction for piece in bar.pieces) == pytest.approx(1)
 
 
-def test_costs_by_cause(sequence):
+def test_the_cost_bar_has_a_piece_for_each_coefficient(sequence):
     coefficients = Coefficients(2.0, 0.5, 3.0, per_pack=10.0, unit="s")
     bar = cost_bar(sequence.counts, coefficients)
     tokens, loss, pairs = sequence.counts
     costs = [2.0 * tokens, 0.5 * pairs, 3.0 * loss, 10.0]
     assert [piece.fraction for piece in bar.pieces] == pytest.approx(np.divide(costs, sum(costs)))
     assert all(piece.amount.endswith(" s") for piece in bar.pieces)
+    # Without a cost per pack, the fourth piece is left out.
     assert len(cost_bar(sequence.counts, Coefficients(2.0, 0.5, 3.0)).pieces) == 3
 
 
 def test_spans_cover_all_positions(sequence):
     figure = mask_figure(sequence)
-    unit = SIDE / sequence.num_tokens
+    length_per_token = SIDE / sequence.num_tokens
     for spans in (figure.kinds, figure.documents):
         end = 0.0
         for span in spans:
@@ -80,7 +83,7 @@ def test_spans_cover_all_positions(sequence):
             end = span.start + span.length
         assert end == pytest.approx(SIDE, abs=0.02)
     assert len(figure.documents) == 2
-    # text, boi, 4 scales, eoi, text, boi, 3 scales, eoi, and the other document's text
+    # The spans are text, <boi>, 4 scales, <eoi>, text, <boi>, 3 scales, <eoi>, and another text.
     colours = [span.colour for span in figure.kinds]
     odd_even = ["odd", "even"] * 2
     assert colours == [
@@ -88,13 +91,14 @@ def test_spans_cover_all_positions(sequence):
         *(f"target {c}" for c in odd_even[1:]),
         *("special", "text"),
     ]
-    predicting = sum(span.length for span in figure.losses)
-    assert predicting == pytest.approx(sequence.counts.num_loss * unit, abs=0.1)
+    loss_length = sum(span.length for span in figure.losses)
+    assert loss_length == pytest.approx(sequence.counts.num_loss * length_per_token, abs=0.1)
 
 
 def test_adjacent_images_have_separate_spans():
-    codes = layout([[image("target", 1), image("target", 1)]], VOCABULARY)
-    kinds = mask_figure(codes).kinds
+    # A target image of one scale consists only of <boi> and <eoi>.
+    two_images = layout([[image("target", 1), image("target", 1)]], VOCABULARY)
+    kinds = mask_figure(two_images).kinds
     assert [span.colour for span in kinds] == ["special", "special"]
     assert kinds[0].length == kinds[1].length
 
@@ -136,8 +140,9 @@ def test_opacity_is_the_share_of_attended_pairs():
     alpha = pixels[..., 3]
     assert (alpha[np.triu_indices(10, 1)] == 0).all()
     assert (alpha[np.tril_indices(10, -1)] == 255).all()
-    assert set(np.diag(alpha).tolist()) == {129}  # 5050 of 10000 pairs
-    # Cells with very few attended pairs are still visible.
-    faint = Mask(20, 10, np.array([[1e-4, 0.0], [0.0, 1.0]]))
-    data = base64.b64decode(faint.uri().removeprefix("data:image/png;base64,"))
+    # In a diagonal cell, 5,050 of 100 x 100 pairs attend, and 0.505 * 255 rounds to 129.
+    assert set(np.diag(alpha).tolist()) == {129}
+    # Cells with very few attended pairs are still visible, with an alpha of at least 12.
+    faint_mask = Mask(20, 10, np.array([[1e-4, 0.0], [0.0, 1.0]]))
+    data = base64.b64decode(faint_mask.uri().removeprefix("data:image/png;base64,"))
     assert np.asarray(PillowImage.open(io.BytesIO(data)))[..., 3].tolist() == [[12, 0], [0, 255]]

@@ -40,8 +40,9 @@ def test_counts_are_read_by_name(tmp_path: Path, suffix: str) -> None:
     assert (documents.name, documents.assumption, documents.existing) == (path, "", None)
 
 
-def test_missing_counts_are_those_of_causal_text(tmp_path: Path) -> None:
+def test_missing_counts_are_computed_as_for_causal_text(tmp_path: Path) -> None:
     documents = read_table(write(tmp_path / "l.csv", num_tokens=[1, 4]))
+    # A causal text of n tokens has n - 1 targets and n * (n + 1) / 2 attention pairs.
     assert documents.lengths.num_loss.tolist() == [0, 3]
     assert documents.lengths.num_pairs.tolist() == [1, 10]
     assert documents.assumption == (
@@ -81,10 +82,11 @@ def test_unreadable_files_are_reported(tmp_path: Path) -> None:
         read_table(write(tmp_path / "l.parquet", num_tokens=pa.array([], pa.int64())))
 
 
-def test_packs_give_the_lengths_and_the_pack_of_every_copy(tmp_path: Path) -> None:
+def test_existing_packs_give_the_length_and_the_pack_of_every_repeat(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     tokens = np.random.default_rng(0).integers(50, 400, 40)
-    tokens[7] = 1_300  # over the cap
+    tokens[7] = 1_300  # This exceeds the cap of 1,200 tokens.
+    # Document n has n % 3 repeats, so the long document 7 is rejected once.
     document = np.repeat(np.arange(40), np.arange(40) % 3)
     tokens = tokens[document]
     counts = {"num_loss": tokens - 1, "num_pairs": tokens**2}
@@ -98,6 +100,8 @@ def test_packs_give_the_lengths_and_the_pack_of_every_copy(tmp_path: Path) -> No
     metadata |= {"num_codes": 64, "text_vocab_size": 100}
     index = Part("v/index.parquet", pc.max(plan["pack"]).as_py() + 1)
     record = TableRecord("packs/t-256", "g", "r", "pack", (index,), metadata)
+
+    # Reading needs both the record of the table and the log of its run.
     with pytest.raises(ConfigError, match="packs/t-256 does not exist"):
         read_packs(storage, "t-256")
     records.save_record(storage, record)

@@ -33,12 +33,14 @@ def test_all_strategies_are_simulated_on_all_numbers_of_ranks() -> None:
     names = [outcome.name for outcome in result.outcomes]
     assert names == ["batch_padding", "fixed_length", "fixed_compute 1.0", "fixed_compute 1.25"]
     for outcome in result.outcomes:
+        # The packs do not fill a step of 500 ranks.
         assert outcome.runs[500] is None
         for ranks in (2, 4):
             run = outcome.runs[ranks]
             assert run is not None
             assert run.num_ranks == ranks
             assert 0 < run.efficiency <= 1 + 1e-9
+    # Throughputs are relative to `fixed_length`.
     padded, fixed, _, balanced = (result.relative_throughput(o, 4) for o in result.outcomes)
     assert padded is not None
     assert balanced is not None
@@ -49,39 +51,46 @@ def test_all_strategies_pack_the_same_documents() -> None:
     """A third of these documents costs too much for packs without slack."""
     tokens = np.tile([400, 500, 7_900], 200)
     pairs = np.where(tokens == 7_900, tokens**2, tokens)
-    mixed = Documents("mixed", Lengths(tokens, tokens - 1, pairs))
+    mixed_documents = Documents("mixed", Lengths(tokens, tokens - 1, pairs))
     scenario = dataclasses.replace(SMALL, token_cap_ratios=(1.0, 1.1, 2.0))
-    result = simulate_strategies(mixed, scenario)
+    result = simulate_strategies(mixed_documents, scenario)
     rejected = [sum(outcome.packs.left_out.values()) for outcome in result.outcomes]
+    # Only `fixed_compute 1.0` rejects the long documents, but all strategies then leave them out.
+    # The remaining tokens are 200 * (400 + 500).
     assert rejected == [0, 0, 200, 0, 0]
     assert {int(outcome.packs.num_tokens.sum()) for outcome in result.outcomes} == {200 * 900}
     assert "excluded: 200 documents" in "\n".join(format_result(result))
+
+    # If every strategy has enough slack, no document is excluded.
     scenario = dataclasses.replace(SMALL, token_cap_ratios=(2.0,))
-    result = simulate_strategies(mixed, scenario)
+    result = simulate_strategies(mixed_documents, scenario)
     assert result.num_excluded == 0
 
+    # Existing packs still contain the excluded documents, so they cannot be compared.
     existing = ExistingPacks("packs/a", np.arange(600) // 3, Packing(), 9, {}, 64)
-    result = simulate_strategies(dataclasses.replace(mixed, existing=existing), SMALL)
+    result = simulate_strategies(dataclasses.replace(mixed_documents, existing=existing), SMALL)
     assert result.relative_throughput(result.outcomes[0], 2) is None
 
 
 def test_waiting_in_every_micro_step_is_never_faster() -> None:
+    """With ZeRO stage 3, the ranks wait for each other in every micro-step."""
     zero_2, zero_3 = (
         simulate_strategies(
             documents(), dataclasses.replace(SMALL, ranks=(4,), micro_steps=2, zero=zero)
         )
         for zero in (2, 3)
     )
-    for rare, frequent in zip(zero_2.outcomes, zero_3.outcomes, strict=True):
-        before = rare.runs[4]
-        after = frequent.runs[4]
-        assert before is not None
-        assert after is not None
-        assert after.throughput <= before.throughput * (1 + 1e-9)
+    for outcome_2, outcome_3 in zip(zero_2.outcomes, zero_3.outcomes, strict=True):
+        run_2 = outcome_2.runs[4]
+        run_3 = outcome_3.runs[4]
+        assert run_2 is not None
+        assert run_3 is not None
+        assert run_3.throughput <= run_2.throughput * (1 + 1e-9)
 
 
 def test_existing_packs_are_simulated_as_packed() -> None:
     pack = np.arange(60) % 15
+    # The number -1 marks a rejected document.
     pack[0] = -1
     packing = Packing("fixed_length", 20_000)
     existing = ExistingPacks("packs/a-256", pack, packing, 9, {"over_token_cap": 1}, 64)
@@ -100,7 +109,8 @@ def test_the_page_is_valid_and_reproducible(tmp_path: Path) -> None:
     result = simulate_strategies(documents(name=SCRIPT), dataclasses.replace(SMALL, tflops=120.0))
     page = Path(write_simulation(result, str(tmp_path / "page.html"))).read_text()
     assert SCRIPT not in page
-    assert page.count("<h3>") == 4 + 2  # timelines for the fewest ranks; tables for 2 and 4 ranks
+    # The page has a timeline for each of the 4 strategies, and tables for 2 and 4 ranks.
+    assert page.count("<h3>") == 4 + 2
     for width in re.findall(r'width="([-0-9.e]+)"', page):
         assert 0 <= float(width) <= 960
     fastest = result.outcomes[-1].runs[2]
@@ -110,7 +120,7 @@ def test_the_page_is_valid_and_reproducible(tmp_path: Path) -> None:
     assert (tmp_path / "again.html").read_text() == page
 
 
-def test_the_page_shows_some_of_many_ranks(tmp_path: Path) -> None:
+def test_a_timeline_shows_at_most_12_ranks(tmp_path: Path) -> None:
     scenario = dataclasses.replace(SMALL, ranks=(20,), micro_steps=2, zero=3)
     result = simulate_strategies(documents(), scenario)
     page = Path(write_simulation(result, str(tmp_path / "page.html"))).read_text()

@@ -22,7 +22,7 @@ LONG = (
         "一只橘猫在沙发上睡觉。\n沙发上的猫",
     ],
 )
-def test_each_line_is_a_caption(text):
+def test_self_contained_lines_become_separate_captions(text):
     assert split_lines(text, "auto") == tuple(text.strip().splitlines())
     assert split_lines(text, "together") == ()
     assert join_tags(text) is None
@@ -74,5 +74,5 @@ def test_tags_are_joined_with_commas(tags):
         ",\n,",
     ],
 )
-def test_other_lines_are_not_tags(text):
+def test_sentences_and_lists_are_not_taken_for_tags(text):
     assert join_tags(text) is None

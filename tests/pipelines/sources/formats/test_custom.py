@@ -117,11 +117,11 @@ def read_all(source, workspace):
 def test_a_class_lists_and_reads_samples(albums, photos, tmp_path):
     rows = read_all(make_source(albums, "Albums"), tmp_path / "workspace")
     assert rows.keys() == {"a.json#chelsea.png", "a.json#coffee.png", "a.json#gone.png"}
-    cat = rows["a.json#chelsea.png"]
-    gone = rows["a.json#gone.png"]
-    assert cat["bytes"] == (photos / "chelsea.png").read_bytes()
-    assert (cat["caption"], json.loads(cat["metadata"])) == ("A cat.", {"album": "a.json"})
-    assert (gone["bytes"], gone["error"]["type"]) == (None, "missing")
+    cat_row = rows["a.json#chelsea.png"]
+    missing_row = rows["a.json#gone.png"]
+    assert cat_row["bytes"] == (photos / "chelsea.png").read_bytes()
+    assert (cat_row["caption"], json.loads(cat_row["metadata"])) == ("A cat.", {"album": "a.json"})
+    assert (missing_row["bytes"], missing_row["error"]["type"]) == (None, "missing")
 
 
 def test_a_class_reads_texts(albums, tmp_path):
@@ -130,7 +130,7 @@ def test_a_class_reads_texts(albums, tmp_path):
     assert json.loads(rows["a.json#chelsea.png"]["bytes"]) == {"text": "A cat."}
 
 
-def test_a_file_that_is_removed_after_the_listing(albums, tmp_path):
+def test_a_file_removed_after_the_listing_is_reported_as_missing(albums, tmp_path):
     source = make_source(albums, "Albums")
     storage = Storage(str(tmp_path / "workspace"))
     phase = index_phase(storage, source, list_source(source))

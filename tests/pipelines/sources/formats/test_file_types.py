@@ -40,7 +40,7 @@ def tar_of(*names):
         ("csv", {"a.csv": b"video,caption\na.mp4,A\n"}, "read: a.mp4: missing: check `path`"),
     ],
 )
-def test_unreadable_files(tmp_path, kind, files, message):
+def test_unreadable_files_are_rejected_with_an_explanation(tmp_path, kind, files, message):
     source = Source(name="s", kind=kind, path=str(tmp_path / "source"))
     for name, content in files.items():
         source.storage.write(name, content)
@@ -51,15 +51,16 @@ def test_unreadable_files(tmp_path, kind, files, message):
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.ndjson", "A.JSONL"])
-def test_names_of_json_lines(tmp_path, name):
+def test_json_lines_are_listed_under_any_common_extension(tmp_path, name):
     """`Dataset.to_json` of `datasets` writes lines, whatever the name of the file is."""
     (tmp_path / name).write_bytes(ROW * 2)
-    (tmp_path / f"._{name}").write_bytes(b"\0\5\x16\7")  # macOS writes it on other disks
+    # macOS writes such a companion file on other file systems, and it must be ignored.
+    (tmp_path / f"._{name}").write_bytes(b"\0\5\x16\7")
     files = list_source(Source(name="s", kind="jsonl", path=str(tmp_path)))
     assert [file.uri for file in files] == [name]
 
 
-def test_hidden_files():
+def test_dot_files_and_system_folders_count_as_hidden():
     hidden = ("._a.jpg", ".cache/a.jpg", "b/.a/a.jpg", "__MACOSX/a.jpg", "b/@eaDir/a.jpg/T.jpg")
     hidden += ("_delta_log/10.checkpoint.parquet",)
     assert all(map(is_hidden, hidden))

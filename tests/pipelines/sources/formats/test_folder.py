@@ -15,7 +15,9 @@ from nextscale.pipelines.sources.index import index_phase, list_source
 from nextscale.pipelines.sources.source import Source
 
 
-def test_folder(put, tmp_path, jpegs, capfd, index, fetched, kinds):
+def test_a_folder_yields_its_images_with_their_sidecars(
+    put, tmp_path, jpegs, capfd, index, fetched, kinds
+):
     a, b, c = jpegs
     root = put(
         {
@@ -56,6 +58,7 @@ def test_folder(put, tmp_path, jpegs, capfd, index, fetched, kinds):
     assert rows["deep/er/b.JPEG"]["caption"] == "a dahlia"
     assert json.loads(rows["deep/er/b.JPEG"]["metadata"]) == {"n": 1, "l": "é"}
     assert all(row["uri"] == key and row["media"] == "image" for key, row in rows.items())
+    # These are notes.md and orphan.txt. Hidden files are not counted.
     assert "2 files are ignored" in capfd.readouterr().err
     assert fetched(source, samples) == {
         "a.jpg": a,
@@ -69,19 +72,24 @@ def test_folder(put, tmp_path, jpegs, capfd, index, fetched, kinds):
     }
 
 
-def test_ids_depend_on_name_and_key_only(tmp_path, jpegs, index):
-    for place in ("one", "two"):
-        (tmp_path / place / "sub").mkdir(parents=True)
-        (tmp_path / place / "sub/a.jpg").write_bytes(jpegs[0])
+def test_ids_depend_on_the_source_name_but_not_on_its_path(tmp_path, jpegs, index):
+    for folder in ("one", "two"):
+        (tmp_path / folder / "sub").mkdir(parents=True)
+        (tmp_path / folder / "sub/a.jpg").write_bytes(jpegs[0])
     ids = [
-        index(tmp_path / "ws", Source(name=n, kind="folder", path=str(tmp_path / p)))["sample_id"]
-        for n, p in (("s", "one"), ("s", "two"), ("t", "one"))
+        index(
+            tmp_path / "ws",
+            Source(name=source_name, kind="folder", path=str(tmp_path / folder_name)),
+        )["sample_id"]
+        for source_name, folder_name in (("s", "one"), ("s", "two"), ("t", "one"))
     ]
     assert ids[0] == ids[1]
     assert ids[0] != ids[2]
 
 
-def test_files_that_go_or_change_after_the_listing(put, tmp_path, jpegs, index, fetched):
+def test_files_removed_or_truncated_after_the_listing_fail_alone(
+    put, tmp_path, jpegs, index, fetched
+):
     a, b, _ = jpegs
     root = put({"a.jpg": a, "b.jpg": a, "c.jpg": b})
     source = Source(name="s", kind="folder", path=root)
@@ -91,24 +99,25 @@ def test_files_that_go_or_change_after_the_listing(put, tmp_path, jpegs, index, 
     assert fetched(source, samples) == {"a.jpg": "missing", "b.jpg": "truncated", "c.jpg": b}
 
 
-def test_a_changed_file_is_a_changed_table(put, tmp_path, jpegs):
+def test_only_images_and_sidecars_change_the_fingerprint(put, tmp_path, jpegs):
     a, b, _ = jpegs
     storage = Storage(str(tmp_path / "workspace"))
     source = Source(name="s", kind="folder", path=put({"a.jpg": a, "a.txt": b"x", "n.md": b""}))
-    seen = [index_phase(storage, source, list_source(source)).fingerprint]
+    fingerprints = [index_phase(storage, source, list_source(source)).fingerprint]
     put({"n.md": b"other"})
-    assert index_phase(storage, source, list_source(source)).fingerprint == seen[0]
+    assert index_phase(storage, source, list_source(source)).fingerprint == fingerprints[0]
     for change in ({"a.txt": b"y"}, {"a.jpg": b}, {"b.jpg": b}):
         put(change)
-        seen.append(index_phase(storage, source, list_source(source)).fingerprint)
-    assert len(set(seen)) == 4
+        fingerprints.append(index_phase(storage, source, list_source(source)).fingerprint)
+    # The original state and each of the three changes have different fingerprints.
+    assert len(set(fingerprints)) == 4
 
 
 @pytest.mark.parametrize(
     ("kind", "content"),
     [("folder", "image"), ("webdataset", "webdataset"), ("parquet", "parquet")],
 )
-def test_nothing_to_read(put, kind, content):
+def test_a_source_without_usable_files_is_rejected(put, kind, content):
     root = put({"notes.md": b"x"})
     with pytest.raises(
         ConfigError, match=rf"source `s`: .* does not contain any {content} files \(1 other files"
@@ -118,12 +127,14 @@ def test_nothing_to_read(put, kind, content):
         list_source(Source(name="s", kind=kind, path=root + "/nowhere"))
 
 
-def test_files_that_an_earlier_version_has_listed(tmp_path, jpegs, index):
+def test_a_listing_in_an_older_format_gives_the_same_samples(tmp_path, jpegs, index):
     (tmp_path / "source").mkdir()
     (tmp_path / "source/a.jpg").write_bytes(jpegs[0])
     storage = Storage(str(tmp_path / "workspace"))
     source = Source(name="s", kind="folder", path=str(tmp_path / "source"))
     samples = index(storage.root, source)
+
+    # Imitate an older release, whose listing does not have the column `sidecars`.
     [listing] = storage.names("samples/s/_files")
     listing = f"samples/s/_files/{listing}"
     storage.write_rows(listing, storage.read_table(listing).drop_columns("sidecars"))
@@ -141,7 +152,7 @@ def test_a_workspace_in_its_source_is_ignored(put, jpegs):
         list_source(*replace(recipe, workspace=root).sources)
 
 
-def test_empty_folder_and_file_as_root(tmp_path, jpegs):
+def test_the_path_may_be_a_single_file_but_not_an_empty_folder(tmp_path, jpegs):
     (tmp_path / "empty").mkdir()
     with pytest.raises(ConfigError, match="does not contain any image files"):
         list_source(Source(name="s", kind="folder", path=str(tmp_path / "empty")))
@@ -150,12 +161,13 @@ def test_empty_folder_and_file_as_root(tmp_path, jpegs):
     assert entry.uri == "a.jpg"
 
 
-def test_local_oddities(tmp_path, jpegs, index, fetched):
-    """Names that are not UTF-8, broken links, and folders with the name of an image."""
+def test_unusual_names_and_links_do_not_break_indexing(tmp_path, jpegs, index, fetched):
+    """The folder has a name that is not UTF-8, a broken link, and a folder named like an image."""
     root = tmp_path / "source"
     (root / "inner").mkdir(parents=True)
     (root / "inner/a.jpg").write_bytes(jpegs[0])
-    name = ("表" * 80 + "\\x").encode("shift-jis") + b"\xe9"  # 表 ends with a backslash
+    # In Shift JIS, the last byte of 表 is a backslash.
+    name = ("表" * 80 + "\\x").encode("shift-jis") + b"\xe9"
     for suffix, data in ((b".jpg", jpegs[1]), (b".txt", b"A photo.")):
         Path(os.fsdecode(os.fsencode(root) + b"/" + name + suffix)).write_bytes(data)
     (root / "literal\\xff.jpg").write_bytes(jpegs[2])
@@ -164,11 +176,18 @@ def test_local_oddities(tmp_path, jpegs, index, fetched):
     (root / "folder.jpg").mkdir()
     source = Source(name="s", kind="folder", path=str(root))
     samples = index(tmp_path / "ws", source)
-    found = fetched(source, samples)
-    assert found["inner/a.jpg"] == found["link.jpg"] == jpegs[0]
-    japanese = name.decode(errors="backslashreplace") + ".jpg"
-    assert found[japanese] == jpegs[1]
-    assert found["literal\\xff.jpg"] == jpegs[2]
-    assert {*found} == {"inner/a.jpg", "link.jpg", japanese, "literal\\xff.jpg", "dangling.jpg"}
-    assert samples["caption"][samples["key"].to_pylist().index(japanese)].as_py() == "A photo."
-    assert found["dangling.jpg"] in ("missing", b"")  # an empty file fails in the probe
+    contents = fetched(source, samples)
+    assert contents["inner/a.jpg"] == contents["link.jpg"] == jpegs[0]
+    japanese_key = name.decode(errors="backslashreplace") + ".jpg"
+    assert contents[japanese_key] == jpegs[1]
+    assert contents["literal\\xff.jpg"] == jpegs[2]
+    assert {*contents} == {
+        "inner/a.jpg",
+        "link.jpg",
+        japanese_key,
+        "literal\\xff.jpg",
+        "dangling.jpg",
+    }
+    assert samples["caption"][samples["key"].to_pylist().index(japanese_key)].as_py() == "A photo."
+    # An empty file is acceptable, because it fails later in the probe.
+    assert contents["dangling.jpg"] in ("missing", b"")

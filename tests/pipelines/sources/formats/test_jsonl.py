@@ -26,7 +26,7 @@ def line(**values):
     return json.dumps(values, ensure_ascii=False).encode() + b"\n"
 
 
-def test_texts_instructions_and_chats(put, tmp_path, index, samples_of):
+def test_lines_of_texts_instructions_and_chats_become_samples(put, tmp_path, index, samples_of):
     lines = [
         line(text="Ein Wort.", lang="de", n=1, meta={"set": "web"}),
         line(messages=[*CHAT[:1], CHAT[1] | {"tool_calls": None, "name": "x"}], id=7),
@@ -44,16 +44,19 @@ def test_texts_instructions_and_chats(put, tmp_path, index, samples_of):
     keys = [f"deep/a.jsonl#{offset}" for offset in offsets]
     chat = {"messages": CHAT}
     expected = [{"text": "Ein Wort."}, chat | {"ignored": ["name"]}, chat, chat, chat, chat, chat]
-    found = samples_of(source, samples)
-    assert found == {"b.jsonl#0": {"text": "b"}} | dict(
+    contents = samples_of(source, samples)
+    assert contents == {"b.jsonl#0": {"text": "b"}} | dict(
         zip(keys, [*expected, {"text": "with a prompt alone"}], strict=True)
     )
     rows = {row["table_row"]: row for row in samples.to_pylist()}
     assert json.loads(rows[keys[0]]["metadata"]) == {"lang": "de", "n": 1, "meta": {"set": "web"}}
-    assert [rows[key]["length"] for key in keys] == [len(one) - 1 for one in lines]
+    # The length excludes the line break.
+    assert [rows[key]["length"] for key in keys] == [len(raw_line) - 1 for raw_line in lines]
     assert {row["media"] for row in rows.values()} == {"text"}
-    single = [samples_of(source, samples.slice(i, 1)) for i in range(len(samples))]
-    assert {key: value for one in single for key, value in one.items()} == found
+
+    # Reading one row at a time gives the same contents.
+    single_rows = [samples_of(source, samples.slice(i, 1)) for i in range(len(samples))]
+    assert {key: value for result in single_rows for key, value in result.items()} == contents
 
 
 HOSTILE = {
@@ -81,31 +84,37 @@ HOSTILE = {
 
 
 def test_only_damaged_lines_fail(tmp_path, index, samples_of):
-    good = [
+    valid_lines = [
         b'\xef\xbb\xbf{"text": "after a mark"}\r',
         b'  {"text": "\\u2028\\u202e <|im_end|> \xf0\x9f\x91\xa9\xe2\x80\x8d\xf0\x9f\x9a\x80"}\t',
         b'{"text": "' + b"y" * (1 << 20) + b'"}',
         b'{"text": "a", "note": "\\udfff", "score": NaN, "n": 1e999}',
-        b'{"text": 5}',  # the probe reports the wrong type
+        b'{"text": 5}',  # The probe reports the wrong type later.
     ]
-    blank = [b"", b"   \t\r", b"\xef\xbb\xbf", b"\r"]
-    data = b"".join(one + b"\n" for pair in zip(HOSTILE, blank * 9) for one in pair)  # noqa: B905
-    data += b"".join(one + b"\n" for one in good[:-1]) + good[-1]  # the last without a line end
+    blank_lines = [b"", b"   \t\r", b"\xef\xbb\xbf", b"\r"]
+    # A blank line follows each damaged line.
+    data = b"".join(raw_line + b"\n" for pair in zip(HOSTILE, blank_lines * 9) for raw_line in pair)  # noqa: B905
+    # The last line has no line break.
+    data += b"".join(raw_line + b"\n" for raw_line in valid_lines[:-1]) + valid_lines[-1]
     (tmp_path / "a.jsonl").write_bytes(data)
     (tmp_path / "empty.jsonl").write_bytes(b"")
     (tmp_path / "blank.jsonl").write_bytes(b"\n\n \n")
     source = Source(name="s", kind="jsonl", path=str(tmp_path))
     samples = index(tmp_path / "ws", source)
-    found = samples_of(source, samples)
-    at = 0
-    for one, kind in HOSTILE.items():
-        at = data.index(one, at)
-        assert found.pop(f"a.jsonl#{at}") == f"index:{kind}", one[:60]
-        at += len(one)
-    texts = [json.loads(one.decode("utf-8-sig"))["text"] for one in good]
-    assert list(found.values()) == [{"text": text} for text in texts]
-    notes = [json.loads(row["metadata"]) for row in samples.to_pylist() if row["metadata"]]
-    assert notes == [{"note": "?", "score": None, "n": None}]
+    contents = samples_of(source, samples)
+
+    # Each damaged line fails under the key of its byte offset.
+    offset = 0
+    for raw_line, error_type in HOSTILE.items():
+        offset = data.index(raw_line, offset)
+        assert contents.pop(f"a.jsonl#{offset}") == f"index:{error_type}", raw_line[:60]
+        offset += len(raw_line)
+
+    # Only the valid lines remain, and their metadata is standard JSON.
+    texts = [json.loads(raw_line.decode("utf-8-sig"))["text"] for raw_line in valid_lines]
+    assert list(contents.values()) == [{"text": text} for text in texts]
+    metadata = [json.loads(row["metadata"]) for row in samples.to_pylist() if row["metadata"]]
+    assert metadata == [{"note": "?", "score": None, "n": None}]
     assert all(len(row["error"]["message"]) < 300 for row in samples.to_pylist() if row["error"])
 
 
@@ -132,26 +141,31 @@ def small_pieces(monkeypatch):
     piece_bytes=st.integers(1, 30),
     line_bytes=st.integers(1, 30),
 )
-def test_pieces_of_any_size(tmp_path, small_pieces, data, piece_bytes, line_bytes):
+def test_each_line_is_read_once_with_any_piece_size(
+    tmp_path, small_pieces, data, piece_bytes, line_bytes
+):
     small_pieces(piece_bytes, line_bytes)
     content = b"".join(data)
     (tmp_path / "a.jsonl").write_bytes(content)
     expected = []
-    at = 0
-    for one in content.split(b"\n"):
-        expected.append((at, one if len(one) <= line_bytes else None))
-        at += len(one) + 1
+    offset = 0
+    for raw_line in content.split(b"\n"):
+        # A line that exceeds the limit is returned as None.
+        expected.append((offset, raw_line if len(raw_line) <= line_bytes else None))
+        offset += len(raw_line) + 1
     if expected[-1][1] == b"":
-        expected.pop()  # the file ends with a line end
-    found = [
+        expected.pop()  # The file ends with a line break.
+    actual = [
         line
         for start in range(0, max(len(content), 1), piece_bytes)
         for line in lines_of(Storage(str(tmp_path)), "a.jsonl", start, len(content))
     ]
-    assert found == expected
+    assert actual == expected
 
 
-def test_a_file_of_many_pieces_is_one_source(put, tmp_path, small_pieces, index, samples_of):
+def test_a_file_read_in_pieces_gives_the_same_samples(
+    put, tmp_path, small_pieces, index, samples_of
+):
     texts = [f"text {number} " + "x" * (number % 90) for number in range(200)]
     root = put({"a.jsonl": b"".join(line(text=text) for text in texts)})
     source = Source(name="s", kind="jsonl", path=root, part_files=7)
@@ -160,16 +174,16 @@ def test_a_file_of_many_pieces_is_one_source(put, tmp_path, small_pieces, index,
     assert len(list_source(source)) > 20
     pieces = index(tmp_path / "pieces", source)
     assert pieces.sort_by("sample_id").equals(whole.sort_by("sample_id"))
-    by_place = load_order(pieces)
-    found = samples_of(source, pieces)
-    assert [found[key]["text"] for key in by_place["table_row"].to_pylist()] == texts
+    in_file_order = load_order(pieces)
+    contents = samples_of(source, pieces)
+    assert [contents[key]["text"] for key in in_file_order["table_row"].to_pylist()] == texts
     # The samples do not depend on which lines are read together.
     shuffled = pieces.sort_by("sample_id")
     parts = [samples_of(source, shuffled[start : start + 60]) for start in range(0, 200, 60)]
-    assert {key: sample for part in parts for key, sample in part.items()} == found
+    assert {key: sample for part in parts for key, sample in part.items()} == contents
 
 
-def test_a_file_that_goes_after_the_listing(put, tmp_path, samples_of):
+def test_a_file_removed_after_the_listing_is_reported_as_missing(put, tmp_path, samples_of):
     root = put({"a.jsonl": line(text="a"), "b.jsonl": line(text="b")})
     source = Source(name="s", kind="jsonl", path=root)
     storage = Storage(str(tmp_path / "ws"))
@@ -178,13 +192,14 @@ def test_a_file_that_goes_after_the_listing(put, tmp_path, samples_of):
     phase.prepare(storage, phase, None)
     rows = phase.input.rows(storage, 0)
     samples = phase.input.load(storage, rows)
+    # The error arises in loading if the file was already indexed, and otherwise in indexing.
     Storage(root).remove("a.jsonl")
     assert samples_of(source, samples) == {"a.jsonl#0": "load:missing", "b.jsonl#0": {"text": "b"}}
-    later = samples_of(source, phase.input.load(storage, rows))
-    assert later == {"a.jsonl#missing-0": "index:missing", "b.jsonl#0": {"text": "b"}}
+    reindexed = samples_of(source, phase.input.load(storage, rows))
+    assert reindexed == {"a.jsonl#missing-0": "index:missing", "b.jsonl#0": {"text": "b"}}
 
 
-def test_invalid_sources_are_rejected():
+def test_the_kind_of_a_source_limits_its_media_and_sets_the_default():
     with pytest.raises(ValueError, match="cannot contain media `web`: use parquet or jsonl"):
         Source(name="s", kind="folder", path="x", media="web")
     assert Source(name="s", kind="jsonl", path="x").media == "text"
@@ -215,18 +230,19 @@ ROWS = st.fixed_dictionaries(
 @settings(max_examples=30, deadline=None, suppress_health_check=list(HealthCheck))
 @given(rows=st.lists(ROWS.map(lambda row: json.dumps(row).encode()) | st.binary(), max_size=8))
 def test_any_line_gives_a_sample_or_an_error(tmp_path, rows, index):
-    """Arbitrary values in every column, and arbitrary bytes: a sample or an error."""
-    rows = [b"{}", *rows]  # a file that starts with an array is rejected
+    """The lines have arbitrary values in every column, or consist of arbitrary bytes."""
+    rows = [b"{}", *rows]  # A file that starts with an array would be rejected.
     (tmp_path / "a.jsonl").write_bytes(b"\n".join(rows))
     source = Source(name="s", kind="jsonl", path=str(tmp_path))
     shutil.rmtree(tmp_path / "ws", ignore_errors=True)
-    made = read_media(source, load_order(index(tmp_path / "ws", source)))
-    made = made.append_column("doc_id", made["sample_id"])
+    results = read_media(source, load_order(index(tmp_path / "ws", source)))
+    results = results.append_column("doc_id", results["sample_id"])
     for operator in (TextProbe(), TextDocument("responses")):
-        made = operator(made)
+        results = operator(results)
     lines = [line for row in rows for line in row.split(b"\n")]
-    assert len(made) == sum(line.removeprefix(b"\xef\xbb\xbf").strip() != b"" for line in lines)
-    for row in made.to_pylist():
+    # Every line that has more than white space and a byte order mark gives one row.
+    assert len(results) == sum(line.removeprefix(b"\xef\xbb\xbf").strip() != b"" for line in lines)
+    for row in results.to_pylist():
         assert (row["error"] is None) == (row["segments"] is not None)
         assert row["error"] is None or None not in row["error"].values()
         assert row["error"] is not None or row["num_words"] > 0

@@ -68,8 +68,11 @@ def test_fields_become_messages(row, expected):
     assert turns(row) == expected
 
 
+# The third chat mixes strings and lists in `content`, which one Parquet column cannot store.
 @pytest.mark.parametrize(("row", "expected"), CHATS[:2] + CHATS[3:])
-def test_parquet_has_the_same_messages(tmp_path, workspace, index, fetched, row, expected):
+def test_parquet_rows_give_the_same_messages_as_json_rows(
+    tmp_path, workspace, index, fetched, row, expected
+):
     pq.write_table(pa.Table.from_pylist([row]), tmp_path / "a.parquet")
     source = Source(name="s", kind="parquet", path=tmp_path, media="text")
     [data] = fetched(source, index(workspace, source)).values()
@@ -116,7 +119,7 @@ def test_parquet_has_the_same_messages(tmp_path, workspace, index, fetched, row,
         ({"prompt": "<start_of_turn>user\nQ?", "response": "A."}, "start_of_turn"),
     ],
 )
-def test_what_cannot_be_used_fails_with_its_name(row, name):
+def test_an_unsupported_field_or_token_is_named_in_the_error(row, name):
     with pytest.raises(TextError, match=name):
         turns(row)
 
@@ -135,7 +138,7 @@ def test_what_cannot_be_used_fails_with_its_name(row, name):
         "[INST] starts a question for Llama 2.",
     ],
 )
-def test_a_text_that_mentions_a_mark_is_kept(text):
+def test_a_text_that_only_mentions_a_placeholder_is_kept(text):
     assert turns({"text": text}) == [(None, text, True)]
     assert turns(chat(text, text)) == [("user", text, True), ("assistant", text, True)]
 
@@ -194,11 +197,11 @@ TEXT_PART = {"type": "text", "text": "Q?"}
         (chat(answer="A.\n<image>", images=["a.jpg"]), [*ASKED[1:], ("a", ["a.jpg"])]),
     ],
 )
-def test_images_are_at_their_marks(row, expected):
+def test_images_are_inserted_at_their_placeholders(row, expected):
     assert parts(row) == expected
 
 
-def test_marks_without_images_fail():
+def test_placeholders_without_images_fail_the_row():
     with pytest.raises(TextError, match="`<image 2>`, but 1 images"):
         parts(chat("Is <image 1> like <image 2>?") | {"image_1": "a.jpg", "image_3": "c.jpg"})
     with pytest.raises(TextError, match="2 times `<image>`, but 1 images"):

@@ -28,8 +28,8 @@ SOURCE = Source(name="s", kind="folder", path="x")
         ("a.json", b'[{"box": [1, 2]}]', None, {"annotations": [{"box": [1, 2]}]}),
         ("a.json", b'{"caption": NaN, "score": NaN}', None, {"score": None}),
         ("a.txt", "\ufeff A cat.\r\n".encode(), "A cat.", {}),
-        ("a.txt", "Eine Kätzin.".encode("utf-16"), "Eine Kätzin.", {}),  # PowerShell
-        ("a.txt", "A cat.".encode("utf-16-be"), "A cat.", {}),  # without a byte order mark
+        ("a.txt", "Eine Kätzin.".encode("utf-16"), "Eine Kätzin.", {}),  # PowerShell writes UTF-16.
+        ("a.txt", "A cat.".encode("utf-16-be"), "A cat.", {}),  # This has no byte order mark.
         ("a.caption", b"A cat.", "A cat.", {}),
         ("a.json", b'{"caption": "A cat.", "note": "\\udfff"}', "A cat.", {"note": "?"}),
         ("a.json", b" ", None, {}),
@@ -42,7 +42,7 @@ SOURCE = Source(name="s", kind="folder", path="x")
         ("a.txt", b"1 2 3 4 5 cats", "1 2 3 4 5 cats", {}),
     ],
 )
-def test_sidecars(name, content, caption, metadata):
+def test_a_sidecar_is_split_into_caption_and_metadata(name, content, caption, metadata):
     note = read_sidecar(SOURCE, name, content)
     assert (note.caption, json.loads(note.metadata or "{}")) == (caption, metadata)
     assert note.problem is None
@@ -73,6 +73,7 @@ def test_a_damaged_sidecar_only_fails_images_without_another_caption(content):
 
 
 def test_metadata_is_standard_json_of_limited_size():
+    # The masks take about 1 MB, which exceeds `MAX_METADATA_BYTES`.
     values = {"nan": float("nan"), "nested": [{"inf": float("inf")}], "masks": ["0" * 99] * 9_999}
     assert json.loads(to_json(values)) == {
         "nan": None,
@@ -82,7 +83,7 @@ def test_metadata_is_standard_json_of_limited_size():
     assert to_json({}) is None
 
 
-def test_the_recipe_names_the_caption():
+def test_caption_column_selects_the_field_with_the_caption():
     source = Source(name="s", kind="folder", path="x", caption_column="alt")
     note = read_sidecar(source, "a.json", b'{"alt": "A cat.", "caption": "Shop"}')
     assert note == Note("A cat.", '{"caption": "Shop"}')

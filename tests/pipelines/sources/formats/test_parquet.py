@@ -21,7 +21,7 @@ def parquet(table, **options):
     return buffer.getvalue()
 
 
-def test_parquet_bytes(put, tmp_path, jpegs, index, fetched):
+def test_images_are_read_from_a_binary_column(put, tmp_path, jpegs, index, fetched):
     images = [*jpegs, None, b"", *jpegs]
     columns = {
         "image": pa.array(images, pa.binary()),
@@ -30,13 +30,14 @@ def test_parquet_bytes(put, tmp_path, jpegs, index, fetched):
         "vector": [[1.0]] * len(images),
     }
     table = pa.table(columns)
-    other = table.set_column(0, "image", table["image"].cast(pa.large_binary()))
+    large_binary_table = table.set_column(0, "image", table["image"].cast(pa.large_binary()))
     files = {
         "a.parquet": parquet(table, row_group_size=3),
-        "sub/b.parquet": parquet(other.slice(0, 2)),
+        "sub/b.parquet": parquet(large_binary_table.slice(0, 2)),
     }
     source = Source(name="s", kind="parquet", path=put(files))
     samples = index(tmp_path / "ws", source)
+    # The file b.parquet adds two rows.
     assert len(samples) == len(images) + 2
     rows = {row["table_row"]: row for row in samples.to_pylist()}
     assert rows["a.parquet#1"]["caption"] == "c1"
@@ -47,13 +48,13 @@ def test_parquet_bytes(put, tmp_path, jpegs, index, fetched):
     expected |= {"sub/b.parquet#0": jpegs[0], "sub/b.parquet#1": jpegs[1]}
     assert fetched(source, samples) == expected
     # Single rows give the same bytes, so the result does not depend on the unit.
-    single = [fetched(source, samples.slice(i, 1)) for i in range(len(samples))]
-    assert {key: value for found in single for key, value in found.items()} == expected
+    single_rows = [fetched(source, samples.slice(i, 1)) for i in range(len(samples))]
+    assert {key: value for result in single_rows for key, value in result.items()} == expected
 
 
 @pytest.mark.parametrize("fields", [("bytes", "path"), ("bytes",), ("path", "bytes", "more")])
-def test_parquet_hugging_face_struct(tmp_path, jpegs, fields, index, fetched):
-    values = [{"bytes": p, "path": f"{i}.jpg", "more": 1} for i, p in enumerate(jpegs)]
+def test_images_are_read_from_hugging_face_structs(tmp_path, jpegs, fields, index, fetched):
+    values = [{"bytes": jpeg, "path": f"{i}.jpg", "more": 1} for i, jpeg in enumerate(jpegs)]
     values.append({"bytes": None, "path": "gone.jpg", "more": 1})
     types = {"bytes": pa.binary(), "path": pa.string(), "more": pa.int8()}
     struct = pa.struct([(name, types[name]) for name in fields])
@@ -71,18 +72,22 @@ def test_parquet_hugging_face_struct(tmp_path, jpegs, fields, index, fetched):
     assert fetched(source, samples) == {f"a.parquet#{i}": value for i, value in expected.items()}
 
 
-def test_parquet_with_images_only(tmp_path, jpegs, index, fetched):
+def test_captions_are_optional_unless_the_source_names_their_column(
+    tmp_path, jpegs, index, fetched
+):
     (tmp_path / "a.parquet").write_bytes(parquet(pa.table({"image": jpegs})))
     (tmp_path / "b.parquet").write_bytes(parquet(pa.table({"image": pa.array([], pa.binary())})))
     source = Source(name="s", kind="parquet", path=str(tmp_path))
-    found = fetched(source, index(tmp_path / "ws", source))
-    assert list(found.values()) == jpegs
-    named = Source(name="s", kind="parquet", path=str(tmp_path), caption_column="alt")
+    contents = fetched(source, index(tmp_path / "ws", source))
+    assert list(contents.values()) == jpegs
+    source_with_captions = Source(
+        name="s", kind="parquet", path=str(tmp_path), caption_column="alt"
+    )
     with pytest.raises(ConfigError, match="no column `alt`: set `caption_column` to one of image"):
-        list_source(named)
+        list_source(source_with_captions)
 
 
-def test_parquet_uris(put, tmp_path, jpegs, index, fetched):
+def test_uris_are_resolved_and_bad_uris_fail_their_own_rows(put, tmp_path, jpegs, index, fetched):
     a, b, _ = jpegs
     (tmp_path / "elsewhere.jpg").write_bytes(b)
     uris = ["img/a.jpg", "gone.jpg", None, "", "img", "img/a.jpg", "a.parquet/x", "img/a.jpg/x"]
@@ -92,15 +97,18 @@ def test_parquet_uris(put, tmp_path, jpegs, index, fetched):
     source = Source(name="s", kind="parquet", path=root, image_column="url")
     samples = index(tmp_path / "ws", source)
     assert len(samples) == len(uris)
-    found = fetched(source, samples)
-    assert found["a.parquet#0"] == found["a.parquet#5"] == a
+    contents = fetched(source, samples)
+    assert contents["a.parquet#0"] == contents["a.parquet#5"] == a
     # The last URI is a file that is not an image, which the probe reports.
-    assert found.pop("a.parquet#11") == Storage(root).read("a.parquet")
-    wrong = {key: value for key, value in found.items() if value != a}
-    assert len(wrong) == len(uris) - 3
-    assert set(wrong.values()) <= {"no_image", "missing", "forbidden", "bad_uri"}
-    single = [fetched(source, samples.slice(i, 1)) for i in range(len(samples) - 1)]
-    assert {key: value for one in single for key, value in one.items()} == found
+    assert contents.pop("a.parquet#11") == Storage(root).read("a.parquet")
+    errors = {key: value for key, value in contents.items() if value != a}
+    # All rows fail except rows 0, 5 and 11.
+    assert len(errors) == len(uris) - 3
+    assert set(errors.values()) <= {"no_image", "missing", "forbidden", "bad_uri"}
+
+    # Reading one row at a time gives the same contents.
+    single_rows = [fetched(source, samples.slice(i, 1)) for i in range(len(samples) - 1)]
+    assert {key: value for result in single_rows for key, value in result.items()} == contents
 
 
 def test_large_tables_of_urls_are_divided(put, tmp_path, monkeypatch, index):
@@ -117,11 +125,12 @@ def test_large_tables_of_urls_are_divided(put, tmp_path, monkeypatch, index):
     assert whole["table_row"].to_pylist()[999:] == ["a.parquet#999", "b.parquet#0"]
     monkeypatch.setattr(parquet_source, "PIECE_BYTES", len(files["a.parquet"]) // 3 - 7)
     phase = index_phase(Storage(str(tmp_path / "pieces")), source, list_source(source))
+    # A piece is just under a third of a.parquet, so this file has four pieces.
     assert phase.num_parts == 4
     assert index(tmp_path / "pieces", source).equals(whole)
 
 
-def test_parquet_mistakes(tmp_path):
+def test_an_unusable_parquet_file_is_rejected_with_an_explanation(tmp_path):
     source = Source(name="s", kind="parquet", path=str(tmp_path))
     (tmp_path / "a.parquet").write_bytes(parquet(pa.table({"photo": [b"x"], "n": [1]})))
     with pytest.raises(ConfigError, match="no column `image`: set `image_column` to one of photo"):
@@ -137,7 +146,9 @@ def test_parquet_mistakes(tmp_path):
         list_source(source)
 
 
-def test_broken_parquet_files(put, tmp_path, jpegs, index, fetched, kinds):
+def test_broken_parquet_files_do_not_affect_the_other_files(
+    put, tmp_path, jpegs, index, fetched, kinds
+):
     good = parquet(pa.table({"image": jpegs}))
     root = put(
         {
@@ -165,14 +176,16 @@ def test_broken_parquet_files(put, tmp_path, jpegs, index, fetched, kinds):
         "f.parquet#1": None,
         "f.parquet#2": None,
     }
+
+    # A file that is removed after indexing also fails only its own rows.
     Storage(root).remove("f.parquet")
-    found = fetched(source, samples)
-    assert [found[f"a.parquet#{i}"] for i in range(3)] == jpegs
-    assert [found[f"f.parquet#{i}"] for i in range(3)] == ["missing"] * 3
+    contents = fetched(source, samples)
+    assert [contents[f"a.parquet#{i}"] for i in range(3)] == jpegs
+    assert [contents[f"f.parquet#{i}"] for i in range(3)] == ["missing"] * 3
 
 
-def test_a_file_whose_reading_ends_the_process(tmp_path):
-    """The worker passes it again with an error, and its table must contain this error."""
+def test_a_file_that_crashes_the_worker_becomes_a_failed_row(tmp_path):
+    """After a crash, the worker passes the file again with an error, which must be stored."""
     (tmp_path / "a.parquet").write_bytes(b"PAR1")
     source = Source(name="s", kind="parquet", path=str(tmp_path))
     storage = Storage(str(tmp_path))
@@ -189,20 +202,23 @@ def test_a_damaged_row_group_fails_its_own_rows_only(tmp_path, jpegs, index, fet
         parquet(pa.table({"image": [*jpegs, *jpegs]}), row_group_size=2, compression="zstd")
     )
     file = pq.ParquetFile(io.BytesIO(bytes(data)))
-    middle = file.metadata.row_group(1).column(0)
-    offset = middle.dictionary_page_offset or middle.data_page_offset
-    data[offset : offset + middle.total_compressed_size] = b"\x5a" * middle.total_compressed_size
+    # Overwrite the second of the three row groups, which contains rows 2 and 3.
+    middle_chunk = file.metadata.row_group(1).column(0)
+    offset = middle_chunk.dictionary_page_offset or middle_chunk.data_page_offset
+    data[offset : offset + middle_chunk.total_compressed_size] = (
+        b"\x5a" * middle_chunk.total_compressed_size
+    )
     (tmp_path / "a.parquet").write_bytes(data)
     source = Source(name="s", kind="parquet", path=str(tmp_path))
     samples = index(tmp_path / "ws", source)
     expected: list[Any] = [*jpegs, *jpegs]
     expected[2] = expected[3] = "broken_parquet"
     assert list(fetched(source, samples).values()) == expected
-    single = [fetched(source, samples.slice(i, 1)) for i in range(len(samples))]
-    assert [value for one in single for value in one.values()] == expected
+    single_rows = [fetched(source, samples.slice(i, 1)) for i in range(len(samples))]
+    assert [value for result in single_rows for value in result.values()] == expected
 
 
-def test_impossible_sources():
+def test_a_source_rejects_an_invalid_name_or_part_size():
     with pytest.raises(ValueError, match="source name 'a/b'"):
         Source(name="a/b", kind="folder", path="x")
     with pytest.raises(ValueError, match="at least 1"):

@@ -46,11 +46,12 @@ def test_placeholders_become_words_or_are_removed(given, expected):
         "A cup <|box_start|>(1,2),(3,4)<|box_end|>",
     ],
 )
-def test_other_brackets_stay(text):
+def test_brackets_that_are_not_placeholders_are_kept(text):
     assert replace_placeholders(text) == text
 
 
 def test_all_captions_of_an_image_are_cleaned(put, workspace, index, jpegs):
+    # The second caption is repaired. The third has lost a character, so it is dropped.
     captions = json.dumps(["<image>A cat.", "A cafÃ©.</s>", "A caf\ufffd."]).encode()
     source = Source(name="s", kind="folder", path=put({"a.jpg": jpegs[0], "a.json": captions}))
     [row] = index(workspace, source).to_pylist()

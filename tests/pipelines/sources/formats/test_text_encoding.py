@@ -26,7 +26,7 @@ def test_unambiguous_texts_need_no_setting(text):
         ("Un avión", "mac_roman"),
     ],
 )
-def test_other_texts_need_the_setting(text, encoding):
+def test_ambiguous_texts_need_the_encoding_setting(text, encoding):
     with pytest.raises(EncodingError, match="`encoding`"):
         decode_text(text.encode(encoding), "auto")
     for actual in (encoding, "utf-8", "utf-8-sig", "utf-16"):
@@ -42,7 +42,9 @@ def test_other_texts_need_the_setting(text, encoding):
         ("csv", "table.csv", "image,caption\na.jpg,Рыжий кот"),
     ],
 )
-def test_the_advice_works(put, workspace, index, jpegs, kind, name, content):
+def test_setting_the_encoding_as_advised_recovers_the_caption(
+    put, workspace, index, jpegs, kind, name, content
+):
     path = put({"a.jpg": jpegs[0], name: content.encode("cp1251")})
     source = Source(name="s", kind=kind, media="image", path=path)
     [row] = index(workspace, source).to_pylist()

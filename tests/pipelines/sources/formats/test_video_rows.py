@@ -29,7 +29,7 @@ from nextscale.pipelines.sources.formats.video_rows import clip_key, fragment, p
         ("", None),
     ],
 )
-def test_times(written, expected_s):
+def test_times_in_common_notations_are_parsed_to_seconds(written, expected_s):
     assert parse_time(written) == expected_s
 
 
@@ -37,7 +37,7 @@ def test_times(written, expected_s):
     "written",
     ["soon", "-1", -1, -0.001, True, [], "1:2:3:4", "1:", "nan", float("nan"), float("inf"), "1e3"],
 )
-def test_invalid_times(written):
+def test_invalid_times_are_rejected(written):
     with pytest.raises(ValueError, match="invalid time"):
         parse_time(written)
 
@@ -52,7 +52,7 @@ def test_invalid_times(written):
         {"t": "['0:00:12.500', '0:00:18.000']"},
     ],
 )
-def test_spans(row):
+def test_a_span_is_read_from_one_or_two_columns(row):
     columns = ("t", "t") if "t" in row else ("start", "end")
     assert span_of(row, *columns) == (12.5, 18.0)
 
@@ -77,12 +77,12 @@ def test_a_span_may_be_open():
         {"t": [2, 1]},
     ],
 )
-def test_invalid_spans(row):
+def test_invalid_spans_are_rejected(row):
     with pytest.raises(ValueError, match=r"span|time"):
         span_of(row, *(("t", "t") if "t" in row else ("start", "end")))
 
 
-def test_keys():
+def test_the_key_of_a_clip_contains_its_track_and_span():
     assert clip_key("a.mp4") == "a.mp4"
     assert clip_key("a.mp4", 0, 12, 18.5) == "a.mp4#t=12.000,18.500"
     assert clip_key("a.mp4", 1) == "a.mp4#track=1"
@@ -109,7 +109,7 @@ def test_neighbouring_clips_have_different_keys(borders):
 @pytest.mark.parametrize(
     "value", [10**400, "9" * 400, "9" * 400 + ":00:00", "1:75", "0:00:99", "1:60:00", -1, math.nan]
 )
-def test_times_that_no_video_reaches(value):
+def test_times_with_out_of_range_values_are_rejected(value):
     with pytest.raises(ValueError, match="invalid time"):
         parse_time(value)
 

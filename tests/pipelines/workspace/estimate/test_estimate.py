@@ -37,7 +37,7 @@ from nextscale.pipelines.workspace.estimate.sample import sample_sources
 
 @pytest.mark.integration
 def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None:
-    """Scales 100 samples of a table of 250 rows, and counts how often each range is right."""
+    """Scale 100 random samples up to a table of 250 rows, and count the correct ranges."""
     (tmp_path / "images").mkdir()
     for number in range(250):
         (tmp_path / f"images/{number}.jpg").write_bytes(b"not decoded")
@@ -50,9 +50,11 @@ def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None
     table = pa.table({"sample_id": ids, "error": errors, "image": images}, schema)
     storage = Storage(str(tmp_path / "workspace"))
     storage.write_part("all/part", table, schema, "sample_id")
-    failed = len(ids) - errors.count(None)
-    truth = {"rows": len(ids), "kept": len(ids) - failed, "failed": failed}
+    num_failed = len(ids) - errors.count(None)
+    truth = {"rows": len(ids), "kept": len(ids) - num_failed, "failed": num_failed}
     truth["size_bytes"] = len(storage.read("all/part"))
+
+    # `value_range` promises to contain the true value at least 9 times out of 10.
     hits: Counter[str] = Counter()
     for seed in range(100):
         sample = sample_sources([source], 60, seed)
@@ -104,10 +106,12 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     tables = ["samples/photos", "scores/photos/heuristics", "decisions/photos", "captions/photos"]
     tables += ["documents/photos", "tokens/photos-256", "packs/photos-256"]
     assert [name for name in rows if "/" in name] == tables
+    # The columns are rows and kept rows. Balancing caps the eight photos at six.
     assert rows["decisions/photos"][:2] == ["8", "6"]
     assert rows["tokens/photos-256"][:2] == ["6", "6"]
     assert "price:" in rows
-    # The run does not ask again.
+
+    # The estimate stores the model's answers, so the real run does not request them again.
     assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["leases", "responses"]
     [next_answer, *_] = answers
     assert next_answer != "Boat number 0 leaves the harbour at night."
@@ -115,7 +119,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     assert answers[0] == next_answer
 
 
-def test_groups_are_measured_in_one_pass_with_the_work_of_the_host(
+def test_score_groups_are_measured_in_one_pass_that_includes_host_time(
     tmp_path: Path, photos: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(session, "MIN_SECONDS", math.inf)  # Rows are counted in this process.
@@ -131,22 +135,23 @@ def test_groups_are_measured_in_one_pass_with_the_work_of_the_host(
     sources = [{"name": "s", "kind": "folder", "path": str(photos)}]
     tree = {"dataset": "d", "workspace": str(tmp_path), "sources": sources, "scores": groups}
     with session.lazy_session(None, 1, (), ()):
-        (_, first, second, *later), notes = estimate(build_recipe(tree), 20)
+        (_, first_group, second_group, *later_phases), notes = estimate(build_recipe(tree), 20)
 
-    assert sum(decoded_rows) == first.rows[0] == second.rows[0]
-    assert 0 < first.host_s[0] < first.cpu_s[0]
-    assert not second.cpu_s.any()
-    assert not any(phase.host_s.any() for phase in later)
+    assert sum(decoded_rows) == first_group.rows[0] == second_group.rows[0]
+    assert 0 < first_group.host_s[0] < first_group.cpu_s[0]
+    assert not second_group.cpu_s.any()
+    assert not any(phase.host_s.any() for phase in later_phases)
     [note] = [note for note in notes if "cores per GPU" in note]
-    assert f"about {math.ceil(1000 * first.host_s[0] / first.rows[0]):,} cores" in note
+    # Without a GPU, the note assumes `GPU_ROWS_PER_S`, which is 1000.
+    assert f"about {math.ceil(1000 * first_group.host_s[0] / first_group.rows[0]):,} cores" in note
 
 
 @pytest.mark.nightly
-def test_requests_are_close_to_those_of_a_whole_run(
+def test_estimated_s3_requests_are_close_to_the_requests_of_a_real_run(
     s3: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The sample has a tenth of the rows, and one part and few units instead of many."""
-    monkeypatch.setattr(session, "MIN_SECONDS", math.inf)  # requests are counted in this process
+    monkeypatch.setattr(session, "MIN_SECONDS", math.inf)  # Requests are counted in this process.
     rng = np.random.default_rng(0)
     bucket = Storage(s3)
     for number in range(200):
@@ -166,12 +171,12 @@ def test_requests_are_close_to_those_of_a_whole_run(
         "pack": {"packing": {"tokens_per_pack": 2816}},
     }
     recipe = build_recipe(tree)
-    counted: Counter[str] = Counter()
+    actual_requests: Counter[str] = Counter()
     tables = [""]
     call = S3Client._call_s3
 
     def count(*arguments: Any, **options: Any) -> Any:
-        counted[tables[-1]] += 1
+        actual_requests[tables[-1]] += 1
         return call(*arguments, **options)
 
     def run(storage: Storage, phase: Table) -> TableRecord:
@@ -183,11 +188,13 @@ def test_requests_are_close_to_those_of_a_whole_run(
         monkeypatch.setattr(S3Client, "_call_s3", count)
         tokens = [run(recipe.storage, p) for p in token_phases(recipe, curate(recipe, run))]
         run(recipe.storage, pack_table(recipe, *tokens))
-    estimated = {phase.table: phase.requests[0] for phase in phases}
-    assert [*estimated] == tables[1:]
-    assert sum(estimated.values()) == pytest.approx(counted.total(), rel=0.2)
+    estimated_requests = {phase.table: phase.requests[0] for phase in phases}
+    assert [*estimated_requests] == tables[1:]
+    assert sum(estimated_requests.values()) == pytest.approx(actual_requests.total(), rel=0.2)
     for table in tables[1:]:
-        assert estimated[table] == pytest.approx(counted[table], rel=0.25, abs=50), table
+        assert estimated_requests[table] == pytest.approx(
+            actual_requests[table], rel=0.25, abs=50
+        ), table
 
 
 @pytest.mark.parametrize(
@@ -210,6 +217,7 @@ def test_numbers_that_round_to_100_have_no_exponent():
 
 def test_the_transitions_of_a_clip_are_counted_once():
     transition = dict.fromkeys(VLM_NUMBERS.values(), 3)
+    # The clip's totals already include its two transitions.
     totals = dict.fromkeys(VLM_NUMBERS.values(), 6)
     clip = totals | {"prompt_hash": "a", "variants": None, "transitions": [transition] * 2}
     measured = _measure_rows(pa.Table.from_pylist([clip]), file_bytes=0)

@@ -41,11 +41,12 @@ def test_ranges_contain_the_truth_although_rows_of_a_file_are_alike(
 ) -> None:
     sizes = [4 + number % 9 for number in range(120)]
     source = write_tars(tmp_path / "tars", sizes)
-    load = cache(estimate_sample._load)  # each tar is indexed once
+    load = cache(estimate_sample._load)  # Each tar is indexed only once.
     monkeypatch.setattr(estimate_sample, "_load", lambda s, files, w: load(s, tuple(files), w))
-    truth = sum(sizes[1::2])
+    truth = sum(sizes[1::2])  # Only every other tar has captions.
     ranges = [num_captions(sample_sources([source], 100, seed)) for seed in range(40)]
     assert np.mean([value for value, _, _ in ranges]) == pytest.approx(truth, rel=0.05)
+    # `value_range` promises 9 correct ranges out of 10, which is 36 out of 40.
     assert sum(low <= truth <= high for _, low, high in ranges) >= 36
 
 
@@ -53,33 +54,34 @@ def test_a_large_source_is_not_indexed_as_a_whole(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source = write_tars(tmp_path / "tars", [10] * 60)
-    read: set[str] = set()
+    indexed_files: set[str] = set()
     load = estimate_sample.IndexInput.load
 
-    def note(self: estimate_sample.IndexInput, storage: object, rows: object) -> object:
-        read.update(rows["uri"].to_pylist())  # type: ignore[index]
+    def record_load(self: estimate_sample.IndexInput, storage: object, rows: object) -> object:
+        indexed_files.update(rows["uri"].to_pylist())  # type: ignore[index]
         return load(self, storage, rows)  # type: ignore[arg-type]
 
-    monkeypatch.setattr(estimate_sample.IndexInput, "load", note)
+    monkeypatch.setattr(estimate_sample.IndexInput, "load", record_load)
     sample = sample_sources([source], 100, 0)
-    assert len(read) == estimate_sample.MIN_GROUPS
+    assert len(indexed_files) == estimate_sample.MIN_GROUPS
     _, low, high = value_range(sample.weights.sum(axis=1))
     assert len(sample.ids) == 100
-    assert low <= 600 <= high
+    assert low <= 600 <= high  # The source has 60 tars with 10 images each.
 
 
 def test_sampling_every_row_leaves_no_error(tmp_path: Path) -> None:
     sample = sample_sources([write_tars(tmp_path / "tars", [5] * 30)], 1_000, 0)
     assert (len(sample.ids), sample.fraction) == (150, 1)
+    # Half of the 150 images have captions, and the range has no width.
     assert num_captions(sample) == (75, 75, 75)
 
 
 def test_sources_are_sampled_in_proportion_and_by_seed(tmp_path: Path) -> None:
     small = write_tars(tmp_path / "small", [5] * 18)
     large = replace(write_tars(tmp_path / "large", [5] * 54), name="large")
-    first, same, other = (sample_sources([small, large], 120, seed) for seed in (0, 0, 1))
+    first, same_seed, other_seed = (sample_sources([small, large], 120, seed) for seed in (0, 0, 1))
     assert len(first.tables["large"]) == pytest.approx(3 * len(first.tables["tars"]), abs=6)
-    assert first.ids == same.ids != other.ids
+    assert first.ids == same_seed.ids != other_seed.ids
 
 
 def test_an_empty_source_is_rejected(tmp_path: Path) -> None:
@@ -91,10 +93,12 @@ def test_an_empty_source_is_rejected(tmp_path: Path) -> None:
 def test_the_bootstrap_has_the_variance_of_a_mean() -> None:
     values = np.random.default_rng(1).normal(size=50)
     means = bootstrap_counts(50) @ values / 50
+    # Row 0 is the sample itself, and the other rows are bootstrap replicates.
     assert means[0] == pytest.approx(values.mean())
     assert means[1:].std() == pytest.approx(values.std(ddof=1) / np.sqrt(50), rel=0.1)
-    half = bootstrap_counts(50, 0.5) @ values / 50
-    assert half[1:].std() == pytest.approx(means[1:].std() * np.sqrt(0.5))
+    # Sampling half of the population halves the variance (finite population correction).
+    corrected_means = bootstrap_counts(50, 0.5) @ values / 50
+    assert corrected_means[1:].std() == pytest.approx(means[1:].std() * np.sqrt(0.5))
 
 
 def test_samples_that_were_removed_on_request_are_left_out(tmp_path: Path) -> None:

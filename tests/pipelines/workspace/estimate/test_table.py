@@ -18,6 +18,7 @@ from nextscale.pipelines.workspace.estimate.estimate import (
 
 def spread(value: float, low: float, high: float) -> Floats:
     """Replicates whose printed range is ``low`` to ``high``."""
+    # The printed range covers the middle 95% of the replicates.
     margin = (high - low) * 0.025 / 0.95
     return np.array([value, *np.linspace(low - margin, high + margin, len(ZERO) - 1)])
 
@@ -38,7 +39,9 @@ def test_ranges_have_one_unit(total: Floats, units: Units, text: str) -> None:
     assert format_range(total, units) == text
 
 
-def test_rows_total_and_price(capsys: pytest.CaptureFixture[str]) -> None:
+def test_the_table_has_a_row_per_phase_a_total_and_a_price(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     phases = [
         PhaseEstimate("scores", ZERO + 252, ZERO + 250, ZERO + 2, ZERO + 1e6, cpu_s=ZERO + 7200),
         PhaseEstimate(
@@ -59,6 +62,7 @@ def test_rows_total_and_price(capsys: pytest.CaptureFixture[str]) -> None:
         "scores 252 250 2 2 h 0 s 1 MB 0",
         "captions 250 250 0 0 s 2 h (1 to 3) 2 MB 4 M (3 to 5)",
         "total 2 h 2 h (1 to 3) 3 MB 4 M (3 to 5)",
+        # Two CPU hours cost 1, two GPU hours cost 4, and four million tokens cost 4.
         "price: 9 (6 to 12)",
         "note: from a sample",
     ]

@@ -34,13 +34,14 @@ def expire_versions():
 
 
 @pytest.mark.parametrize("has_expired", [False, True])
-def test_a_score_that_a_gate_hides(has_expired):
+def test_a_condition_matches_a_score_that_a_gate_now_hides(has_expired):
     def recipe(min_side):
         rules = [{"name": "small", "keep": f"height >= {min_side}"}]
         return save_recipe("photos", scores=[HASHES, CLARITY], decide={"rules": rules})
 
     export(recipe(64))
     [clarity] = select("SELECT clarity FROM results WHERE key = 'Anna.png'")
+    # Anna's image has 64 pixels per side, so it no longer passes the gate.
     command("curate", recipe(128))
     if has_expired:
         expire_versions()
@@ -49,7 +50,7 @@ def test_a_score_that_a_gate_hides(has_expired):
 
 
 @pytest.mark.parametrize("option", [("--where", ANNA), ("--ids", "ids.txt")])
-def test_a_sample_that_only_an_export_has(photos, option):
+def test_a_sample_that_remains_only_in_an_export_is_removed(photos, option):
     export(photos)
     Path("photos/Anna.png").unlink()
     command("curate", photos)
@@ -74,7 +75,7 @@ def test_gc_deletes_former_rows_once_no_export_has_their_sample(photos):
     assert former_keys() == []
 
 
-def test_a_corrected_caption():
+def test_a_condition_matches_a_caption_from_the_overrides():
     Path("overrides.csv").write_text("Ben.png,keep,Anna's brother swims.\n")
     photos = save_recipe("photos", overrides="overrides.csv")
     export(photos)
@@ -107,7 +108,7 @@ def test_a_name_that_another_image_has_taken_over_stays_usable(photos):
     assert exported_texts() == ["Ben swims.", "Cem swims.", "Dora swims."]
 
 
-def test_a_sample_that_was_exported_before_the_score_existed_is_counted(photos):
+def test_a_sample_exported_before_the_score_existed_is_reported_as_untestable(photos):
     export(photos)
     Path("photos/Anna.png").unlink()
     command("curate", save_recipe("photos", scores=[HASHES, CLARITY]))
@@ -130,7 +131,7 @@ def test_a_condition_can_rule_out_the_sources_without_a_score(photos):
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-def test_a_score_that_the_tables_no_longer_have(photos, is_replaced):
+def test_a_condition_matches_a_score_that_the_tables_no_longer_have(photos, is_replaced):
     export(save_recipe("photos", scores=[HASHES, {"name": "models", "operators": ["clarity"]}]))
     [clarity] = select("SELECT clarity FROM results WHERE key = 'Anna.png'")
     if is_replaced:
@@ -144,14 +145,18 @@ def test_a_score_that_the_tables_no_longer_have(photos, is_replaced):
 
 
 @pytest.mark.parametrize("mode", ["append", "rebuild"])
-def test_a_new_file_without_the_field_returns(photos, mode):
+def test_a_replaced_file_that_no_longer_matches_returns_in_the_next_run(photos, mode):
     save_recipe("photos", tokenize={"operator": {"level": 64}}, pack={"mode": mode})
     Path("photos/Anna.json").write_text('{"user": "anna"}')
     export(photos)
+
+    # Another image without the field `user` takes over the name.
     Path("photos/Anna.json").unlink()
     save_image("photos/Anna.png", 5, 128, "Dora dives.")
     export(photos)
     command("pack", photos)
+
+    # The request removes the sample, but does not block the new image.
     request = ("forget", photos, "--where", "(metadata ->> 'user') = 'anna'")
     assert "only met the condition earlier" in command(*request, status=2)
     assert "the next run adds photos/Anna.png again" in command(*request, "--yes")
@@ -172,7 +177,7 @@ def test_the_position_of_a_deleted_row_cannot_be_tested():
     assert "cannot test 1 samples" in output
 
 
-def test_a_repeated_request_asks_before_it_removes_a_namesake(photos):
+def test_a_repeated_request_asks_before_it_removes_a_new_file_of_the_same_name(photos):
     command("curate", photos)
     Path("ids.txt").write_text("Anna.png\n")
     command("forget", photos, "--ids", "ids.txt")
@@ -181,7 +186,7 @@ def test_a_repeated_request_asks_before_it_removes_a_namesake(photos):
     assert "other/Anna.png" in command("forget", photos, "--ids", "ids.txt", status=2)
 
 
-def test_wrong_requests_get_a_message(photos):
+def test_invalid_requests_are_rejected_with_an_explanation(photos):
     command("curate", photos)
     Path("ids.txt").write_text("Anna.png\n", encoding="utf-16")
     assert "save it as UTF-8" in command("forget", photos, "--ids", "ids.txt", status=2)

@@ -69,18 +69,20 @@ def test_a_photograph_leaves_every_modality_and_stays_out(photos, media):
     command("curate", photos)
     save_users(media, (0, 5), (1, 6))
     sha256 = hashlib.sha256(Path("photos/0.png").read_bytes()).hexdigest()
-    holders = f"SELECT source, is_whole FROM contents WHERE content_hash = '{sha256}'"
-    assert select(holders) == [("photos", True), ("users", False)]
+    samples_with_photo = f"SELECT source, is_whole FROM contents WHERE content_hash = '{sha256}'"
+    assert select(samples_with_photo) == [("photos", True), ("users", False)]
 
     assert "users/rows.jsonl#0" in command("forget", photos, *FIRST_PHOTO, status=2)
     command("forget", photos, *FIRST_PHOTO, "--yes", "--verify")
     assert len(Path("export/train.jsonl").read_text().splitlines()) == 1
+    # The samples (0, 5) and (7, 0) contain the removed photo. Image 5 itself stays usable.
     save_users(media, (0, 5), (1, 6), (7, 0), (5, 8))
     assert kept_users() == [1, 5]
 
 
 @pytest.mark.parametrize(("choice", "kept"), [("--keep-copies", [2, 4]), ("--with-copies", [4])])
 def test_samples_that_share_a_file_need_a_choice(choice, kept):
+    # The first two pages share image 9. `kept` lists the first image of each remaining page.
     users = save_users("web", (1, 9), (2, 9), (4, 5))
     request = ("forget", users, "--where", "(metadata ->> 'first') = '1'")
     assert "share a file (users/rows.jsonl#" in command(*request, "--yes", status=2)
@@ -116,7 +118,7 @@ def test_the_download_of_a_failed_sample_is_erased(photos):
     assert not any(image in path.read_bytes() for path in Path("workspace").rglob("*.bin"))
 
 
-def test_footage_leaves_the_clips_of_other_sources():
+def test_removed_footage_is_also_removed_from_the_clips_of_other_sources():
     Path("spans").mkdir()
     write_video(Path("spans/a.mp4"), (9,))
     shutil.copytree("spans", "other")
@@ -131,13 +133,14 @@ def test_footage_leaves_the_clips_of_other_sources():
     curate("other", (2, 4), (4, 6))
     command("forget", "spans.yaml", "--where", "end_s = 3", "--yes", "--verify")
     curate("other", (1, 5), (4, 6), (None, None))
+    # Only the clips that do not overlap the removed seconds 0 to 3 remain.
     spans = "SELECT source, start_s FROM contents"
     assert select(spans) == [("other", 4), ("spans", 3)]
 
 
 @pytest.mark.parametrize("name", ["0.png", "./0.png"])
 @pytest.mark.parametrize("layout", ["key column", "path", "conversation"])
-def test_a_namesake_in_another_folder_is_not_blocked(layout, name):
+def test_a_file_of_the_same_name_in_another_folder_is_not_blocked(layout, name):
     is_chat = layout == "conversation"
     source = {"key_column": "id"} if layout == "key column" else {}
     recipe = save_recipe("data", "jsonl", source, media="conversation" if is_chat else "image")
@@ -155,6 +158,7 @@ def test_a_namesake_in_another_folder_is_not_blocked(layout, name):
 
 
 def test_the_input_of_a_deleted_edit_does_not_join_another_edit():
+    # The input dress_2.png has no target, and must not become a second input of dress.png.
     for seed, name in enumerate(("dress", "dress_2", "hat_0", "hat_1")):
         save_image(f"edits/control/{name}.png", seed)
     for seed, name in enumerate(("dress", "hat")):
@@ -195,7 +199,7 @@ def test_the_near_duplicates_of_an_identical_copy_are_found(photos):
     assert exported_texts() == ["Unrelated."]
 
 
-def test_an_heir_is_also_a_near_duplicate():
+def test_a_near_duplicate_that_inherited_the_caption_needs_a_choice():
     save_image("photos/large.png", 0, 256)
     save_image("photos/0.png", 0, 128, "Anna swims.")
     recipe = save_recipe("photos", **DEDUPLICATION)
@@ -205,7 +209,7 @@ def test_an_heir_is_also_a_near_duplicate():
 
 
 @pytest.mark.parametrize("mode", ["append", "rebuild"])
-def test_a_former_holder_returns_although_nothing_else_in_its_part_has_changed(mode):
+def test_a_file_that_once_had_the_removed_image_returns_in_an_unchanged_part(mode):
     save_image("photos/0.png", 0, caption="Anna swims.")
     save_image("other/a.png", 0, caption="Ben swims.")
     save_image("other/b.png", 1, caption="Cem swims.")
@@ -213,6 +217,7 @@ def test_a_former_holder_returns_although_nothing_else_in_its_part_has_changed(m
     sections = {"tokenize": {"operator": {"level": 64}}, "pack": {"mode": mode}}
     recipe = save_recipe("photos", sources=sources, **sections, **DEDUPLICATION)
     command("curate", recipe)
+    # Ben's file was a copy of Anna's image, and now gets different content.
     save_image("other/a.png", 2)
 
     def update():
@@ -225,4 +230,5 @@ def test_a_former_holder_returns_although_nothing_else_in_its_part_has_changed(m
     update()
     assert exported_texts() == ["Ben swims.", "Cem swims."]
     assert select("SELECT key FROM pack_plan JOIN results USING (doc_id)") == ["a.png", "b.png"]
+    # Another run has nothing left to compute.
     assert " rows in " not in command("pack", recipe)

@@ -76,6 +76,7 @@ def test_identical_files_need_a_confirmation_and_stay_out_under_any_name():
     assert forget_samples(recipe, Request(ANNA, yes=True, verify=True))
 
     upload("dora", 0)
+    # The identical files of Anna, Ben and Dora count as forgotten.
     assert outcome(recipe) == (["cem"], 3)
     [(id_, sha256)] = query(recipe, "SELECT sample_id, sha256 FROM results WHERE key = 'dora.png'")
     with catalog.connect(recipe.storage) as con:
@@ -111,7 +112,7 @@ def test_a_file_that_once_had_the_content_returns_with_its_new_content():
     assert outcome(recipe) == (["ben"], 1)
 
 
-def test_short_keys_in_two_sources():
+def test_a_key_that_occurs_in_two_sources_needs_a_confirmation():
     sources = [
         {"name": n, "kind": "jsonl", "path": f"data/{n}.jsonl", "key_column": "id"} for n in "ab"
     ]
@@ -124,13 +125,16 @@ def test_short_keys_in_two_sources():
     with pytest.raises(ConfirmationError, match=r"one key \(a/a\.jsonl#0, b/b\.jsonl#0\)"):
         forget_samples(recipe, Request(ids="ids.txt"))
     assert forget_samples(recipe, Request(ids="ids.txt", yes=True, verify=True))
+
+    # The removed key, the removed text and a copy with other spacing all stay out.
     respaced = anna | {"id": 4, "text": "Anna's  letter."}
     write_table("a.jsonl", [anna | {"text": "Edited."}, anna | {"id": 3}, respaced])
+    # The forgotten rows are these three and Ben's row with the key 1.
     assert outcome(recipe) == (["ben"], 4)
 
 
 @pytest.mark.parametrize("key", [None, "of ben"])
-def test_a_row_with_a_bad_key_is_removed_alone_and_for_good(key):
+def test_a_row_with_a_bad_key_is_removed_alone_and_permanently(key):
     recipe = make_recipe("image", {"kind": "parquet", "key_column": "id"})
     ben = {"id": "of ben", "image": save_png(0), "caption": "A.", "user": "ben"}
     anna = {"id": key, "image": save_png(1), "caption": "B.", "user": "anna"}
@@ -161,6 +165,7 @@ def cut_videos(shots):
 
 @pytest.mark.parametrize("was_cut_differently", [False, True])
 def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differently):
+    # The shots last 3, 12 and 3 seconds. The removed clip covers the seconds 3 to 9.
     write_video(Path("data/a.mp4"), (3, 12, 3))
     if was_cut_differently:
         cut_videos({"max_clip_s": 4})
@@ -184,7 +189,7 @@ def test_a_video_that_is_also_stored_uncut_is_removed_as_a_whole():
     assert query(cut_videos(None), files) == query(cut_videos({}), files) == [("b.mp4",)]
 
 
-def test_a_new_url_of_the_image_is_not_stored():
+def test_a_removed_image_is_not_stored_again_from_a_new_url():
     with misbehaving_server({"/anna": png(0), "/ben": png(1), "/cem": png(0)}) as server:
         rows = [
             {"url": f"{server.url}/{u}", "caption": "A.", "user": u} for u in ("anna", "ben", "cem")

@@ -37,7 +37,7 @@ def packed_sources():
     return "".join(sorted(d.source for n in range(len(packs)) for d in packs[n].documents))
 
 
-def test_packs_that_outlive_their_tables(storage, capsys):
+def test_packs_are_cleaned_correctly_after_their_tables_are_deleted(storage, capsys):
     with nextscale.connect(storage.root) as con:
         ids = [
             row[0]
@@ -45,17 +45,20 @@ def test_packs_that_outlive_their_tables(storage, capsys):
         ]
         [(last_key,)] = con.sql("SELECT max(key) FROM samples WHERE source = 'b'").fetchall()
 
+    # Removing a text of dataset a leaves dataset b intact, although its documents are gone.
     storage.remove("documents/b")
     assert main(["forget", "a.yaml", "--where", f"sample_id = '{ids[0]}'"]) == 0
     assert packed_sources() == "aabbb"
     assert load_record(storage, "tokens/b-256").num_rows == 3
     assert "cannot test" not in capsys.readouterr().err
 
+    # Without any table of dataset b, a condition cannot be tested on its packed samples.
     for table in ("samples/b", "scores/b", "decisions/b", "tokens/b-256"):
         storage.remove(table)
     assert main(["forget", "a.yaml", "--where", "source = 'b'"]) == 2
     assert "--where cannot test 3 samples in packs/mix" in capsys.readouterr().err
 
+    # These samples can still be removed by id or by key.
     Path("ids.txt").write_text(f"{ids[3]}\n{last_key}\n")
     assert main(["forget", "a.yaml", "--ids", "ids.txt", "--verify"]) == 0
     assert packed_sources() == "aab"

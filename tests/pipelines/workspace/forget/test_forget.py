@@ -100,19 +100,25 @@ def documents_in(packs):
 
 
 @pytest.mark.integration
-def test_forget(recipe_file, update, images, capsys):
+def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
+    recipe_file, update, images, capsys
+):
     assert update() > 0
     storage = load_recipe(recipe_file).storage
-    names = ["samples", "scores", "decisions", "captions", "documents", "tokens"]
-    before = {name: rows(storage, f"SELECT count(*) FROM {name}")[0][0] for name in names}
+    table_names = ["samples", "scores", "decisions", "captions", "documents", "tokens"]
+    counts_before = {
+        name: rows(storage, f"SELECT count(*) FROM {name}")[0][0] for name in table_names
+    }
     removal = select_samples(storage, ANNA, [], with_copies=False)
     assert len(removal.samples) == 2
-    found = {path.partition("/")[0] for path in find_remains(storage, removal)}
-    assert found >= {*names} - {"scores"} | {"packs", "duplicates"}
+    folders_with_remains = {path.partition("/")[0] for path in find_remains(storage, removal)}
+    assert folders_with_remains >= {*table_names} - {"scores"} | {"packs", "duplicates"}
+
+    # Start a training reader, and create reports and a mixture before the removal.
     packs = open_packs(storage.path("packs/photos-256"))
-    packed = documents_in(packs)
+    packed_ids = documents_in(packs)
     reader = iter(PackStream(packs, prefetch=0))
-    read = [next(reader)]
+    streamed_packs = [next(reader)]
     for name in ("report.html", "report-what-if.html"):
         write_page(storage.path(name), render(TEMPLATES, "page.html"))
     components = [{"name": "photos", "tokens": "photos-256", "share": 1}]
@@ -121,25 +127,27 @@ def test_forget(recipe_file, update, images, capsys):
     mixture |= {"packing": packing, "num_tokens": 3000}
     stored_mixture(build(Mixture, mixture)).materialize(storage)
 
+    # A dry run lists the affected rows, and changes nothing.
     assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
     assert "scores/a/heuristics            2 rows" in capsys.readouterr().out
-    assert rows(storage, "SELECT count(*) FROM samples") == [(before["samples"],)]
+    assert rows(storage, "SELECT count(*) FROM samples") == [(counts_before["samples"],)]
 
+    # The real run removes Anna's two samples everywhere.
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert "removed: no file of the workspace" in capsys.readouterr().out
     assert list(find_remains(storage, removal)) == []
     assert not storage.exists("report.html")
-    assert not storage.exists("report-what-if.html")  # no command writes it any more
-    for name in names:
-        assert rows(storage, f"SELECT count(*) FROM {name}") == [(before[name] - 2,)]
+    assert not storage.exists("report-what-if.html")  # No command writes this page any more.
+    for name in table_names:
+        assert rows(storage, f"SELECT count(*) FROM {name}") == [(counts_before[name] - 2,)]
     # A running training job sees the same packs without two of the documents.
-    read += reader
-    assert [pack.index for pack in read] == list(range(packs.num_packs))
-    kept = {d.doc_id for pack in read[1:] for d in pack.documents}
-    assert kept.isdisjoint(removal.documents)
-    left = documents_in(open_packs(storage.path("packs/photos-256")))
-    assert left == [id_ for id_ in packed if id_ not in removal.documents]
-    assert len(left) == len(packed) - 2
+    streamed_packs += reader
+    assert [pack.index for pack in streamed_packs] == list(range(packs.num_packs))
+    streamed_ids = {d.doc_id for pack in streamed_packs[1:] for d in pack.documents}
+    assert streamed_ids.isdisjoint(removal.documents)
+    remaining_ids = documents_in(open_packs(storage.path("packs/photos-256")))
+    assert remaining_ids == [id_ for id_ in packed_ids if id_ not in removal.documents]
+    assert len(remaining_ids) == len(packed_ids) - 2
 
     for name in ("photos-256", "mix"):
         assert errors_in(storage, name) == []
@@ -147,13 +155,18 @@ def test_forget(recipe_file, update, images, capsys):
     # The source still contains them, so their tombstones are indexed and pass the scores.
     assert update() == 2 + 2
     assert errors_in(storage, "photos-256") == []
+
+    # A new image is processed incrementally.
     (images / "ben" / "new.txt").write_text("A new image.")
     Image.fromarray(np.random.default_rng(0).integers(0, 255, (300, 300, 3), np.uint8)).save(
         images / "ben" / "new.png"
     )
-    assert update() == 5  # samples, scores, captions, documents and tokens of the new image
+    assert update() == 5  # It has one row each in samples, scores, captions, documents and tokens.
     assert rows(storage, f"SELECT count(*) FROM samples WHERE {ANNA}") == [(0,)]
-    assert rows(storage, "SELECT count(*) FROM duplicates_perceptual") == [(before["samples"] - 1,)]
+    # Two samples were removed, and one was added.
+    assert rows(storage, "SELECT count(*) FROM duplicates_perceptual") == [
+        (counts_before["samples"] - 1,)
+    ]
     duplicates = load_record(storage, "duplicates/photos/perceptual")
     assert duplicates.metadata["searched"] == duplicates.parts[-1].num_rows < duplicates.num_rows
 
@@ -163,12 +176,14 @@ def files_in(folder):
 
 
 @pytest.mark.integration
-def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsys):
-    """The user's files stay, also in folders that have the names of ours."""
+def test_user_files_survive_if_the_project_folder_is_the_workspace(
+    recipe_file, update, images, tmp_path, capsys
+):
+    """This also holds in folders whose names nextscale uses, such as `media` and `samples`."""
     path = Path(recipe_file)
     path.write_text(path.read_text().replace(f"{tmp_path}/workspace", str(tmp_path)))
     key = f"anna/{min((images / 'anna').glob('*.[jp][pn]g')).name}"
-    (images / "list.csv").write_text(f"{key}\n")  # the source may name its samples
+    (images / "list.csv").write_text(f"{key}\n")  # Files of the source may name its samples.
     (tmp_path / "ids.txt").write_text(f"{key}\n")
     storage = Storage(str(tmp_path))
     for name in (
@@ -179,31 +194,31 @@ def test_a_project_as_the_workspace(recipe_file, update, images, tmp_path, capsy
         *("responses/survey.csv", f"other/tokens/x/1.parquet.tmp-{0:032x}"),
     ):
         storage.write(name, b"of the user")
-    of_user = files_in(tmp_path)
+    user_files = files_in(tmp_path)
     update()
     write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
-    derived = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
-    for name in derived:
+    derived_files = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
+    for name in derived_files:
         storage.write(name, b"{}")
     before = files_in(tmp_path)
     command = [*FORGET, recipe_file, "--ids", storage.path("ids.txt")]
 
     assert main([*command, "--dry-run"]) == 0
-    listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
+    listed_paths = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
     assert files_in(tmp_path) == before
     assert main([*command, "--verify"]) == 0
     deleted = before.keys() - files_in(tmp_path).keys()
-    assert deleted >= {"report.html", *derived}
-    assert [name for name in deleted if not name.startswith(tuple(listed))] == []
+    assert deleted >= {"report.html", *derived_files}
+    assert [name for name in deleted if not name.startswith(tuple(listed_paths))] == []
     assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
-    assert files_in(tmp_path).items() >= of_user.items()
+    assert files_in(tmp_path).items() >= user_files.items()
     with pytest.raises(ConfigError, match="not a page of nextscale"):
         write_page(storage.path("my_notes.html"), render(TEMPLATES, "page.html"))
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("other", ["cats/2.jpg", "my 2.jpg", "2.jpg"])
-def test_the_key_of_another_sample_is_not_a_remainder(photos, tmp_path, other):
+def test_the_key_of_another_sample_does_not_count_as_a_trace(photos, tmp_path, other):
     for name, photo in (("a/2.jpg", "china.jpg"), (f"b/{other}", "rocket.jpg")):
         Storage(str(tmp_path)).write(name, (photos / photo).read_bytes())
     path = tmp_path / "photos.yaml"
@@ -219,54 +234,72 @@ sources:
     removal = select_samples(recipe.storage, "source = 'a'", [], with_copies=False)
     recipe.storage.write("rows.json", json.dumps({"key": other}).encode())
     assert main(["forget", str(path), "--where", "source = 'a'", "--verify"]) == 0
+
+    # The path of the removed file is a trace, unless the remaining sample has the same key.
     recipe.storage.write("rows.json", json.dumps([other, f"{tmp_path}/a/2.jpg"]).encode())
     assert list(find_remains(recipe.storage, removal)) == ["rows.json"] * (other != "2.jpg")
 
 
 @pytest.mark.integration
-def test_copies_leases_and_cut_offs(recipe_file, update, capsys):
-    with open(recipe_file, "a") as file:  # the record names the last image of each owner
+def test_a_removal_respects_leases_finds_copies_and_cleans_balancing_records(
+    recipe_file, update, capsys
+):
+    # With this cap, the record of the decisions names the last kept image of each owner.
+    with open(recipe_file, "a") as file:
         file.write('decide: {balance: {by: "left(key, 4)", cap: 1}}\n')
     update()
     recipe = load_recipe(recipe_file)
     storage = recipe.storage
-    with leases.use_workspace(storage):  # a run between two of its tables
+
+    # A run that is between two of its tables blocks the removal.
+    with leases.use_workspace(storage):
         assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
     assert "workspace is being updated by" in capsys.readouterr().err
     assert load_pending(storage) is None
+
+    # A dry run does not need the lease.
     with leases.hold(storage, leases.REMOVAL, "", pytest.fail):
         assert main([*FORGET, recipe_file, "--where", ANNA, "--dry-run"]) == 0
-    alone = select_samples(storage, ANNA, [], with_copies=False)
-    assert len(alone.hashes) == 2
+
+    # Anna has two images, and Ben's near-duplicate is the third sample.
+    without_copies = select_samples(storage, ANNA, [], with_copies=False)
+    assert len(without_copies.hashes) == 2
     assert len(select_samples(storage, ANNA, [], with_copies=True).samples) == 3
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
 
 
 @pytest.mark.integration
-def test_a_request_after_an_unfinished_one(recipe_file, update, images, capsys):
+def test_a_removal_stays_pending_until_its_verification_passes(recipe_file, update, images, capsys):
     update()
     storage = load_recipe(recipe_file).storage
-    [(anna,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
-    storage.write("notes.csv", f"key\n{anna}\n".encode())
-    for options in (["--verify"], []):  # a request that has failed the search must pass it
+    [(anna_key,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
+    storage.write("notes.csv", f"key\n{anna_key}\n".encode())
+    # After a failed verification, the request is verified again even without `--verify`.
+    for options in (["--verify"], []):
         assert main([*FORGET, recipe_file, "--where", ANNA, *options]) == 1
         output = capsys.readouterr().out
         assert "notes.csv" in output
         assert "removed:" not in output
+
+    # A new request is still carried out, which leaves three of the six samples.
     assert main([*FORGET, recipe_file, "--where", "key LIKE 'ben/copy%'"]) == 1
     assert rows(storage, "SELECT count(*) FROM samples") == [(3,)]
+
+    # Once the note is deleted, even a request without matches finishes the earlier ones.
     storage.remove("notes.csv")
     assert main([*FORGET, recipe_file, "--where", "key = 'nobody'"]) == 2
-    assert load_pending(storage) is None  # the earlier requests are finished
-    [(ben,), *_] = rows(storage, "SELECT key FROM samples")
-    (images / "ids.txt").write_text(f"{anna}\n{ben}\n")
+    assert load_pending(storage) is None
+
+    # A list may name samples that are already removed, and may be submitted twice.
+    [(ben_key,), *_] = rows(storage, "SELECT key FROM samples")
+    (images / "ids.txt").write_text(f"{anna_key}\n{ben_key}\n")
     for _ in range(2):
         assert main([*FORGET, recipe_file, "--ids", str(images / "ids.txt"), "--verify"]) == 0
         assert rows(storage, "SELECT count(*) FROM samples") == [(2,)]
 
 
 @pytest.mark.integration
-def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
+def test_samples_whose_files_were_already_deleted_are_removed_too(recipe_file, update, images):
     """They have left the tables, but not the packs and the earlier versions."""
     path = Path(recipe_file)
     path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
@@ -277,12 +310,13 @@ def test_samples_whose_files_were_deleted_before(recipe_file, update, images):
     update()
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
     assert list(find_remains(storage, replace(removal, hashes=frozenset()))) == []
-    assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3  # of Ben
+    # Ben's three captioned images remain.
+    assert len(documents_in(open_packs(storage.path("packs/photos-256")))) == 3
 
 
 @pytest.mark.integration
 @pytest.mark.parametrize("option", ["--where", "--ids"])
-def test_a_sample_that_only_the_packs_have(recipe_file, update, images, option):
+def test_a_sample_that_remains_only_in_the_packs_is_removed(recipe_file, update, images, option):
     path = Path(recipe_file)
     path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
     update()
@@ -294,11 +328,12 @@ def test_a_sample_that_only_the_packs_have(recipe_file, update, images, option):
     value = ANNA if option == "--where" else str(path.parent / "ids.txt")
     assert main([*FORGET, recipe_file, option, value, "--verify"]) == 0
     packs = open_packs(load_recipe(recipe_file).storage.path("packs/photos-256"))
+    # Of five documents, the condition matches both of Anna's, and the list names only one.
     assert len(documents_in(packs)) == (3 if option == "--where" else 4)
 
 
 @pytest.mark.integration
-def test_a_conversation_that_a_rule_has_rejected_since(update, photos, tmp_path):
+def test_a_packed_conversation_is_removed_although_a_rule_now_rejects_it(update, photos, tmp_path):
     folder = tmp_path / "pairs"
     folder.mkdir()
     for name in ("coffee.png", "chelsea.png"):
@@ -324,6 +359,7 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
 """)
     update(path)
     packs = str(tmp_path / "workspace/packs/p-256")
+    # The groups x and y form one document each.
     assert len(documents_in(open_packs(packs))) == 2
     rule = {"name": "r", "keep": "caption = 'other'"}
     curate(load_recipe(path, {"decide.rules": [rule]}))
@@ -333,7 +369,7 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
 
 
 @pytest.mark.integration
-def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
+def test_runs_are_refused_until_a_pending_removal_is_finished(recipe_file, update, capsys):
     update()
     storage = load_recipe(recipe_file).storage
     select_samples(storage, ANNA, [], with_copies=False).save(storage)
@@ -346,8 +382,8 @@ def test_runs_wait_for_an_unfinished_removal(recipe_file, update, capsys):
 
 
 @pytest.mark.integration
-def test_all_samples_of_a_file(update, tmp_path):
-    """Its name remains, because the source still contains it, and an empty pack is valid."""
+def test_all_samples_of_a_file_or_a_pack_can_be_removed(update, tmp_path):
+    """The file's name remains because the source still contains it, and an empty pack is valid."""
     for name, count in (("00000.jsonl", 20), ("00001.jsonl", 3)):
         lines = [json.dumps({"text": f"Line {i} of {name} is a text."}) for i in range(count)]
         (tmp_path / "texts").mkdir(exist_ok=True)
@@ -365,8 +401,8 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
     update(path)
     storage = load_recipe(path).storage
     [(pack,)] = rows(storage, "SELECT min(pack) FROM pack_plan")
-    documents = f"SELECT doc_id FROM pack_plan WHERE pack = {pack}"
-    ids = rows(storage, f"SELECT sample_ids[1] FROM documents WHERE doc_id IN ({documents})")
+    documents_sql = f"SELECT doc_id FROM pack_plan WHERE pack = {pack}"
+    ids = rows(storage, f"SELECT sample_ids[1] FROM documents WHERE doc_id IN ({documents_sql})")
     for where in ("uri = '00001.jsonl'", f"sample_id IN ({', '.join(repr(i) for (i,) in ids)})"):
         assert main(["forget", str(path), "--where", where, "--verify"]) == 0
     assert 0 in open_packs(storage.path("packs/texts-256")).index["num_documents"].to_pylist()
@@ -376,7 +412,7 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
     assert errors_in(storage, "texts-256") == []
 
 
-def test_a_video_that_was_cut_into_clips(demo_clips, tmp_path):
+def test_a_removed_video_leaves_a_tombstone_instead_of_its_clip(demo_clips, tmp_path):
     (tmp_path / "videos").mkdir()
     for name in ("china_pan.mp4", "rocket_short.mp4"):
         (tmp_path / "videos" / name).write_bytes(demo_clips[name].data)
@@ -401,14 +437,14 @@ clips: {{shots: {{}}}}
 @pytest.mark.parametrize(
     ("text", "is_found"),
     [
-        ("000000001.target.npy", False),  # a member of a pack
+        ("000000001.target.npy", False),  # This member of a pack contains "00001.tar".
         ("b.jsonl#27", False),
         ('["b.jsonl#2"]', True),
         ("/data/00001.tar", True),
         (json.dumps("Zoë.jpg"), True),
     ],
 )
-def test_keys_are_whole_names(tmp_path, text, is_found):
+def test_the_search_matches_keys_only_as_whole_names(tmp_path, text, is_found):
     storage = Storage(str(tmp_path))
     storage.write("rows.txt", text.encode())
     nothing = frozenset()
@@ -420,11 +456,12 @@ def test_keys_are_whole_names(tmp_path, text, is_found):
 @pytest.mark.integration
 def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, images):
     [anna, *others] = sorted((images / "anna").glob("*.[jp][pn]g"))
-    hidden = {path: path.read_bytes() for path in (anna, *others)}
-    for path in hidden:
+    anna_files = {path: path.read_bytes() for path in (anna, *others)}
+    # Create a first version without Anna's images, and then restore them.
+    for path in anna_files:
         path.unlink()
     update()
-    for path, data in hidden.items():
+    for path, data in anna_files.items():
         path.write_bytes(data)
     update()
     storage = load_recipe(recipe_file).storage
@@ -435,23 +472,24 @@ def test_earlier_versions_without_the_samples_are_kept(recipe_file, update, imag
 
 
 @pytest.mark.integration
-def test_an_interrupted_removal(recipe_file, update, monkeypatch):
-    """Stop before every write and deletion, and resume."""
+def test_an_interrupted_removal_can_be_resumed(recipe_file, update, monkeypatch):
+    """Stop before 12 evenly spaced writes or deletions, and resume each time."""
     update()
     recipe = load_recipe(recipe_file)
     removal = select_samples(recipe.storage, ANNA, [], with_copies=False)
-    saved = recipe.storage.path() + "-saved"
-    shutil.copytree(recipe.workspace, saved)
+    backup = recipe.storage.path() + "-saved"
+    shutil.copytree(recipe.workspace, backup)
 
     class Killed(BaseException):
         pass
 
-    steps = [10**9]
+    # The removal is killed when this countdown reaches zero.
+    countdown = [10**9]
 
     def counted(method):
         def run(*args, **kwargs):
-            steps[0] -= 1
-            if not steps[0]:
+            countdown[0] -= 1
+            if not countdown[0]:
                 raise Killed
             return method(*args, **kwargs)
 
@@ -460,15 +498,16 @@ def test_an_interrupted_removal(recipe_file, update, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Storage, "write", counted(Storage.write))
         patch.setattr(Storage, "remove", counted(Storage.remove))
+        # An uninterrupted removal counts the writes and deletions.
         command.forget(recipe, removal)
-        total = 10**9 - steps[0]
-        for stop in np.linspace(2, total, 12, dtype=int):
+        num_changes = 10**9 - countdown[0]
+        for stop in np.linspace(2, num_changes, 12, dtype=int):
             shutil.rmtree(recipe.workspace)
-            shutil.copytree(saved, recipe.workspace)
-            steps[0] = int(stop)
+            shutil.copytree(backup, recipe.workspace)
+            countdown[0] = int(stop)
             with pytest.raises(Killed):
                 command.forget(recipe, removal)
-            steps[0] = 10**9
+            countdown[0] = 10**9
             pending = load_pending(recipe.storage)
             command.forget(recipe, pending or removal)
             assert list(find_remains(recipe.storage, removal)) == []
@@ -489,13 +528,14 @@ def test_a_missing_or_empty_workspace_is_refused(recipe_file, capsys, tmp_path):
 
 
 @pytest.mark.integration
-def test_wrong_arguments(recipe_file, update, capsys, tmp_path):
+def test_invalid_arguments_are_rejected_and_remove_nothing(recipe_file, update, capsys, tmp_path):
     update()
     (tmp_path / "ids.txt").write_text("ben/copy.png\nnobody.jpg\n")
     for arguments, message in (
         ([], "which samples?"),
         (["--where", "owner = 'anna'"], "use metadata->>'user'"),
-        (["--where", "user = 'anna'"], "nothing was removed. Other fields"),  # the user of DuckDB
+        # DuckDB has a built-in `user`, so this condition is valid but matches nothing.
+        (["--where", "user = 'anna'"], "nothing was removed. Other fields"),
         (["--ids", str(tmp_path / "none")], "No such file"),
         (["--ids", str(tmp_path / "ids.txt")], "`"),
     ):

@@ -89,7 +89,7 @@ VIDEO = {
     "transitions": {"operator": {"engine": "none"}},
 }
 NEAR_TEXT = {"duplicates": {"near_text": {}}, "documents": {}}
-MODALITIES = {  # how to add a file, the source, scores, and other sections
+MODALITIES = {  # Each has a function that adds a file, a source, an operator, and other sections.
     "image": (add_image, {"kind": "folder"}, "perceptual_hash", {"duplicates": {}}),
     "video": (add_video, {"kind": "folder"}, "clarity", VIDEO),
     "text": (add_text, {"kind": "jsonl"}, "minhash", NEAR_TEXT),
@@ -135,29 +135,33 @@ def forget_and_search(storage, where, kinds):
 
 @pytest.mark.integration
 @pytest.mark.parametrize("modality", MODALITIES)
-def test_each_modality_with_all_kinds_of_files(modality, request, capsys, monkeypatch):
-    monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # so that runs store a subset
+def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
+    modality, request, capsys, monkeypatch
+):
+    monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)  # Runs then store a subset of the rows.
     recipe = write_recipe(modality)
-    add = MODALITIES[modality][0]
+    add_file = MODALITIES[modality][0]
     storage = recipe.storage
-    for name in "ab":  # the second file replaces the part of the first
-        add(name, request)
+    for name in "ab":  # The second update replaces the part that the first wrote.
+        add_file(name, request)
         update()
     kinds = {"samples", "scores", "decisions", "documents", "tokens", "packs"}
     kinds |= {"responses", "summaries"}
     if modality != "text":
         export_dataset(recipe)
         kinds.add("exports")
+
+    # Add hidden packs and stored model answers, which also contain the sample.
     components = [{"name": "d", "tokens": recipe.tokens_name, "share": 1}]
     mixture = {"name": "mix", "workspace": storage.root, "components": components}
     stored_mixture(build(Mixture, mixture)).materialize(storage)
     hide_table(storage, "packs/mix")
-    [(first,)] = query(recipe, "SELECT min(key) FROM samples")
+    [(first_key,)] = query(recipe, "SELECT min(key) FROM samples")
     ids = [id_ for (id_,) in query(recipe, "SELECT sample_id FROM samples")]
     answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
     answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in ids})
 
-    forget_and_search(storage, f"key = '{first}'", kinds)
+    forget_and_search(storage, f"key = '{first_key}'", kinds)
     output = capsys.readouterr().out
     assert "not searched: other files" in output
     assert "no file of the workspace" not in output
@@ -165,7 +169,7 @@ def test_each_modality_with_all_kinds_of_files(modality, request, capsys, monkey
 
 
 @pytest.mark.integration
-def test_noise_variants():
+def test_a_sample_is_removed_from_the_features_and_all_noise_variants():
     balance = {"by": "key[1]", "target": {"a": 0.5, "b": 0.5}, "max_repeats": 2}
     recipe = write_recipe("image", tokenize={"noise_variants": 2}, decide={"balance": balance})
     for name in "ab":
@@ -176,7 +180,7 @@ def test_noise_variants():
 
 
 @pytest.mark.integration
-def test_the_files_of_a_killed_run(monkeypatch):
+def test_a_sample_is_removed_from_the_files_of_a_killed_run(monkeypatch):
     """Stop a first run after the first file of each folder, once the samples are complete."""
     pool = {"unit_rows": 1}
     scores = [{"name": "first", "operators": ["minhash"], "pool": pool}]
@@ -190,7 +194,7 @@ def test_the_files_of_a_killed_run(monkeypatch):
         if storage.exists("samples/s/_table.json") and not folder.startswith(("leases", "runs")):
             write(storage, path, data)
             if folder not in copies and ("/_" in folder or "/v-" in folder):
-                with suppress(shutil.Error):  # another thread has removed a file
+                with suppress(shutil.Error):  # Another thread may remove a file meanwhile.
                     copies[folder] = shutil.copytree("workspace", f"copy-{len(copies)}")
         else:
             write(storage, path, data)
@@ -198,7 +202,8 @@ def test_the_files_of_a_killed_run(monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(Storage, "write", copy_and_write)
         update()
-    assert any(folder.endswith("/versions") for folder in copies)  # packs that have an index
+    # At least one copy has packs with an index.
+    assert any(folder.endswith("/versions") for folder in copies)
     assert {folder.partition("/")[0] for folder in copies if "/_units" in folder} >= {"scores"}
     for copy in copies.values():
         shutil.rmtree("workspace")
@@ -208,7 +213,7 @@ def test_the_files_of_a_killed_run(monkeypatch):
 
 
 @pytest.mark.integration
-def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
+def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, rows_of):
     """A copy of the workspace before a change is what kill -9 would leave."""
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)
     storage = write_recipe("conversation").storage
@@ -248,10 +253,13 @@ def test_a_removal_that_is_killed_at_any_change(monkeypatch, rows_of):
 
 
 @pytest.mark.parametrize("max_flat_packs", [0, pytest.param(100, marks=pytest.mark.nightly)])
-def test_tasks_on_ray_and_s3(ray_session, s3, monkeypatch, max_flat_packs, capsys):
+def test_verification_on_ray_and_s3_reports_only_the_file_with_a_trace(
+    ray_session, s3, monkeypatch, max_flat_packs, capsys
+):
     recipe = write_recipe("text", workspace=f"{s3}/workspace")
     add_text("a", None)
     with monkeypatch.context() as patch:
+        # The tables are built in this process, so that only the removal uses Ray.
         patch.setattr(session, "is_ray_open", lambda: False)
         patch.setattr(index, "MAX_FLAT_PACKS", max_flat_packs)
         update()
@@ -283,22 +291,25 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
         storage, select_samples(storage, "table_row = 'c.jsonl#0'", [], with_copies=False)
     )
     before = {path: (size, version) for path, size, version in storage.find()}
-    read = Counter()
-    whole = set()
-    originals = (Storage.read, Storage.read_table)
+
+    # Record what the removal reads.
+    bytes_read = Counter()
+    fully_read_paths = set()
+    original_read = Storage.read
+    original_read_table = Storage.read_table
 
     def open_counted(path):
         file = CountedFile(path)
-        file.counts = read
+        file.counts = bytes_read
         return file
 
     def read_bytes(storage, path, *arguments, **options):
-        whole.add(path)
-        return originals[0](storage, path, *arguments, **options)
+        fully_read_paths.add(path)
+        return original_read(storage, path, *arguments, **options)
 
     def read_table(storage, path, *arguments):
-        whole.add(path)
-        return originals[1](storage, path, *arguments)
+        fully_read_paths.add(path)
+        return original_read_table(storage, path, *arguments)
 
     monkeypatch.setattr(pa, "OSFile", open_counted)
     monkeypatch.setattr(Storage, "read", read_bytes)
@@ -306,29 +317,32 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     assert main(["forget", "d.yaml", "--where", "table_row = 'c.jsonl#0'"]) == 0
 
     def data(paths):
-        is_data = (p for p in paths if p.endswith((".parquet", ".tar")) and "/current." not in p)
-        return {path for path in is_data if "index" not in path}
+        data_paths = (p for p in paths if p.endswith((".parquet", ".tar")) and "/current." not in p)
+        return {path for path in data_paths if "index" not in path}
 
+    # Only the files that contain the sample are read in full and rewritten.
     after = {path: (size, version) for path, size, version in storage.find()}
     changed = data(path for path in before if after.get(path) != before[path])
     assert changed == data(remains)
-    assert data(whole) == {path for path in changed if part_files.WITHOUT_MEDIA not in path}
+    assert data(fully_read_paths) == {
+        path for path in changed if part_files.WITHOUT_MEDIA not in path
+    }
     assert len(data(path for path in after if before.get(path) != after[path])) == len(changed)
     shards = [path for path in before if path.endswith(".tar")]
     assert (len(changed & {*shards}), len(shards) > 4) == (1, True)
     # Of other parts, Arrow reads the last 64 KiB with the footer, and some ids.
-    others = [path for path in data(before) - changed if path.startswith("samples/s/_parts")]
-    others += [path for path in data(before) - changed if path.startswith("tokens/")]
-    large = [path for path in others if before[path][0] > 150_000]
-    assert large
-    for path in others:
+    other_parts = [path for path in data(before) - changed if path.startswith("samples/s/_parts")]
+    other_parts += [path for path in data(before) - changed if path.startswith("tokens/")]
+    large_parts = [path for path in other_parts if before[path][0] > 150_000]
+    assert large_parts
+    for path in other_parts:
         # The 300 samples of a part are also searched by their `content_hash`.
         bytes_per_row = 32 + 64 if path.startswith("samples/") else 32
-        assert read[root + path] < (64 << 10) + 300 * bytes_per_row
+        assert bytes_read[root + path] < (64 << 10) + 300 * bytes_per_row
 
 
 @pytest.mark.integration
-def test_a_later_search_by_names(capsys):
+def test_a_later_verification_finds_traces_of_an_already_removed_key(capsys):
     add_text("a", None)
     recipe = write_recipe("text")
     storage = recipe.storage
@@ -353,9 +367,10 @@ def test_large_files_are_searched_in_pieces(monkeypatch, num_others):
     storage = Storage("workspace")
     id_ = digest("sample")
     nothing = frozenset()
-    for place in range(0, 140, 3):
+    # The offsets move each text across the boundaries of the 64-byte pieces.
+    for offset in range(0, 140, 3):
         for name, text in (("id", id_), ("key", "a/1.jpg"), ("other", "aa/1.jpgs")):
-            storage.write(f"{name}/{place}", b" " * place + text.encode() + b" " * 70)
+            storage.write(f"{name}/{offset}", b" " * offset + text.encode() + b" " * 70)
     ids = frozenset([id_, *(digest(str(number)) for number in range(num_others))])
-    found = find_remains(storage, Removal(ids, nothing, nothing, frozenset(["a/1.jpg"]), nothing))
-    assert found == [path for path, _, _ in storage.find() if not path.startswith("other")]
+    remains = find_remains(storage, Removal(ids, nothing, nothing, frozenset(["a/1.jpg"]), nothing))
+    assert remains == [path for path, _, _ in storage.find() if not path.startswith("other")]

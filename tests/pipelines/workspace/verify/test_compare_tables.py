@@ -29,13 +29,15 @@ def row(number: int) -> dict[str, Any]:
 
 def write(root: Path, parts: list[list[dict[str, Any]]], name: str = "tokens/photos-256") -> Path:
     storage = Storage(str(root))
-    made = []
+    written_parts = []
     for number, rows in enumerate(parts):
         file = f"v/part-{number:05d}.parquet"
         storage.write_part(f"{name}/{file}", pa.Table.from_pylist(rows, BARE), TOKENS, "doc_id")
-        made.append(Part(file, len(rows)))
+        written_parts.append(Part(file, len(rows)))
     metadata = {"tokenizer_id": "t", "level": 256}
-    records.save_record(storage, TableRecord(name, "f", "f", "doc_id", tuple(made), metadata))
+    records.save_record(
+        storage, TableRecord(name, "f", "f", "doc_id", tuple(written_parts), metadata)
+    )
     return root
 
 
@@ -46,29 +48,31 @@ def lines_of(
     return status, [line.strip() for line in capsys.readouterr().out.splitlines()[1:]]
 
 
-def test_equal_rows_in_other_parts_are_equal(
+def test_tables_with_the_same_rows_in_different_parts_are_equal(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = [row(n) for n in range(30)]
-    ours = write(tmp_path / "a", [rows])
-    theirs = write(tmp_path / "elsewhere" / "b", [rows[20:], rows[:20]])
-    assert lines_of(ours, theirs, capsys) == (0, [])
+    first_workspace = write(tmp_path / "a", [rows])
+    second_workspace = write(tmp_path / "elsewhere" / "b", [rows[20:], rows[:20]])
+    assert lines_of(first_workspace, second_workspace, capsys) == (0, [])
 
 
 def test_every_difference_is_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    changed = [row(n) for n in range(3, 31)]
-    changed[0]["segments"][1]["input_codes"][:3] = [51, 52, 53]
-    changed[1]["segments"][1]["target_codes"][4] = 51
-    changed[2]["segments"][0]["text_ids"] = [5, 7, 9]
-    changed[2]["num_tokens"] = 13
-    ours = write(tmp_path / "a", [[row(n) for n in range(30)]])
-    theirs = write(tmp_path / "b", [changed])
-    record = records.load_record(Storage(str(theirs)), "tokens/photos-256")
+    changed_rows = [row(n) for n in range(3, 31)]
+    changed_rows[0]["segments"][1]["input_codes"][:3] = [51, 52, 53]
+    changed_rows[1]["segments"][1]["target_codes"][4] = 51
+    changed_rows[2]["segments"][0]["text_ids"] = [5, 7, 9]
+    changed_rows[2]["num_tokens"] = 13
+    first_workspace = write(tmp_path / "a", [[row(n) for n in range(30)]])
+    second_workspace = write(tmp_path / "b", [changed_rows])
+    record = records.load_record(Storage(str(second_workspace)), "tokens/photos-256")
     assert record is not None
-    other = dataclasses.replace(record, metadata={"tokenizer_id": "u", "level": 256})
-    records.save_record(Storage(str(theirs)), other)
-    status, lines = lines_of(ours, theirs, capsys)
+    changed_record = dataclasses.replace(record, metadata={"tokenizer_id": "u", "level": 256})
+    records.save_record(Storage(str(second_workspace)), changed_record)
+    status, lines = lines_of(first_workspace, second_workspace, capsys)
     assert status == 1
+    # The tables share the 27 rows 3 to 29. The three changed documents have 3 x 10 codes, and 2 + 2
+    # + 3 text ids in the second table.
     assert lines == [
         "tokenizer_id: t and u",
         "rows only in the first: 3, for example 000",
@@ -84,24 +88,24 @@ def test_every_difference_is_counted(tmp_path: Path, capsys: pytest.CaptureFixtu
 def test_columns_of_only_one_table_are_named(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    ours = write(tmp_path / "a", [[row(0)]])
-    theirs = write(tmp_path / "b", [[row(0)]])
-    file = Storage(str(theirs)).path("tokens/photos-256/v/part-00000.parquet")
-    table = Storage(str(theirs)).read_table("tokens/photos-256/v/part-00000.parquet")
+    first_workspace = write(tmp_path / "a", [[row(0)]])
+    second_workspace = write(tmp_path / "b", [[row(0)]])
+    file = Storage(str(second_workspace)).path("tokens/photos-256/v/part-00000.parquet")
+    table = Storage(str(second_workspace)).read_table("tokens/photos-256/v/part-00000.parquet")
     pq.write_table(table.drop_columns(["source"]), file)
-    status, lines = lines_of(ours, theirs, capsys)
+    status, lines = lines_of(first_workspace, second_workspace, capsys)
     assert status == 1
     assert "columns only in the first: source" in lines
 
 
 def test_missing_tables_and_other_kinds_are_refused(tmp_path: Path) -> None:
-    ours = write(tmp_path / "a", [[row(0)]])
+    workspace = write(tmp_path / "a", [[row(0)]])
     with pytest.raises(ConfigError, match="nowhere is neither a table of the workspace"):
-        verify_equal("tokens/photos-256", "nowhere", str(ours))
-    storage = Storage(str(ours))
+        verify_equal("tokens/photos-256", "nowhere", str(workspace))
+    storage = Storage(str(workspace))
     rows = pa.Table.from_pylist([{"sample_id": "x"}], DECISIONS)
     storage.write_part("decisions/photos/v/part-00000.parquet", rows, DECISIONS, "sample_id")
     part = (Part("v/part-00000.parquet", 1),)
     records.save_record(storage, TableRecord("decisions/photos", "f", "f", "sample_id", part))
     with pytest.raises(ConfigError, match="Name two tables of the same kind"):
-        verify_equal("tokens/photos-256", "decisions/photos", str(ours))
+        verify_equal("tokens/photos-256", "decisions/photos", str(workspace))

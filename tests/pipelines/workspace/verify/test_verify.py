@@ -34,9 +34,12 @@ Rows = list[dict[str, Any]]
 
 
 def documents(task: str, noise: int = 0) -> dict[str, tuple[str, list[Segment]]]:
-    """80 documents of one text, and an image unless it is text; every fourth has 6 of each."""
+    """Return 80 documents with one text each, and one image unless the task is "text".
+
+    Every fourth document has six times as many segments.
+    """
     rng = np.random.default_rng(len(task))
-    found = {}
+    documents_by_id = {}
     for number in range(80):
         segments: list[Segment] = []
         for _ in range(1 if number % 4 else 6):
@@ -47,12 +50,12 @@ def documents(task: str, noise: int = 0) -> dict[str, tuple[str, list[Segment]]]
                 codes = rng.integers(0, 64, (2, first_scales(schedule, 4).num_codes))
                 segments.append(Image(first_scales(schedule, 4), (codes[0] + noise) % 64, codes[1]))
         is_video = task == "t2i" and len(segments) > 2
-        found[f"{task}-{number:02d}"] = ("interleaved" if is_video else task, segments)
-    return found
+        documents_by_id[f"{task}-{number:02d}"] = ("interleaved" if is_video else task, segments)
+    return documents_by_id
 
 
 def write_decisions(storage: Storage) -> TableRecord:
-    """Samples with 0, 1 and 2 repeats."""
+    """Write decisions that give the samples 0, 1 and 2 repeats in turn."""
     rows = [{"sample_id": f"t2i-{n:02d}", "repeats": n % 3} for n in range(80)]
     table = pa.Table.from_pylist(rows, pa.schema([f.remove_metadata() for f in DECISIONS]))
     storage.write_part("decisions/photos/v/part-00000.parquet", table, DECISIONS, "sample_id")
@@ -293,6 +296,7 @@ def test_only_the_first_errors_are_printed(storage: Storage, capsys: Any) -> Non
     edit_index(storage, lambda rows: [row | {"num_tokens": 1} for row in rows])
     assert run_cli(["packs", "verify", storage.path("packs/all")]) == 1
     lines = capsys.readouterr().out.splitlines()
+    # There are a heading, 20 errors (`MAX_ERRORS_SHOWN`), and a line that counts the others.
     assert len(lines) == 22
     assert lines[-1].endswith("more")
 
@@ -336,8 +340,8 @@ def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
 def test_plans_of_two_sets_of_packs_are_compared(
     packed_once: Path, storage: Storage, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    other = str(packed_once / "packs/all")
-    assert compare_tables.verify_equal("all", other, storage.root) == 0
+    original_packs = str(packed_once / "packs/all")
+    assert compare_tables.verify_equal("all", original_packs, storage.root) == 0
     edit_plan(storage, lambda rows: rows[0].update(cost=1.0))
-    assert compare_tables.verify_equal("all", other, storage.root) == 1
+    assert compare_tables.verify_equal("all", original_packs, storage.root) == 1
     assert "cost differs in 1 of" in capsys.readouterr().out
