@@ -290,7 +290,7 @@ def assert_equal(ours: Path, theirs: Path) -> None:
             list(tensors(torch.load(folder / "engine" / name, weights_only=False)))
             for folder in (ours, theirs)
         )
-        assert our_tensors
+        assert len(our_tensors) == len(their_tensors) > 0
         assert all(map(torch.equal, our_tensors, their_tensors))
 
 

@@ -13,9 +13,9 @@ def group(start: int, length: int, is_open: bool) -> list[PacketTime]:
     pts = list(range(start, start + length))
     order = pts[:1] + [i for pair in zip(pts[2::2], pts[1::2], strict=False) for i in pair]
     order += [i for i in pts if i not in order]
-    if is_open and length > 1:  # the key frame is shown second
-        order[0] = start + 1
+    if is_open and length > 1:  # The key frame is shown second.
         order[order.index(start + 1)] = start
+        order[0] = start + 1
     return [PacketTime(i, 1, n == 0) for n, i in enumerate(order)]
 
 

@@ -79,7 +79,8 @@ def test_a_dataset_is_a_sequence_that_decodes_images_on_demand(tmp_path: Path) -
     sliced = images[1::3]
     assert isinstance(sliced, ImageDataset)
     assert sliced.names.to_pylist() == images.names.to_pylist()[1::3] == ["001.png", "004.png"]
-    assert [np.array_equal(p.rgb, noise(8 + n, 9, n)) for p, n in zip(sliced, (1, 4), strict=True)]
+    for image, number in zip(sliced, (1, 4), strict=True):
+        assert np.array_equal(image.rgb, noise(8 + number, 9, number))
     with pytest.raises(IndexError):
         images[5]
 

@@ -12,7 +12,6 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.operators.image.clarity import Clarity
 from nextscale.operators.image.text_in_image import TextInImage
 from nextscale.operators.vlm.caption import Caption
@@ -228,16 +227,3 @@ def test_a_prompt_may_only_name_scores_that_an_operator_writes(
         images.check_rules(recipe)
     ocr = ScoreGroup(name="ocr", operators=(TextInImage(),))
     images.check_rules(dataclasses.replace(recipe, scores=(heuristics(), ocr)))
-
-
-def planned(recipe: ImageRecipe) -> dict[str, TableRecord]:
-    """Return what the records of a run would be, without computing anything."""
-    records: dict[str, TableRecord] = {}
-
-    def plan(storage: Storage, table: Any) -> TableRecord:
-        parts = (Part("v-0/part-00000.parquet", 1),)
-        record = TableRecord(table.table, table.fingerprint, table.row_spec, "sample_id", parts)
-        return records.setdefault(table.table, record)
-
-    images.curate(recipe, run=plan)
-    return records

@@ -537,7 +537,7 @@ def test_invalid_arguments_are_rejected_and_remove_nothing(recipe_file, update, 
         # DuckDB has a built-in `user`, so this condition is valid but matches nothing.
         (["--where", "user = 'anna'"], "nothing was removed. Other fields"),
         (["--ids", str(tmp_path / "none")], "No such file"),
-        (["--ids", str(tmp_path / "ids.txt")], "`"),
+        (["--ids", str(tmp_path / "ids.txt")], "no sample has the id or key"),
     ):
         assert main([*FORGET, recipe_file, *arguments]) == 2
         assert message in capsys.readouterr().err
