@@ -6,7 +6,7 @@ import inspect
 import tokenize
 import types
 import typing
-from functools import lru_cache
+from functools import cache, lru_cache
 from io import StringIO
 from itertools import zip_longest
 from typing import Any
@@ -97,26 +97,33 @@ def field_comments(class_: type) -> dict[str, str]:
     """
     comments: dict[str, str] = {}
     for base in reversed(class_.__mro__):
-        if not dataclasses.is_dataclass(base):
-            continue
-        source = inspect.cleandoc("\n" + inspect.getsource(base))
-        source_lines = source.splitlines()
-        comment_by_line = {
-            token.start[0]: token.string.lstrip("# ")
-            for token in tokenize.generate_tokens(StringIO(source).readline)
-            if token.type == tokenize.COMMENT
-        }
-        [definition] = ast.parse(source).body
-        assert isinstance(definition, ast.ClassDef)
+        if dataclasses.is_dataclass(base):
+            comments |= _own_comments(base)
+    return comments
 
-        for node, following in zip_longest(definition.body, definition.body[1:]):
-            if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
-                if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
-                    comments[node.target.id] = " ".join(str(following.value.value).split())
-                    continue
-                text = _comment_of(node, source_lines, comment_by_line)
-                if text:
-                    comments[node.target.id] = text
+
+@cache  # `getsource` parses the whole file, and a schema contains most classes many times.
+def _own_comments(class_: type) -> dict[str, str]:
+    """Return the descriptions of the fields that a dataclass defines itself."""
+    comments = {}
+    source = inspect.cleandoc("\n" + inspect.getsource(class_))
+    source_lines = source.splitlines()
+    comment_by_line = {
+        token.start[0]: token.string.lstrip("# ")
+        for token in tokenize.generate_tokens(StringIO(source).readline)
+        if token.type == tokenize.COMMENT
+    }
+    [definition] = ast.parse(source).body
+    assert isinstance(definition, ast.ClassDef)
+
+    for node, following in zip_longest(definition.body, definition.body[1:]):
+        if isinstance(node, ast.AnnAssign) and isinstance(node.target, ast.Name):
+            if isinstance(following, ast.Expr) and isinstance(following.value, ast.Constant):
+                comments[node.target.id] = " ".join(str(following.value.value).split())
+                continue
+            text = _comment_of(node, source_lines, comment_by_line)
+            if text:
+                comments[node.target.id] = text
     return comments
 
 

@@ -15,6 +15,7 @@ import traceback
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, is_dataclass
+from functools import cache
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -69,25 +70,15 @@ class Plugin:
     def names(self) -> list[str]:
         """Return the short names of all built-in classes. Imports every module of the package."""
         names = []
-        for name in sorted(self._modules()):
+        for name in sorted(_list_modules(self.package)):
             with suppress(ModuleNotFoundError):  # A network may need an extra that is missing.
                 if self._classes(name):
                     names.append(name)
         return names
 
-    def _modules(self) -> dict[str, str]:
-        """Return the import path of every module below the package, by file name without .py."""
-        [folder] = importlib.import_module(self.package).__path__
-        paths = (
-            path.relative_to(folder).with_suffix("")
-            for path in Path(folder).rglob("[a-z]*.py")
-            if path.with_name("__init__.py").exists()  # The scripts in weights/ are not modules.
-        )
-        return {path.name: ".".join((self.package, *path.parts)) for path in paths}
-
     def _find_built_in(self, name: str) -> type:
         """Return the built-in class in ``<name>.py``, or raise ValueError with a suggestion."""
-        if name in self._modules():
+        if name in _list_modules(self.package):
             classes = self._classes(name)
             if classes:
                 return classes[0]
@@ -104,7 +95,7 @@ class Plugin:
 
     def _classes(self, module_name: str) -> list[type]:
         """Return the dataclasses of a built-in module that define ``method``, not inherit it."""
-        module = importlib.import_module(self._modules()[module_name])
+        module = importlib.import_module(_list_modules(self.package)[module_name])
         return [
             value
             for value in vars(module).values()
@@ -114,6 +105,18 @@ class Plugin:
             and self.method in vars(value)
             and is_dataclass(value)
         ]
+
+
+@cache
+def _list_modules(package: str) -> dict[str, str]:
+    """Return the import path of every module below a package, by its file name without .py."""
+    [folder] = importlib.import_module(package).__path__
+    paths = (
+        path.relative_to(folder).with_suffix("")
+        for path in Path(folder).rglob("[a-z]*.py")
+        if path.with_name("__init__.py").exists()  # The scripts in weights/ are not modules.
+    )
+    return {path.name: ".".join((package, *path.parts)) for path in paths}
 
 
 def load(name: str) -> Any:

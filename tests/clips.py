@@ -15,13 +15,14 @@ FIELD = 32
 
 def image(number: int, width: int = WIDTH, height: int = HEIGHT) -> np.ndarray:
     """RGB: the number in its top, below it a ramp from left to right that moves with it."""
-    rgb = np.empty((HEIGHT, WIDTH, 3), np.uint8)
-    rgb[:] = ((np.arange(WIDTH) + 3 * number) % 200)[None, :, None]
-    rgb[HEIGHT // 2 :, :, 0] = 220  # red below: tells what is up
-    for bit in range(WIDTH // FIELD):
-        rgb[:FIELD, bit * FIELD : (bit + 1) * FIELD] = 235 if number >> bit & 1 else 16
+    # The frame has only three kinds of rows: fields, the ramp, and the ramp with red.
+    columns = np.arange(width) * WIDTH // width
+    kinds = np.empty((3, width, 3), np.uint8)
+    kinds[0] = np.where(number >> (columns // FIELD) & 1, 235, 16)[:, None]
+    kinds[1:] = ((columns + 3 * number) % 200)[:, None]
+    kinds[2, :, 0] = 220  # The red lower half shows which side is up.
     rows = np.arange(height) * HEIGHT // height
-    return np.ascontiguousarray(rgb[rows][:, np.arange(width) * WIDTH // width])
+    return kinds[np.digitize(rows, [FIELD, HEIGHT // 2])]
 
 
 def number_of(rgb: np.ndarray) -> int:

@@ -176,10 +176,16 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     _current_fixtures[:] = getattr(item, "fixturenames", ())
 
 
+def pytest_sessionstart() -> None:
+    """Pause the garbage collector, which would scan all modules repeatedly while they load."""
+    gc.disable()
+
+
 def pytest_collection_finish() -> None:
     """Hide the tests and modules from the garbage collector, whose scans stop all threads."""
     gc.collect()
     gc.freeze()
+    gc.enable()
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:

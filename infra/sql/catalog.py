@@ -121,6 +121,7 @@ def connect(
     return connection
 
 
+@cache  # Opening a database takes longer than many small steps.
 def machine_limits() -> tuple[str, int]:
     """Return ``memory_limit`` and ``threads`` for `connect`, for a step that may use all cores."""
     with duckdb.connect() as connection:  # DuckDB's defaults respect a container's limits.

@@ -83,7 +83,7 @@ def packed(sql, record):
     """)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_held_out_set_ignores_the_rules_and_no_variant_trains_on_it(comparison, sql):
     held_out = dict(packed(sql, comparison.held_out.packs))
     # The rules of all variants reject shapes at the top, but the held-out set has some.
@@ -96,7 +96,7 @@ def test_the_held_out_set_ignores_the_rules_and_no_variant_trains_on_it(comparis
             assert not any("top" in caption for caption in images.values())
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_all_trainings_have_the_same_token_budget_and_report_their_epochs(comparison, sql):
     rows = sql("SELECT variant, num_tokens, num_distinct_documents, epochs FROM trainings")
     # The four variants and the random control of `left` are trained with two seeds each.
@@ -110,7 +110,7 @@ def test_all_trainings_have_the_same_token_budget_and_report_their_epochs(compar
     assert texts["share"] == pytest.approx(0.25, abs=0.01)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed(comparison, sql):
     def documents(arm, seed):
         name = comparison.runs[arm][seed][0].packs.table[6:]
@@ -127,7 +127,7 @@ def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed
     assert documents(random_control, 0) <= documents("baseline", 0)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison, sql, folder):
     verdicts = sql(
         "SELECT variant, verdict, difference_low <= difference_high "
@@ -148,7 +148,7 @@ def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison,
     assert "text_loss" not in measures
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, folder):
     page = (folder / "workspace/comparison-trial.html").read_text()
     removed = page.partition("<h4>removed</h4>")[2].partition("<h4>")[0]
@@ -160,7 +160,7 @@ def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, fold
     assert page.count("<polyline") == 4
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_new_captions_reuse_the_codes_of_images(comparison, sql):
     codes = sql("""
         SELECT count(DISTINCT list_filter(token_segments, lambda s: s.kind = 'image')), count(*)
@@ -178,7 +178,7 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
     assert operator(batch)["num_tokens"].null_count == 0
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_adding_a_variant_to_an_experiment_trains_only_this_variant(comparison, folder, capsys):
     storage = comparison.held_out.recipe.storage
     before = {path: time for path, _, time in storage.ages("train") if "result-" in path}
@@ -195,7 +195,7 @@ def test_adding_a_variant_to_an_experiment_trains_only_this_variant(comparison, 
     assert "<h2>Sweep more</h2>" in storage.read("comparison-trial.html").decode()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("variant", "settings", "message"),
     [

@@ -114,7 +114,7 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
     assert (first != other_seed).any()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_gradients_depend_on_the_seed_but_not_on_gradient_accumulation(
     tmp_path: Path, draw: Draw
 ) -> None:
@@ -159,7 +159,7 @@ def test_an_untrained_unet_returns_the_image_of_the_tokenizer(
     assert np.abs(drawn.astype(int) - expected).max() <= 1
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw) -> None:
     with pytest.raises(ConfigError, match=r"is not a diffusion decoder: .*No such file"):
         load(tmp_path)
@@ -211,7 +211,7 @@ def pipeline(tmp_path_factory: pytest.TempPathFactory) -> str:
     return str(folder)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_hub_id_selects_its_revision_and_unused_weights_are_not_downloaded(
     hub, tmp_path: Path, pipeline: str
 ) -> None:
@@ -231,7 +231,7 @@ def test_a_hub_id_selects_its_revision_and_unused_weights_are_not_downloaded(
     assert not any(name.endswith(("sd3.safetensors", "fp16.safetensors")) for name in hub.requests)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_pretrained_network_learns_with_lora(
     tmp_path: Path, draw: Draw, pipeline: str, tokenizer: Tokenizer
 ) -> None:

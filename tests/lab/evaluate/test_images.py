@@ -11,7 +11,7 @@ from nextscale.pipelines.recipes.recipe import Evaluate
 from tests.simulated_gpu import simulate_gpu
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("device", "own_device", "on_gpu"),
     [("cpu", "auto", [False, False]), ("cuda:0", "cpu", [False, True])],

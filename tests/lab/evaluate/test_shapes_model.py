@@ -20,7 +20,7 @@ from nextscale.examples.demo.model import export_model
 from nextscale.pipelines.commands.cli import main
 from tests.event_files import image_steps
 
-pytestmark = pytest.mark.integration
+pytestmark = pytest.mark.nightly
 
 SCENES = shapes.PLAIN
 

@@ -57,7 +57,7 @@ def run(config, rewards=few):
     return sorted((Path(config.output) / "checkpoints").iterdir())[-1], log
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, weights_of):
     uninterrupted, log = run(replace(config, output=str(tmp_path / "whole")))
     run(replace(config, steps=2))
@@ -78,7 +78,7 @@ def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, w
         run(replace(config, group_size=5))
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_different_seeds_sample_different_images(config, tmp_path):
     images = []
 
@@ -92,7 +92,7 @@ def test_different_seeds_sample_different_images(config, tmp_path):
     assert len(set(images)) == len(images) == 3 * 2 * 4
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, model, tmp_path):
     reference = shutil.copytree(model, tmp_path / "reference")
     config = replace(config, steps=1, decay="cosine", model=str(reference))
@@ -164,7 +164,7 @@ def test_only_the_first_scales_are_trained(config, model, weights_of):
     assert is_row_changed.nonzero().flatten().tolist() == [1, 2]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_logits):
     """Every logit of a later scale equals a forward pass of the initial model."""
     initial_model = load_model(model)
@@ -192,7 +192,7 @@ def test_later_scales_keep_their_distributions(config, model, tmp_path, cached_l
         assert difference[:trained_end].max() > 0.1
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_edits_are_sampled_and_trained_with_their_input_images(config, model, cached_logits):
     """The reference is REINFORCE with a whole forward pass over each document, and autograd."""
     rng = np.random.default_rng(0)
@@ -251,7 +251,7 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
     assert entry["gradient_norm"] == pytest.approx(norm.item(), rel=1e-3)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of):
     def incomplete(groups):
         rewards = few(groups)
@@ -268,7 +268,7 @@ def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of
         torch.testing.assert_close(values, expected[name], atol=1e-6, rtol=1e-5)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("reward", "steps", "message"),
     [
@@ -306,7 +306,7 @@ reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few
 """
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_recipe, weights_of):
     one_rank_checkpoint, [entry] = run(replace(config, steps=1))
     two_ranks = replace(

@@ -144,7 +144,7 @@ def test_a_prompt_is_the_part_of_a_training_document_before_its_first_target(
         Prompts([save_table(storage, "documents/captions", rows[1:2], DOCUMENTS)], 64)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_edits_reach_the_model_and_the_rewards(
     recipe: Path, exported_model: Path, photos: Path, tmp_path: Path
 ) -> None:

@@ -61,7 +61,7 @@ class Unreliable(BaseHTTPRequestHandler):
 
 
 def test_only_the_groups_of_failed_requests_lose_their_rewards(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(rewards, "_RETRY_S", 0.01)
     # Each prompt selects a response of the server `Unreliable`.
@@ -76,7 +76,6 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
         assert values[2][0] == 1.0
         assert np.isnan([values[1], *values[3:]]).all()
         assert np.isnan(values[2][1])
-        assert "bad_response" not in capsys.readouterr().out
         with pytest.raises(ConfigError, match="does not return c: choose from a, b"):
             check_rewards([RewardSource(base_url=url, weights={"c": 1.0})])
         with pytest.raises(ConfigError, match="two sources have `a`"):

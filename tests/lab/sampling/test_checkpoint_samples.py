@@ -8,7 +8,7 @@ from nextscale.pipelines.commands.cli import main
 from tests.event_files import image_steps, read_texts
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_prompts_are_sampled_at_a_checkpoint(workspace: Path, tmp_path: Path, capsys) -> None:
     prompts = ["prompts=[A red fox.]", "text_prompts=[Once upon a time]"]
     assert main(["train", str(workspace / "train.yaml"), f"output={tmp_path}", *prompts]) == 0

@@ -55,7 +55,7 @@ def coded(photos: Path) -> list[tuple[Schedule, np.ndarray]]:
     ]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_greedy_sampling_gives_the_codes_of_memorised_photos(
     coded: list[tuple[Schedule, np.ndarray]], tmp_path: Path
 ) -> None:

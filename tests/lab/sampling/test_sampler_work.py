@@ -52,7 +52,7 @@ def test_the_host_receives_only_the_codes_of_each_scale(head):
         assert single_codes.tolist() == codes[number].tolist()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_an_image_at_level_1024_sends_less_than_a_megabyte():
     schedule = PAPER.nearest(1, 1, 1024)
     _, transfers = on_gpu(sample_images, make_model("shared"), PROMPTS[:1], schedule, Sampling())

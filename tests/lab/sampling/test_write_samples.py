@@ -119,7 +119,7 @@ def test_a_model_with_another_tokenizer_or_text_vocabulary_is_rejected(
     assert message in capsys.readouterr().err
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_diffusion_decoder_draws_the_image(
     exported_model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -37,6 +37,6 @@ with join_ranks("cpu") as us:
 """
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_two_processes_measure_the_same_quality_as_one() -> None:
     run_code(TWO_PROCESSES, num_ranks=2)

@@ -27,7 +27,7 @@ def test_mse_and_psnr_match_a_manual_calculation() -> None:
     assert psnr_db(51**2) == pytest.approx(20 * np.log10(5))
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_ssim_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
     metrics = pytest.importorskip("skimage.metrics")
     original = sample_images[0].rgb
@@ -97,7 +97,7 @@ def list_perplexity(codes: list[int]) -> float:
     return math.prod(share**-share for share in shares)
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_frechet_distance_needs_more_photographs_than_features(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:

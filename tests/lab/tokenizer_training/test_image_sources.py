@@ -27,6 +27,8 @@ from nextscale.lab.tokenizer_training.image_sources import open_documents, open_
 from nextscale.lab.tokenizer_training.images import ImageDataset, open_images, split
 from nextscale.lab.tokenizer_training.recipe import Learning
 
+pytestmark = pytest.mark.nightly
+
 Document = Sequence[str | int] | None  # texts and numbers of samples; None: a failed document
 
 

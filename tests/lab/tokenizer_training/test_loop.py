@@ -166,7 +166,7 @@ def log_of(folder: Path) -> list[dict[str, Any]]:
     return [json.loads(line) for line in lines]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -186,7 +186,7 @@ def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
 ADVERSARIAL = {"weight": 0.5, "start_step": 2, "channels": 8, "layers": 2}
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_run_killed_in_every_stage_resumes_bit_for_bit(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -306,7 +306,7 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     )
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_two_processes_equal_one_with_the_same_images(
     tiny_training: Tree, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -358,7 +358,7 @@ def test_two_processes_equal_one_with_the_same_images(
         assert together.get("usage") == alone.get("usage")
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_gradient_accumulation_matches_one_pass_over_the_same_images(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
@@ -397,7 +397,7 @@ def test_a_complete_run_is_not_trained_again(
     assert log_of(tmp_path / "run") == log
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_sigterm_ends_a_run_with_a_checkpoint(
     tiny_training: Tree, tmp_path: Path, complete: Path
 ) -> None:

@@ -25,6 +25,8 @@ from nextscale.lab.tokenizer_training.perceptual import (
 )
 from nextscale.tokenize_offline.codes import to_unit
 
+pytestmark = pytest.mark.nightly
+
 EFFICIENTNET = Path(__file__).parents[3] / "operators/weights/efficientnet_lite0_fp16.safetensors"
 AFTER = (3, 8, 15, 22, 29)
 POOLS = (4, 9, 16, 23)

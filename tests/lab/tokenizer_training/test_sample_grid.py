@@ -20,7 +20,7 @@ def odd(sample_images: list[NamedImage]) -> list[NamedImage]:
     return [sample_images[0], NamedImage(name, tall), NamedImage("wide", wide)]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_the_grid_contains_the_original_image_exactly_once(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
@@ -40,7 +40,7 @@ def test_the_grid_contains_the_original_image_exactly_once(
     assert (sheet[top : top + 256, left : left + 256] == square).all()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_a_grid_from_an_iterator_has_reproducible_bytes(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
@@ -49,7 +49,7 @@ def test_a_grid_from_an_iterator_has_reproducible_bytes(
     assert (tmp_path / "one.png").read_bytes() == (tmp_path / "two.png").read_bytes()
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_images_that_are_larger_than_a_tile_are_downscaled(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:

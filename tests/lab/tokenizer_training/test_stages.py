@@ -20,6 +20,8 @@ from nextscale.lab.tokenizer_training.stages import STAGES, StageLosses, prepare
 from nextscale.lab.tokenizer_training.teacher import load_teacher
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer, TokenizerSettings
 
+pytestmark = pytest.mark.nightly
+
 Tree = dict[str, Any]
 BRANCHES = ("semantic_encoder", "pixel_encoder", "pixel_decoder", "semantic_decoder")
 
@@ -210,7 +212,6 @@ def test_loading_a_state_restores_the_weights_and_the_used_codes(
 Tree = dict[str, Any]
 
 
-@pytest.mark.integration
 def test_preparing_stages_with_prefetch_threads_gives_the_same_weights(
     tiny_training: Tree, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -84,7 +84,7 @@ def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
     assert [path.stem for path in (settings.folder / "samples").iterdir()] == ["joint-0000002"]
 
 
-@pytest.mark.integration
+@pytest.mark.nightly
 def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
     tiny_training: Tree, siglip2_folder: Path, tmp_path: Path
 ) -> None:
