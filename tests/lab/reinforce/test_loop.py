@@ -294,7 +294,7 @@ import sys
 import numpy as np
 from nextscale.infra.config import load
 from nextscale.infra.sequence.layout import Text
-from nextscale.trainer.config import ReinforceConfig
+from nextscale.lab.reinforce.config import ReinforceConfig
 from nextscale.lab.reinforce.loop import Condition, reinforce
 from tests.schedules import first_scales
 
