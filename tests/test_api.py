@@ -30,8 +30,11 @@ EXAMPLES = Path(__file__).parents[1] / "examples"
 
 
 def test_public_names_are_documented_and_imported_lazily():
+    # Importing nextscale in a new process imports none of the heavy packages.
     code = "import sys, nextscale; print({'duckdb', 'ray', 'pyarrow'} & sys.modules.keys())"
     assert subprocess.check_output([sys.executable, "-c", code], text=True) == "set()\n"
+
+    # Every public name has a docstring, and every error is a `NextscaleError`.
     for name in dir(nextscale):
         value = getattr(nextscale, name)
         assert value.__doc__, name
@@ -61,6 +64,7 @@ def test_every_user_mistake_raises_a_nextscale_error(tmp_path):
         (lambda: nextscale.open(recipe, {"hold_out": 0.1}), "dataclasses.replace"),
         (
             lambda: nextscale.open_packs(recipe),
+            # At most 60 characters may follow, so the message cannot contain the whole recipe.
             "^the ImageRecipe is not a folder of packs: .{,60}$",
         ),
         (lambda: nextscale.run(recipe, until="packs"), "choose one of"),
@@ -88,7 +92,10 @@ def run_example(monkeypatch, capsys):
 def test_the_examples_pack_a_folder_and_train_on_the_packs(run_example, photos, tmp_path):
     output = run_example("folder_to_packs", photos, tmp_path)
     assert "rejected aesthetic" in output
+
+    # The output has the line "packs   <folder>".
     [packs] = [line.split()[1] for line in output.splitlines() if line.startswith("packs   ")]
+    # The training loop prints "epoch <number>: loss <value>" after each epoch.
     losses = [float(line.split()[-1]) for line in run_example("training_loop", packs).splitlines()]
     assert losses[-1] < losses[0] - 1
 
@@ -98,6 +105,7 @@ def test_the_examples_pack_a_folder_and_train_on_the_packs(run_example, photos, 
 def test_an_operator_that_is_defined_in_a_script_runs(run_example, photos, tmp_path):
     output = run_example("own_operator", photos, tmp_path)
     assert "rocket.jpg" in output  # This photo was taken at night.
+    # At least one image was rejected by the script's rule `dark`.
     assert nextscale.connect(tmp_path).sql("FROM results WHERE reason = 'dark'").fetchall()
 
 
@@ -131,6 +139,7 @@ class CountsLoads:
 @pytest.mark.parametrize("options", [{}, {"num_gpus": 1}])
 def test_score_images_marks_bad_rows_and_loads_a_model_once_per_process(photos, options):
     files = [(photos / "rocket.jpg").read_bytes()] * 10 + [b"<html>", None]
+    # The input has a column `width` with a dummy value, which the real width must replace.
     items = [{"image": {"bytes": file}, "caption": "A rocket.", "width": "?"} for file in files]
     operators = [CountsLoads()]
     dataset = ray.data.from_items(items, override_num_blocks=12)
@@ -138,9 +147,12 @@ def test_score_images_marks_bad_rows_and_loads_a_model_once_per_process(photos, 
     rows = scored.take_all()
     # The HTML file and the missing file are not images.
     assert sorted(row["error"]["stage"] for row in rows if row["error"]) == ["probe"] * 2
+
+    # The valid rows get the photo's width of 640 pixels, and keep their other columns.
     valid_rows = [row for row in rows if not row["error"]]
     assert {(row["width"], row["caption"]) for row in valid_rows} == {(640, "A rocket.")}
     assert all(row["image"]["bytes"] == files[0] and "bytes" not in row for row in valid_rows)
+
     models = {row["model"] for row in rows}
     # A model's name is a process id and a random number, so each process has loaded one model.
     assert len(models) == len({name.split()[0] for name in models})
@@ -161,6 +173,7 @@ def test_operators_share_their_encoder(photos, model):
     encoder = ImageFeatures(model)
     dataset = Batches()
     rows = nextscale.score_images(dataset, [CaptionSimilarity(encoder), ImageEmbedding(encoder)])
+    # Both operators need the encoder, but it is added to the pipeline only once.
     assert dataset.operators.count(encoder) == 1
     assert rows.column_names[-4:] == [
         "caption_similarity",
@@ -174,7 +187,10 @@ def test_operators_share_their_encoder(photos, model):
 def test_score_texts_adds_columns_and_missing_inputs_are_reported():
     dataset = ray.data.from_items([{"body": "The boats came home with the tide."}, {"body": None}])
     rows = nextscale.score_texts(dataset, ["language"], "body").take_all()
+    # The sentence has 7 words. The row without a text gets nulls.
     assert {(row["language"], row["num_words"]) for row in rows} == {("en", 7), (None, None)}
+
+    # The dataset has no images, so image operators are rejected.
     with pytest.raises(nextscale.ConfigError, match="no column `bytes`: set `column` to one of"):
         nextscale.score_images(dataset, ["clarity"])
     with pytest.raises(nextscale.ConfigError, match="reads `image`"):
@@ -202,9 +218,12 @@ result
 
 @pytest.mark.integration
 def test_a_run_in_a_notebook_prints_nothing_and_restores_the_settings(photos, tmp_path):
+    # The cell runs a recipe, and asserts that environment variables, handlers and Ray's settings
+    # are unchanged. Its last expression is the result of the run.
     cell = nbformat.v4.new_code_cell(NOTEBOOK.format(photos=str(photos)))
     notebook = nbformat.v4.new_notebook(cells=[cell])
     NotebookClient(notebook, timeout=600, resources={"metadata": {"path": tmp_path}}).execute()
+    # Apart from messages about ipywidgets, the only output is the result, as HTML and as text.
     [result] = [output for output in cell.outputs if "ipywidgets" not in output.get("text", "")]
     assert ">documents/d</td>" in result.data["text/html"]
     assert "kept" in result.data["text/plain"]

@@ -96,12 +96,14 @@ def folder(photos: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.mark.parametrize("block", all_blocks("yaml"))
 def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
+    """Each YAML block of the documentation loads without an error."""
     path = tmp_path / "recipe.yaml"
     path.write_text(block, encoding="utf-8")
     tree = config.read(path)
     if (kind := check_kind(path)) != "dataset":
         config.load(OTHER_RECIPES[kind], path)
         return
+    # `BASE` adds the required keys to examples that show only some sections.
     recipe = build_recipe(BASE | tree)
     pipeline_of(recipe).check_rules(recipe)
 
@@ -109,12 +111,15 @@ def test_recipes_are_valid(block: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", RUN_PAGES, ids=str)
 def test_commands_have_valid_arguments(page: Path) -> None:
     lines = "".join([*blocks(page, "bash"), *blocks(page, "sh")])
+    # The pattern captures the arguments of "nextscale ..." and "python -m nextscale ...".
     for line in re.findall(r"(?m)(?:^|-m )nextscale (.*)", lines):
         command: Any = create_commands()
         arguments = shlex.split(line, comments=True)
+        # The leading words select the subcommand.
         while hasattr(command, "commands"):
             command = command.commands[arguments.pop(0)]
         with suppress(typer.Exit):  # The option --schema exits.
+            # This parses the arguments without running the command, and raises if they are invalid.
             command.make_context("nextscale", arguments)
 
 
@@ -123,7 +128,9 @@ def test_the_edits_of_the_tutorial_fit_the_starter(tmp_path: Path) -> None:
     for diff in blocks("docs/tutorial.md", "diff"):
         apply_diff(diff, tmp_path)
     recipe = build_recipe(config.read(tmp_path / "photos.yaml") | BASE)
+    # The tutorial sets the level to 128 and `hold_out` to 0.1. `BASE` names the dataset "d".
     assert (recipe.tokens_name, recipe.hold_out) == ("d-128", 0.1)
+    # The edits also create `strict.yaml`, which must be valid.
     config.load(OTHER_RECIPES[check_kind(tmp_path / "strict.yaml")], tmp_path / "strict.yaml")
 
 
@@ -153,6 +160,7 @@ def test_the_recipe_runs_from_python(
     shutil.copytree(photos, "my/photos")
     Path("photos.yaml").write_text(blocks("README.md", "yaml")[0], encoding="utf-8")
     namespace: dict[str, Any] = {}
+    # The README's example defines the variables `dataset`, `packs` and `kept`.
     exec(RUN_EXAMPLE, namespace)
     result = namespace["dataset"].pack()
     assert namespace["packs"].num_packs == result.funnel["packs photos-256"] > 0
@@ -160,6 +168,7 @@ def test_the_recipe_runs_from_python(
 
 
 def test_example_operators_write_their_columns(photos: Path) -> None:
+    # The guide has two YAML blocks. The operators of both are joined in one recipe.
     class_example, function_example = map(yaml.safe_load, blocks(OWN_OPERATOR, "yaml"))
     class_example["scores"][0]["operators"] += function_example["scores"][0]["operators"]
     recipe = build_recipe(class_example)
@@ -174,6 +183,7 @@ def test_example_operators_write_their_columns(photos: Path) -> None:
 def test_example_source_reads_images(tmp_path: Path) -> None:
     with zipfile.ZipFile(tmp_path / "scans.zip", "w") as archive:
         archive.writestr("a.jpg", b"image")
+    # The fixture `my_lab` builds this module from the code in the documentation.
     source = {"name": "scans", "kind": "my_lab:ZipImages"}
     source["options"] = {"path": str(tmp_path / "scans.zip")}
     recipe = build_recipe({"dataset": "d", "workspace": "w", "sources": [source]})
@@ -184,5 +194,6 @@ def test_example_source_reads_images(tmp_path: Path) -> None:
 @pytest.mark.parametrize("page", PAGES, ids=str)
 def test_links_lead_to_files(page: Path) -> None:
     text = (ROOT / page).read_text(encoding="utf-8")
+    # The pattern captures the target of a Markdown link `[text](target)`, without its `#anchor`.
     for link in re.findall(r"\[[^\]]+\]\(([^)#]+)", text):
         assert "://" in link or (ROOT / page.parent / link).exists(), link

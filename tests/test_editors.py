@@ -32,6 +32,8 @@ def test_imports_resolve_in_the_repository() -> None:
 
 
 def test_a_script_in_another_folder_gets_types_and_signatures(tmp_path: Path) -> None:
+    # The script reveals the type of `nextscale.open(...)`, and calls `open_packs` without
+    # arguments.
     (tmp_path / "script.py").write_text(USER_SCRIPT)
     revealed_type, missing_argument = run_pyright(tmp_path, "script.py")
     assert revealed_type.endswith('is "Dataset"')

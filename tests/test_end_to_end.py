@@ -55,6 +55,7 @@ def contents(storage):
 
 def test_every_input_file_has_exactly_one_result(recipe, source):
     connection = catalog.connect(recipe.storage)
+    # Sidecars and hidden files are not samples.
     names = [
         path.name
         for path in source.iterdir()
@@ -81,6 +82,8 @@ def test_training_reduces_the_loss(recipe, capsys):
     steps = [json.loads(line) for line in log.read_text().splitlines()]
     assert steps[-1]["loss"] < steps[0]["loss"]
     assert steps[-1]["vision_loss"] < steps[0]["vision_loss"]
+
+    # The demo's summary mentions the results of all phases.
     print_results(recipe)
     output = capsys.readouterr().out
     for word in ("kept", "rejected", "failed", "tokens", "packs", "loss", "nextscale sql"):
@@ -90,6 +93,7 @@ def test_training_reduces_the_loss(recipe, capsys):
 def test_a_second_run_computes_nothing(recipe, capsys):
     hashes_before = contents(recipe.storage)
     run(recipe)
+    # The summary's indented lines list the tables, the rejections, and finally the checkpoints.
     lines = [line for line in capsys.readouterr().err.splitlines() if line.startswith("  ")]
     *table_lines, checkpoint_line = (line for line in lines if not line.startswith("  rejected "))
     assert table_lines

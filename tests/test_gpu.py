@@ -104,6 +104,8 @@ def test_the_simulation_finds_tensors_on_the_wrong_device():
         layer = torch.nn.Linear(2, 2).to("cuda")
         values = torch.ones(2)
         assert is_on_gpu(layer(values.to("cuda"))[:1] * 2)
+
+        # Mixing devices or types fails, and so does converting a GPU tensor to NumPy.
         with pytest.raises(RuntimeError, match="on the GPU and on the CPU"):
             layer(values)
         with pytest.raises(RuntimeError, match="on the GPU and on the CPU"):
@@ -118,6 +120,7 @@ def test_the_simulation_finds_tensors_on_the_wrong_device():
 def test_the_simulation_counts_transfers_to_the_host():
     with simulate_gpu() as transfers:
         values = torch.ones(100, device="cuda").cumsum(0)
+        # `Transfers` contains the number of waits and the number of bytes copied to the host.
         assert transfers == Transfers(0, 0)
         values.cpu(), values.to("cpu"), values.tolist()
         # Each of the three copies has 100 float32 values, which are 400 bytes.
@@ -141,6 +144,7 @@ def test_bundled_networks_give_the_scores_of_the_cpu(batch, operator, column):
 def test_open_clip_gives_the_similarities_of_the_cpu(batch, save_clip, tmp_path):  # noqa: F811
     name = save_clip(tmp_path / "clip")
 
+    # Only the first two rows are compared, because the third file of the batch is empty.
     def similarity(device):
         encoder = ImageFeatures(name, device=device, batch_rows=2)
         return CaptionSimilarity(encoder)(encoder(batch))["caption_similarity"].to_pylist()[:2]
@@ -150,12 +154,14 @@ def test_open_clip_gives_the_similarities_of_the_cpu(batch, save_clip, tmp_path)
 
 @pytest.mark.parametrize("family", ["Siglip", pytest.param("Siglip2", marks=needs_values), "CLIP"])
 def test_encoders_of_transformers_give_the_features_of_the_cpu(batch, family, tmp_path):
+    # A tiny model of the family is saved with random weights.
     sizes = {"hidden_size": 32, "intermediate_size": 32, "num_attention_heads": 2}
     towers = dict.fromkeys(("vision_config", "text_config"), sizes | {"num_hidden_layers": 1})
     config = getattr(transformers, f"{family}Config")(**towers)
     getattr(transformers, f"{family}Model")(config).save_pretrained(tmp_path)
     getattr(transformers, f"{family}ImageProcessor")().save_pretrained(tmp_path)
 
+    # Only the first two rows are compared, because the third file of the batch is empty.
     def encode(device):
         encoder = ImageFeatures(str(tmp_path), device=device, batch_rows=4)
         return encoder(batch)[encoder.column].to_pylist()[:2]
@@ -168,6 +174,7 @@ def test_a_classifier_gives_the_scores_of_the_cpu(batch, tmp_path):
     config = transformers.ViTConfig(num_hidden_layers=1, **sizes)
     transformers.ViTForImageClassification(config).save_pretrained(tmp_path)
     transformers.ViTImageProcessor().save_pretrained(tmp_path)
+    # The column "one" gets the score of the class LABEL_1. Only the first two rows have an image.
     operator = ImageClassifier(str(tmp_path), {"one": "LABEL_1"}, batch_rows=2)
     results = on_both(lambda device: replace(operator, device=device)(batch)["one"].to_pylist()[:2])
     np.testing.assert_allclose(*results, atol=0.02)
@@ -176,6 +183,7 @@ def test_a_classifier_gives_the_scores_of_the_cpu(batch, tmp_path):
 def test_raft_gives_the_optical_flow_of_the_cpu(batch):
     image = images_of(batch)[0]
     flow = Flow(short_side=128, updates=2, batch_pairs=2)
+    # The second crop is shifted by 4 pixels.
     pair = image[:200, :200], image[:200, 4:204]
     results = on_both(lambda device: replace(flow, device=device).flow([pair])[0])
     np.testing.assert_allclose(*results, atol=0.05)
@@ -183,6 +191,7 @@ def test_raft_gives_the_optical_flow_of_the_cpu(batch):
 
 @pytest.mark.integration
 def test_transnet_gives_the_cut_probabilities_of_the_cpu(assets):
+    # These are 8 random RGB frames with TransNet's input size of 27 x 48 pixels.
     frames = np.random.default_rng(0).integers(0, 256, (8, 27, 48, 3), np.uint8)
     file = assets / "weights/transnetv2_fp16.safetensors"
     results = on_both(
@@ -227,6 +236,7 @@ def test_the_precision_of_the_tokenizer_keeps_its_quality(batch, precision):
     def error(device):
         network = checkpoint.load("", device)
         device_precision = precision if device == "cuda" else "fp32"
+        # Three copies of the image, with the ids "a", "b" and "c", are encoded in batches of 2.
         arguments = [rgb] * 3, "abc", schedule, Correction(rate=0.0), 2
         target_codes = codes.extract(network, *arguments, precision=device_precision).target_codes
         # The image has the same codes at any position of a full or a padded batch.
@@ -279,6 +289,7 @@ def test_a_training_step_gives_the_loss_and_the_gradient_of_the_cpu(model):
         return totals.losses()["loss"], gradient
 
     (loss, gradient), (gpu_loss, gpu_gradient) = on_both(step)
+    # The tolerances allow for the rounding of the GPU's automatic precision. The CPU uses fp32.
     assert gpu_loss == pytest.approx(loss, rel=0.01)
     assert (gpu_gradient - gradient).norm() < 0.05 * gradient.norm()
 
@@ -325,11 +336,13 @@ def test_a_seed_gives_nearly_the_same_codes_as_on_the_cpu(head):
             copy.deepcopy(network).to(device), PROMPTS, SQUARE.at(64), Sampling()
         )
     )
+    # More than 90% of the codes are equal. Rounding on the GPU may change the others.
     assert (gpu == cpu).mean() > 0.9
 
 
 def test_the_loss_with_a_padded_head_gives_the_gradient_of_the_cpu():
     generator = torch.Generator().manual_seed(0)
+    # There are 500 positions and 1001 ids. A GPU pads the head to an aligned number of rows.
     hidden, head = (torch.randn(rows, 64, generator=generator) / 3 for rows in (500, 1001))
     targets = torch.randint(1001, (500,), generator=generator)
 
@@ -342,6 +355,7 @@ def test_the_loss_with_a_padded_head_gives_the_gradient_of_the_cpu():
         return weight.grad.float().cpu()
 
     cpu, gpu = on_both(gradient)
+    # The tolerance of 2% allows for the rounding of bf16.
     assert (gpu - cpu).norm() < 0.02 * cpu.norm()
 
 
@@ -393,6 +407,7 @@ def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
     sequence = full_pack(256, max_tokens=8192)  # This also fits into 15 GB in fp32.
     pack = sequence_tensors(sequence, 0.9, model.config.image_inputs).to(torch.device("cuda"))
     allocated = {}
+    # The loop recomputes all four layers, and then none.
     for model.num_recomputed in (4, 4, 0):  # The first pass compiles.
         loss = model(pack).loss
         allocated[model.num_recomputed] = torch.cuda.memory_allocated()
@@ -410,6 +425,7 @@ def test_the_sampler_draws_mostly_the_same_codes_as_on_the_cpu(model):
     def sample(device):
         network = move(model, device).eval()
         images = sample_images(network, prompts, SQUARE.at(64), settings)
+        # A text ends at the stop id 19, or after 3 tokens.
         texts = sample_texts(
             network, prompts, {19}, replace(settings, max_tokens=3, text_temperature=1)
         )

@@ -79,6 +79,8 @@ def test_packages_only_import_those_below_them() -> None:
             names = {name.partition(".")[0] for name in imported(path)}
             forbidden_imports = names & (MAY_IMPORT.keys() | NOT_INSTALLED) - allowed - {package}
             assert not forbidden_imports, f"{path.relative_to(ROOT)} imports {forbidden_imports}"
+
+            # Only `pipelines`, `lab` and `infra/cluster.py` may import Ray.
             if package not in ("pipelines", "lab") and path != ROOT / "infra/cluster.py":
                 assert "ray" not in names, f"{path.relative_to(ROOT)} imports Ray"
 
@@ -112,6 +114,8 @@ def loaded_packages(code: str, *arguments: str) -> set[str]:
 @pytest.mark.integration
 def test_light_modules_import_only_their_allowed_heavy_packages() -> None:
     """The modules are imported in order of weight, so that one process checks all of them."""
+    # `LIGHT` maps each module to the heavy packages that it may import. The generated script
+    # imports each module, and then asserts that no other heavy package is loaded.
     code = "\n".join(
         f"import nextscale.{module}\n"
         f"loaded = {set(HEAVY) - set(allowed)} & sys.modules.keys()\n"
@@ -125,6 +129,7 @@ def test_light_modules_import_only_their_allowed_heavy_packages() -> None:
 def test_operators_are_imported_without_torch() -> None:
     """Recipes import all operators, so commands that only read tables would wait for PyTorch."""
     operators = [module_name(path) for path in modules("operators") if has_operator(path)]
+    # This guards against a search that finds almost no operators.
     assert len(operators) > 20
     names = ", ".join(operators)
     assert not loaded_packages(f"import {names}") & {"torch", "ray", "transformers"}
@@ -154,6 +159,7 @@ def test_importing_nextscale_does_not_change_global_state() -> None:
     lines = [
         *sorted(line for line in libraries if "nextscale" not in line and "__future__" not in line),
         "from tests.host_state import changes, cv2, snapshot",
+        # An unusual number of threads reveals an import that sets this number.
         "cv2.setNumThreads(3)",
         "before = snapshot()",
         *(f"import {module_name(path).removesuffix('.__init__')}" for path in PRODUCT),
@@ -184,6 +190,7 @@ def test_commands_on_an_up_to_date_workspace_import_neither_torch_nor_ray(
     path.write_text(json.dumps(recipe))
     assert main(["pack", str(path), "--num-cpus", "1"]) == 0
 
+    # A new process runs each command on the finished workspace. `sys.argv[1]` is the recipe.
     lines = ["from nextscale.pipelines.commands.cli import main"]
     for command in ("curate", "pack", "run", "status", "stats", "export"):
         lines.append(f"assert main(['{command}', sys.argv[1]]) == 0")
@@ -248,6 +255,8 @@ def test_modules_and_folders_have_no_import_cycles(package: str) -> None:
     graph = imports_of(package)
     assert len(graph) > 1
     assert not find_cycle(graph), "modules import each other"
+
+    # The modules of each folder are merged into one node, without the imports inside the folder.
     folders: dict[str, set[str]] = {}
     for module, imported in graph.items():
         folders.setdefault(folder_of(module), set()).update(map(folder_of, imported))
@@ -259,6 +268,7 @@ def test_modules_and_folders_have_no_import_cycles(package: str) -> None:
 def test_modules_of_pipelines_do_not_import_higher_layers() -> None:
     for module, imported in imports_of("pipelines").items():
         for imported_module in imported:
+            # This skips `nextscale.pipelines` itself, which has only one dot and is not a layer.
             if module.count(".") > 1 and imported_module.count(".") > 1:
                 layer, imported_layer = (
                     LAYERS.index(folder_of(name)) for name in (module, imported_module)
@@ -287,7 +297,9 @@ def test_every_reference_to_the_lab_is_in_its_readme_and_resolves() -> None:
     readme = (ROOT / "lab/README.md").read_text(encoding="utf-8")
     entry_points = []
     for path in set(PRODUCT) - set(modules("lab")):
+        # Code outside the lab refers to it by strings, such as "nextscale.lab.commands:COMMANDS".
         names = re.findall(r'"(nextscale\.lab\b.*?)"', path.read_text(encoding="utf-8"))
+        # The README must link to each file that has such a string.
         assert not names or f"(../{path.relative_to(ROOT)})" in readme
         entry_points += names
 

@@ -77,6 +77,7 @@ def test_the_wheel_is_complete_and_works_with_only_some_extras(wheel, tmp_path):
     run(*install, f"{wheel}[curate,text]")
     assert "torch" not in run(*pip, "list")
     assert "2 of 3 samples kept" in nextscale("curate", "texts.yaml")
+    # The demo needs models, so it fails and names the extra to install.
     assert "nextscale[models]" in nextscale("curate", "demo", status=2)
 
     # What remains is the extra `query`, and py3langid, whose version `status` compares.
@@ -84,6 +85,7 @@ def test_the_wheel_is_complete_and_works_with_only_some_extras(wheel, tmp_path):
     run(*pip, "uninstall", "--yes", *heavy_packages.split())
     run(*install, f"{wheel}[query]")
     assert "ray" not in run(*pip, "list").split()
+    # `QUERY` prints the number of kept samples.
     assert run(programs / "python", "-c", QUERY, cwd=folder) == "2\n"
     assert "rejected copy" in nextscale("stats", "texts.yaml")
     assert "missing" not in nextscale("status", "texts.yaml")

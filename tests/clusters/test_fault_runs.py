@@ -288,6 +288,7 @@ def trained(packed):
 def test_faults_do_not_change_a_byte_of_the_tables_and_packs(
     seed, sources, packed, hosts, workspace, tmp_path
 ):
+    # The `packed` fixture has run the same recipes without any faults.
     _, undisturbed, num_files = packed
     expected = contents(undisturbed)
     assert expected["packs"]
@@ -297,6 +298,7 @@ def test_faults_do_not_change_a_byte_of_the_tables_and_packs(
         hosts.start_ray(host)
     line = f"pack mixture.yaml --ray {hosts.ray}"
     with Proxy(hosts.gateway) as proxy:
+        # The faults happen in a random order. `start_driver` starts a second, competing run.
         run = RayRun(seed, tmp_path, line, hosts, proxy, num_files)
         run.run_with([run.outage, run.kill_worker, run.cut_worker, run.kill_head, run.start_driver])
     assert contents(workspace) == expected
@@ -306,10 +308,13 @@ def test_faults_do_not_change_a_byte_of_the_tables_and_packs(
 @pytest.mark.parametrize("seed", SEEDS)
 def test_faults_do_not_change_the_losses_and_weights_of_a_training(seed, packed, trained, hosts):
     folder, workspace, _ = packed
+    # The `trained` fixture has run the same training without any faults.
     expected, num_files = trained
     assert len(expected["losses"]) == NUM_STEPS
     # Each video has two shots, and each photo and each shot becomes a document.
     assert len({doc_id for _, doc_id, _ in expected["trace"]}) == NUM_PHOTOS + 2 * NUM_VIDEOS
+
+    # The training meets four faults in a random order, and resumes after each stop.
     name = f"seed-{seed}"
     line = f"train training.yaml output={workspace.path(name)}"
     with Proxy(hosts.gateway) as proxy:

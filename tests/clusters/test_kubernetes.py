@@ -92,10 +92,13 @@ def test_all_pods_are_admitted(kubectl):
     pods = list_pods(kubectl, DEPLOY / "kubernetes-gpu")
     assert pods.keys() == {"head", "submitter", "cpu", "gpu"}
     for name, pod in pods.items():
+        # `ADMIT` is a dry run that creates the pod in a namespace with the `restricted` policy.
         admitted = kubectl(ADMIT, pod)
         assert (admitted.returncode, admitted.stderr) == (0, "")
         spec = json.loads(admitted.stdout)["spec"]
         assert spec["containers"][0]["imagePullPolicy"] == "IfNotPresent"
+
+        # Only the GPU workers may be scheduled on nodes that are reserved for GPU jobs.
         tolerated = {toleration["key"] for toleration in spec["tolerations"]}
         assert ("nvidia.com/gpu" in tolerated) == (name == "gpu")
 
@@ -103,6 +106,7 @@ def test_all_pods_are_admitted(kubectl):
 def test_the_server_refuses_a_pod_without_a_security_context(kubectl):
     head = list_pods(kubectl, DEPLOY / "kubernetes")["head"]
     del head["spec"]["containers"][-1]["securityContext"]
+    # `ADMIT` is a dry run that creates the pod in a namespace with the `restricted` policy.
     assert 'violates PodSecurity "restricted' in kubectl(ADMIT, head).stderr
 
 

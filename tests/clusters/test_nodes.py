@@ -74,6 +74,7 @@ def test_a_silent_node_is_replaced_and_cannot_write_after_forget(
     (hosts.folder / "pause-n3").unlink()
     hosts.heal("n3")
     hosts.resume_workers("n3")
+    # Wait until n3 tries to write or checks the run's lease, and then allow time for a write.
     wait_until(lambda: any(method == "PUT" or "/leases/run/" in path for method, path in requests))
     time.sleep(3)
     assert workspace.find() == files_before
@@ -85,7 +86,9 @@ def test_a_run_that_loses_the_head_of_its_cluster_fails_and_releases_its_leases(
 ):
     write_recipe(tmp_path, bucket, 24, scores=[slow_scores(tmp_path, hosts.folder)])
     reconnect_timeout = {"RAY_gcs_rpc_server_reconnect_timeout_s": "40"}
+    # The run stays in progress, because its operator is paused on n3.
     run = start_with_a_unit_on_n3(lambda: curate(**reconnect_timeout), hosts)
+    # This kills the Ray head on n1, but not the command, which must then exit with status 2.
     hosts.kill("n1", spared=run.pid)
     assert "the head of the Ray cluster" in run.finish(2)
     assert not workspace.find("leases")
@@ -97,6 +100,7 @@ def test_workers_download_a_gated_model_with_the_token_of_the_driver(
     (tmp_path / "model").mkdir()
     (tmp_path / "model/config.json").write_text("{}")
     (tmp_path / "model/model.safetensors").write_bytes(b"weights")
+    # Only the driver can read this token, because `tmp_path` is hidden from the workers.
     (tmp_path / "token").write_text(TOKEN)
     (tmp_path / "my_model.py").write_text(FROM_THE_HUB)
     operator = {"use": "my_model:size", "reads": ["width"], "columns": {"weight_bytes": "int32"}}
@@ -108,4 +112,6 @@ def test_workers_download_a_gated_model_with_the_token_of_the_driver(
         hub.publish("lab/gated", tmp_path / "model")
         curate(HF_ENDPOINT=hub.url, HF_HOME=str(tmp_path)).finish()
     assert count_rows(workspace) == (12, 0)
+
+    # The model is in the cache of a worker, which is the host n2 or n3.
     assert list(hosts.folder.glob("n[23]/.cache/huggingface/hub/models--lab--gated"))

@@ -65,6 +65,7 @@ def last_line(output):
 def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspace):
     job = slurm.submit("--nodes 2", "slurm.sh", "curate recipe.yaml")
     wait_for_both_nodes(slurm, hosts)
+    # Slurm signals processes in any order. Here, Ray's head gets SIGTERM first and must survive.
     raylet = signal_the_head_first(hosts)
     # This command sends the same signals as `scancel`.
     slurm.run(f"scontrol requeuehold {job}")
@@ -85,7 +86,9 @@ def test_a_requeued_job_releases_its_leases_and_continues(slurm, hosts, workspac
 def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspace, tmp_path):
     job = slurm.submit("--array 1-2", "slurm-array.sh", "curate recipe.yaml")
     wait_for_both_nodes(slurm, hosts)
+    # Only the head's task prints "joined a Ray cluster", so it is sorted last.
     worker, head = sorted(slurm.states(), key=lambda task: "joined" in slurm.output(task))
+    # Slurm signals processes in any order. Here, Ray's head gets SIGTERM first and must survive.
     raylet = signal_the_head_first(hosts)
     slurm.run(f"scancel {head}")
     wait_until(lambda: slurm.states()[head] not in ACTIVE)
@@ -96,6 +99,8 @@ def test_a_worker_of_an_array_replaces_its_cancelled_head(slurm, hosts, workspac
     resume(hosts)
     wait_until(lambda: slurm.states()[worker] not in ACTIVE)
     assert slurm.states()[worker] == "COMPLETED", slurm.output(worker)
+
+    # This message would mean that the task has waited for a lease of the cancelled head.
     assert "is being updated by" not in slurm.output(worker)
     assert count_rows(workspace) == (24, 0)
     assert not workspace.find("leases")

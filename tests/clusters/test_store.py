@@ -61,6 +61,8 @@ def test_duckdb_waits_for_an_outage_of_55_s(curate, proxy, workspace):
     proxy.rule = outage_in_a_query(55)
     curate().finish()
     assert proxy.counts["SlowDown"] > 10
+
+    # All 12 images have become documents, and no row has failed.
     assert count_rows(workspace) == (12, 0)
 
 
@@ -79,10 +81,13 @@ def test_an_outage_does_not_count_towards_the_time_limit_of_a_decoder(bucket, pr
 
 @pytest.mark.nightly
 def test_a_long_outage_stops_the_run_and_the_next_run_finishes_it(curate, proxy, workspace):
+    # The outage lasts 10,000 s, but the run waits for only 3 s and then exits with status 2.
     proxy.rule = outage_in_a_query(10_000)
     last_line = curate(NEXTSCALE_STORE_WAIT_S="3").finish(2)
     assert "has failed for 3 s (503" in last_line
     assert last_line.endswith("run the same command again")
+
+    # After the outage, all 12 images become documents and no row fails.
     proxy.rule = lambda *_: None
     curate().finish()
     assert count_rows(workspace) == (12, 0)
@@ -93,6 +98,7 @@ def test_faults_in_a_tenth_of_the_requests_do_not_change_the_tables(
     curate, proxy, workspace, bucket
 ):
     curate(f"workspace={bucket.path('undisturbed')}").finish()
+    # `PASSING` lists transient faults, such as throttling and reset connections.
     rng = random.Random(0)
     proxy.rule = lambda *_: rng.choice(PASSING) if rng.random() < 0.1 else None
     curate().finish()
@@ -112,8 +118,11 @@ def test_faults_in_a_tenth_of_the_requests_do_not_change_the_tables(
 def test_refusing_all_files_stops_the_run_instead_of_failing_its_rows(
     curate, proxy, workspace, suffix, code, problem
 ):
+    # The store refuses all files with this suffix, so the run exits with status 2.
     proxy.rule = lambda _, path: code if path.endswith(suffix) else None
     assert problem in curate().finish(2)
+
+    # With access restored, all 12 images become documents and no row fails.
     proxy.rule = lambda *_: None
     curate().finish()
     assert count_rows(workspace) == (12, 0)
@@ -123,6 +132,7 @@ def test_a_forbidden_source_stops_the_run_even_if_the_workspace_is_readable(cura
     workspace = new_bucket()
     is_scoring = threading.Event()
 
+    # The source's bucket is forbidden from the moment at which the run takes a lease for scores.
     def rule(_, path):
         if "/leases/scores-" in path:
             is_scoring.set()
@@ -131,6 +141,8 @@ def test_a_forbidden_source_stops_the_run_even_if_the_workspace_is_readable(cura
 
     proxy.rule = rule
     assert "and the files next to it" in curate(f"workspace={workspace.root}").finish(2)
+
+    # With access restored, all 12 images become documents and no row fails.
     proxy.rule = lambda *_: None
     curate(f"workspace={workspace.root}").finish()
     assert count_rows(workspace) == (12, 0)
@@ -173,16 +185,19 @@ def test_ten_temporary_refusals_do_not_fail_any_row(curate, proxy, workspace):
     answers = iter(["AccessDenied"] * 10)
     proxy.rule = lambda _, path: next(answers, None) if path.endswith(".jpg") else None
     curate().finish()
+    # All 12 images have become documents, and no row has failed.
     assert count_rows(workspace) == (12, 0)
 
 
 def test_a_single_forbidden_file_is_a_failed_row(curate, proxy, workspace):
     proxy.rule = lambda _, path: "AccessDenied" if path.endswith("photo0003.jpg") else None
     curate().finish()
+    # The other 11 of the 12 images have become documents.
     assert count_rows(workspace)[0] == 11
 
 
 def test_a_store_that_ignores_conditional_writes_is_refused(curate, proxy, workspace):
+    # The proxy turns each conditional write into a plain one, so the run exits with status 2.
     proxy.rule = lambda method, _: "unconditional" if method == "PUT" else None
     assert "ignores conditional writes" in curate().finish(2)
     assert not workspace.find()
@@ -214,8 +229,10 @@ def test_an_emptied_folder_is_not_a_file(bucket):
 
 
 def test_a_large_file_is_read_completely_despite_truncated_responses(behind_proxy, proxy):
+    # The file is one byte larger than a block of the S3 client.
     data = random.Random(0).randbytes(behind_proxy.fs.default_block_size + 1)
     behind_proxy.write("large", data)
+    # The first two responses end after half of their body.
     answers = iter(["half body"] * 2)
     proxy.rule = lambda method, _: next(answers, None) if method == "GET" else None
     assert behind_proxy.read("large") == data
@@ -238,6 +255,7 @@ def test_a_delayed_heartbeat_does_not_restore_a_lost_lease(
     with leases.hold(behind_proxy, "t", "spec", pytest.fail):
         [(path, *_)] = bucket.find("leases")
         first_content = bucket.read(path)
+        # The first heartbeat changes the lease file.
         wait_until(lambda: bucket.read(path) != first_content)
 
         # The lease is lost while the store delays a heartbeat.
@@ -251,11 +269,13 @@ def test_a_delayed_heartbeat_does_not_restore_a_lost_lease(
         methods = []
         proxy.rule = lambda method, _: methods.append(method)
         wait_until(lambda: "PUT" in methods and methods[-1] != "PUT")
+        # The bucket contains only the new owner's lease, or no file if there is no new owner.
         assert [bucket.read(path) for path, *_ in bucket.find()] == [successor] * has_new_owner
 
 
 def test_a_lease_is_renewed_on_a_store_that_does_not_support_if_match(behind_proxy, proxy):
     behind_proxy.write("lease", b"1")
+    # The store rejects the first write, which is the conditional one.
     answers = iter(["NotImplemented"])
     proxy.rule = lambda method, _: next(answers, None) if method == "PUT" else None
     behind_proxy.rewrite("lease", b"2", lambda: None)
@@ -279,9 +299,12 @@ def test_a_full_disk_stops_the_run_and_the_next_run_finishes_it(tmp_path, bucket
     disk = tmp_path / "disk"
     disk.mkdir()
     write_recipe(tmp_path, bucket, workspace=str(disk))
+    # The workspace is on a disk of only 48 KiB, so the run exits with status 2.
     subprocess.run(["mount", "-t", "tmpfs", "-o", "size=48k", "none", disk], check=True)
     try:
         assert "No space left" in Command(tmp_path, "curate recipe.yaml").finish(2)
+
+        # After the disk has grown to 50 MiB, all 12 images become documents and no row fails.
         subprocess.run(["mount", "-o", "remount,size=50m", disk], check=True)
         Command(tmp_path, "curate recipe.yaml").finish()
         assert count_rows(Storage(str(disk))) == (12, 0)

@@ -101,10 +101,15 @@ def test_files_are_listed_copied_and_removed_on_every_store(bucket, monkeypatch)
     assert list_paths(bucket, "a", is_deep=False) == paths[:3]
     assert bucket.names() == ["a", "ab"]
     assert bucket.names("none") == bucket.find("none") == []
+
+    # "a" is a folder, "ab" is a file, and "abc" does not exist.
     assert [bucket.exists(path) for path in ("a", "ab", "abc")] == [True, True, False]
     assert [bucket.is_file(path) for path in ("a", "ab", "abc")] == [False, True, False]
+
+    # All 5 files were written just now, within a tolerance of 15 minutes.
     assert [time_s for *_, time_s in bucket.ages()] == pytest.approx([time.time()] * 5, abs=900)
 
+    # A copy outlives the folder of its original, and removing a missing path is not an error.
     bucket.copy(paths[1], "copy")
     for path in ("a", "none"):
         bucket.remove(path)
@@ -117,6 +122,8 @@ def test_byte_ranges_are_read_on_every_store(bucket):
     bucket.write("digits", b"0123456789")
     bucket.write("empty", b"")
     assert bucket.read("empty") == b""
+
+    # The arguments are the offset and the length.
     assert bucket.read("digits", 2, 3) == b"234"
     assert bucket.read("digits", 7) == b"789"
     with bucket.open("digits") as file:
@@ -135,12 +142,16 @@ def test_changes_of_another_process_are_seen(bucket):
     old_listing = bucket.find()
     assert bucket.names() == ["old"]
     assert not bucket.exists("new")
+
+    # Another process adds the file "new" and overwrites the file "old".
     code = f"""from nextscale.infra.store.storage import Storage
 for name in ("new", "old"):
     Storage({bucket.root!r}).write(name, b"2")"""
     assert subprocess.run([sys.executable, "-c", code], capture_output=True).stderr == b""
     assert bucket.names() == ["new", "old"]
     assert bucket.exists("new")
+
+    # An entry of a listing includes the file's version, which has changed.
     assert old_listing[0] not in bucket.find()
 
 
@@ -173,9 +184,11 @@ def test_transfers_in_chunks_survive_transient_faults(bucket, proxy, tmp_path, m
     # The file has 600 KiB, which is three chunks of up to 256 KiB.
     data = random.Random(0).randbytes(600 << 10)
     (tmp_path / "weights").write_bytes(data)
+    # The third and the fifth request of the upload fail.
     faults = iter([None, None, "SlowDown", None, "reset"])
     proxy.rule = lambda *_: next(faults, None)
     upload_files(tmp_path, bucket, ["weights"])
+    # The following reads meet each kind of transient fault once.
     faults = iter(PASSING)
     assert bucket.read("weights", length=len(data)) == data
     download_files(bucket, tmp_path / "copy")
@@ -192,6 +205,7 @@ def azure_blob(bucket, name):
 def test_a_file_with_a_content_encoding_is_read_as_stored(scheme, bucket):
     data = gzip.compress(b"a line\n" * 1000)
     path = bucket.path("a.gz")
+    # Each store has its own way to upload a file with the header `Content-Encoding: gzip`.
     if scheme == "az":
         with azure_blob(bucket, "a.gz") as blob:
             blob.upload_blob(data, content_settings=ContentSettings(content_encoding="gzip"))
@@ -200,12 +214,15 @@ def test_a_file_with_a_content_encoding_is_read_as_stored(scheme, bucket):
         driver.pipe_file(path, data, fixed_key_metadata={"content_encoding": "gzip"})
     else:
         bucket.fs.pipe_file(path, data, ContentEncoding="gzip")
+
+    # Neither a byte range nor the whole file is decompressed.
     assert bucket.fs.cat_file(path, start=5, end=20) == data[5:20]
     assert bucket.read("a.gz") == data
 
 
 @pytest.mark.parametrize("scheme", ["gs", "az"])
 def test_a_download_does_not_mix_two_versions(bucket, tmp_path, monkeypatch):
+    """The file is replaced after the first of its two chunks of 4 bytes has been downloaded."""
     monkeypatch.setattr(cloud, "CHUNK_BYTES", 4)
     read_chunk = cloud.CloudClient._cat_file
     newer_versions = [b"new"]
@@ -243,8 +260,10 @@ def test_every_operation_reports_an_unavailable_store(bucket, proxy, monkeypatch
 def test_a_batch_job_waits_for_a_store_that_it_has_not_reached_yet(
     bucket, proxy, monkeypatch, variable
 ):
+    # The process has not reached any store yet, so outside a batch job it would not wait.
     monkeypatch.setattr(outages, "SHORT_WAIT_S", 0)
     monkeypatch.setattr(outages, "_reached_hosts", set())
+    # The variable marks a job of Slurm or Ray.
     monkeypatch.setenv(variable, "{}")
     faults = iter(["reset"] * 4)
     proxy.rule = lambda *_: next(faults, None)
@@ -255,6 +274,7 @@ def test_a_batch_job_waits_for_a_store_that_it_has_not_reached_yet(
 @on_object_stores
 def test_only_a_single_forbidden_file_fails_a_row(run, proxy, workspace, monkeypatch):
     monkeypatch.setenv(STORE_WAIT, "0.2")
+    # If the fault affects all images, the run stops.
     for fault in ("SlowDown", "AccessDenied", "InvalidToken"):
         proxy.rule = lambda _, path, fault=fault: fault if ".jpg" in path else None
         assert "run the same command again" in run("curate", status=2)
@@ -267,15 +287,18 @@ def test_only_a_single_forbidden_file_fails_a_row(run, proxy, workspace, monkeyp
 
 @on_all_stores
 def test_curate_sql_export_and_forget_work_on_every_store(run, workspace, scheme):
+    # The caption of each image starts with "colours".
     count_query = (
         "SELECT 'kept=' || count(*) FROM results WHERE status = 'kept' AND caption LIKE 'col%'"
     )
     run("curate")
+    # All 4 images have become documents, and no row has failed.
     assert count_rows(workspace) == (4, 0)
     assert "kept=4" in run("sql", count_query)
     for command in ("status", "export", "workspace gc"):
         run(command)
     output = run("forget", "--where", "key LIKE '%0003%'", "--verify")
+    # Only for Google and Azure, a warning about soft delete precedes the result.
     assert ("soft delete" in output.partition("removed:")[0]) == (scheme in ("gs", "az"))
     # One of the 4 images was removed.
     assert "kept=3" in run("sql", count_query)
@@ -286,8 +309,10 @@ def test_wrong_credentials_are_reported_in_one_line(bucket, workspace, proxy, tm
     write_recipe(tmp_path, bucket, 1)
     variables = {"AWS_SECRET_ACCESS_KEY": "wrong"} | azure_variables(proxy.url, key="AAAA")
     variables |= google_variables(proxy.url, tmp_path, account="deleted@example.invalid")
+    # The source is always in the store. The workspace is there too, or in a local folder.
     for options in ("", "workspace=local"):
         command = Command(tmp_path, f"curate recipe.yaml {options}", **variables)
+        # The command exits with status 2, and its message names the credentials of this store.
         assert provider_of(bucket.root).credentials in command.finish(2)
         assert len(command.log.read_text().splitlines()) == 1, command.log.read_text()
     assert not workspace.find()
@@ -309,6 +334,8 @@ def test_ray_workers_get_the_credentials(gs_url, az_url, hosts, tmp_path, monkey
         line = f"curate recipe.yaml --ray {hosts.ray}"
         Command(tmp_path, line, hosts.on("n1"), RAY_AUTH_MODE="disabled").finish()
         assert count_rows(workspace) == (4, 0)
+
+    # The operator creates this file when it runs on the worker n2.
     assert (hosts.folder / "computes-n2").exists()
 
 

@@ -46,6 +46,7 @@ def test_forget_removes_earlier_file_versions_or_reports_that_they_remain(tmp_pa
         Command(tmp_path, line).finish()
 
     # The user's own files have three versions each, which `forget` must not touch.
+    # Some are inside the default export, which is the only entry here besides `_elsewhere`.
     [export] = {*bucket.names("ws/exports")} - {"_elsewhere"}
     user_files = ["ws/notes.txt", "ws/index.html", "ws/exports/notes.txt", "out/train/0.npz"]
     user_files += [f"ws/exports/{export}/data/latents.npz", "ws/exports/mine/README.md"]

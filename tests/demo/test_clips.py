@@ -73,10 +73,14 @@ def test_every_clip_is_described_and_credited(folder: Path) -> None:
         if not path.with_suffix(".json").exists():
             kinds["without"] += 1
             continue
+
+        # `told` reads the JSON file next to the clip.
         facts = told(folder, path.name)
         assert set(facts) == {"caption", "attribution", "licence", "kind", "motion"}
         assert all(facts[name] for name in facts if name != "motion"), path
         kinds[facts["kind"]] += 1
+
+    # The kind "made" is a generated clip, and "without" counts the clips without a JSON file.
     assert kinds == {"film": 1, "made": 9, "truncated": 1, "without": 4}
     bunny = told(folder, "bigbuckbunny.mp4")
     assert (bunny["licence"], "Blender Foundation" in bunny["attribution"]) == ("CC-BY-3.0", True)
@@ -108,17 +112,21 @@ def test_the_audio_file_has_two_seconds_of_sound_and_no_video(folder: Path) -> N
 
 def test_generated_clips_have_a_constant_frame_rate(folder: Path) -> None:
     for path in folder.glob("*.mp4"):
+        # Unusable files, the real video and its copy are not generated clips.
         if path.name in UNUSABLE or "film" in path.name or "bunny" in path.name:
             continue
         times, frames = read(path)
         assert times == pytest.approx([n / FPS for n in range(len(frames))], abs=1e-4)
         assert min(frames[0].shape) >= 256
+
+    # The long clip lasts more than 20 s, and the short clip less than 2 s.
     assert len(read(folder / "lake_long.mp4")[0]) > 20 * FPS
     assert len(read(folder / "rocket_short.mp4")[0]) < 2 * FPS
 
 
 def test_the_camera_moves_at_the_described_speed(folder: Path) -> None:
     """The speeds are those of `clips._made`. The content moves opposite to the camera."""
+    # In the still clip, every frame differs from the first by less than 1 grey level on average.
     _, still = read(folder / "coffee_still.mp4")
     assert all(np.abs(frame - still[0].astype(int)).mean() < 1 for frame in still)
     # The camera pans to the right at 30 px/s.
@@ -143,6 +151,7 @@ def test_a_zoom_enlarges_the_centre_of_the_image(folder: Path) -> None:
     start = (len(enlarged) - 400) // 2
     middle = enlarged[start : start + 400, start : start + 400]
     correlation = np.corrcoef(middle.ravel(), zoomed_frame.ravel())[0, 1]
+    # The zoomed frame resembles the enlarged centre of the first frame, but not the whole frame.
     assert correlation > 0.7 > 0.3 > np.corrcoef(zoom[0].ravel(), zoomed_frame.ravel())[0, 1]
 
 
@@ -161,6 +170,8 @@ def test_an_object_moves_independently_of_its_background(folder: Path) -> None:
     assert np.abs(dahlia[0] - late.astype(int))[:40].mean() < 2
     # The dahlia moves right at 32 px/s, so the second window is 32 pixels further right.
     assert shift(early[60:260, 40:240], late[60:260, 72:272]) == pytest.approx((0, 0), abs=1)
+
+    # Without this shift, the dahlia's rows 60 to 259 differ clearly between the two frames.
     assert np.abs(early - late.astype(int))[60:260].mean() > 8
 
     # Above the cup, the gravel shows only the camera's pan of 16 px/s.
@@ -184,6 +195,7 @@ def test_slides_change_at_their_times() -> None:
     paint = slides(
         [lambda time_s, colour=colour: colour for colour in colours], first_s=1, each_s=2
     )
+    # The slides have the red values 10, 20 and 30. They change at 1 s and 3 s, and the last stays.
     red_values = [np.asarray(paint(t))[0, 0, 0] for t in (0, 0.99, 1, 2.99, 3, 4.99, 5, 60)]
     assert red_values == [10, 10, 20, 20, 30, 30, 30, 30]
 
@@ -194,6 +206,7 @@ def test_an_object_rests_before_it_starts_to_glide() -> None:
     paint = glide(ground, Image.new("RGBA", (8, 8), (255, 255, 255, 255)), 8, (4, 10), (6, -2), 1)
     for time_s, (x, y) in ((0, (4, 10)), (1, (4, 10)), (2, (10, 8)), (3, (16, 6))):
         white_pixels = np.argwhere(np.asarray(paint(time_s))[..., 0] > 128)
+        # The square's first and last pixel are compared as [row, column].
         assert white_pixels.min(0).tolist() == [y, x]
         assert white_pixels.max(0).tolist() == [y + 7, x + 7]
 

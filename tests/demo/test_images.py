@@ -89,12 +89,14 @@ def test_every_sample_has_a_caption_and_its_attribution(folder: Path) -> None:
 
 def test_all_files_except_the_unusable_ones_can_be_decoded(folder: Path) -> None:
     for path in images(folder):
+        # `UNUSABLE` maps the name of each bad file to its expected error type.
         if path.name in UNUSABLE:
             with pytest.raises(DecodeError) as caught:
                 decode(path.read_bytes())
             assert caught.value.type == UNUSABLE[path.name]
             continue
         decoded = decode(path.read_bytes())
+        # A crop has the size of its box and is large enough for level 256.
         if "_crop_" in path.name:
             left, top, right, bottom = sidecar(folder, path.name)["box"]
             assert (decoded.width, decoded.height) == (right - left, bottom - top)
@@ -109,10 +111,13 @@ def test_copies_look_like_their_originals(folder: Path) -> None:
         assert a.shape == b.shape
         return float(abs(a - b).mean())
 
+    # Differences are in levels of 0 to 255. Only the lossy JPEG copies may differ slightly.
     assert mean_difference("chelsea_lying.jpg", "chelsea.png") < 3
     assert mean_difference("moon_16bit.png", "moon.png") == 0
     assert mean_difference("china_recompressed.jpg", "china.jpg") < 8
     assert mean_difference("coffee_cmyk.jpg", "coffee.png") < 3
+
+    # These two copies have the same bytes as their originals.
     files = contents(folder)
     assert files["coffee copy [1] – café 50%.png"] == files["coffee.png"]
     assert files["IMG_0001.png"] == files["astronaut.png"]
@@ -150,6 +155,7 @@ def test_an_interrupted_run_leaves_nothing_that_looks_complete(
 ) -> None:
     make_samples = demo_source.make_samples
 
+    # Ctrl-C interrupts the run after five samples.
     def broken(photographs: Any) -> Iterator[Any]:
         for number, sample in enumerate(make_samples(photographs)):
             if number == 5:
@@ -160,6 +166,8 @@ def test_an_interrupted_run_leaves_nothing_that_looks_complete(
     with pytest.raises(KeyboardInterrupt):
         write_demo_source(tmp_path / "photographs")
     assert not (tmp_path / "photographs").exists()
+
+    # The next run finishes, and leaves no temporary folder.
     monkeypatch.undo()
     write_demo_source(tmp_path / "photographs")
     assert os.listdir(tmp_path) == ["photographs"]

@@ -28,6 +28,8 @@ def test_every_entry_is_complete_and_its_file_is_installed() -> None:
         assert 4 <= len(photograph.caption.split()) <= 30
         assert photograph.attribution
         assert photograph.licence
+
+        # The caption of a crop needs a subject, and objects (`things`) or backgrounds (`grounds`).
         assert bool(photograph.crops) == bool(photograph.subject)
         if photograph.crops:
             assert photograph.things or photograph.grounds
@@ -48,11 +50,15 @@ def test_crops_lie_inside_their_photograph_and_need_no_enlargement() -> None:
                 assert 0 <= left < right <= size[0]
                 assert 0 <= top < bottom <= size[1]
                 assert (right - left, bottom - top) == crop
+
+                # The crop is at least as large as its training size at level 256.
                 level_size = nearest_row(bottom - top, right - left).image_size(256)
                 assert min((bottom - top) / level_size[0], (right - left) / level_size[1]) >= 1
                 caption = describe(photograph, (left, top, right, bottom))
                 assert caption.startswith(f"Detail of {photograph.subject}: ")
                 num_crops += 1
+
+    # This is the total number of crops in the demo.
     assert num_crops == 205
 
 
@@ -66,6 +72,7 @@ def test_crops_are_spread_evenly() -> None:
 
 
 def test_the_caption_of_a_crop_names_the_objects_in_it() -> None:
+    # All boxes are (left, top, right, bottom). `things` are objects, and `grounds` backgrounds.
     photograph = Photograph(
         file="hill.png",
         package="scikit-image",
@@ -79,12 +86,15 @@ def test_the_caption_of_a_crop_names_the_objects_in_it() -> None:
         **PLAIN,
     )
     assert describe(photograph, (0, 0, 50, 50)) == "Detail of a hill: a tree and sky."
+
+    # This crop contains only the right half of the barn.
     assert describe(photograph, (50, 50, 100, 100)) == (
         "Detail of a hill: a pair of birds, part of a barn and grass."
     )
     assert describe(photograph, (0, 10, 100, 90)) == (
         "Detail of a hill: a tree, a barn, sky and grass."
     )
+    # This crop contains neither an object nor a background.
     with pytest.raises(AssertionError, match="nothing is known"):
         describe(photograph, (42, 31, 58, 58))
 

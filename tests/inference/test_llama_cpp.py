@@ -35,6 +35,7 @@ def test_llama_cpp_writes_captions_and_answers_both_kinds_of_judges(
 ):
     model = {"engine": "openai", "model": smolvlm, "base_url": base_url}
     judge = model | {"use": "judge", "max_tokens": 120}
+    # One judge answers in JSON, and the other chooses by the probabilities of tokens.
     with_schema = judge | {"prompt": "animal (1 to 5): Does it show an animal?", "reasons": "why"}
     with_logprobs = judge | {"prompt": "kind (cat | cup): What is this?", "logprobs": True}
     scores = [
@@ -46,6 +47,7 @@ def test_llama_cpp_writes_captions_and_answers_both_kinds_of_judges(
     dataset.curate()
 
     rows = dataset.df().sort_values("location").to_dict("records")
+    # `write_recipe` has created a source with the two photos cat.png and cup.png.
     for subject, row in zip(("cat", "cup"), rows, strict=True):
         assert subject in row["caption"]
         assert row["kind"] == subject

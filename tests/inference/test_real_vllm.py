@@ -123,6 +123,7 @@ def test_the_engine_gives_the_same_answers_as_a_vllm_server(environment, photos,
     # Each of the 2 photos gets 3 prompts, and only the prompt that is too long fails.
     assert "4 new answers, 2 without" in output
     answers = stored_answers(tmp_path / "engine")
+    # For each photo, the answer with a limit of 3 tokens is truncated, and the other is complete.
     assert [answer["finish_reason"] for answer in answers] == ["length", "stop"] * 2
     words = " ".join(answer["text"] for answer in answers)
     assert "cat" in words
@@ -143,6 +144,7 @@ def test_the_engine_gives_the_same_answers_as_a_vllm_server(environment, photos,
 
 
 def test_mistakes_are_reported_in_one_line(environment, photos, tmp_path):
+    # Each key is the expected part of the error message, and its value has the wrong settings.
     mistakes = {
         "`extra_body.top_pp`: did you mean `top_p`?": {"extra_body": {"top_pp": 0.5}},
         "top_p must be in": {"extra_body": {"top_p": 7}, "temperature": 1.0},

@@ -34,6 +34,7 @@ def test_the_settings_of_an_existing_session_are_restored(monkeypatch: pytest.Mo
     data_logger = logging.getLogger("ray.data")
     monkeypatch.setattr(context, "target_max_block_size", 1234)
     monkeypatch.setattr(data_logger, "level", logging.INFO)
+    # The session raises the block size above 32 GiB, and then ends with an error.
     with suppress(ZeroDivisionError), session():
         assert context.target_max_block_size > 1 << 35
         raise ZeroDivisionError
@@ -44,6 +45,7 @@ def test_a_failed_start_of_ray_is_reported_and_restores_the_signal_handler(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def time_out(**_: object) -> None:
+        # This replacement of `ray.init` changes the handler before it fails.
         signal.signal(signal.SIGTERM, signal.SIG_IGN)
         raise Exception("The current node timed out during startup.")
 
@@ -70,6 +72,7 @@ def test_as_many_of_the_requested_workers_start_as_fit_into_the_session() -> Non
 
 @pytest.mark.usefixtures("ray_session")
 def test_workers_that_do_not_fit_into_the_session_are_reported() -> None:
+    # The arguments are the workers, and the CPUs and GPUs of each. The session has 4 CPUs.
     with pytest.raises(ConfigError, match="needs 1 worker with 5 CPUs, but only 0 fit into 1 node"):
         wait_for_workers("phase x", 1, 5, 0)
     with pytest.raises(ConfigError, match="needs 5 workers with 1 CPUs, but only 4 fit"):
@@ -106,9 +109,11 @@ def test_auto_does_not_join_the_session_of_another_user(
     file.parent.mkdir()
     monkeypatch.delenv("RAY_ADDRESS", raising=False)
     monkeypatch.setenv("RAY_TMPDIR", str(tmp_path))
+    # `auto` is accepted if there is no session, or if the session's file belongs to this user.
     cluster._check_owner("auto")
     file.write_text("10.0.0.1:6379")
     cluster._check_owner("auto")
+    # For another user, only the explicit address is accepted.
     monkeypatch.setattr(os, "getuid", lambda: file.stat().st_uid + 1)
     cluster._check_owner("10.0.0.1:6379")
     with pytest.raises(ConfigError, match="belongs to the user"):
@@ -170,5 +175,6 @@ def test_a_cluster_receives_the_local_imports_of_an_operator(tmp_path: Path) -> 
         (tmp_path / name).write_text(code)
     module = ModuleType("my_op")
     module.__file__ = str(tmp_path / "my_op.py")
+    # Imports are followed recursively. `unused.py` and the data folder `numpy` are not copied.
     with _copied_code((module,)) as folders:
         assert [Path(f).name for f in folders] == ["nextscale", "my_op", "my_helpers", "my_lab"]

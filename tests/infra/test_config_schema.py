@@ -25,6 +25,8 @@ class Settings:
 def test_comments_of_fields_become_descriptions_in_the_schema() -> None:
     schema = schema_of(Settings)
     assert schema["required"] == ["name"]
+
+    # These texts are the comments next to and above the fields of `Settings`.
     assert schema["properties"]["rate"]["description"] == "share of the rows"
     assert schema["properties"]["limit"]["description"] == "Rows, in total; null: all."
     assert schema["properties"]["mode"] == {"enum": ["fast", "exact"], "default": "fast"}

@@ -55,6 +55,7 @@ def test_kuberay_accepts_the_job(ray_job_schema):
 
     # The job is still valid after the GPU overlay has appended its items.
     for change in _load("../kubernetes-gpu/gpu-workers.yaml"):
+        # Each change is a JSON Patch, in which a path that ends with "/-" appends to a list.
         assert (change["op"], change["path"][-2:]) == ("add", "/-")
         node = job
         for name in change["path"][1:-2].split("/"):
@@ -80,6 +81,7 @@ def test_container_images_are_tagged_with_the_version_of_the_package():
     guide = DEPLOY.parents[1] / "docs/guides/cluster.md"
     files = [*DEPLOY.glob("kubernetes*/*.yaml"), DEPLOY / "Dockerfile", guide]
     text = "".join(file.read_text() for file in files)
+    # The pattern captures the tag in `nextscale:<tag>` and in `newTag: <tag>`.
     assert set(re.findall(r"(?:nextscale:|newTag: )([\w.]+)", text)) == {__version__}
 
 

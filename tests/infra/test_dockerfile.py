@@ -60,11 +60,14 @@ def test_private_files_are_not_sent_to_docker(tmp_path):
     for name in [*private_files, JOB_RECIPE, "infra/__pycache__/config.pyc", source_file]:
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
+
+    # `list_context` returns the files that Docker sends with our .dockerignore.
     assert list_context(tmp_path) == {source_file}
 
 
 @pytest.mark.nightly
 def test_the_wheel_of_the_image_is_complete(tmp_path):
+    # Run the Dockerfile's `pip wheel` step with only the files that its stage has copied.
     run_step(prepare_step("pip wheel", tmp_path), tmp_path)
     with zipfile.ZipFile(tmp_path / f"dist/nextscale-{__version__}-py3-none-any.whl") as wheel:
         names = {name for name in wheel.namelist() if ".dist-info/" not in name}
@@ -78,11 +81,13 @@ def test_the_wheel_of_the_image_is_complete(tmp_path):
 @pytest.mark.skipif(sys.platform != "linux", reason="the image is for Linux")
 @pytest.mark.parametrize("variant", ["", "vllm"])
 def test_the_dependencies_resolve_without_the_code(variant, tmp_path):
+    # This returns the Dockerfile's install command, and copies only the files of its stage.
     command = prepare_step("uv pip install", tmp_path)
     assert not list(tmp_path.rglob("*.py"))
     command = command.replace(" --no-cache", "")  # Some indexes only serve whole wheels.
     command += f" --dry-run --target empty --python {sys.executable}"
     output = run_step(command, tmp_path, VARIANT=variant)
+    # uv lists each package that it would install in a line such as " + duckdb==1.0".
     packages = set(re.findall(r"^ \+ ([\w-]+)", output, re.MULTILINE))
     assert {"duckdb", "deepspeed", "s3fs", "gcsfs", "adlfs", "aiohttp-cors"} <= packages
     assert "nextscale" not in packages  # Our extras name each other, but we are not on PyPI.

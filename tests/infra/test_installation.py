@@ -25,6 +25,7 @@ sys.exit(main(["init", "images", "."]))
 
 
 def test_windows_is_refused_in_one_line_by_commands_and_by_the_python_api(tmp_path):
+    # The script imitates Windows. It prints the API's error to stdout, and then runs a command.
     command = [sys.executable, "-c", AS_WINDOWS]
     result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True)
     assert result.returncode == 2, result.stderr
@@ -36,6 +37,7 @@ def test_windows_is_refused_in_one_line_by_commands_and_by_the_python_api(tmp_pa
 
 @pytest.mark.integration
 def test_the_install_command_works_in_any_folder_without_an_active_environment(tmp_path):
+    # With these options, pip only prints a JSON report of what it would install.
     options = "--dry-run --no-index --no-build-isolation --no-deps --quiet --report -"
     command = f"PATH=/bin {install_command('video', 'text')} {options}"
     report = json.loads(subprocess.check_output(command, shell=True, cwd=tmp_path))

@@ -20,6 +20,7 @@ def test_boolean_values_get_a_wilson_interval_and_nan_values_are_ignored():
 
 
 def test_the_interval_contains_the_true_mean_in_95_percent_of_the_samples():
+    # There are 1,000 samples of 5 values each, with a true mean of 3.
     estimates = map(estimate_mean, np.random.default_rng(0).normal(3, 2, (1000, 5)))
     assert np.mean([e.low < 3 < e.high for e in estimates]) == pytest.approx(0.95, abs=0.02)
 
@@ -45,4 +46,6 @@ def test_the_interval_of_a_fraction_matches_the_wilson_interval_of_scipy() -> No
     for count, total in ((0, 10), (3, 10), (5, 100), (100, 100)):
         expected = stats.binomtest(count, total).proportion_ci(method="wilson")
         assert fraction_interval(count, total) == pytest.approx(tuple(expected), abs=1e-6)
+
+    # Without any observations, every fraction is possible.
     assert fraction_interval(0, 0) == (0, 1)

@@ -17,6 +17,7 @@ assert pickle.loads(pickle.dumps(cv2)) is module
 
 
 def test_modules_are_imported_when_they_are_used() -> None:
+    # `CODE` has the assertions. It needs a new process, in which OpenCV is not imported yet.
     subprocess.run(
         [sys.executable, "-c", CODE], check=True, env=os.environ | {"OPENCV_FOR_THREADS_NUM": "3"}
     )

@@ -55,6 +55,7 @@ def test_built_in_classes_have_the_names_of_their_files() -> None:
 
 
 def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
+    # `MODULE` defines the dataclass `Faces` and the function `count_faces`.
     (folder / "own_faces.py").write_text(MODULE)
     (folder / "own_lab").mkdir()
     (folder / "own_lab/faces.py").write_text(MODULE)
@@ -62,6 +63,8 @@ def test_modules_in_the_working_directory_are_found(folder: Path) -> None:
     assert class_(min_px=3).min_px == 3
     assert not is_built_in(class_)
     assert is_built_in(Clarity)
+
+    # A plain function is wrapped in a `FunctionOperator`.
     assert PLUGIN.find("own_faces:count_faces") is FunctionOperator
     assert top_module(class_).__name__ == "own_faces"
     assert top_module(load("own_lab.faces:Faces")).__name__ == "own_lab"
@@ -99,6 +102,7 @@ def test_an_invalid_operator_name_is_explained_in_one_line(
 
 def test_editing_a_class_changes_its_specification(folder: Path) -> None:
     specs = []
+    # Each entry is the name of a module and a line that is added to its class `Faces`.
     edits = [("own_a", ""), ("own_b", ""), ("own_a", "# edited"), ("own_a", "version = 1")]
     for module, edit in edits:
         path = folder / f"{module}.py"

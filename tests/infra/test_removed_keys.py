@@ -47,5 +47,6 @@ def test_a_custom_operator_with_the_name_of_a_built_in_one_has_no_removed_keys()
     class Language:
         __module__ = "my_lab"
 
+    # `max_chars` is a removed key of the built-in operator `Language`.
     with pytest.raises(ConfigError, match="unknown key `max_chars`"):
         config.build(Language, {"max_chars": 1})

@@ -66,10 +66,13 @@ def test_digests_depend_on_the_boundaries_and_the_order_of_their_parts() -> None
     assert sample_id("ab", "c") != sample_id("a", "bc")
     assert doc_id("d", "t", ["a", "b"]) != doc_id("d", "t", ["ab"])
     assert doc_id("d", "t", ["a", "b"]) != doc_id("d", "t", ["b", "a"])
+
+    # Even a digest of no parts has 32 hexadecimal digits.
     assert len(digest()) == 32
 
 
 def test_a_file_name_that_is_not_valid_unicode_still_gets_an_id() -> None:
+    # Python represents the invalid byte 0xFF as "\udcff". An id has 32 hexadecimal digits.
     assert len(sample_id("s", "a\udcff.jpg")) == 32
 
 

@@ -32,6 +32,7 @@ def resolve_pins(python: str, target: str) -> subprocess.CompletedProcess[str]:
 
 @pytest.mark.integration
 def test_the_pins_resolve_on_debian_12():
+    # Debian 12 has Python 3.11.2, and the first platform is Linux on x86_64.
     result = resolve_pins("3.11.2", PLATFORMS[0])
     assert result.returncode == 0, result.stderr
 
@@ -71,6 +72,7 @@ def test_the_pins_do_not_resolve_on_refused_systems(target):
 def test_only_unsupported_systems_are_refused_and_each_gets_a_fix(
     monkeypatch, system, machine, version, fix
 ):
+    """`version` is the version of glibc or macOS. An empty `fix` marks a supported system."""
     monkeypatch.setattr(platform, "system", lambda: system)
     monkeypatch.setattr(platform, "machine", lambda: machine)
     monkeypatch.setattr(platform, "mac_ver", lambda: (version, (), machine))

@@ -19,6 +19,7 @@ pytestmark = pytest.mark.nightly
     ],
 )
 def test_the_cuda_tests_pass_on_each_simulated_card(card, file, selection):
+    """Run pytest on `file` in a process that simulates `card`. An empty selection runs all."""
     if not can_build():
         unavailable("needs gcc and PyTorch for CUDA 13: remove .venv, and `make setup CPU_TORCH=`")
     options = ["-k", selection, "-p", "no:logging"]  # The compiler logs thousands of lines.

@@ -50,6 +50,7 @@ def test_only_finite_numbers_and_numeric_strings_are_read_from_metadata(
 
 
 def test_metadata_without_the_field_gives_none() -> None:
+    # Each argument is the metadata of one row, and none has the field "motion score".
     assert read_numbers(None, "{}", '{"other": 1}', "[1]", "1") == [None] * 5
     assert read_numbers() == []
 
@@ -95,6 +96,8 @@ def candidate(rng: np.random.Generator, time_s: float) -> dict[str, Any]:
 @pytest.mark.parametrize("seed", range(10))
 def test_kept_frames_do_not_depend_on_chunks_and_slices(seed: int) -> None:
     rng = np.random.default_rng(seed)
+
+    # Twelve clips get up to five random candidates. Some have no list or have failed.
     rows = []
     for _ in range(12):
         times = np.sort(rng.random(rng.integers(0, 6)) * 20)
@@ -118,8 +121,12 @@ def test_kept_frames_do_not_depend_on_chunks_and_slices(seed: int) -> None:
     schema = pa.schema([("candidates", pa.list_(CANDIDATE)), ("error", ERROR_TYPE)])
     table = pa.Table.from_pylist(rows, schema=schema)
     assert kept_frames(table) == expected
+
+    # A random slice gives the frames of its own rows.
     start, end = sorted(rng.integers(0, 13, 2).tolist())
     assert kept_frames(table.slice(start, end - start)) == expected[start:end]
+
+    # The rows are rotated into three chunks, of which one is empty.
     rechunked = pa.concat_tables([table.slice(start), table.slice(0, 0), table.slice(0, start)])
     assert kept_frames(rechunked) == expected[start:] + expected[:start]
     assert kept_frames(table.slice(0, 0)) == []

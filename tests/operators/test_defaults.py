@@ -45,12 +45,16 @@ def list_defaults():
 def test_a_default_only_changes_with_the_version():
     current = list_defaults()
     recorded = json.loads(PATH.read_text(encoding="utf-8"))
+
+    # If a class has kept its version, its recorded parameters must keep their defaults.
     for name in current.keys() & recorded.keys():
         if current[name]["version"] == recorded[name]["version"]:
             current_defaults = {
                 key: current[name].get(key, value) for key, value in recorded[name].items()
             }
             assert current_defaults == recorded[name], f"increase {name}.version"
+
+    # New versions, classes and parameters must also be recorded in defaults.json.
     assert current == recorded, "run python -m tests.operators.test_defaults"
 
 

@@ -52,6 +52,8 @@ def build_operator(value: Any) -> Operator:
 def test_a_recipe_names_an_operator_with_or_without_parameters() -> None:
     assert build_operator("clarity") == Clarity()
     assert build_operator({"use": "clarity", "short_side": 64}) == Clarity(short_side=64)
+
+    # A misspelled parameter and a value that is not a name are refused.
     with pytest.raises(ConfigError, match=r"unknown key `operators\[0\]\.short_sid`: did you mean"):
         build_operator({"use": "clarity", "short_sid": 64})
     with pytest.raises(
@@ -65,6 +67,8 @@ def test_a_function_with_declared_columns_becomes_an_operator(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.syspath_prepend(tmp_path)
+
+    # The recipe names a function in a module of the user, which writes y = 2 x.
     code = "def double(batch):\n    y = [2 * x for x in batch['x'].to_pylist()]\n"
     code += "    return batch.append_column('y', [y])\n"
     (tmp_path / "own_double.py").write_text(code)
@@ -109,11 +113,13 @@ def test_a_function_with_declared_columns_becomes_an_operator(
             "removed .* `x`",
         ),
         (lambda batch: batch.append_column("y", [[1, 2, 3]])[::-1], "changed the order of the row"),
+        # The message of an exception ends with its location, as in "(file.py, line 7)".
         (lambda batch: batch["x"] / 0, r"failed: TypeError: .*\(\w+\.p\w+, line \d+\)"),
         (lambda batch: batch["not_read"], r"failed: KeyError: .*line \d+\): add .* to `reads`"),
     ],
 )
 def test_a_wrong_result_names_the_operator(result: Callable[..., Any], message: str) -> None:
+    """`Add` reads `x`, declares the int64 column `y`, and returns `result(batch)`."""
     with pytest.raises(PluginError, match=f"operator .*test_operator:Add {message}"):
         apply(Add(result), BATCH)
 
@@ -123,6 +129,8 @@ def test_a_crash_on_a_failed_row_reports_the_error_of_that_row() -> None:
     error = {"stage": "read", "type": "denied", "message": "the token has expired"}
     batch = pa.table({"sample_id": ["a", "b"], "x": [1, None], "error": [None, error]})
     message = "NoneType.*the values of failed rows are null, here because the token has expired"
+
+    # The sum raises a TypeError, because `x` is None in the failed row.
     with pytest.raises(PluginError, match=message):
         apply(Add(lambda batch: sum(batch["x"].to_pylist())), batch)
 
@@ -134,6 +142,7 @@ def test_wrong_declarations_of_reads_and_writes_are_refused() -> None:
         ("writes", ["y"], r"`writes` is \['y'\], expected a pyarrow.Schema"),
         ("writes", None, "`writes` is None"),
     ):
+        # This creates a subclass of `Add` in which one attribute has the wrong value.
         operator = type("Wrong", (Add,), {name: value})(lambda batch: batch)
         with pytest.raises(ValueError, match=message):
             check_declaration(operator)
@@ -143,6 +152,8 @@ def test_wrong_declarations_of_reads_and_writes_are_refused() -> None:
 def test_a_score_that_is_not_a_number_is_missing(type_: str) -> None:
     scores = pa.array(np.array([0.5, np.nan, np.inf], type_))
     writes = pa.schema([pa.field("y", scores.type)])
+
+    # This subclass of `Add` declares `y` with the float type, and writes the scores to it.
     score = type("Score", (Add,), {"writes": writes})
     operator = score(lambda batch: batch.append_column(writes[0], scores))
     assert apply(operator, BATCH)["y"].to_pylist() == [0.5, None, None]

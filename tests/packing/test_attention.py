@@ -65,6 +65,8 @@ def test_output_and_gradients_equal_softmax_under_the_dense_mask(documents):
 
 def test_a_pack_without_documents_attends_to_nothing():
     empty = torch.zeros(0, dtype=torch.int64)
+
+    # The output has 4 heads, 0 tokens and 8 values per head.
     assert attend(*inputs(0), build_mask(empty, empty)).shape == (4, 0, 8)
 
 
@@ -74,11 +76,16 @@ def test_nothing_leaks_from_another_document_or_from_later_positions():
     mask = build_mask(start, end)
     qkv = inputs(sequence.num_tokens)
     before = attend(*qkv, mask)
+
+    # The positions are the ends of the first text, one in its image, and both sides of the last
+    # boundary between documents.
     for position in (0, 4, 9, int(start[-1]) - 1, int(start[-1])):
         changed = [part.detach().clone() for part in qkv]
         # Changing a key and a value must affect exactly the queries that may attend to them.
         changed[1][:, position] += 1
         changed[2][:, position] += 1
+
+        # This has one flag per query, which is set if its output changed in any head.
         differs = (attend(*changed, mask) != before).any(dim=2).any(dim=0)
         assert torch.equal(differs, torch.from_numpy(sequence.dense_mask()[:, position]))
 
@@ -86,6 +93,8 @@ def test_nothing_leaks_from_another_document_or_from_later_positions():
 def test_every_run_gives_the_same_bits():
     _, start, end = intervals([text(9), image(12)], [text(300)])
     qkv = inputs(len(start))
+
+    # Each run records the output, and the gradients of the queries, keys and values.
     runs = []
     for _ in range(2):
         attended = attend(*qkv, build_mask(start, end))
@@ -99,6 +108,8 @@ def test_mask_memory_grows_linearly_with_the_number_of_documents(documents):
     mask = build_mask(start, end)
     num_elements = sum(r.bias.numel() for rows in mask for r in rows if r.bias is not None)
     document_length = len(start) // documents
+
+    # Each document needs at most its own square. A dense mask would grow with `documents`**2.
     assert num_elements <= documents * document_length**2
 
 
@@ -121,8 +132,12 @@ def test_the_block_mask_equals_the_result_of_testing_all_pairs(text_length):
     # The last document pads the sequence to a multiple of the block size of 128.
     _, start, end = intervals(*documents, [text(256 - sequence.num_tokens % 128)])
     mask = build_block_mask(start, end)
+
+    # PyTorch builds the reference by evaluating the rule for every query and key.
     expected = create_block_mask(mask.mask_mod, None, None, len(start), len(start), "cpu")
     assert mask.seq_lengths == expected.seq_lengths
+
+    # The case includes blocks without any masked pair, which are listed separately.
     assert expected.full_kv_num_blocks.any()
     for blocks in ("kv", "full_kv", "q", "full_q"):
         for name in (f"{blocks}_num_blocks", f"{blocks}_indices"):

@@ -20,8 +20,10 @@ def test_every_item_is_in_one_bin_and_no_bin_overflows(
     sizes: list[tuple[int, int]], last: bool
 ) -> None:
     first, second = np.array(sizes, np.int64).T
-    carries = np.zeros(len(first), np.int8)
-    packed = pack_window(first, second, CAPACITY, carries, last)
+    num_carries = np.zeros(len(first), np.int8)
+    packed = pack_window(first, second, CAPACITY, num_carries, last)
+
+    # The bin -1 defers an item to the next window, which the last window must not do.
     assert not last or packed.min() >= 0
     for bins in (best_fit(first, second, CAPACITY), packed):
         assert bins.shape == first.shape
@@ -38,10 +40,13 @@ def test_almost_all_bins_are_more_than_half_full(sizes: list[tuple[int, int]]) -
     first, second = np.array(sizes, np.int64).T
     bins = best_fit(first, second, CAPACITY)
     fill = np.maximum(np.bincount(bins, weights=first), np.bincount(bins, weights=second))
+
+    # The fullest bin is left out, and up to 16 of the others may be at most half full.
     assert (np.sort(fill)[:-1] * 2 > CAPACITY).sum() >= len(fill) - 1 - 16
 
 
 def test_exact_fits_are_found() -> None:
+    # Each two neighbouring sizes add up to the capacity of 1,000.
     sizes = np.array([600, 400, 700, 300, 500, 500], np.int64)
     bins = best_fit(sizes, np.ones(6, np.int64), CAPACITY)
     assert bins[0] == bins[1]
@@ -50,6 +55,7 @@ def test_exact_fits_are_found() -> None:
 
 
 def test_an_item_skips_a_bin_in_which_only_its_first_size_fits() -> None:
+    # The capacity is 1,000 for both sizes. Item 0 leaves room for only 100 of the second size.
     first = np.array([500, 500, 400], np.int64)
     second = np.array([900, 200, 300], np.int64)
     bins = best_fit(first, second, CAPACITY)

@@ -52,13 +52,19 @@ def merged(
 def test_quotas_hold_after_every_document(
     parts: list[tuple[float, list[int]]], data: st.DataObject
 ) -> None:
+    """Each part is a stream's share and the token counts of its documents."""
     cuts = st.lists(st.integers(0, 40), max_size=6)
     rows = merged(parts, [data.draw(cuts) for _ in parts])
+
+    # The result does not depend on how the streams are cut into tables.
     assert rows == merged(parts, [[]] * len(parts))
+
+    # Every document appears once, as (stream, position in the stream, tokens).
     assert sorted(rows) == [
         (i, p, n) for i, (_, lengths) in enumerate(parts) for p, n in enumerate(lengths)
     ]
 
+    # After each document, every stream is close to its share of the tokens so far.
     shares = [share / math.fsum(share for share, _ in parts) for share, _ in parts]
     longest = [max(lengths, default=0) for _, lengths in parts]
     taken = [0] * len(parts)
@@ -84,9 +90,12 @@ def test_documents_are_merged_in_the_order_of_their_virtual_times() -> None:
     for i, (share, lengths) in enumerate(parts):
         ends = np.cumsum(lengths)
         times += [
+            # `2 * end - n` is twice the position of the document's middle.
             (Fraction(int(2 * end - n)) / Fraction(share), i, place, n)
             for place, (end, n) in enumerate(zip(ends, lengths, strict=True))
         ]
+
+    # The second argument cuts each stream into tables at arbitrary rows.
     assert merged(parts, [[7, 100], [150], [1, 2, 3]]) == [row[1:] for row in sorted(times)]
 
 
@@ -106,10 +115,12 @@ def test_memory_does_not_grow_with_the_streams() -> None:
         tracemalloc.stop()
         return arrow_bytes + python_bytes
 
+    # If tables were retained, four times as many would need about four times the memory.
     assert peak(80) < 1.5 * peak(20)
 
 
 def test_quotas_are_shares_of_the_number_of_tokens() -> None:
+    # The arguments are the weights, the available tokens and the total to take.
     assert quotas([3.0, 1.0], [900, 500], 400) == [300, 100]
     # Without a total, the first component that runs out determines the quotas.
     assert quotas([3.0, 1.0], [900, 500], None) == [900, 300]
@@ -123,6 +134,8 @@ def test_quotas_use_all_tokens_of_a_component(components: list[tuple[float, int]
     counts = quotas(shares, available, None)
     assert all(n <= limit for n, limit in zip(counts, available, strict=True))
     assert any(n == limit for n, limit in zip(counts, available, strict=True))
+
+    # Each quota is rounded down, so it may miss its share by up to one token per component.
     for n, share in zip(counts, shares, strict=True):
         expected = share / math.fsum(shares) * sum(counts)
         assert abs(n - expected) <= len(shares) + 1e-9 * sum(counts)

@@ -42,10 +42,13 @@ def numbers(of):
 @settings(max_examples=50, deadline=None)
 @given(st.lists(st.floats(0, 1), min_size=4, max_size=4), st.integers(0, 9))
 def test_exact_times_recover_the_coefficients_including_zeros(factors, seed):
+    # Each coefficient of the example `OF` is scaled by a factor, or set to zero.
     values = [f * n if f > 0.01 else 0.0 for f, n in zip(factors, numbers(OF), strict=True)]
     coefficients = Coefficients(*values, "s")
     packs = counts(seed=seed)
     time_s = cost(*packs, coefficients) + coefficients.per_pack
+
+    # A fit in which neither tokens nor pairs cost time is refused by design.
     if not coefficients.per_token + coefficients.per_pair > 0:
         return
     fitted = fit_coefficients(*packs, time_s)
@@ -64,31 +67,41 @@ def test_the_fit_is_the_best_non_negative_one(seed):
         fitted = fit_coefficients(*packs, time_s)
     except ValueError:  # The best fit uses neither tokens nor pairs.
         return
+
+    # The fit minimises |columns @ solution - 1|, with each column scaled to unit length.
     tokens, loss, pairs = packs
     columns = np.stack([tokens, pairs, loss, np.ones(20)], axis=1) / time_s[:, None]
     columns /= np.linalg.norm(columns, axis=0)
-    x = numbers(fitted.coefficients) * np.linalg.norm(
+    solution = numbers(fitted.coefficients) * np.linalg.norm(
         np.stack([tokens, pairs, loss, np.ones(20)], axis=1) / time_s[:, None], axis=0
     )
-    gradient = columns.T @ (columns @ x - 1)
-    assert (x >= 0).all()
+    gradient = columns.T @ (columns @ solution - 1)
+
+    # No gradient is negative, and it is zero wherever a coefficient is positive.
+    assert (solution >= 0).all()
     assert (gradient > -1e-8).all()
-    assert np.abs(gradient[x > 0]).max() < 1e-8
+    assert np.abs(gradient[solution > 0]).max() < 1e-8
 
 
 def test_noisy_times_are_fitted_accurately_for_short_packs_too():
+    # The times of 200 packs follow the true coefficients `OF`, with 5% Gaussian noise.
     packs = counts(200)
     exact = cost(*packs, OF) + OF.per_pack
     noise = np.random.default_rng(1).normal(1, 0.05, 200)
     fitted = fit_coefficients(*packs, exact * noise)
     assert numbers(fitted.coefficients) == pytest.approx(numbers(OF), rel=0.25)
+
+    # Even for the fastest tenth of the packs, the mean error is below the noise.
     predicted = cost(*packs, fitted.coefficients) + fitted.coefficients.per_pack
     is_short = exact < np.quantile(exact, 0.1)
     assert np.abs(predicted / exact - 1)[is_short].mean() < 0.05
+
+    # The residual is the median relative error, which is 0.67 x 5% = 3.4% for this noise.
     assert 0.02 < fitted.residual < 0.05
 
 
 def test_measurements_that_cannot_determine_the_coefficients_are_refused():
+    """The arguments are the tokens, targets, attention pairs and seconds of each pack."""
     tokens = np.arange(100, 2000, 100)
     with pytest.raises(ValueError, match="nearly proportional"):
         fit_coefficients(tokens, tokens - 1, tokens * 50, tokens * 1e-4)
@@ -102,15 +115,17 @@ def test_measurements_that_cannot_determine_the_coefficients_are_refused():
 
 def test_packs_planned_with_the_calibration_balance_the_calibrated_time():
     """If attention is slower than its FLOPs suggest, only calibrated costs balance the time."""
+    # These are the true seconds per token, per pair, per target and per pack.
     machine = Coefficients(1e-5, 4e-8, 1e-6, 0.02, "s")
     packs = counts(60)
     measured = fit_coefficients(*packs, cost(*packs, machine) + machine.per_pack).coefficients
     tokens, loss, pairs = counts(4_000, seed=2)
     tokens, loss, pairs = (column[tokens < 5_000] for column in (tokens, loss, pairs))
 
-    def imbalance(of):
+    # Plan packs with these coefficients, and divide the slowest pack's true time by the mean.
+    def imbalance(coefficients):
         packing = Packing(token_slack=2.0)
-        costs = cost(tokens, loss, pairs, of)
+        costs = cost(tokens, loss, pairs, coefficients)
         rows = manifest(tokens, costs, num_loss=loss, num_pairs=pairs)
         plan = make_plan(rows, packing, default_budget(tokens, costs, packing))
         plan = plan.filter(plan["pack"].is_valid())
@@ -132,6 +147,8 @@ def test_a_file_reads_back_and_has_the_same_bytes_each_time(tmp_path):
     paths = [tmp_path / "deep" / name for name in ("a.json", "b.json")]
     for path in paths:
         write_calibration(str(path), CALIBRATION)
+
+        # Reading returns only the coefficients of `CALIBRATION`, which are `OF`.
         assert read_calibration(str(path)) == OF
     assert paths[0].read_bytes() == paths[1].read_bytes()
 
@@ -157,6 +174,7 @@ def test_a_file_reads_back_and_has_the_same_bytes_each_time(tmp_path):
     ],
 )
 def test_a_foreign_or_damaged_file_is_refused_with_its_name(tmp_path, damage):
+    """`damage` is either the content of the file, or a function that edits its valid JSON."""
     path = tmp_path / "calibration.json"
     write_calibration(str(path), CALIBRATION)
     if callable(damage):
@@ -178,5 +196,6 @@ def test_the_error_for_a_missing_file_names_the_calibrate_command(tmp_path):
 
 
 def test_coefficients_without_tokens_and_pairs_are_refused():
+    # The two zeros are the costs per token and per pair.
     with pytest.raises(ValueError, match="neither"):
         replace(CALIBRATION.fitted, coefficients=Coefficients(0.0, 0.0, 1.0, 1.0, "s"))

@@ -21,6 +21,7 @@ LENGTHS = 2, 9, 5
 
 @pytest.mark.parametrize("weights", [(1, 1), (1, 1, 1), (3, 1), (2, 5, 1), (1,) * 7])
 def test_each_full_round_of_repeats_uses_the_captions_by_their_weights(weights):
+    """A round has `sum(weights)` repeats, and `choice_of` returns the index of a caption."""
     shares = tuple(weight / sum(weights) for weight in weights)
     for doc_id in map(str, range(50)):
         for first_repeat in (0, 5):
@@ -49,12 +50,17 @@ def tokens():
 
 def test_slices_have_the_token_counts_of_their_chosen_captions(tokens):
     slicing = Slicing(drop_captions=0.4)
+
+    # The rows are used 2, 0 and 12 times. The token cap of 100 and the budget do not bind.
     slices = slice_documents(light(tokens), [2, 0, 12], slicing, 100, 1e9, COST, first_repeat=3)
     chosen = choose_texts(tokens.take(slices["row"]), slices["repeat"].to_numpy())
     documents = documents_from_tokens(chosen)
-    # The first document repeats twice, and the third uses each of its three captions 4 times.
+    # The keys are caption lengths. The first document's caption of 4 tokens appears twice, and
+    # each of the third document's captions appears 4 times.
     assert Counter(d.segments[0].length for d in documents) == {4: 2, 2: 4, 9: 4, 5: 4}
     assert slices["repeat"].to_pylist() == [3, 4, *range(3, 15)]
+
+    # A slice starts at segment 1 if its caption is dropped.
     assert set(slices["first_segment"].to_pylist()) == {0, 1}
     for row, document in zip(slices.to_pylist(), documents, strict=True):
         packed = document.slice(row["first_segment"], row["num_segments"])
@@ -64,16 +70,21 @@ def test_slices_have_the_token_counts_of_their_chosen_captions(tokens):
 def test_only_the_repeats_with_a_too_long_caption_are_rejected(tokens):
     # The row's count is for its longest caption, so only that caption exceeds the cap.
     cap = tokens["num_tokens"][2].as_py() - 1
+
+    # Only the third row is used, once for each of its three captions.
     slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, 1e9, COST)
     assert Counter(slices["reason"].to_pylist()) == {None: 2, "over_token_cap": 1}
 
 
 def test_files_without_the_choices_field_give_the_same_slices(tokens):
+    # Write the first row to a Parquet file whose segments lack the field `choices`.
     fields = [f for f in TOKENS.field("segments").type.value_type if f.name != "choices"]
     position = TOKENS.names.index("segments")
     schema = TOKENS.set(position, pa.field("segments", pa.list_(pa.struct(fields))))
     file = io.BytesIO()
     pq.write_table(tokens.slice(0, 1).cast(schema), file)
     old_table = pq.ParquetFile(file).read(columns=COLUMNS)
+
+    # The row is used three times, with a token cap of 100 and no dropped captions.
     slices = [slice_documents(t, 3, NONE, 100, 1e9, COST) for t in (old_table, light(tokens[:1]))]
     assert slices[0] == slices[1]

@@ -11,6 +11,8 @@ from nextscale.packing import codebook
 def test_a_written_codebook_is_read_back_unchanged(tmp_path):
     vectors = torch.randn(7, 3)
     codebook.write(tmp_path / "new" / "codebook.safetensors", Codebook(vectors), "id-a")
+
+    # `read` checks the expected number of codes, 7, and the tokenizer's id.
     assert torch.equal(
         codebook.read(tmp_path / "new/codebook.safetensors", 7, "id-a").vectors, vectors
     )
@@ -33,6 +35,8 @@ def test_foreign_or_damaged_files_are_rejected(tmp_path):
         codebook.read(path, 7, "id-b")
     with pytest.raises(ConfigError, match=r"is \[7, 3\], the packs have 8 codes"):
         codebook.read(path, 8, "id-a")
+
+    # A damaged file and a missing file are both unreadable.
     path.write_bytes(b"no safetensors")
     with pytest.raises(ConfigError, match="not readable"):
         codebook.read(path, 7, "id-a")

@@ -43,12 +43,15 @@ def test_the_7b_model_has_the_flops_that_were_computed_by_hand() -> None:
 def test_shapes_have_the_published_number_of_parameters(
     size: Size, all_billions: float, without_embeddings: float, tied: bool
 ) -> None:
+    """Sizes are in billions of parameters. `tied` means that the head shares the embeddings."""
     shape = qwen2_5(size, num_codes=64)
     # The published models lack the 64 codes, <boi> and <eoi>.
     embedding = (shape.vocabulary - 66) * shape.hidden
     biases = (shape.num_heads + 2 * shape.num_kv_heads) * shape.head_dim
     # A product with a matrix takes two operations per weight.
     layer = shape.layer_flops_per_token // 2 + biases + 2 * shape.hidden
+
+    # Each layer has two normalisations of `hidden` weights, and one more follows the layers.
     layers = shape.num_layers * layer + shape.hidden
     assert layers / 1e9 == pytest.approx(without_embeddings, rel=0.003)
     total = layers + embedding * (1 if tied else 2)
@@ -66,6 +69,8 @@ def test_the_teraflops_of_a_text_match_values_that_were_computed_by_hand(
     """Training takes 3 times the forward FLOPs, and 3.5 times for attention."""
     pairs = num_tokens * (num_tokens + 1) // 2
     coefficients = flop_coefficients(SHAPE)
+
+    # Each tuple of (tokens, targets, attention pairs) isolates one part of the cost.
     counts = ((num_tokens, 0, 0), (0, num_tokens, 0), (0, 0, pairs))
     parts = [cost(*count, coefficients) for count in counts]
     assert [float(part) / 1e12 for part in parts] == pytest.approx(
@@ -92,4 +97,5 @@ def test_the_cost_is_computed_for_each_row() -> None:
 
 def test_an_impossible_shape_is_refused() -> None:
     with pytest.raises(ValueError, match="num_heads is 0"):
+        # The third argument is the number of heads.
         ModelShape(8, 1, 0, 1, 8, 8, 100)

@@ -15,6 +15,7 @@ MEASURED = Coefficients(1e-6, 2e-9, 3e-7, 0.01, "s")
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_presets_are_shapes_with_the_tokenizers_codes(name):
+    # The tokenizer has 64 codes, which enlarge the preset's output head.
     coefficients = cost_coefficients(name, 64, checkpointing=True)
     assert coefficients == flop_coefficients(qwen2_5(PRESETS[name], 64), checkpointing=True)
     assert build(Pack, {"cost_model": name}).cost_model == name
@@ -22,15 +23,20 @@ def test_presets_are_shapes_with_the_tokenizers_codes(name):
 
 def test_a_calibration_is_taken_as_it_was_measured(tmp_path):
     path = str(tmp_path / "calibration.json")
+
+    # Only the coefficients `MEASURED` matter here. The other values describe the measurement.
     measured = Calibration(
         FittedCoefficients(MEASURED, 8, 0.01, 2.0), SHAPE, "cpu", "float32", 1, 1, 1, False
     )
     write_calibration(path, measured)
+
+    # Neither the 64 codes nor checkpointing change measured coefficients.
     assert cost_coefficients(path, 64, checkpointing=True) == MEASURED
     assert build(Pack, {"cost_model": path}).cost_model == path
 
 
 def test_the_trained_model_must_be_given():
+    """The cost model "trained" needs the shape of the recipe's model as its last argument."""
     assert cost_coefficients("trained", 64, False, SHAPE) == flop_coefficients(SHAPE)
     with pytest.raises(ValueError, match="use a preset"):
         cost_coefficients("trained", 64, False)

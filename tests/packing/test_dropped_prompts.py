@@ -61,6 +61,8 @@ def test_all_documents_of_a_task_lose_their_prompt_in_turn(tmp_path: Path) -> No
     # The plan drops the prompts of document 0 (t2i) and document 4 (edit).
     planned = [whole[0].slice(1, 1), *whole[1:4], whole[4].slice(0, 3, True), *whole[5:]]
     packs = write_pack(tmp_path, planned)
+
+    # Each entry lists the documents that have no prompt in this epoch.
     epochs = [bare_documents(packs, whole, epoch) for epoch in range(EPOCHS)]
     assert epochs[0] == [0, 4]
     assert all([tasks[i] for i in bare] == ["t2i", "edit"] for bare in epochs)
@@ -68,10 +70,13 @@ def test_all_documents_of_a_task_lose_their_prompt_in_turn(tmp_path: Path) -> No
     shares = [counts[number] / EPOCHS for number in range(len(tasks))]
     # Each epoch drops the prompt of one of four t2i documents, and of one of two edits.
     assert shares == pytest.approx([0.25] * 4 + [0.5] * 2 + [0], abs=0.1)
+
+    # Reading an epoch again drops the same prompts.
     assert bare_documents(packs, whole, 7) == epochs[7]
 
 
 def test_a_full_pack_only_exchanges_a_prompt_for_one_that_is_not_shorter(tmp_path: Path) -> None:
+    # The prompts have 4, 3, 4 and 9 tokens, and the plan drops the prompt of document 0.
     whole = [create_document("t2i", number, n) for number, n in enumerate((4, 3, 4, 9))]
     packs = write_pack(tmp_path, [whole[0].slice(1, 1), *whole[1:]])
     # Restoring the first prompt takes 4 tokens, and dropping prompt 1 would only free 3.

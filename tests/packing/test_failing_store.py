@@ -176,6 +176,9 @@ def test_a_transient_fault_is_retried_without_an_error(
     faults: tuple[str, Faults], fault: str
 ) -> None:
     root, injected = faults
+
+    # The first and the third request for a shard fail. "cut" truncates the response, and "flip"
+    # changes one bit.
     injected.queue = [fault, "", fault]
     assert read(root) == list(range(NUM_PACKS))
     assert injected.met.count(fault) == 2
@@ -185,6 +188,8 @@ def test_persistent_corruption_raises_an_error_that_names_the_pack(
     faults: tuple[str, Faults],
 ) -> None:
     root, injected = faults
+
+    # One bit is flipped in every response.
     injected.queue = ["flip"] * 100
     with pytest.raises(PackError, match=r"shard-000000\.tar, pack 0: the checksum differs"):
         read(root, prefetch=0)
@@ -193,6 +198,8 @@ def test_persistent_corruption_raises_an_error_that_names_the_pack(
 
 def test_a_skipped_pack_is_returned_with_its_error(faults: tuple[str, Faults]) -> None:
     root, injected = faults
+
+    # Every attempt for the first pack gets a flipped bit. `read` lists a skipped pack as -1.
     injected.queue = ["flip"] * module.ATTEMPTS
     assert read(root, prefetch=0, on_error="skip") == [-1, *range(1, NUM_PACKS)]
 
@@ -200,6 +207,8 @@ def test_a_skipped_pack_is_returned_with_its_error(faults: tuple[str, Faults]) -
 def test_a_missing_shard_is_not_retried(faults: tuple[str, Faults]) -> None:
     root, injected = faults
     Storage(root).remove(shard_name(1))
+
+    # Empty strings inject no fault, but record each request in `injected.met`.
     injected.queue = [""] * 100
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 4: the shard is missing"):
         read(root, prefetch=0)
@@ -213,6 +222,8 @@ def test_a_request_that_stalls_once_is_retried(
 ) -> None:
     root, injected = faults
     monkeypatch.setattr(module, "ATTEMPT_S", 2.0)
+
+    # The second request gets no response, half a response, or one that arrives byte by byte.
     injected.queue = ["", fault]
     assert read(root) == list(range(NUM_PACKS))
     assert injected.met == ["", fault]
@@ -231,6 +242,8 @@ def test_a_store_that_never_completes_a_response_times_out(
     packs = open_packs(root)  # This also creates the client.
     monkeypatch.setattr(module, "ATTEMPT_S", 2.0)  # This is enough for files without a fault.
     monkeypatch.setattr(module, "ATTEMPTS", 2)
+
+    # Every request for this file gets the fault.
     injected.of = file
     injected.queue = [fault] * 100
     location = r"shard-000000\.tar, pack 0" if file == ".tar" else root
@@ -238,6 +251,8 @@ def test_a_store_that_never_completes_a_response_times_out(
         PackError, match=f"{location}: the store failed .*no complete response in 2 s"
     ):
         module.read_pack(packs, 0) if file == ".tar" else open_packs(root)
+
+    # The fault was injected, and the client gave up after few requests.
     assert 0 < len(injected.met) < 10
 
 
@@ -246,6 +261,8 @@ def test_transient_faults_of_the_metadata_and_the_index_are_retried(
     faults: tuple[str, Faults],
 ) -> None:
     root, injected = faults
+
+    # The loop sets `injected.of`, the file whose next two requests fail.
     for injected.of in ("packs.json", "index.parquet"):
         for fault in ("500", "reset", "cut"):
             injected.queue = [fault, fault]
@@ -259,6 +276,8 @@ def test_a_truncated_shard_raises_an_error_that_names_the_pack(faults: tuple[str
     storage = Storage(root)
     packs = open_packs(root)
     shard_bytes = storage.read(shard_name(1))
+
+    # The second shard has the packs 4 to 7. It is cut 700 bytes after the start of pack 6.
     start = packs.index["offset"][6].as_py()
     storage.write(shard_name(1), shard_bytes[: start + 700])
     assert module.read_pack(packs, 5).documents
@@ -271,6 +290,8 @@ def test_a_truncated_shard_raises_an_error_that_names_the_pack(faults: tuple[str
 @pytest.mark.filterwarnings("ignore:This DataLoader will create")  # It warns on few cores.
 def test_the_loaders_workers_read_from_a_store_that_fails(faults: tuple[str, Faults]) -> None:
     root, injected = faults
+
+    # Four of the first six requests for shards fail, each in another way.
     injected.queue = ["500", "", "reset", "cut", "", "flip"]
     loader = DataLoader(PackStream(open_packs(root)), batch_size=None, num_workers=2)
     assert [pack.index for pack in loader] == list(range(NUM_PACKS))
@@ -288,4 +309,6 @@ def test_a_store_that_keeps_failing_is_given_up_after_few_requests(
     injected.queue = [fault] * 10_000
     with pytest.raises(PackError, match=r"shard-000000\.tar, pack 0: "):
         module.read_pack(packs, 0)
+
+    # `injected.met` has one entry for each request that reached the store.
     assert module.ATTEMPTS <= len(injected.met) < 50

@@ -39,10 +39,13 @@ def test_a_rank_reads_and_resumes_among_160_million_packs(
     positions = [consumed + step * 1024 + 1000 for step in range(4)]
     expected = packs_at(positions, NUM_PACKS, epoch, seed).tolist()
     write_shards_of(large, expected)
+
+    # Record the name of each file that is read.
     read_files = []
     read = Storage.read
     monkeypatch.setattr(Storage, "read", lambda *a, **k: read_files.append(a[1]) or read(*a, **k))
 
+    # Read two packs, and then two more in a stream that resumes from the saved state.
     packs = open_packs(large.root)
     assert (len(packs), packs.total("num_tokens") > 3e12) == (NUM_PACKS, True)
     stream = PackStream(packs, **RANKS, epoch=epoch, seed=seed, packs_consumed=consumed)
@@ -63,6 +66,7 @@ def test_a_rank_reads_and_resumes_among_160_million_packs(
 @pytest.mark.integration
 @pytest.mark.skipif(sys.platform != "linux", reason="reads the peak of memory from /proc")
 def test_opening_160_million_packs_takes_less_than_300_mb(large):
+    # `measure` returns the CPU seconds and bytes that a new process needs for its first pack.
     assert measure(large.root)[1] < 300e6
 
 
@@ -85,6 +89,8 @@ def test_a_missing_or_wrong_shard_index_fails_only_the_packs_of_that_shard(small
         read_pack(open_packs(small), 3)
     with pytest.raises(PackError, match=r"pack 300: .* each of the packs 256 to 511 once"):
         read_pack(open_packs(small), 300)
+
+    # Without the index of shard 0, the 2 * 256 packs of shards 0 and 1 fail. Shard 2 is intact.
     first.unlink()
     errors = [bool(pack.error) for pack in PackStream(open_packs(small), on_error="skip")]
     assert errors == [True] * 512 + [False] * 256
@@ -101,6 +107,7 @@ def test_a_missing_or_wrong_shard_index_fails_only_the_packs_of_that_shard(small
 )
 def test_a_wrong_list_of_shards_is_refused(small, column, value, message):
     rows = pq.read_table(small / "shards.parquet").to_pylist()
+    # Damage the entry of the second shard, which starts at pack 256.
     rows[1][column] = value
     pq.write_table(pa.Table.from_pylist(rows), small / "shards.parquet")
     with pytest.raises(PackError, match=message):

@@ -39,6 +39,7 @@ def test_the_bound_is_between_the_sum_and_the_best_packing(sizes: list[int], cap
 @settings(max_examples=150, deadline=None)
 @given(st.lists(st.integers(0, 30), max_size=40), st.integers(30, 41))
 def test_the_bound_equals_the_formula_of_martello_and_toth(sizes: list[int], capacity: int) -> None:
+    """This is their bound L2, in which `k` is the smallest item size that is counted."""
     bounds = []
     for k in range(capacity // 2 + 1):
         alone = [w for w in sizes if w > capacity - k]
@@ -69,6 +70,7 @@ def fewest_packs(items: list[tuple[int, int]], cap: int, budget: int) -> int:
 @settings(max_examples=200, deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 20), st.integers(1, 20)), min_size=1, max_size=7))
 def test_no_packing_by_tokens_and_cost_beats_the_bound(items: list[tuple[int, int]]) -> None:
+    """Each item is (tokens, cost). A pack holds 20 tokens and a cost of 20."""
     packing = Packing(tokens_per_pack=20, token_slack=1.0)
     tokens, costs = np.array(items, np.int64).T
     bound = lower_bound(tokens, costs.astype(float), packing, 20.0)
@@ -83,6 +85,7 @@ def test_no_packing_by_tokens_and_cost_beats_the_bound(items: list[tuple[int, in
 
 def test_the_bound_counts_the_room_that_expensive_documents_waste() -> None:
     packing = Packing(tokens_per_pack=100, token_slack=1.0)
+    # There are 10 expensive documents and 50 cheap ones.
     tokens = np.array([50] * 10 + [10] * 50)
     costs = np.array([90.0] * 10 + [10.0] * 50)
     # The total cost is 1,400, and the budget of a pack is 100.
@@ -98,6 +101,7 @@ def test_the_bound_counts_the_room_that_expensive_documents_waste() -> None:
 
 
 def test_rounding_sizes_to_histogram_levels_hardly_changes_the_bound() -> None:
+    # Each histogram level covers 40 sizes. With a capacity of `LEVELS`, no size is rounded.
     cap = 40 * LEVELS
     tokens = np.random.default_rng(0).integers(1, cap + 1, 20_000)
     exact = martello_toth((tokens // 40).tolist(), LEVELS)
@@ -105,6 +109,7 @@ def test_rounding_sizes_to_histogram_levels_hardly_changes_the_bound() -> None:
 
 
 def test_items_that_share_no_bin_need_one_each() -> None:
+    """The arguments are the sizes of the items and the capacity of a bin."""
     assert martello_toth([6, 6, 6, 6], 10) == 4  # The total size alone would give 3.
     assert martello_toth([7, 7, 4, 4], 10) == 3  # A 4 does not fit beside a 7.
 
@@ -118,6 +123,8 @@ def test_the_bound_follows_the_tighter_of_the_token_and_cost_limits(
     tokens = np.full(4, 40)
     costs = np.full(4, 6.0)
     assert lower_bound(tokens, costs, packing, budget=10.0) == bound
+
+    # Without a budget, only the tokens count. Without documents, no pack is needed.
     assert lower_bound(tokens, costs, packing) == 2
     assert lower_bound(tokens[:0], costs[:0], packing, 10.0) == 0
 

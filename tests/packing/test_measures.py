@@ -97,6 +97,7 @@ def test_images_of_all_schedules_and_numbers_of_scales_are_measured() -> None:
     ]
     measures, _ = measure_rows(pa.array([rows], TOKENS.field("segments").type))
     assert MAX_SCALES == 18
+    # Compare every seventh shape with the reference `count`.
     for i in range(0, len(shapes), 7):
         schedule, num_scales, role = shapes[i]
         with_text = count(
@@ -120,6 +121,7 @@ def test_images_of_all_schedules_and_numbers_of_scales_are_measured() -> None:
     ],
 )
 def test_an_image_with_an_invalid_role_or_schedule_is_refused(name: str, value: object) -> None:
+    # Replace one field of a valid image. A schedule may have at most 18 scales.
     row = as_row(make_image(20, 2, "target", True)) | {name: value}
     with pytest.raises(ValueError, match=rf"invalid image \({name} "):
         measure_rows(pa.array([[row]], TOKENS.field("segments").type))

@@ -115,6 +115,7 @@ def test_each_row_of_a_tokens_table_becomes_a_document() -> None:
         for i in range(4)
     ]
     empty = np.zeros(0, np.int32)
+    # The arguments of a document are its id, repeat, task, source and segments.
     expected = [
         Document(
             f"{i}",
@@ -127,6 +128,7 @@ def test_each_row_of_a_tokens_table_becomes_a_document() -> None:
     ]
 
     # The table may be complete, sliced, reordered or empty.
+    # The second argument of `documents_from_tokens` is the repeat number of each row.
     table = pa.Table.from_pylist(rows, schema=TOKENS)
     assert plain(documents_from_tokens(table, [0, 1, 0, 1])) == plain(expected)
     assert plain(documents_from_tokens(table.slice(1, 2), [1, 0])) == plain(expected[1:3])
@@ -195,14 +197,18 @@ def test_the_codebook_size_determines_the_dtype_of_stored_codes(num_codes: int, 
             array = np.load(io.BytesIO(members[name]), allow_pickle=False)
             assert array.dtype == np.dtype(dtype)
         assert plain(decode_documents(members)) == plain([document])
+
+    # A pack without codes has the same dtype.
     text_only_members = encode_documents([Document("a", 0, "text", "s", ())], num_codes)
     assert np.load(io.BytesIO(text_only_members[INPUT])).dtype == np.dtype(dtype)
 
 
 @pytest.mark.parametrize("code", [4096, -1])
 def test_codes_that_the_tokenizer_does_not_have_are_refused(code: int) -> None:
+    # The image's three scales have 1 + 4 + 9 = 14 codes.
     valid_codes = np.zeros(14, np.int32)
     invalid_codes = np.full(14, code, np.int32)
+    # The invalid codes are first the targets, and then the inputs.
     for codes in ((valid_codes, invalid_codes), (invalid_codes, valid_codes)):
         document = Document("a", 0, "t2i", "s", (Image(first_scales(20, 3), *codes),))
         with pytest.raises(ValueError, match="the tokenizer has 4096"):
@@ -221,11 +227,14 @@ def test_damaged_or_inconsistent_members_are_refused() -> None:
 
     huge = members[TEXT].replace(b"(3,)", b"(3000000000000,)")  # This array would take 12 TB.
     assert huge != members[TEXT]
+
+    # Each case has a member, its damaged content and the expected message.
     for name, data, match in (
         (TEXT, huge, "text.npy"),
         (TEXT, npy(np.array([None, {}, "x"])), r"text.npy: the header specifies 3 values of \|O"),
         (TEXT, npy(np.zeros((3, 1), "<i4")), "text.npy is not an npy file .* flat"),
         (TEXT, members[TEXT][:-1], "the file has 11 bytes"),
+        # This shortens the header's length field from 118 ("v") to 117 bytes ("u").
         (TEXT, members[TEXT].replace(b"v\x00", b"u\x00", 1), "from byte 127"),
         (TEXT, npy(np.zeros(4, "<i4")), "3 text ids .* have 4"),
         (INPUT, npy(np.zeros(13, "<u2")), "input_codes has 13 codes"),
@@ -250,6 +259,7 @@ def test_packs_are_read_by_many_threads_at_once() -> None:
     def give_way(phase: str, info: dict[str, int]) -> None:
         time.sleep(0)
 
+    # Switch threads as often as possible, and in every garbage collection.
     switch_interval = sys.getswitchinterval()
     sys.setswitchinterval(1e-6)
     gc.callbacks.append(give_way)
@@ -284,6 +294,7 @@ def test_packs_are_read_by_many_threads_at_once() -> None:
 def test_a_layout_with_an_invalid_segment_is_refused(
     segment: int, name: str, value: object, match: str
 ) -> None:
+    # Segment 0 is a text of 3 ids, and segment 1 is an image of 14 codes.
     document = Document("a", 0, "t2i", "s", (Text(np.arange(3, dtype=np.int32)), image()))
     members = encode_documents([document])
     tree = json.loads(members[LAYOUT])

@@ -81,15 +81,18 @@ def test_the_repr_of_packs_is_a_short_summary(folder: Path) -> None:
     counts = [len(pack.documents) for pack in map(packs.__getitem__, range(len(packs)))]
     assert f"{len(counts)} packs, {sum(counts)} documents" in repr(packs).splitlines()[1]
     assert packs[0].documents[0].task in repr(packs[0])
+    # The limit allows a few lines, but not a dump of the index or the arrays.
     assert len(repr(packs)) + len(repr(packs[0])) < 400
 
 
 def test_a_flipped_bit_fails_the_checksum_of_its_pack_only(folder: Path) -> None:
     packs = open_packs(folder)
+    # Shard 1 contains packs 3 to 5.
     shard = folder / shard_name(1)
     original = shard.read_bytes()
     start = packs.index["offset"][4].as_py()
     length = packs.index["length"][4].as_py()
+    # Flip one bit at a time, in every 997th byte of pack 4.
     for offset in range(start, start + length, 997):
         shard.write_bytes(
             original[:offset] + bytes([original[offset] ^ 1]) + original[offset + 1 :]
@@ -101,6 +104,7 @@ def test_a_flipped_bit_fails_the_checksum_of_its_pack_only(folder: Path) -> None
 
 def test_the_error_names_a_truncated_or_missing_shard(folder: Path) -> None:
     packs = open_packs(folder)
+    # Shard 1 contains packs 3 to 5, so cutting off its end damages pack 5.
     shard = folder / shard_name(1)
     shard.write_bytes(shard.read_bytes()[:-5_000])
     with pytest.raises(PackError, match=r"shard-000001\.tar, pack 5: only \d+ of \d+ bytes"):
@@ -140,6 +144,7 @@ def test_the_error_names_a_truncated_or_missing_shard(folder: Path) -> None:
 def test_a_wrong_index_is_refused(folder: Path, column: str, value: object, match: str) -> None:
     table = pq.ParquetFile(folder / INDEX).read()
     values = table[column].to_pylist()
+    # Change the entry of pack 1. The folder has 7 packs.
     values[1] = value
     column_index = table.column_names.index(column)
     table = table.set_column(
@@ -189,6 +194,7 @@ def test_a_damaged_index_never_returns_the_wrong_pack(folder: Path, data: st.Dat
     if not backup.exists():
         backup.write_bytes((folder / INDEX).read_bytes())
     damaged = bytearray(backup.read_bytes())
+    # Flip random bits in one random byte.
     damaged[data.draw(st.integers(0, len(damaged) - 1))] ^= data.draw(st.integers(1, 255))
     (folder / INDEX).write_bytes(damaged)
     try:

@@ -68,8 +68,11 @@ def test_each_row_is_in_one_pack_for_any_split_into_batches(
     table = table_of(rows)
     if packing.strategy != "fixed_compute":
         budget = float("inf")
+    # The plan does not change if the table is cut into batches at `ends`.
     packed = planned([table], packing, budget)
     assert packed.equals(planned(cut(table, ends), packing, budget))
+
+    # Each row appears once and unchanged. The column `extra` has its original row number.
     assert sorted(packed["extra"].to_pylist()) == [*range(len(rows))]
     assert packed.select(table.column_names).equals(table.take(packed["extra"]))
 
@@ -104,12 +107,17 @@ def test_fixed_compute_balances_cost_and_fills_its_packs() -> None:
         summary.add(make_plan(manifest(tokens, cost), packing, summary.budget))
         return summary
 
+    # `imbalance` is the cost of the most expensive pack divided by the mean cost.
     fixed_compute = summarize(Packing(window=8_192))
     assert fixed_compute.imbalance < 1.01
     assert fixed_compute.num_packs <= 1.005 * fixed_compute.lower_bound
+
+    # Packing by length also needs at most 0.5% more packs than the bound, but has uneven costs.
     fixed_length = summarize(Packing("fixed_length", window=8_192))
     assert fixed_length.num_packs <= 1.005 * fixed_length.lower_bound
     assert fixed_length.imbalance > 1.05 > fixed_compute.imbalance
+
+    # Padded batches waste more than 40% of their tokens, and packs less than 1%.
     batch_padding = summarize(Packing("batch_padding"))
     assert batch_padding.token_fill < 0.6 < 0.99 < fixed_length.token_fill
 
@@ -121,7 +129,10 @@ def test_the_order_of_packs_and_documents_does_not_depend_on_size() -> None:
     plan = plan.filter(plan["pack"].is_valid())
     pack, position, length = (plan[name].to_numpy() for name in ("pack", "position", "num_tokens"))
     num_documents = np.bincount(pack)
+
+    # Early packs do not have more or fewer documents than late packs.
     assert abs(np.corrcoef(np.arange(len(num_documents)), num_documents)[0, 1]) < 0.1
+    # Within a pack, the documents are not sorted by length.
     assert abs(np.corrcoef(position / num_documents[pack], length)[0, 1]) < 0.1
 
 
@@ -143,13 +154,18 @@ def test_components_are_spread_evenly_over_packs() -> None:
     # Each of the four windows has the same number of documents of each component.
     window_components = np.repeat([0, 1, 2], [3_500, 1_400, 100])
     component = np.concatenate([rng.permutation(window_components) for _ in range(4)])
+    # The documents of the three components are short, medium and long.
     tokens = np.choose(component, [rng.integers(10, 200, 20_000), 1_900, 7_000])
     pairs = zip(tokens.tolist(), component.tolist(), strict=True)
     table = table_of([(t, 1.0, c) for t, c in pairs])
     packing = Packing("fixed_length", tokens_per_pack=10_000, window=5_000)
+
+    # Blend the components into one stream, and plan its packs.
     streams = [iter([table.filter(pa.array(component == i))]) for i in range(3)]
     batches = list(blend(streams, np.bincount(component, tokens).tolist()))
     packed = planned(batches, packing, float("inf"))
+
+    # Sum the tokens into an array [packs, components].
     pack = packed["pack"].to_numpy()
     num_packs = int(packed["pack"].to_numpy().max()) + 1
     cells = pack * 3 + packed["component"].to_numpy()
@@ -185,6 +201,7 @@ def test_steps_represent_the_dataset_about_as_well_as_shuffled_documents(
         is_text = rng.random(n) < 0.6
         tokens = np.where(is_text, rng.lognormal(5.5, 0.8, n).astype(int), 4 * tokens)
         is_marked &= ~is_text
+    # The cost has a linear term, and a quadratic term for attention.
     cost = tokens * 71_040.0 + tokens.astype(float) ** 2
     packing = Packing(strategy)
     rows = manifest(tokens, cost, token_row=np.arange(n))
@@ -203,6 +220,7 @@ def test_steps_represent_the_dataset_about_as_well_as_shuffled_documents(
         steps = np.cumsum(tokens[shuffled]) * (pack[-1] + 1) // (size * tokens.sum() + 1)
         actual = deviations(pack // size, planned_order)
         expected = deviations(steps, shuffled)
+        # On average, the steps may deviate 30% more than those of the reference.
         assert actual.mean() < 1.3 * expected.mean()
         # The maximum also covers the steps at the boundary between two windows.
         assert actual.max() < 2 * expected.max()
@@ -219,6 +237,7 @@ def test_memory_does_not_grow_with_the_stream() -> None:
             peak_bytes = max(peak_bytes, pa.total_allocated_bytes() - initial_bytes)
         return peak_bytes
 
+    # Keeping all batches would need five times the memory for five times as many.
     assert peak(40) < 1.5 * peak(8)
 
 
@@ -228,6 +247,7 @@ def test_an_empty_input_yields_no_tables() -> None:
 
 
 def test_a_document_without_cost_or_above_a_limit_raises_an_error() -> None:
+    # A pack holds 100 tokens, and the budget below is 400.
     packing = Packing("fixed_length", 100)
     # Each row is (tokens, cost per token, component).
     for row, message in (

@@ -100,6 +100,7 @@ def test_a_single_rank_reads_all_packs_in_order(packs: Packs) -> None:
 
 @pytest.mark.parametrize("prefetch", [0, 1, 5, 100])
 def test_reading_ahead_does_not_change_the_stream(packs: Packs, prefetch: int) -> None:
+    # After the 2 consumed packs, rank 1 of 2 reads packs 3, 5, 7 and so on.
     stream = PackStream(packs, rank=1, num_ranks=2, packs_consumed=2, prefetch=prefetch)
     assert content(next(iter(stream))) == 3  # A loop may stop early.
     assert load(stream) == list(range(3, NUM_PACKS, 2))
@@ -107,6 +108,7 @@ def test_reading_ahead_does_not_change_the_stream(packs: Packs, prefetch: int) -
 
 @pytest.mark.parametrize("num_workers", [1, 2, 3])
 def test_loader_workers_do_not_change_the_stream(packs: Packs, num_workers: int) -> None:
+    # After the 2 consumed packs, rank 1 of 2 reads packs 3, 5, 7 and so on.
     stream = PackStream(packs, rank=1, num_ranks=2, packs_consumed=2)
     assert load(stream, num_workers) == list(range(3, NUM_PACKS, 2))
 
@@ -120,10 +122,15 @@ def test_only_the_first_epoch_starts_after_the_consumed_packs(
     loader = DataLoader(
         stream, batch_size=None, num_workers=num_workers, persistent_workers=persistent
     )
-    for epoch, first in enumerate((consumed, 0, 0), start=3):
-        assert (stream.epoch, stream.packs_consumed) == (epoch, first)
-        assert len(loader) == stream.num_steps == NUM_PACKS - first
-        assert [content(pack) for pack in loader] == load(PackStream(packs, epoch=epoch))[first:]
+    # Each pass over the loader is one epoch, and only epoch 3 skips packs.
+    for epoch, num_skipped in enumerate((consumed, 0, 0), start=3):
+        assert (stream.epoch, stream.packs_consumed) == (epoch, num_skipped)
+        assert len(loader) == stream.num_steps == NUM_PACKS - num_skipped
+        assert [content(pack) for pack in loader] == load(PackStream(packs, epoch=epoch))[
+            num_skipped:
+        ]
+
+    # The main process cannot save the state of a stream that workers read.
     if num_workers:
         with pytest.raises(RuntimeError, match="loader workers read the packs"):
             stream.state_dict()
@@ -136,6 +143,8 @@ def test_a_state_restores_the_position_in_the_epoch(packs: Packs, num_read: int)
     expected = load(PackStream(packs, epoch=1, packs_consumed=4, **options))
     # The 19 remaining packs fill 3 steps of 6 packs, and this rank reads half of them.
     assert len(expected) == 9
+
+    # Read `num_read` packs, and restore the state in a new stream.
     for _ in zip(range(num_read), stream, strict=False):
         pass
     state = json.loads(json.dumps(stream.state_dict()))
@@ -192,6 +201,7 @@ def test_each_epoch_and_seed_has_its_own_order(packs: Packs) -> None:
 def test_no_pack_is_skipped_in_two_epochs_in_a_row(
     size: int, epoch: int, seed: int, data: st.DataObject
 ) -> None:
+    # An epoch skips the packs that do not fill its last step.
     num_read = size - size % data.draw(st.integers(1, size), "packs per step")
     first, second = (packs_at(range(num_read), size, e, seed).tolist() for e in (epoch, epoch + 1))
     assert len({*first}) == len({*second}) == num_read
@@ -200,6 +210,7 @@ def test_no_pack_is_skipped_in_two_epochs_in_a_row(
 
 def test_a_shuffled_step_reads_few_shards_and_has_the_shares_of_the_stored_order() -> None:
     """Every fourth stored pack is of one kind. A random order would give steps 7 to 27 of them."""
+    # Each row has the numbers of the 64 packs of one step, from a dataset of 200,001 packs.
     steps = packs_at(range(200_000), 200_001, epoch=1, seed=0).reshape(-1, 64)
     # A shard has 256 packs.
     assert max(len({*step // 256}) for step in steps) <= 5
@@ -218,6 +229,7 @@ def test_packs_that_are_appended_do_not_change_the_order_of_the_epoch(packs: Pac
     restored = PackStream(packs)
     restored.load_state_dict(shorter_stream.state_dict())
     expected = [*load(shorter_stream), *range(15, NUM_PACKS)]
+    # The new packs come last in this epoch, whether it resumes from a state or from arguments.
     for resumed in (restored, PackStream(packs, epoch=1, packs_consumed=6, epoch_size=15)):
         assert seen + load(resumed) == expected
         assert load(resumed) == load(PackStream(packs, epoch=2))
@@ -240,6 +252,8 @@ def test_a_stateful_loader_resumes_in_the_middle_of_an_epoch(
     epoch_1, epoch_2 = (
         load(PackStream(packs, rank=1, num_ranks=2, micro_steps=2, epoch=e)) for e in (1, 2)
     )
+
+    # Stop after 3 packs of epoch 1, and resume in a new loader.
     consumed = [content(pack) for pack in itertools.islice(loader, 3)]
     resumed = create_loader()
     resumed.load_state_dict(loader.state_dict())
@@ -344,6 +358,7 @@ def test_loader_workers_free_only_their_own_garbage(packs: Packs, is_stream: boo
     inherited = weakref.ref(cycle)
     del cycle
     loader = DataLoader(dataset, batch_size=None, num_workers=1, collate_fn=find_survivors)
+    # In the worker, the inherited garbage survives, and its own garbage is freed.
     assert next(iter(loader)) == (True, False)
     gc.collect()
     assert inherited() is None
@@ -364,6 +379,8 @@ def test_a_damaged_pack_raises_an_error_or_is_returned_empty(
     match = r"shard-000001\.tar, pack 7"
     with pytest.raises(PackError, match=match):
         load(PackStream(packs), num_workers)
+
+    # With "skip", the damaged pack keeps its position, but has no documents.
     stream = PackStream(packs, on_error="skip")
     read_packs = list(DataLoader(stream, batch_size=None, num_workers=num_workers))
     assert [p.index for p in read_packs] == list(range(NUM_PACKS))
@@ -389,6 +406,8 @@ def test_invalid_stream_arguments_are_refused(packs: Packs) -> None:
         PackStream(packs, on_error="ignore")  # type: ignore[arg-type]
     with pytest.raises(ValueError, match="epoch_size is 24: use 1 to 23"):
         PackStream(packs, epoch_size=24)
+
+    # Consuming all packs is valid, and leaves an empty epoch.
     assert load(PackStream(packs, packs_consumed=NUM_PACKS)) == []
 
 
@@ -433,4 +452,5 @@ def test_packs_are_read_in_a_repository_with_folders_of_the_same_names(tmp_path:
         capture_output=True,
         text=True,
     )
+    # The script prints the number of packs and the heavy libraries that it has imported.
     assert process.stdout.strip() == f"{NUM_PACKS} []", process.stderr

@@ -79,6 +79,8 @@ def test_plain_tar_and_tarfile_read_a_shard(tmp_path: Path) -> None:
         assert tar.getnames() == expected
         for member in tar:
             assert (member.mtime, member.uid, member.gid, member.uname) == (0, 0, 0, "")
+
+    # The program `tar` lists and extracts the same members.
     command = ["tar", "-tf", str(path)]
     listing = subprocess.run(command, capture_output=True, text=True, check=True)
     assert listing.stdout.split() == expected
@@ -130,10 +132,13 @@ def test_ray_reads_a_shard(tmp_path: Path, ray_session: None) -> None:
 
 
 def test_an_empty_pack_and_an_empty_shard_are_read_back() -> None:
+    # The shard contains only pack 5, which has no documents.
     data, index = write([(5, [])])
     assert index[0]["num_tokens"] == 0
     # The last 1,024 bytes of a tar file are its end marker.
     assert decode_documents(split_members(data[:-1024], 5)) == ()
+
+    # A shard without packs is a valid, empty tar file.
     data, index = write([])
     assert index == []
     with tarfile.open(fileobj=io.BytesIO(data)) as tar:
@@ -171,6 +176,8 @@ def test_only_the_four_expected_members_of_a_pack_are_accepted() -> None:
     link.linkname = "/etc/passwd"
     with pytest.raises(ValueError, match="instead of the file"):
         split_members(_tar([(link, b""), *members[1:]]), 0)
+
+    # The members of pack 0 are refused if pack 1 is expected.
     with pytest.raises(ValueError, match="instead of the file 000000001"):
         split_members(pack_bytes, 1)
 
@@ -185,12 +192,14 @@ def test_only_the_four_expected_members_of_a_pack_are_accepted() -> None:
 
 @given(st.data())
 def test_damaged_bytes_are_refused_or_leave_the_member_sizes_unchanged(data: st.DataObject) -> None:
+    # This is a shard of one pack, without the end marker of 1,024 bytes.
     pack_bytes = bytearray(write(make_packs(1))[0][:-1024])
     original = split_members(bytes(pack_bytes), 0)
     # Offsets in the first header, which has 512 bytes, are drawn more often.
     offsets = st.integers(0, len(pack_bytes) - 1) | st.integers(0, 511)
     for offset in data.draw(st.lists(offsets, min_size=1, max_size=4)):
         pack_bytes[offset] = data.draw(st.integers(0, 255))
+    # Some examples are also truncated.
     damaged = bytes(pack_bytes[: data.draw(st.none() | st.integers(0, len(pack_bytes)))])
     try:
         members = split_members(damaged, 0)

@@ -39,10 +39,14 @@ def test_a_step_takes_as_long_as_its_slowest_rank(
         with pytest.raises(ValueError, match="do not fill a step"):
             simulate(packs(costs), num_ranks=ranks, micro_steps=micro_steps)
         return
+
+    # Ranks wait for each other either after each step or after each micro-step.
     step_barrier, micro_barrier = (
         simulate(packs(costs), num_ranks=ranks, micro_steps=micro_steps, barrier=barrier)
         for barrier in ("step", "micro_step")
     )
+
+    # Compute the duration of each step in a plain loop.
     for t in range(steps):
         pack_costs = {
             (m, r): costs[t * per_step + m * ranks + r]
@@ -53,9 +57,11 @@ def test_a_step_takes_as_long_as_its_slowest_rank(
         assert step_barrier.step_cost[t] == pytest.approx(max(by_rank))
         duration = sum(max(pack_costs[m, r] for r in range(ranks)) for m in range(micro_steps))
         assert micro_barrier.step_cost[t] == pytest.approx(duration)
+
     # More barriers only wait longer, and no schedule beats ranks that never wait.
     assert (micro_barrier.step_cost >= step_barrier.step_cost - 1e-9).all()
     assert micro_barrier.imbalance >= step_barrier.imbalance - 1e-9 >= 1 - 2e-9
+    # The ideal duration is at least the mean work per rank, and at least the largest pack cost.
     bound = step_barrier.efficiency * step_barrier.step_cost.sum()
     assert bound >= sum(costs[: steps * per_step]) / ranks - 1e-6
     assert bound >= max(costs[: steps * per_step]) - 1e-6
@@ -66,6 +72,7 @@ def test_a_step_takes_as_long_as_its_slowest_rank(
     assert sum(step_barrier.time_fractions) == pytest.approx(1)
     assert step_barrier.time_fractions[1] == pytest.approx(0, abs=1e-9)
     assert step_barrier.time_fractions[2] == pytest.approx(1 - 1 / step_barrier.imbalance, abs=1e-9)
+    # The helper `packs` gives the packs 1, 2, 3, ... tokens.
     assert step_barrier.num_tokens == sum(range(1, steps * per_step + 1))
 
 
@@ -76,7 +83,9 @@ def test_the_cost_of_a_pack_includes_the_padding_of_its_strategy() -> None:
     documents = Lengths(tokens, loss, pairs)
     coefficients = Coefficients(per_token=1.0, per_pair=100.0, per_loss=10_000.0, per_pack=7.0)
 
+    # `total` returns the cost of the pack and its number of tokens with padding.
     def total(packing: Packing) -> tuple[float, int]:
+        # All 4 documents are in pack 0. The returned cost excludes `per_pack`.
         packed = sum_packs(np.zeros(4, np.int64), documents, packing, coefficients, 1, {})
         document_costs = cost(tokens, loss, pairs, coefficients)
         assert packed.document_cost.tolist() == [document_costs.sum()]
@@ -85,7 +94,10 @@ def test_the_cost_of_a_pack_includes_the_padding_of_its_strategy() -> None:
 
     loss_cost = 10_000 * int(loss.sum())
     attention_cost = 100 * int(pairs.sum())
+
+    # The documents have 24 tokens, and `fixed_compute` adds no padding.
     assert total(Packing(tokens_per_pack=24)) == (24 + attention_cost + loss_cost, 24)
+    # With `fixed_length`, the 6 padding tokens cost only `per_token`.
     fixed = Packing("fixed_length", tokens_per_pack=30)
     assert total(fixed) == (30 + attention_cost + loss_cost, 30)
     padded = Packing("batch_padding", tokens_per_pack=40, batch_size=4)
@@ -140,14 +152,20 @@ def test_documents_over_a_limit_are_left_out_and_counted() -> None:
     packed = pack_lengths(lengths([50] * 40 + [130]), Packing(tokens_per_pack=100), TOKENS)
     assert packed.left_out == {"over_token_cap": 1}
     assert packed.num_documents.sum() == 40
+
+    # All 41 documents have 50 tokens, but the last has a million attended pairs.
     costly = Lengths(np.full(41, 50), np.zeros(41, np.int64), np.array([1] * 40 + [10**6]))
     packed = pack_lengths(costly, Packing(tokens_per_pack=100), Coefficients(1.0, 1.0, 0.0))
     assert packed.left_out == {"over_budget": 1}
+
+    # It is an error if all documents are left out.
     with pytest.raises(ValueError, match="no document fits into a pack of 10 tokens"):
         pack_lengths(lengths([50]), Packing("fixed_length", tokens_per_pack=10), TOKENS)
 
 
 def test_the_statistics_of_a_pack_are_the_sums_over_its_documents() -> None:
+    # Pack 0 has the document of 5 tokens, and pack 1 has those of 3 and 7. Each token costs 1. The
+    # last two arguments, the lower bound and `left_out`, are only copied to the result.
     packed = sum_packs(
         np.array([1, 0, 1]), lengths([3, 5, 7]), Packing("fixed_length", 20), TOKENS, 1, {"a": 0}
     )

@@ -122,6 +122,8 @@ limits = st.tuples(st.integers(5, 120), st.sampled_from([30.0, 200.0, 1e9]))
 def test_a_document_is_cut_into_the_fewest_possible_pieces(
     document: list[Segment], limit: tuple[int, float]
 ) -> None:
+    """`limit` is the token cap and the cost budget of a pack."""
+    # Try every way to cut after images. Each piece must fit, and must have a target.
     valid_cuts = [
         way
         for way in ways(document)
@@ -147,7 +149,9 @@ def test_the_end_of_text_token_never_becomes_its_own_piece() -> None:
     cap = count([image, image]).num_tokens
     slices = cut(document, cap, np.inf)
     assert slices is not None
+    # Both images would fit into one piece, but the second stays with the end-of-text token.
     assert [s.num_segments for s in slices] == [1, 2]
+    # If the token does not fit beside its image, the document is rejected.
     assert cut([image, end_of_text], count([image]).num_tokens, np.inf) is None
 
 
@@ -173,8 +177,12 @@ def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
     for task, document in WITH_INPUTS:
         tokens = table([(task, document)])
         size = count(document).num_tokens
+
+        # With a cap of one token too few, the document is rejected.
         [row] = slice_documents(light(tokens), 1, slicing, size - 1, np.inf, COST).to_pylist()
         assert row["reason"] == "cannot_be_cut"
+
+        # If it fits exactly, it keeps all of its images.
         [row] = slice_documents(light(tokens), 1, slicing, size, np.inf, COST).to_pylist()
         assert row["reason"] is None
         [whole] = documents_from_tokens(tokens)
@@ -191,6 +199,7 @@ def test_dropping_a_caption_removes_only_the_text_before_a_predicted_image(
     first_image = next((i for i, s in enumerate(document) if isinstance(s, Image)), 0)
     image = document[first_image]
     document_slice = without_caption(document)
+    # A document stays whole unless its first image is predicted and follows a text.
     if first_image == 0 or not (isinstance(image, Image) and image.has_loss):
         assert document_slice == Slice(0, len(document), count(document))
         return
@@ -204,8 +213,10 @@ def test_dropping_a_caption_removes_only_the_text_before_a_predicted_image(
 def test_the_first_token_of_a_slice_is_not_a_target() -> None:
     image = make_image(20, 2, "target", True)
     document: list[Segment] = [words(2, loss=True), image, words(3, loss=True), image]
+    # The token cap only fits the second text and its image.
     slices = cut(document, count(document[2:]).num_tokens, np.inf)
     assert slices is not None
+    # The second slice starts at segment 2, and has 2 segments.
     assert slices[1] == Slice(2, 2, count(document[2:]))
     sequence = layout([document[2:]], VOCABULARY)
     num_targets = int((sequence.targets != NO_TARGET).sum())
@@ -233,6 +244,7 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
     limit: tuple[int, float],
     first: int,
 ) -> None:
+    """Each row is (task, segments, repeats), and `limit` is (token cap, cost budget)."""
     slicing = Slicing(drop_captions=share, split_at_images=split, seed=3)
     tokens = table([(task, document) for task, document, _ in rows])
     repeats = [n for _, _, n in rows]
@@ -291,6 +303,7 @@ def test_a_slice_has_the_codes_and_text_ids_of_its_row(rows: list[list[Segment]]
         [(("interleaved", "t2i", "edit")[i % 3], document) for i, document in enumerate(rows)]
     )
     slicing = Slicing(drop_captions=0.5, split_at_images=True)
+    # Each row has 2 repeats. The token cap is 60, and the cost is not limited.
     slices = slice_documents(light(tokens), 2, slicing, 60, np.inf, COST)
     token_rows = tokens.take(slices["row"])
     whole_documents = documents_from_tokens(token_rows, slices["repeat"].to_pylist())
@@ -308,11 +321,15 @@ def test_a_slice_has_the_codes_and_text_ids_of_its_row(rows: list[list[Segment]]
 def test_captions_are_dropped_independently_for_each_repeat() -> None:
     document: list[Segment] = [words(4), make_image(20, 2, "target", True), words(1, True)]
     tokens = light(table([("t2i", document)] * 200))
+    # Each of the 200 documents has 10 repeats. A slice without caption starts after segment 0.
     slices = slice_documents(tokens, 10, Slicing(seed=7), 10**6, np.inf, COST)
     num_dropped = Counter(row["row"] for row in slices.to_pylist() if row["first_segment"])
     # By default, 10% of the 2,000 repeats lose their caption: 200, with a standard deviation of 13.
     assert 130 < num_dropped.total() < 270
+    # No document loses its caption in all of its repeats.
     assert max(num_dropped.values()) < 10
+
+    # Repeats 6 to 9 are the same if they are computed alone, but depend on the seed.
     later_repeats = slice_documents(tokens, 4, Slicing(seed=7), 10**6, np.inf, COST, first_repeat=6)
     assert later_repeats.to_pylist() == [row for row in slices.to_pylist() if row["repeat"] >= 6]
     other_seed = slice_documents(tokens, 10, Slicing(seed=8), 10**6, np.inf, COST)
@@ -327,21 +344,30 @@ def test_segments_are_only_validated_for_rows_that_do_not_stay_whole() -> None:
     wrong_counts = tokens.set_column(
         column_index, TOKENS.field(column_index), pa.array([2, 2], pa.int32())
     )
+
+    # `NONE` drops no captions, so both rows stay whole.
     slices = slice_documents(wrong_counts, 1, NONE, 10**6, np.inf, COST)
     assert slices["num_segments"].to_pylist() == [2, 1]
+
+    # `ALL` drops every caption. The message names the id of row 0.
     with pytest.raises(
         ValueError, match=rf"{0:032x}: its segments have \[.*\] tokens.*its row has"
     ):
         slice_documents(wrong_counts, 1, ALL, 10**6, np.inf, COST)
+    # Only the text is used here, and its 9 tokens exceed the cap of 8.
     with pytest.raises(ValueError, match="its segments have"):
         slice_documents(wrong_counts, [0, 1], ALL, 8, np.inf, COST)
 
 
 def test_a_failed_row_is_only_accepted_without_repeats_and_a_table_may_be_empty() -> None:
+    # Row 0 has failed, so it has no segments.
     tokens = light(table([("t2i", None), ("text", [words(3)])]))
+    # Row 0 has no repeats, and row 1 has two.
     assert slice_documents(tokens, [0, 2], ALL, 10, np.inf, COST)["row"].to_pylist() == [1, 1]
     with pytest.raises(ValueError, match="has no segments"):
         slice_documents(tokens, 1, ALL, 10, np.inf, COST)
+
+    # An empty table gives no slices.
     empty = slice_documents(tokens.slice(0, 0), 1, ALL, 10, np.inf, COST)
     assert (len(empty), empty.schema) == (0, SLICES)
 
@@ -350,6 +376,7 @@ def test_slices_do_not_depend_on_the_chunks_of_the_table() -> None:
     document: list[Segment] = [words(4, True), OUTPUT, words(2, True)] * 3
     tokens = light(table([("t2i", document), ("text", [words(5)]), ("interleaved", document)]))
     chunks = pa.concat_tables([tokens.slice(0, 1), tokens.slice(1)])
+    # The arguments are the repeats, slicing, token cap, budget and cost model.
     arguments = 2, Slicing(drop_captions=0.5, split_at_images=True), 60, np.inf, COST
     assert slice_documents(chunks, *arguments).equals(slice_documents(tokens, *arguments))
 

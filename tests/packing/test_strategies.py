@@ -22,6 +22,7 @@ def packs(tokens: list[int], costs: list[float], packing: Packing, budget: float
 
 
 def test_fixed_compute_obeys_the_token_cap_and_the_budget() -> None:
+    """`packs` takes tokens, costs, settings and a budget, and returns each document's pack."""
     packing = Packing(tokens_per_pack=100, token_slack=1.2)
     assert packing.token_cap == 120
     # Documents 0 and 1 reach both limits exactly, and so do documents 2 and 3.
@@ -34,6 +35,7 @@ def test_fixed_length_ignores_cost_and_slack() -> None:
     packing = Packing("fixed_length", tokens_per_pack=100, token_slack=1.2)
     assert packing.token_cap == 100
     assert math.isinf(default_budget(np.array([50]), np.array([1.0]), packing))
+    # Each pack has 70 + 30 tokens, whatever they cost. The result is each document's pack.
     assert packs([70, 70, 30, 30], [1.0, 1.0, 1e9, 1e9], packing, math.inf) == [0, 1, 1, 0]
     # The arrays are the number of documents, the tokens and the longest document of two packs.
     pack_counts = (np.array([2, 2]), np.array([100, 90]), np.array([70, 60]))
@@ -41,6 +43,7 @@ def test_fixed_length_ignores_cost_and_slack() -> None:
 
 
 def test_batch_padding_keeps_the_order_of_documents() -> None:
+    """`packs` returns the number of each document's batch."""
     packing = Packing("batch_padding", tokens_per_pack=100, batch_size=3)
     # The first batch is full with three documents. The second has two, because 40, 30 and 30
     # would be padded to 3 x 40 tokens.
@@ -48,6 +51,7 @@ def test_batch_padding_keeps_the_order_of_documents() -> None:
     assert packs(tokens, [1.0] * 8, packing, math.inf) == [0, 0, 0, 1, 1, 2, 3, 4]
     # The arrays are the number of documents, the tokens and the longest document of two packs.
     pack_counts = (np.array([3, 2]), np.array([60, 70]), np.array([30, 40]))
+    # The batches are padded to 3 x 30 and 2 x 40 tokens.
     assert padded_tokens(packing, *pack_counts).tolist() == [90, 80]
 
 
@@ -92,6 +96,7 @@ def test_the_budget_depends_only_on_the_mean_and_maximum_cost() -> None:
     ],
 )
 def test_settings_out_of_range_are_refused(wrong: dict) -> None:
+    # The message names the last setting of the case.
     with pytest.raises(ValueError, match=list(wrong)[-1]):
         Packing(**wrong)
 
@@ -100,12 +105,14 @@ def test_packing_works_at_the_largest_allowed_token_cap() -> None:
     max_tokens = 2**31 - 1
     for packing in (Packing("fixed_length", max_tokens), Packing("fixed_compute", max_tokens, 1.0)):
         assert packing.token_cap == max_tokens
+        # The first document fills pack 0, and the two halves share pack 1.
         assert packs(
             [max_tokens, max_tokens // 2, max_tokens // 2], [2.0, 1.0, 1.0], packing, 2.0
         ) == [0, 1, 1]
 
 
 def test_documents_that_use_up_the_budget_exactly_share_one_pack() -> None:
+    """Rounding the costs, such as 1/3, must not push a document into a second pack."""
     packing = Packing(tokens_per_pack=20_480, token_slack=1.0)
     for parts in (3, 5, 7, 10):
         tokens = [20_480 // parts] * parts

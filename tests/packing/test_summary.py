@@ -49,10 +49,12 @@ def rows_of(amounts: np.ndarray) -> pa.Table:
 def test_the_summary_has_the_totals_of_the_whole_plan(
     rows: list[tuple[int, float]], packing: Packing
 ) -> None:
+    """Each row is (tokens, cost per token)."""
     tokens = np.array([t for t, _ in rows], np.int64)
     cost = tokens * np.array([c for _, c in rows])
     summary = PlanSummary(packing, default_budget(tokens, cost, packing))
     plan = make_plan(manifest(tokens, cost), packing, summary.budget)
+    # Rejected documents have no pack, and get the number -1.
     pack = plan["pack"].fill_null(-1).to_numpy()
     # Add the plan pack by pack, because a table may end after any pack.
     ends = np.flatnonzero(np.diff(pack, append=-2)) + 1
@@ -69,6 +71,8 @@ def test_the_summary_has_the_totals_of_the_whole_plan(
         assert summary.imbalance == pytest.approx(costs.max() / costs.mean())
     else:
         assert (summary.lower_bound, summary.imbalance, summary.token_fill) == (0, 1.0, 1.0)
+
+    # There is only one component, so it has all tokens and never deviates.
     assert summary.mixture.tolist() == [float(summary.num_packs > 0)]
     assert summary.deviation.tolist() == [0.0]
 
@@ -78,6 +82,7 @@ def test_the_deviation_is_the_largest_mixture_error_of_any_window_of_packs(
 ) -> None:
     rng = np.random.default_rng(0)
     shares = np.array([0.6, 0.3, 0.1])
+    # Each of 3,000 packs divides 1,000 tokens among three components.
     amounts = rng.multinomial(1_000, shares, 3_000)
     # These 50 packs have too many tokens of component 0.
     amounts[1_000:1_050, 0] += 300
@@ -89,6 +94,7 @@ def test_the_deviation_is_the_largest_mixture_error_of_any_window_of_packs(
 
     def deviation(weights: np.ndarray) -> np.ndarray:
         plan_summary = PlanSummary(Packing(), 1e9, weights.tolist())
+        # Add the plan in pieces of 17 packs.
         for start in range(0, 3_000, 17):
             pack = table["pack"].to_numpy()
             plan_summary.add(table.filter(pa.array((pack >= start) & (pack < start + 17))))
@@ -104,9 +110,11 @@ def test_the_deviation_is_the_largest_mixture_error_of_any_window_of_packs(
 
 
 def test_adding_a_pack_twice_or_out_of_order_is_refused() -> None:
+    # The plan has three packs of one document each.
     table = rows_of(np.array([[10], [20], [30]]))
     plan_summary = PlanSummary(Packing(), 1e9)
     plan_summary.add(table.slice(0, 1))
+    # Pack 1 must come next, so packs 0 and 2 are refused.
     for wrong_rows in (table.slice(0, 1), table.slice(2)):
         with pytest.raises(ValueError, match="follow 1 packs"):
             plan_summary.add(wrong_rows)
@@ -122,6 +130,7 @@ def test_documents_that_move_to_the_next_window_hardly_change_the_mixture() -> N
     tokens = np.where(component == 0, 100, rng.integers(250, 350, n))
     table = manifest(tokens, tokens, component=component)
     packing = Packing("fixed_length", tokens_per_pack=2_000, window=16_000)
+    # Both components have the same weight: three documents of 100 tokens match one of about 300.
     plan_summary = PlanSummary(packing, float("inf"), (1, 1))
     for part in plan_windows([table], packing, float("inf")):
         plan_summary.add(part)

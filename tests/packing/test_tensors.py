@@ -46,22 +46,27 @@ def test_the_targets_equal_the_targets_of_the_layout():
 @pytest.mark.parametrize("alpha", [0.0, 0.9])
 def test_image_weights_follow_equation_2_and_text_has_weight_one(alpha):
     tensors = _tensors(Text(np.arange(2)), _image(), Text(np.arange(1)), alpha=alpha)
+    # Text targets have scale 0.
     assert set(tensors.weights[tensors.target_scale == 0].tolist()) == {1.0}
     for scale, expected in enumerate(scale_weights(GRIDS, alpha), start=1):
         weights = tensors.weights[tensors.target_scale == scale]
         assert len(weights) == GRIDS[scale - 1][0] * GRIDS[scale - 1][1]
         np.testing.assert_allclose(weights, expected, rtol=1e-6)
+
+    # The weights of an image's codes have a mean of 1.
     is_code = tensors.target_scale > 0
     assert float(tensors.weights[is_code].sum()) == pytest.approx(int(is_code.sum()), rel=1e-5)
 
 
 def test_segments_without_loss_have_no_targets():
     tensors = _tensors(Text(np.array([1, 2]), loss=False), _image(loss=False), Text(np.array([3])))
+    # Only the last text has a loss, and its only id is 3.
     assert tensors.targets.tolist() == [3]
     assert _tensors(_image("condition"), Text(np.array([3]))).targets.tolist() == [3]
 
 
 def test_only_text_after_a_condition_image_has_the_weight_of_answers():
+    # The two scales have 1 + 4 = 5 codes.
     codes = np.zeros(5, np.int32)
     words = Text(np.arange(3))
     documents = [
@@ -69,5 +74,6 @@ def test_only_text_after_a_condition_image_has_the_weight_of_answers():
         [words, Image(first_scales(20, 2), codes, codes)],
     ]
     pack = sequence_tensors(layout(documents, Vocabulary(9, 9)), 0.0, answer_weight=7)
-    # The first document has the 3 targets of its answer, and the second has 8 targets.
+    # The first document has the 3 targets of its answer, and the second has 8 targets:
+    # its last 2 words, <boi> and 5 codes.
     assert pack.weights.tolist() == [7] * 3 + [1] * 8

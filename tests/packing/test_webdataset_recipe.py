@@ -47,11 +47,14 @@ def test_the_webdataset_example_reads_every_document_of_every_pack(tmp_path: Pat
         image = Image(first_scales(schedule, 5), codes[0], codes[1])
         return Document(name, 0, "t2i", "s", (Text(rng.integers(0, 99, 7)), image, Text(codes[0])))
 
+    # Write four packs of three documents each, with two packs in each shard.
     packs = [(i, [document(f"{i}-{k}") for k in range(3)]) for i in range(4)]
     for shard in range(2):
         with open(tmp_path / shard_name(shard), "wb") as file:
             write_shard(file, shard_name(shard), packs[2 * shard :][:2], Coefficients(1, 0, 0))
     shards = [str(tmp_path / shard_name(shard)) for shard in range(2)]
+
+    # Run the example's function `documents`, and compare its arrays with the written ones.
     read_packs = list(documents_of_readme()(shards))
     assert len(read_packs) == 4
     for read_documents, (_, expected) in zip(read_packs, packs, strict=True):
@@ -81,6 +84,8 @@ def test_megatron_energon_prepares_and_reads_the_packs(
         with open(tmp_path / shard_name(shard), "wb") as file:
             packs = [(2 * shard + i, documents) for i in range(2)]
             write_shard(file, shard_name(shard), packs, Coefficients(1, 0, 0))
+
+    # Run the `energon prepare` command and the encoder class that the guide shows.
     [command] = re.findall(r"`energon (prepare .*) FOLDER`", README.read_text())
     program = Path(sys.executable).with_name("energon")
     subprocess.run([program, *command.split(), tmp_path], check=True, capture_output=True)

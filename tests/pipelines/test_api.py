@@ -72,12 +72,17 @@ def unconfigured(monkeypatch):
 
 
 def test_the_data_frame_has_the_width_and_status_of_each_file(dataset):
+    """The recipe's rule `narrow` rejects images that are less than 600 pixels wide."""
     rows = dataset.df("status != 'failed'")
     widths = [Image.open(io.BytesIO(Path(file).read_bytes())).width for file in rows["location"]]
     assert [*rows["width"]] == widths
     assert [*rows["status"]] == ["kept" if width >= 600 else "rejected" for width in widths]
+
+    # Rows are sorted by key unless `order_by` is given. The widest photo is retina.jpg.
     assert [*rows["key"]] == sorted(rows["key"])
     assert [*dataset.df(order_by="width DESC", limit=1)["key"]] == ["retina.jpg"]
+
+    # SQL queries see the same results.
     counts = dataset.sql("SELECT count(*) AS n FROM results WHERE reason = 'narrow'")
     assert counts["n"][0] == sum(width < 600 for width in widths) > 0
 
@@ -121,6 +126,7 @@ def test_samples_are_displayed_with_their_images(dataset, folder):
 
     # Search results have the same columns, and some additional ones.
     matches = dataset.search(folder / "images/rocket.jpg", limit=2)
+    # The line after the header shows the best match: the query itself, with the similarity 1.
     assert repr(matches).splitlines()[1].split() == ["1", "kept", "rocket.jpg"]
     assert [*matches.df().columns] == [
         "sample_id",
@@ -137,6 +143,8 @@ def test_texts_are_displayed_as_excerpts(tmp_path, monkeypatch):
     dataset = nextscale.init("texts", Path("texts"))
     dataset.curate()
     assert "The <i>boats</i> came home" in Page(dataset.show()._repr_html_()).text
+
+    # A second `init` is refused, because the recipe already exists.
     with pytest.raises(nextscale.ConfigError, match=re.escape("call nextscale.open('texts.yaml')")):
         nextscale.init("texts", "texts")
 
@@ -144,15 +152,19 @@ def test_texts_are_displayed_as_excerpts(tmp_path, monkeypatch):
 def test_the_report_and_the_dataset_have_short_informative_reprs(dataset, tmp_path):
     report = dataset.report(tmp_path / "report.html")
     assert "narrow" in Path(report).read_text()
+    # A notebook shows the report in an iframe.
     assert Page(report._repr_html_()).tags == ["div", "p", "code", "iframe"]
     assert repr(dataset.stats()).startswith("dataset scenes in ")
     assert "rule narrow: width >= 600" in repr(dataset)
+
+    # No repr may flood a notebook cell.
     for value in (dataset, dataset.recipe, dataset.show(), report):
         assert len(repr(value)) < 600
 
 
 def test_error_messages_name_python_methods_and_arguments(dataset, folder, tmp_path):
     uncurated = nextscale.open(folder / "scenes.yaml", {"workspace": tmp_path})
+    # Before curation, each method advises the Python call instead of a shell command.
     for method in (
         uncurated.stats,
         uncurated.df,
@@ -163,6 +175,8 @@ def test_error_messages_name_python_methods_and_arguments(dataset, folder, tmp_p
     ):
         with pytest.raises(nextscale.ConfigError, match=re.escape("call `dataset.curate()`")):
             method()
+
+    # Each mistake is paired with a pattern for its message.
     for mistake, message in (
         (lambda: nextscale.open(folder / "images"), r"is a folder.*nextscale\.init\('images', '/"),
         (lambda: dataset.df("widht > 1"), "did you mean `width`"),
@@ -184,16 +198,22 @@ def test_the_api_works_in_an_event_loop_without_changing_the_host_process(
     strict = dataset.with_rules("narrow: width > 1000")
 
     async def cell():
+        # Progress is printed, although the program has not configured logging.
         dataset.curate()
         assert "scores/mine/embeddings" in "".join(capsys.readouterr())
+
+        # The stricter rule has not been applied yet, which gives a warning.
         strict.df()
         assert "have changed since" in "".join(capsys.readouterr())
+
+        # A higher log level silences the run. Only retina.jpg is wider than 1000 pixels.
         unconfigured.setLevel(logging.ERROR)
         assert strict.curate().funnel["kept"] == 1
         assert capsys.readouterr() == ("", "")
         unconfigured.setLevel(logging.NOTSET)
         return strict.export("parquet")
 
+    # Jupyter also runs each cell inside an event loop.
     host_state = snapshot()
     export = asyncio.run(cell())
     assert not changes(host_state)
@@ -209,10 +229,13 @@ def test_the_example_notebook_runs_and_shows_the_expected_results(tmp_path):
     assert not any(cell.outputs for cell in cells)
     NotebookClient(notebook, timeout=800, resources={"metadata": {"path": tmp_path}}).execute()
     nbformat.write(notebook, tmp_path / "executed.ipynb")
+
+    # The notebook prints its progress, and no warnings except those about tqdm.
     streams = [out for cell in cells for out in cell.outputs if out.output_type == "stream"]
     assert not [out.text for out in streams if out.name == "stderr" and "tqdm" not in out.text]
     assert any("scores/mine/models" in out.text for out in streams)
 
+    # This returns the last output of the first cell that contains `code`.
     def shown(code, kind="text/html"):
         return next(cell for cell in cells if code in cell.source).outputs[-1].data[kind]
 
@@ -220,6 +243,8 @@ def test_the_example_notebook_runs_and_shows_the_expected_results(tmp_path):
     for reason, key in (("small", "page.png"), ("copy", "rocket"), ("shaken", "clock_motion")):
         assert re.search(rf"rejected: {reason}\s+{key}", rejected)
     assert shown("dataset.search", "text/plain").splitlines()[1].endswith("coffee.png")
+
+    # Inspect the dataset that the notebook has left behind.
     dataset = nextscale.open(tmp_path / "photos.yaml")
     kept = dataset.df("status = 'kept'")
     low_aesthetic = dataset.df("reason = 'aesthetic'")

@@ -71,12 +71,16 @@ def test_a_notebook_stops_until_it_reloads_its_operator_and_source(lab, curate_h
     Path("d.yaml").write_text(json.dumps(tree))
     recipe = nextscale.load_recipe("d.yaml")
     curate_here(recipe)
+
+    # Edit the module's file: the operator now rates 500, and the source gives another text.
     edit("* 2", "* 500")
     edit("dawn", "noon")
     with pytest.raises(ConfigError, match=CHANGED):
         nextscale.run(recipe)
     with pytest.raises(ConfigError, match=CHANGED):
         nextscale.open("d.yaml")
+
+    # After a reload, the run uses the new code.
     importlib.reload(lab)
     curate_here(recipe)
     assert query(recipe, "SELECT rating FROM results") == [(500,)]
@@ -97,12 +101,15 @@ def test_a_notebook_stops_until_it_reloads_its_operator_and_source(lab, curate_h
     ],
 )
 def test_an_edit_before_the_first_use_is_found(lab, old, new, has_bytecode):
+    # Delete the .pyc file of the import, so that it cannot reveal the edit.
     if not has_bytecode:
         Path(lab.__spec__.cached).unlink()
     old_class = lab.Texts
     source = edit(old, new)
     with pytest.raises(ConfigError, match=CHANGED):
         source_of(lab.rate)
+
+    # After a reload, the new objects are accepted, but the class from before is not.
     importlib.reload(lab)
     assert source_of(lab.rate) == source_of(lab.Texts) == source
     with pytest.raises(ConfigError, match=CHANGED):
@@ -120,8 +127,11 @@ def test_a_class_from_a_notebook_cell_needs_an_explicit_version(lab, monkeypatch
 
 
 def test_a_worker_refuses_code_that_differs_from_the_driver(lab):
+    # The driver records the versions of its code, and a worker calls `require_versions`.
     versions = code_versions([lab.rate])
     require_versions(versions)
+
+    # Imitate a worker that has imported an edited module.
     edit("* 2", "* 500")
     importlib.reload(lab)
     with pytest.raises(PluginError, match="a worker has another version of `edited_lab:rate`"):

@@ -65,6 +65,7 @@ def test_images_of_one_subject_become_documents_with_the_judges_instruction(
     assert "similarity in this range" in capsys.readouterr().err
     assert main([*arguments, "--similarity", "0.5", "0.95", "--outputs", "9"]) == 0
     rows = pq.read_table(candidates).to_pylist()
+    # Only the three cat images form candidates: one is the output, and one or two are inputs.
     assert {len(row["inputs"]) for row in rows} == {1, 2}
     assert all(key.startswith("cats/") and "cup" not in key for row in rows for key in row["keys"])
     for row in rows:
@@ -95,6 +96,7 @@ def test_images_of_one_subject_become_documents_with_the_judges_instruction(
         assert len(documents) == len(rows)
         for task, segments in documents:
             assert task == "subject"
+            # A document has the input images, then the instruction, and then the target image.
             assert [s["text"] or s["role"] for s in segments][-2:] == [text, "target"]
             assert {s["role"] for s in segments[:-2]} == {"condition"}
 
@@ -139,12 +141,15 @@ def test_candidates_are_found_among_the_images_of_one_document(
     curate_web(web_recipe, run=materialize)
     assert main([*arguments, "--by", "key"]) == 2
     assert main(arguments) == 0
+
+    # The key of an image is "<document id>/<segment number>".
     with catalog.connect(web_recipe.storage) as con:
         documents = con.execute("SELECT doc_id, segments FROM documents").fetchall()
     images = {
         f"{id_}/{n}": s["image"] for id_, segments in documents for n, s in enumerate(segments)
     }
     rows = pq.read_table(candidates).to_pylist()
+    # Each of the two cat images is the output of one candidate.
     assert len(rows) == 2
     for row in rows:
         # Segments 1 and 2 show the cat, and segment 3 shows the cup.

@@ -85,6 +85,7 @@ def write_samples(folder, media, numbers, size=280):
 @pytest.mark.integration
 @pytest.mark.parametrize("media", ["image", "text", "video", "web"])
 def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fresh, capsys):
+    """`run(keep, names)` curates the sources "a" or "ba", and counts computed rows per phase."""
     length = "num_chars" if media in ("text", "web") else "width"
     sections = {
         "image": {"scores": [{"name": "heuristics", "operators": ["clarity"]}]},
@@ -105,6 +106,7 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
     def run(keep, names="a"):
         return update(recipe(tmp_path / "workspace", keep, names))
 
+    # This expects `count` rows in every phase, except in those that `but` names.
     def each(count, *but):
         return {k: count for k in ("scores", *captioned, "documents") if k not in but}
 
@@ -118,6 +120,7 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
     assert run(270) == each(3), "20% more files"
     write_samples(tmp_path / "b", media, range(2))
     assert run(270, "ba") == each(2), "a new source"
+    # Replace the files of sample 3 with those of a new sample.
     write_samples(tmp_path / "c", media, [30])
     for file in (tmp_path / "c").iterdir():
         file.replace(tmp_path / "a" / file.name.replace("30", "3"))
@@ -137,6 +140,7 @@ def test_each_change_only_computes_its_rows(media, tmp_path, update, equals_fres
 def test_a_changing_folder_of_images_computes_only_the_affected_rows(
     photos, tmp_path, update, equals_fresh
 ):
+    """`update` returns the number of computed rows of each phase that had any work."""
     root = tmp_path / "images"
     workspace = tmp_path / "workspace"
     root.mkdir()
@@ -285,6 +289,7 @@ def test_compacting_merges_small_parts_and_keeps_their_rows(
         "sources": [{"name": "a", "kind": "jsonl", "path": str(root)}],
     }
     (tmp_path / "texts.yaml").write_text(json.dumps(tree))
+    # The warning first appears with the fifth part.
     for number in range(5):
         assert "nextscale workspace compact" not in capsys.readouterr().err
         (root / f"{number}.jsonl").write_text(json.dumps({"text": f"{WORDS} {number}"}))

@@ -239,6 +239,7 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
 
     def remove_versions():
         for table in catalog.table_paths(storage):
+            # Keep old versions for 0 days, and pretend that the time is far in the future.
             remove_unused(storage, table, 0, 2**40)
 
     def kill():
@@ -259,12 +260,14 @@ def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes)
         steps.append(history.step())
         run = rng.choice([update_one] * 4 + [forget_one, remove_versions])
         steps.append(run.__name__)
+        # Either the run is undisturbed, or the action fires at a random write or deletion.
         changes.left = rng.choice([None, rng.randrange(60)])
         changes.action = kill if run is forget_one else rng.choice((kill, run_second_process))
         with suppress(KilledError):
             run()
         changes.left = None
         storage.remove(leases.FOLDER)  # Killed processes leave their leases behind.
+        # Finish the removal, if the kill has interrupted one.
         remove(history.recipe(workspace))
         # Halfway and at the end, compare both datasets with ones that are built from scratch.
         if number in (STEPS // 2, STEPS - 1):
@@ -303,6 +306,7 @@ def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, ch
             copies.append(tmp_path / f"copy-{len(copies)}")
             shutil.copytree(workspace, copies[-1], copy_function=os.link)
 
+    # Build the dataset and change its files, so that the run under test has work to do.
     update(make_recipe(workspace))
     history.add()
     history.replace()
@@ -318,6 +322,7 @@ def test_a_run_killed_at_any_change_resumes_to_the_same_tables(run, tmp_path, ch
             "best"
         ]
         arguments = (select_samples(storage, None, [last_id], with_copies=False),)
+        # A killed writer leaves such a temporary file, which the removal must delete too.
         storage.write(f"tokens/x/killed.parquet.tmp-{0:032x}", b"rows of the sample")
 
     # Run without interruption, and take copies along the way.

@@ -43,10 +43,14 @@ def test_all_commands_agree_on_the_kept_samples_of_a_partly_captioned_folder(
     funnel = nextscale.run(recipe).funnel
     # Of ten files, one is damaged and two are too small. Only two of the rest have captions.
     assert (funnel["seen"], funnel["selected"], funnel["kept"]) == (10, 7, 2)
+
+    # The summary, the statistics and the HTML report count the same two samples.
     assert loss_lines(recipe)[0].startswith("d: 2 of 10 samples kept")
     assert ["kept", "2", "20.0%"] in [line.split() for line in stats_lines(recipe)]
     page = Path(write_report(recipe)).read_text()
     assert re.findall(r'<b>(\d+)</b><span class="soft">kept', page) == ["2"]
+
+    # SQL and the explorer find these two samples.
     sql = "SELECT key, location, caption FROM results WHERE status = 'kept' AND clarity > 0"
     assert sorted(nextscale.connect(recipe).sql(sql).fetchall()) == [
         (key, str(photos / key), f"Noise {key[0]}.") for key in kept_keys
@@ -54,6 +58,8 @@ def test_all_commands_agree_on_the_kept_samples_of_a_partly_captioned_folder(
     explorer = Explorer(recipe)
     assert explorer.grid(GridQuery(where="status = 'kept'"))["total"] == 2
     explorer.close()
+
+    # Search, `explain` and the export agree as well.
     matches = search(recipe, photos / "3.png", where="status = 'kept'")
     assert sorted(matches["key"].to_pylist()) == kept_keys
     keys = [f"{number}.png" for number in range(9)]

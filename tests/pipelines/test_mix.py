@@ -237,6 +237,7 @@ def encoded(monkeypatch):
 
 @pytest.mark.integration
 def test_packs_contain_the_current_documents_of_every_modality():
+    """Each `write_*` helper writes images with the given numbers, and returns their documents."""
     expected = {
         "photos": write_photos(range(4)),
         "edits": write_edits([(10, 11), (12, 13, 14), (15, 16)]),
@@ -245,6 +246,8 @@ def test_packs_contain_the_current_documents_of_every_modality():
         "clips": write_clips([40, 41]),
         "texts": write_texts(range(5)),
     }
+
+    # Pack each dataset alone, and then all of them in one mixture.
     for dataset, documents in expected.items():
         result = nextscale.run(nextscale.load_recipe(write_recipe(dataset)))
         assert packed(Path(result.packs).name) == Counter(documents), dataset
@@ -279,6 +282,7 @@ def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
     mixture = write_mixture("all", {"name": "photos", "recipe": None, "tokens": "photos-64"})
     mix(mixture)
     assert packed("all") == Counter(documents)
+    # A chat component creates a second table of tokens, photos-chat-64.
     mix(write_mixture("sft", {"name": "photos", "chat": True}))
 
     # A corrected caption makes both tables of tokens outdated.
@@ -289,6 +293,8 @@ def test_stored_tokens_are_only_mixed_while_they_match_their_documents():
             ConfigError, match=f"documents/photos has changed since tokens/{tokens}"
         ):
             mix(mixture, {"components.photos.tokens": tokens})
+
+    # After tokenizing again, the document with the old caption is gone.
     nextscale.run(recipe, "tokenize")
     mix(mixture)
     assert documents[1] not in packed("all")
@@ -304,6 +310,8 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     mix(write_mixture("large", {"name": "photos", "level": 128}, size=1_200))
     # All eight photos are encoded at level 64, but only five are large enough for level 128.
     assert encoded == {64: 8, 128: 5}
+
+    # A third stage selects photos 6 and 7, and prints why the others are left out.
     best_mixture = write_mixture("best", {"name": "photos", "level": 128, "where": "key >= '6'"})
     assert main(["pack", best_mixture]) == 0
     assert (
@@ -320,6 +328,7 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
 
     # Weeks later, the documents of the first level still exist.
     storage = Storage("workspace")
+    # This cleans up as if 30 days had passed, with a retention period of 7 days.
     versions.remove_unused(storage, "documents/photos", 7, time.time() + 30 * 86_400)
     runs = storage.names("runs")
     assert mix(first_mixture).packs == first_packs
@@ -330,6 +339,7 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
 
 @pytest.mark.integration
 def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
+    """A segment is (text, has_loss) or (role, image number). `encoded` counts images by side."""
     write_photos(range(6))
     write_edits([(10, 11, 12)])
     write_recipe("photos", documents={"level": 64, "inversion": 0.5})
@@ -337,6 +347,7 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
     mix(write_mixture("plain", "photos", "edits"))
     # An inverted photo is a condition, as the inputs 10 and 11 of the edit are.
     inverted = {n for document in packed("plain") for role, n in document if role == "condition"}
+    # Some of the photos are inverted, but not all.
     assert {10, 11} < inverted < {*range(6), 10, 11}
 
     # The chats reuse the codes of the six photos and the three images of the edit.
@@ -377,6 +388,8 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     for dataset, share in shares.items():
         write_recipe(dataset, hold_out=share)
     result = mix(write_mixture("all", *SOURCES, size=4_000))
+
+    # No image or document is in both sets, although some of the shared images are held out.
     training = packed("all")
     validation = packed("all-validation")
     assert pictures_in(training).isdisjoint(pictures_in(validation))
@@ -384,6 +397,7 @@ def test_no_held_out_image_is_trained_on_in_any_component():
     assert pictures_in(validation) & {*range(20)}
     for name, counts in result.removals.items():
         assert counts["packed"] > 0, name
+    # No page is held out itself, but pages that show a held-out image are left out.
     assert result.removals["pages"]["related to held out"] > 0
 
     # Each held-out document is packed once, whatever the shares are.
@@ -404,6 +418,7 @@ def test_no_held_out_image_is_trained_on_in_any_component():
 
 @pytest.mark.integration
 def test_an_earlier_stage_leaves_out_the_held_out_targets_of_a_later_one():
+    """Photos 0 to 9 are also the targets of the edits, of which 40% are held out."""
     write_photos(range(10))
     write_edits([(20 + n, n) for n in range(10)])
     write_recipe("photos")
@@ -441,6 +456,8 @@ def test_the_split_stays_when_files_are_renamed_or_added():
     write_photos(range(20))
     before = held_out_keys("photos", hold_out=0.3)
     assert 2 < len(before) < 12  # About 30% of the 20 photos are held out.
+
+    # Move the photos into the subfolder photos/moved, and add ten new ones.
     shutil.move("photos", "moved")
     shutil.copytree("moved", "photos/moved")
     write_photos(range(20, 30))
@@ -457,8 +474,12 @@ def test_tokenizers_and_decoders_are_not_trained_on_held_out_images():
         "SELECT sample_id, caption FROM samples ANTI JOIN held_out USING (sample_id)"
     )
     assert 2 < len(training_rows) < 9  # About 60% of the 10 photos remain.
+
+    # Tokenizer training reads only the remaining photos.
     names = open_documents(["workspace/documents/photos"]).names.to_pylist()
     assert sorted(names) == sorted(dict(training_rows))
+
+    # Decoder training draws all of the remaining photos, and no others.
     images = TokenizedImages(recipe, load_record(recipe.storage, "tokens/photos-64"))
     rng = np.random.default_rng(0)
     assert {images.draw(rng, rng, 1).caption for _ in range(100)} == {*dict(training_rows).values()}
@@ -469,6 +490,8 @@ def test_samples_with_the_same_hold_out_by_value_are_held_out_together():
     keys = held_out_keys("photos", hold_out=0.4, hold_out_by="left(key, 1)")
     # Five photos share each first digit, so only whole groups are held out.
     assert {*Counter(key[0] for key in keys).values()} == {5}
+
+    # A misspelt column or metadata field is an error.
     with pytest.raises(ConfigError, match="hold_out_by: unknown column `kye`"):
         held_out_keys("photos", hold_out=0.4, hold_out_by="kye")
     with pytest.raises(ConfigError, match="null for all samples of photos"):
@@ -513,6 +536,7 @@ def test_mistakes_are_reported_before_any_work(components, message):
     write_texts([0])
     for dataset in SOURCES:
         write_recipe(dataset)
+    # Each case has one invalid component. The source of "talks" has no files.
     with pytest.raises(ConfigError, match=message):
         mix(write_mixture("all", *components))
     assert not Path("workspace/samples").exists()

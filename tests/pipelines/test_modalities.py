@@ -72,6 +72,7 @@ class ProgramRecipe(TextRecipe):
 def test_a_new_modality_only_needs_its_registration(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, curate_here: Callable[[Recipe], TableRecord]
 ) -> None:
+    """`Programs`, which is defined above, curates .py and .c files as texts."""
     monkeypatch.setitem(MODALITIES, "program", f"{__name__}:Programs")
     monkeypatch.chdir(tmp_path)
     Path("starter.yaml").write_text(STARTER)
@@ -89,8 +90,11 @@ def test_a_new_modality_only_needs_its_registration(
         reasons = con.sql("SELECT reason FROM results ORDER BY ALL").fetchall()
         texts = con.sql("SELECT segments[1].text FROM documents").fetchall()
         assert con.sql("SELECT DISTINCT media FROM samples").fetchall() == [("program",)]
+    # One of the two identical files is a copy, stub.py is too short, and two files are kept.
     assert reasons == [("copy",), ("short",), (None,), (None,)]
     assert sorted(text for (text,) in texts) == sorted(kept.values())
+
+    # Statistics, explanations, the report, the held-out split and the schema all work.
     assert re.search(r"kept\s+2\b", str(dataset_stats(recipe)))
     assert "short" in "\n".join(explain(recipe.storage, "stub.py"))
     page = Path(write_report(recipe)).read_text()
@@ -98,6 +102,8 @@ def test_a_new_modality_only_needs_its_registration(
     assert "int main() { return 0; }" in page
     assert held_out_table(recipe).materialize(recipe.storage).num_rows == 0
     assert "program" in recipe_schema()["$defs"]
+
+    # Error messages name the new modality.
     with pytest.raises(ConfigError, match="cannot contain media `program`: use folder or webd"):
         Source(name="s", kind="csv", path="code", media="program")
     with pytest.raises(ConfigError, match="export needs a recipe of images, not of media `prog"):
@@ -111,6 +117,7 @@ def test_the_registration_recipe_and_starter_of_a_modality_agree(modality: Modal
     assert class_.media == modality.name
     # An uninitialised recipe is enough to look up the pipeline.
     assert callable(pipeline_of(object.__new__(class_)).curate)
+    # The starter recipe names its modality in a line "media: ...". The default is image.
     starter_media = re.findall(r"(?m)^media: (\w+)", modality.starter.read_text(encoding="utf-8"))
     assert (starter_media or ["image"]) == [modality.name]
 
@@ -160,6 +167,7 @@ def conditions_on_media(module: ast.AST) -> list[int]:
     ],
 )
 def test_conditions_on_media_are_found(code: str) -> None:
+    # The result lists the numbers of the lines with a condition.
     assert conditions_on_media(ast.parse(code)) == [1]
 
 

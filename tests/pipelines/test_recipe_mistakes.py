@@ -67,6 +67,8 @@ def message_for(text: str, name: str = "images.yaml") -> str:
 def test_the_replacement_in_the_error_message_fixes_the_recipe(
     right: str, wrong: str, advice: str
 ) -> None:
+    """`advice` is a pattern that captures the replacement which the message suggests."""
+    # Split the valid recipe around `right`, but not where it only starts a longer word.
     before, after = re.split(rf"{re.escape(right)}(?!\w)", RECIPE)
     message = message_for(before + wrong + after)
     assert len(message) < 400  # The message does not list all valid names.
@@ -75,6 +77,7 @@ def test_the_replacement_in_the_error_message_fixes_the_recipe(
 
 
 def test_the_error_for_a_misspelt_recipe_suggests_the_right_file() -> None:
+    # The recipe is saved as images.yaml, but loaded as image.yaml.
     [name] = re.findall(r"Did you mean `(.*)`\?", message_for(RECIPE, "image.yaml"))
     assert not message_for(RECIPE, name)
 
@@ -83,7 +86,10 @@ def test_the_error_for_a_misspelt_recipe_suggests_the_right_file() -> None:
 def test_the_error_for_wrong_indentation_names_the_line_to_fix(indentation: str) -> None:
     lines = RECIPE.replace("    kind:", f"{indentation}kind:").splitlines()
     message = message_for("\n".join(lines))
+    # PyYAML uses this placeholder if it does not know the name of the file.
     assert "<unicode string>" not in message
     [line_number] = re.findall(r"images\.yaml.* line (\d+): .*check the indentation", message)
+
+    # Restoring four spaces in the reported line fixes the recipe.
     lines[int(line_number) - 1] = "    " + lines[int(line_number) - 1].strip()
     assert not message_for("\n".join(lines))

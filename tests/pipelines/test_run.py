@@ -44,6 +44,7 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
         return documents
 
     shutil.copy(photos / "astronaut.png", source / "a.png")
+    # The image is replaced after each curation. Tokenization only records the documents it gets.
     monkeypatch.setattr(run, "outdated_tables", lambda *_: [])
     monkeypatch.setattr(run, "curate", curate_and_replace)
     monkeypatch.setattr(run, "update_tokens", lambda _, record, __: tokenized.append(record) or [])
@@ -55,6 +56,7 @@ def test_files_that_change_during_a_run_are_read_again(tmp_path, photos, monkeyp
 
 @pytest.mark.usefixtures("ray_session")
 def test_pools_and_vllm_are_checked_before_the_work(curated):
+    # Each of two engines would need four GPUs, but the Ray session has only two in total.
     engine_options = {"tensor_parallel_size": 4}
     caption = Caption(engine="vllm", model="m", engine_kwargs=engine_options)
     require_pools(curated, outdated_tables(curated))
@@ -62,6 +64,8 @@ def test_pools_and_vllm_are_checked_before_the_work(curated):
     with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
         require_pools(recipe, outdated_tables(recipe))
     require_pools(recipe, [])  # Existing captions do not need an engine.
+
+    # A pool that needs more CPUs than the session has is refused too.
     wide_pool = ImageDocuments(pool=Pool(num_cpus=90))
     with pytest.raises(ConfigError, match=r"documents\.pool needs 1 worker with 90 CPUs"):
         require_pools(replace(curated, documents=wide_pool), [])
@@ -88,6 +92,7 @@ def test_a_run_holds_its_lease_between_tables(texts, monkeypatch):
         checked_tables.append(table.table)
         return materialize(storage, table)
 
+    # Before each table, another attempt to lock the workspace must fail.
     monkeypatch.setattr(run, "materialize", try_to_lock)
     assert list(run.run(recipe).tables) == checked_tables
     assert not leases.list_leases(recipe.storage)
@@ -96,6 +101,7 @@ def test_a_run_holds_its_lease_between_tables(texts, monkeypatch):
 def test_the_gate_of_the_first_group_applies(texts):
     # Only the first of the three texts passes the gate.
     scores = [{"name": "g", "gate": "table_row LIKE '%#0'", "operators": ["minhash"]}]
+    # `tables` has the number of rows of each table.
     assert run.run(texts(scores=scores)).tables["scores/s/g"] == 1
 
 
@@ -109,6 +115,8 @@ def test_a_run_does_not_delete_tables_of_other_settings(texts, photos, tmp_path)
         "sources": [{"name": "s", "kind": "folder", "path": str(tmp_path / "images")}],
         "scores": [{"name": "g", "operators": ["clarity"]}],
     }
+
+    # The first run has caption rules and a second noise variant, whose table ends in "-r1".
     rules = {"rules": [{"name": "long", "keep": "len(text) > 3"}]}
     recipe = texts(**images, captions=rules, tokenize={"noise_variants": 2})
     run.run(recipe)
@@ -142,6 +150,8 @@ def test_recipes_built_in_python_are_validated_and_normalised(texts, tmp_path, m
         replace(recipe, pack=Pack(outdated="Keep"))
     with pytest.raises(ConfigError, match="expected a list"):
         replace(recipe, sources=recipe.sources[0])
+
+    # A dictionary becomes a `Source`, with the recipe's modality and an absolute path.
     monkeypatch.chdir(tmp_path)
     [source] = replace(recipe, sources=[{"name": "a", "kind": "parquet", "path": "rows"}]).sources
     assert (source.media, source.path) == ("text", str(tmp_path / "rows"))

@@ -41,6 +41,7 @@ def kept(storage, dataset):
 
 
 def test_datasets_with_other_settings_keep_their_scores(recipe):
+    # The two datasets compute `clarity` with different values of `short_side`.
     anna = recipe("anna", 256)
     ben = recipe("ben", 64)
     storage = anna.storage
@@ -57,6 +58,8 @@ def test_datasets_with_other_settings_keep_their_scores(recipe):
     for table in catalog.table_paths(storage):  # Remove unused versions a month later.
         remove_unused(storage, table, 7, time.time() + 30 * 24 * 3600)
     assert kept(storage, "anna") == expected
+
+    # `run` returns the tables that were computed, so both datasets are still up to date.
     assert run(anna) == []
     assert run(ben) == []
 
@@ -65,6 +68,7 @@ def test_scores_that_no_dataset_uses_are_removed(recipe):
     for short_side in (256, 64):  # The dataset changes its parameter.
         curate(recipe("anna", short_side))
     storage = Storage(recipe("anna", 64).workspace)
+    # The folder `_settings` still has an entry for the scores of the earlier parameter.
     assert len(storage.names("scores/a/heuristics/_settings")) == 1
     # A month later, the retention period of seven days has expired.
     remove_unused(storage, "scores/a/heuristics", 7, time.time() + 30 * 24 * 3600)

@@ -42,4 +42,5 @@ def test_reading_commands_import_few_packages(curated: Recipe, tmp_path: Path) -
             f"sources.clips.path={tmp_path}",
         ],
     ]
+    # `CODE` runs the commands, and fails if one imports torch, ray, cv2, PIL or numba.
     subprocess.run([sys.executable, "-c", CODE, json.dumps(commands)], check=True)

@@ -107,6 +107,7 @@ def test_tokens_are_those_of_the_chat_template(
     assert expected[0] == TURN_START
     [row] = tokenize(operator, chat)
     assert row["error"] is None
+    # We add the end-of-text token after the template's tokens.
     assert ids_of(row) == [*expected, END]
 
 
@@ -114,6 +115,8 @@ def test_only_the_answers_of_the_assistant_have_a_loss(
     operator: ExtractCodes, words: text.TextTokenizer
 ) -> None:
     [row] = tokenize(operator, CHATS[1])
+    # The chat has two answers. All text before, between and after them is merged into three
+    # segments.
     assert [segment["loss"] for segment in row["segments"]] == [False, True] * 2 + [False]
     ids_with_loss = [segment["text_ids"] for segment in row["segments"] if segment["loss"]]
     answers = [content for role, content in CHATS[1] if role == "assistant"]
@@ -162,6 +165,8 @@ def test_messages_cannot_inject_special_tokens_and_decode_to_their_content(
     assert sum(id_ > END for id_ in ids) == 2 * len(chat)
     expected = "".join(f"<|im_start|>{r}\n{_nfc(c)}<|im_end|>\n" for r, c in chat)
     assert words.decode(ids) == expected + "<|endoftext|>"
+
+    # Segments with and without loss alternate, because equal neighbours are merged.
     loss_flags = [segment["loss"] for segment in row["segments"]]
     assert all(a != b for a, b in itertools.pairwise(loss_flags))
 
@@ -171,9 +176,11 @@ def test_messages_cannot_inject_special_tokens_and_decode_to_their_content(
 def test_plain_text_decodes_to_its_content(
     operator: ExtractCodes, words: text.TextTokenizer, content: str
 ) -> None:
+    # A message with the role None is plain text.
     [row] = tokenize(operator, [(None, content)])
     [segment] = row["segments"]
     assert segment["loss"]
+    # The tokenizer normalises text to the Unicode form NFC.
     assert words.decode(segment["text_ids"]) == _nfc(content) + "<|endoftext|>"
 
 
@@ -203,11 +210,14 @@ def test_chats_fail_if_the_vocabulary_has_no_turn_tokens(tmp_path: Path) -> None
         fast.save_pretrained(tmp_path / name)
         return str(tmp_path / name)
 
+    # Without turn tokens, plain text (the role None) works, but a chat fails.
     plain_vocabulary = folder("plain", [text.END_OF_TEXT])
     assert text.load(plain_vocabulary).turn_tokens is None
     assert tokenize(ExtractCodes(vocabulary=plain_vocabulary), [(None, "a")])[0]["error"] is None
     [row] = tokenize(ExtractCodes(vocabulary=plain_vocabulary), [("user", "a"), ("assistant", "b")])
     assert row["error"]["type"] == "no_turn_marks"
+
+    # With turn tokens, a turn ends only once, even if its content spells the end token.
     chat_vocabulary = folder("chatty", [text.END_OF_TEXT, text.TURN_START, text.TURN_END])
     turn_tokens = text.load(chat_vocabulary).turn_tokens
     assert turn_tokens is not None

@@ -75,12 +75,15 @@ def test_loading_and_saving_a_checkpoint_keeps_its_identity(tmp_path: Path) -> N
     identity = checkpoint.identity(path)
     checkpoint.save(checkpoint.load(path), path)
     assert checkpoint.identity(path) == identity
+
+    # No temporary file remains, and both files have the same permissions.
     assert sorted(p.name for p in tmp_path.iterdir()) == ["small.json", "small.safetensors"]
     assert path.stat().st_mode == path.with_suffix(".json").stat().st_mode
 
 
 def test_weights_outside_the_range_of_float16_are_stored_in_bfloat16(tmp_path: Path) -> None:
     tokenizer = Tokenizer(LIKE_FULL)
+    # 3e5 is above the largest value of float16 (65,504), and 1e-9 is below its smallest.
     extremes = {"patches.weight": 3e5, "positions": 1e-9}
     encoder = dict(tokenizer.semantic_encoder[0].named_parameters())
     for name, value in extremes.items():
@@ -118,6 +121,7 @@ def refused(path: Path, message: str) -> None:
 
 def test_weights_and_settings_that_do_not_fit_are_rejected(tmp_path: Path) -> None:
     path = saved(tmp_path)
+    # The small weights get the settings of the larger bundled tokenizer.
     shutil.copy(checkpoint.bundled().with_suffix(".json"), path.with_suffix(".json"))
     refused(path, "cannot be loaded: Error.* in loading state_dict for Tokenizer")
 

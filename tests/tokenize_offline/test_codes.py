@@ -52,10 +52,12 @@ def test_images_of_a_batch_may_have_different_noise_rates(
     rates = [0.6, 0.0, 0.6, 1.0]
     mixed = extract(tokenizer, images, ids, SQUARE, Correction(), batch_rows=3, rates=rates)
     for i, rate in enumerate(rates):
+        # The settings are the schedule, the noise and `batch_rows`.
         settings = (SQUARE, Correction(rate=rate), 3)
         alone = extract(tokenizer, images[i : i + 1], ids[i : i + 1], *settings)
         for name in ("input_codes", "target_codes", "sampled"):
             assert np.array_equal(getattr(mixed, name)[i], getattr(alone, name)[0])
+    # Image 1 has the rate 0, so none of its codes is sampled.
     assert not mixed.sampled[1].any()
 
 
@@ -63,6 +65,7 @@ def test_images_of_a_batch_may_have_different_noise_rates(
 def test_per_scale_counts_the_marked_codes_of_each_scale(num_scales: int) -> None:
     schedule = first_scales(3, num_scales)
     rng = np.random.default_rng(num_scales)
+    # In each of two images, about 30% of the codes are marked.
     marks = rng.random((2, schedule.num_codes)) < 0.3
     counts = per_scale(marks, schedule)
     assert counts.shape == (2, num_scales)
@@ -98,6 +101,7 @@ def test_an_image_stored_at_level_1024_can_be_read_at_every_level(row: ScheduleR
         assert rgb.shape[:2] == PAPER.image_size(schedule)
         assert schedule == PAPER.nearest(*row.image_size(1024), level)
         assert schedule == row.at(level) or level < 256
+        # The image keeps its grey value of 90, up to rounding.
         assert np.abs(rgb.astype(int) - 90).max() <= 1
 
 
@@ -130,6 +134,7 @@ def test_decoding_is_deterministic_and_refines_with_scales(
 
 
 def test_images_and_codes_that_do_not_fit_the_schedule_are_rejected(tokenizer: Tokenizer) -> None:
+    # `SQUARE` needs images of 256 x 256 pixels, and has 900 codes.
     image = np.zeros((240, 256, 3), np.uint8)
     with pytest.raises(
         ValueError, match=r"240 x 256 pixels has features .* do not fit the schedule"
@@ -153,10 +158,15 @@ def test_area_reduction_equals_the_mean_in_integer_arithmetic(factor: int) -> No
 
 
 def test_area_reduction_rounds_halves_up_and_keeps_white() -> None:
+    # This is an RGB image of 2 x 2 pixels, of which two are 0 and two are 1.
     rgb = np.array([[0, 1], [1, 0]], np.uint8)[..., None].repeat(3, axis=2)
     assert reduce_by_area(rgb, 2).tolist() == [[[1, 1, 1]]]  # The mean 0.5 is rounded up.
+
+    # The sums of white pixels do not overflow.
     white = np.full((64, 32, 3), 255, np.uint8)
     assert np.array_equal(reduce_by_area(white, 4), white[:16, :8])
+
+    # The factor 1 returns the image without a copy.
     assert reduce_by_area(rgb, 1) is rgb
 
 

@@ -88,6 +88,7 @@ def test_documents_become_token_rows(
         ]
         counts = layout.layout([segments], vocabulary).counts
         assert counts == (row["num_tokens"], row["num_loss"], row["num_pairs"])
+
     first, second, third = (row["segments"] for row in rows)
     # After an image or text without loss, the end of text is a segment of its own.
     assert [s["kind"] for s in first] == ["text", "image", "text"]
@@ -95,6 +96,8 @@ def test_documents_become_token_rows(
     assert second[1]["text_ids"] == [*text.load().encode("a cat"), END]
     assert [s["text_ids"] for s in third[1:]] == [text.load().encode("what is it?"), [END]]
     assert [s["loss"] for s in third[1:]] == [False, True]
+
+    # An image has the schedule of its aspect ratio, and a text has no schedule.
     assert first[1]["schedule"] == str(nearest_row(*sample_images[0].rgb.shape[:2]).at(256))
     assert first[0]["schedule"] is None
 
@@ -112,6 +115,8 @@ def test_images_between_messages_keep_their_codes(
     # "t" is a text and "i" an image. "+" marks a segment with loss, and "-" one without.
     kinds = [segment["kind"][0] + "-+"[segment["loss"]] for segment in row["segments"]]
     assert kinds == ["t-", "i-", "t-", "t+", "t-", "i-", "t-", "t+", "t-"]
+
+    # Both images have the codes that the same image gets outside a chat.
     reference_image = operator(table([image, words("a cat")])).to_pylist()[0]["segments"][0]
     for segment in row["segments"]:
         if segment["kind"] == "image":
@@ -130,6 +135,7 @@ def test_a_repeated_frame_of_a_document_gets_different_noise(
         table([words("a"), frame], [frame, words("then"), frame])
     ).to_pylist()
     single_frame = one_frame_row["segments"][1]
+    # The segments are the frame, "then", the repeated frame and the end of text.
     first, _, second, _ = two_frame_row["segments"]
     assert first["input_codes"] == single_frame["input_codes"]
     assert second["input_codes"] != single_frame["input_codes"]
@@ -172,6 +178,7 @@ def test_another_batch_size_changes_almost_no_code(
         for name in ("input_codes", "target_codes")
         if a["kind"] == "image"
     ]
+    # Fewer than 0.2% of the codes differ. Another batch size may round the features differently.
     assert np.mean(np.concatenate([a != b for a, b in pairs])) < 0.002
 
 
@@ -181,6 +188,8 @@ def test_a_condition_image_gets_no_noise_unless_condition_rate_is_set(
     photo = sample_images[1]
     segments = [image_segment(photo, role=role) for role in ("condition", "target", "condition")]
     [row] = operator(table(segments)).to_pylist()
+
+    # By default, the two conditions get no noise, and the target gets noise at the rate 0.6.
     rgb = pixels.decode(segments[0]["image"]).rgb
     schedule = nearest_row(*rgb.shape[:2]).at(256)
     plain, noisy = (
@@ -193,6 +202,8 @@ def test_a_condition_image_gets_no_noise_unless_condition_rate_is_set(
     assert row["segments"][0]["input_codes"] == row["segments"][0]["target_codes"]
     # Level 256 has 12 scales.
     assert row["segments"][0]["sampled"] == row["segments"][0]["flipped"] == [0] * 12
+
+    # With `condition_rate`, a condition gets the same noise as a target.
     [row] = ExtractCodes(condition_rate=0.6)(table(segments)).to_pylist()
     assert row["segments"][0]["input_codes"] == noisy.input_codes[0].tolist()
 
@@ -253,11 +264,15 @@ def test_codes_above_16_bits_survive_packing_and_layout(
     tokens = noisy_operator(table([image_segment(sample_images[0])]))
     codes = np.array(tokens.to_pylist()[0]["segments"][0]["input_codes"])
     assert codes.max() > 65_535
+
+    # The codes are unchanged after they are stored in a pack and read again.
     documents = members.documents_from_tokens(tokens)
     num_codes = operator.metadata["num_codes"]
     [decoded_document] = members.decode_documents(members.encode_documents(documents, num_codes))
     sequence = layout.layout([decoded_document.segments], layout.Vocabulary(num_codes))
     assert np.array_equal(sequence.input_codes, codes)
+
+    # A pack for only 2**16 codes rejects them.
     with pytest.raises(ValueError, match="the tokenizer has 65536"):
         members.encode_documents(documents, 65_536)
 
@@ -271,6 +286,7 @@ def test_a_lower_level_encodes_the_stored_image_reduced_by_area(
     codes = operator(table([segment])).to_pylist()[0]["segments"][0]["input_codes"]
     # The operator reduces the stored JPEG, and not the original photo.
     rgb = reduce_by_area(pixels.decode(segment["image"]).rgb, 2)
+    # The operator's level 256 has half the side length, and uses the first 12 scales.
     expected = extract(tokenizer, [rgb], [photo.name], schedule.first(12), Correction())
     assert codes == expected.input_codes[0].tolist()
 
@@ -314,12 +330,14 @@ def test_an_empty_batch_gives_an_empty_table_with_all_columns(operator: ExtractC
 def test_a_loaded_operator_is_pickled_without_its_weights(
     operator: ExtractCodes, sample_images: list[NamedImage]
 ) -> None:
+    # The first call loads the weights, which would take far more than 2,000 bytes.
     operator(table([image_segment(sample_images[0])]))
     assert len(pickle.dumps(operator)) < 2_000
     assert pickle.loads(pickle.dumps(operator)) == operator
 
 
 def test_metadata_and_identity_describe_the_tokenizers(operator: ExtractCodes) -> None:
+    # The bundled tokenizer has 4096 codes, and Qwen's large models have 152,064 text embeddings.
     assert operator.metadata == {
         "tokenizer_id": operator.tokenizer_id,
         "vocabulary_id": operator.vocabulary_id,

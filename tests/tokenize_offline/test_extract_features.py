@@ -50,10 +50,12 @@ def check_against_separate_encodings(recipe):
 @pytest.mark.usefixtures("in_stages")
 @pytest.mark.parametrize("modality", ["image", "pair", "web"])
 def test_variants_equal_separate_encodings(modality):
-    add, *_ = MODALITIES[modality]
+    # The source gets the two samples "a" and "b".
+    add_sample, *_ = MODALITIES[modality]
     for name in "ab":
-        add(name, None)
+        add_sample(name, None)
     recipe = write_recipe(modality, tokenize={"noise_variants": 2}, pack=None)
+    # Each variant's files must equal those of a workspace that encodes each variant separately.
     check_against_separate_encodings(recipe)
 
 

@@ -122,6 +122,7 @@ def documents(grids, num_frames=1):
 def test_photographs_need_little_padding(
     recipe_class, num_frames, num_images, tmp_path, monkeypatch
 ):
+    # Only the batches of the encoder matter here, so the quantizer is replaced by zeros.
     def skip_quantizer(_, features, grids, *__):
         return Encoded(*np.zeros((3, len(features), sum(h * w for h, w in grids)), int))
 
@@ -139,6 +140,7 @@ def test_photographs_need_little_padding(
     print(f"{sum(batch_sizes) / num_images:.2f} encoded images per image")
     # All batches have the same size, so that the codes do not depend on the other rows.
     assert {*batch_sizes} == {8}
+    # Padding adds at most 15% to the number of encoded images.
     assert sum(batch_sizes) <= 1.15 * num_images
     assert (usage["network_rows"], usage["padded_rows"]) == (
         sum(batch_sizes),
@@ -148,6 +150,7 @@ def test_photographs_need_little_padding(
 
 @pytest.mark.parametrize("level", [64, 256, 512, 1024])
 def test_a_gpu_receives_at_most_200_mb_of_pixels(level):
+    # An image has about level x level pixels of 3 bytes each. `200 << 20` is 200 MiB.
     assert ExtractCodes(level=level).gpu_images * level**2 * 3 <= 200 << 20
 
 
@@ -182,6 +185,7 @@ def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
     # Tensors on the `meta` device have no values to copy, so `cpu` returns zeros.
     monkeypatch.setattr(torch.Tensor, "cpu", lambda x: torch.zeros(x.shape, dtype=x.dtype))
 
+    # This returns the estimated milliseconds on the device, and for launching the operations.
     def count(num_images):
         images = np.zeros((num_images, 256, 256, 3), np.uint8)
         with count_work() as work:
@@ -192,6 +196,9 @@ def test_a_photograph_takes_less_than_2_ms(create, monkeypatch):
     one_batch_ms = count(8)
     four_batches_ms = count(32)
     encoder_ms = (four_batches_ms - one_batch_ms) / 3
+
+    # For 1024 photographs, each grid needs an encoder pass per 8 images and a quantizer pass per
+    # 32.
     _, images_per_grid = np.unique(draw_grids(1024), axis=0, return_counts=True)
     total_ms = np.ceil(images_per_grid / 8).sum() * encoder_ms + np.ceil(
         images_per_grid / 32
@@ -208,11 +215,16 @@ def test_encoding_and_decoding_each_copy_only_their_result_to_the_host(name):
     with simulate_gpu() as transfers:
         network = default_network("cuda", 32) if name == "latent" else checkpoint.load("", "cuda")
         transfers.num_waits = transfers.bytes_to_host = 0
+        # The three images have the ids "a", "b" and "c", and `batch_rows` is 1.
         encoded = codes.extract(network, images, "abc", schedule, Correction(), 1)
         # The copy has the inputs and the targets of a group of 4 images, with 8 bytes per code.
         assert (transfers.num_waits, transfers.bytes_to_host) == (1, 2 * 4 * schedule.num_codes * 8)
         transfers.num_waits = transfers.bytes_to_host = 0
+
+        # Decoding copies only the pixels.
         codes.decode(network, encoded.input_codes, schedule)
         assert (transfers.num_waits, transfers.bytes_to_host) == (1, images.nbytes)
+
+        # The third image gets the same codes alone.
         alone = codes.extract(network, images[2:], "c", schedule, Correction(), 1)
     assert np.array_equal(alone.input_codes[0], encoded.input_codes[2])

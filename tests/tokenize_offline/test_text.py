@@ -24,6 +24,7 @@ def test_text_decodes_unchanged_and_gets_no_special_tokens(
 ) -> None:
     ids = qwen.encode(sample)
     assert qwen.decode(ids) == sample
+    # The special tokens have the highest ids, starting with `end_of_text`.
     assert max(ids) < qwen.end_of_text
 
 
@@ -36,6 +37,7 @@ def test_ids_are_those_of_qwen(qwen: text.TextTokenizer) -> None:
 
 
 def test_equal_text_in_other_unicode_forms_gives_equal_ids(qwen: text.TextTokenizer) -> None:
+    # "é" is written as "e" with a combining accent, and as a single character.
     assert qwen.encode("cafe\u0301") == qwen.encode("caf\u00e9")
 
 
@@ -67,6 +69,8 @@ def test_a_tokenizer_loads_from_a_transformers_folder(tmp_path: Path) -> None:
     # The sample contains the name of the special token, which is encoded as plain text.
     assert tokenizer.end_of_text not in ids
     assert tokenizer.end_of_text < tokenizer.size
+
+    # The identity depends on the content of the tokenizer's file.
     identity_before = text.identity(source)
     (tmp_path / "tokenizer.json").write_text("{}")
     assert text.identity(source) != identity_before
@@ -78,9 +82,13 @@ def test_a_hub_id_can_select_a_revision_and_downloads_no_weights(hub, tmp_path: 
     for tag, rows in (("v1", 5_000), ("v2", 6_000)):
         (folder / "config.json").write_text(f'{{"model_type": "gpt2", "vocab_size": {rows}}}')
         hub.publish("lab/words", folder, tag)
+
+    # The identity depends only on the name, and needs no request.
     names = ("lab/words", "lab/words@v1")
     assert text.identity(names[0]) == digest("text", "hub", "lab/words") != text.identity(names[1])
     assert not hub.requests
+
+    # A name without a revision selects the newest one, v2.
     assert [text.num_rows(name) for name in names] == [6_000, 5_000]
     assert text.load(names[1]).encode(SAMPLES[2]) == text.load(str(folder)).encode(SAMPLES[2])
     assert not any("safetensors" in request for request in hub.requests)

@@ -64,6 +64,8 @@ def test_one_changed_weight_stops_a_resume_and_an_export(
     changed = torch.cat([values[:1].nextafter(torch.tensor(9.0)), values[1:]])
     old_bytes, new_bytes = (tensor.numpy().tobytes() for tensor in (values, changed))
     path.write_bytes(path.read_bytes().replace(old_bytes, new_bytes))
+
+    # `weights_of` exports the checkpoint.
     with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
         weights_of(checkpoint)
     with pytest.raises(ConfigError, match=r"is damaged \(wrong checksum of"):
@@ -144,6 +146,8 @@ def test_a_killed_and_resumed_run_equals_an_uninterrupted_run_bit_for_bit(
 ):
     uninterrupted_config, expected = uninterrupted
     config = replace(uninterrupted_config, output=str(tmp_path / "run"))
+    # Every second step has a checkpoint. The run is killed after step 5, or while it writes the
+    # checkpoint of step 4.
     killed(config, moment)
     checkpoints = Path(config.output) / "checkpoints"
     if moment == "after a step":
@@ -152,10 +156,12 @@ def test_a_killed_and_resumed_run_equals_an_uninterrupted_run_bit_for_bit(
         with (Path(config.output) / "log.jsonl").open("a") as file:
             file.write('{"step": 6, "lo')
     elif resumed_from == 2:
+        # The unfinished checkpoint has all its files, but one of them is truncated.
         [unfinished] = checkpoints.glob(".step-*")
         assert {file.name for file in (unfinished / "engine").iterdir()} == {
             file.name for file in (expected.checkpoint / "engine").iterdir()
         }
+
     resumed = train(config)
     assert (resumed.resumed_from, expected.resumed_from) == (resumed_from, 0)
     assert log_of(config, timed=False) == log_of(uninterrupted_config, timed=False)
@@ -208,6 +214,8 @@ def test_sigterm_to_the_whole_process_group_ends_a_run_with_a_checkpoint(
     config = replace(
         uninterrupted_config, output=str(tmp_path / "run"), checkpoint_every=100, reader_workers=2
     )
+    # The script sends SIGTERM to the trainer and its readers, and exits with 130 when it is
+    # interrupted.
     run_code(SIGTERM_TO_ALL, write_recipe(config, tmp_path / "run.yaml"), exit_code=130)
     resumed = train(config)
     # The signal arrives after step 4, and the run stops at the end of the next step.
@@ -249,6 +257,8 @@ with process_group():
 @pytest.mark.integration
 def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, log_of, tmp_path):
     config = replace(config, micro_batches=1, checkpoint_every=100, verify_packs=False)
+    # In the script, the reads of rank 1 fail after step 3. The script then resumes this run, and
+    # also trains an uninterrupted run in "<output>-whole".
     output = run_code(OUTAGE, write_recipe(config, tmp_path / "run.yaml"), num_ranks=2)
     # Both ranks print the error.
     assert output.count("(ConnectionError: no route). Step 3 has a checkpoint") == 2
@@ -263,6 +273,7 @@ def test_a_checkpoint_is_written_if_one_rank_cannot_read(config, write_recipe, l
 def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, log_of, tmp_path):
     """A run of two ranks resumes on one rank, which converts its checkpoint."""
     two_rank_config = replace(config, micro_batches=1)
+    # With the moment "never", the script completes all 6 steps.
     run_code(KILLED, write_recipe(two_rank_config, tmp_path / "two.yaml"), "never", num_ranks=2)
     runs = [
         replace(two_rank_config, micro_batches=2, steps=8, output=str(tmp_path / name))
@@ -270,11 +281,15 @@ def test_a_conversion_that_was_killed_is_repeated(config, write_recipe, killed, 
     ]
     for run in runs:
         shutil.copytree(two_rank_config.output, run.output)
+
+    # The first copy is killed in the conversion, which leaves only a partial folder.
     killed(runs[0], "in a conversion")
     newest = list_checkpoints(Path(runs[0].output) / "checkpoints")[-1]
     [partial_conversion] = newest.glob(".universal.*")
     assert list(partial_conversion.rglob("fp32.pt"))
     assert not (newest / "universal").exists()
+
+    # It then resumes with the same result as the copy that was not killed.
     resumed, expected = map(train, runs)
     assert (resumed.resumed_from, expected.resumed_from) == (6, 6)
     assert log_of(runs[0], timed=False) == log_of(runs[1], timed=False)

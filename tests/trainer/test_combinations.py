@@ -33,6 +33,8 @@ def test_the_table_covers_all_pairs_of_setting_values():
     for first, second in combinations(Row._fields, 2):
         pairs = {(getattr(row, first), getattr(row, second)) for row in TABLE}
         assert pairs == set(product(VALUES[first], VALUES[second])), (first, second)
+
+    # `VALUES` lists every value that the configs allow for these settings, except "auto".
     fields = get_type_hints(TrainConfig) | get_type_hints(ModelConfig)
     for name in fields.keys() & VALUES.keys():
         assert {*get_args(fields[name])} - {"auto"} == {*VALUES[name]}

@@ -51,4 +51,5 @@ def test_an_invalid_setting_is_reported_with_a_specific_message(wrong, message):
 def test_the_demo_recipe_is_valid():
     recipe = Path(__file__).parents[2] / "pipelines/recipes/built_in/demo.yaml"
     section = yaml.safe_load(recipe.read_text())["train"]
+    # The demo sets this learning rate, which shows that its section was read.
     assert build(TrainConfig, REQUIRED | section).learning_rate == 2e-3

@@ -25,6 +25,8 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
     log = log_of(config)
     curves = read_curves(config.output)
     assert [entry["step"] for entry in log] == [1, 2, 3, 4, 5]
+
+    # Each TensorBoard tag has a function that reads its value from a log entry.
     expected = {
         "loss/all": lambda entry: entry["loss"],
         "loss/text": lambda entry: entry["text_loss"],
@@ -45,10 +47,12 @@ def test_curves_equal_the_log_after_a_resume(config, log_of):
             assert curves[f"loss_by_{label}/{name}"] == curve(losses)
     # The images of the packs have only four scales.
     assert "loss_by_scale/18" not in curves
+    # Images belong to checkpoints. The image of the removed step 6 is gone.
     assert image_steps(config.output) == {"samples/black": [2, 4, 5]}
 
 
 def test_samples_that_fail_do_not_end_a_run(config, monkeypatch):
+    # `draw` raises these errors from the last to the first, and then succeeds.
     errors = [ValueError("a bug"), torch.OutOfMemoryError("out of\nmemory")]
     warnings = []
 

@@ -44,6 +44,7 @@ def test_the_loaded_model_gives_the_loss_of_the_next_step(config, tmp_path, zero
 
 
 def test_the_config_describes_the_model(exported):
+    # The fixture exports a run of 2 steps on packs with the ids "tokenizer-a" and "text-a".
     metadata = read_model_metadata(exported)
     assert (metadata.tokenizer_id, metadata.vocabulary_id, metadata.step) == (
         "tokenizer-a",
@@ -65,6 +66,8 @@ def test_weights_are_stored_in_bf16_unless_asked_otherwise(config, tmp_path):
 def test_a_large_model_is_split_into_several_files(config, tmp_path, monkeypatch):
     checkpoint = train(replace(config, steps=1, zero_stage=3)).checkpoint
     export(checkpoint, tmp_path / "one")
+
+    # A limit of 20 kB per file splits even the tiny model.
     split_into_small_files = partial(
         huggingface_hub.split_torch_state_dict_into_shards, max_shard_size=20_000
     )
@@ -81,6 +84,9 @@ def test_a_large_model_is_split_into_several_files(config, tmp_path, monkeypatch
     # This marker shows that the file belongs to an interrupted export.
     (tmp_path / "many/.config.json.writing").touch()
     export(checkpoint, tmp_path / "many")
+
+    # The index lists exactly the written files, and these contain the weights of the unsplit
+    # export.
     index = json.loads((tmp_path / "many/model.safetensors.index.json").read_text())
     files = {path.name for path in (tmp_path / "many").glob("*.safetensors")}
     assert set(index["weight_map"].values()) == files
@@ -132,10 +138,13 @@ def test_wrong_folders_and_weights_are_reported(exported, tmp_path):
 
 def test_errors_of_an_export_are_reported(config, exported, tmp_path):
     result = train(replace(config, steps=1))
+    # The target must be a folder without a model.
     with pytest.raises(ConfigError, match="already contains a model"):
         export(result.checkpoint, exported)
     with pytest.raises(ConfigError, match="is a file: use a folder"):
         export(result.checkpoint, result.log)
+
+    # A damaged checkpoint is reported, and leaves no folder behind.
     for file in (result.checkpoint / "engine").iterdir():
         file.unlink()
     with pytest.raises(ConfigError, match="is damaged"):
@@ -158,6 +167,8 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     model = load_model(tmp_path / "model")
     # The rows are 10 used text ids, one for all unused ids, <boi> and <eoi>, and 40 codes.
     assert model.lm_head.weight.shape == (10 + 1 + 2 + 40, 48)
+    # The used ids 8 and 9 keep their rows, and the 20 unused ids share row 10. The ids 30 to 32 are
+    # <boi>, <eoi> and the first code.
     assert model.row_of_id[8:33].tolist() == [8, 9, *[10] * 20, 11, 12, 13]
 
     # The learning rate is tiny, so the exported model still has the loss of the first step.

@@ -45,6 +45,7 @@ def test_a_damaged_pack_stops_the_run_before_the_first_step(config):
     damage(config.packs, 5)
     with pytest.raises(PackError, match=r"pack 5: the checksum differs.*: pack again$"):
         train(config)
+    # The output has only its lock file, and neither a log nor a checkpoint.
     assert [path.name for path in Path(config.output).iterdir()] == [".lock"]
 
 
@@ -78,6 +79,9 @@ def test_the_check_follows_the_order_of_the_seed_and_of_later_epochs(config):
         pack.index for pack in PackStream(open_packs(config.packs), micro_steps=4, seed=1)
     }
     assert first_step_packs != {0, 1, 2, 3}
+
+    # Only packs that the first step does not read are damaged. One step succeeds, but two steps
+    # fail.
     for skipped in set(range(6)) - first_step_packs:
         damage(config.packs, skipped)
     train(config)
@@ -90,6 +94,7 @@ def test_an_unreadable_validation_pack_does_not_lose_the_checkpoint(
 ):
     validation = str(write_packs(tmp_path / "validation"))
     config = replace(config, steps=2, checkpoint_every=1, validation_packs=validation)
+    # The callback damages validation pack 2 after step 1.
     result = train(config, lambda entry, _: entry.step == 1 and damage(validation, 2))
     assert result.checkpoint.exists()
     assert [entry["validation"] is None for entry in log_of(config)] == [False, True]
@@ -99,12 +104,16 @@ def test_an_unreadable_validation_pack_does_not_lose_the_checkpoint(
 def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monkeypatch):
     config = replace(config, steps=1, restrict_text_vocabulary=True, validation_packs=config.packs)
     train(config)
+
+    # A second shard appends one pack to the six existing packs.
     documents = [pack.documents for pack in PackStream(open_packs(config.packs))]
     write_shards(config, {shard_name(0): documents, shard_name(1): documents[:1]})
+    # The second argument of `_fetch` is the number of the pack that is read.
     reads = []
     fetch = pack_files._fetch
     monkeypatch.setattr(pack_files, "_fetch", lambda *a: reads.append(a[1]) or fetch(*a))
     train(replace(config, steps=2))
+    # The second read is the longest pack, with which the trainer checks its memory.
     appended, _longest, *others = reads
     # The run checks the appended pack 6. Step 2 reads packs 2 and 3, and validation reads all.
     assert (appended, others) == (6, [2, 3, *range(7)])
@@ -117,6 +126,7 @@ def test_a_resume_reads_only_appended_packs_and_those_of_its_steps(config, monke
 )  # fmt: skip
 def test_ids_beyond_the_vocabulary_stop_the_run_before_the_first_step(config, fact, message):
     path = Path(config.packs) / "packs.json"
+    # The packs use codes and text ids up to 9, but the metadata now allows only 5 of them.
     path.write_text(json.dumps(json.loads(path.read_text()) | {fact: 5}))
     with pytest.raises(PackError, match=rf"pack \d {message}"):
         train(config)

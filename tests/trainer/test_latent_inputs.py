@@ -48,7 +48,10 @@ def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_pa
         )
         with torch.no_grad():
             losses.append(float(model(pack).loss))
+    # The exports of all four stages have the same loss.
     assert losses == pytest.approx([losses[0]] * 4, rel=1e-3)
+
+    # An exported model cannot be loaded without its calibration.
     (folder / CODEBOOK).unlink()
     with pytest.raises(ConfigError, match=r"codebook\.safetensors is not readable"):
         load_model(folder)

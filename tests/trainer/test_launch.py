@@ -24,6 +24,7 @@ sys.exit(cli.main())
 @pytest.mark.integration
 def test_the_tasks_of_srun_train_together(config, write_recipe, log_of, tmp_path):
     recipe = write_recipe(replace(config, micro_batches=1, steps=2), tmp_path / "run.yaml")
+    # The script replaces the variables of torchrun with those of Slurm, and then runs the command.
     output = run_code(AS_TASK_OF_SRUN, "train", recipe, num_ranks=2)
     # In each step, each of the two ranks reads one pack.
     assert [entry["packs_consumed"] for entry in log_of(config)] == [2, 4]
@@ -58,6 +59,7 @@ def test_a_rank_that_hangs_ends_the_run_but_slow_samples_do_not(
 ):
     config = replace(config, micro_batches=1, steps=9, checkpoint_every=4)
     recipe = write_recipe(config, tmp_path / "run.yaml")
+    # The script sets a timeout of 3 s, draws samples for 8 s, and blocks forever after step 5.
     output = run_code(SLOW_THEN_HANGING, recipe, num_ranks=2, exit_code=1)
     assert "a rank hangs: a step has not ended after" in output
     # The run survives the slow samples of step 4, and hangs after step 5.

@@ -55,6 +55,8 @@ def _log(totals, ranks=ALONE):
 
 
 def test_the_log_has_the_losses_of_each_modality_and_scale():
+    # In this entry, text has the loss 1 and is always correct. Scale 1 has the loss 2 and is never
+    # correct, and scale 2 has the loss 4 and is half correct. The other 16 scales are absent.
     entry = _entry()
     assert entry.text_loss == 1.0
     assert entry.text_accuracy == 1.0
@@ -79,6 +81,7 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
     cost = torch.tensor([1.0, 2.0, 3.0])[pack.loss_document]
     totals = log.StepTotals(ALONE.device, [])
     for _ in range(2):
+        # Only the targets of document 1 are predicted correctly.
         totals.add(pack, TokenLoss(cost.sum(), cost, pack.loss_document == 1))
     entry = _log(totals)
     # The documents have 3, 5, 2 and 0 targets with losses 1, 2 and 3, and are added twice.
@@ -99,6 +102,7 @@ def test_losses_per_task_and_source_add_up_to_the_whole():
 
 
 def test_a_modality_that_is_absent_has_no_loss():
+    # The pack contains only text, with two targets.
     pack = sequence_tensors(layout([[Text(np.arange(3))]], Vocabulary(9, 9)), 1.0)
     totals = log.StepTotals(ALONE.device, [])
     totals.add(pack, TokenLoss(torch.tensor(2.0), torch.ones(2), torch.ones(2, dtype=torch.bool)))
@@ -118,14 +122,17 @@ def _labelled_totals(labels, shared_labels, device="cpu"):
 
 
 def test_the_log_and_the_signals_of_a_step_are_one_small_copy_to_the_host():
+    # There are ten sources, named "a", "aa" and so on.
     labels = [("t2i", "a" * length) for length in range(1, 11)]
     with simulate_gpu() as transfers:
         totals = _labelled_totals(labels * 5, list(labels), "cuda")
         norm = torch.full((), 1.5, device="cuda")
         assert transfers.num_waits == 0
+        # The gradient norm and a flag are summed in the same transfer, and returned as numbers.
         assert totals.reduce(Ranks(0, 1, torch.device("cuda")), norm, True) == [1.5, 1]
         # Each source has 5 documents with 2 targets, whose loss is the length of its name.
         assert totals.losses()["sources"]["aaa"] == log.GroupMetrics(10, 3.0, 1.0)
+        # Each document has its total weight and its weighted loss.
         assert totals.by_document[0].tolist() == [[2, 2 * len(name)] for _, name in labels * 5]
     assert transfers.num_waits == 1
     assert transfers.bytes_to_host < 2000
@@ -161,4 +168,5 @@ def log_on_two_ranks():
 
 @pytest.mark.integration
 def test_ranks_with_different_labels_use_one_all_reduce():
+    # `log_on_two_ranks` asserts one all-reduce per step, and an all-gather only for a new label.
     run_code("from tests.trainer.test_log import log_on_two_ranks as run; run()", num_ranks=2)

@@ -64,6 +64,7 @@ def test_fused_loss_and_gradients_equal_the_naive_ones(chunk_rows):
 
 
 def test_the_gradient_matches_finite_differences():
+    # The case has 5 positions, the width 4 and 7 ids. The loss uses chunks of 2 rows.
     hidden, head, targets, weights = _case(torch.float64, 5, 4, 7)
     # The function sums in fp32, so `eps` must be larger than gradcheck's default.
     assert torch.autograd.gradcheck(
@@ -77,6 +78,7 @@ def test_the_gradient_matches_finite_differences():
 
 def test_the_loss_of_bf16_inputs_is_summed_in_fp32():
     hidden, head, targets, weights = _case(torch.bfloat16)
+    # The 37 positions are summed in chunks of 8 rows.
     loss = fused_linear_cross_entropy(hidden, head, targets, weights, 8).loss
     loss.backward()
     assert loss.dtype == torch.float32

@@ -34,13 +34,16 @@ def test_the_loss_of_7b_moves_at_most_250_gb_and_needs_little_memory():
 @pytest.mark.nightly
 def test_the_built_in_recipe_fills_the_memory_and_can_reach_an_mfu_of_55_percent():
     step = count_step(paper_recipe("7B"), num_ranks=64)
+    # The peak is between 80% and 90% of the 80 GiB of a GPU.
     assert 0.8 * MEMORY_BYTES < step.peak_bytes < 0.9 * MEMORY_BYTES
+    # The estimated model FLOPs utilisation (MFU) rounds to at least 55%.
     assert step.mfu > 0.545
 
 
 @pytest.mark.integration
 def test_fewer_ranks_recompute_more_layers_of_long_images_without_compiling():
     step = count_step(paper_recipe("7B", compile=False), num_ranks=8, level=1024)
+    # The peak is between 75% and 90% of the 80 GiB of a GPU.
     assert 0.75 * MEMORY_BYTES < step.peak_bytes < 0.9 * MEMORY_BYTES
     # More than half of the 28 layers are recomputed, but not all.
     assert 14 < step.num_recomputed < 28
@@ -49,6 +52,7 @@ def test_fewer_ranks_recompute_more_layers_of_long_images_without_compiling():
 @pytest.mark.integration
 def test_the_state_of_the_optimizer_counts_before_the_first_step():
     """Weights, master weights and both passes need 60 GB, and the optimizer another 93 GB."""
+    # The simulated GPU has 80 GiB, which would be enough without the optimizer.
     with pytest.raises(torch.OutOfMemoryError):
         count_step(paper_recipe("7B", compile=False), num_ranks=1)
 

@@ -53,7 +53,8 @@ def _logits(model, documents):
 def test_changing_one_document_changes_no_logit_of_another(model):
     documents = _documents()
     before = _logits(model, documents)
-    document = layout(documents, VOCABULARY).document
+    document_of_position = layout(documents, VOCABULARY).document
+    # These documents have the same lengths, but other text ids and codes.
     changed = [
         [_text(29, 28, 27), _image(seed=71), _text(26, 25)],
         [_image(TALL, 3, "condition", seed=72), _text(24, 23), _image(TALL, 5, seed=73), _text(22)],
@@ -63,17 +64,19 @@ def test_changing_one_document_changes_no_logit_of_another(model):
         mixed = [*documents[:index], changed[index], *documents[index + 1 :]]
         differs = (_logits(model, mixed) != before).any(dim=1).numpy()
         # The first position is skipped, because it may be a <boi>, which does not change.
-        assert differs[document == index][1:].all()
-        assert not differs[document != index].any()
+        assert differs[document_of_position == index][1:].all()
+        assert not differs[document_of_position != index].any()
 
 
 def test_a_document_gives_the_same_logits_alone_and_packed(model):
     documents = _documents()
     packed = _logits(model, documents)
-    document = layout(documents, VOCABULARY).document
+    document_of_position = layout(documents, VOCABULARY).document
     for index, segments in enumerate(documents):
         alone = _logits(model, [segments])
-        torch.testing.assert_close(alone, packed[document == index], atol=1e-4, rtol=1e-4)
+        torch.testing.assert_close(
+            alone, packed[document_of_position == index], atol=1e-4, rtol=1e-4
+        )
 
 
 @pytest.mark.parametrize(
@@ -90,6 +93,7 @@ def test_a_document_gives_the_same_logits_alone_and_packed(model):
 def test_the_documented_conversion_to_transformers_keeps_the_hidden_states(shape):
     pytest.importorskip("transformers")
     page = (Path(__file__).parents[2] / "docs/guides/read-packs.md").read_text(encoding="utf-8")
+    # This extracts the guide's Python block that defines `convert` and `hidden_states`.
     [code] = [part.split("```")[0] for part in page.split("```python\n") if "def convert" in part]
     namespace = {}
     exec(code, namespace)  # The code comes from our own documentation.
@@ -115,6 +119,7 @@ def test_a_text_token_does_not_attend_to_later_tokens(model):
 def test_no_position_sees_its_own_scales_codes_or_later_ones(model, scale):
     """Other input codes at scale s change only positions of scales > s and what follows."""
     image = _image(seed=5)
+    # Every input code of the given scale is increased by 1, modulo the 40 codes.
     grids = ROWS[WIDE].grids
     start = sum(h * w for h, w in grids[: scale - 1])
     codes = image.input_codes.copy()
@@ -129,6 +134,7 @@ def test_no_position_sees_its_own_scales_codes_or_later_ones(model, scale):
     predicted_scale = np.where(sequence.target_scale > 0, sequence.target_scale, 0)
     is_earlier = (predicted_scale > 0) & (predicted_scale <= scale)
     assert not differs[is_earlier].any()
+    # The first two positions are the text before the image.
     assert not differs[:2].any()
     assert differs[predicted_scale > scale].all()
     # The codes of the last scale are only targets, so no position reads them.
@@ -186,6 +192,7 @@ def test_packed_loss_is_the_sum_of_unpacked_losses(model):
     torch.testing.assert_close(packed, sum(losses), atol=0, rtol=1e-5)
     for name, gradient in packed_gradients.items():
         total = sum(part[name] for part in parts)
+        # The tolerance is relative to the largest value of each gradient.
         scale = max(float(total.abs().max()), 1e-6)
         torch.testing.assert_close(gradient / scale, total / scale, atol=1e-4, rtol=0)
 
@@ -236,6 +243,7 @@ def test_the_codebook_head_has_a_softmax_for_text_and_one_for_codes(model):
     first_code = decoder.rows.first_code
     logits = decoder.logits(pack)[pack.loss_index]
     targets = decoder.row_of_id[pack.targets]
+    # The mask hides the codes from text targets, and the text ids from code targets.
     is_other_kind = (torch.arange(decoder.rows.size) < first_code) != (targets < first_code)[
         :, None
     ]
@@ -243,6 +251,8 @@ def test_the_codebook_head_has_a_softmax_for_text_and_one_for_codes(model):
         logits.masked_fill(is_other_kind, -torch.inf), targets, reduction="none"
     )
     torch.testing.assert_close(result.cross_entropy, expected, atol=1e-4, rtol=1e-4)
+
+    # The gradients also equal those of the masked softmax.
     weights = [decoder.code_head.weight, decoder.lm_head.weight, decoder.embed_tokens.weight]
     gradients, expected_gradients = (
         torch.autograd.grad(loss, weights) for loss in (result.loss, expected @ pack.weights)

@@ -137,12 +137,16 @@ def test_smollm2_keeps_its_logits_and_alignment_trains_only_the_new_parts(
         folder = find_checkpoint(name).download()
     except ConfigError as error:
         pytest.skip(str(error))
+
+    # The packs get the vocabulary of SmolLM2, which has 49,152 ids.
     assert text.num_rows(name) == 49_152
     path = Path(config.packs) / "packs.json"
     metadata = replace(
         open_packs(config.packs).metadata, text_vocab_size=49_152, vocabulary_id=text.identity(name)
     )
     path.write_bytes(metadata.to_json())
+
+    # Our decoder gives the logits of transformers, and completes the sentence correctly.
     decoder = Decoder(model_config(folder), metadata.vocabulary, 6).eval()
     decoder.materialize(text_weights(decoder, folder), CPU)
     ids = text.load(name).encode("The capital of France is")
@@ -199,6 +203,7 @@ def test_a_run_starts_from_a_qwen_folder(tmp_path, config):
     _text(tied=True).save_pretrained(tmp_path / "qwen")
     packs = open_packs(config.packs)
     path = tmp_path / "packs/packs.json"
+    # The packs get the checkpoint's vocabulary size of 50.
     path.write_text(path.read_text().replace('"text_vocab_size": 30', '"text_vocab_size": 50'))
     shape = model_config(tmp_path / "qwen", config.model)
     start = replace(config, steps=1, model=shape, initialise_from=str(tmp_path / "qwen"))
@@ -214,13 +219,18 @@ def test_a_hub_id_can_select_a_revision(hub, tmp_path):
         hub.publish("lab/qwen", tmp_path / tag, tag)
     start = TrainConfig(packs="packs", output="run", steps=1, initialise_from="lab/qwen@v1")
     model = Decoder(with_initial_shape(start).model, FACTS.vocabulary, 6)
+    # Reading the model's shape downloads no weights.
     assert not any("safetensors" in request for request in hub.requests)
+
+    # The packs may name the vocabulary with the same revision, or without a revision.
     for vocabulary in ("lab/qwen@v1", "lab/qwen"):
         weights = initial_weights(
             model, start, replace(FACTS, vocabulary_id=text.identity(vocabulary))
         )
     model.materialize(weights, CPU)
     assert torch.equal(model.embed_tokens.weight[:50], first_revision.model.embed_tokens.weight)
+
+    # The vocabulary of another revision is rejected.
     with pytest.raises(ConfigError, match="another or an unknown one"):
         initial_weights(model, start, replace(FACTS, vocabulary_id=text.identity("lab/qwen@v2")))
 

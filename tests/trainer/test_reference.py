@@ -205,5 +205,7 @@ def test_a_run_equals_a_plain_implementation(config, log_of, weights_of):
         norm = torch.nn.utils.clip_grad_norm_(weights.values(), config.gradient_clip)
         assert entry["gradient_norm"] == pytest.approx(float(norm), rel=1e-4)
         optimizer.step()
+
+    # After both steps, the weights are equal too.
     for name, value in weights_of(result.checkpoint).items():
         torch.testing.assert_close(value, weights[name].detach(), atol=1e-4, rtol=0)

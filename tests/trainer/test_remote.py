@@ -75,10 +75,13 @@ def test_a_run_that_was_killed_in_an_upload_equals_a_local_one(config, s3, write
         return {"samples/black": np.zeros((8, 8, 3), np.uint8)}
 
     s3_config = replace(config, output=f"{s3}/run")
+    # The script kills itself with SIGKILL (exit code -9) while it uploads the checkpoint of step 4.
     run_code(KILLED_IN_AN_UPLOAD, write_recipe(s3_config, tmp_path / "run.yaml"), exit_code=-9)
     result = train(s3_config, on_checkpoint=draw)
     # The upload of step 4 was incomplete, so the run resumes from step 2.
     assert (result.resumed_from, result.checkpoint) == (2, f"{s3}/run/checkpoints/step-00000006")
+
+    # An uninterrupted local run has the same losses, weights and checkpoint files.
     train(config)
     assert (losses(s3_config), checksums(s3_config)) == (losses(config), checksums(config))
     files = [
@@ -86,6 +89,8 @@ def test_a_run_that_was_killed_in_an_upload_equals_a_local_one(config, s3, write
         for run in (s3_config, config)
     ]
     assert files[0] == files[1]
+
+    # The curves are equal too. Only the resumed run drew images, at steps 4 and 6.
     copy = tmp_path / "copy"
     download_files(Storage(s3_config.output), copy)
     assert {path.name for path in copy.iterdir()} == {"checkpoints", "log.jsonl", "tensorboard"}
@@ -125,7 +130,10 @@ def test_each_rank_downloads_only_its_partition_and_one_rank_can_resume(
 ):
     config = replace(config, steps=3, zero_stage=zero_stage)
     two_rank_config = replace(config, steps=2, micro_batches=1, output=f"{s3}/run")
+    # The script resumes on two ranks, and asserts that each downloads only its own partition.
     run_code(TWO_MACHINES, write_recipe(two_rank_config, tmp_path / "run.yaml"), num_ranks=2)
+
+    # One rank adds the third step, and all losses equal those of a local run.
     assert train(replace(config, output=two_rank_config.output)).resumed_from == 2
     train(config)
     assert losses(two_rank_config) == pytest.approx(losses(config), abs=1e-4)
@@ -133,6 +141,7 @@ def test_each_rank_downloads_only_its_partition_and_one_rank_can_resume(
 
 def test_only_one_run_writes_to_an_output(config, s3, monkeypatch):
     monkeypatch.setattr(leases, "BEAT_S", 0.1)
+    # A run is refused while another run holds the output.
     refused = pytest.raises(ConfigError, match=f"another training run writes to {s3}: wait")
     with remote.open_output(s3, config, ALONE), refused:
         train(replace(config, output=s3))
@@ -151,12 +160,16 @@ def test_only_one_run_writes_to_an_output(config, s3, monkeypatch):
     with pytest.raises(StorageError, match="has lost its lease"):
         train(replace(config, output=s3), take_over)
     assert Storage(s3).names("checkpoints") == ["step-00000002"]
+
+    # An output in a missing bucket is reported.
     with pytest.raises(ConfigError, match="cannot access `s3://no-such-bucket/run`"):
         train(replace(config, output="s3://no-such-bucket/run"))
 
 
 def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp_path):
     checkpoint = train(replace(config, steps=2, output=f"{s3}/run", zero_stage=0)).checkpoint
+
+    # Paths that are not a checkpoint, not accessible or not a model are reported.
     with pytest.raises(ConfigError, match=f"is not a checkpoint: use {checkpoint}$"):
         export(f"{s3}/run", tmp_path / "model")
     with pytest.raises(ConfigError, match="is not a checkpoint: use a folder step-"):
@@ -193,10 +206,13 @@ def test_models_are_exported_to_the_store_and_trained_from_there(config, s3, tmp
         model=f"{s3}/model", output=f"{s3}/rewards", steps=1, micro_batches=1, trained_scales=2
     )
 
+    # The reward is the share of codes below 10.
     def rate(groups):
         return [{"small": (group.codes < 10).mean(axis=1)} for group in groups]
 
     for steps in (1, 2):
+        # The arguments are one empty prompt, a schedule, the weights of the rewards, and their
+        # function.
         arguments = [Condition([])], first_scales(7, 3), {"small": 1.0}, rate
         model = reinforce(replace(settings, steps=steps), *arguments)
         assert model == f"{s3}/rewards/model-{steps:08d}"

@@ -52,9 +52,11 @@ def test_skipping_steps_keeps_the_packs_and_learning_rates_of_the_others(
         config = replace(config, output=f"{request.getfixturevalue('s3')}/run")
     original_steps = train_and_record(config)
 
+    # The run returns to step 2, and then skips the steps 3, 4 and 8.
     config = replace(config, rewind_to=2, skip_steps=("3-4", 8))
     assert train_and_record(config) == {step: original_steps[step] for step in (5, 6, 7, 9)}
     assert [entry["step"] for entry in read_log(f"{config.output}/log.jsonl")] == [1, 2, 5, 6, 7, 9]
+    # The checkpoints that were due at the skipped steps 4 and 8 are written at steps 5 and 9.
     names = Storage(config.output).names("checkpoints")
     assert names == [f"step-0000000{step}" for step in (2, 5, 6, 9)]
     assert train_and_record(config) == {}  # A restart does not rewind again.

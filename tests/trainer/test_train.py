@@ -49,7 +49,11 @@ def test_loss_goes_down_in_both_modalities_and_every_scale(config, log_of):
         first_entry.scale_losses[:SCALES], last_entry.scale_losses[:SCALES], strict=True
     ):
         assert after < before - 1
+
+    # The log has 18 scales, of which the packs use only the first four.
     assert last_entry.scale_losses[SCALES:] == [None] * (18 - SCALES)
+
+    # The result, the log and the callback agree on 30 steps, each with two packs.
     assert last_entry == result.last
     assert (result.steps, result.packs_consumed) == (30, 60)
     assert [entry["step"] for entry in log_of(config)] == list(range(1, 31))
@@ -59,6 +63,7 @@ def test_loss_goes_down_in_both_modalities_and_every_scale(config, log_of):
 def test_a_complete_run_takes_no_more_steps(trained, log_of):
     log_before = log_of(trained)
     result = train(trained)
+    # The fixture has already trained all 6 steps, so there is no new log entry.
     assert (result.steps, result.resumed_from, result.last) == (6, 6, None)
     assert log_of(trained) == log_before
 
@@ -67,6 +72,8 @@ def test_every_epoch_drops_its_last_incomplete_step(config, log_of):
     # Each epoch uses 4 of the 6 packs. The 2 dropped packs also count as consumed.
     train(replace(config, micro_batches=4, steps=3, epochs=3))
     assert [entry["packs_consumed"] for entry in log_of(config)] == [4, 10, 16]
+
+    # With the default of two packs per step, one epoch of 6 packs has 3 steps.
     one_epoch = replace(config, steps=100, epochs=1, output=config.output + "-2")
     assert train(one_epoch).steps == 3
 
@@ -76,10 +83,14 @@ def test_the_log_contains_tasks_sources_and_the_mfu(config, log_of):
     entries = log_of(config)
     packs = open_packs(config.packs)
     shape = config.model.shape(packs.metadata.vocabulary)
+    # A step reads 4 of the 6 packs, so each step is an epoch of its own.
     for epoch, entry in enumerate(entries):
+        # All documents have the task "t2i" and the source "made-up".
         assert entry["tasks"]["t2i"] == entry["sources"]["made-up"]
         assert entry["tasks"]["t2i"]["loss"] == pytest.approx(entry["loss"])
         assert entry["data_s"] < entry["duration_s"]
+
+        # The logged MFU must match the FLOPs that follow from the counts of this step's packs.
         index = packs.index.take([p.index for p in PackStream(packs, micro_steps=4, epoch=epoch)])
         counts = (index[name].to_numpy() for name in ("num_tokens", "num_loss", "num_pairs"))
         # The peak of 1e-3 TFLOPS is 1e9 FLOPs per second.
@@ -97,6 +108,7 @@ def test_validation_losses_are_those_of_a_step_on_the_same_packs(config, log_of)
     # Each step reads all six packs, and the tiny learning rate keeps the weights constant.
     frozen_run = replace(config, steps=3, micro_batches=6, learning_rate=1e-12, checkpoint_every=2)
     train(replace(frozen_run, validation_packs=config.packs))
+    # Validation runs only at checkpoints, which are steps 2 and 3.
     first_entry, *checkpoint_entries = log_of(config)
     assert first_entry["validation"] is None
     for entry in checkpoint_entries:
@@ -169,6 +181,7 @@ def test_compiled_layers_give_the_same_losses_from_two_graphs(
     """PyTorch traces the layers and their gradients. Compiling C++ would take a minute."""
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     torch._dynamo.reset()
+    # These are the compiler's statistics, which count traced graphs and graph breaks.
     counters = torch._dynamo.utils.counters
     counters.clear()
     compiled_runs = [
@@ -226,6 +239,7 @@ def test_the_codebook_next_to_the_packs_is_the_default(config, tmp_path, weights
 
 def test_a_codebook_of_another_tokenizer_is_rejected(config, tmp_path):
     path = tmp_path / "codebook.safetensors"
+    # The packs belong to "tokenizer-a".
     codebook.write(path, Codebook(torch.randn(NUM_CODES, 6)), "tokenizer-b")
     with pytest.raises(ConfigError, match=r"of tokenizer tokenizer-b, the packs .* tokenizer-a"):
         train(replace(config, codebook=str(path)))
@@ -234,11 +248,15 @@ def test_a_codebook_of_another_tokenizer_is_rejected(config, tmp_path):
 
 def test_a_run_does_not_resume_with_another_model_or_other_packs(config, write_packs, tmp_path):
     train(replace(config, steps=2))
+
+    # The shape of the model and these settings must not change.
     with pytest.raises(ConfigError, match=r"has model\.num_layers 2, this run has 3"):
         train(replace(config, model=replace(config.model, num_layers=3)))
     for name, value in (("trainable", "new"), ("seed", 1), ("precision", "bf16")):
         with pytest.raises(ConfigError, match=f"has {name} .*, this run has {value}"):
             train(replace(config, **{name: value}))
+
+    # The packs, their tokenizer and their vocabulary must not change either.
     other_packs = write_packs(tmp_path / "others", seed=1)
     with pytest.raises(ConfigError, match="was trained on other packs"):
         train(replace(config, packs=str(other_packs)))
@@ -265,6 +283,7 @@ def test_a_restricted_vocabulary_rejects_appended_packs_with_new_text_ids(config
     train(config)
     packs = open_packs(config.packs)
     old_packs = [read_pack(packs, number).documents for number in range(packs.num_packs)]
+    # The old packs use only the first third of the text ids, and this document uses the last id.
     new_document = Document(
         "new", 0, "text", "a", (Text(np.array([packs.metadata.text_vocab_size - 1])),)
     )
@@ -278,6 +297,7 @@ def test_a_run_continues_with_packs_that_were_appended_and_purged(config):
     assert train(replace(config, steps=2, epochs=1)).packs_consumed == 4
     packs = open_packs(config.packs)
     documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
+    # Pack 4 is emptied, and a second shard appends two packs.
     shards = {"shard-000000-1.tar": [*documents[:4], (), documents[5]]}
     shards["shard-000001.tar"] = documents[:2]
     write_shards(config, shards)
@@ -288,10 +308,12 @@ def test_a_run_continues_with_packs_that_were_appended_and_purged(config):
 
 @pytest.mark.integration
 def test_packs_that_are_appended_in_a_later_epoch_are_read_at_its_end(config, log_of):
+    # Four steps read the 6 packs of the first epoch, and 2 packs of the second.
     assert train(replace(config, steps=4, epochs=2)).packs_consumed == 6 + 2
     packs = open_packs(config.packs)
     documents = [read_pack(packs, number).documents for number in range(packs.num_packs)]
     second_epoch = [pack.index for pack in PackStream(packs, epoch=1)]
+    # The four new packs have different lengths, so the numbers of tokens reveal their order.
     appended_packs = [documents[0] * number for number in range(2, 6)]
     write_shards(config, {"shard-000000.tar": documents, "shard-000001.tar": appended_packs})
     result = train(replace(config, steps=99, epochs=2))
@@ -333,10 +355,12 @@ def test_the_learning_rates_of_a_run_only_change_on_request(config, log_of):
     with pytest.raises(ConfigError, match="ends at step 8 instead of 6: set steps to 6 to keep"):
         train(config)
     with pytest.raises(KeyboardInterrupt):
+        # With `steps=6`, the schedule is unchanged. This run stops after step 4.
         train(replace(config, steps=6), stop)
     train(replace(config, reschedule_at=4))
     # Steps 1 to 4 follow the cosine for 6 steps, and steps 5 to 8 the cosine for 8 steps.
     progress = [1 / 7, 2 / 7, 3 / 7, 4 / 7, *(step / 9 for step in range(5, 9))]
+    # The factor 0.005 is half of the learning rate 0.01.
     expected = 0.005 * (1 + np.cos(np.pi * np.array(progress)))
     assert [entry["learning_rate"] for entry in log_of(config)] == pytest.approx(expected)
     # The request only applied to step 4, so another change needs a new request.
@@ -367,6 +391,7 @@ def test_a_gradient_that_is_not_finite_ends_the_run_before_its_checkpoint(
 
     def overflowing(self, pack):
         result = forward(self, pack)
+        # After the first step has ended, all gradients become NaN.
         if steps:
             result.loss.register_hook(lambda gradient: gradient * float("nan"))
         return result
@@ -385,6 +410,8 @@ def test_too_few_packs_are_rejected_before_training(config, tmp_path):
         ConfigError, match=r"warmup_steps is 50, but \d+ epochs of 6 packs are only"
     ):
         train(replace(config, steps=100, epochs=2, warmup_steps=50))
+
+    # A missing path and a file do not contain any packs.
     (tmp_path / "file").touch()
     for name in ("nowhere", "file"):
         with pytest.raises(PackError, match=f"{name} does not contain packs"):
@@ -408,9 +435,13 @@ def test_only_a_new_run_prints_notes_about_its_settings(config):
         "epochs: 1 of these packs are 3 steps, fewer than the 9 of `steps`",
         "no codebook and no initial model: visual embeddings start at random",
     ]
+
+    # A resumed run prints no notes.
     lines.clear()
     train(replace(config, steps=9, epochs=2), print_line=lines.append)
     assert not lines
+
+    # A new run with 4 packs per step also reports the packs that it never reads.
     larger_steps = replace(config, micro_batches=4, epochs=1, output=config.output + "2")
     train(larger_steps, print_line=lines.append)
     unread_note = "micro_batches: the last 2 of 6 packs do not fill a step of 4, and are never read"

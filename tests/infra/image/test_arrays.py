@@ -14,6 +14,7 @@ def test_an_error_can_be_sent_to_another_process() -> None:
 
 def test_downscaling_averages_blocks_of_pixels() -> None:
     rgb = np.random.default_rng(0).integers(0, 256, (64, 96, 3), dtype=np.uint8)
+    # Reducing 64 x 96 pixels to 16 x 24 averages blocks of 4 x 4 pixels.
     block_means = rgb.reshape(16, 4, 24, 4, 3).mean((1, 3))
     small = resize(rgb, 16, 24)
     # Rounding to integers changes a mean by at most 0.5.

@@ -45,8 +45,11 @@ def adobe_rgb(photos: Path) -> bytes:
 
 
 def test_matrix_profiles_are_converted_as_by_littlecms(adobe_rgb: bytes) -> None:
+    # The second argument is `is_grey`.
     conversion = rgb_conversion(adobe_rgb, False)
     assert conversion is not None
+
+    # `convert` uses LittleCMS. The results for random colours may differ by 1 level of 255.
     difference = np.abs(conversion(RANDOM) - convert(Image.fromarray(RANDOM), adobe_rgb))
     assert difference.max() <= 1
     # The conversion is cached.
@@ -54,6 +57,7 @@ def test_matrix_profiles_are_converted_as_by_littlecms(adobe_rgb: bytes) -> None
 
 
 def test_srgb_needs_no_conversion(photos: Path) -> None:
+    # This photo has an embedded sRGB profile. The second argument is `is_grey`.
     assert rgb_conversion(profile_of(photos / "chelsea.png"), False) is None
     assert rgb_conversion(SRGB.tobytes(), False) is None
     assert rgb_conversion(SRGB.tobytes(), True) is None
@@ -64,6 +68,7 @@ def test_the_profile_of_a_grey_image_is_applied(photos: Path) -> None:
     import skimage
 
     path = Path(skimage.__file__).parent / "data/page.png"
+    # `convert` applies the profile with LittleCMS.
     expected = convert(read(path), profile_of(path))
     assert np.abs(decode(path.read_bytes()).rgb - expected).max() <= 1
     # Ignoring the profile would give a clearly different image.
@@ -77,6 +82,7 @@ def test_all_formats_keep_the_colours_of_the_original(
     """An image that an editor saves in Adobe RGB looks the same."""
     original = read(photos / "coffee.png").convert("RGB")
     adobe = ImageCms.ImageCmsProfile(io.BytesIO(adobe_rgb))
+    # The last argument selects the relative colorimetric rendering intent.
     saved = ImageCms.profileToProfile(original, SRGB, adobe, 1)
     assert saved is not None
     options = {"lossless": True} if format_ == "WEBP" else {"quality": 95, "subsampling": 0}
@@ -87,6 +93,7 @@ def test_all_formats_keep_the_colours_of_the_original(
         if format_ == "JPEG2000":
             data = with_profile(data, adobe_rgb)
         difference = np.abs(decode(data).rgb.astype(int) - np.asarray(original)).mean()
+        # The limits, in levels of 255, allow for a palette of 256 colours or for lossy encoding.
         assert difference < (8 if mode == "P" else 2), mode
 
 
@@ -107,6 +114,7 @@ def test_adobe_rgb_is_recognized_from_the_exif_data_of_a_camera(
     # The tag 0x8769 is the EXIF directory, and 0xA005 is the interoperability directory.
     exif[0x8769] = {0xA005: {1: "R03"}}
     decoded = decode(encode(image, "PNG", exif=exif, icc_profile=None)).rgb
+    # The result is within 3 levels of LittleCMS's conversion with a real Adobe RGB profile.
     assert np.abs(decoded - convert(image, adobe_rgb)).max() <= 3
     # The colour space (0xA001) is 1 after an editor has converted the image to sRGB.
     exif[0x8769] = {0xA001: 1, 0xA005: {1: "R03"}}
@@ -127,6 +135,7 @@ def test_a_png_is_converted_only_if_it_has_chromaticities_besides_its_gamma(
     chunks = png_chunk(b"gAMA", (45455).to_bytes(4, "big"))
     with_gamma_only = decode(png[:33] + chunks + png[33:]).rgb
     np.testing.assert_array_equal(with_gamma_only, np.asarray(image))
+    # With chromaticities, the result matches LittleCMS's conversion from Adobe RGB.
     chunks += png_chunk(b"cHRM", chromaticities.astype(">u4").tobytes())
     converted = decode(png[:33] + chunks + png[33:]).rgb
     assert np.abs(converted - convert(image, adobe_rgb)).mean() < 1
@@ -142,6 +151,7 @@ def png_chunk(name: bytes, content: bytes) -> bytes:
 def test_damaged_and_unsuitable_profiles_are_ignored(photos: Path, adobe_rgb: bytes) -> None:
     image = read(photos / "coffee.png").convert("RGB")
     grey = image.convert("L")
+    # The profiles are nonsense, truncated, grey in an RGB image, and RGB in a CMYK image.
     cases = [
         (image, b"no profile at all"),
         (image, adobe_rgb[:200]),
@@ -167,6 +177,7 @@ def profile_of_grey() -> bytes:
 
 def test_the_matrix_from_display_p3_to_srgb_matches_the_css_standard() -> None:
     """The expected matrix follows from the sample code for conversions in CSS Color 4."""
+    # These are the xy chromaticities of red, green and blue in Display P3.
     matrix = srgb_matrix(((0.68, 0.32), (0.265, 0.69), (0.15, 0.06)))
     expected = [[1.2249, -0.2249, 0], [-0.0421, 1.0421, 0], [-0.0196, -0.0786, 1.0983]]
     np.testing.assert_allclose(matrix, expected, atol=2e-4)

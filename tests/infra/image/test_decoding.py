@@ -47,6 +47,7 @@ def test_the_exif_orientation_is_applied(
     astronaut: Image.Image, format_: str, orientation: int
 ) -> None:
     exif = Image.Exif()
+    # The EXIF tag 0x0112 is the orientation.
     exif[0x0112] = orientation
     options = {"lossless": True} if format_ == "WEBP" else {}
     data = encode(astronaut, format_, exif=exif, **options)
@@ -59,6 +60,7 @@ def test_the_exif_orientation_is_applied(
 
 
 def test_a_real_rotated_photo_is_decoded_upright(assets: Path) -> None:
+    # The files have the EXIF orientations 1 (upright) and 8 (rotated by 90 degrees).
     plain = decode((assets / "images/exif_portrait_1.jpg").read_bytes(), 256)
     turned = decode((assets / "images/exif_portrait_8.jpg").read_bytes(), 256)
     assert (turned.orientation, turned.width, turned.height) == (8, plain.width, plain.height)
@@ -69,6 +71,7 @@ def test_a_real_rotated_photo_is_decoded_upright(assets: Path) -> None:
 
 def test_an_invalid_orientation_is_ignored(astronaut: Image.Image) -> None:
     exif = Image.Exif()
+    # The EXIF tag 0x0112 is the orientation. Valid values are 1 to 8, and 1 means upright.
     exif[0x0112] = 77
     assert decode(encode(astronaut, "JPEG", exif=exif)).orientation == 1
 
@@ -80,11 +83,14 @@ def test_a_downscaled_image_reports_the_size_of_the_full_image(photos: Path) -> 
     assert full.rgb.shape == (1411, 1411, 3)
     assert small.rgb.shape == (512, 512, 3)
     assert (small.width, small.height) == (1411, 1411)
+
+    # Downscaling during decoding gives nearly the same pixels as resizing the full image.
     exact = pixels.resize_crop(full.rgb, 512, 512)[0]
     assert np.abs(exact.astype(int) - small.rgb.astype(int)).mean() < 1.5
 
 
 def test_a_small_image_is_not_enlarged(astronaut: Image.Image) -> None:
+    # The image has 320 x 200 pixels, which is less than the requested short side of 512.
     assert decode(encode(astronaut, "JPEG"), 512).rgb.shape == (200, 320, 3)
 
 
@@ -118,6 +124,7 @@ def test_every_colour_mode_is_converted_to_rgb(astronaut: Image.Image, mode: str
     image = decode(encode(astronaut.convert(mode), format_))
     assert image.mode == mode
     expected = np.asarray(astronaut.convert(mode).convert("RGB")).astype(int)
+    # The limit, in levels of 255, allows for the lossy JPEG encoding of the CMYK image.
     assert np.abs(image.rgb.astype(int) - expected).mean() < 6
 
 
@@ -126,6 +133,8 @@ def test_sixteen_bits_are_scaled_not_clipped() -> None:
     for format_ in ("PNG", "TIFF"):
         image = decode(encode(Image.fromarray(ramp), format_))
         assert image.mode == ("I;16" if format_ == "PNG" else "L")
+
+        # Scaling to 8 bits keeps the upper byte of each value.
         np.testing.assert_array_equal(image.rgb[..., 0], ramp >> 8)
 
 
@@ -155,6 +164,7 @@ def test_an_animation_decodes_to_its_first_frame() -> None:
     for format_ in ("GIF", "WEBP", "PNG"):
         data = encode(frames[0], format_, save_all=True, append_images=frames[1:], lossless=True)
         red, _, blue = decode(data).rgb[8, 8].tolist()
+        # The centre pixel has the red of the first frame.
         assert (red, blue) == (255, 0), format_
 
 
@@ -237,11 +247,14 @@ def test_encoded_jpegs_are_accurate_small_and_reproducible(astronaut: Image.Imag
     rgb = np.asarray(astronaut)
     data = pixels.encode_jpeg(rgb)
     assert data == pixels.encode_jpeg(rgb.copy())
+
+    # The file has less than a quarter of the raw size, and a mean error below 2 levels of 255.
     assert len(data) < rgb.size / 4
     assert np.abs(decode(data).rgb.astype(int) - rgb).mean() < 2
 
 
 def test_threads_decode_at_the_same_time_and_restore_pillow() -> None:
+    # Image n is 20 + n pixels high, so a result shows which image was decoded.
     images = [encode_jpeg(np.full((20 + n, 30, 3), n, np.uint8)) for n in range(8)]
     pillow_state = Image.MAX_IMAGE_PIXELS, list(warnings.filters)
     barrier = threading.Barrier(8)
@@ -262,6 +275,8 @@ def test_threads_decode_at_the_same_time_and_restore_pillow() -> None:
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(decode_repeatedly, range(8)))
     assert (Image.MAX_IMAGE_PIXELS, list(warnings.filters)) == pillow_state
+
+    # No thread is still registered as a user of our Pillow settings.
     assert pillow_settings.decoding._num_users == 0
 
 
@@ -270,7 +285,9 @@ def test_white_stays_white_in_a_16_bit_jpeg_2000(num_channels: int) -> None:
     bgr = np.full((64, 64, num_channels), 65_535, np.uint16)
     # The lower half is orange, with no blue and half of the green.
     bgr[32:, :, :2] = 0, 32_768
+    # The value 1000 selects the highest quality.
     _, file = cv2.imencode(".jp2", bgr, [cv2.IMWRITE_JPEG2000_COMPRESSION_X1000, 1000])
+    # The first row is white, and the last row is orange.
     assert decode(file.tobytes()).rgb[[0, -1], 0].tolist() == [[255, 255, 255], [255, 128, 0]]
 
 
@@ -278,8 +295,10 @@ def test_white_stays_white_in_a_16_bit_jpeg_2000(num_channels: int) -> None:
 def test_the_border_of_a_short_webp_animation_is_transparent(lossless: bool) -> None:
     frames = [Image.new("RGBA", (64, 64)) for _ in range(3)]
     for number, frame in enumerate(frames):
+        # Only the rows 14 to 49 are opaque. In the first frame, their colour is (0, 100, 200).
         frame.paste((8 * number, 100, 200, 255), (0, 14, 64, 50))
     data = encode(frames[0], "WEBP", save_all=True, append_images=frames[1:], lossless=lossless)
     rgb = decode(data).rgb
+    # The transparent border gets a white background, and the centre keeps its colour.
     assert rgb[5, 5].tolist() == [255, 255, 255]
     assert rgb[32, 32].tolist() == pytest.approx([0, 100, 200], abs=4)

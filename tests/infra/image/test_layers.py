@@ -44,12 +44,15 @@ def test_a_transparent_drawing_gets_a_background_that_contrasts_with_it(
     colours: Any, background: int, format_: str
 ) -> None:
     rgb = decode(encode(logo(*colours), format_, lossless=True)).rgb
+    # The corner is transparent, so it shows the grey level of the chosen background.
     assert rgb[0, 0].tolist() == [background] * 3
     is_drawn = np.asarray(logo(*colours))[..., 3] > 0
+    # The drawing stays visible, because it differs from the background by more than 50 levels.
     assert np.abs(rgb[is_drawn].astype(int) - background).max(axis=-1).mean() > 50
 
 
 def test_transparent_grey_and_palette_images_get_a_background() -> None:
+    # A white logo gets a black background.
     white = logo((255, 255, 255, 255))
     for image in (white.convert("LA"), white.quantize(8)):
         assert decode(encode(image, "PNG")).rgb[0, 0].tolist() == [0, 0, 0]
@@ -62,6 +65,8 @@ def test_transparent_grey_and_palette_images_get_a_background() -> None:
 def test_opaque_pixels_are_kept_and_translucent_pixels_are_blended_with_white() -> None:
     opaque = Image.new("RGBA", (8, 8), (250, 250, 250, 255))
     assert decode(encode(opaque, "PNG")).rgb.min() == 250
+
+    # The left half is red with 50% opacity, which gives light red on a white background.
     translucent = Image.new("RGBA", (16, 16), CLEAR)
     translucent.paste((255, 0, 0, 128), (0, 0, 8, 16))
     np.testing.assert_allclose(

@@ -36,6 +36,8 @@ def test_a_heif_image_is_decoded_with_its_colours() -> None:
     pytest.importorskip("pillow_heif")
     image = decode(zlib.decompress(base64.b85decode(HEIF)))
     assert (image.format, image.width, image.height, image.hdr) == ("HEIF", 64, 48, False)
+
+    # The embedded image has a red, a black, a green and a blue corner.
     corners = [image.rgb[y, x].tolist() for y in (5, 40) for x in (5, 60)]
     for corner, colour in zip(
         corners, ([255, 0, 0], [0, 0, 0], [0, 255, 0], [0, 0, 255]), strict=True
@@ -55,6 +57,7 @@ def test_the_wrong_colour_range_of_sony_cameras_is_ignored(photos: Path) -> None
     limited = correct.replace(b"\0\5\x80", b"\0\5\0", 1)
     brand = limited.index(b"ftyp") + 12
     sony = limited[:brand] + b"SHIF" + limited[brand + 4 :]
+    # The wrong range changes the colours, unless the file has Sony's brand.
     assert np.abs(decode(limited).rgb.astype(int) - decode(correct).rgb).mean() > 5
     np.testing.assert_array_equal(decode(sony).rgb, decode(correct).rgb)
 
@@ -64,6 +67,7 @@ def test_global_pillow_settings_are_ignored_and_left_unchanged(
 ) -> None:
     data = (photos / "coffee.png").read_bytes()
     expected = np.asarray(Image.open(io.BytesIO(data)))
+    # With these settings, Pillow would reject the photo for its size and accept truncated files.
     monkeypatch.setattr(Image, "MAX_IMAGE_PIXELS", 10)
     monkeypatch.setattr(ImageFile, "LOAD_TRUNCATED_IMAGES", True)
     with ThreadPoolExecutor(4) as pool:

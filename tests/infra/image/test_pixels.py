@@ -19,7 +19,11 @@ def test_resize_crop_fills_the_target_size_with_the_centre_of_the_image() -> Non
     assert crop.min() == 200
     # Only the bright middle third remains, so two thirds are cropped away.
     assert cropped_share == pytest.approx(2 / 3)
+
+    # Nothing is cropped if the aspect ratio already matches.
     assert pixels.resize_crop(rgb, 50, 150)[1] == 0.0
+
+    # Small and extremely thin images are enlarged to the target size.
     assert pixels.resize_crop(rgb, 400, 400)[0].shape == (400, 400, 3)
     assert pixels.resize_crop(np.zeros((1, 9000, 3), np.uint8), 64, 64)[0].shape == (64, 64, 3)
 
@@ -38,6 +42,7 @@ def test_images_are_read_back_from_arrow_without_a_copy() -> None:
     np.testing.assert_array_equal(second, images[1])
 
     # The images are views of Arrow's buffer.
+    # The third buffer of a binary array contains its bytes.
     buffer = array.field("rgb").buffers()[2]
     addresses = range(buffer.address, buffer.address + buffer.size)
     assert first.__array_interface__["data"][0] in addresses

@@ -27,6 +27,7 @@ def test_pillow_and_opencv_decode_portable_copies_of_unusual_files_as_we_do(corp
     names = (name for name in corpus.expected if not name.startswith(("deep", "long", "names")))
     files = ((name.replace("/", "_"), (corpus.folder / name).read_bytes()) for name in names)
     num_decoded, differences = differences_in_trainer(files, tmp_path)
+    # This guards against a comparison that passes because few files were decoded.
     assert num_decoded > 200
     assert not differences
 
@@ -54,6 +55,7 @@ def test_jpegs_only_lose_their_metadata(coffee, monkeypatch, options, profile):
     options = options | {"icc_profile": profile}
     plain = encode(coffee, "JPEG", **options)
     preview = encode(coffee.resize((8, 8)), "JPEG", comment=SECRET)
+    # The marker FF DA starts a scan of pixel data.
     last_scan = plain.rindex(b"\xff\xda")
     # Each variant stores its metadata or a second image in another place of the file.
     for data in (
@@ -61,6 +63,7 @@ def test_jpegs_only_lose_their_metadata(coffee, monkeypatch, options, profile):
         encode(coffee, "JPEG", exif=private_exif(), xmp=SECRET, comment=SECRET, **options),
         encode(coffee, "MPO", save_all=True, append_images=[coffee], **options),
         plain + preview,
+        # The segments are Photoshop data, a JFXX thumbnail, a comment, and an APP11 segment.
         plain[:2] + segment(0xED, b"Photoshop 3.0\0" + SECRET) + plain[2:],
         plain[:2] + segment(0xE0, b"JFXX\0\x10" + preview) + plain[2:],
         plain[:last_scan] + segment(0xFE, preview) + plain[last_scan:],
@@ -70,6 +73,7 @@ def test_jpegs_only_lose_their_metadata(coffee, monkeypatch, options, profile):
 
 
 def test_the_thumbnail_of_jfif_is_removed(coffee):
+    # The JFIF segment ends at byte 20. Its bytes 18 and 19 are the size of the thumbnail.
     plain = encode(coffee, "JPEG")
     # The new JFIF segment has a thumbnail of 2 x 2 pixels, which needs 12 bytes.
     data = plain[:2] + segment(0xE0, plain[6:18] + b"\2\2" + bytes(12)) + plain[20:]
@@ -102,6 +106,7 @@ def test_webps_only_lose_their_metadata(coffee, lossless):
     ],
 )
 def test_converted_files_have_no_metadata(coffee, format_, options, expected):
+    # The EXIF data contain `SECRET` as a GPS location.
     exif = private_exif()
     # This orientation rotates the image of 150 x 100 pixels by 90 degrees.
     exif[274] = 6

@@ -47,8 +47,11 @@ def test_an_orientation_in_xmp_metadata_is_applied(coffee: Image.Image, format_:
         # TIFF stores XMP in the tag 700.
         options = {"PNG": {"pnginfo": text}, "TIFF": {"tiffinfo": {700: xmp.encode()}}}
         decoded = decode(encode(coffee, format_, **options.get(format_, {"xmp": xmp.encode()})))
+        # The orientation 6 rotates the image of 192 x 128 pixels clockwise by 90 degrees.
         assert decoded.orientation == 6
         assert (decoded.width, decoded.height) == (128, 192)
+
+        # The limit on the mean difference, in levels of 255, allows for the lossy formats.
         assert difference(decoded.rgb, coffee.transpose(Image.Transpose.ROTATE_270)) < 8
 
 
@@ -58,6 +61,7 @@ def test_the_rotation_and_mirroring_of_an_avif_are_applied(
 ) -> None:
     """Pillow writes them as the properties irot and imir. EXIF has no effect in an AVIF."""
     exif = Image.Exif()
+    # The EXIF tag 0x0112 is the orientation, and the value 1 means upright.
     exif[0x0112] = orientation
     data = encode(coffee, "AVIF", exif=exif)
     upright = coffee
@@ -68,6 +72,8 @@ def test_the_rotation_and_mirroring_of_an_avif_are_applied(
         axis = data[data.index(b"imir") + 4]
         upright = ImageOps.mirror(upright) if axis else ImageOps.flip(upright)
     assert (orientation > 1) == (b"irot" in data or b"imir" in data)
+
+    # The limit on the mean difference, in levels of 255, allows for the lossy encoding.
     assert difference(decode(data).rgb, upright) < 8
 
 
@@ -89,6 +95,7 @@ def test_hdr_is_detected_in_png_avif_and_jpeg_files(coffee: Image.Image, transfe
     # The code 9 means the primaries of BT.2020. The chunk follows the PNG header of 33 bytes.
     chunk = b"cICP" + bytes([9, transfer, 0, 1])
     colours = struct.pack(">I8sI", 4, chunk, zlib.crc32(chunk))
+    # In an AVIF, the codes of the primaries and the transfer function follow `colrnclx`.
     avif = encode(coffee, "AVIF", quality=90)
     nclx = avif.index(b"colrnclx") + 8
     hdr_avif = avif[:nclx] + struct.pack(">HH", 9, transfer) + avif[nclx + 4 :]
@@ -96,21 +103,27 @@ def test_hdr_is_detected_in_png_avif_and_jpeg_files(coffee: Image.Image, transfe
     assert hdr_png.hdr
     assert not decode(png).hdr
     assert not decode(avif).hdr
+
+    # The HDR AVIF gives the same pixels as the HDR PNG, apart from its lossy encoding.
     decoded = decode(hdr_avif)
     assert decoded.hdr
     assert np.abs(decoded.rgb.astype(int) - hdr_png.rgb).mean() < 8
+
+    # A JPEG has the same codes in its ICC profile, after a header of 128 bytes.
     profile = bytes(128) + b"cicp\0\0\0\0" + bytes([9, transfer, 0, 1])
     assert decode(encode(coffee, "JPEG", icc_profile=profile)).hdr
 
 
 def test_hdr_screenshot_looks_like_the_original(coffee: Image.Image) -> None:
     """The white of a page has 203 of 10,000 cd/m2 (ITU-R BT.2408), encoded with SMPTE ST 2084."""
+    # Convert sRGB to linear light, and encode the light with the PQ curve of ST 2084.
     value = np.asarray(coffee) / 255
     light = np.where(value <= 0.04045, value / 12.92, ((value + 0.055) / 1.055) ** 2.4)
     power = (light * 203 / 10_000) ** (2610 / 16384)
     pq = ((0.8359375 + 18.8515625 * power) / (1 + 18.6875 * power)) ** 78.84375
     samples = np.round(pq * 65535).astype(np.uint16)
     png = cv2.imencode(".png", samples[..., ::-1])[1].tobytes()
+    # This chunk declares BT.709 primaries (1) and PQ. It follows the PNG header of 33 bytes.
     chunk = b"cICP" + bytes([1, PQ, 0, 1])
     colours = struct.pack(">I8sI", 4, chunk, zlib.crc32(chunk))
     assert difference(decode(png[:33] + colours + png[33:]).rgb, coffee) < 1.5

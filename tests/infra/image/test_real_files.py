@@ -34,5 +34,7 @@ def test_real_files_decode_as_with_opencv(assets: Path) -> None:
         # Conversions that change a colour by at most 2 levels are left out.
         assert np.abs(image.rgb.astype(np.int16) - expected).mean() < 1, path.name
         num_compared += 1
+
+    # Enough files were compared, and several of them needed a colour conversion.
     assert num_compared > 25
     assert num_converted > 5

@@ -38,6 +38,7 @@ def test_a_png_with_huge_or_damaged_metadata_keeps_its_pixels(coffee: Image.Imag
     # The sequence number 7 is invalid, because the first one must be 0.
     control = struct.pack(">5I2H2B", 7, *coffee.size, 0, 0, 1, 1, 0, 0)
     animation = chunk(b"acTL", struct.pack(">2I", 2, 0)) + chunk(b"fcTL", control)
+    # Each case is an extra chunk and the repairs to be reported. `wrong` corrupts the checksum.
     cases: list[tuple[bytes, tuple[str, ...]]] = [
         (chunk(b"zTXt", b"workflow\0\0" + text), ()),
         (chunk(b"iTXt", b"workflow\0\1\0\0\0" + text), ()),
@@ -63,10 +64,12 @@ def test_an_avif_whose_orientation_is_not_marked_as_essential_is_repaired(
 ) -> None:
     """ImageMagick and libvips wrote such files until libheif 1.20 (libheif issue 1496)."""
     exif = Image.Exif()
+    # The EXIF tag 0x0112 is the orientation, and the value 6 rotates by 90 degrees.
     exif[0x0112] = 6
     data = encode(coffee, "AVIF", exif=exif)
     # In ISO/IEC 23008-12, the first bit of a link marks an essential property.
     links = data.index(b"ipma") + 15
+    # Clear this bit in all links. The byte before the links is their number.
     unmarked = data[:links] + bytes(link & 127 for link in data[links : links + data[links - 1]])
     unmarked += data[len(unmarked) :]
     with pytest.raises(UnidentifiedImageError):
@@ -91,11 +94,14 @@ def test_a_truncated_jpeg_is_repaired_only_if_few_bytes_are_missing(
 ) -> None:
     data = encode(coffee.convert(mode), "JPEG", quality=90, **options)
     intact_rgb = decode(data).rgb.astype(int)
+    # Losing up to 200 bytes changes the pixels by less than half a level on average.
     for num_lost in (1, 2, 3, 50, 200):
         decoded = decode(data[:-num_lost])
         assert decoded.repaired == ("truncated",)
         assert np.abs(decoded.rgb - intact_rgb).mean() < 0.5
         assert decode(data[:-num_lost], 128).repaired == ("truncated",)
+
+    # A file that has lost 5% or more of its bytes is rejected.
     for share in (0.1, 0.5, 0.8, 0.95):
         with pytest.raises(DecodeError) as caught:
             decode(data[: int(share * len(data))])
@@ -107,10 +113,13 @@ def test_a_truncated_webp_is_repaired_only_if_few_bytes_are_missing(
     coffee: Image.Image, lossless: bool
 ) -> None:
     data = encode(coffee, "WEBP", lossless=lossless)
+    # Losing up to 200 bytes changes the pixels by less than one level on average.
     for num_lost in (1, 2, 50, 200):
         decoded = decode(data[:-num_lost])
         assert decoded.repaired == ("truncated",)
         assert np.abs(decoded.rgb - decode(data).rgb.astype(int)).mean() < 1
+
+    # A file that has lost a tenth of its bytes is rejected.
     with pytest.raises(DecodeError, match="shorter"):
         decode(data[: len(data) * 9 // 10])
 
@@ -120,6 +129,7 @@ def test_a_large_jpeg_without_its_lower_part_fails_even_when_downscaled(
     coffee: Image.Image, options: Any
 ) -> None:
     data = encode(coffee.resize((2400, 1600)), "JPEG", quality=95, **options)
+    # A loss of only 100 bytes is repaired. The second argument downscales to 512 pixels.
     assert decode(data[:-100], 512).repaired == ("truncated",)
     for share in (0.01, 0.1, 0.5, 0.9):
         with pytest.raises(DecodeError):

@@ -80,15 +80,18 @@ def test_a_tiff_is_decoded_exactly_with_each_predictor(rgb: np.ndarray, predicto
 
 def test_straight_and_premultiplied_alpha_are_blended_with_white(rgb: np.ndarray) -> None:
     alpha = np.full((*rgb.shape[:2], 1), 255, np.uint8)
+    # The first 40 columns have 40% opacity.
     alpha[:, :40] = 102
     on_white = np.round(255 + (rgb - 255.0) * (alpha / 255))
     premultiplied = np.round(rgb * (alpha / 255)).astype(np.uint8)
+    # TIFF calls straight alpha "unassociated", and premultiplied alpha "associated".
     for colours, kind in ((rgb, "unassalpha"), (premultiplied, "assocalpha")):
         for photometric, channels in (("rgb", slice(3)), ("minisblack", slice(1))):
             samples = np.dstack([colours[..., channels], alpha])
             for stored in (samples, samples.astype(np.uint16) * 257, (samples / 255).astype("f4")):
                 options = {"photometric": photometric, "extrasamples": [kind]}
                 decoded = decode(write(stored, planarconfig="contig", **options)).rgb
+                # The limit of 3 levels allows for the rounding of the premultiplied colours.
                 assert np.abs(decoded - on_white[..., channels]).max() <= 3, (kind, stored.dtype)
 
 
@@ -118,12 +121,17 @@ def test_cmyk_and_lab_samples_are_converted_to_rgb(rgb: np.ndarray) -> None:
 
 
 def test_signed_tiffs_are_rotated_and_unusable_tiffs_are_rejected(rgb: np.ndarray) -> None:
+    # The red channel becomes signed 16-bit samples: flip the top bit, and scale by 257.
     samples = (rgb.astype(np.uint16)[..., 0] ^ 128) * 257
     # The tag 274 is the orientation, and the value 6 rotates clockwise by 90 degrees.
     data = write(samples.view(np.int16), extratags=[(274, 3, 1, 6, True)])
     turned = decode(data)
     assert (turned.width, turned.height) == rgb.shape[:2]
+
+    # The top left pixel has moved to the top right.
     assert turned.rgb[0, -1, 0] == rgb[0, 0, 0]
+
+    # Floats above 1 and tiny 32-bit integers are unscaled numbers, not brightness values.
     for undefined_samples in (np.full((9, 9), 7.5), np.full((9, 9), 7, np.int32)):
         with pytest.raises(DecodeError, match="no defined brightness"):
             decode(write(undefined_samples))

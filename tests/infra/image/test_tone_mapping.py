@@ -36,14 +36,18 @@ def encode(light: NDArray[np.float64], transfer: int) -> NDArray[np.uint16]:
 def test_sdr_content_keeps_its_colours(transfer: int) -> None:
     """ITU-R BT.2408: the white of an SDR image is encoded as 203 cd/m2."""
     hdr = encode((linear(COLOURS) @ TO_2020.T).clip(0) * 203, transfer)
+    # The code 9 means BT.2020 primaries. With 16 bits, colours are within 2 levels of 255.
     difference = np.abs(to_srgb(hdr, 9, transfer).astype(int) - COLOURS)
     assert difference.max() <= 2
+
+    # With only 8 bits, rounding causes larger errors.
     coarse = to_srgb((hdr >> 8).astype(np.uint8), 9, transfer)
     assert np.abs(coarse.astype(int) - COLOURS).mean() < 4
 
 
 @pytest.mark.parametrize("transfer", [PQ, HLG])
 def test_highlights_are_compressed_and_not_clipped(transfer: int) -> None:
+    # The image is a grey ramp from 1 to 950 cd/m2. The code 9 means BT.2020 primaries.
     light = np.geomspace(1, 950, 256)
     hdr = encode(np.repeat(light[None, :, None], 3, axis=2), transfer)
     rgb = to_srgb(hdr, 9, transfer).astype(int)
@@ -58,6 +62,7 @@ def test_highlights_are_compressed_and_not_clipped(transfer: int) -> None:
 
 
 def test_wide_gamut_colours_without_hdr_are_converted_to_srgb() -> None:
+    # Encode the colours with BT.2020 primaries (code 9) and the sRGB curve (code 13).
     light = linear(COLOURS) @ TO_2020.T
     value = np.where(light <= 0.0031308, light * 12.92, 1.055 * light.clip(0) ** (1 / 2.4) - 0.055)
     rgb = to_srgb(np.round(value * 65535).astype(np.uint16), 9, 13)
@@ -65,6 +70,7 @@ def test_wide_gamut_colours_without_hdr_are_converted_to_srgb() -> None:
     # These are the values of sRGB's red in Display P3 (CSS Color 4, sample code).
     red = np.round(np.array([[[0.9175, 0.2003, 0.1386]]]) * 65535).astype(np.uint16)
     np.testing.assert_allclose(to_srgb(red, 12, 13)[0, 0], [255, 0, 0], atol=2)
+    # The primaries 1 are those of sRGB, 12 is Display P3, and 2 means unspecified.
     assert is_srgb(1, 13)
     assert is_srgb(2, 2)
     assert not is_srgb(12, 13)

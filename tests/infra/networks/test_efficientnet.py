@@ -15,4 +15,6 @@ def test_same_padding_matches_tensorflow() -> None:
     expected = [[image[0, 0, :3, :3].sum(), image[0, 0, :3, 2:].sum()]]
     expected += [[image[0, 0, 2:, :3].sum(), image[0, 0, 2:, 2:].sum()]]
     assert convolution(image)[0, 0].tolist() == [[float(v) for v in row] for row in expected]
+
+    # A kernel of size 5 needs more padding, in the order left, right, top, bottom.
     assert SameConv(1, 1, 5, stride=2).uneven_padding == (1, 2, 1, 2)

@@ -75,6 +75,7 @@ def test_all_files_come_from_one_commit_and_are_cached_for_offline_use(hub, mode
 
 def test_a_revision_in_the_name_of_an_encoder_resolves_to_its_commit(hub, model):
     commit = hub.publish(SIGLIP2, model, "v1")
+    # A later commit must not be chosen instead of the tag v1.
     hub.publish(SIGLIP2, model)
     encoder = ImageFeatures(f"{SIGLIP2}@v1")
     assert encoder.identity == f"{SIGLIP2}@{commit}"
@@ -105,6 +106,7 @@ def test_a_commit_needs_neither_the_hub_nor_pytorch():
     ],
 )
 def test_each_error_of_the_hub_is_reported_with_its_fix_in_one_line(hub, model, name, fix):
+    # The hub gets a complete model, a gated one, one without weights, and one without a config.
     hub.publish("lab/model", model)
     hub.publish("lab/gated", model)
     hub.publish("lab/empty", model / "onnx")
@@ -120,6 +122,8 @@ def test_without_the_hub_only_the_demo_falls_back_to_another_model(monkeypatch, 
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
     with pytest.raises(HubOfflineError, match="not reachable"):
         find_checkpoint("lab/model")
+
+    # The demo continues without the encoder from the hub, and reports this in one line.
     assert choose_models([]).encoder is None
     assert capsys.readouterr().out.count("\n") == 1
 

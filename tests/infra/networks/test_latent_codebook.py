@@ -35,8 +35,10 @@ def random_features(grid, count=1):
 
 def test_successive_approximation_finds_the_nearest_code():
     torch.manual_seed(0)
+    # The 500 rows have correlated dimensions with very different variances.
     rows = torch.randn(500, 4) * torch.tensor([5, 2, 1, 0.1]) @ torch.randn(4, 4)
     vectors = principal_vectors(rows, 8)
+    # The reference searches all 2**8 codes, which are the signed sums of the 8 vectors.
     codes = torch.tensor([*itertools.product((-1.0, 1.0), repeat=8)]) @ vectors
     assert from_bits(approximate(rows, vectors)).equal(torch.cdist(rows, codes).argmin(dim=1))
 
@@ -44,16 +46,20 @@ def test_successive_approximation_finds_the_nearest_code():
 def test_latents_are_enlarged_bicubically_and_reduced_by_least_squares():
     cells = random_features((3, 5))
     rows = cells.flatten(2).mT
+    # The grid grows from 3 x 5 to 8 x 11 cells. Each cell has 2 x 2 latents, which gives 16 x 22.
     enlarged = enlarge_cells(rows, (3, 5), (8, 11), 2)
     expected = F.interpolate(F.pixel_shuffle(cells, 2), (16, 22), mode="bicubic")
     torch.testing.assert_close(F.pixel_shuffle(enlarged, 2), expected)
+    # Reducing the enlarged cells restores the original cells.
     torch.testing.assert_close(reduce_cells(enlarged, (3, 5), 2), rows)
 
 
 @pytest.mark.parametrize("level", PAPER.levels)
 def test_all_aspect_ratios_are_reconstructed(level):
+    # Above level 256, only every tenth schedule is checked.
     for schedule in PAPER.at(level)[:: 1 if level <= 256 else 10]:
         features = random_features(schedule.grids[-1])
+        # The rate 0 turns off the noise of self-correction.
         codes = encode(NETWORK, features, schedule.grids, ["a"], Correction(rate=0)).target_codes
         quantized = CODEBOOK.accumulate(torch.from_numpy(codes), schedule.grids)[-1]
         # The error is small compared with the variance of the features, which is about 1.
@@ -83,6 +89,8 @@ def test_later_scales_correct_the_noise_and_codes_do_not_depend_on_other_images(
         (CODEBOOK.accumulate(torch.from_numpy(codes ^ flips), schedule.grids)[-1] - features).var()
         for codes in (noisy.target_codes, plain)
     )
+    # Both values are error variances under the same bit flips. The corrected error is small, and
+    # less than a fifth of the error of codes that were chosen without knowing the flips.
     assert corrected < 0.05 * features.var()
     assert corrected < uncorrected / 5
 
@@ -101,9 +109,11 @@ def test_a_model_reads_exactly_what_the_quantizer_has_subtracted():
 
     last_residual = CODEBOOK.subtract_codes(features, grids, choose)
     codes = torch.cat(chosen_codes, dim=1)[0]
+    # For a target image, the input of each scale is the features minus this scale's residual.
     downsampled = torch.cat([CODEBOOK.downsample(features, grid)[0] for grid in grids[1:]])
     inputs = CODEBOOK.model_inputs(codes, grids, is_target=True)
     torch.testing.assert_close(downsampled - inputs, torch.cat(residuals[1:]), atol=1e-4, rtol=0)
+    # A condition image has one input per code, and its last scale is the whole reconstruction.
     as_condition = CODEBOOK.model_inputs(codes, grids, is_target=False)
     assert len(as_condition) == len(codes)
     expected = (features - last_residual).flatten(2)[0].T

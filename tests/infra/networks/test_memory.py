@@ -31,11 +31,13 @@ def test_the_batch_limit_is_at_least_one_row() -> None:
 
 def test_a_real_failed_allocation_is_recognized_as_out_of_memory() -> None:
     with pytest.raises(MemoryError) as raised:
+        # No machine can allocate 2**60 bytes.
         bytearray(1 << 60)
     assert is_out_of_memory(raised.value)
 
 
 def test_a_model_is_cached_until_a_file_of_its_folder_changes(tmp_path):
+    # The cache keeps one model. Each real load returns a new list, so `is` detects a cache hit.
     load = cache_models(1)(lambda folder: [(folder / "weights").read_text()])
     for content in "old", "newer":
         (tmp_path / "weights").write_text(content)

@@ -35,10 +35,13 @@ def test_the_hash_of_a_network_depends_only_on_its_names_and_values() -> None:
     torch.manual_seed(0)
     first = nn.Conv2d(3, 4, 2)
     second = nn.Conv2d(3, 4, 2)
+    # Equal values give an equal hash, even in another memory layout.
     second.load_state_dict(first.state_dict())
     assert hash_network(first) == hash_network(second.to(memory_format=torch.channels_last))
     # Wrapping the layer changes the names of its parameters.
     assert hash_network(first) != hash_network(nn.Sequential(first))
+
+    # Even a tiny change of one value changes the hash.
     with torch.no_grad():
         second.bias[0] += 1e-6
     assert hash_network(first) != hash_network(second)

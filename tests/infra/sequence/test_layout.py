@@ -116,10 +116,16 @@ def test_the_layout_matches_the_reference_implementation(pack: list[list[Segment
     assert sequence.targets.tolist() == [p.target for p in reference]
     assert sequence.target_scale.tolist() == [p.target_scale for p in reference]
     assert sequence.document.tolist() == [p.document for p in reference]
+
+    # A block is (segment, scale), and positions outside a block have the scale 0.
     assert sequence.scale.tolist() == [p.block[1] if p.block else 0 for p in reference]
+
+    # The first two arrays of `cells` are the row and the column in the grid.
     assert list(zip(*sequence.cells[:2], strict=True)) == [p.cell for p in reference]
     mask = read_mask_slowly(reference)
     assert np.array_equal(sequence.dense_mask(), mask)
+
+    # The counts are the positions, the positions with a target, and the attention pairs.
     expected = Counts(
         len(reference), sum(p.target != NO_TARGET for p in reference), int(mask.sum())
     )
@@ -143,6 +149,8 @@ def test_a_document_does_not_depend_on_its_neighbours(
         "num_scales",
     ):
         assert np.array_equal(getattr(packed, name)[last_document], getattr(alone, name))
+
+    # The attention ranges only move by the length of the earlier documents.
     shift = packed.num_tokens - alone.num_tokens
     assert np.array_equal(packed.key_start[last_document], alone.key_start + shift)
     assert np.array_equal(packed.key_end[last_document], alone.key_end + shift)
@@ -150,17 +158,26 @@ def test_a_document_does_not_depend_on_its_neighbours(
 
 def test_a_small_document_has_the_expected_value_at_every_position() -> None:
     """The document has a text, an image with the scales 1 x 1 and 2 x 2, and another text."""
+    # The input codes are 10 to 14, and the target codes are 20 to 24.
     image = Image(first_scales(SQUARE_ROW, 2), [10, 11, 12, 13, 14], [20, 21, 22, 23, 24])  # type: ignore[arg-type]
     document: list[Segment] = [Text([1, 2], loss=False), image, Text([3])]  # type: ignore[arg-type]
     sequence = layout([document], VOCABULARY)
     # <boi> predicts the first scale, and the four positions with -1 are the second scale.
     assert sequence.token_ids.tolist() == [1, 2, BOI, -1, -1, -1, -1, EOI, 3]
+
+    # `CODE` is the id of the first image code in the vocabulary.
     codes = [CODE + c for c in (20, 21, 22, 23, 24)]
     assert sequence.targets.tolist() == [NO_TARGET, BOI, *codes, 3, NO_TARGET]
+
+    # The scale of a target is 0 for text and <boi>, and -1 if there is no target.
     assert sequence.target_scale.tolist() == [-1, 0, 1, 2, 2, 2, 2, 0, -1]
     # The four positions of the second scale attend to each other.
     assert sequence.key_end.tolist() == [1, 2, 3, 7, 7, 7, 7, 8, 9]
+
+    # The image's cells share the text position of <boi>.
     assert sequence.text_position.tolist() == [0, 1, 2, 2, 2, 2, 2, 3, 4]
+
+    # Positions outside the image have 0 scales and the image index -1.
     assert sequence.num_scales.tolist() == [0, 0, 2, 2, 2, 2, 2, 0, 0]
     assert sequence.image.tolist() == [-1, -1, 0, 0, 0, 0, 0, 0, -1]
     assert sequence.input_codes.tolist() == [10, 11, 12, 13, 14]
@@ -178,11 +195,13 @@ def test_the_last_code_of_the_largest_codebook_is_the_last_int32() -> None:
 
 
 def test_an_empty_pack_is_an_empty_sequence() -> None:
+    # The counts are the positions, the positions with a target, and the attention pairs.
     assert layout([], VOCABULARY).counts == (0, 0, 0)
 
 
 def test_invalid_ids_and_empty_documents_are_named_in_the_error() -> None:
     codes = np.zeros(5, np.int32)
+    # The vocabulary has 50 codes, so the code 50 is out of range.
     with pytest.raises(ValueError, match="input codes are between 0 and 50"):
         layout(
             [[Image(first_scales(SQUARE_ROW, 2), np.array([0, 0, 0, 0, 50]), codes)]], VOCABULARY

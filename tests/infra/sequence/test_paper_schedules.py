@@ -41,6 +41,7 @@ def test_every_row_of_the_table_has_a_transposed_row() -> None:
 def test_each_level_has_the_known_number_of_codes_and_scales(
     level: int, square: int, fewest: int, most: int
 ) -> None:
+    """`square` counts the codes of a square image. `fewest` and `most` cover all aspect ratios."""
     counts = [row.at(level).num_codes for row in ROWS]
     assert SQUARE.at(level).num_codes == square
     assert (min(counts), max(counts)) == (fewest, most)
@@ -61,6 +62,8 @@ def test_a_level_has_one_schedule_for_each_size(level: int) -> None:
     for row in ROWS:
         schedule = PAPER.nearest(*row.image_size(level), level)
         assert PAPER.image_size(schedule) == row.image_size(level)
+
+        # Below level 256, several rows can have the same image size and share one schedule.
         assert schedule == row.at(level) or level < 256
 
 

@@ -73,12 +73,17 @@ def test_sizes_are_the_last_grids_in_pixels() -> None:
 def test_the_nearest_schedule_is_chosen_within_the_level() -> None:
     # The boundary between the ratios 1 and 2 is the square root of 2, about 1.414.
     assert SCHEDULES.nearest(100, 141, 48) == square(1, 3)
+
+    # The arguments are the height, the width and the level.
     assert SCHEDULES.nearest(100, 142, 48) == WIDE
     assert SCHEDULES.nearest(900, 100, 48) == TALL
+
+    # Level 96 has only a square schedule.
     assert SCHEDULES.nearest(900, 100, 96) == square(1, 2, 6)
 
 
 def test_ties_go_to_the_earlier_schedule() -> None:
+    # A square image is equally far from the aspect ratios 1:2 and 2:1.
     assert Schedules({48: (WIDE, TALL)}).nearest(1, 1, 48) == WIDE
     assert Schedules({48: (TALL, WIDE)}).nearest(1, 1, 48) == TALL
 
@@ -88,6 +93,8 @@ def test_an_invalid_level_or_size_is_named_in_the_error() -> None:
         SCHEDULES.nearest(1, 1, 300)
     with pytest.raises(ValueError, match="0 x 5"):
         SCHEDULES.nearest(0, 5, 48)
+
+    # A level is invalid without any schedule, or with two schedules of the same aspect ratio.
     for schedules in ((), (square(1, 2), square(1, 3))):
         with pytest.raises(ValueError, match="level 48 needs exactly one schedule"):
             Schedules({48: schedules})

@@ -16,6 +16,7 @@ def test_a_square_image_has_the_known_numbers_of_tokens_and_attention_pairs(
 ) -> None:
     codes = np.zeros(first_scales(SQUARE_ROW, num_scales).num_codes, np.int32)
     image = Image(first_scales(SQUARE_ROW, num_scales), codes, codes)
+    # The counts are the positions, the positions with a target, and the attention pairs.
     assert count([image]) == (num_tokens, len(codes), num_pairs)
 
 
@@ -36,6 +37,7 @@ def test_a_condition_has_one_more_position_than_a_target_and_no_loss(schedule: i
     codes = np.zeros(first_scales(schedule, 12).num_codes, np.int32)
     assert count([Image(first_scales(schedule, 12), codes, codes)]).num_tokens == len(codes) + 1
     condition = Image(first_scales(schedule, 12), codes, codes, role="condition")
+    # The first two counts are the positions and the positions with a target.
     assert count([condition])[:2] == (len(codes) + 2, 0)
 
 
@@ -43,6 +45,8 @@ def test_the_vocabulary_is_text_then_boi_eoi_and_codes() -> None:
     vocabulary = Vocabulary(num_codes=16_384)
     # By default, the text has the 152,064 ids of Qwen2.5.
     assert (vocabulary.boi, vocabulary.eoi, vocabulary.first_code) == (152_064, 152_065, 152_066)
+
+    # The size is 152,066 + 16,384.
     assert vocabulary.size == 168_450
 
 
@@ -51,9 +55,12 @@ def test_the_first_token_of_a_document_is_not_predicted() -> None:
     text = Text(np.arange(3, dtype=np.int32))
     image = Image(first_scales(SQUARE_ROW, 2), codes, codes)
     text_without_loss = Text(np.arange(3, dtype=np.int32), loss=False)
+    # Only 2 of the 3 tokens are predicted, unless another token precedes the text.
     assert count([text]).num_loss == 2
     assert count([Text(np.arange(0, dtype=np.int32)), text]).num_loss == 2
     assert count([text_without_loss, text]).num_loss == 3
+
+    # All 1 + 4 codes of the image are predicted, but its <boi> is not.
     assert count([image]).num_loss == 5
     # After a text, <boi> is predicted in addition to the 5 codes.
     assert count([text_without_loss, image]).num_loss == 6
@@ -61,6 +68,7 @@ def test_the_first_token_of_a_document_is_not_predicted() -> None:
 
 
 def test_invalid_segments_and_vocabularies_are_explained_in_the_error() -> None:
+    # The first two scales, 1 x 1 and 2 x 2, need exactly 5 codes.
     codes = np.zeros(5, np.int32)
     with pytest.raises(ValueError, match="6 codes"):
         Image(first_scales(SQUARE_ROW, 2), np.zeros(6, np.int32), codes)

@@ -30,6 +30,8 @@ def test_views_contain_the_rows_of_complete_tables_only(storage: Storage) -> Non
     ]
     # The width of a sample is its number, and sample 1 has failed: 0 + 2 + 3 + 4 + 5 = 14.
     assert rows(con, "SELECT sum(width) FROM scores WHERE cheap_error IS NULL") == [(14,)]
+
+    # Three samples have a document. The document of sample 3 has an error.
     assert rows(con, "SELECT dataset, count(*) FROM documents GROUP BY 1") == [("d", 3)]
     results = rows(
         con, "SELECT key, status, reason, failed_stage, failed_message FROM results ORDER BY key"
@@ -42,6 +44,7 @@ def test_views_contain_the_rows_of_complete_tables_only(storage: Storage) -> Non
         ("k4", "kept", None, None, None),
         ("k5", "rejected", "small", None, None),
     ]
+    # The killed run's tables `samples/half` and `decisions/e` are not listed.
     assert [record.table for record in catalog.records(storage)] == [
         "samples/a",
         "samples/it's b",
@@ -79,12 +82,15 @@ def test_noise_variants_are_not_counted_twice(storage: Storage) -> None:
         variant_rows = rows(
             con, "SELECT dataset, noise_variant, doc_id FROM token_noise_variants ORDER BY ALL"
         )
+
+    # The suffixes -r1 and -r12 are the numbers of the variants.
     assert variant_rows == [
         ("d", noise_variant, doc) for noise_variant in (1, 12) for doc in ("d0", "d4")
     ]
 
 
 def test_the_candidates_view_has_one_row_per_candidate_and_no_images(storage: Storage) -> None:
+    # The arguments of `candidate` are its time, its class, and whether it is kept with an image.
     clips = [
         {"sample_id": "s0", "candidates": [candidate(0.0, "object", True), candidate(2, "static")]},
         {"sample_id": "s1", "candidates": []},
@@ -104,6 +110,7 @@ def test_the_candidates_view_has_one_row_per_candidate_and_no_images(storage: St
         ("d", 256, "s0", 1, 2.0, "static"),
         ("d", 256, "s3", 0, 7.5, "cut"),
     ]
+    # The view `frames` still has all 4 clips, of which one has failed.
     assert rows(con, "SELECT count(*), count(error) FROM frames") == [(4, 1)]
 
 
@@ -149,6 +156,8 @@ def test_a_connection_for_one_query_creates_only_the_views_that_it_needs(tmp_pat
     for number in range(80):
         run = {"table": "a", "started_unix_s": 1.5, "duration_s": 2.0, "added_later": number}
         storage.write_json(f"runs/{number}.json", run)
+
+    # A connection without a query has all views, and gives the expected rows.
     with catalog.connect(storage) as con:
         names = [
             name
@@ -214,6 +223,7 @@ def test_a_folder_whose_name_starts_like_the_workspace_cannot_be_read(tmp_path: 
     fill(neighbour)
     con = catalog.connect(storage)
     [record] = [r for r in catalog.records(neighbour) if r.table == "decisions/d"]
+    # `scan` returns the SQL expression that reads the files of the neighbour's table.
     with pytest.raises(duckdb.Error):
         rows(con, f"SELECT * FROM {scan(neighbour, record)}")
 
@@ -227,6 +237,7 @@ def test_catalog_sql_works_from_any_folder(tmp_path: Path, monkeypatch: pytest.M
     catalog.write_catalog(storage)
     with duckdb.connect() as con:
         con.execute(Path(path).read_text())
+        # The cross join has the 6 samples of `fill` times the 1 run.
         assert rows(con, "SELECT count(*) FROM results, runs") == [(6,)]
     # The workspace may move: its paths are relative.
     (tmp_path / "ws").rename(tmp_path / "moved")

@@ -44,6 +44,8 @@ def test_tokens_of_two_levels_do_not_duplicate_samples(storage: Storage) -> None
     )
     # Each of the 6 samples of `fill` has one row.
     assert len(results) == 6
+
+    # The larger token count is shown, and the error at level 512 does not fail sample 4.
     assert results[0] == ("k0", "kept", 3_700)
     assert results[4] == ("k4", "kept", None)
 
@@ -57,6 +59,7 @@ def test_rejected_documents_are_rejections_in_the_results(tmp_path: Path, type_:
     put(storage, "documents/d", DOCUMENTS, [documents], "doc_id")
     con = catalog.connect(storage)
     [result] = rows(con, "SELECT status, reason FROM results WHERE sample_id = 's0'")
+    # "truncated" is not in `REJECTIONS`, and serves as a counterexample.
     status = "failed" if type_ == "truncated" else "rejected"
     assert result == (status, f"documents:{type_}")
 
@@ -156,6 +159,7 @@ def test_each_dataset_has_its_own_scores_and_captions(storage: Storage) -> None:
     kept = [{"sample_id": f"s{n}", "status": "kept", "repeats": 1} for n in (0, 2, 4)]
     put(storage, "decisions/other", DECISIONS, [kept], "sample_id", [*INPUTS, "scores/a/gated"])
     put(storage, "captions/other", CAPTIONS, [[{"sample_id": "s2", "text": "new"}]], "sample_id")
+    # Only "other" has the gated scores and the new caption. `Status` appears as `score_status`.
     sql = "SELECT dataset, key, width, score_status, rare, caption FROM results "
     assert rows(catalog.connect(storage), f"{sql} WHERE status = 'kept' ORDER BY ALL") == [
         ("d", "k0", 0, None, None, "given"),
@@ -193,6 +197,8 @@ def test_the_location_of_a_sample_depends_on_the_kind_of_its_source(
         catalog.connect(storage), "SELECT location FROM results WHERE source = 'a'"
     )
     assert location == (expected and expected.format(root=tmp_path))
+
+    # fsspec can open the location of a file inside a ZIP archive.
     if "ZIP" in uri:
         with ZipFile(tmp_path / "b.ZIP", "w") as archive:
             archive.writestr("c/d.jpg", "the image")

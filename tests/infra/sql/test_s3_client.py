@@ -33,6 +33,7 @@ def test_file_sizes_come_from_a_listing_instead_of_a_request_per_file(
     with duckdb.connect() as con:
         con.register_filesystem(client)
         files = [f"{s3}/t/{number}.csv" for number in range(5)]
+        # The five files contain the numbers 0 to 4, whose sum is 10.
         assert con.execute("SELECT sum(a) FROM read_csv(?)", [files]).fetchone() == (10,)
     assert "head_object" not in requests
 
@@ -76,6 +77,7 @@ def test_a_list_column_is_read_without_the_media_column_next_to_it(
     monkeypatch.setattr(ListedS3, "_cat_file", record)
     query = "SELECT sum(ids[1]::INT) FROM documents"
     with catalog.connect(storage, query=query) as con:
+        # This is the sum of the numbers 0 to 639.
         assert con.execute(query).fetchone() == (640 * 639 / 2,)
     # The images alone have 6.4 MB.
     assert sum(read_bytes) < 200_000

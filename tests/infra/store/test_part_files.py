@@ -36,6 +36,7 @@ def test_equal_rows_give_equal_bytes(tmp_path: Path, shuffle: random.Random, chu
     storage.write_part("a.parquet", table(ROWS), SCHEMA, "id")
     rows = list(ROWS)
     shuffle.shuffle(rows)
+    # The second table has the same rows in another order and in chunks of a random size.
     other = pa.concat_tables(table(rows[i : i + chunk]) for i in range(0, len(rows), chunk))
     # Column order, extra columns, wider types and an engine's metadata must not matter either.
     other = other.select(["tags", "value", "id"]).append_column("x", pa.nulls(len(rows)))

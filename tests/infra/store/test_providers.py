@@ -37,8 +37,10 @@ def refusal(tmp_path, monkeypatch, capsys):
     [("s3://a/b", "s3fs", "s3"), ("gs://a/b", "gcsfs", "gcs"), ("az://a/b", "adlfs", "azure")],
 )
 def test_a_missing_driver_names_its_extra(refusal, monkeypatch, url, driver, extra):
+    # An entry of None in `sys.modules` makes the import fail.
     monkeypatch.setitem(sys.modules, driver, None)
     monkeypatch.setitem(sys.modules, provider_of(url).module, None)
+    # `refusal` runs `curate` with this workspace or source path, and returns its error message.
     assert f"[{extra}]" in refusal(workspace=url)
     assert f"[{extra}]" in refusal(path=url)
     with pytest.raises(ConfigError, match=rf"pip install .*\[{extra}\]"):
@@ -54,6 +56,7 @@ def test_a_missing_driver_names_its_extra(refusal, monkeypatch, url, driver, ext
 )
 def test_malformed_credentials_name_their_variable(refusal, monkeypatch, url, variable):
     monkeypatch.setenv(variable, "nonsense")
+    # `refusal` runs `curate` with this workspace or source path, and returns its error message.
     assert variable in refusal(workspace=url)
     assert variable in refusal(path=url)
 
@@ -80,6 +83,7 @@ def test_workers_get_only_the_secrets_of_stores(tmp_path, monkeypatch):
     store_secrets["GOOGLE_APPLICATION_CREDENTIALS"] = str(tmp_path / "key.json")
     other_secrets = {"AZURE_OPENAI_API_KEY": "c", "GOOGLE_API_KEY": "d"}
     monkeypatch.setattr(os, "environ", store_secrets | other_secrets)
+    # Workers on other machines also get the content of Google's key file.
     assert store_variables() == store_secrets | {"NEXTSCALE_GOOGLE_KEY": key}
 
 

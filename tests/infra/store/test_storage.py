@@ -40,6 +40,7 @@ def test_a_failed_write_does_not_leave_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = Storage(str(tmp_path))
+    # The first write fails because its target is a folder, and the second because of a full disk.
     (tmp_path / "folder").mkdir()
     with pytest.raises(OSError):
         storage.write("folder", b"data")
@@ -58,6 +59,8 @@ def test_files_are_written_and_read(storage: Storage) -> None:
     assert storage.exists("a/b.bin")
     assert not storage.exists("a/c.bin")
     assert storage.read("a/b.bin") == b"0123456789"
+
+    # The further arguments are the offset and the length.
     assert storage.read("a/b.bin", 3) == b"3456789"
     assert storage.read("a/b.bin", 3, 4) == b"3456"
     with storage.open("a/b.bin") as file:
@@ -88,6 +91,8 @@ def test_many_byte_ranges_are_merged_into_few_requests(
     files = {"a": rng.randbytes(300_000), "b": rng.randbytes(1_000), "empty": b""}
     for name, data in files.items():
         storage.write(name, data)
+
+    # Each range is (file, start, end). Some ranges overlap or extend past the end of their file.
     ranges = []
     for _ in range(200):
         start = rng.randrange(310_000)
@@ -104,7 +109,11 @@ def test_many_byte_ranges_are_merged_into_few_requests(
     names, starts, ends = zip(*ranges, strict=True)
     contents = storage.read_ranges([storage.path(name) for name in names], starts, ends)
     assert contents == [files[name][start:end] for name, start, end in ranges]
+
+    # The 201 ranges need fewer than 10 requests.
     assert 0 < len(requests) < 10
+
+    # The error of a missing file is returned instead of raised.
     [missing] = storage.read_ranges([storage.path("missing")], [0], [1])
     assert isinstance(missing, FileNotFoundError)
     assert storage.read_ranges([], [], []) == []
@@ -134,6 +143,7 @@ def test_listings_are_sorted_and_show_changes_at_once(storage: Storage) -> None:
 
 def test_the_version_of_a_file_changes_with_it(storage: Storage) -> None:
     storage.write("a", b"one")
+    # An entry of a listing is (path, size, version). The new content has the same size.
     [(_, _, before)] = storage.find()
     assert storage.find() == [("a", 3, before)]
     storage.write("a", b"two")
@@ -144,6 +154,7 @@ def test_the_version_of_a_file_changes_with_it(storage: Storage) -> None:
 def test_storage_can_be_pickled(storage: Storage) -> None:
     storage.write("a", b"1")
     copy = pickle.loads(pickle.dumps(storage))
+    # The cached file system client is not pickled.
     assert "fs" not in vars(copy)
     assert copy == storage
     assert copy.read("a") == b"1"
@@ -225,6 +236,7 @@ def test_unknown_schemes_and_file_urls_are_refused() -> None:
 
 
 def test_an_unreachable_store_is_reported_with_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    # No server listens on this port.
     monkeypatch.setenv("AWS_ENDPOINT_URL", "http://127.0.0.1:9")
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", "testing")
     monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "testing")
@@ -246,6 +258,7 @@ def test_an_outage_of_s3_is_awaited_and_an_expired_token_stops_the_run(
     with misbehaving_server({"/": b"x"}) as server:
         monkeypatch.setenv("AWS_ENDPOINT_URL", server.url)
         S3Client.clear_instance_cache()
+        # The server answers the first 5 attempts for each of these paths with the status 503.
         paths = [f"s3://outage/{number}" for number in range(200)]
         contents = Storage("s3://outage").read_ranges(paths, [0] * 200, [1] * 200)
         # A PermissionError would fail only the sample instead of the run.
@@ -259,6 +272,7 @@ def test_an_outage_of_s3_is_awaited_and_an_expired_token_stops_the_run(
 
 
 def test_the_write_check_refuses_only_stores_that_are_not_writable(tmp_path: Path, s3: str) -> None:
+    # A folder cannot be created below a regular file.
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match=r"cannot access .*file/workspace`"):
         Storage(str(tmp_path / "file/workspace")).check(writable=True)
@@ -295,6 +309,8 @@ def test_a_listing_follows_symbolic_links_without_looping(tmp_path: Path) -> Non
     sizes = {path: size for path, size, _ in Storage(str(tmp_path)).find()}
     assert sizes["a/b/file"] == sizes["link/file"] == 3
     assert sizes["broken"] == 0
+
+    # Following the link `loop` repeatedly would list the same file many times.
     assert len(sizes) < 10
     assert "pipe" not in sizes
 

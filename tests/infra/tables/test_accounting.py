@@ -29,6 +29,7 @@ def test_negative_and_nan_prices_are_rejected(price: dict[str, float]) -> None:
 
 
 def test_usage_is_reported_only_once() -> None:
+    # The first call discards the usage of earlier tests.
     take_used()
     USED["images"] += 3
     assert take_used()["images"] == 3

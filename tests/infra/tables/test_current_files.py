@@ -44,9 +44,12 @@ def test_the_folder_of_a_table_shows_only_its_current_version(
     if store == "without links":
         # Creating a link raises an OSError, as on a file system without links.
         monkeypatch.setattr(os, "symlink", lambda *_: os.mkdir(tmp_path / "no/folder"))
+
+    # `write_version(storage, n)` writes the values [0, n]. `shown` reads the folder's files.
     first_version = write_version(storage, 1)
     write_version(storage, 1, "tokens/d-256-r1")
     write_catalog(storage)
+    # Tokens are too large to copy, so their folder shows files only if the store has links.
     assert shown(storage, "tokens/d-256-r1") == ([0, 1] if store == "local" else [])
 
     # A new version appears only with the catalog, which a killed run would not have written.
@@ -69,6 +72,7 @@ def test_the_folder_of_a_table_shows_only_its_current_version(
 
 def test_duckdb_and_pandas_read_a_moved_workspace(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
+    # The table first contains the values [0, 1], and then [0, 2].
     for value in 1, 2:
         write_version(storage, value)
         write_catalog(storage)

@@ -18,6 +18,8 @@ def test_forgotten_samples_become_tombstones_and_their_ids_are_not_stored(tmp_pa
     samples = pa.Table.from_pylist(rows, SAMPLES)
     assert not forgotten.exist(storage)
     assert forgotten.replace_by_tombstones(storage, samples) == samples
+
+    # Sample 1 is forgotten by its id, and sample 3 by its content hash.
     forgotten.add(storage, ["id-1"])
     forgotten.add(storage, ["hash-3", "id-9"])
     assert forgotten.find(storage, ["id-0", "id-1", "hash-3", None]) == {"id-1", "hash-3"}

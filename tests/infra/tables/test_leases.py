@@ -49,6 +49,7 @@ def owner(storage):
 def test_a_second_process_waits_until_the_owner_releases_the_lease(storage, owner):
     messages = []
 
+    # `hold` calls this when it has to wait. Closing the input makes the owner release the lease.
     def wait(lease):
         messages.append(str(lease))
         owner.stdin.close()
@@ -66,6 +67,7 @@ def test_a_lease_shows_the_progress_of_its_owner(storage, monkeypatch):
     monkeypatch.setattr(leases, "BEAT_S", 0.01)
     # The listing must skip a lease that is still being written.
     storage.write("leases/scores-a-b/x.json.tmp-1", b"")
+    # The last argument returns the progress line, which each heartbeat writes to the lease.
     with leases.hold(storage, "scores/a/b", "spec", pytest.fail, lambda: "5 of 9 rows"):
         deadline_s = time.monotonic() + 30
         while not (lease := leases.list_leases(storage)[0]).progress:
@@ -84,6 +86,8 @@ def test_the_lease_of_a_killed_owner_is_taken_over_without_waiting(storage, owne
     owner.kill()
     owner.wait()
     assert not leases.is_held(storage, "scores/a/b")
+
+    # The callback is called only when waiting, so `pytest.fail` asserts that there is no wait.
     with leases.hold(storage, "scores/a/b", "spec", pytest.fail):
         pass
 
@@ -98,6 +102,7 @@ def test_the_lease_of_a_silent_owner_on_another_host_expires(storage, monkeypatc
         "started_unix_s": time.time(),
     }
     storage.write_json("leases/scores-a-b/spec.json", lease)
+    # The lease is never renewed, so `hold` reports its owner, waits 2 s and takes it over.
     awaited_leases = []
     with leases.hold(storage, "scores/a/b", "spec", awaited_leases.append):
         assert [lease.user for lease in awaited_leases] == ["anna"]
@@ -132,6 +137,7 @@ def test_a_lost_lease_is_noticed_and_not_released(storage):
     other_lease = leases.Lease("t", "anna", "elsewhere", 1, time.time(), "her token")
     with leases.hold(storage, "t", "spec", pytest.fail) as confirm:
         confirm()
+        # Another process takes the lease over.
         storage.write("leases/t/spec.json", other_lease.encode())
         with pytest.raises(StorageError, match="has lost its lease"):
             confirm()
@@ -141,6 +147,7 @@ def test_a_lost_lease_is_noticed_and_not_released(storage):
 def test_the_empty_lease_file_of_a_crashed_owner_is_taken_over(storage, monkeypatch):
     monkeypatch.setattr(leases, "EXPIRY_S", 0.1)
     storage.write("leases/t/spec.json", b"")
+    # `pytest.fail` would be called with an owner to wait for. `confirm` raises without the lease.
     with leases.hold(storage, "t", "spec", pytest.fail) as confirm:
         confirm()
 
@@ -190,8 +197,11 @@ def quick_fences(monkeypatch):
 
 def test_a_worker_cannot_change_files_after_its_run(storage, quick_fences):
     with leases.use_workspace(storage):
+        # A worker gets pickled fences, which allow changes only while the run holds its lease.
         fences = pickle.loads(pickle.dumps(fence.current_fences()))
         fence.call_fenced(fences, storage.write, "a/old", b"1")
+
+    # After the run has ended, every kind of change is refused.
     changes = [(storage.write, "a/new", b"2"), (storage.write_quickly, "a/old", b"2")]
     changes += [(storage.create, "a/new", b"2"), (storage.copy, "a/old", "a/new")]
     for change in [*changes, (storage.remove, "a/old")]:
@@ -207,6 +217,7 @@ def test_taking_a_table_over_ends_the_run_of_its_silent_owner(storage, quick_fen
     monkeypatch.setattr(leases, "BEAT_S", 600.0)
     with leases.use_workspace(storage), leases.hold(storage, "t", "spec", pytest.fail):
         storage.write("t/part", b"first")
+        # A second run takes the table over, so the first run may no longer write.
         with leases.use_workspace(storage), leases.hold(storage, "t", "spec", lambda _: None):
             storage.write("t/part", b"second")
         with pytest.raises(LeaseLostError):
@@ -219,6 +230,7 @@ def test_an_outage_of_the_store_does_not_make_a_lease_expire(tmp_path, monkeypat
     """Our request waits for longer than a lease lasts, and is answered before the next beat."""
     storage = Storage(str(tmp_path))
     read = Storage.read
+    # The second read takes 1 s, which is twice as long as the expiry time.
     delays_s = [0, 1.0, 0, 0]
     monkeypatch.setattr(leases, "EXPIRY_S", 0.5)
     monkeypatch.setattr(leases, "POLL_S", 0.01)
@@ -231,4 +243,5 @@ def test_an_outage_of_the_store_does_not_make_a_lease_expire(tmp_path, monkeypat
         return read(self, path)
 
     monkeypatch.setattr(Storage, "read", read_slowly)
+    # None means that the owner has released the lease, and that it has not expired.
     assert leases._wait_for_owner(storage, "lease.json", lambda _: None) is None

@@ -43,6 +43,7 @@ def test_table_names_stay_compatible_with_existing_workspaces() -> None:
     "code", ['f"documents/{dataset}"', 'name.startswith("tokens/")', 'record.table.split("/")[1]']
 )
 def test_hard_coded_table_paths_are_detected(code: str) -> None:
+    # `written_out` returns the numbers of the lines that hard-code or split a table's path.
     assert written_out(ast.parse(code)) == [1]
 
 

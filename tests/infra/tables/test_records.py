@@ -46,6 +46,7 @@ def record(table: str = "t", finger: str = "f" * 32, **changes: Any) -> TableRec
 
 
 def test_a_description_is_stable_and_complete() -> None:
+    # `Weighted` also has the field `timeout_s`, which is omitted because it is in `not_in_output`.
     assert describe(Weighted()) == {
         "class": f"{__name__}:Weighted",
         "version": 1,
@@ -54,6 +55,7 @@ def test_a_description_is_stable_and_complete() -> None:
         "names": ["a"],
         "weights": "here.safetensors",
     }
+    # The order of keys and the difference between tuples and lists do not matter.
     assert canonical({"b": 1, "a": (1, None, True)}) == canonical({"a": [1, None, True], "b": 1})
     with pytest.raises(TypeError, match="cannot describe PosixPath"):
         describe({"path": Path("x")})
@@ -83,7 +85,9 @@ def test_new_versions_and_weights_change_the_row_spec(monkeypatch: pytest.Monkey
 
 
 def test_a_fingerprint_changes_with_the_content_of_the_inputs() -> None:
+    # The version of a part is the hash of its content. In `record()`, it is "1".
     newer_record = record(parts=(Part("00000-x.parquet", 3, version="2"),))
+    # How an input was computed does not matter if its content is the same.
     assert fingerprint("spec", [record()]) == fingerprint("spec", [record(fingerprint="other")])
     fingerprints = {
         fingerprint("spec", [record()]),
@@ -100,6 +104,8 @@ def test_records_are_saved_and_loaded(tmp_path: Path) -> None:
     written = record("a/b", metadata={"level": 256, "ids": [1]})
     records.save_record(storage, written)
     assert records.load_record(storage, "a/b") == written
+
+    # `record` creates a table with a single part of 3 rows.
     assert written.path(0) == "a/b/00000-x.parquet"
     assert (written.num_rows, written.num_failed) == (3, 0)
 
@@ -122,6 +128,7 @@ def test_unknown_fields_are_ignored_but_an_unknown_record_format_is_an_error(
 @pytest.mark.parametrize("default", [0.5, None, ("a", "b"), {"a": (1, 2)}, "a"])
 def test_a_new_option_with_its_default_keeps_the_row_spec(default: Any) -> None:
     option = ("option", Any, dataclasses.field(default_factory=lambda: default))
+    # `old` and `new` are two versions of the same class, and only `new` has the field `option`.
     old, new = (
         dataclasses.make_dataclass("Score", added, bases=(Score,), frozen=True)
         for added in ([], [option])
@@ -145,6 +152,8 @@ def test_earlier_versions_are_kept(tmp_path: Path) -> None:
     for version in (old, new, new):
         records.save_record(storage, version)
     assert records.load_record(storage, "t") == new
+
+    # Saving the same version twice archives nothing, so only the old version is archived.
     [name] = storage.names("t/_versions")
     assert storage.read_json(f"t/_versions/{name}")["fingerprint"] == old.fingerprint
 
@@ -153,6 +162,7 @@ def test_finished_runs_are_recorded(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
     # The first part has 5 rows of which 2 have failed, and the second part has 1 row.
     scores_record = record("scores/p/cheap", parts=(Part("v-x/a", 5, 2), Part("v-x/b", 1)))
+    # The last arguments are the spec, the inputs, the start time, and further values to log.
     finished_record = records.finish(
         storage,
         scores_record,
@@ -170,6 +180,8 @@ def test_finished_runs_are_recorded(tmp_path: Path) -> None:
     run = storage.read_json("runs/1700000000250-scores-p-cheap.json")
     assert run["cpu_s"] == 2.5
     assert run["inputs"] == ["samples/p"]
+
+    # The input table has 3 rows.
     assert (run["rows_in"], run["rows_out"], run["rows_failed"]) == (3, 6, 2)
     assert run["config"]["operators"][0]["size"] == 3
     assert run["duration_s"] > 0

@@ -62,6 +62,7 @@ def test_files_of_old_versions_are_removed_only_after_the_retention_period(tmp_p
     )
     now_s = time.time()
     all_files = names(storage)
+    # With a retention period of 7 days, nothing has expired after 6 days.
     assert not list(unused_files(storage, "samples/s", 7, now_s + 6 * DAY_S))
     # The first version was replaced more than 7 days ago, and a run was killed before that.
     # The result counts bytes: each file has 5, and the old record is removed too.
@@ -90,6 +91,7 @@ def test_new_files_of_a_run_in_progress_are_kept(tmp_path: Path) -> None:
         "new-00000-0123456789ab.parquet",
     )
     records.save_record(storage, record("a-00000-0123456789ab.parquet"))
+    # Of the two files that are 9 days old, only "a" is in the record. The period is 7 days.
     past_s = time.time() - 9 * DAY_S
     for name in ("a-00000-0123456789ab.parquet", "old-00000-0123456789ab.parquet"):
         os.utime(tmp_path / "samples/s" / name, (past_s, past_s))
@@ -105,12 +107,15 @@ def test_cached_answers_are_kept_as_long_as_their_part_is_used(tmp_path: Path) -
             f"responses/scores/s/judge/{origin}/all-0123456789abcdef0123456789abcdef.parquet",
             b"12345",
         )
+
+    # The table has parts for the origins s/00000 and s/00001, but not for old/00000.
     parts = tuple(
         Part("a-00000-0123456789ab.parquet", 1, origin=f"s/0000{number}") for number in range(2)
     )
     records.save_record(storage, TableRecord("scores/s/judge", "", "", "sample_id", parts))
     tables = ["scores/s/judge"]
     now_s = time.time()
+    # With a retention period of 7 days, the unused answers expire between day 6 and day 8.
     assert not list(unused_answers(storage, tables, 7, now_s + 6 * DAY_S))
     later_s = now_s + 8 * DAY_S
     unused = "responses/scores/s/judge/old/00000/all-0123456789abcdef0123456789abcdef.parquet"
@@ -126,6 +131,7 @@ def test_a_folder_of_packs_is_kept_as_a_whole_if_its_index_is_used(tmp_path: Pat
         "v-222222222222/shard-000000.tar",
     )
     records.save_record(storage, record("v-111111111111/index.parquet"))
+    # With a retention period of 0 days, every unused file has expired.
     unused = unused_files(storage, "samples/s", 0, time.time() + 1)
     assert [file.path for file in unused] == ["samples/s/v-222222222222/shard-000000.tar"]
 
@@ -145,8 +151,11 @@ def test_gc_removes_unused_files_unless_it_is_a_dry_run(
         assert storage.exists("samples/s/b-00000-0123456789ab.parquet")
         assert main(command) == 0
         output = capsys.readouterr().out
+        # The first line of the summary has the table and its number of removed files.
         assert output.split()[:3] == ["samples/s", "1", "files"]
         assert names(storage) == {"_table.json", "a-00000-0123456789ab.parquet"}
+
+    # A missing workspace gives the exit status 2.
     assert main(["workspace", "gc", "-w", str(tmp_path / "nothing")]) == 2
 
 

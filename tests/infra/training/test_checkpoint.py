@@ -68,6 +68,8 @@ def test_a_damaged_state_is_reported_with_the_remedy(tmp_path: Path, text: str |
         (tmp_path / "state.json").write_text(text)
     with pytest.raises(ConfigError, match=r"is damaged \(state\.json: .*\): remove it to resume"):
         read_state(tmp_path)
+
+    # The message has one line, even if its cause has two.
     assert "\n" not in str(damaged_checkpoint(tmp_path, "two\nlines"))
 
 
@@ -82,6 +84,7 @@ with lock_folder(Path({str(tmp_path)!r}), Ranks(0, 1, torch.device("cpu"))):
     print("locked")
 """
     with lock_folder(tmp_path, ALONE):
+        # The code runs in a second process, which tries to lock the same folder.
         assert "another training run writes to" in run_code(code, exit_code=1)
     with lock_folder(tmp_path, ALONE):  # The lock was released.
         pass
@@ -107,6 +110,7 @@ def test_a_folder_that_is_not_writable_is_reported() -> None:
 
 def test_a_checksum_depends_on_all_values_and_their_order(monkeypatch: pytest.MonkeyPatch) -> None:
     values = torch.arange(10.0)
+    # One variant swaps the values 4 and 8, and another negates the values 8 and 9.
     swapped = values[[0, 1, 2, 3, 8, 5, 6, 7, 4, 9]]
     negated = values * (-1) ** values.ge(8)
     # The last variant differs only in the lowest bit of its last value.

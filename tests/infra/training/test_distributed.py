@@ -61,11 +61,13 @@ with distributed.join_ranks("cpu") as us:
 
 @pytest.mark.integration
 def test_two_processes_exchange_tensors_errors_and_gradients() -> None:
+    # Both ranks run the script `TWO_PROCESSES`, which contains the assertions.
     run_code(TWO_PROCESSES, num_ranks=2)
 
 
 def test_a_single_process_does_not_communicate() -> None:
     with join_ranks("cpu") as alone:
+        # The process has the rank 0 in a group of size 1.
         assert alone == Ranks(0, 1, torch.device("cpu"))
     values = torch.ones(2, 3)
     total = alone.all_reduce_sum(values)
@@ -100,6 +102,7 @@ def test_other_modules_of_infra_do_not_import_torch() -> None:
         "nextscale.infra.store.storage; assert 'torch' not in sys.modules"
     )
     subprocess.run([sys.executable, "-c", code], cwd=ROOT, check=True)
+    # Outside `infra/training`, no module of `infra` refers to this package.
     for path in (ROOT / "infra").rglob("*.py"):
         is_training_module = path.parent.name == "training"
         assert is_training_module or "nextscale.infra.training" not in path.read_text(

@@ -18,11 +18,14 @@ def is_done(entry):
 
 def test_entries_after_the_checkpoint_and_an_incomplete_line_are_removed(tmp_path: Path) -> None:
     path = tmp_path / "log.jsonl"
+    # A missing log is not created. `is_done` accepts entries up to step 2 of the stage "joint".
     truncate_log(path, is_done)
     assert not path.exists()
     for stage in STAGES:
         for step in (1, 2, 3):
             append_entry(path, {"stage": stage, "step": step})
+
+    # A killed run has left half a line.
     with path.open("a") as file:
         file.write('{"stage": "jo')
     truncate_log(path, is_done)

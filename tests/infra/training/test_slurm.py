@@ -42,6 +42,7 @@ def test_a_task_uses_a_gpu_that_it_sees(visible, index):
 
 @pytest.mark.parametrize(("is_terminal", "rank"), [(False, "11"), (True, None)])
 def test_variables_are_set_only_in_the_block_and_not_in_a_shell(monkeypatch, is_terminal, rank):
+    """The task has the Slurm rank 11. If it runs in a terminal, it is a shell and gets no rank."""
     for name, value in (TASK | {"MASTER_PORT": "1234"}).items():
         monkeypatch.setenv(name, value)
     monkeypatch.setattr(os, "isatty", lambda _: is_terminal)

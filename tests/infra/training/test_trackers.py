@@ -46,11 +46,13 @@ def test_curves_images_and_texts_are_written_for_tensorboard(
     output = tmp_path / "my run"
     output.mkdir()
     with caplog.at_level(logging.INFO, "nextscale.infra.training.log"):
+        # Log the steps 1 and 2 with a loss of 3.0. Only even steps have validation and samples.
         run(output, 0, 2, 3.0)
     assert f"tensorboard --logdir '{output}'" in caplog.text
     assert read_curves(output) == {
         "loss/all": [(1, 3.0), (2, 3.0)],
         "validation/loss": [(2, 3.0)],
+        # `run` logs the list [None, step], of which only the second entry becomes a curve.
         "scales/02": [(1, 1.0), (2, 2.0)],
     }
     [(step, image)] = read_images(output)["samples/red"]
@@ -58,10 +60,13 @@ def test_curves_images_and_texts_are_written_for_tensorboard(
     np.testing.assert_allclose(image, RED.astype(int), atol=2)
     # The text is indented, so that Markdown shows it as code.
     assert read_texts(output) == {"texts/story": [(2, "    <b>Step</b> 2")]}
+
+    # A tag has the number of the sample, counted from 1, and the words of its prompt.
     assert sample_tag(0, "A/b: <fox>.") == "samples/01_A_b_fox"
 
 
 def test_resuming_removes_everything_that_was_logged_after_the_checkpoint(tmp_path: Path) -> None:
+    # The arguments are the step to resume from, the last step, and the loss of all steps.
     run(tmp_path, 0, 6, 3.0)
     run(tmp_path, 4, 8, 2.0)
     # This run resumes from step 2, as if the later checkpoints had been removed.
@@ -83,9 +88,12 @@ def test_resuming_removes_everything_that_was_logged_after_the_checkpoint(tmp_pa
 
 @pytest.mark.parametrize(("num_lost", "num_zeros"), [(1, 0), (30, 0), (30, 4096), (0, 4096)])
 def test_a_damaged_last_event_is_removed(tmp_path: Path, num_lost: int, num_zeros: int) -> None:
+    # Log the steps 1 to 3 with a loss of 3.0.
     run(tmp_path, 0, 3, 3.0)
     [path] = (tmp_path / "tensorboard").iterdir()
+    # The file loses its last bytes, gets trailing zeros, or both.
     path.write_bytes(path.read_bytes()[: -num_lost or None] + bytes(num_zeros))
+    # Resume from step 2, and log step 3 again with a loss of 1.0.
     run(tmp_path, 2, 3, 1.0)
     assert read_curves(tmp_path)["loss/all"] == [(1, 3.0), (2, 3.0), (3, 1.0)]
 
@@ -100,12 +108,14 @@ def test_a_step_is_in_the_file_before_the_run_ends(tmp_path: Path) -> None:
 def test_other_ranks_write_and_remove_nothing(tmp_path: Path) -> None:
     run(tmp_path, 0, 2, 3.0)
     before = Storage(str(tmp_path)).find()
+    # Rank 1 starts again from step 0, with the wandb project "photos".
     run(tmp_path, 0, 4, 1.0, "photos", ALONE._replace(rank=1))
     assert Storage(str(tmp_path)).find() == before
 
 
 def test_a_failing_tracker_warns_once(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "tensorboard").write_text("not a folder")
+    # All 4 steps still reach log.jsonl, although TensorBoard cannot create its folder.
     run(tmp_path, 0, 4, 3.0)
     assert caplog.text.count("TensorBoard has failed (FileExistsError") == 1
     assert len(read_log(f"{tmp_path}/log.jsonl")) == 4
@@ -149,6 +159,7 @@ def test_wandb_continues_the_same_run(wandb, tmp_path: Path, monkeypatch, caplog
     assert "has failed" not in caplog.text
     # The run that is up to date has no session.
     first, resumed, new = map(read_wandb, sessions)
+    # Each session has a protobuf record with the field `run`, which has its id and settings.
     runs = [next(r.run for r in records if r.HasField("run")) for records in (first, resumed, new)]
     assert runs[0].run_id == runs[1].run_id != runs[2].run_id
     assert runs[0].project == "photos"
@@ -161,7 +172,11 @@ def test_wandb_continues_the_same_run(wandb, tmp_path: Path, monkeypatch, caplog
         if record.HasField("history")
     ]
     assert [(row["step"], row.get("loss/all")) for row in rows] == [(3, 2.0), (4, 2.0), (4, None)]
+
+    # All metrics (the pattern "*") use "step" as their x-axis.
     assert [r.metric.step_metric for r in resumed if r.metric.glob_name == "*"] == ["step"]
+
+    # The resumed session has saved the text, with escaped HTML, and the image of step 4.
     [text] = sessions[1].parent.glob("files/media/html/**/*.html")
     assert "&lt;b&gt;Step&lt;/b&gt; 4" in text.read_text()
     assert len(list(sessions[1].parent.glob("files/media/images/**/*.png"))) == 1
@@ -181,6 +196,7 @@ def test_a_missing_login_or_package_stops_a_run_before_it_starts(
     # An API key is accepted instead of a login.
     monkeypatch.setenv("WANDB_API_KEY", "0" * 40)
     TrainingLog(tmp_path, Settings("photos"), ALONE)
+    # If wandb cannot be imported, only a run with a project is refused.
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "wandb", None)
         with pytest.raises(ConfigError, match=r"not installed: .*pip install .*\[wandb\]'"):

@@ -91,7 +91,11 @@ def test_a_cut_contains_exactly_the_frames_of_its_span(
     # At 25 frames per second, this span has the frames 37 to 66 and lasts 1,200 ms.
     result = cut(path, 1.48, 2.68)
     assert numbers(result) == list(range(37 - late, 67 - late))
+
+    # `timing` returns the start of each frame and the duration, in milliseconds.
     assert timing(result) == (list(range(0, 1200, 40)), 1200)
+
+    # Without a span, the cut has all frames.
     assert numbers(cut(path)) == list(range(100))
 
 
@@ -100,6 +104,7 @@ def test_rounded_times_give_the_exact_frames_and_rate(tmp_path: Path, name: str)
     rate = Fraction(30000, 1001)
     path = write_clip(tmp_path / name, range(60), size=SIZE, rate=rate)
     for number in range(1, 50, 7):
+        # The span has 7 frames, and its times are rounded down to milliseconds.
         start_s, end_s = (int(1000 * n / rate) / 1000 for n in (number, number + 7))
         result = cut(path, start_s, end_s)
         assert numbers(result) == list(range(number, number + 7))
@@ -116,6 +121,8 @@ def test_cuts_are_exact_despite_edit_lists_late_starts_and_clock_overflows(
     source = write_clip(tmp_path / "a.mp4", range(0, 4000, 40), gop=50, size=SIZE)
     path = remux(source, tmp_path / name, shift(shift_s))
     assert numbers(cut(path)) == list(range(first, 100))
+
+    # At 25 frames per second, the span starts 25 frames and ends 60 frames after the first.
     assert numbers(cut(path, 1.0, 2.4)) == list(range(first + 25, first + 60))
 
 
@@ -131,6 +138,8 @@ def test_variable_frame_rates_are_kept(tmp_path: Path) -> None:
     # Frame 2 is shown from 0.08 to 5 s, so both spans start within it.
     result = cut(path, 3.0, 5.18)
     assert numbers(result) == [2, 3, 4, 5]
+
+    # `timing` returns each frame's start and the duration, in ms from the start of the span.
     assert timing(result) == ([0, 2000, 2040, 2140], 2180)
     result = cut(path, 1.0, 2.5)
     assert numbers(result) == [2]
@@ -145,12 +154,15 @@ def test_frames_are_upright_with_square_pixels(tmp_path: Path, settings: dict[st
     frame = read(cut(write_clip(tmp_path / "a.mp4", [0, 40, 80], **settings)))[2]
     # The clip has 320 x 192 pixels. Pixels that are twice as wide halve its height.
     expected = image(2, 320, 96 if "aspect" in settings else 192)
+    # The limit on the mean difference, in levels of 255, allows for the lossy encoding.
     assert np.abs(frame.astype(int) - expected).mean() < 5
 
 
 def test_odd_sizes_become_even_and_changing_sizes_lose_no_frames(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "a.webm", [0, 40], "libvpx", size=(161, 97))
     assert read(cut(path))[0].shape == (96, 160, 3)
+
+    # Two raw streams are concatenated, so the size changes after 5 of the 10 frames.
     path = write_clip(tmp_path / "a.h264", range(5), size=SIZE, rate=RATE)
     larger = write_clip(tmp_path / "b.h264", range(5), first_number=5, rate=RATE)
     path.write_bytes(path.read_bytes() + larger.read_bytes())
@@ -158,7 +170,9 @@ def test_odd_sizes_become_even_and_changing_sizes_lose_no_frames(tmp_path: Path)
 
 
 def test_fields_are_deinterlaced(tmp_path: Path) -> None:
+    # The clip has a moving bar in its upper 96 rows, and is not marked as interlaced.
     write_bar(tmp_path / "a.mpg", False, SPEED)
+    # Take these rows of the third frame, without a margin of 4 rows.
     grey = read(cut(tmp_path / "a.mpg"))[2][4:92].mean(2)
     # The bar is vertical, so neighbouring rows are equal unless the fields form a comb.
     assert np.abs(np.diff(grey, axis=0)).mean() < 1
@@ -180,11 +194,13 @@ def test_a_cut_has_the_same_colours_as_our_decoder_returns(
     path = write_clip(tmp_path / "a.mp4", [0, 40, 80], size=(width, 96), options=options)
     [decoded_frame] = read_frames(VideoFile(str(tmp_path), path.name), [0.0], None)
     for end_s in (None, 0.08):
+        # The limit on the mean difference, in levels of 255, allows for encoding the clip again.
         assert np.abs(read(cut(path, None, end_s))[0].astype(int) - decoded_frame.rgb).mean() < 2.5
 
 
 def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
     source = write_clip(tmp_path / "a.mp4", range(30), size=SIZE, rate=RATE, faststart=True)
+    # Copy the clip into a file with a location and other private tags.
     path = tmp_path / "private.mov"
     with av.open(str(source)) as reader, av.open(str(path), "w") as writer:
         stream = writer.add_stream_from_template(reader.streams.video[0])
@@ -196,6 +212,8 @@ def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
                 packet.stream = stream
                 writer.mux(packet)
     assert all(text in path.read_bytes() for text in (b"secret", b"48.8577", b"videolan"))
+
+    # Neither a cut of the first second nor a copy of the whole file keeps these tags.
     for end_s in (1.0, None):
         result = cut(path, None, end_s)
         assert not any(text in result.read_bytes() for text in (b"secret", b"48.8577"))
@@ -209,12 +227,15 @@ def test_whole_files_are_copied_without_private_data(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("is_open", [False, True])
 def test_readers_can_seek_if_key_frames_depend_on_others(tmp_path: Path, is_open: bool) -> None:
+    # In an open group, frames refer to the previous group. In the other case, all packets are
+    # wrongly marked as key frames.
     options = {"x264-params": "open-gop=1:bframes=3:b-adapt=0"} if is_open else {}
     path = write_clip(tmp_path / "a.mp4", range(60), gop=30, size=SIZE, rate=RATE, options=options)
     if not is_open:
         path = remux(path, tmp_path / "b.mp4", lambda packet: setattr(packet, "is_keyframe", True))
     with av.open(str(cut(path))) as container:
         stream = container.streams.video[0]
+        # The frames lie on both sides of the key frame 30.
         for number in (20, 29, 31, 55):
             container.seek(int(number / RATE / stream.time_base), stream=stream)
             frame = next(f for f in container.decode(stream) if round(f.time * RATE) >= number)
@@ -225,9 +246,11 @@ def test_a_late_span_is_not_decoded_from_the_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = write_clip(tmp_path / "a.mp4", range(500), gop=25, size=SIZE, rate=RATE)
+    # Record every packet that is passed to the decoder.
     packets = []
     decode = VideoStream._frames
     monkeypatch.setattr(VideoStream, "_frames", lambda s, p: packets.append(p) or decode(s, p))
+    # At 25 frames per second, this span has the frames 460 to 469.
     assert numbers(cut(path, 18.4, 18.8)) == list(range(460, 470))
     # The limit is twice a group of 25 frames and the span's 10 frames, out of 500 frames.
     assert len(packets) < 2 * (25 + 10)
@@ -265,6 +288,7 @@ def test_audio_stays_in_sync(tmp_path: Path, name: str, codec: str, layout: str,
         with av.open(str(result)) as container:
             samples = np.hstack([frame.to_ndarray() for frame in container.decode(audio=0)])
         first_s = numbers(result)[0] / 25
+        # These are the times, in the source, of all samples above half of the peak amplitude.
         loud_s = first_s + np.flatnonzero(abs(samples[0]) > abs(samples[0]).max() / 2) / 48_000
         assert loud_s[[0, -1]] == pytest.approx([4.0, 4.4], abs=0.02)
         assert samples.shape[1] / 48_000 == pytest.approx(6 - first_s, abs=0.03)

@@ -62,9 +62,11 @@ def test_each_time_gives_the_upright_frame_that_is_shown_then_and_its_partner(
 ) -> None:
     """A frame's partner is the later frame that is nearest to 125 ms after it."""
     file, shown_ms = clip(name)
+    # Request a frame every 370 ms with a short side of 96 pixels, and partners with 64 pixels.
     times_s = [0.37 * i for i in range(int(shown_ms[-1] / 370) + 1)]
     frames = read_frames(file, times_s, 96, 0.125, 64)
     for time_s, frame in zip(times_s, frames, strict=True):
+        # The expected frame is the last one that starts by this time, within half a millisecond.
         number = max(i for i, ms in enumerate(shown_ms) if ms <= time_s * 1000 + 0.5)
         assert frame.rgb is not None
         assert frame.timestamp_s is not None
@@ -75,6 +77,8 @@ def test_each_time_gives_the_upright_frame_that_is_shown_then_and_its_partner(
         lower_colour = frame.rgb[60:90].mean((0, 1))
         # The lower half of an upright frame is red.
         assert lower_colour[0] - upper_colour[0] > 30
+
+        # Only the last frame of the clip has no partner.
         partner_goal_ms = shown_ms[number] + 125
         later_numbers = range(number + 1, len(shown_ms))
         if later_numbers:
@@ -95,11 +99,14 @@ def test_seeking_gives_the_same_frames_as_decoding_the_whole_clip(
     name: str, clip: Callable[[str], tuple[VideoFile, list[int]]]
 ) -> None:
     file, _ = clip(name)
+    # The reference decodes all frames in order, with a short side of 100 pixels.
     rgb_by_time = {}
     with open_stream(file) as stream:
         for frame in stream.decode_all(-np.inf, np.inf):
             shape = geometry(stream, frame)
             rgb_by_time[stream.seconds(frame.pts or 0)] = to_rgb(frame, shape, *shape.reduced(100))
+
+    # Frames at random times, and their partners about 0.3 s later, equal the reference.
     rng = random.Random(1)
     end_s = max(rgb_by_time)
     for _ in range(6):
@@ -117,6 +124,7 @@ def test_seeking_in_real_clips_gives_the_same_frames_as_decoding_from_the_start(
 ) -> None:
     for name in ("stream_static.mp4", "bbb_0_30.webm", "driving_mjpeg.avi"):
         file = in_file(assets / "videos" / name)
+        # The reference decodes the first 3.2 s in order, with a short side of 90 pixels.
         rgb_by_time = {}
         with open_stream(file) as stream:
             for frame in stream.decode_all(-np.inf, stream.ticks(3.2)):
@@ -124,6 +132,8 @@ def test_seeking_in_real_clips_gives_the_same_frames_as_decoding_from_the_start(
                 rgb_by_time[stream.seconds(frame.pts or 0)] = to_rgb(
                     frame, shape, *shape.reduced(90)
                 )
+
+        # Frames at four times, and their partners about 0.125 s later, equal the reference.
         for frame in read_frames(file, [0.0, 0.9, 1.71, 2.4], 90, 0.125, 90):
             assert frame.timestamp_s is not None
             assert frame.partner_s is not None
@@ -136,6 +146,7 @@ def test_every_frame_can_be_requested_twice_in_one_call(
 ) -> None:
     file, shown_ms = clip("vfr.mp4")
     times_s = [time_ms / 1000 for time_ms in shown_ms for _ in range(2)]
+    # The further arguments are the short side, and the delay and short side of partner frames.
     frames = read_frames(file, times_s, 96, 0.05, 96)
     assert [number_of(f.rgb) for f in frames if f.rgb is not None] == [
         i for i in range(len(shown_ms)) for _ in range(2)
@@ -146,6 +157,7 @@ def test_a_partner_frame_is_never_taken_from_after_the_span(
     clip: Callable[[str], tuple[VideoFile, list[int]]],
 ) -> None:
     file, shown_ms = clip("vfr.mp4")
+    # A partner is a later frame for measuring motion. Frame 39 is the last frame of this span.
     end_s = shown_ms[40] / 1000
     early, late = read_frames(file, [0.0, shown_ms[39] / 1000], 96, 0.125, 96, end_s=end_s)
     assert early.partner is not None
@@ -157,11 +169,14 @@ def test_times_after_the_end_are_errors(
     clip: Callable[[str], tuple[VideoFile, list[int]]],
 ) -> None:
     file, shown_ms = clip("vfr.webm")
+    # If other times can be read, only the frame that is 30 s after the end has an error.
     first, late = read_frames(file, [0.0, shown_ms[-1] / 1000 + 30], 96)
     assert first.rgb is not None
     assert late.rgb is None
     assert late.error is not None
     assert late.error["type"] == "past_end"
+
+    # If no time can be read, the call raises the error.
     with pytest.raises(DecodeError, match="is after the end at") as caught:
         read_frames(file, [500.0], 96)
     assert caught.value.type == "past_end"
@@ -183,6 +198,7 @@ def test_times_that_are_far_apart_give_the_right_frames(tmp_path: Path) -> None:
     file = in_file(write_clip(tmp_path / "long.mp4", shown_ms, gop=20))
     times_s = [3.1, 31.0, 31.3, 62.0, 89.7]
     frames = read_frames(file, times_s, 96)
+    # The painted number of a frame is 5 times its time in seconds, rounded down.
     assert [number_of(f.rgb) for f in frames if f.rgb is not None] == [15, 155, 156, 310, 448]
 
 
@@ -202,6 +218,8 @@ def test_pixels_become_square_and_nothing_is_enlarged(tmp_path: Path) -> None:
         file = in_file(write_clip(tmp_path / f"{aspect[0]}.mp4", shown_ms, aspect=aspect))
         facts = probe(file)
         assert (facts.width, facts.height) == size
+
+        # The requested short side of 4,000 pixels exceeds the clip's. Frame 5 is shown at 0.2 s.
         (frame,) = read_frames(file, [0.2], 4000)
         assert frame.rgb is not None
         assert frame.rgb.shape == (size[1], size[0], 3)
@@ -213,13 +231,18 @@ def test_small_frames_contain_the_whole_span(
     name: str, clip: Callable[[str], tuple[VideoFile, list[int]]]
 ) -> None:
     file, shown_ms = clip(name)
+    # Without a start and an end, all 90 frames are returned with 160 x 96 pixels.
     times, frames = small_frames(file, None, None, 160, 96)
     assert frames.shape == (90, 96, 160, 3)
     assert times == pytest.approx([ms / 1000 for ms in shown_ms], abs=0.0015)
     assert [number_of(frame) for frame in frames] == list(range(90))
+
+    # A span includes its start and excludes its end.
     start_s, end_s = shown_ms[31] / 1000, shown_ms[52] / 1000
     times, frames = small_frames(file, start_s, end_s, 160, 96)
     assert [number_of(frame) for frame in frames] == list(range(31, 52))
+
+    # A span that starts after the end of the clip is empty.
     no_times, no_frames = small_frames(file, 1000.0, None, 160, 96)
     assert len(no_times) == 0
     assert no_frames.shape == (0, 96, 160, 3)
@@ -239,6 +262,7 @@ def test_packets_that_do_not_fit_into_memory_are_read_again(
     file = in_file(write_clip(tmp_path / "a.mp4", [40 * i for i in range(100)]))
     assert file.num_bytes() > 2 * max_bytes
     frames = read_frames(file, [0.0, 1.0, 2.0, 3.8], 96)
+    # The clip has 25 frames per second, and each frame has its number painted on it.
     assert [number_of(frame.rgb) for frame in frames] == [0, 25, 50, 95]
 
 
@@ -247,6 +271,7 @@ def test_a_file_is_probed_again_only_after_a_change(
     tmp_path: Path, request: pytest.FixtureRequest, store: str
 ) -> None:
     storage = Storage(str(request.getfixturevalue(store)))
+    # The clip is a range of 20,000 bytes at the offset 512, so only its content changes.
     file = VideoFile(storage.root, "shard.tar", 512, 20_000)
     for num_frames in (3, 5):
         path = write_clip(tmp_path / "a.mp4", [40 * i for i in range(num_frames)])

@@ -57,6 +57,7 @@ def test_seeking_is_exact_in_containers_without_an_index(
         rate=Fraction(25),
         options=options,
     )
+    # Each frame shows its number, which is 25 times its time in seconds, rounded down.
     assert numbers_at(path, 7.5, 22.5, 30.0, 38.2) == [187, 562, 750, 955]
     assert all_numbers(path, 20.6, 20.8) == list(range(515, 520))
 
@@ -73,6 +74,7 @@ def test_av1_is_read_although_its_decoder_cannot_change_which_frames_it_skips(
         rate=Fraction(25),
         options={"preset": "12"},
     )
+    # Each frame shows its number, which is 25 times its time in seconds, rounded down.
     assert numbers_at(path, 0.5, 1.3, 3.5) == [12, 32, 87]
     # This is the name of the codec, not of its decoder.
     assert probe(VideoFile(str(tmp_path), "av1.mp4")).codec == "av1"
@@ -93,6 +95,7 @@ def test_frames_keep_their_order_if_a_container_has_only_decoding_times(
 
 def test_frames_of_a_raw_stream_get_their_times_from_the_frame_rate(tmp_path: Path) -> None:
     path = write_clip(tmp_path / "raw.h264", range(100), size=SIZE, rate=Fraction(25))
+    # Each frame shows its number, which is 25 times its time in seconds, rounded down.
     assert numbers_at(path, 0.0, 1.4, 3.5) == [0, 35, 87]
     assert all_numbers(path) == list(range(100))
 
@@ -121,6 +124,7 @@ def test_seeking_is_exact_if_frames_are_wrongly_marked_as_key_frames(
 
     source = write_clip(tmp_path / "a.mp4", [40 * i for i in range(150)], codec, gop=50, size=SIZE)
     path = remux(source, tmp_path / "marked.mp4", mark)
+    # Each frame shows its number, which is 25 times its time in seconds, rounded down.
     assert numbers_at(path, 0.5, 1.7, 3.3, 5.5) == [12, 42, 82, 137]
     assert all_numbers(path, 1.6, 1.8) == list(range(40, 45))
 
@@ -150,6 +154,7 @@ def test_a_span_with_a_rounded_start_time_begins_with_its_own_frame(tmp_path: Pa
     path = write_clip(tmp_path / "a.mp4", range(200), size=SIZE, rate=rate)
     for number in range(1, 190, 9):
         exact_s = float(number / rate)
+        # The start is rounded down, rounded to the nearest millisecond, or 0.4 frames too early.
         for start_s in (int(1000 * exact_s) / 1000, round(exact_s, 3), exact_s - 0.4 / rate):
             end_s = start_s + float(7 / rate)
             assert numbers_at(path, start_s, start_s=start_s, end_s=end_s) == [number]
@@ -159,6 +164,7 @@ def test_a_span_with_a_rounded_start_time_begins_with_its_own_frame(tmp_path: Pa
 def test_a_long_frame_belongs_to_a_span_that_starts_within_it(tmp_path: Path) -> None:
     shown_ms = [0, 40, 80, 5000, 5040, 5080]
     path = write_clip(tmp_path / "slides.mp4", shown_ms, size=SIZE)
+    # Frame 2 is shown from 0.08 to 5 s, and frame 3 from 5 to 5.04 s.
     assert numbers_at(path, 3.0, start_s=3.0, end_s=5.02) == [2]
     assert all_numbers(path, 0.08, 5.04) == [2, 3]
 
@@ -167,11 +173,13 @@ def test_a_flash_video_whose_first_frame_is_late_is_read_from_its_start(tmp_path
     """FFmpeg cannot seek to time 0 if sound comes before the first frame."""
 
     def start_later(packet: Any) -> None:
+        # FLV counts in milliseconds, so the first frame starts at 25 ms.
         packet.pts += 25
         packet.dts += 25
 
     source = write_clip(tmp_path / "a.flv", range(100), "flv", size=SIZE, rate=Fraction(25))
     path = remux(source, tmp_path / "late.flv", start_later)
+    # Each frame shows its number, which is 25 times its time in seconds, rounded down.
     assert numbers_at(path, 0.0, 1.4, 3.5) == [0, 35, 87]
     assert all_numbers(path) == list(range(100))
 
@@ -186,6 +194,7 @@ def test_a_clock_that_overflows_is_continued(tmp_path: Path) -> None:
     source = write_clip(tmp_path / "a.mp4", [40 * i for i in range(150)], gop=25, size=SIZE)
     # The clock overflows at 2**33 / 90,000 = 95,443.7 s, which is within this clip.
     path = remux(source, tmp_path / "long.ts", start_later)
+    # Each frame shows its number, which is 25 times its time in seconds, rounded down.
     assert numbers_at(path, 0.0, 1.7, 3.3, 5.5) == [0, 42, 82, 137]
     assert all_numbers(path) == list(range(150))
 

@@ -88,6 +88,7 @@ def test_a_truncated_file_is_readable_up_to_the_cut_unless_its_index_is_lost(
 ) -> None:
     """The index of late.mp4 is at its end, so nothing of this file can be read."""
     data = clips[name]
+    # `judge` returns "read" or an error type, and how many of 6 sampled frames are correct.
     assert judge(data, name) == ("read", 6)
     # The files contain the first 0%, 10%, ..., 90% of the bytes.
     outcomes = [judge(data[: len(data) * i // 10], name) for i in range(10)]
@@ -96,6 +97,8 @@ def test_a_truncated_file_is_readable_up_to_the_cut_unless_its_index_is_lost(
         assert {type_ for type_, _ in outcomes[1:]} == {"truncated"}
     else:
         assert {type_ for type_, _ in outcomes[1:]} <= {"read", "truncated", "corrupt", "no_frames"}
+
+        # With at least half of the bytes, at most one of the 6 frames is wrong.
         for type_, num_correct in outcomes[5:]:
             assert type_ == "read"
             assert num_correct >= 5
@@ -109,8 +112,11 @@ def test_flipped_bits_give_frames_or_a_known_error_but_no_timeout(
     for seed in range(12):
         rng = random.Random(seed)
         data = bytearray(clips[name])
+        # Depending on the seed, 2 to 46 random bits are flipped.
         for _ in range(2 + 4 * seed):
             data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
+
+        # `judge` decodes the bytes in a child process, and returns "read" or an error type.
         type_, _ = judge(bytes(data), name)
         assert type_ == "read" or type_ in TYPES - {"timeout"}
 
@@ -128,6 +134,8 @@ def test_damaged_headers_give_frames_or_a_known_error_but_no_timeout(
         data = bytearray(clips[name])
         for _ in range(3):
             data[rng.choice(positions)] ^= 1 << rng.randrange(8)
+
+        # `judge` decodes the bytes in a child process, and returns "read" or an error type.
         type_, _ = judge(bytes(data), name)
         assert type_ == "read" or type_ in TYPES - {"timeout"}
 
@@ -161,8 +169,11 @@ def test_an_endless_duration_in_the_header_is_ignored(
 ) -> None:
     data = (endless_webm if name == "vp8.webm" else endless_mp4)(clips[name])
     assert data != clips[name]
+
+    # The file is readable, and all 6 sampled frames are correct.
     assert judge(data, name) == ("read", 6)
     (tmp_path / name).write_bytes(data)
+    # The real duration of the clip is 3 s.
     assert probe(VideoFile(str(tmp_path), name)).duration_s == pytest.approx(3.0, abs=0.1)
 
 
@@ -173,12 +184,15 @@ def test_files_that_are_not_videos_fail_with_a_known_error_type(
 
     Image.new("RGB", (64, 64)).save(tmp_path / "image.png")
     image = (tmp_path / "image.png").read_bytes()
+    # `judge` decodes the bytes, and returns the error type and the number of correct frames.
     assert judge(image) == ("unknown_format", 0)
     assert judge(b"<html>404 not found</html>" * 50) == ("unknown_format", 0)
     assert judge(b"") == ("empty", 0)
     assert judge(bytes(5000))[0] in ("unknown_format", "corrupt", "no_video_stream", "no_frames")
     noise = random.Random(0).randbytes(50_000)
     assert judge(noise)[0] in TYPES
+
+    # This MP4 file has only an audio stream.
     with av.open(str(tmp_path / "sound.mp4"), "w") as container:
         stream = container.add_stream("aac", rate=48_000)
         silence = av.AudioFrame.from_ndarray(np.zeros((2, 48_000), np.float32), format="fltp")
@@ -192,6 +206,7 @@ def test_playlists_are_not_opened(clips: dict[str, bytes], judge: Judge, tmp_pat
     """A playlist would make the decoder open whatever it names, here or on the network."""
     (tmp_path / "secret.webm").write_bytes(clips["vp8.webm"])
     playlist = f"#EXTM3U\n#EXT-X-TARGETDURATION:9\n#EXTINF:9,\n{tmp_path}/secret.webm\n"
+    # `judge` decodes the bytes, and returns the error type and the number of correct frames.
     assert judge(playlist.encode()) == ("unknown_format", 0)
     assert judge(f"ffconcat version 1.0\nfile {tmp_path}/secret.webm\n".encode())[1] == 0
 
@@ -200,6 +215,7 @@ def test_missing_files_and_streams_fail_with_the_right_error_type(
     clips: dict[str, bytes], tmp_path: Path
 ) -> None:
     (tmp_path / "one.mp4").write_bytes(clips["late.mp4"])
+    # Two numbers after the name are the offset and the length of a byte range.
     for file, type_ in (
         (VideoFile(str(tmp_path), "missing.mp4"), "missing"),
         (VideoFile(str(tmp_path), "missing.mp4", 5, 10), "missing"),
@@ -224,6 +240,8 @@ def test_a_range_of_a_file_is_read_like_a_file(
     member = VideoFile(str(tmp_path), "shard.tar", 512, len(data))
     assert member.open().read() == data
     assert probe(member) == probe(alone)
+
+    # Frames (96 pixels high) and their partners (0.1 s later, 64 pixels high) must be equal.
     times_s = [0.1, 1.0, 2.5]
     for member_frame, file_frame in zip(
         read_frames(member, times_s, 96, 0.1, 64),
@@ -242,6 +260,8 @@ def test_clips_are_read_from_s3(s3: str, clips: dict[str, bytes]) -> None:
     assert probe(file).file_bytes == len(clips["vp8.webm"])
     (frame,) = read_frames(file, [1.0], 96)
     assert frame.rgb is not None
+
+    # At 25 frames per second, frame 25 is shown at 1 s.
     assert number_of(frame.rgb) == 25
 
 
@@ -254,6 +274,7 @@ def test_errors_of_the_store_are_not_converted(
         raise ConnectionResetError("the store hung up")
 
     monkeypatch.setattr(_Window, "read", failing)
+    # With an offset of 1 byte, the file is read through the failing `_Window`.
     with pytest.raises(ConnectionResetError, match="hung up"):
         probe(VideoFile(str(tmp_path), "clip.bin", 1, None))
 
@@ -275,6 +296,7 @@ def test_memory_is_bounded_by_the_returned_frames(tmp_path: Path) -> None:
         # The first call loads the libraries, whose memory must not be counted.
         process.call(read_frames, file, [0.0], 96)
         peak_before = process.call(peak_memory_bytes)
+        # Three frames at full size and their small partners must need less than 60 MB.
         frames = process.call(read_frames, file, [0.2, 5.0, 11.5], 384, 0.125, 96)
         assert [number_of(frame.rgb) for frame in frames if frame.rgb is not None] == [5, 125, 287]
         assert process.call(peak_memory_bytes) - peak_before < 60_000_000
@@ -285,6 +307,8 @@ def test_tags_need_not_be_utf8(tmp_path: Path) -> None:
     write_clip(path, [0, 40, 80])
     data = path.read_bytes()
     assert b"VideoHandler" in data
+
+    # Two tags get Latin-1 letters, which are invalid in UTF-8.
     path.write_bytes(data.replace(b"VideoHandler", b"Vid\xe9oHandler").replace(b"Lavf", b"L\xe4vf"))
     assert len(read_frames(VideoFile(str(tmp_path), path.name), [0.0], 96)) == 1
 

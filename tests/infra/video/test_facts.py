@@ -19,11 +19,14 @@ def test_frame_rate_frame_count_duration_and_size_are_measured(tmp_path: Path) -
         assert facts.fps == pytest.approx(1000 / step_ms)
         assert facts.duration_s == pytest.approx(num_frames * step_ms / 1000, abs=0.06)
         assert not facts.variable_frame_rate
+
+        # By default, `write_clip` writes 320 x 192 pixels without a rotation.
         assert (facts.width, facts.height, facts.rotation) == (320, 192, 0)
         assert facts.file_bytes == (tmp_path / name).stat().st_size
 
 
 def test_a_long_pause_is_a_variable_rate(tmp_path: Path) -> None:
+    # Frames are 40 ms apart, with an extra pause of 500 ms after frame 20.
     shown_ms = [40 * i + 500 * (i > 20) for i in range(50)]
     write_clip(tmp_path / "pause.mp4", shown_ms)
     assert probe(VideoFile(str(tmp_path), "pause.mp4")).variable_frame_rate
@@ -31,6 +34,7 @@ def test_a_long_pause_is_a_variable_rate(tmp_path: Path) -> None:
 
 def test_long_videos_are_measured_at_both_ends(tmp_path: Path) -> None:
     """The duration of a truncated video is that of its data."""
+    # The clip has 700 frames at 10 frames per second, and lasts 70 s.
     shown_ms = [100 * i for i in range(700)]
     for name, codec in (("long.mp4", "libx264"), ("long.webm", "libvpx")):
         write_clip(
@@ -53,6 +57,7 @@ def test_frames_that_an_edit_list_hides_are_not_counted(num_hidden: int, tmp_pat
     write_clip(tmp_path / "whole.mp4", [40 * i for i in range(500)], size=(64, 48), gop=250)
     with av.open(tmp_path / "whole.mp4") as whole, av.open(tmp_path / "cut.mp4", "w") as cut:
         stream = cut.add_stream_from_template(whole.streams.video[0])
+        # Each frame lasts 0.04 s. Frames that are shifted to negative times become hidden.
         shift = round(num_hidden * 0.04 / whole.streams.video[0].time_base)
         for packet in whole.demux():
             if packet.size:

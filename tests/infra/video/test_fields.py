@@ -40,6 +40,8 @@ def test_moving_objects_have_no_comb_artifacts(tmp_path: Path, is_marked: bool) 
     for short_side in (192, 80):
         (frame,) = read_frames(file, [0.08], short_side)
         assert frame.rgb is not None
+
+        # A vertical bar moves in the upper half. Without a comb, neighbouring rows there are equal.
         grey = frame.rgb[: short_side // 2].mean(2)
         assert np.abs(np.diff(grey[4:-4], axis=0)).mean() < 1
         # The background is 40, and the bar is 180 brighter and covers 40 of the 320 columns.
@@ -47,11 +49,14 @@ def test_moving_objects_have_no_comb_artifacts(tmp_path: Path, is_marked: bool) 
 
 
 def test_a_still_video_that_is_marked_as_interlaced_keeps_all_lines(tmp_path: Path) -> None:
+    # The clip is marked as interlaced, and its bar has a speed of 0.
     file = write_bar(tmp_path / "a.mpg", True, 0)
     with open_stream(file) as stream:
         decoded = next(stream.decode_all(-np.inf, np.inf))
     assert decoded.interlaced_frame
     (frame,) = read_frames(file, [0.0], None)
     assert frame.rgb is not None
+
+    # The frame equals PyAV's plain conversion to RGB, which does not deinterlace.
     exact = Interpolation.AREA | Interpolation.ACCURATE_RND | Interpolation.FULL_CHR_H_INT
     assert np.array_equal(frame.rgb, decoded.to_ndarray(format="rgb24", interpolation=exact))

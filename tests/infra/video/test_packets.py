@@ -26,6 +26,7 @@ GROUPS = st.lists(st.tuples(st.integers(1, 9), st.booleans()), min_size=1, max_s
 def test_plans_contain_wanted_frames_and_their_dependencies(
     groups: list[tuple[int, bool]], wanted: set[int]
 ) -> None:
+    """Each group starts with a key frame, and is given as (number of frames, is open)."""
     packets: list[PacketTime] = []
     starts = []
     for number, (length, is_open) in enumerate(groups):
@@ -70,6 +71,7 @@ def test_plans_contain_wanted_frames_and_their_dependencies(
 def test_frame_choices_equal_those_of_a_full_search(
     shown: list[int], times: list[float], gap: float, end: float | None
 ) -> None:
+    """`shown` has the frames' times. A partner is the later frame nearest to `gap` after it."""
     shown = sorted(shown)
     for time, choice in zip(times, choose_frames(shown, times, gap, end), strict=True):
         # Times have a tolerance of half a tick.

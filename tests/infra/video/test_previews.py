@@ -37,9 +37,11 @@ def locate(path: Path, start_s: float | None, end_s: float | None) -> dict[str, 
 def test_the_middle_of_the_span_is_shown(
     process: VideoProcess, tmp_path: Path, start_s: float, end_s: float, numbers: range
 ) -> None:
+    # The clip has 20 numbered frames in 5 s. Its preview is 160 pixels wide and at most 2 s long.
     path = write_clip(tmp_path / "a.mp4", range(20), rate=Fraction(4), rotation=90)
     data, poster = small_video(process, locate(path, start_s, end_s), 160, max_s=2)
     with av.open(io.BytesIO(data)) as video:
+        # PyAV reports the duration in microseconds.
         assert video.duration / 1e6 == pytest.approx(len(numbers) / 4)
         shown_numbers = [
             number_of(frame.to_ndarray(format="rgb24")) for frame in video.decode(video=0)

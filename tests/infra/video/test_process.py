@@ -77,6 +77,8 @@ def test_large_results_are_returned_and_printed_output_does_not_disturb_them(
 ) -> None:
     pixels = np.random.default_rng(0).integers(0, 100, (4_000_000,), np.uint8)
     assert (process.call(double, pixels) == pixels * 2).all()
+
+    # `talk` writes to stdout before it returns its answer.
     assert process.call(talk) == "an answer"
 
 
@@ -104,6 +106,8 @@ def test_a_crash_is_a_decode_error(process: VideoProcess, crash: object, message
     with pytest.raises(DecodeError, match=message) as caught:
         process.call(crash)  # type: ignore[arg-type]
     assert caught.value.type == "decoder_crashed"
+
+    # The next call works, and again runs in a child process.
     assert process.call(pid) != os.getpid()
 
 
@@ -114,18 +118,22 @@ def test_errors_are_raised_unchanged(process: VideoProcess) -> None:
     assert caught.value.type == "corrupt"
     with pytest.raises(KeyError, match="a bug of ours"):
         process.call(own_bug)
+
+    # The errors have not ended the child process.
     assert process.call(pid) == child
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux limits the address space")
 def test_a_huge_allocation_is_an_out_of_memory_error(process: VideoProcess) -> None:
     with pytest.raises(DecodeError) as caught:
+        # `take` tries to allocate this many bytes, which is 1 TiB.
         process.call(take, 1 << 40)
     assert caught.value.type == "out_of_memory"
 
 
 def test_a_child_that_has_used_too_much_memory_is_replaced(process: VideoProcess) -> None:
     child = process.call(pid)
+    # `take` fills this many bytes. A quarter of the limit does not cause a replacement.
     process.call(take, MAX_RESIDENT // 4)
     assert process.call(pid) == child
     process.call(take, MAX_RESIDENT)
@@ -193,12 +201,15 @@ def test_the_child_needs_no_features_of_linux(
     monkeypatch.syspath_prepend(tmp_path)
     with VideoProcess() as process:
         assert not process.call(os.path.exists, "/proc/self")
+
+        # Without /proc, the peak memory is still plausible: above 10 MB and below the total memory.
         assert 10e6 < process.call(peak_memory_bytes) < psutil.virtual_memory().total
 
 
 def test_closing_kills_the_child() -> None:
     with VideoProcess() as video_process:
         child = video_process.call(pid)
+        # The watchdog process leads the child's process group, so its pid is the group's id.
         watchdog = os.getpgid(child)
         assert not has_ended(child)
     assert has_ended(child)

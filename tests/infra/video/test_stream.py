@@ -39,11 +39,13 @@ def test_packets_around_times_contain_all_frames(file: VideoFile) -> None:
 
 def test_unwanted_frames_are_skipped(file: VideoFile) -> None:
     with open_stream(file) as stream:
+        # The packets cover the clip of 4.8 s. Only the frame of one packet is wanted.
         packets = stream.times_around([stream.ticks(0), stream.ticks(4.7)], 0.0)
         wanted_pts = packets[70].pts
         (range_,) = plan_decoding(packets, {wanted_pts})
         decoded_pts = [frame.pts for frame in stream.decode(packets, range_)]
         all_pts = [frame.pts for frame in stream.decode(packets, range_, skip=False)]
+        # Skipping decodes the wanted frame, but fewer frames than the range has.
         assert wanted_pts in decoded_pts
         assert set(decoded_pts) < set(all_pts)
         assert len(all_pts) == range_.stop - range_.start
@@ -68,10 +70,13 @@ def test_rotated_and_mirrored_frames_are_upright(tmp_path: Path) -> None:
                 rgb = to_rgb(frame, shape, shape.width, shape.height)
             assert rgb.shape == expected.shape
             assert number_of(rgb) == 5
+
+            # The limit on the mean difference, in levels of 255, allows for the lossy encoding.
             assert np.abs(rgb.astype(int) - expected).mean() < 8
 
 
 def test_downscaling_limits_both_sides_and_never_enlarges() -> None:
+    # The arguments are the upright width and height, and the quarter turns of stored frames.
     assert Geometry(1920, 1080, 0).reduced(512) == (910, 512)
     assert Geometry(1080, 1920, 1).reduced(512) == (512, 910)
     assert Geometry(320, 200, 0).reduced(512) == (320, 200)
@@ -82,7 +87,9 @@ def test_downscaling_limits_both_sides_and_never_enlarges() -> None:
 
 def test_an_hdr_video_is_converted_to_sdr(tmp_path: Path) -> None:
     """The frame has white, grey and red at SDR brightness, encoded as in BT.2100."""
+    # The rows are the three colours as linear BT.2020 light, with white at 203 cd/m2.
     light = 203 / 10_000 * np.array([[1, 1, 1], [0.2159, 0.2159, 0.2159], [0.6274, 0.0691, 0.0164]])
+    # Apply the PQ curve, and convert the result to 10-bit YCbCr with limited range.
     power = light**0.1593017578125
     red, green, blue = (((0.8359375 + 18.8515625 * power) / (1 + 18.6875 * power)) ** 78.84375).T
     luma = 0.2627 * red + 0.678 * green + 0.0593 * blue
@@ -91,6 +98,7 @@ def test_an_hdr_video_is_converted_to_sdr(tmp_path: Path) -> None:
         512 + 896 * (blue - luma) / 1.8814,
         512 + 896 * (red - luma) / 1.4746,
     )
+    # Each colour fills a square of 64 x 64 pixels.
     image = av.VideoFrame(192, 64, "yuv444p10le")
     for plane, values in zip(image.planes, planes, strict=True):
         row = np.zeros(plane.line_size // 2, np.uint16)
@@ -109,6 +117,8 @@ def test_an_hdr_video_is_converted_to_sdr(tmp_path: Path) -> None:
     assert probe(file).hdr
     (frame,) = read_frames(file, [0.0], None)
     assert frame.rgb is not None
+
+    # These pixels are the centres of the three squares.
     colours = frame.rgb[32, [32, 96, 160]].astype(int)
     assert np.abs(colours - [[255, 255, 255], [128, 128, 128], [255, 0, 0]]).max() <= 4
 
@@ -117,6 +127,7 @@ def test_the_default_or_largest_stream_is_selected(tmp_path: Path) -> None:
     """The first stream is often a thumbnail."""
     path = tmp_path / "a.mp4"
     with av.open(str(path), "w") as container:
+        # The file has a thumbnail of 64 pixels, and two videos of 32 and 96 pixels.
         codecs = ("mjpeg", "libx264", "libx264")
         streams = [container.add_stream(codec, rate=25) for codec in codecs]
         for stream, size in zip(streams, (64, 32, 96), strict=True):
@@ -144,6 +155,7 @@ def test_colours_follow_the_formulas_of_the_standards(width: int) -> None:
     for red, green, blue in colours:
         # The colour space 1 is BT.709, and 6 is BT.601.
         for colorspace, red_weight, blue_weight in ((1, 0.2126, 0.0722), (6, 0.299, 0.114)):
+            # Convert the colour to 8-bit YCbCr with limited range, and fill a frame with it.
             luma = green + red_weight * (red - green) + blue_weight * (blue - green)
             yuv = (
                 16 + 219 / 255 * luma,
@@ -155,5 +167,6 @@ def test_colours_follow_the_formulas_of_the_standards(width: int) -> None:
             for plane, value in zip(frame.planes, yuv, strict=True):
                 plane.update(bytes([round(value)]) * plane.buffer_size)
             rgb = to_rgb(frame, Geometry(64, 64, turns=0), width, width)
+            # Greys must be exact, and other colours may be off by one level.
             rounding = 0 if red == green == blue else 1
             assert np.abs(rgb.astype(int) - (red, green, blue)).max() <= rounding

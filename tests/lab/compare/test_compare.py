@@ -104,8 +104,11 @@ def test_all_trainings_have_the_same_token_budget_and_report_their_epochs(compar
     for variant, num_tokens, num_documents, epochs in rows:
         # `write_experiment` sets a budget of 6,000 tokens.
         assert num_tokens == pytest.approx(6_000, abs=80)
+        # This selects the training of the variant's first seed.
         copies = packed(sql, comparison.runs[variant][0][0].packs)
         assert epochs == pytest.approx(len(copies) / num_documents, rel=0.05)
+
+    # The variant `recaptioned` mixes in texts with a share of 0.25.
     [_, texts] = comparison.runs["recaptioned"][0][0].packs.metadata["components"]
     assert texts["share"] == pytest.approx(0.25, abs=0.01)
 
@@ -113,10 +116,14 @@ def test_all_trainings_have_the_same_token_budget_and_report_their_epochs(compar
 @pytest.mark.nightly
 def test_a_rule_is_compared_with_another_random_subset_of_its_size_for_each_seed(comparison, sql):
     def documents(arm, seed):
+        # The slice removes the prefix "packs/" from the name of the table.
         name = comparison.runs[arm][seed][0].packs.table[6:]
         return set(sql(f"SELECT doc_id FROM pack_plan WHERE pack_set = '{name}'"))
 
+    # The references of `left` are the baseline and the random control.
     [(_, random_control)] = [arm.references for arm in comparison.arms if arm.name == "left"]
+
+    # The rule selects the same documents for the seeds 0 and 1, but the control does not.
     assert documents("left", 0) == documents("left", 1)
     assert (
         len(documents(random_control, 0))
@@ -151,12 +158,17 @@ def test_a_diverged_training_is_reported_and_the_others_are_measured(comparison,
 @pytest.mark.nightly
 def test_the_page_shows_samples_and_the_differences_of_the_data(comparison, folder):
     page = (folder / "workspace/comparison-trial.html").read_text()
+    # Extract the section with the documents that the variant `left` removes.
     removed = page.partition("<h4>removed</h4>")[2].partition("<h4>")[0]
     # The page shows `NUM_EXAMPLES` = 6 documents for each kind of difference.
     assert removed.count("<img") == 6
     assert "on the left" not in removed
+
+    # The variant `recaptioned` shows its new caption below the deleted one.
     assert "</del><br>I see a " in page
+    # `CHANGES` sets `evaluate.num_images` to 4.
     assert page.count('alt="left"') == 4
+    # The 4 variants and the random control each have a learning curve, unless they diverged.
     assert page.count("<polyline") == 4
 
 
@@ -181,6 +193,7 @@ def test_new_captions_reuse_the_codes_of_images(comparison, sql):
 @pytest.mark.nightly
 def test_adding_a_variant_to_an_experiment_trains_only_this_variant(comparison, folder, capsys):
     storage = comparison.held_out.recipe.storage
+    # Record the modification times of the existing training results.
     before = {path: time for path, _, time in storage.ages("train") if "result-" in path}
     sweep = {"decide.rules.side.keep": ["true", "NOT contains(caption, 'top')"]}
     file = write_experiment(folder, {"baseline": {}, "left": VARIANTS["left"], "more": sweep})
@@ -191,6 +204,7 @@ def test_adding_a_variant_to_an_experiment_trains_only_this_variant(comparison, 
     after = {path: time for path, _, time in storage.ages("train") if "result-" in path}
     assert before.items() <= after.items()
     assert len(after) == len(before) + 2
+    # The last verdict is for the rule that equals the baseline's.
     assert "undecided (equal results)" in capsys.readouterr().out.splitlines()[-1]
     assert "<h2>Sweep more</h2>" in storage.read("comparison-trial.html").decode()
 
@@ -250,6 +264,7 @@ def test_mistakes_in_the_experiment_file_are_reported_in_one_line(
 
 def test_lists_are_swept_unless_the_setting_is_a_list(tmp_path):
     variants = {
+        # The learning rate is a number, so its list is swept. `text` and `betas` take lists.
         "rate": {"train.learning_rate": [0.1, 0.2], "documents.text": ["a {text}", "{text}"]},
         "baseline": {"train.betas": [0.5, 0.6]},
     }
@@ -257,4 +272,6 @@ def test_lists_are_swept_unless_the_setting_is_a_list(tmp_path):
     assert [variant.name for variant in loaded] == ["baseline", "rate-1", "rate-2"]
     assert [v.recipe.train["learning_rate"] for v in loaded[1:]] == [0.1, 0.2]
     assert loaded[2].recipe.documents.text == ("a {text}", "{text}")
+
+    # The bundled experiment can also be loaded.
     assert load_experiment(recipe_path("demo_compare"))[0].name == "demo_compare"

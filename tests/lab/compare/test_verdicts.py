@@ -20,6 +20,7 @@ def test_equal_variants_rarely_get_any_verdict(num_variants):
     rng = np.random.default_rng(0)
     has_wrong_verdict = []
     for _ in range(400):
+        # Each simulated experiment has 3 seeds and no real effect.
         baseline, *variants = simulate(rng, num_variants, 3)
         verdicts = {judge_difference(v, baseline, num_variants).verdict for v in variants}
         has_wrong_verdict.append(verdicts != {"undecided"})
@@ -41,6 +42,7 @@ def test_the_confidence_interval_matches_the_paired_t_test_of_scipy():
 def test_the_verdict_is_reversed_if_lower_values_are_better():
     higher = [2.0, 3.1, 4.0]
     lower = [1.0, 2.0, 3.1]
+    # The third argument is the number of comparisons in the experiment.
     assert judge_difference(higher, lower, 1).verdict == "better"
     assert judge_difference(lower, higher, 1).verdict == "worse"
     assert judge_difference(higher, lower, 1, is_lower_better=True).verdict == "worse"
@@ -61,12 +63,16 @@ def test_the_estimated_number_of_seeds_detects_the_effect_in_80_percent_of_cases
     # Simulated differences have the standard deviation sqrt(2), so this effect has d = 0.5.
     results = (simulate(rng, 1, num_seeds, effect=0.5**0.5) for _ in range(300))
     decided = [judge_difference(v, baseline, 1).verdict == "better" for baseline, v in results]
+    # The bounds allow for the sampling error of 300 experiments around the power of 0.8.
     assert 0.72 < np.mean(decided) < 0.88
 
 
 def test_differences_that_are_equal_by_chance_do_not_decide():
     """A share of 16 images has few possible values, so all seeds may have the same difference."""
+    # All three differences are -0.125, but the values vary by just as much between seeds.
     verdict = judge_difference([0.5, 0.75, 0.625], [0.625, 0.875, 0.75], 1)
     assert verdict.verdict == "undecided"
     assert verdict.low < 0 < verdict.high
+
+    # If the values do not vary either, a constant difference does decide.
     assert judge_difference([1.0] * 3, [0.0] * 3, 1).verdict == "better"

@@ -91,10 +91,14 @@ def test_a_killed_run_resumes_exactly(tmp_path: Path, draw: Draw) -> None:
         train(tmp_path / "killed", fail_at_twice_the_size)
     # Neither samples nor the selection of a tracker change the run.
     resumed = train(tmp_path / "killed", draw, sample_every=2, wandb_project="")
+
+    # TensorBoard has the logged gradient norms, and samples of the two images at the last step.
     log = read_log(f"{tmp_path}/killed/log.jsonl")
     norms = curve(enumerate((entry["gradient_norm"] for entry in log), start=1))
     assert read_curves(tmp_path / "killed")["optimizer/gradient_norm"] == norms
     assert image_steps(tmp_path / "killed") == {"samples/double_1": [4], "samples/double_2": [4]}
+
+    # The resumed run has exactly the same weights.
     assert uninterrupted.keys() == resumed.keys()
     assert all(torch.equal(uninterrupted[name], resumed[name]) for name in uninterrupted)
     # Each run logs two steps at each of the two sizes.
@@ -139,6 +143,7 @@ def test_sampling_with_the_exact_velocity_reproduces_the_image(
     start = decoder.start
     starts: list[Tensor] = []
 
+    # Record the noisy latents from which sampling starts.
     def keep(condition: DecoderCondition, noise: Tensor) -> Tensor:
         starts.append(start(condition, noise))
         return starts[-1]
@@ -147,15 +152,18 @@ def test_sampling_with_the_exact_velocity_reproduces_the_image(
     # The network is replaced by the true velocity of the line from the target to the start.
     monkeypatch.setattr(decoder, "velocity", lambda *_: starts[-1] - target)
     drawn: Pixels = decoder.draw(image.codes, image.schedule, steps=3)
+    # Rounding to bytes may change a value by 1.
     assert np.abs(drawn.astype(int) - image.rgb).max() <= 1
 
 
 def test_an_untrained_unet_returns_the_image_of_the_tokenizer(
     tokenizer: Tokenizer, draw: Draw
 ) -> None:
+    # The last argument is the size factor, so the image has the tokenizer's own size.
     image = draw(np.random.default_rng(1), np.random.default_rng(0), 1)
     [expected] = decode(tokenizer, image.codes[None], image.schedule)
     drawn = DiffusionDecoder(TINY, tokenizer).draw(image.codes, image.schedule, steps=3)
+    # Rounding to bytes may change a value by 1.
     assert np.abs(drawn.astype(int) - expected).max() <= 1
 
 
@@ -167,6 +175,8 @@ def test_errors_name_the_cause(tmp_path: Path, tokenizer: Tokenizer, draw: Draw)
         DecoderSettings(channels=(20,))
     with pytest.raises(ConfigError, match="Check that it is a Stable Diffusion 3 pipeline"):
         train(tmp_path / "run", draw, DecoderSettings(pretrained=str(tmp_path)))
+
+    # Train a decoder, and load it with a different tokenizer.
     train(tmp_path / "run", draw, dataclasses.replace(TINY, one_step=True))
     checkpoint.save(tokenizer, tmp_path / "other.safetensors")
     # An appended space gives the same tokenizer another identity.
@@ -238,7 +248,9 @@ def test_a_pretrained_network_learns_with_lora(
     pipeline = shutil.copytree(pipeline, str(tmp_path / "pipeline"))
     settings = dataclasses.replace(TINY, pretrained=pipeline, lora_rank=2)
     weights = train(tmp_path, draw, settings)
+    # The saved file contains only the added layers, and no pretrained weights.
     assert all("lora_" in name or "condition" in name or "projection" in name for name in weights)
+    # LoRA's B matrices start at zero, so any other value was learned.
     trained_lora_weights = {
         name for name, value in weights.items() if "lora_B" in name and value.any()
     }

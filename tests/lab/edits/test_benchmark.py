@@ -90,8 +90,10 @@ def test_held_out_pairs_become_a_benchmark_whose_results_are_scored(
     assert tasks == [*["local/remove"] * 2, *["style/colour"] * 2, *["style/light"] * 2]
     assert "3 held-out pairs share an image" in capsys.readouterr().out
     for pair in pairs:
+        # Extract N from "Edit N.". The recipe holds out the pairs from 10 to 19.
         number = int(pair["instruction"][5:-1])
         assert 10 <= number < 20
+        # The fixture stores N in the red channel of the output image.
         assert (folder / pair["output_file_name"]).read_bytes() == encoded((number, 200, 0))
     # The command refuses to overwrite the folder.
     assert cli.main(command) == 2
@@ -182,6 +184,7 @@ def test_gedit_bench_is_scored_by_its_published_rules(score: Any, tmp_path: Path
     file = str(tmp_path / "published/data-00000-of-00001.arrow")
     with pa.OSFile(file, "wb") as sink, pa.ipc.new_stream(sink, table.schema) as writer:
         writer.write_table(table)
+    # Provide results for 4 of the 6 pairs, and one source image that is not a result.
     results = [f"fullset/subject-add/en/{number}" for number in (0, 1)]
     results += ["fullset/ps_human/en/2", "fullset/subject-add/cn/0", "fullset/ps_human/en/2_SRCIMG"]
     ratings = {"gedit_success": 9, "gedit_restraint": 4, "gedit_natural": 9, "gedit_clean": 10}
@@ -219,6 +222,7 @@ def test_imgedit_bench_is_scored_by_its_published_rules(score: Any, tmp_path: Pa
     folder = tmp_path / "published"
     (folder / "animal").mkdir(parents=True)
     (folder / "animal/1.jpg").write_bytes(encoded((9, 9, 9)))
+    # Write the basic suite with three edits, and the judge's prompts for their types.
     edits = {
         str(number): {"id": "animal/1.jpg", "prompt": f"Edit {number}.", "edit_type": task}
         for number, task in enumerate(("alter", "alter", "style"))

@@ -17,6 +17,7 @@ from tests.simulated_gpu import simulate_gpu
     [("cpu", "auto", [False, False]), ("cuda:0", "cpu", [False, True])],
 )
 def test_measures_use_the_given_device_unless_they_name_one(device, own_device, on_gpu):
+    """The operator of `rate` has its own device, while `features` uses the given device."""
     section = Evaluate(operators=(Aesthetics(device=own_device, batch_rows=1),))
     images = [np.full((64, 64, 3), 128, np.uint8)]
     with simulate_gpu() as transfers:

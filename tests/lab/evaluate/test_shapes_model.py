@@ -71,6 +71,8 @@ def test_images_have_the_colour_and_the_position_of_their_prompt(model):
     prompts = [scene.caption for scene in scenes]
     is_correct = shapes.check(model.draw(prompts), prompts)
     assert np.mean(is_correct["colour"]) >= 0.85
+
+    # Each axis is checked separately, so that one cannot hide a failure of the other.
     for axis in ("left", "right"), ("top", "bottom"):
         on_axis = [scene.position in axis for scene in scenes]
         assert np.mean(np.array(is_correct["position"])[on_axis]) >= 0.85
@@ -80,6 +82,7 @@ def test_captions_name_the_colour_and_the_position_of_new_images(model):
     images = [shapes.draw(scene, random.Random(-1)) for scene in SCENES]
     captions = [caption.split() for [caption] in model.generate(images, mode="text")]
     pairs = zip(SCENES, captions, strict=True)
+    # At least 85% of the captions must contain both the colour and the position.
     assert np.mean([{s.colour, s.position} <= {*words} for s, words in pairs]) >= 0.85
 
 
@@ -100,6 +103,7 @@ def test_the_command_samples_a_file_of_prompts_and_captions(folder, tmp_path, ca
     options = ["--prompts", str(tmp_path / "prompts.txt"), "--guidance", "1,2", "--images", "2"]
     assert main(["model", "sample", str(folder), *options, "--output", str(tmp_path)]) == 0
     paths = capsys.readouterr().out.split()
+    # `--images 2` writes two images per prompt, each with the prompt in its PNG metadata.
     for path, prompt in zip(paths, np.repeat(prompts, 2), strict=True):
         with Image.open(path) as image:
             assert image.text["prompt"] == prompt
@@ -138,6 +142,7 @@ def test_held_out_samples_and_their_copies_are_not_in_the_training_packs(recipe,
     assert hashes_by_pack_set["shapes-64"].isdisjoint(hashes_by_pack_set["shapes-64-validation"])
     # The fixture draws 6 images of each of 60 scenes, and copies have the same hash.
     assert len(hashes_by_pack_set["shapes-64"] | hashes_by_pack_set["shapes-64-validation"]) == 360
+    # `hold_out=0.1` selects at random, so the size of the validation set is only roughly known.
     assert 25 < len(hashes_by_pack_set["shapes-64-validation"]) < 75
     for name in hashes_by_pack_set:
         assert main(["packs", "verify", name, "-w", recipe.workspace]) == 0
@@ -158,6 +163,7 @@ def test_checkpoints_have_validation_losses_and_images(folder):
     # The training has 400 steps, with a checkpoint every 200.
     first_loss, second_loss = (step["validation"]["loss"] for step in steps if step["validation"])
     assert second_loss < first_loss
+    # Each of the recipe's 3 prompts has an image at both checkpoints.
     assert [len(steps) for steps in image_steps(folder.parent).values()] == [2] * 3
 
 
@@ -167,14 +173,20 @@ def test_evaluate_writes_measures_with_intervals(recipe, overrides, folder):
     results = dict(nextscale.connect(recipe).sql(query).fetchall())
     assert all(low <= value <= high for low, value, high in results.values())
     assert {"loss/task/i2t", "loss/source/shapes", "loss/scale/04"} <= results.keys()
+
+    # Indices 0, 1 and 2 select the lower bound, the value and the upper bound of a measure.
     assert results["loss_rise_with_wrong_caption/all/"][0] > 0
     # Guessing one of the four positions would score 0.25.
     assert results["position/images/generated"][1] > 0.5
+
+    # Real images are closer to the data than generated ones, and the intervals do not overlap.
     assert results["mmd/images/real"][2] < results["mmd/images/generated"][0]
     assert (
         results["nearest_training_cosine/images/real"][0]
         > results["nearest_training_cosine/images/generated"][2]
     )
+
+    # The page has at least two images for each of the `evaluate.num_images` = 20 examples.
     assert recipe.storage.read("evaluation-tiny.html").count(b"<img") >= 2 * 20
 
 
@@ -214,6 +226,7 @@ def test_evaluate_asks_before_it_replaces_other_results(
 def test_images_are_written_in_the_folder_layout_of_each_benchmark(
     folder, tmp_path, benchmark, file, content, expected, side
 ):
+    """`side` is the size of the written file, which is a 2 x 2 grid of images for DPG-Bench."""
     (tmp_path / file).write_text(content)
     command = [
         "model",

@@ -60,6 +60,7 @@ def run(config, rewards=few):
 @pytest.mark.nightly
 def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, weights_of):
     uninterrupted, log = run(replace(config, output=str(tmp_path / "whole")))
+    # Stop after 2 of the 4 steps, and resume.
     run(replace(config, steps=2))
     resumed, resumed_log = run(config)
     assert resumed_log == log
@@ -69,11 +70,16 @@ def test_a_resumed_run_has_the_same_weights_and_exports_them(config, tmp_path, w
     assert [entry["step"] for entry in log] == [1, 2, 3, 4]
     # `run` gives the reward `few` the weight 2.
     assert log[0]["reward"] == 2 * log[0]["rewards"]["few"]
+    # The policy moves away from the reference model.
     assert log[0]["divergence"] < log[-1]["divergence"]
+
+    # The exported model has the weights of the last step, in bfloat16.
     exported = Path(config.output) / "model-00000004"
     assert read_model_metadata(exported).step == 4
     exported_head = load_model(exported).lm_head.weight
     assert torch.equal(exported_head, expected["lm_head.weight"].bfloat16())
+
+    # A run with other settings cannot resume from this folder.
     with pytest.raises(ConfigError, match="has group_size 4, this run has 5: restore"):
         run(replace(config, group_size=5))
 
@@ -86,6 +92,7 @@ def test_different_seeds_sample_different_images(config, tmp_path):
         images.extend(codes.tobytes() for group in groups for codes in group.codes)
         return few(groups)
 
+    # The seed 2**32 would equal 0 if it were truncated to 32 bits.
     for seed in (0, 1, 2**32):
         run(replace(config, steps=1, seed=seed, output=str(tmp_path / str(seed))), keep)
     # Each of the 3 seeds samples 2 groups of 4 images.
@@ -97,9 +104,11 @@ def test_a_run_does_not_resume_with_other_rates_or_another_reference(config, mod
     reference = shutil.copytree(model, tmp_path / "reference")
     config = replace(config, steps=1, decay="cosine", model=str(reference))
     run(config)
+    # More steps would change the cosine decay, which requires `reschedule_at`.
     with pytest.raises(ConfigError, match="the decay ends at step 2 instead of 1"):
         run(replace(config, steps=2))
     checkpoint, log = run(replace(config, steps=2, reschedule_at=1))
+    # The peak rate of 0.01 decays to a half in step 1 of 1, and to a quarter in step 2 of 2.
     assert [entry["learning_rate"] for entry in log] == pytest.approx([0.005, 0.0025])
 
     # Replace the weights of the reference model.
@@ -130,12 +139,15 @@ def test_a_model_card_lists_all_trainings_of_the_weights(config, run_config, tmp
     Path(stage.packs, "provenance.json").write_text(json.dumps(provenance | {"licences": []}))
     shutil.rmtree(tuned)
     checkpoint = train(replace(stage, steps=2)).checkpoint
+
+    # Exporting appends the card to an existing README.
     (tmp_path / "model").mkdir()
     (tmp_path / "model/README.md").write_text("Ours.\n")
     export(checkpoint, tmp_path / "model")
 
     card = (checkpoint / "README.md").read_text()
     assert (tmp_path / "model/README.md").read_text() == f"Ours.\n{card}"
+    # The card has one section for each training.
     _, pretraining, reinforcement, last_training = card.split("\n## ")
     assert "| initial weights | random |" in pretraining
     assert "was not recorded" in pretraining
@@ -149,6 +161,7 @@ def test_a_failure_while_logging_samples_does_not_end_a_run(config):
     def fail(_):
         raise torch.OutOfMemoryError
 
+    # `fail` is passed as `to_samples`, which decodes the images for the log.
     exported = reinforce(replace(config, steps=1), PROMPTS, SCHEDULE, {"few": 1.0}, few, None, fail)
     assert read_model_metadata(exported).step == 1
 
@@ -255,6 +268,7 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
 def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of):
     def incomplete(groups):
         rewards = few(groups)
+        # One image of the second group gets no reward.
         rewards[1]["few"][2] = np.nan
         return rewards
 
@@ -278,6 +292,7 @@ def test_groups_without_all_rewards_are_not_trained(config, tmp_path, weights_of
     ],
 )
 def test_an_unchanged_model_is_not_exported(config, monkeypatch, reward, steps, message):
+    """A reward of NaN loses every group, and a constant reward gives no image an advantage."""
     monkeypatch.setattr("nextscale.lab.reinforce.loop.MAX_LOST_STEPS", 3)
     with pytest.raises(ConfigError, match=message):
         run(
@@ -309,6 +324,7 @@ reinforce(load(ReinforceConfig, sys.argv[1]), prompts, first_scales(7, 5), {"few
 @pytest.mark.nightly
 def test_two_ranks_with_zero_3_train_the_same_weights(config, tmp_path, write_recipe, weights_of):
     one_rank_checkpoint, [entry] = run(replace(config, steps=1))
+    # Two ranks with one micro-batch each replace one rank with two micro-batches.
     two_ranks = replace(
         config, steps=1, micro_batches=1, zero_stage=3, output=str(tmp_path / "two")
     )

@@ -90,7 +90,10 @@ def test_the_loss_and_its_gradient_match_a_reference_with_loops(model):
     )
     objective = float((parts.loss * pack.weights.view(4, end)).sum() / pack.weights.sum())
     assert objective == pytest.approx(expected.item(), abs=1e-5)
+    # Several ratios must be clipped, or the test would not cover clipping.
     assert int(parts.is_clipped.sum()) == num_clipped > 3
+
+    # The weighted cross-entropy has the gradient of the reference.
     loss = model(replace(pack, weights=weights.flatten()), vocabulary.first_code).loss
     for gradient, expected_gradient in zip(
         torch.autograd.grad(loss, parameters), gradients, strict=True
@@ -100,4 +103,5 @@ def test_the_loss_and_its_gradient_match_a_reference_with_loops(model):
 
 def test_equal_rewards_have_no_advantage():
     assert normalise_rewards(torch.full((5,), 0.1)).tolist() == [0.0] * 5
+    # Different rewards are standardised, here with the mean 2 and the standard deviation 1.
     assert normalise_rewards(torch.tensor([1.0, 3.0])).tolist() == [-1.0, 1.0]

@@ -64,8 +64,13 @@ def test_a_run_exports_a_model_and_logs_rewards_and_images(
     assert f"{run}/model-00000002" in printed
     assert f"tensorboard --logdir {run}" in printed
     assert read_model_metadata(run / "model-00000002").step == 2
+
+    # Both prompts are sampled before the first step and after the last.
     assert image_steps(run) == {"samples/01_A_b_fox_b": [0, 2], "samples/02_A_cat": [0, 2]}
+    # A sample is a grid of 2 x 4 images at level 64.
     assert read_images(run)["samples/02_A_cat"][0][1].shape == (2 * 64, 4 * 64, 3)
+
+    # The TensorBoard curves match the log file.
     log = read_log(f"{run}/log.jsonl")
     curves = read_curves(run)
     assert curves["reward/weighted_sum"] == curve((e["step"], e["reward"]) for e in log)
@@ -177,6 +182,8 @@ def test_edits_reach_the_model_and_the_rewards(
         "{function: 'my_rewards:distance', weights: {distance: -1}, applies_to: with_inputs}]",
     ]
     assert main(["train", str(recipe), *overrides]) == 0
+
+    # The edit's reward gets an image of the target's size, the instruction and the input image.
     [(shape, prompt, [first])] = calls
     assert (shape, prompt) == ((target["height"], target["width"], 3), "Add a cup.")
     assert shape[0] < shape[1]

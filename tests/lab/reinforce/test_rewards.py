@@ -74,8 +74,11 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
         assert values[0] == [0.5, 0.5]
         # For "null", the server rates only the first of the two images.
         assert values[2][0] == 1.0
+        # All other failures lose the rewards of both images.
         assert np.isnan([values[1], *values[3:]]).all()
         assert np.isnan(values[2][1])
+
+        # Unknown and duplicate reward names are rejected before the training.
         with pytest.raises(ConfigError, match="does not return c: choose from a, b"):
             check_rewards([RewardSource(base_url=url, weights={"c": 1.0})])
         with pytest.raises(ConfigError, match="two sources have `a`"):
@@ -83,6 +86,7 @@ def test_only_the_groups_of_failed_requests_lose_their_rewards(
 
 
 def test_a_run_waits_for_a_server_that_is_restarted(monkeypatch: pytest.MonkeyPatch) -> None:
+    # Find an address on which no server listens.
     stopped = ThreadingHTTPServer(("127.0.0.1", 0), Unreliable)
     address = stopped.server_address
     stopped.server_close()
@@ -99,6 +103,7 @@ def test_a_run_waits_for_a_server_that_is_restarted(monkeypatch: pytest.MonkeyPa
         base_url=f"http://127.0.0.1:{address[1]}", weights={"a": 1.0}, max_retries=0
     )
     [values] = rate_images(source, [RatedGroup(IMAGES, "good")])
+    # The server rates each image with 0.5 for the prompt "good".
     assert values["a"].tolist() == [0.5, 0.5]
     [server] = started_servers
     server.shutdown()
@@ -111,11 +116,14 @@ def test_the_server_runs_operators() -> None:
         source = RewardSource(base_url=url, weights={"clarity": 1.0, "grey_fraction": 1.0})
         check_rewards([source])
         noise = np.random.default_rng(0).integers(0, 255, (64, 64, 3), np.uint8)
+        # Rate a black image, enlarged to 64 x 64 pixels, and coloured noise.
         [values] = rate_images(
             source, [RatedGroup([IMAGES[0].repeat(2, 0).repeat(2, 1), noise], "noise")]
         )
         assert values["clarity"][0] < values["clarity"][1]
         assert values["grey_fraction"][0] > values["grey_fraction"][1]
+
+    # An operator is rejected if no other operator writes its input column.
     with pytest.raises(ConfigError, match="TextRendering reads ocr_text: add the operator"):
         build(RewardOperators, {"operators": ["text_rendering"]})
 
@@ -130,12 +138,14 @@ def test_the_server_compares_edits_with_their_input(photos: Path) -> None:
     operators = build(RewardOperators, {"operators": ["clarity", "pair_changes"]})
     with running(create_server(operators, "127.0.0.1", 0)) as url:
         source = RewardSource(base_url=url, weights={"changed_fraction": -1.0})
+        # The set contains False for prompts without input images, and True for prompts with them.
         with pytest.raises(ConfigError, match="set applies_to: with_inputs"):
             check_rewards([source], {False, True})
         source = replace(source, applies_to="with_inputs")
         with pytest.raises(ConfigError, match="none applies to the prompts without input images"):
             check_rewards([source], {False, True})
         check_rewards([source], {True})
+        # The first group has no input images. The second has the inputs `cat` and `cup`.
         groups = [RatedGroup([cat], "A cat."), RatedGroup([cat, edited], "Paint it.", [cat, cup])]
         image_rewards, edit_rewards = rate_images(source, groups)
     assert image_rewards == {}
@@ -146,12 +156,15 @@ def test_the_server_compares_edits_with_their_input(photos: Path) -> None:
 def test_mistakes_are_reported_before_the_server_starts(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    # The operator's model does not exist.
     encoder = "{model: 'local-dir:missing'}"
     (tmp_path / "a.yaml").write_text(
         f"kind: rewards\noperators: [{{use: similarity, encoder: {encoder}}}]"
     )
     assert main(["model", "serve-rewards", str(tmp_path / "a.yaml")]) == 2
     assert "a.yaml: model 'missing' is not a folder" in capsys.readouterr().err
+
+    # Another server already uses the port.
     (tmp_path / "b.yaml").write_text("kind: rewards\noperators: [clarity]")
     with ThreadingHTTPServer(("127.0.0.1", 0), Unreliable) as other:
         port = str(other.server_port)

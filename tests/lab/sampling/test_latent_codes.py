@@ -27,6 +27,7 @@ CALIBRATION = read_calibration(bundled_calibration(32))
 def test_sampling_and_training_give_codes_the_same_probabilities(cached_logits):
     torch.manual_seed(0)
     latents = LatentCodebook.from_calibration(CALIBRATION)
+    # The vocabulary has codes of 32 bits and 9 text ids.
     vocabulary = Vocabulary(2**32, 9, True)
     model = Decoder(replace(TINY, init_std=0.3), vocabulary, 16, latents=latents).eval()
     input_schedule = PAPER.nearest(1, 1, 64)
@@ -36,6 +37,8 @@ def test_sampling_and_training_give_codes_the_same_probabilities(cached_logits):
         Image(input_schedule, input_codes, input_codes, "condition", loss=False),
         Text(np.arange(3)),
     ]
+
+    # Sample an image, and compute the training loss of its codes.
     [codes] = sample_images(model, [prompt], schedule, Sampling(guidance=1))
     sequence = layout([[*prompt, Image(schedule, codes, codes)]], vocabulary)
     expected = model(sequence_tensors(sequence, 0.0, model.config.image_inputs)).cross_entropy[
@@ -64,6 +67,7 @@ def test_defaults_depend_on_the_tokenizer_and_each_scale_has_its_own_temperature
     def sample(**settings):
         return sample_images(model, [[Text(np.arange(3))]], schedule, Sampling(**settings))[0]
 
+    # The parameters of this test are the expected defaults.
     assert np.array_equal(sample(), sample(temperature=temperature, guidance=guidance))
     # Only the first two scales have temperature 0, so only they match greedy sampling.
     is_greedy = sample(temperature=(0, 0, 100)) == sample(temperature=0)
@@ -72,6 +76,7 @@ def test_defaults_depend_on_the_tokenizer_and_each_scale_has_its_own_temperature
 
 def test_codes_are_drawn_with_the_probabilities_of_the_loss():
     vectors = torch.tensor([[[2.0, 0], [0, 1.5], [1, 0], [0.5, 0]]])
+    # The head's output is a residual with 2 dimensions, followed by 4 log precisions.
     parameters = bit_parameters(torch.tensor([[0.2, -0.3, 1, 0, 0.5, -1]]), vectors)
     # Four vectors give four bits, and thus 16 codes.
     codes = torch.arange(16)
@@ -84,13 +89,16 @@ def test_codes_are_drawn_with_the_probabilities_of_the_loss():
         vectors, repeated_parameters, Sampling(temperature=1), [generator]
     )
     shares = torch.bincount(drawn_codes, minlength=16) / len(drawn_codes)
+    # The tolerance allows for the sampling error of 40,000 draws.
     torch.testing.assert_close(shares, probabilities, atol=0.01, rtol=0)
 
 
 def test_at_temperature_0_a_predicted_residual_gets_the_code_of_the_tokenizer():
     torch.manual_seed(0)
+    # Take the 32 bit vectors of scale 5 at the level with 12 scales.
     vectors = torch.tensor(CALIBRATION.vectors[12][None, 5])
     residuals = torch.randn(50, 16) / 4
+    # The head outputs residuals in units of the mean vector length, and 32 log precisions.
     outputs = torch.cat([residuals / vectors.norm(dim=2).mean(), torch.randn(50, 32)], dim=1)
     parameters = bit_parameters(outputs, vectors)
     greedy = Sampling(temperature=0)

@@ -71,6 +71,7 @@ def test_greedy_sampling_gives_the_codes_of_memorised_photos(
         index = write_shard(file, shard_name(0), [(0, documents)], Coefficients(1.0, 0.0, 0.0))
     pq.write_table(index, folder / "index.parquet")
     num_codes = 1 + max(int(codes.max()) for _, codes in coded)
+    # The numbers are the text vocabulary size, the level, the token cap and the seed.
     metadata = PackMetadata("tokenizer", "text", num_codes, 16, 256, "fixed_compute", 10_000, 0)
     (folder / "packs.json").write_bytes(metadata.to_json())
 

@@ -63,6 +63,7 @@ def test_cached_logits_match_a_full_forward_pass(model, cached_logits, row, choi
     assert sampled.shape == (2, schedule.num_codes)
     for number, (prompt, codes) in enumerate(zip(prompts, sampled, strict=True)):
         expected = whole_logits(decoder, prompt, schedule, codes)
+        # The unconditional pass of guidance keeps the prompt's images and drops its texts.
         if guidance != 1:
             images = [segment for segment in prompt if isinstance(segment, Image)]
             unconditional = whole_logits(decoder, images, schedule, codes)
@@ -91,6 +92,7 @@ def test_texts_between_images_have_the_logits_of_a_whole_forward_pass(model, cac
             expected = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))[
                 -6:-1, :boi
             ]
+        # The recorded logits alternate between the three prompts.
         actual = torch.cat(cached_logits[number::3])
         torch.testing.assert_close(actual, expected, atol=2e-4, rtol=1e-4)
 
@@ -107,6 +109,7 @@ def test_a_restricted_model_only_writes_its_own_ids_and_stops(model):
 def test_greedy_codes_are_the_likeliest_of_a_whole_forward_pass(model):
     schedule = first_scales(20, 6)
     codes = sample_images(model, [STORY], schedule, GREEDY)[0]
+    # The comparison would prove little if nearly all codes were equal.
     assert len(set(codes.tolist())) > 3
     assert codes.tolist() == whole_logits(model, STORY, schedule, codes).argmax(dim=1).tolist()
 
@@ -150,6 +153,7 @@ def test_codes_are_drawn_with_their_softmax_probabilities():
     logits = torch.tensor([2.0, 1.0, 0.0, -1.0]).repeat(20_000, 1)
     drawn = draw(logits, Sampling(temperature=2.0), [torch.Generator().manual_seed(0)])
     frequencies = np.bincount(drawn, minlength=4) / 20_000
+    # The temperature divides the logits by 2. The tolerance allows for sampling error.
     np.testing.assert_allclose(frequencies, (logits[0] / 2).softmax(0), atol=0.015)
 
 
@@ -159,9 +163,11 @@ def test_top_k_and_top_p_keep_the_same_codes_as_a_plain_loop(top_k, top_p):
     torch.manual_seed(2)
     logits = 2 * torch.randn(3, 7)
     settings = Sampling(temperature=1, top_k=top_k, top_p=top_p)
+    # Each of the 3 rows is drawn 4,000 times, so that every allowed code occurs.
     drawn = draw(logits.repeat(4_000, 1), settings, [torch.Generator().manual_seed(0)])
     for row in range(3):
         ranked = sorted(range(7), key=lambda code: -logits[row, code])
+        # A `top_k` of 0 keeps all 7 codes.
         ranked = ranked[: top_k or 7]
         probabilities = logits[row].softmax(0)
         top_k_mass = float(probabilities[ranked].sum())
@@ -176,6 +182,7 @@ def test_top_k_and_top_p_keep_the_same_codes_as_a_plain_loop(top_k, top_p):
 
 def test_a_tiny_temperature_samples_greedily():
     logits = torch.tensor([[0.0, 30.0, -30.0]]).repeat(50, 1)
+    # Dividing the logits by this temperature overflows float32. Code 1 has the largest logit.
     drawn = draw(logits, Sampling(temperature=1e-45), [torch.Generator().manual_seed(0)])
     assert drawn.tolist() == [1] * 50
 

@@ -63,11 +63,14 @@ def test_an_image_at_level_1024_sends_less_than_a_megabyte():
 def test_the_host_receives_only_the_sampled_ids_in_each_step_of_a_text():
     model = make_model("shared")
     settings = Sampling(text_temperature=2, max_tokens=12)
+    # Id 4 ends a text, so the texts have different lengths.
     texts, transfers = on_gpu(sample_texts, model, PROMPTS, [4], settings)
     lengths = [len(text) for text in texts]
     assert len({*lengths}) > 1
     # An id has 8 bytes, and the host waits once per step until the longest text ends.
     assert (transfers.bytes_to_host, transfers.num_waits) == (8 * sum(lengths), max(lengths))
+
+    # Each text is the same when it is sampled alone on the CPU.
     for number, prompt in enumerate(PROMPTS):
         assert sample_texts(model, [prompt], [4], replace(settings, seed=number)) == [texts[number]]
 
@@ -91,6 +94,7 @@ def test_the_logits_of_many_images_are_not_in_memory_together(monkeypatch):
     expected = sample_images(model, PROMPTS * 2, SMALL, Sampling())
     # The limit fits the 64 logits per cell of the last scale of one image.
     monkeypatch.setattr(sampling, "MAX_VALUES", 64 * np.prod(SMALL.grids[-1]))
+    # Record the number of logits in each call of `draw`.
     monkeypatch.setattr(
         sampling, "draw", lambda x, *rest: sizes.append(x.numel()) or draw(x, *rest)
     )
@@ -120,7 +124,10 @@ def test_the_kv_cache_is_allocated_once(monkeypatch):
     assert count_allocations() == 2
     # In the end, the keys and the values each fill half of the cache.
     assert keys_and_values[-1].untyped_storage().nbytes() == 2 * keys_and_values[-1].nbytes
+    # The mask has a single row for each of the 3 prompts, which all queries share.
     assert masks[-1].shape == (3, 1, 1, SMALL.num_codes)
+
+    # Sampling a text needs only one cache.
     keys_and_values.clear()
     sample_texts(model, PROMPTS, (), Sampling(max_tokens=20))
     assert count_allocations() == 1

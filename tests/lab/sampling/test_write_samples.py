@@ -33,6 +33,7 @@ def test_each_seed_gives_a_reproducible_image_with_its_size_and_metadata(
     paths = sample(
         capsys, exported_model, tmp_path, "A red fox.", *options, "--images", "2", "--seed", "7"
     )
+    # A name consists of the prompt, its hash, the level and the seed.
     assert [path.name for path in paths] == [
         "a-red-fox-04ac4f-256-7.png",
         "a-red-fox-04ac4f-256-8.png",
@@ -124,6 +125,7 @@ def test_a_diffusion_decoder_draws_the_image(
     exported_model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = DecoderSettings(channels=(16,), num_layers=1)
+    # Save an untrained decoder with the size factor 2.
     save(DiffusionDecoder(settings, checkpoint.load(), 2), tmp_path, checkpoint.identity())
     options = ["--decoder", str(tmp_path)]
     [path] = sample(capsys, exported_model, tmp_path / "images", "A red fox.", *options)

@@ -23,6 +23,7 @@ def images() -> ImageDataset:
 
 
 def test_two_micro_batches_are_the_halves_of_one_large_batch(images: ImageDataset) -> None:
+    # Both use step 7. The last argument of `batch` is the index of the micro-batch.
     large_batch = StepDraws(Learning(batch_size=4), "joint", 7).batch(images, 0)
     halves = [StepDraws(Learning(batch_size=2), "joint", 7).batch(images, p) for p in (0, 1)]
     assert all(half.grids == large_batch.grids for half in halves)
@@ -55,6 +56,7 @@ def test_random_numbers_are_reproducible_and_differ_by_seed_stage_step_and_image
 def test_levels_are_drawn_with_their_configured_shares() -> None:
     learning = Learning(level_512_share=0.3, level_1024_share=0.1)
     counts = Counter(StepDraws(learning, "joint", step).level() for step in range(3000))
+    # The tolerance allows for the sampling error of 3,000 draws.
     assert counts[1024] / 3000 == pytest.approx(0.1, abs=0.03)
     assert counts[512] / 3000 == pytest.approx(0.3, abs=0.03)
     only_level_256 = Learning(level_512_share=0.0)
@@ -70,6 +72,7 @@ def test_batches_of_higher_levels_have_fewer_images(
     batch = StepDraws(learning, "codebooks", 0).batch(images, 0, level=level)
     assert len(batch.pixels) == len(batch.numbers) == learning.images_at(level) == size
     assert len(batch.grids) == NUM_SCALES[level]
+    # No scales are dropped.
     assert batch.keep is None
 
 
@@ -83,6 +86,7 @@ def test_scale_dropout_keeps_the_first_and_drops_half_of_the_others(images: Imag
     assert 15 < len(dropout_masks) < 45
     # Level 256 has 12 scales.
     assert all(keep[0] and len(keep) == 12 for keep in dropout_masks)
+    # `keep` has one flag per scale. The tolerance allows for the small number of masks.
     assert np.mean([keep[1:] for keep in dropout_masks]) == pytest.approx(0.5, abs=0.12)
 
 
@@ -94,6 +98,8 @@ def test_each_image_of_a_batch_changes_its_row_group_in_turn_every_16_steps() ->
         draws = [group_draw(step, number) for step in range(64)]
         steps_with_change = [s for s in range(1, 64) if draws[s] != draws[s - 1]]
         assert steps_with_change == [s for s in range(1, 64) if (s + number) % 16 == 0]
+
+    # The draw differs between the images of a step, and between stages and seeds.
     assert len({group_draw(3, number) for number in range(64)}) == 64
     assert len({group_draw(3, 3), group_draw(3, 3, "decoders"), group_draw(3, 3, seed=1)}) == 3
 
@@ -141,10 +147,12 @@ def test_each_thread_prefetches_at_most_two_results(workers: int) -> None:
     with closing(prefetch(calls.append, 0, 1_000, workers)) as results:
         for num_consumed in range(1, 20):
             next(results)
+            # Wait until the threads have computed as far ahead as they may.
             deadline = time.monotonic() + 30
             while len(calls) < num_consumed + 2 * workers and time.monotonic() < deadline:
                 time.sleep(0.001)
             assert len(calls) == num_consumed + 2 * workers
+        # Even with more time, they start no further calls.
         time.sleep(0.05)
         assert len(calls) == num_consumed + 2 * workers
 

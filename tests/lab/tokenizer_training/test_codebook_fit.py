@@ -13,6 +13,7 @@ GRIDS = nearest_row(1, 1).grids[:12]
 
 def test_fitting_lowers_the_error_and_sets_the_magnitude_of_each_scale() -> None:
     torch.manual_seed(0)
+    # The quantizer has 128 codes, with 3 semantic and 5 pixel dimensions.
     quantizer = Quantizer(128, 3, 5)
     generator = torch.Generator().manual_seed(0)
     latents = [(torch.randn(4, 8, 16, 16) * 3, GRIDS) for _ in range(2)]
@@ -45,9 +46,11 @@ def test_unused_codes_are_restarted_near_the_residuals() -> None:
     used = torch.ones(16, dtype=torch.bool)
     before = quantizer.pixel.detach().clone()
     latents = (torch.randn(1, 8, 16, 16), GRIDS)
+    # The function returns the number of restarted codes.
     assert restart_unused_codes(quantizer, used, latents, generator) == 0
     used[4] = False
     assert restart_unused_codes(quantizer, used, latents, generator) == 1
+    # Code 4 has returned from 1,000 to the range of the standard normal features.
     assert quantizer.pixel[4].abs().max() < 10
     assert torch.equal(quantizer.pixel[:4], before[:4])
 
@@ -57,6 +60,7 @@ def test_restarted_codes_differ_from_each_other() -> None:
     quantizer = Quantizer(300, 3, 5)
     generator = torch.Generator().manual_seed(0)
     latents = (torch.randn(2, 8, 16, 16), GRIDS)
+    # All 300 codes are marked as unused, so all are restarted.
     assert (
         restart_unused_codes(quantizer, torch.zeros(300, dtype=torch.bool), latents, generator)
         == 300
@@ -69,6 +73,7 @@ def test_restarting_does_not_depend_on_the_global_seed() -> None:
     torch.manual_seed(0)
     original = Quantizer(64, 3, 5)
     latents = (torch.randn(2, 8, 16, 16), GRIDS)
+    # Every third code is unused.
     used = torch.arange(64) % 3 > 0
     first = copy.deepcopy(original)
     second = copy.deepcopy(original)
@@ -91,6 +96,7 @@ def test_fitting_and_restarting_on_a_gpu_match_the_cpu() -> None:
     for quantizer, latent in ((on_cpu, features), (on_gpu, features.cuda())):
         generator = torch.Generator().manual_seed(0)
         errors.append(fit_codebooks(quantizer, [(latent, GRIDS)], 3, generator))
+        # The 10 codes from 0 to 9 are unused.
         used = torch.arange(64, device=latent.device) > 9
         assert restart_unused_codes(quantizer, used, (latent, GRIDS), generator) == 10
     assert errors[0] == pytest.approx(errors[1], rel=1e-2)
@@ -102,6 +108,7 @@ def test_fitting_keeps_the_best_codes_if_the_error_rises_again() -> None:
     smooth = F.interpolate(coarse, size=GRIDS[-1], mode="bicubic")
     quantizer = Quantizer(64, 4, 4)
     errors = fit_codebooks(quantizer, [(smooth, GRIDS)], 12, generator)
+    # Quantize the features with the codes that the fit has kept.
     residual = quantizer.codebook.subtract_codes(
         smooth, GRIDS, lambda scale, rows: quantizer.nearest(rows, scale)[0][..., 0]
     )

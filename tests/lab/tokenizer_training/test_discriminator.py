@@ -20,6 +20,7 @@ def test_the_discriminator_returns_one_score_per_patch(
 ) -> None:
     discriminator = Discriminator(AdversarialSettings(channels=4, layers=layers))
     scores = discriminator(torch.zeros(2, 3, height, width))
+    # Each layer halves the size, and the two last convolutions each remove one row and column.
     assert scores.shape == (2, 1, height // 2**layers - 2, width // 2**layers - 2)
 
 
@@ -28,6 +29,7 @@ def test_a_patch_is_seventy_pixels_wide() -> None:
     discriminator = Discriminator(AdversarialSettings(channels=4))
     layers = [m for m in discriminator.layers if not isinstance(m, nn.GroupNorm)]
     pixels = torch.zeros(1, 3, 128, 128, requires_grad=True)
+    # Backpropagate from the score of one patch near the centre.
     nn.Sequential(*layers)(pixels)[0, 0, 7, 7].backward()
     assert pixels.grad is not None
     rows_with_gradient = pixels.grad.abs().sum((0, 1, 3)).nonzero()
@@ -49,6 +51,8 @@ def test_hinge_losses_match_a_manual_calculation() -> None:
     generated = torch.tensor([-3.0, 0.0, 1.0, -0.5])
     # The loss is (0 + 0.5 + 2) / 3 for real images and (0 + 1 + 2 + 0.5) / 4 for generated ones.
     assert float(discriminator_loss(real, generated)) == pytest.approx((2.5 / 3 + 3.5 / 4) / 2)
+
+    # Scores of 0 cost the full margin of 1, and correct scores at the margin cost nothing.
     assert float(discriminator_loss(torch.zeros(2), torch.zeros(2))) == 1
     assert float(discriminator_loss(torch.ones(2), -torch.ones(2))) == 0
     # The generator's loss is the negative mean score.
@@ -94,6 +98,7 @@ def test_the_adaptive_weight_gives_both_losses_the_same_gradient_norm() -> None:
         drawn = decoder(features)
         return (drawn - target).square().mean(), generator_loss(discriminator(drawn))
 
+    # Measure the gradient norm of each loss separately.
     gradient_norms = []
     for index in range(2):
         decoder.zero_grad()
@@ -103,6 +108,8 @@ def test_the_adaptive_weight_gives_both_losses_the_same_gradient_norm() -> None:
     decoder.zero_grad()
     image_loss, adversarial_loss = losses()
     weight = adaptive_weight(image_loss, adversarial_loss, last_layer)
+
+    # `adaptive_weight` adds 1e-4 to the denominator.
     assert float(weight) == pytest.approx(gradient_norms[0] / (gradient_norms[1] + 1e-4), rel=1e-5)
     assert not weight.requires_grad
     assert last_layer.grad is None

@@ -39,4 +39,5 @@ with join_ranks("cpu") as us:
 
 @pytest.mark.nightly
 def test_two_processes_measure_the_same_quality_as_one() -> None:
+    """The script `TWO_PROCESSES` compares `evaluate` on two ranks with `evaluate` on one."""
     run_code(TWO_PROCESSES, num_ranks=2)

@@ -34,6 +34,7 @@ def test_ssim_agrees_with_scikit_image(sample_images: list[NamedImage]) -> None:
     noisy = np.clip(
         original + np.random.default_rng(0).normal(0, 20, original.shape), 0, 255
     ).astype(np.uint8)
+    # The reference works on luma, with the weights of BT.601.
     luma = [p.astype(np.float64) @ np.array([0.299, 0.587, 0.114]) for p in (original, noisy)]
     settings = {"gaussian_weights": True, "sigma": 1.5, "use_sample_covariance": False}
     _, ssim_map = metrics.structural_similarity(*luma, data_range=255, full=True, **settings)
@@ -58,8 +59,11 @@ def test_the_bundled_tokenizer_beats_a_thumbnail(
 ) -> None:
     quality = evaluate(tokenizer, iter(sample_images), 256, by_scale=True)
     assert quality.num_images == len(sample_images)
+
+    # The reconstruction must be at least 1.5 dB better than a thumbnail.
     assert quality.psnr_db > quality.thumbnail16_db + 1.5
     assert quality.psnr_by_scale_db is not None
+    # Every added scale raises the PSNR.
     assert (np.diff(quality.psnr_by_scale_db) > 0).all()
     assert min(quality.usage) > 0
     assert quality.semantic_cosine is quality.frechet_distance is quality.frechet_features is None
@@ -101,6 +105,7 @@ def list_perplexity(codes: list[int]) -> float:
 def test_the_frechet_distance_needs_more_photographs_than_features(
     tokenizer: Tokenizer, sample_images: list[NamedImage]
 ) -> None:
+    # The network has 3 features, so 3 images are too few.
     colours = FeatureNetwork("colours", 3, lambda pixels: pixels.mean((2, 3)))
     quality_of_three = evaluate(tokenizer, sample_images[:3], 256, features=colours)
     assert (quality_of_three.frechet_distance, quality_of_three.frechet_features) == (
@@ -163,10 +168,12 @@ def test_usage_and_perplexity_match_a_brute_force_count() -> None:
         measured = usage["usage"][scale], usage["perplexity"][scale]
         assert measured == pytest.approx(brute_force(scale_codes, 9))
         start += height * width
+    # The two scales without codes have no values.
     assert usage["usage"][3:] == usage["perplexity"][3:] == [None, None]
 
 
 def test_dropped_scales_are_not_counted() -> None:
+    # Both images have the code 4 in all 1 + 6 + 24 = 31 cells of `GRIDS`.
     codes = torch.full((2, 31), 4)
     # The code -1 marks the 6 cells of the second scale as dropped.
     codes[:, 1:7] = -1
@@ -174,9 +181,11 @@ def test_dropped_scales_are_not_counted() -> None:
     count_codes(counts, codes, GRIDS)
     # Each of the two images has 1 cell in the first scale and 24 in the third.
     assert counts.sum(1).tolist() == [2, 0, 48]
+    # The counted scales use 1 of the 9 codes.
     assert codebook_usage(counts) == {"usage": [1 / 9, None, 1 / 9], "perplexity": [1.0, None, 1.0]}
 
 
 def test_perplexity_is_the_number_of_equally_frequent_codes() -> None:
+    # The rows use three codes, one code and no code. An empty row also has perplexity 1.
     counts = torch.tensor([[0, 7, 7, 0, 7], [0, 5, 0, 0, 0], [0, 0, 0, 0, 0]])
     torch.testing.assert_close(perplexity(counts), torch.tensor([3.0, 1, 1], dtype=torch.double))

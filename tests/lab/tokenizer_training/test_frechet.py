@@ -36,6 +36,7 @@ class Stored(nn.Module):
 def test_a_torchscript_file_is_loaded_as_the_inception_network(
     tmp_path: Path, sample_images: list[NamedImage]
 ) -> None:
+    # Save a stand-in for the Inception network as TorchScript.
     torch.jit.script(Stored()).save(tmp_path / "stored.pt")
     torch.jit.load(tmp_path / "stored.pt").layers.save(tmp_path / "inception.pt")
     pixels = to_unit([sample_images[0].rgb[:100, :200]])

@@ -109,6 +109,7 @@ def test_every_image_of_a_table_is_found(
 
 def test_sizes_are_known_before_decoding(tmp_path: Path) -> None:
     source = open_documents([write_documents(Storage(str(tmp_path)), "mixed", PARTS)])
+    # Check every 17th image.
     for number in range(0, len(source.names), 17):
         rgb = pixels.decode(source.read(number)).rgb
         assert tuple(source.sizes[number]) == rgb.shape[:2]
@@ -126,6 +127,7 @@ def test_reading_images_in_order_reads_each_row_group_once(
         return original(self, group, columns=columns)
 
     monkeypatch.setattr(pq.ParquetFile, "read_row_group", counted)
+    # `_no_images` fails the test if the image column of a whole file is read.
     monkeypatch.setattr(pq.ParquetFile, "read", _no_images(pq.ParquetFile.read))
     images = open_images(documents=[table], short_side=1_000)
     assert row_group_reads == []
@@ -187,6 +189,7 @@ def _no_images(original: Any) -> Any:
 
 def test_a_sample_counts_once_even_if_several_documents_contain_it(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+    # A table is a list of parts with documents. A number in a document is that sample's image.
     first = write_documents(storage, "first", [[[1, "one"], [2]], [["again", 1], [3, 3]]])
     second = write_documents(storage, "second", [[[3], [4]]])
     source = open_documents([first, second])
@@ -201,11 +204,14 @@ def test_folders_and_tables_can_be_combined(tmp_path: Path) -> None:
     for number in (900, 901):
         (folder / f"{number}.jpg").write_bytes(jpeg(number))
     storage = Storage(str(tmp_path / "workspace"))
+    # Both tables contain the images of the samples 0 to 3.
     tables = [write_documents(storage, name, PARTS[:1]) for name in ("a", "b")]
     images = open_images([folder], tables, short_side=1_000)
     assert images.names[:2].to_pylist() == ["900.jpg", "901.jpg"]
     files = {"900.jpg": pixels.decode(jpeg(900)).rgb, "901.jpg": pixels.decode(jpeg(901)).rgb}
     assert same(by_name(images), files | expected([0, 1, 2, 3]))
+
+    # Splitting the combined dataset loses no image.
     training, held_out = split(images, "*", 0.5, seed=1)
     assert same(by_name(training) | by_name(held_out), by_name(images))
 
@@ -237,6 +243,7 @@ def test_a_source_reports_the_mean_size_of_its_row_groups(tmp_path: Path) -> Non
 def test_an_index_takes_tens_of_bytes_per_image(tmp_path: Path) -> None:
     documents: list[Document] = [["pad", n] for n in range(400)]
     source = open_documents([write_documents(Storage(str(tmp_path)), "many", [documents])])
+    # These columns are the index, which must need less than 60 bytes per image.
     columns = (source.names, source.sizes, source.groups, source.positions)
     assert sum(column.nbytes for column in columns) < 60 * len(documents)
 
@@ -281,11 +288,14 @@ def test_files_are_sorted_by_name_and_deduplicated(
         (tmp_path / name).write_bytes(data)
     hashed = Hashed(image_sources.hashlib.file_digest)
     monkeypatch.setattr(image_sources.hashlib, "file_digest", hashed)
+    # The pattern excludes 4.jpg.
     source = open_files([tmp_path], ["4*"])
     assert source.names.to_pylist() == ["0.JPEG", "1.jpg", "2.jpg"]
     assert source.place(1) == str(tmp_path / "b/1.jpg")
     # Only files of equal size are hashed, which are 1.jpg and its copy 3.jpg.
     assert hashed.count == 2
+
+    # Overlapping paths list each file once. 4.jpg has the size of 2.jpg, but other bytes.
     without_exclusions = open_files([tmp_path, tmp_path / "a", tmp_path / "a/2.jpg"], [])
     assert without_exclusions.names.to_pylist() == ["0.JPEG", "1.jpg", "2.jpg", "4.jpg"]
 

@@ -58,6 +58,7 @@ def test_images_are_deduplicated_downscaled_and_read_only(tmp_path: Path) -> Non
     images = open_images([tmp_path], short_side=20, exclude=["page*"])
     assert images.names.to_pylist() == ["a.jpg"]
     assert images[0].name == "a.jpg"
+    # `short_side=20` halves the image of 40 x 60 pixels.
     assert images[0].rgb.shape == (20, 30, 3)
     with pytest.raises(ValueError, match="read-only"):
         images[0].rgb[0, 0, 0] = 1
@@ -71,6 +72,7 @@ def test_a_missing_or_empty_folder_is_reported(tmp_path: Path) -> None:
 
 
 def test_a_dataset_is_a_sequence_that_decodes_images_on_demand(tmp_path: Path) -> None:
+    # Image n has the height 8 + n and the width 9.
     images = open_noise(tmp_path, [(8 + n, 9) for n in range(5)])
     # The missing file does no harm, because this image is never accessed.
     (tmp_path / "003.png").unlink()
@@ -90,6 +92,7 @@ def test_images_that_cannot_be_decoded_are_skipped_and_logged_once(tmp_path: Pat
     lines: list[str] = []
     images = open_images([tmp_path], short_side=99, log=lines.append)
     (tmp_path / "002.png").unlink()
+    # The second pass must not log the same failures again.
     for _ in range(2):
         with pytest.raises(DecodeError):
             images[0]
@@ -110,6 +113,7 @@ def test_drawing_fails_if_no_image_can_be_decoded(tmp_path: Path) -> None:
 
 
 def test_after_100_failures_only_every_hundredth_is_logged(tmp_path: Path) -> None:
+    # Write 301 invalid files. Their bytes differ, so that none is removed as a duplicate.
     for number in range(301):
         (tmp_path / f"{number:03d}.png").write_bytes(
             b"\x89PNG" + bytes([number % 256, number // 256])
@@ -130,6 +134,8 @@ def test_equal_weights_draw_the_same_images_as_uniform_integers(tmp_path: Path) 
         rng = np.random.default_rng(5)
         photo = images[int(rng.integers(len(images)))]
         assert np.array_equal(crop, random_crop(photo, schedule.image_size(256), rng))
+
+    # The same holds for explicit weights that are all equal.
     equally_weighted = weighted(images, [3.0] * 5)
     sampler_rng = np.random.default_rng(1)
     reference_rng = np.random.default_rng(1)
@@ -148,6 +154,8 @@ def test_images_are_drawn_by_their_weights(tmp_path: Path, weights: list[float])
     chi_square = ((counts - expected) ** 2 / expected).sum()
     # With 4 degrees of freedom, chance exceeds this limit in 1 of 1,000 cases.
     assert chi_square < 18.5
+
+    # The same seed draws the same image.
     assert images._sampler.sample(np.random.default_rng(7)) == images._sampler.sample(
         np.random.default_rng(7)
     )
@@ -159,6 +167,7 @@ def test_decodable_images_keep_their_relative_weights(tmp_path: Path) -> None:
     num_draws = 6_000
     names = [images.draw(rng).name for _ in range(num_draws)]
     counts = np.array([names.count(f"{n:03d}.png") for n in (0, 2, 3)])
+    # The broken image has the weight 5, and the remaining weights add up to 6.
     expected = np.array([1, 2, 3]) / 6 * num_draws
     # With 2 degrees of freedom, chi-square exceeds this limit by chance in 1 of 1,000 cases.
     assert ((counts - expected) ** 2 / expected).sum() < 13.8
@@ -168,6 +177,7 @@ def test_a_draw_does_not_depend_on_earlier_reads(tmp_path: Path) -> None:
     shapes = [(600, 600), (40, 40), (90, 700), (520, 1_000), (30, 800)]
     fresh = open_noise(tmp_path, shapes, broken=[2])
     used = open_noise(tmp_path, shapes, broken=[2])
+    # Only `used` has read its images, and thus knows that one of the five is broken.
     assert len(list(used.decodable())) == 4
     for seed in range(20):
         names = [
@@ -200,6 +210,7 @@ def test_threads_share_a_cache_and_see_the_same_images(tmp_path: Path) -> None:
         barrier.wait()
         rng = np.random.default_rng(seed)
         drawn = [images.draw(rng) for _ in range(60)]
+        # The number in an image's name is the seed of its noise.
         assert all(np.array_equal(p.rgb, noise(20, 20, int(p.name[:3]))) for p in drawn)
         return [photo.name for photo in drawn]
 
@@ -220,6 +231,8 @@ def test_memory_is_bounded_by_the_cache(tmp_path: Path) -> None:
     # Image 2 evicted image 1, because image 0 was used more recently.
     assert images[0].rgb is first
     assert images._decoded._cache.currsize == 600
+
+    # Without a cache, every access decodes the image again.
     uncached = open_images([tmp_path], short_side=99, cache_bytes=0)
     assert uncached[0].rgb is not uncached[0].rgb
 
@@ -235,15 +248,20 @@ def test_the_identity_depends_on_names_order_and_weights(tmp_path: Path) -> None
 def test_the_split_of_an_image_does_not_depend_on_the_other_images(tmp_path: Path) -> None:
     images = open_noise(tmp_path, [(4, 4)] * 200)
     training, held_out = split(images, "*.png", 0.5, seed=0)
+    # About half of the 200 images are held out.
     assert 70 < len(held_out) < 130
     assert (
         sorted([*training.names.to_pylist(), *held_out.names.to_pylist()])
         == images.names.to_pylist()
     )
+
+    # Splitting only the first 50 images holds out the same ones among them.
     held_out_of_subset = split(images[:50], "*.png", 0.5, 0)[1]
     assert held_out_of_subset.names.to_pylist() == [
         name for name in held_out.names.to_pylist() if name < "050"
     ]
+
+    # Images that do not match the pattern are never held out.
     assert len(split(images, "q*", 0.5, 0)[1]) == 0
 
 
@@ -269,6 +287,7 @@ def test_crops_have_the_requested_size(shape: tuple[int, int]) -> None:
 def test_an_image_is_resized_and_cropped_to_its_schedule() -> None:
     schedule, rgb = resize_to_schedule(NamedImage("a", noise(300, 400)), 256)
     assert rgb.shape[:2] == PAPER.image_size(schedule)
+    # The schedule only approximates the image's aspect ratio of 300 / 400.
     assert rgb.shape[0] / rgb.shape[1] == pytest.approx(0.75, abs=0.04)
     assert np.array_equal(rgb, resize_crop(noise(300, 400), *PAPER.image_size(schedule))[0])
 
@@ -279,4 +298,5 @@ def test_every_byte_survives_the_conversion_to_the_unit_range_and_back() -> None
     assert unit.shape == (1, 3, 16, 16)
     assert (unit.min(), unit.max()) == (-1, 1)
     assert np.array_equal(to_pixels(unit)[0], rgb)
+    # Values above the range are clipped.
     assert to_pixels(torch.full((1, 3, 1, 1), 3.0)).max() == 255

@@ -171,6 +171,7 @@ def test_seeds_give_different_weights_and_a_changed_weight_stops_a_resume(
     tiny_training: Tree, tmp_path: Path
 ) -> None:
     first, second = (train(tiny_training, tmp_path / str(s), seed=s, **SHORT) for s in (0, 1))
+    # Compare the first weight tensor that has more than one dimension.
     name = next(name for name in first if first[name].dim() > 1)
     assert not torch.allclose(first[name], second[name], atol=1e-2)
 
@@ -192,6 +193,7 @@ def test_a_run_killed_in_every_stage_resumes_bit_for_bit(
 ) -> None:
     uninterrupted = train(tiny_training, tmp_path / "whole", adversarial=ADVERSARIAL)
     recipe = write_recipe(tiny_training, tmp_path / "killed", adversarial=ADVERSARIAL)
+    # The script kills the training soon after it logs one of these steps, and then resumes it.
     kill_steps = {stage: random.randint(1, 4) for stage in ("branches", "joint", "decoders")}
     lines = [f'"stage": "{stage}", "step": {step},' for stage, step in kill_steps.items()]
     log = recipe.parent / "tokenizer.training/log.jsonl"
@@ -227,6 +229,7 @@ def test_two_processes_killed_between_restarts_of_codes_resume_bit_for_bit(
     exit_lines = [line for line in lines if line.startswith("ends")]
     # The four runs are uninterrupted, killed, resumed, and locked out of their folder.
     assert exit_lines == ["ends 0 0", "ends -9 -9", "ends 0 0", "ends 0 0"]
+    # The uninterrupted and the resumed run restart the same number of codes, which is not 0.
     restart_lines = [line for line in lines if "restarted" in line]
     assert len(restart_lines) == 2
     assert restart_lines[0] == restart_lines[1] != "  restarted 0 of 512 codes"
@@ -261,6 +264,7 @@ def test_a_run_killed_while_evaluating_evaluates_the_rest(
     evaluated_levels = list[int]()
 
     def killed(*args: Any, **kwargs: Any) -> Any:
+        # The third argument of `evaluate` is the level.
         evaluated_levels.append(args[2])
         if evaluated_levels == [256, 512]:
             raise KeyboardInterrupt
@@ -316,6 +320,7 @@ def test_two_processes_equal_one_with_the_same_images(
     adversarial = ADVERSARIAL | {"start_step": 1, "learning_rate": 1e-7}
     options: Tree = {"adversarial": adversarial} | steps | rates
     results = []
+    # Train on 4 images per step. `EVERY_RANK` saves each rank's gradients and final weights.
     for processes in (1, 2):
         recipe = write_recipe(
             tiny_training, tmp_path / str(processes), batch_size=4 // processes, **options
@@ -403,6 +408,7 @@ def test_sigterm_ends_a_run_with_a_checkpoint(
 ) -> None:
     recipe = yaml.safe_load(write_recipe(tiny_training, tmp_path, **SHORT).read_text())
 
+    # The process sends SIGTERM to itself when it logs the first step.
     def log(line: str) -> None:
         if line.startswith("branches 1/"):
             signal.raise_signal(signal.SIGTERM)
@@ -411,6 +417,8 @@ def test_sigterm_ends_a_run_with_a_checkpoint(
         train_tokenizer(build(TrainTokenizer, recipe), log)
     [checkpoint] = list_checkpoints(tmp_path / "tokenizer.training/checkpoints")
     assert checkpoint.name == "step-00000001"
+
+    # The resumed run equals an uninterrupted one.
     resumed = train(tiny_training, tmp_path, **SHORT)
     assert all(torch.equal(resumed[name], value) for name, value in weights(complete).items())
     assert [entry["step"] for entry in log_of(tmp_path)] == [e["step"] for e in log_of(complete)]
@@ -426,11 +434,13 @@ def test_sigterm_ends_a_run_with_a_checkpoint(
 def test_a_changed_recipe_does_not_resume(
     tiny_training: Tree, complete: Path, changes: Tree, message: str
 ) -> None:
+    """`complete` was trained with the seed 0 and a batch size of 2."""
     with pytest.raises(ConfigError, match=message):
         train(tiny_training, complete, **SHORT, **changes)
 
 
 def test_infinite_losses_stop_the_training(tiny_training: Tree, tmp_path: Path) -> None:
+    # The huge learning rate makes the training diverge.
     with pytest.raises(ConfigError, match=r"not finite at step \d: lower learning"):
         train(tiny_training, tmp_path, learning_rate=1e30)
 
@@ -459,9 +469,11 @@ def test_each_loss_is_averaged_over_the_steps_that_report_it() -> None:
 
 
 def test_learning_rate_warms_up_and_falls_to_a_fiftieth() -> None:
+    # The peak rate is 1, and 10 of the 1,000 steps are the warmup.
     rates = [warm_cosine(1.0, 10, step, 1000) for step in range(1000)]
     # The first of 10 warmup steps has a tenth of the rate.
     assert rates[0] == pytest.approx(0.1)
     assert max(rates) == pytest.approx(1, abs=1e-2)
+    # After the warmup, the rate never rises.
     assert rates[9:] == sorted(rates[9:], reverse=True)
     assert rates[-1] == pytest.approx(0.02, abs=1e-3)

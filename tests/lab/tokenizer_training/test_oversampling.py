@@ -48,6 +48,7 @@ def scores(tmp_path: Path) -> str:
 def test_images_that_match_the_condition_get_the_factor_as_their_weight(
     scores: str, where: str, weights: list[float]
 ) -> None:
+    """`weights` has one value for each image of `NAMES`, whose rows are in `SCORES`."""
     assert (
         compute_weights(NAMES, [Oversample(table=scores, where=where, factor=3)]).tolist()
         == weights
@@ -69,12 +70,14 @@ def test_scores_are_read_from_a_workspace_table_or_a_glob_pattern(
     root = str(tmp_path) if place == "local" else request.getfixturevalue("s3") + "/deep"
     storage = Storage(root)
     schema = SCORES.schema
+    # Write a table whose two parts have the rows of the images b and a.
     for number, part in enumerate((SCORES.slice(1, 1), SCORES.slice(3, 1))):
         file = f"scores/photos/ocr/v-1/part-{number:05d}.parquet"
         storage.write_part(file, part, schema, "sample_id")
     parts = tuple(Part(f"v-1/part-{n:05d}.parquet", 1) for n in range(2))
     record = TableRecord("scores/photos/ocr", "f", "r", "sample_id", parts)
     records.save_record(storage, record)
+    # This file has the row of image d, and does not belong to the table.
     storage.write_part(
         "scores/photos/ocr/v-1/part-00009.parquet", SCORES.slice(0, 1), schema, "sample_id"
     )
@@ -123,6 +126,8 @@ def test_impossible_factors_are_rejected(factor: float) -> None:
     tree = {"table": "x.parquet", "where": "true", "factor": factor}
     with pytest.raises(ConfigError, match=r"oversample.*factor.* is .*: use a (positive )?number"):
         config.build(Oversample, tree, "oversample")
+
+    # A blank condition is also rejected.
     with pytest.raises(ConfigError, match="where is empty"):
         config.build(Oversample, tree | {"factor": 2, "where": " "}, "oversample")
 
@@ -157,6 +162,7 @@ def test_drawing_by_groups_follows_the_weights(equal: bool) -> None:
     rng = np.random.default_rng(0)
     group_rng = np.random.default_rng(1)
     counts = np.bincount([sampler.sample(rng, group_rng) for _ in range(30_000)], minlength=10)
+    # The tolerance allows for the sampling error of 30,000 draws.
     np.testing.assert_allclose(counts / 30_000, weights / weights.sum(), atol=0.015)
     assert not counts[weights == 0].any()
 
@@ -169,9 +175,11 @@ def test_the_same_group_seed_always_draws_from_the_same_group() -> None:
             sampler.sample(np.random.default_rng(index_seed), np.random.default_rng(seed))
             for index_seed in range(60)
         }
+        # All 60 draws come from one group, and they reach each of its images.
         (group,) = {int(GROUPS[index]) for index in indices}
         assert indices == set(np.flatnonzero(group == GROUPS).tolist())
         seen_groups.add(group)
+    # The 40 group seeds reach every group of `GROUPS`.
     assert seen_groups == {0, 1, 4, 7}
 
 

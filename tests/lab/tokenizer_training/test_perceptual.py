@@ -90,9 +90,12 @@ def test_the_distance_is_zero_for_equal_images_symmetric_and_computed_per_image(
     backward = distance(reversed_pixels, pixels).flatten()
     assert forward.shape == (3,)
     assert forward.dtype == torch.float32
+    # Different photos have a distance clearly above zero.
     assert float(forward[0]) > 0.01
     torch.testing.assert_close(forward, backward)
     torch.testing.assert_close(forward[0], forward[2])
+
+    # Neither the other images of the batch nor the memory layout change a distance.
     torch.testing.assert_close(forward[:1], distance(pixels[:1], reversed_pixels[:1]).flatten())
     contiguous_distances = distance(pixels.contiguous(), reversed_pixels.contiguous()).flatten()
     torch.testing.assert_close(contiguous_distances, forward)
@@ -135,6 +138,7 @@ def test_gradients_reach_the_image_and_not_the_network(
     distance: PerceptualDistance, crops: list[Pixels]
 ) -> None:
     pixels = to_unit(crops[:1])
+    # The reconstructions are a brighter copy, a grey image and a black image.
     for start in (pixels + 0.1, torch.zeros_like(pixels), torch.full_like(pixels, -1.0)):
         reconstruction = start.clone().requires_grad_()
         distance(reconstruction, pixels).sum().backward()

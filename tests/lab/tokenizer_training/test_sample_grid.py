@@ -53,6 +53,7 @@ def test_a_grid_from_an_iterator_has_reproducible_bytes(
 def test_images_that_are_larger_than_a_tile_are_downscaled(
     tokenizer: Tokenizer, odd: list[NamedImage], tmp_path: Path
 ) -> None:
+    # `odd[1]` is a very tall image.
     write_sample_grid(tokenizer, odd[1:2], 512, tmp_path / "grid.png")
     height, width = nearest_row(*odd[1].rgb.shape[:2]).image_size(512)
     assert height > 512

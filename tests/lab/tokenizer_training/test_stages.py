@@ -64,6 +64,7 @@ def test_the_gradient_of_a_batch_is_the_mean_of_its_parts(
         prepare(stages, earlier_stage, images, lambda line: None)
     stages.parameter_groups(stage)
     gradients = []
+    # Compute the gradients of step 5 from one batch of 4 images, and from two batches of 2.
     for size, parts in ((4, 1), (2, 2)):
         stages.learning = dataclasses.replace(stages.learning, batch_size=size)
         stages.tokenizer.zero_grad()
@@ -86,6 +87,7 @@ def test_each_loss_of_the_first_stage_trains_only_its_own_networks(
     prepare(stages, "branches", images, lambda line: None)
     stages.parameter_groups("branches")
     losses = stages.losses("branches", batch(stages, images, "branches"))
+    # `moved` returns the networks that get a gradient from the named loss.
     assert moved(stages, losses, "reconstruction") == {"pixel_encoder", "pixel_decoder"}
     assert moved(stages, losses, "semantic") == {"semantic_encoder", "semantic_decoder"}
     assert moved(stages, losses, "energy") == {"semantic_encoder", "pixel_encoder"}
@@ -108,6 +110,7 @@ def test_the_teacher_is_standardised_over_all_its_images(
     # The statistics come from the images of `_TEACHER_STEPS` = 16 steps.
     draws = [StepDraws(stages.learning, "branches-256", step) for step in range(16)]
     teacher_features = [stages.teacher(draw.batch(images, 0, level=256).pixels) for draw in draws]
+    # Each row is the feature vector of one cell of one image.
     rows = torch.cat([t.permute(0, 2, 3, 1).flatten(0, 2) for t in teacher_features])
     torch.testing.assert_close(stages.tokenizer.teacher_mean, rows.mean(0))
     deviation = rows.std(0).clamp_min(1e-3)
@@ -121,6 +124,7 @@ def test_the_joint_stage_trains_all_networks_and_counts_codes(
     stages.parameter_groups("joint")
     joint_batch = batch(stages, images, "joint")
     losses = stages.losses("joint", joint_batch)
+    # `moved` returns the networks that get a gradient from the named losses.
     assert moved(stages, losses, *losses) == {*BRANCHES, "quantizer"}
     cells = [height * width for height, width in joint_batch.grids]
     # A batch has 2 images.
@@ -147,6 +151,8 @@ def test_the_last_stage_doubles_the_decoder_blocks_and_trains_only_the_decoders(
     after = stages.tokenizer.decode(stages.tokenizer.encode(pixels))
     # The added blocks do not change the output at first.
     torch.testing.assert_close(before, after)
+
+    # Only the decoders are optimized, and each gets the gradient of its own loss.
     groups = stages.parameter_groups("decoders")
     trainable_ids = {id(parameter) for group in groups for parameter in group["params"]}
     named_parameters = stages.tokenizer.named_parameters()

@@ -24,9 +24,11 @@ def test_efficientnet_loads_half_precision_weights_and_ignores_extra_tensors(
     )
     loaded = load_teacher(path)
     pixels = torch.randn(1, 3, 64, 96)
+    # The tolerance allows for the rounding of the weights to float16.
     torch.testing.assert_close(loaded(pixels), teacher(pixels), atol=1e-2, rtol=1e-2)
     # There is one feature vector for each 16 x 16 pixels.
     assert loaded(pixels).shape == (1, loaded.dim, 4, 6)
+    # The teacher's feature map has 112 channels.
     assert loaded.dim == 112
 
 

@@ -44,6 +44,7 @@ def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
     step_counts = {"branch_steps": 2, "joint_steps": 3, "decoder_steps": 1}
     monitoring: Tree = {"held_out": "chelsea*", "held_out_share": 0.99}
     monitoring |= {"sample_every": 2, "evaluate_every": 3, "frechet": "teacher"}
+    # Train without and with monitoring. The weights must be equal.
     for name, options in (("unwatched", {}), ("watched", monitoring)):
         options = {"held_out": "chelsea*", "held_out_share": 0.99} | options
         settings = recipe(tiny_training, tmp_path / name, learning=step_counts, **options)
@@ -71,6 +72,7 @@ def test_evaluation_and_samples_are_recorded_and_do_not_change_the_weights(
         *(("joint", 1), ("joint", 2), ("joint", 3)),
         ("decoders", 1),
     ]
+    # Index 2 is the first step of the joint stage, from which on codes are used.
     assert set(steps[2]["losses"]) == {"reconstruction", "semantic", "codebook", "commit"}
     assert "usage" not in steps[0]
     for line in steps[2:]:
@@ -94,6 +96,7 @@ def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
     published = siglip2.read(siglip2_folder)[1].state_dict()
     largest_changes = []
     weights_by_run = []
+    # `scale` multiplies the learning rate of the semantic encoder.
     for scale, checkpointing in ((1e-9, False), (0.1, False), (0.1, True)):
         learning = {"branch_steps": 2, "joint_steps": 2, "decoder_steps": 2, "warmup_steps": 0}
         learning |= {"semantic_learning_rate_scale": scale, "bfloat16": True}
@@ -124,6 +127,7 @@ def test_siglip2_starts_as_published_and_learns_in_the_joint_stage(
 def test_siglip2_of_another_size_is_rejected(
     tiny_training: Tree, siglip2_folder: Path, tmp_path: Path
 ) -> None:
+    # The model in `siglip2_folder` has the hidden size 16.
     tokenizer = {"semantic_encoder": "siglip2", "siglip2": {"hidden_size": 32}, "teacher_dim": 16}
     settings = recipe(tiny_training, tmp_path, teacher=str(siglip2_folder), tokenizer=tokenizer)
     with pytest.raises(ConfigError, match=r"siglip2.hidden_size is 32, but SigLIP2 .* has 16"):
@@ -218,6 +222,7 @@ def test_the_output_must_not_be_among_the_images(tiny_training: Tree, tmp_path: 
         settings = recipe(tiny_training, tmp_path, images=[str(photos)], output=str(output))
         with pytest.raises(ConfigError, match=r"is in .*photos.*another folder"):
             train_tokenizer(settings, lambda line: None)
+    # Nothing was written next to the three photos.
     assert len(list(photos.iterdir())) == 3
 
 
@@ -259,6 +264,7 @@ def test_max_evaluation_images_limits_the_held_out_images(
         assert len(held_out) == 7
         assert not set(held_out.names) & set(trained_on.names)
         names_by_run.append(list(held_out.names))
+    # The seed determines which images are held out.
     assert names_by_run[0] == names_by_run[1] != names_by_run[2]
     # Each of the three calls decodes one image, to check that decoding works.
     assert len(decoded) == 3
@@ -269,6 +275,7 @@ def test_every_rank_reports_images_that_cannot_be_decoded(
 ) -> None:
     photos = tmp_path / "photos"
     photos.mkdir()
+    # Write 4 different files that are not valid PNGs.
     for number in range(4):
         (photos / f"{number}.png").write_bytes(b"\x89PNG" + bytes([number]))
     plan = recipe(tiny_training, tmp_path, images=[str(photos)])
@@ -300,6 +307,7 @@ def test_frozen_networks_are_identified_by_their_weights_not_their_paths(
     # Other weights at the first path stop the run from resuming.
     stored = load_file(paths[0])
     save_file(stored | {"stem.bias": stored["stem.bias"] + 1}, paths[0])
+    # Each pattern `\w{16}` matches a hash of weights.
     with pytest.raises(
         ConfigError, match=r"has weights.teacher \w{16}, this run has \w{16}: restore"
     ):
@@ -319,11 +327,13 @@ def test_the_identity_depends_on_the_images_per_step_at_every_level(
         learning = levels | {"batch_size": batch_size, "fit_batches": [1, 1, 0]}
         return recipe(tiny_training, tmp_path, learning=learning).identity(images)
 
+    # Two processes with 4 images each equal one process with 8 images.
     assert identity(2, 4, 0.0) == identity(1, 8, 0.0)
     # A process has at least one image, so level 1024 gets 2 images per step instead of 1.
     assert identity(2, 4, 0.1) != identity(1, 8, 0.1)
     # The same happens at level 512.
     assert identity(2, 2, 0.0) != identity(1, 4, 0.0)
+    # Large batches are divided evenly at all levels.
     assert identity(2, 32, 0.1) == identity(4, 16, 0.1)
 
 
@@ -340,4 +350,5 @@ def test_a_small_cache_is_reported(
         lines: list[str] = []
         training._open_datasets(plan, ranks, lines.append)
         warnings.append([line for line in lines if "cache_mib is 107, but the row groups" in line])
+    # A cache of 107 MiB causes one warning, and a cache of 108 MiB causes none.
     assert [len(lines) for lines in warnings] == [1, 0]

@@ -42,9 +42,11 @@ def test_photos_score_higher_than_their_enlarged_thumbnails(
     degraded = []
     for rgb in images:
         h, w = rgb.shape[:2]
+        # Shrink the short side to 48 pixels, and enlarge the image again.
         thumbnail = resize_crop(rgb, h * 48 // min(h, w), w * 48 // min(h, w))[0]
         degraded.append(resize_crop(thumbnail, h, w)[0])
     original_scores = scores(nima, images)
+    # NIMA rates from 1 to 10. Ordinary photos are near the middle, and lose more than 1 point.
     assert all(4.9 < score < 6.5 for score in original_scores)
     assert all(
         bad < good - 1 for good, bad in zip(original_scores, scores(nima, degraded), strict=True)
@@ -62,7 +64,9 @@ def test_scores_match_the_published_network(nima: Aesthetics, assets: Path) -> N
     }
     files = [assets / "images" / name for name in published]
     actual = scores(nima, [decode(path.read_bytes(), 512).rgb for path in files])
+    # The tolerance allows for the downscaling and the colour conversion in `decode`.
     assert actual == pytest.approx(list(published.values()), abs=0.3)
+    # The ranking is the same as in `published`, which is in descending order.
     assert np.argsort(actual)[::-1].tolist() == list(range(5))
     # The last image is not downscaled and has no colour profile, so its score matches closely.
     has_same_pixels = [0, 0, 0, 0, 1]
@@ -80,6 +84,7 @@ def test_a_row_does_not_depend_on_its_batch(nima: Aesthetics, images: list[Pixel
 
 def test_failed_rows_stay_empty(nima: Aesthetics, images: list[Pixels]) -> None:
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has no image, and the third has an error.
     batch = table([images[0], None, images[1]])
     batch = batch.set_column(1, ERROR, pa.array([None, None, failed], ERROR.type))
     rated = nima(batch)
@@ -99,6 +104,7 @@ def test_the_operator_is_pickled_without_its_weights(
 ) -> None:
     before = scores(nima, images[:1])
     data = pickle.dumps(nima)
+    # The network has been loaded, but a pickle of less than 1,000 bytes cannot contain it.
     assert len(data) < 1000
     copy = pickle.loads(data)
     assert copy == nima
@@ -106,6 +112,7 @@ def test_the_operator_is_pickled_without_its_weights(
 
 
 def test_the_identity_is_a_hash_that_ignores_the_batch_size() -> None:
+    # A SHA-256 hash has 64 hexadecimal digits.
     assert len(Aesthetics().identity) == 64
     assert Aesthetics().identity == Aesthetics(batch_rows=3).identity
 

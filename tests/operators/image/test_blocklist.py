@@ -65,6 +65,7 @@ def pdq_of(image: Image.Image) -> str:
 def test_urls_are_normalised_and_matched_with_listed_domains_and_urls(
     tmp_path: Path, url: str, kind: str | None
 ) -> None:
+    """`kind` is the list that must match the URL, or None if the URL is not blocked."""
     domains = ["# a comment", "", "Example.com", "0.0.0.0 ads.example.net # ads", "*.wild.example"]
     urls = ["https://example.org/a b.jpg?s=1&t=2", "example.org/bare.jpg"]
     blocklist = write_lists(tmp_path, domains=[*domains, "bücher.example"], urls=urls)
@@ -97,6 +98,7 @@ def test_a_row_fails_if_any_of_its_files_urls_or_metadata_is_listed(tmp_path: Pa
 def test_pdq_finds_altered_copies_but_no_other_or_plain_images(tmp_path, photos: Path) -> None:
     cat = Image.open(photos / "chelsea.png")
     plain = Image.new("RGB", (300, 200), "grey")
+    # The list contains the cat, followed by two extra fields, and the plain image.
     matcher = write_lists(tmp_path, pdq=[f"{pdq_of(cat)},100,cat.png", pdq_of(plain)]).open()
     copies = [cat, cat.resize((300, 200)), cat.convert("L"), cat.rotate(90, expand=True)]
     copies.append(cat.transpose(Image.Transpose.FLIP_LEFT_RIGHT))
@@ -107,6 +109,7 @@ def test_pdq_finds_altered_copies_but_no_other_or_plain_images(tmp_path, photos:
 
 def test_the_index_finds_exactly_the_hashes_within_the_distance(tmp_path: Path) -> None:
     rng = np.random.default_rng(0)
+    # A PDQ hash has 32 bytes, or 256 bits.
     entries = rng.integers(0, 256, (2000, 32), np.uint8)
     # This hash ends with zeros, which NumPy removes from the end of strings.
     entries[0, 20:] = 0
@@ -118,6 +121,7 @@ def test_the_index_finds_exactly_the_hashes_within_the_distance(tmp_path: Path) 
         distance = 28 + number % 6
         # This order of flipped bits is the worst case for the index.
         worst_order = np.argsort(np.arange(256) % 16, kind="stable")
+        # Flip `distance` bits. Every fifth hash uses the worst order, and the others a random one.
         bits[(worst_order if number % 5 == 0 else rng.permutation(256))[:distance]] ^= 1
         for limit in (29, 31):
             is_found = prepared_lists.contains_near(arrays, np.packbits(bits)[None], limit)
@@ -134,6 +138,7 @@ def test_a_list_is_read_once_until_it_changes(tmp_path, list_cache: Path, monkey
     blocklist.prepare()
     # A worker or the next run would not have the list in memory.
     prepared_lists._open_version.cache_clear()
+    # The pickle is too small to contain the 1,000 domains.
     assert len(pickle.dumps(blocklist)) < 1000
     assert blocklist.open().match_url("http://7.example/") == "domains"
     assert len(reads) == 1
@@ -153,6 +158,7 @@ def test_a_list_may_consist_of_several_files_that_are_compressed_or_empty(tmp_pa
     compressed = str(tmp_path / "a.txt.gz")
     matcher = Blocklist(domains=(empty, compressed), pdq=empty).open()
     assert matcher.match_url("http://example.com/a.jpg") == "domains"
+    # The empty PDQ list can be searched, here for a hash of zeros within the distance 31.
     assert not prepared_lists.contains_near(matcher.lists["pdq"][0], np.zeros((1, 32), "u1"), 31)
 
 
@@ -169,6 +175,7 @@ def test_an_invalid_line_is_never_skipped(tmp_path: Path, kind: str, line: str) 
 
 
 def test_invalid_settings_are_rejected(tmp_path: Path) -> None:
+    # The index supports distances of up to 31 bits.
     with pytest.raises(ConfigError, match="max_distance"):
         Blocklist(pdq="a.txt", max_distance=32)
     with pytest.raises(ConfigError, match=r"blocklist\.md5: .* is not a file"):

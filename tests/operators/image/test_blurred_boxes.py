@@ -50,16 +50,19 @@ def is_sharp(row):
     "faces", [[BOX], BOX, json.dumps([BOX]), [[128, 48, 192, 144]], [[-0.1, 0.9, 0.1, 1.2], BOX]]
 )
 def test_boxes_are_blurred_in_every_supported_notation(faces, originals):
+    """The cases are a list, a bare box, JSON, pixels, and a box that extends past the edge."""
     assert not is_sharp(document(encode(portrait()), {"faces": faces}, originals))
 
 
 @both_sizes
 def test_large_faces_are_blurred_as_much_as_small_ones(originals):
+    # `portrait(4)` is four times as large, and the last argument of `document` is `originals`.
     assert not is_sharp(document(encode(portrait(4), "JPEG"), {"faces": [BOX]}, originals))
 
 
 def test_pixels_outside_the_box_are_unchanged():
     noise = np.random.default_rng(0).integers(0, 256, (384, 512), np.uint8)
+    # The argument True selects `originals`, so the image is not resized.
     changed = pixels(document(encode(Image.fromarray(noise)), {"faces": [BOX]}, True)) != noise
     # This is `BOX` in pixels.
     assert changed[48:144, 128:192].mean() > 0.95
@@ -72,6 +75,7 @@ def test_pixels_outside_the_box_are_unchanged():
 def test_images_without_boxes_keep_their_bytes(faces):
     data = encode(portrait(), "JPEG")
     for metadata in ({}, {"faces": faces}):
+        # With `originals` (True), the file is copied. Without it, the resized image stays sharp.
         assert document(data, metadata, True)["segments"][1]["image"] == data
         assert is_sharp(document(data, metadata, False))
 
@@ -84,8 +88,10 @@ def test_boxes_may_refer_to_the_stored_or_to_the_upright_image(orientation, orig
     exif[274] = orientation
     data = encode(portrait(), exif=exif)
     upright = np.asarray(ImageOps.exif_transpose(Image.open(io.BytesIO(data))).convert("L"))
+    # The chessboard is the only area that is not grey, so its bounds give the upright box.
     rows, columns = np.nonzero(upright != 128)
     upright_box = [int(n) for n in (columns.min(), rows.min(), columns.max() + 1, rows.max() + 1)]
+    # The boxes are in fractions and in pixels of the stored image, and in upright pixels.
     for box in (BOX, [128, 48, 192, 144], upright_box):
         assert not is_sharp(document(data, {"faces": [box]}, originals))
 
@@ -107,8 +113,11 @@ def test_boxes_are_blurred_in_images_that_img2dataset_has_padded_or_cropped(orig
 @both_sizes
 def test_unclear_boxes_fail_their_row(originals):
     values = [
+        # These boxes are incomplete, inverted, not a number or missing.
         *([[0.1, 0.2]], [[0.5, 0.5, 0.1, 0.1]], [[0.1, 0.1, float("nan"), 0.2]], [BOX, None]),
+        # These boxes lie outside the image, overflow a float or contain a string.
         *([[600, 10, 700, 90]], [[1.1, 0.1, 1.2, 0.2]], [[0, 0, 10**400, 1]], [["0", 0, 1, 1]]),
+        # These values are not lists of boxes, or contain too many boxes.
         *("two", "[[0.1, 0.1,", 0, True, {"x": 1}, [BOX] * 5_000),
     ]
     data = encode(portrait())

@@ -70,10 +70,12 @@ def test_the_border_fraction_is_the_area_of_the_bars(
     quality: int,
 ) -> None:
     for name in ("astronaut.png", "chelsea.png", "coffee.png", "flower.jpg"):
+        # `sides` has the relative size of the top, bottom, left and right bar.
         padded_image, share = padded(images[name], sides, colour)
         if name == "astronaut.png" and colour == (0, 0, 0) and min(sides) == 0:
             # The lower left of this photo is black. The next test covers such images.
             continue
+        # The tolerance allows for JPEG artefacts at the edges of the bars.
         assert border_scores(as_jpeg(padded_image, quality)).border_fraction == pytest.approx(
             share, abs=0.015
         )
@@ -86,6 +88,7 @@ def test_bars_are_measured_even_if_a_dark_scene_merges_with_one_of_them(
     # Draw a black hill that is up to 180 rows high.
     slope = np.arange(dark.shape[1]) // 4 + 20
     dark[np.arange(dark.shape[0])[::-1, None] < slope] = 0
+    # Add black bars at the top and the bottom. `share` is their share of the area.
     padded_image, share = padded(dark, (0.12, 0.12, 0, 0), (0, 0, 0))
     assert border_scores(as_jpeg(padded_image, 75)).border_fraction == pytest.approx(
         share, abs=0.015
@@ -93,6 +96,7 @@ def test_bars_are_measured_even_if_a_dark_scene_merges_with_one_of_them(
 
 
 def test_nested_frames_both_count_as_border(images: dict[str, Pixels]) -> None:
+    # Add a white frame, and then black bars at the top and the bottom.
     inner, _ = padded(images["coffee.png"], (0.06,) * 4, (255, 255, 255))
     framed_twice, _ = padded(inner, (0.15, 0.15, 0, 0), (0, 0, 0))
     share = 1 - images["coffee.png"].size / framed_twice.size
@@ -113,6 +117,7 @@ def test_the_grey_part_of_an_interrupted_download_counts_as_border(
             truncated = buffer.getvalue()[: int(share * len(buffer.getvalue()))]
             # The appended end marker lets Pillow decode the truncated JPEG.
             stored = np.asarray(Image.open(io.BytesIO(truncated + b"\xff\xd9")))
+            # The missing rows are those whose values vary by at most 4.
             grey_fraction = float((np.ptp(stored, axis=1) <= 4).all(axis=-1).mean())
             for turns in range(4):
                 recompressed = as_jpeg(np.ascontiguousarray(np.rot90(stored, turns)), 85)
@@ -133,6 +138,7 @@ def test_the_grey_part_of_an_interrupted_download_counts_as_border(
 @pytest.mark.integration
 def test_the_sample_images_have_no_border(assets: Path) -> None:
     paths = sorted((assets / "images").iterdir())
+    # The test would prove nothing if the folder were nearly empty.
     assert len(paths) >= 50
     for path in paths:
         assert border_scores(decode(path.read_bytes(), 512).rgb).border_fraction == 0, path.name
@@ -166,6 +172,7 @@ def test_the_background_of_a_cutout_is_measured(
     images: dict[str, Pixels], colour: int, quality: int
 ) -> None:
     for number, (name, rgb) in enumerate(images.items()):
+        # Each photo is cut to an ellipse of another size, on a background of the grey `colour`.
         radius = 0.2 + 0.05 * number
         cutout, share = cut_out(rgb, colour, radius)
         score = border_scores(as_jpeg(cutout, quality))
@@ -180,6 +187,7 @@ def test_skies_skylines_and_snow_are_not_borders() -> None:
     fading = np.linspace(250, 120, 400)[:, None, None]  # a cloudless sky
     sky = np.clip(np.broadcast_to(fading + noise, (400, 600, 3)), 0, 255).astype(np.uint8)
     assert border_scores(sky).border_fraction == 0
+    # Only a narrow band of the gradient has the same colour.
     assert border_scores(sky).background_fraction < 0.3
     night = np.zeros((400, 600, 3), np.uint8)
     for left in range(0, 600, 60):  # a skyline, no straight end
@@ -241,6 +249,7 @@ def test_the_operator_adds_its_columns_and_leaves_failed_rows_null(
 ) -> None:
     first, second = list(images.values())[:2]
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has an error, and the third has no image.
     errors = pa.array([None, failed, None], ERROR.type)
     table = pa.table({"image": to_struct([first, second, None]), "error": errors})
     batch = Borders()(table)
@@ -252,6 +261,8 @@ def test_the_operator_adds_its_columns_and_leaves_failed_rows_null(
             None,
         ]
         assert batch.schema.field(field.name).equals(field, check_metadata=True)
+
+    # The operator also works on a single row and an empty batch, and can be pickled.
     assert Borders()(table.slice(0, 1)).slice(0, 1).to_pylist() == batch.slice(0, 1).to_pylist()
     assert Borders()(table.slice(0, 0)).num_rows == 0
     assert pickle.loads(pickle.dumps(Borders())) == Borders()
@@ -264,7 +275,9 @@ def test_padding_is_cropped(images: dict[str, Pixels], sides, colour) -> None:
         image = as_jpeg(padded(rgb, sides, colour)[0], 75)
         bars = find_bars(image)
         height, width, _ = bars.crop(image).shape
+        # The cropped image has the aspect ratio of the photo before it was padded.
         assert height / width == pytest.approx(rgb.shape[0] / rgb.shape[1], rel=0.03), name
+        # The crop survives the conversion to a geometry string and back.
         assert Bars.parse(bars.geometry(*image.shape[:2])).box(*image.shape[:2]) == bars.box(
             *image.shape[:2]
         )
@@ -273,10 +286,12 @@ def test_padding_is_cropped(images: dict[str, Pixels], sides, colour) -> None:
 def test_borders_that_may_belong_to_the_content_are_not_cropped(images: dict[str, Pixels]) -> None:
     rgb = images[NAMES[0]]
     red = np.full((100, 450, 3), COLOURS[2], np.uint8)
+    # The bars are at the top, bottom, left and right. `COLOURS` are black, white and red.
     for image in (
         padded(rgb, (0.2, 0, 0, 0), COLOURS[0])[0],  # the text of a meme may follow
         padded(rgb, (0.2, 0.2, 0.2, 0.2), COLOURS[1])[0],  # a book on a white background
         padded(rgb, (0.2, 0.2, 0, 0), COLOURS[2])[0],
         padded(red, (1, 1, 0, 0), COLOURS[1])[0],  # a flag
     ):
+        # An empty `Bars()` crops nothing.
         assert find_bars(image) == Bars()

@@ -29,6 +29,7 @@ def scaled(rgb: Pixels, factor: float) -> Pixels:
 
 
 def test_sharp_photographs_are_clear_and_blur_lowers_them(images: dict[str, Pixels]) -> None:
+    """Clarity ranges from 0 (blurred) to 1 (sharp), and falls with every stronger blur."""
     for name, rgb in images.items():
         scores = [clarity(rgb), *(clarity(blurred(rgb, sigma)) for sigma in (0.7, 1, 1.5, 2, 3, 4))]
         assert scores == sorted(scores, reverse=True), name
@@ -40,6 +41,7 @@ def test_sharp_photographs_are_clear_and_blur_lowers_them(images: dict[str, Pixe
 
 def test_motion_blur_in_one_direction_lowers_the_clarity(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
+        # Average 15 pixels horizontally. This must remove more than 40% of the clarity.
         motion_blurred = np.asarray(cv2.blur(rgb, (15, 1)), np.uint8)
         assert clarity(motion_blurred) < 0.6 * clarity(rgb), name
 
@@ -50,6 +52,7 @@ def test_enlarged_thumbnails_are_unclear(images: dict[str, Pixels]) -> None:
         thumbnail = scaled(rgb, 64 / min(h, w))
         # The thumbnail is sharp at its own size.
         assert clarity(thumbnail) > 0.6, name
+        # At the photo's size, it is in the lower half of the range from 0 (blurred) to 1 (sharp).
         assert clarity(resize_crop(thumbnail, h, w)[0]) < 0.4, name
 
 
@@ -71,14 +74,18 @@ def test_halving_the_size_hardly_changes_the_clarity(images: dict[str, Pixels]) 
 
 def test_contrast_hardly_matters(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
+        # Halve the contrast around the middle grey.
         pale = (rgb // 2 + 64).astype(np.uint8)
         assert clarity(pale) == pytest.approx(clarity(rgb), abs=0.05), name
 
 
 def test_images_without_detail_have_a_low_clarity() -> None:
     assert clarity(np.full((300, 300, 3), 128, np.uint8)) == 0.0
+    # This is a smooth gradient from black to white.
     ramp = np.tile(np.linspace(0, 255, 600).astype(np.uint8)[None, :, None], (400, 1, 3))
     assert clarity(ramp) < 0.4
+
+    # Tiny and very thin images score 0 instead of raising an error.
     for shape in [(1, 1, 3), (9, 500, 3), (10, 10, 3)]:
         assert clarity(np.zeros(shape, np.uint8)) == 0.0
 
@@ -86,6 +93,7 @@ def test_images_without_detail_have_a_low_clarity() -> None:
 def test_sharp_stripes_are_clear_although_they_vary_in_only_one_direction() -> None:
     stripes = np.zeros((200, 200, 3), np.uint8)
     stripes[:, ::20] = 255
+    # Clarity ranges from 0 (blurred) to 1 (sharp).
     assert clarity(stripes) > 0.8
 
 
@@ -94,14 +102,19 @@ def test_the_operator_adds_its_column_and_leaves_failed_rows_null(
 ) -> None:
     first, second = list(images.values())[:2]
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has an error, and the third has no image.
     errors = pa.array([None, failed, None], ERROR.type)
     table = pa.table({"image": to_struct([first, second, None]), "error": errors})
     batch = Clarity()(table)
     assert batch["clarity"].to_pylist() == [pytest.approx(clarity(first)), None, None]
     assert batch.schema.field("clarity").equals(Clarity.writes[0], check_metadata=True)
+
+    # The operator also works on a single row, an empty batch, and only failed rows.
     assert Clarity()(table.slice(0, 1))["clarity"][0] == batch["clarity"][0]
     assert Clarity()(table.slice(0, 0))["clarity"].to_pylist() == []
     assert Clarity()(table.slice(1))["clarity"].to_pylist() == [None, None]
+
+    # It can be pickled, and it validates its settings.
     assert pickle.loads(pickle.dumps(Clarity(short_side=99))) == Clarity(short_side=99)
     with pytest.raises(ValueError, match="short_side is 3"):
         Clarity(short_side=3)

@@ -51,8 +51,11 @@ def test_colour_scores_match_their_formulas(rgb: Pixels) -> None:
     yellow_blue = (red + green) / 2 - blue
     spread = np.hypot(red_green.std(), yellow_blue.std())
     mean = np.hypot(red_green.mean(), yellow_blue.mean())
+    # This is the metric of Hasler and Süsstrunk, whose maximum is 298.
     assert score.colourfulness == pytest.approx(spread + 0.3 * mean, abs=1e-6)
     assert 0 <= score.colourfulness <= 298
+
+    # The entropy of the luma histogram is at most 8 bits.
     luma = np.asarray(cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY))
     shares = np.unique(luma, return_counts=True)[1] / luma.size
     assert score.entropy == pytest.approx(-(shares * np.log2(shares)).sum(), abs=1e-9)
@@ -77,13 +80,17 @@ def test_colourfulness_matches_a_manual_calculation() -> None:
 def test_pale_grey_and_sepia_copies_have_a_low_colourfulness(images: dict[str, Pixels]) -> None:
     for name, rgb in images.items():
         score = colour_scores(rgb)
+        # The original photos are colourful, use many grey levels and have few grey pixels.
         assert 30 < score.colourfulness < 120, name
         assert 6 < score.entropy < 7.9, name
         assert score.grey_fraction < 0.3, name
         luma = cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY)
         grey = np.repeat(np.asarray(luma)[..., None], 3, 2)
+
+        # Mixing with grey halves the saturation, and thus about halves the colourfulness.
         pale = (rgb // 2 + grey // 2).astype(np.uint8)
         assert 0 < colour_scores(pale).colourfulness < 0.6 * score.colourfulness, name
+        # The first score is the colourfulness.
         assert colour_scores(grey)[0] == 0, name
         assert colour_scores(decode(encode_jpeg(grey, 60)).rgb).grey_fraction == 1, name
         # A sepia tint counts as colour.
@@ -107,11 +114,13 @@ def test_the_line_art_score_separates_drawings_from_photos(
         h, w = rgb.shape[:2]
         if scale != 1:
             rgb = resize_crop(rgb, round(h * scale), round(w * scale))[0]
+        # Index 3 is the line art score. A quality of None skips the JPEG compression.
         return colour_scores(rgb if quality is None else decode(encode_jpeg(rgb, quality)).rgb)[3]
 
     drawings = [drawing(seed) for seed in range(4)]
     page = (assets / "images/tesseract_phototest.tif").read_bytes()
     drawings.append(decode(page, 512).rgb)
+    # The two limits leave a gap between all drawings and all photos.
     assert min(score(rgb) for rgb in drawings) > 0.35
     assert max(score(rgb) for rgb in images.values()) < 0.2
 
@@ -140,6 +149,7 @@ def test_a_thumbnail_contains_the_means_of_pixel_blocks(height: int, width: int,
     rgb = np.random.default_rng(height).integers(0, 256, (height, width, 3), dtype=np.uint8)
     small = thumbnail(rgb, side)
     h, w = small.shape[:2]
+    # The image is halved repeatedly, but only until its short side is at most `side`.
     factor = 2 ** int(np.log2(height // h))
     assert min(h, w) <= side
     assert factor == 1 or min(height, width) // (factor // 2) > side
@@ -154,6 +164,7 @@ def test_the_operator_adds_its_columns_and_leaves_failed_rows_null(
 ) -> None:
     first, second = list(images.values())[:2]
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has an error, and the third has no image.
     errors = pa.array([None, failed, None], ERROR.type)
     table = pa.table({"image": to_struct([first, second, None]), "error": errors})
     batch = Colour()(table)
@@ -162,6 +173,8 @@ def test_the_operator_adds_its_columns_and_leaves_failed_rows_null(
         expected = [pytest.approx(colour_scores(first)[i]), None, None]
         assert batch[field.name].to_pylist() == expected
         assert batch.schema.field(field.name).equals(field, check_metadata=True)
+
+    # The operator also works on a single row and an empty batch, and can be pickled.
     assert Colour()(table.slice(0, 1)).to_pylist() == batch.slice(0, 1).to_pylist()
     assert Colour()(table.slice(0, 0)).num_rows == 0
     assert pickle.loads(pickle.dumps(Colour())) == Colour()

@@ -55,7 +55,9 @@ def test_a_box_stays_on_its_object(template: str, scale: int | None, size: Any, 
     # `scale` is the coordinate of the far edge in this notation. None means pixels.
     text = template.format(*(np.array(BOX) / (size * 2) * scale if scale else BOX))
     [moved] = move_coordinates([text], [image], "auto")
+    # The expected coordinates are measured from the red pixels of the cropped image.
     expected = template.format(*red_box(image) * (scale or 256) / 256)
+    # Split both texts at their numbers, so that words and numbers alternate.
     (words, numbers), (expected_words, expected_numbers) = (
         (parts[::2], [*map(float, parts[1::2])])
         for parts in (re.split(r"(\d+(?:\.\d+)?)", t) for t in (moved, expected))
@@ -89,12 +91,14 @@ def test_the_unit_is_never_guessed() -> None:
     ],
 )
 def test_cropped_or_unclear_coordinates_are_errors(text: str, type_: str) -> None:
+    """The image has 1600 x 1200 pixels, and the crop keeps the columns from 200 to 1400."""
     with pytest.raises(DecodeError) as raised:
         move_coordinates([text], [cropped()], "pixels")
     assert raised.value.type == type_
 
 
 def test_boxes_are_clipped_to_the_crop_and_need_images_of_equal_size() -> None:
+    # The box covers the whole image, which is cropped and resized to 256 x 256 pixels.
     text = '"bbox_2d": [0, 0, 1600, 1200]'
     image = cropped()
     assert move_coordinates([text], [image, image], "auto") == ['"bbox_2d": [0, 0, 256, 256]']
@@ -106,4 +110,6 @@ def test_numbers_that_are_not_coordinates_are_unchanged() -> None:
     texts = ["Sort [1, 2, 3, 4] and [0.1, 0.2, 0.3, 0.4]. The point: (3, 4).", "A box: [1, 2, 3]"]
     assert move_coordinates(texts, [cropped()], "pixels") == texts
     assert count_coordinates(texts) == 0
+
+    # After the word "bbox", the first list counts. The second has its corners in reverse order.
     assert count_coordinates(["Which bbox?", "[1, 2, 3, 4], not [4, 3, 2, 1]"]) == 1

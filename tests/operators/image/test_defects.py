@@ -28,6 +28,7 @@ def test_compression_and_enlargement_are_detected_only_in_altered_copies(photo):
     # Names start with "JPEG" for copies of quality 25, and with "x" for enlarged copies.
     for name, image in altered(photo, 25).items():
         row = measure(image)
+        # The limit leaves room for an error in the estimate of the quality 25.
         assert (row["jpeg_quality"] <= 35) == name.startswith("JPEG"), name
         if not name.startswith("JPEG"):
             assert (row["enlargement"] >= 1.5) == name.startswith("x"), name

@@ -25,10 +25,13 @@ def test_the_original_has_the_most_detail(photos, name):
     image = Image.open(photos / name) if name.endswith(".png") else draw_chart(name, 0)
     crop = random_crop(image, np.random.default_rng(0))
     copies = [
+        # These copies were shrunk and then enlarged beyond the original size.
         to_jpeg(scale(image.reduce(3), 3.3)),
         to_jpeg(scale(image.reduce(2), 4)),
+        # These copies are larger, but have the low JPEG qualities 6 and 15.
         to_jpeg(scale(image, 1.05), 6),
         to_jpeg(scale(image, 2), 15),
+        # These copies are smaller or cropped.
         to_jpeg(scale(image, 0.7)),
         to_jpeg(crop),
         to_jpeg(crop.resize(image.size)),
@@ -41,6 +44,7 @@ def test_the_original_has_the_most_detail(photos, name):
 def test_detail_is_measured_at_full_size(photos, full_size):
     path = photos / "coffee.png"
     files = [path.read_bytes(), to_jpeg(Image.open(path))]
+    # `Probe` shrinks the images to 64 pixels, which must not lower their detail score.
     downscaled = details(files, short_side=64, full_size=full_size)
     assert downscaled == pytest.approx(details(files), rel=0.02)
 

@@ -55,6 +55,7 @@ def test_numeric_scores_are_averaged_over_the_decoded_frames(
     operator: Any, images: list[Pixels]
 ) -> None:
     scorer = FrameScores(operator)
+    # The rows have 3 frames, no clip, 1 frame, 1 frame between 2 failed ones, and no frames.
     clips = [clip(*images[:3]), None, clip(images[3]), clip(None, images[4], None), clip()]
     batch = table(clips)
     scored = scorer(batch)
@@ -76,6 +77,7 @@ def test_a_clip_gets_the_hash_of_its_middle_frame(images: list[Pixels]) -> None:
         table([clip(*images[:3]), clip(images[0], None, images[2], images[3])])
     )
     frame_hashes = [frame["phash"] for frame in of_images(PerceptualHash(), images)]
+    # The frame None has failed, so images 0, 2 and 3 remain in the second clip.
     assert scored["phash"].to_pylist() == [frame_hashes[1], frame_hashes[2]]
 
 
@@ -114,6 +116,7 @@ def saying(topic: int, score: float) -> Pixels:
 def test_a_clip_gets_the_topic_with_the_highest_total_score(
     frames: list[tuple[int, float]], topic: int, score: float
 ) -> None:
+    """Each frame is a pair of a topic and its score. The clip's score is that topic's mean."""
     scored = FrameScores(Named())(table([clip(*(saying(*frame) for frame in frames))]))
     assert scored["topic"].to_pylist() == [f"topic {topic}"]
     assert scored["topic_score"].to_pylist() == [pytest.approx(score)]
@@ -132,6 +135,7 @@ def test_valid_scores_in_the_metadata_are_used_instead_of_being_computed(
     images: list[Pixels],
 ) -> None:
     clips = [clip(images[0]), clip(images[1]), clip(images[2]), None]
+    # Only the first clip has a valid score, so the scores of the next two are computed.
     metadata = ['{"clarity_score": 0.25}', '{"clarity_score": "bad"}', None, "{}"]
     scored = FrameScores(Clarity(), given="clarity_score")(table(clips, metadata))
     frame_scores = [frame["clarity"] for frame in of_images(Clarity(), images)]
@@ -152,6 +156,7 @@ def test_valid_scores_in_the_metadata_are_used_instead_of_being_computed(
 
 def test_failed_rows_are_null_and_slices_get_the_same_scores(images: list[Pixels]) -> None:
     clips = [clip(images[0]), clip(*images[1:3]), clip(*images[3:6]), None]
+    # The third row has an error, and the fourth has no clip.
     errors = pa.array([None, None, LOST, None], ERROR.type)
     batch = table(clips).set_column(1, ERROR, errors)
     all_scores = FrameScores(Clarity())(batch)["clarity"].to_pylist()
@@ -192,12 +197,15 @@ class Reddest:
 
 
 def test_operators_share_the_features_of_an_encoder(images: list[Pixels]) -> None:
+    # `Reddest` reads the mean red value from the features of its encoder `Brightness`.
     scorer = FrameScores(Reddest())
     encoder = scorer.encoder
     assert encoder == FrameEncoder(Brightness(model="mean"))
     assert hash(encoder) == hash(FrameScores(Reddest()).encoder)
     assert is_transient(encoder.column)
     assert scorer.reads == ("frames", encoder.column, "error")
+
+    # The rows have 2 frames, no clip, a failed and a valid frame, and no frames.
     clips = [clip(*images[:2]), None, clip(None, images[2]), clip()]
     for batch in (table(clips), pa.concat_tables([table(clips[:1]), table(clips[1:])])):
         encoded = encoder(batch)
@@ -237,12 +245,14 @@ def test_all_images_adds_the_minimum_and_maximum_score_of_each_sample(images: li
     assert scorer.encoder is not None
     rows = scorer(scorer.encoder(batch)).select(["red", "red_min", "red_max"]).to_pylist()
     reds = [float(p[..., 0].mean()) for p in images[:3]]
+    # With `all_images`, the main score is the maximum instead of the mean.
     expected = {"red": max(reds), "red_min": min(reds), "red_max": max(reds)}
     # A sample without images scores 0, and a sample with only a failed image scores null.
     assert rows == [pytest.approx(expected, 1e-3), *(dict.fromkeys(expected, v) for v in (0, None))]
 
 
 def test_a_detector_describes_the_image_with_its_highest_score() -> None:
+    # `saying(topic, score)` creates an image for which `Named` reports these values.
     batch = table([clip(saying(1, 0.5), saying(2, 0.9), saying(1, 0.6))])
     scored = FrameScores(Named(), all_images=True)(batch.rename_columns(["all_images", "error"]))
     assert (scored["topic"][0].as_py(), scored["topic_score"][0].as_py()) == (

@@ -44,6 +44,7 @@ def user_comment(text):
     ],
 )
 def test_generated_images_are_recognised_by_their_metadata(file, expected):
+    """`expected` names the generator or the standard that the metadata reveals, if any."""
     image_format, save_options = file
     data = io.BytesIO()
     Image.new("RGB", (8, 8)).save(data, image_format, **save_options)

@@ -73,6 +73,7 @@ def test_probabilities_match_the_transformers_pipeline(
         combined = combine([expected["porn"], expected["hentai"]])
         assert row["nsfw"] == pytest.approx(combined, abs=1e-5)
         assert row["nsfw_sexy"] == row["is_sexy"]
+    # The comparison would prove little if all images had the same probabilities.
     assert len({round(row["is_neutral"], 3) for row in rows}) > 1
 
 
@@ -101,6 +102,8 @@ def test_the_identity_depends_on_the_model_files_and_not_on_their_path(
     shutil.copytree(checkpoints / "vit", tmp_path / "copy")
     copy = ImageClassifier(str(tmp_path / "copy"), COLUMNS)
     assert describe(copy) == describe(classifier) == describe(pickle.loads(pickle.dumps(copy)))
+
+    # Even an appended newline in a model file changes the identity.
     with (tmp_path / "copy/preprocessor_config.json").open("a") as file:
         file.write("\n")
     assert ImageClassifier(copy.model, COLUMNS).identity != classifier.identity
@@ -109,6 +112,7 @@ def test_the_identity_depends_on_the_model_files_and_not_on_their_path(
 def test_a_hub_id_is_found_in_the_local_cache(
     checkpoints: Path, images: list[Pixels], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # Build the folder layout of the Hugging Face cache for the repository lab/nsfw.
     commit = "0123456789abcdef0123456789abcdef01234567"
     repository = tmp_path / "models--lab--nsfw"
     shutil.copytree(checkpoints / "vit", repository / "snapshots" / commit)

@@ -92,11 +92,14 @@ def test_the_prompt_of_a_sample_is_random_and_does_not_depend_on_its_batch():
     for row in documents.to_pylist():
         _, prompt, text = row["segments"]
         assert (prompt["kind"], prompt["loss"], text["loss"]) == ("text", False, True)
+        # The choice depends only on the sample's id and the seed 5.
         random_number = uniform(f"{row['sample_ids'][0]}:prompt", 5)
         assert prompt["text"] == prompts[int(3 * random_number)]
         drawn_prompts.append(prompt["text"])
     # Each of the three prompts is expected about 20 times.
     assert {drawn_prompts.count(prompt) > 8 for prompt in prompts} == {True}
+
+    # Two batches of 30 rows give the same documents as one batch of 60.
     halves = [operator(batch([flat(256)] * 60, "i2t").slice(at, 30)) for at in (0, 30)]
     assert pa.concat_tables(halves).equals(documents)
     # A text-to-image document gets no prompt.
@@ -106,6 +109,7 @@ def test_the_prompt_of_a_sample_is_random_and_does_not_depend_on_its_batch():
 
 @pytest.mark.parametrize("task", ["t2i", "i2t"])
 def test_ocr_text_is_appended_to_the_caption_if_it_exists(task):
+    # Braces and % in the values must not be treated as placeholders.
     texts = ["a sign", "a {wall}", None, "", None]
     ocr = ["STOP {0} %s", None, "EXIT", "", None]
     rows = ImageText(text=WITH_OCR)(batch([flat(256)] * 5, task, text=texts, ocr_text=ocr))
@@ -120,6 +124,8 @@ def test_ocr_text_is_appended_to_the_caption_if_it_exists(task):
         "no_text",
         "no_text",
     ]
+
+    # The columns of the template follow the four columns that the operator always reads.
     assert ImageText(text=WITH_OCR).reads[4:6] == ("text", "ocr_text")
 
 
@@ -154,6 +160,7 @@ def test_the_stored_image_is_the_centre_of_the_source_at_the_schedules_size():
     assert (image["height"], image["width"]) == nearest_row(400, 800).image_size(256)
     pixels = np.asarray(Image.open(io.BytesIO(image["image"])).convert("L"))
     middle = image["width"] // 2
+    # The edge stays in the middle. The margins allow for resampling and JPEG artefacts.
     assert pixels[:, : middle - 8].max() < 16
     assert pixels[:, middle + 8 :].min() > 240
 
@@ -183,7 +190,10 @@ def test_an_image_segment_records_the_cropped_fraction():
         assert text["cropped"] is None
         grid = nearest_row(height, width).image_size(256)
         ratio = (height / width) / (grid[0] / grid[1])
+        # The tolerance allows for rounding by 2 of the 256 pixels.
         assert image["cropped"] == pytest.approx(1 - min(ratio, 1 / ratio), abs=2 / 256)
+
+    # The fractions are only near these values, because schedules approximate aspect ratios.
     assert [row["segments"][1]["cropped"] for row in rows] == pytest.approx(
         [0.0, 0.0, 0.5, 0.2], abs=0.04
     )
@@ -198,6 +208,7 @@ def test_an_image_that_would_be_cropped_too_much_is_rejected():
         rows = ImageText(**settings)(batch(tall_files + wide_files)).to_pylist()
         return [row["error"] and row["error"]["type"] for row in rows]
 
+    # The default of `max_cropped` is 0.3.
     assert types() == [None, None, *["too_elongated"] * 4]
     assert types(max_cropped=0.5) == [None, None, None, "too_elongated", None, "too_elongated"]
     assert types(max_cropped=1.0) == [None] * 6

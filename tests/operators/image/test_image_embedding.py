@@ -64,8 +64,10 @@ def test_altered_copies_have_similar_embeddings_and_different_images_do_not(
     carried: ImageEmbedding, images: list[Pixels | None]
 ) -> None:
     originals = matrix(carried(table(images)))
+    # There are 8 photos, and an embedding has 1,280 dimensions.
     assert originals.shape == (8, 1280)
     pairwise_cosines = originals @ originals.T
+    # Different photos stay well below 0.85, the bundled model's threshold for duplicates.
     assert pairwise_cosines[~np.eye(8, dtype=bool)].max() < 0.75
     for alter in ALTERED:
         copies: list[Pixels | None] = [
@@ -93,6 +95,8 @@ def test_failed_rows_are_null_and_batches_without_images_load_no_network(
     assert operator(table([]))["embedding"].type == pa.list_(pa.float16())
     assert operator(table([None]))["embedding"].null_count == 1
     assert "_network" not in vars(operator)
+
+    # The first row has no image, and the second has an error.
     failed = {"stage": "probe", "type": "empty", "message": ""}
     rows = table([None, images[0], images[1]])
     batch = operator(rows.set_column(1, ERROR, pa.array([None, failed, None], ERROR.type)))
@@ -129,12 +133,14 @@ def test_the_operator_is_pickled_without_its_weights(
 ) -> None:
     before = carried(table(images[:1]))
     data = pickle.dumps(carried)
+    # The network has been loaded, but a pickle of less than 1,000 bytes cannot contain it.
     assert len(data) < 1000
     assert pickle.loads(data) == carried
     assert pickle.loads(data)(table(images[:1])).equals(before)
 
 
 def test_the_identity_is_a_hash_and_an_invalid_batch_size_is_rejected() -> None:
+    # A SHA-256 hash has 64 hexadecimal digits.
     assert len(ImageEmbedding().identity) == 64
     with pytest.raises(ValueError, match="batch_rows is 0"):
         ImageEmbedding(batch_rows=0)

@@ -25,6 +25,7 @@ def find_types(model: str, images: list[Image.Image | None]) -> list[str | None]
 def test_each_image_gets_its_type(siglip2: str, photos: Path) -> None:
     with Image.open(photos / "chelsea.png") as cat:
         images = [cat, None, draw_chart(), draw_sprite()]
+        # A chart belongs to the type "text".
         assert find_types(siglip2, images) == ["photo", None, "text", "pixel_art"]
 
 

@@ -35,6 +35,7 @@ def test_one_pixel_less_is_too_small(size: tuple[int, int]) -> None:
 
 
 def test_the_error_for_an_elongated_image_states_the_cropped_share() -> None:
+    # `AT_256` may crop away at most half of an image.
     target = AT_256.target(128, 1200)
     rgb = np.zeros((128, 1200, 3), np.uint8)
     # Cropping from 1:9.4 to the widest schedule, 1:4, removes 57% of the image.
@@ -43,6 +44,8 @@ def test_the_error_for_an_elongated_image_states_the_cropped_share() -> None:
     ) as raised:
         AT_256.cut(rgb, target, (256, 2400))
     assert raised.value.type == "too_elongated"
+
+    # With a `max_cropped` of 1, the same image is accepted.
     assert LevelImage(256, 95, 1.0).cut(rgb, target, (256, 2400))["cropped"] > 0.5
 
 

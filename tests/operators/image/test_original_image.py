@@ -34,12 +34,16 @@ def test_images_pairs_and_pages_keep_their_files():
     single = ImageText(originals=True)(batch([data], text=[TEXT]))
     assert images_of(single) == [unchanged]
     assert single["segments"][0][0]["text"].as_py() == TEXT
+
+    # An editing pair keeps both of its files.
     turn = {"sample_id": "a", "instruction": TEXT, "images": [data, data]}
     turns = pa.array([[turn]], pa.list_(PAIR_TURN))
     pair = PairDocument(originals=True)(
         pa.table({"turns": turns, "error": pa.nulls(1, ERROR_TYPE)})
     )
     assert images_of(pair) == [unchanged, unchanged]
+
+    # A web page keeps its image.
     pages = test_web_images.batch([page("One.", "a.png")], {"a.png": data})
     assert images_of(WebDocument(originals=True)(WebImages(clarity=None)(pages))) == [unchanged]
 
@@ -59,4 +63,5 @@ def test_heif_becomes_a_jpeg(photos):
     pytest.importorskip("pillow_heif").from_pillow(coffee).save(file)
     data = OriginalImage().of_file(file.getvalue())["image"]
     image = Image.open(io.BytesIO(data), formats=["JPEG"])
+    # JPEG is lossy, so the mean difference may be up to 3 of 255 levels.
     assert np.abs(np.asarray(image, int) - decode(file.getvalue()).rgb).mean() < 3

@@ -35,6 +35,7 @@ def test_watermarks_and_collages_are_distinguished_from_their_originals(
     rng = np.random.default_rng(0)
     clean = [Image.fromarray(decode((photos / name).read_bytes(), 512).rgb) for name in names]
     watermarked = [tile_watermark(image, rng) for image in clean[:3]]
+    # The limits below come from the rules of the same names in the starter recipe.
     result = scores(siglip2, [*clean, *watermarked, make_collage(clean, rng)])
     # Rows 0 to 3 are clean, rows 4 to 6 have a watermark, and row 7 is the collage.
     assert (result["watermark"].to_numpy()[:7] >= 0.75).tolist() == [False] * 4 + [True] * 3
@@ -56,6 +57,7 @@ def test_camera_shake_is_detected_in_a_photo_that_passes_the_blur_rule(
 
 def test_other_encoders_do_not_use_the_bundled_weights(model: str) -> None:
     [row] = scores(model, [Image.new("RGB", (64, 64), "red")]).to_pylist()
+    # Without the bundled weights, `tiled_watermark` falls back to the score `watermark`.
     assert 0 <= row["tiled_watermark"] == row["watermark"]
 
 
@@ -90,4 +92,5 @@ def test_prompts_are_encoded_again_with_new_weights(class_, monkeypatch) -> None
     for identity in "old", "old", "new":
         monkeypatch.setattr(ImageFeatures, "identity", identity)
         operator.prepare()
+    # The second `prepare` with the old weights uses the cached prompts.
     assert used_weights == ["old", "new"]

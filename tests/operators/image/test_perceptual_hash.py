@@ -40,12 +40,14 @@ def test_near_duplicates_are_close(images: list[Pixels]) -> None:
     for rgb in images:
         original_hash = perceptual_hash(rgb)
         for name, variant in variants(rgb).items():
+            # At most 8 of the 64 bits differ, while unrelated hashes differ in about 32.
             assert distance(original_hash, perceptual_hash(variant)) <= 8, name
 
 
 def test_different_images_are_far(images: list[Pixels]) -> None:
     hashes = [perceptual_hash(rgb) for rgb in images]
     distances = [distance(a, b) for i, a in enumerate(hashes) for b in hashes[:i]]
+    # This is twice the distance of 8 bits that near-duplicates may have.
     assert min(distances) >= 16
     # Unrelated hashes differ in about half of their 64 bits.
     assert 28 <= np.mean(distances) <= 36
@@ -58,6 +60,7 @@ def test_sample_images_match_only_their_own_copies(assets: Path) -> None:
         hashes[path.stem] = perceptual_hash(rgb)
         recompressed = decode(encode_jpeg(resize_crop(rgb, 200, 300)[0], 60)).rgb
         resized_hash = perceptual_hash(resize_crop(rgb, 200, 300)[0])
+        # JPEG compression changes at most 8 of the 64 bits.
         assert distance(resized_hash, perceptual_hash(recompressed)) <= 8, path.name
     # These two files show the same photo with different EXIF orientations.
     duplicates = {"exif_portrait_1", "exif_portrait_8"}
@@ -76,6 +79,7 @@ def test_flat_images_hash_to_zero() -> None:
 
 def test_the_operator_adds_its_column_and_leaves_failed_rows_null(images: list[Pixels]) -> None:
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has an error, and the third has no image.
     errors = pa.array([None, failed, None], ERROR.type)
     image = to_struct([images[0], images[1], None])
     batch = PerceptualHash()(pa.table({"image": image, "error": errors}))

@@ -32,11 +32,14 @@ def images(folder: Path) -> list[bytes | None]:
 def test_probing_reports_the_format_size_and_hash_of_real_images(photos: Path) -> None:
     files = images(photos)
     batch = Probe()(table(files))
+    # The folder `photos` contains 8 images.
     assert batch.num_rows == 8
     assert batch.column_names == ["sample_id", "bytes", "error", *Probe().writes.names]
     for name in Probe().writes.names:
         assert batch.schema.field(name).equals(Probe().writes.field(name), check_metadata=True)
     assert batch["error"].null_count == 8
+
+    # The last two columns contain pixels, and are left out here.
     row = batch.select(Probe().writes.names[:-2]).to_pylist()[-2]  # retina.jpg
     data = (photos / "retina.jpg").read_bytes()
     assert row == {
@@ -53,6 +56,7 @@ def test_probing_reports_the_format_size_and_hash_of_real_images(photos: Path) -
         "repaired": [],
         "sha256": hashlib.sha256(data).hexdigest(),
     }
+    # The decoded images are downscaled to a short side of at most 512 pixels.
     assert all(p is not None and min(p.shape[:2]) <= 512 for p in images_of(batch))
 
 
@@ -79,6 +83,7 @@ def test_a_rotated_image_with_bars_is_turned_upright_and_cropped(
 ) -> None:
     padded = ImageOps.pad(Image.open(photos / "coffee.png"), (1200, 1200))
     exif = Image.Exif()
+    # Orientation 6 means that the image must be turned clockwise by 90 degrees.
     exif[ExifTags.Base.Orientation] = 6
     file = io.BytesIO()
     padded.save(file, format_, exif=exif, quality=95, compress_level=1)
@@ -90,6 +95,7 @@ def test_a_rotated_image_with_bars_is_turned_upright_and_cropped(
     assert rgb.shape[1] == pytest.approx(128, abs=1)
     upright = ImageOps.exif_transpose(Image.open(file))
     expected = ImageOps.fit(upright, (rgb.shape[1], rgb.shape[0]), Image.Resampling.BOX)
+    # Different resampling may cause a mean difference of up to 3 of 255 levels.
     assert np.abs(rgb - np.asarray(expected, int)).mean() < 3
 
 
@@ -125,6 +131,7 @@ def test_the_operator_can_be_pickled_and_rejects_invalid_settings() -> None:
 def test_sliced_and_chunked_tables_get_the_hashes_of_their_own_rows(photos: Path) -> None:
     files = [*images(photos)[:2], None, b"", images(photos)[2]]
     hashes = Probe()(table(files))["sha256"].to_pylist()
+    # The chunks have the rows 3 to 4, no rows, and the rows 1 to 3.
     chunks = pa.concat_tables(
         [table(files).slice(3), table(files).slice(0, 0), table(files).slice(1, 3)]
     )

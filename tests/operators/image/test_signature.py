@@ -39,6 +39,7 @@ def read(path: Path) -> Image.Image:
     ],
 )
 def test_text_in_a_corner_is_read(photos: Path, name: str, text: str, corner: str) -> None:
+    """`corner` combines left or right with top or bottom, such as "rb" for right bottom."""
     image = read(photos / name)
     (unsigned_score, _), (signed_score, recognised_text) = scores(
         [image, sign(image, text, corner)]
@@ -55,12 +56,14 @@ def test_text_in_a_corner_is_read(photos: Path, name: str, text: str, corner: st
 def test_signs_in_the_scene_do_not_count(
     photos: Path, place: tuple[float, float], degrees: int
 ) -> None:
+    """The sign is in the centre, at the top centre, or tilted near a corner."""
     image = read(photos / "rocket.jpg")
     board = Image.new("RGBA", (150, 36), "white")
     ImageDraw.Draw(board).text((75, 18), "BAKERY", "black", ImageFont.load_default(28), "mm")
     board = board.rotate(degrees, Image.Resampling.BICUBIC, expand=True)
     corner = (np.multiply(place, image.size) - np.divide(board.size, 2)).astype(int).tolist()
     image.paste(board, tuple(corner), board)
+    # The signature score is 0, and no text is reported.
     assert scores([image]) == [(0, None)]
 
 
@@ -78,12 +81,16 @@ def test_signs_in_the_scene_do_not_count(
 def test_position_and_text_decide_whether_a_line_is_a_signature(
     text: str, is_at_top: bool, to_edge: int, to_side: int, expected: bool
 ) -> None:
+    # Text is near an edge within 24 pixels, and near a side within 48. At the top, it must be near
+    # both. A copyright sign counts anywhere, and a short number does not.
     assert Line(text, 1.0, is_at_top, to_edge, to_side).is_signature == expected
 
 
 def test_faint_text_is_read(photos: Path) -> None:
     image = read(photos / "chelsea.png")
+    # The signature has an opacity of 25%.
     faint = Image.blend(image, sign(image, "Anna Muster"), 0.25)
+    # `scores` returns a pair of score and text for each image.
     assert scores([faint])[0][1] == "Anna Muster"
 
 
@@ -92,6 +99,7 @@ def test_a_date_as_bright_as_its_background_is_read() -> None:
     image = Image.new("RGB", (640, 480), (151, 151, 151))
     font = ImageFont.load_default(20)
     ImageDraw.Draw(image).text((620, 460), "2011/06/23", (255, 128, 0), font, "rb")
+    # `scores` returns a pair of score and text for each image.
     assert scores([image])[0][1] == "2011/06/23"
 
 
@@ -100,10 +108,12 @@ def test_the_detector_skips_most_of_a_photograph_without_text(photos: Path) -> N
     with patch("rapidocr.RapidOCR.__call__") as ocr:
         ocr.return_value.boxes = None
         scores([*images])
+    # Count the pixels of all regions that were passed to the mocked detector.
     detected_pixels = sum(call.args[0][..., 0].size for call in ocr.call_args_list)
     assert detected_pixels < 0.05 * sum(image.width * image.height for image in images)
 
 
 def test_very_thin_images_score_zero_and_missing_images_are_null() -> None:
     slivers = [Image.new("RGB", size) for size in ((1, 1), (4096, 1), (8, 900))]
+    # `scores` returns a pair of score and text for each image.
     assert scores([*slivers, None]) == [(0, None)] * 3 + [(None, None)]

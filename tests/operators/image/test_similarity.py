@@ -41,6 +41,8 @@ def test_scores_are_cosines(model: str, images: list[Pixels | None]) -> None:
     assert batch.schema.field("caption_similarity").equals(
         CaptionSimilarity(ImageFeatures(model)).writes[0], check_metadata=True
     )
+
+    # The reference is open_clip itself. It leaves out the fourth caption, which is too long.
     clip, preprocess = open_clip.create_model_from_pretrained(model)
     inputs = torch.stack([preprocess(Image.fromarray(image)) for image in images[:3]])
     with torch.inference_mode():
@@ -55,9 +57,12 @@ def test_a_long_caption_is_split_into_pieces_that_fit_the_context(model: str) ->
     sentences = [f"This is sentence {number}." for number in range(9)]
     for text in (" ".join(sentences), CAPTIONS[-1], "猫" * 50):
         pieces = ImageFeatures(model).split_text(text)
+        # Apart from whitespace, the pieces contain the whole text.
         assert "".join("".join(pieces).split()) == "".join(text.split())
         # The model's context has 16 tokens, of which two mark the start and the end.
         assert all(len(open_clip.tokenizer.SimpleTokenizer().encode(p)) <= 14 for p in pieces[:2])
+
+    # A text with sentences is split at their ends.
     assert all(p.endswith(".") for p in ImageFeatures(model).split_text(" ".join(sentences)))
 
 
@@ -71,9 +76,12 @@ def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | No
 
 def test_rows_without_image_or_caption_stay_empty(model: str, images: list[Pixels | None]) -> None:
     operator = CaptionSimilarity(ImageFeatures(model, batch_rows=3))
+    # The rows are complete, without an image, without a caption, and with an empty caption.
     batch = operator(rows(operator, [images[0], None, *images[1:3]], ["a cat", "a dog", None, ""]))
     assert batch["caption_similarity"].is_valid().to_pylist() == [True, False, False, False]
     assert batch["error"].null_count == 4
+
+    # A row with an error gets no score either.
     failed = {"stage": "probe", "type": "empty", "message": ""}
     failed_batch = rows(operator, images[:1], ["a cat"])
     failed_batch = failed_batch.set_column(2, ERROR, pa.array([failed], ERROR.type))
@@ -93,6 +101,7 @@ def test_the_operator_is_pickled_without_its_weights(
     batch = rows(operator, images, [*CAPTIONS])
     before = operator(batch)
     data = pickle.dumps(operator)
+    # The network has been loaded, but a pickle of less than 1,000 bytes cannot contain it.
     assert len(data) < 1000
     assert pickle.loads(data) == operator
     assert pickle.loads(data)(batch).equals(before)

@@ -64,6 +64,7 @@ def test_a_page_is_read(reader: TextInImage, assets: Path) -> None:
         "lazy fox. The quick brown dog jumped",
     ]
     assert row["num_text_boxes"] == len(text.splitlines()) == 8
+    # The text boxes cover roughly a third to a half of the page.
     assert 0.3 < float(str(row["text_fraction"])) < 0.6
     assert float(str(row["ocr_score"])) > 0.95
 
@@ -77,6 +78,7 @@ def test_text_is_found_on_a_photographed_page_but_not_in_other_photos(
     page = np.repeat(skimage.data.page()[..., None], 3, 2)
     names = ["astronaut.png", "chelsea.png", "coffee.png", "rocket.jpg", "flower.jpg"]
     results = rows(reader, [page, *(read(photos / name) for name in names)])
+    # The first image is the page, on which 7 boxes of text are found.
     assert results[0]["num_text_boxes"] == 7
     assert str(results[0]["ocr_text"]).startswith("Region-based segmentation\n")
     for name, row in zip(names, results[1:], strict=True):
@@ -89,11 +91,13 @@ def test_a_watermark_line_is_read_back(
     reader: TextInImage, detector: TextInImage, photos: Path, opacity: float
 ) -> None:
     rgb = read(photos / "coffee.png")
+    # The text starts at the point (150, 330) and is 32 pixels high.
     marked = written(rgb, "© Harbour Stock 2031", (150, 330), 32, opacity)
     (row,) = rows(reader, [marked])
     (detected_row,) = rows(detector, [marked])
     assert "Harbour Stock 2031" in str(row["ocr_text"])
     assert row["num_text_boxes"] == 1
+    # A single line covers only a few percent of the photo.
     assert 0.02 < float(str(row["text_fraction"])) < 0.1
     # Detection alone finds the same box, without reading it.
     assert detected_row == row | {"ocr_text": None, "ocr_score": None}
@@ -101,6 +105,7 @@ def test_a_watermark_line_is_read_back(
 
 def test_lines_come_in_reading_order(reader: TextInImage) -> None:
     page = np.full((300, 512, 3), 90, np.uint8)
+    # The places are (x, y). "north" and "east" have nearly the same y, so they form one line.
     places = {"north": (30, 20), "east": (330, 26), "centre": (180, 120), "south": (30, 220)}
     for text, place in places.items():
         page = written(page, text, place, 36)
@@ -159,9 +164,12 @@ BOXES = st.lists(
 @settings(max_examples=100, deadline=None)
 @given(found=BOXES)
 def test_reading_order_keeps_every_box(found: list[np.ndarray]) -> None:
+    # A box has 4 corners (x, y), starting at the top left. A line is a list of box indices.
     boxes = np.array(found).reshape(-1, 4, 2)
     lines = reading_order(boxes)
     assert sorted(i for line in lines for i in line) == list(range(len(boxes)))
+
+    # Lines run from top to bottom, and the boxes of a line from left to right.
     line_tops = [min((boxes[i, :, 1].mean() for i in line), default=0.0) for line in lines]
     assert line_tops == sorted(line_tops)
     for line in lines:
@@ -183,15 +191,19 @@ def test_the_covered_fraction_is_the_area_of_the_union_of_the_boxes(
 
 
 def test_a_large_square_box_is_an_object_and_not_text() -> None:
+    # `box` takes left, top, width and height. The image has 400 rows and 600 columns.
     assert is_object(box(10, 10, 300, 280), 400, 600)
     assert not is_object(box(10, 10, 40, 38), 400, 600)  # a single figure
     assert not is_object(box(10, 10, 500, 100), 400, 600)  # a headline
 
 
 def test_missing_packages_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+    # The identity starts with the version of the installed package.
     identity = TextInImage().identity
     assert identity.startswith("rapidocr 3.")
     assert identity.startswith(TextInImage(recognize=False).identity)
+
+    # Hide each package in turn.
     find_spec = importlib.util.find_spec
     for missing in ("rapidocr", "onnxruntime"):
         monkeypatch.setattr(

@@ -22,6 +22,7 @@ def test_text_accuracy_compares_the_quoted_text_with_the_recognised_text() -> No
 
 
 def test_quotes_are_extracted_and_texts_are_compared_by_characters() -> None:
+    # Curly and straight quotes count, but the unpaired inch mark does not.
     assert quoted_text('“One” and "two three" in 5" letters') == "One two three"
     # Three of the four characters match.
     assert compare_text("open", "oqen") == pytest.approx(0.75)

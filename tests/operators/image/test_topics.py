@@ -48,6 +48,7 @@ def test_typical_photos_get_their_expected_topics(
 ) -> None:
     batch = topics(table(images))
     assert batch["topic"].to_pylist() == list(EXPECTED.values())
+    # Below the bundled model's floor of 0.2, the topic would be `other`.
     assert all(0.2 <= score <= 1 for score in batch["topic_score"].to_pylist())
     for field in topics.writes:
         assert batch.schema.field(field.name).equals(field, check_metadata=True)
@@ -72,14 +73,18 @@ def test_noise_gets_the_topic_other(topics: Topics) -> None:
     noise = np.random.default_rng(0).integers(0, 256, (256, 256, 3), dtype=np.uint8)
     batch = topics(table([noise]))
     assert batch["topic"].to_pylist() == [OTHER]
+    # The bundled model's floor is 0.2.
     assert batch["topic_score"][0].as_py() < 0.2
 
 
 def test_topics_can_be_restricted_and_scores_below_the_floor_become_other(
     images: list[Pixels | None],
 ) -> None:
+    # No score is below the floor -1, so no image becomes `other`.
     restricted = Topics(topics=("vehicle", "animal"), batch_rows=4, floor=-1.0)
     assert set(restricted(table(images))["topic"].to_pylist()) <= {"vehicle", "animal"}
+
+    # All scores are below the floor 1, but they are still reported.
     strict_batch = Topics(floor=1.0, batch_rows=4)(table(images))
     assert strict_batch["topic"].to_pylist() == [OTHER] * len(EXPECTED)
     assert strict_batch["topic_score"].null_count == 0
@@ -99,6 +104,7 @@ def test_a_row_does_not_depend_on_its_batch(topics: Topics, images: list[Pixels 
 
 def test_failed_rows_stay_empty(topics: Topics, images: list[Pixels | None]) -> None:
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has no image, and the third gets an error.
     batch = table([images[0], None, images[1]])
     batch = topics(batch.set_column(1, ERROR, pa.array([None, None, failed], ERROR.type)))
     assert batch["topic"].is_valid().to_pylist() == [True, False, False]
@@ -116,6 +122,7 @@ def test_the_operator_is_pickled_without_its_weights(
 ) -> None:
     before = topics(table(images[:1]))
     data = pickle.dumps(topics)
+    # The network has been loaded, but a pickle of less than 1,000 bytes cannot contain it.
     assert len(data) < 1000
     copy = pickle.loads(data)
     assert copy == topics
@@ -129,8 +136,10 @@ def test_the_bundled_embeddings_belong_to_the_current_prompts() -> None:
         topics = file.get_tensor("topics")
     assert prompts_in_file == {topic: list(prompts) for topic, prompts in TOPICS.items()}
     assert list(prompts_in_file) == list(TOPICS)
+    # There are 1,000 ImageNet classes, and MiniLM's embeddings have 384 dimensions.
     assert labels.shape == (1000, 384)
     assert topics.shape == (len(TOPICS), 384)
+    # All embeddings have unit length, up to the rounding of float16.
     for vectors in (labels, topics):
         torch.testing.assert_close(
             vectors.float().norm(dim=-1), torch.ones(len(vectors)), atol=2e-3, rtol=0

@@ -82,6 +82,7 @@ def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | No
 
 def test_failed_rows_stay_empty(model: str, images: list[Pixels | None]) -> None:
     failed = {"stage": "probe", "type": "empty", "message": ""}
+    # The second row has no image, and the third has an error.
     errors = pa.array([None, None, failed, None], ERROR.type)
     encoder = ImageFeatures(model, batch_rows=3)
     rows = table([images[0], None, images[1], images[2]]).set_column(1, ERROR, errors)
@@ -118,6 +119,7 @@ def test_heads_with_equal_settings_share_an_encoder(model: str, other: str) -> N
     assert list(encoders) == [ImageFeatures(other), ImageFeatures(model)]
     columns = {encoder.column for encoder in encoders}
     assert len(columns) == 2
+    # The first four heads read their encoder's column, and the others read the image.
     assert all(head.reads[0] in columns for head in heads[:4])
     assert all(head.reads == ("image", "error") for head in heads[4:])
 
@@ -149,6 +151,7 @@ def test_the_encoder_is_pickled_without_its_weights(
     encoder = ImageFeatures(model, batch_rows=3)
     before = encoder(table(images))
     data = pickle.dumps(encoder)
+    # The network has been loaded, but a pickle of less than 1,000 bytes cannot contain it.
     assert len(data) < 1000
     assert pickle.loads(data) == encoder
     assert pickle.loads(data)(table(images)).equals(before)

@@ -20,6 +20,8 @@ def test_the_weights_match_the_network_and_are_loaded_frozen_in_fp32(
     load: Callable[[], torch.nn.Module], file: Path
 ) -> None:
     network = load()
+
+    # A second call returns the cached network.
     assert load() is network
     assert not network.training
     stored = load_file(file)
@@ -31,6 +33,8 @@ def test_the_weights_match_the_network_and_are_loaded_frozen_in_fp32(
 
 def test_bundled_weights_stay_small_and_are_listed_in_the_readme() -> None:
     files = list(BUNDLED.glob("*.safetensors"))
+
+    # All weights together stay below 18 MiB.
     assert sum(file.stat().st_size for file in files) < 18 * 2**20
     readme = (BUNDLED / "README.md").read_text(encoding="utf-8")
     for file in [*files, *BUNDLED.glob("LICENSE-*")]:
@@ -53,6 +57,7 @@ def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
     original = load_file(assets / "weights/nima_mobilenet_aesthetic.safetensors")
     folded = mobilenets.load_nima()
 
+    # This applies a batch normalisation and then ReLU6.
     def normalised(x: torch.Tensor, norm: str) -> torch.Tensor:
         mean = original[f"{norm}.running_mean"]
         variance = original[f"{norm}.running_var"]
@@ -60,6 +65,7 @@ def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
         bias = original[f"{norm}.bias"]
         return torch.nn.functional.batch_norm(x, mean, variance, weight, bias, eps=1e-3).clamp(0, 6)
 
+    # This is MobileNet v1: one convolution, 13 depthwise separable blocks and a linear head.
     def reference(x: torch.Tensor) -> torch.Tensor:
         conv = torch.nn.functional.conv2d
         pad = torch.nn.functional.pad
@@ -76,8 +82,12 @@ def test_folding_and_rounding_change_the_ratings_little(assets: Path) -> None:
     ratings = torch.arange(1.0, 11.0)
     for name in ("coco_10014.jpg", "lomiri_umang.jpg", "skimage_text.png", "mdn_surfer.jpg"):
         rgb = resize_crop(decode((assets / "images" / name).read_bytes(), 512).rgb, 224, 224)[0]
+
+        # The reference takes channels first, with values from -1 to 1.
         image = torch.from_numpy(rgb).permute(2, 0, 1)[None].float() / 127.5 - 1
         with torch.inference_mode():
             # The network predicts a probability for each rating, so this compares mean ratings.
             difference = (folded(torch.from_numpy(rgb)[None]) - reference(image)) @ ratings
+
+        # Ratings range from 1 to 10, so 0.01 only allows for rounding.
         assert abs(float(difference)) < 0.01, name

@@ -43,9 +43,13 @@ def test_a_model_is_loaded_again_when_its_files_change(
     clip: str, images: list[Pixels | None], tmp_path: Path
 ) -> None:
     shutil.copytree(clip.removeprefix("local-dir:"), tmp_path / "copy")
+
+    # A copy of the model has the same identity as the original.
     encoder = ImageFeatures(str(tmp_path / "copy"))
     assert encoder.identity == ImageFeatures(clip).identity
     before = features(encoder, images)
+
+    # Overwriting the copy's weights changes its identity and its features.
     weights = tmp_path / "copy/open_clip_model.safetensors"
     save_file({name: tensor + 1 for name, tensor in load_file(weights).items()}, weights)
     assert encoder.identity != ImageFeatures(clip).identity
@@ -63,12 +67,17 @@ def test_bf16_features_are_close_to_fp32_features(clip: str, images: list[Pixels
 def test_a_local_weights_file_is_identified_by_content_and_uses_the_models_preprocessing(
     tmp_path: Path,
 ) -> None:
+    # Published weights are identified by their tag.
     assert open_clip_model.identity("ViT-B-32", "openai") == "ViT-B-32:openai"
+
+    # A local file gets another identity when its content changes.
     weights = tmp_path / "weights.safetensors"
     weights.write_bytes(b"1")
     old_identity = open_clip_model.identity("ViT-B-32", str(weights))
     weights.write_bytes(b"2")
     assert old_identity != open_clip_model.identity("ViT-B-32", str(weights))
+
+    # The preprocessing is SigLIP's, although the file contains no settings.
     settings = open_clip_model.preprocessing("ViT-B-16-SigLIP2", str(weights))
     assert settings["mean"] == settings["std"] == (0.5, 0.5, 0.5)
     assert (settings["interpolation"], settings["resize_mode"]) == ("bilinear", "squash")
@@ -95,8 +104,11 @@ def encoded(operator: Aesthetics | Topics, images: list[Pixels | None]) -> pa.Ta
 
 
 def test_an_unknown_encoder_needs_a_floor(clip: str, images: list[Pixels | None]) -> None:
+    """The floor is the similarity below which an image gets the topic `other`."""
     with pytest.raises(ConfigError, match="`floor` has no measured default"):
         Topics(ImageFeatures(clip)).prepare()
+
+    # None of the five images reaches a cosine similarity of 1.
     strict = Topics(ImageFeatures(clip), ("a cat", "a car"), floor=1.0)
     assert strict(encoded(strict, images))["topic"].to_pylist() == [OTHER] * 5
 
@@ -109,10 +121,14 @@ def test_the_score_of_a_topic_does_not_depend_on_the_others(
     rows = (
         two_topics(encoded(two_topics, [*images, None])).select(two_topics.writes.names).to_pylist()
     )
+
+    # The last row has no image. Every other row gets the topic with the highest score.
     assert set(rows.pop().values()) == {None}
     for row in rows:
         scores = {"blue sky": row["topic_blue_sky"], "animal": row["topic_animal"]}
         assert row["topic_score"] == scores[row["topic"]] == max(scores.values())
+
+    # Without the topic "blue sky", the scores of "animal" stay the same.
     one_topic = Topics(ImageFeatures(clip), ("animal",), prompts=prompts, floor=0.0)
     scores = one_topic(encoded(one_topic, images))["topic_animal"].to_pylist()
     assert scores == pytest.approx([row["topic_animal"] for row in rows], abs=1e-4)
@@ -122,8 +138,12 @@ def test_custom_prompts_can_be_combined_with_built_in_topics(
     clip: str, images: list[Pixels | None]
 ) -> None:
     prompts = {"animal": ("cat",), "sky": ("sky", "clouds")}
+
+    # The topic "sky" has custom prompts, and "food" is built in.
     mixed = Topics(ImageFeatures(clip, batch_rows=3), ("sky", "food"), prompts=prompts, floor=0.0)
     assert set(mixed(encoded(mixed, images))["topic"].to_pylist()) <= {"sky", "food"}
+
+    # Without a list of topics, only the topics of the custom prompts are used.
     custom_only = Topics(ImageFeatures(clip, batch_rows=3), prompts=prompts, floor=0.0)
     assert set(custom_only(encoded(custom_only, images))["topic"].to_pylist()) <= {"sky", "animal"}
 
@@ -133,6 +153,8 @@ def test_rows_do_not_depend_on_their_batch(clip: str, images: list[Pixels | None
     together = operator(encoded(operator, images))
     for i, image in enumerate(images):
         assert operator(encoded(operator, [image])).equals(together.slice(i, 1))
+
+    # A pickled copy gives the same rows.
     copy = pickle.loads(pickle.dumps(operator))
     assert copy == operator
     assert copy(encoded(copy, images)).equals(together)

@@ -72,11 +72,14 @@ def test_the_published_siglip2_matches_transformers_and_scores_captions(siglip2,
     paths = [photos / name for name in ("chelsea.png", "china.jpg", "retina.jpg")]
     assert cosines(encoder, encoder.checkpoint.download(), paths).min() >= 0.999
 
+    # The downloaded folder is recognised as SigLIP 2, whose caption threshold is 0.05.
     assert default_threshold(str(encoder.checkpoint.download()), "caption", "") == 0.05
 
     caption = "A tabby cat with green eyes."
     filler = "The picture was uploaded on a Tuesday, and it may be used for any purpose. " * 5
     texts = [caption, caption.upper(), caption.title(), filler + caption, filler]
+
+    # All five texts are compared with the first image, which shows a cat.
     batch = encode(encoder, paths[:1]).take([0] * 5).append_column("caption", pa.array(texts))
     scores = CaptionSimilarity(encoder)(batch)["caption_similarity"].to_pylist()
     # Letter case does not affect the score.

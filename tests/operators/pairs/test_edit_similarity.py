@@ -17,6 +17,8 @@ def test_the_edit_direction_compares_the_change_of_features_with_the_instruction
     )
     encoder = ImageFeatures(model)
     operator = EditSimilarity(encoder)
+
+    # The rows are an edit, an unchanged image, a pair without input and an edit without caption.
     outputs = [coffee, cat, cat, coffee]
     inputs = [cat, cat, None, cat]
     batch = pa.table(
@@ -44,6 +46,8 @@ def test_the_edit_direction_compares_the_change_of_features_with_the_instruction
     expected = (text_cosines[0] - text_cosines[1]) / np.linalg.norm(after - before)
     assert edit["edit_direction"] == pytest.approx(expected, abs=1e-4)
     assert edit["input_similarity"] == pytest.approx(after @ before, abs=1e-5)
+
+    # The direction is only defined if the image has changed and has a caption.
     assert unchanged == {"input_similarity": pytest.approx(1, abs=1e-5), "edit_direction": None}
     assert set(without_input.values()) == {None}
     assert without_caption == {"input_similarity": edit["input_similarity"], "edit_direction": None}

@@ -45,6 +45,7 @@ def test_instructions_reveal_edits_of_the_whole_image():
         "Move the camera to the left.": "View",
         "Turn it into an oil painting.": "Style",
         "Make the photo brighter.": "Global",
+        # These local edits only contain words that resemble edits of the whole image.
         "Add a camera next to the traffic light.": None,
         "Remove the painting.": None,
         "Change her hair style.": None,
@@ -55,6 +56,7 @@ def test_instructions_reveal_edits_of_the_whole_image():
 
 
 def test_the_type_and_the_given_score_are_read_from_the_metadata():
+    # The type "swap" means "replace", and takes precedence over the instruction "Zoom in."
     metadata = [json.dumps({"edit_type": "swap", "given_score": 0.5}), None]
     batch = pa.table(
         {"metadata": metadata, "caption": ["Zoom in.", None], "error": pa.nulls(2, ERROR_TYPE)}

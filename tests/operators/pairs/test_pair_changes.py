@@ -37,14 +37,20 @@ def test_camera_movements_are_measured_separately_from_edited_regions(china):
     edited = china.copy()
     edited[100:200, 100:200] = (200, 0, 0)
     edited[300:350, 400:500] = (0, 0, 200)
+
+    # The edited image is shifted by 3 pixels or zoomed by 2%. The original gets 20 more red.
     shifted = np.pad(edited, ((0, 0), (3, 0), (0, 0)), mode="edge")[:, :width]
     matrix = cv2.getRotationMatrix2D((width / 2, height / 2), 0, 1.02)
     zoomed = cv2.warpAffine(edited, matrix, (width, height), borderMode=cv2.BORDER_REPLICATE)
     warm = np.clip(china + np.array([20, 0, 0]), 0, 255).astype(np.uint8)
+
+    # The first argument is the input, and each further argument is the output of one row.
     unchanged, jpeg, changed, moved, larger, tinted, cropped, failed = compare(
         china, china, decode(encode_jpeg(china, 50)).rgb, edited, shifted, zoomed, warm,
         china[:, 100:], None,
     )  # fmt: skip
+
+    # Compression at JPEG quality 50 is neither a change nor a movement.
     for row in (unchanged, jpeg):
         assert (row["changed_fraction"], row["num_changes"]) == (0, 0)
         assert (row["shift"], row["zoom"]) == pytest.approx((0, 1), abs=0.1)
@@ -61,6 +67,8 @@ def test_camera_movements_are_measured_separately_from_edited_regions(china):
     # The shift of 3 pixels doubles, because `compare` declares twice the decoded width.
     assert [row["shift"] for row in (changed, moved)] == pytest.approx([0, 6], abs=0.2)
     assert larger["zoom"] == pytest.approx(1.02, abs=0.001)
+
+    # A tint is a colour cast and not a changed region. The crop lacks 100 columns.
     assert (tinted["colour_cast"], tinted["changed_fraction"]) == (pytest.approx(20, abs=2), 0)
     assert cropped["aspect_change"] == pytest.approx(width / (width - 100))
     assert set(failed.values()) == {None}
@@ -70,6 +78,8 @@ def test_changes_outside_the_mask_of_a_dataset_are_measured(china):
     """The mask is white, or the input image with a white or transparent region."""
     edited = china.copy()
     edited[100:200, 100:200] = edited[300:350, 100:200] = (200, 0, 0)
+
+    # Each of the three masks marks the same 120 x 120 pixels around the first edit.
     white = china // 2
     white[90:210, 90:210] = 255
     transparent = np.dstack([china, np.full(china.shape[:2], 255, np.uint8)])
@@ -91,25 +101,33 @@ def test_a_mask_moves_with_its_input(china):
     edited = china.copy()
     edited[100:160, 100:160] = (200, 0, 0)
     mask = (edited != china).any(axis=2) * np.uint8(255)
+
+    # The output lacks 40 rows and 60 columns, so the edit only lies in the mask after alignment.
     [row] = compare(china, edited[40:, 60:], mask=cv2.imencode(".png", mask)[1].tobytes())
     assert row["outside_fraction"] == 0
 
 
 def test_a_stretched_and_darkened_crop_is_aligned_with_its_input(china):
     """Without its left fifth, x becomes (x - 0.2) / 0.8. Half an image is too little to align."""
+    # The left 128 of the 640 columns are removed, and the rest is resized to the full size.
     stretched = cv2.resize(china[:, 128:], china.shape[1::-1]) // 2
     row, half = compare(china, stretched, china[:, 320:])
+
+    # The matrix has the rows x' = 1.25 x - 0.25 and y' = y.
     assert row["alignment"] == pytest.approx([1.25, 0, -0.25, 0, 1, 0], abs=0.001)
     assert (row["stretch"], row["common_fraction"]) == pytest.approx((1.25, 0.8), abs=0.01)
     assert (half["alignment"], half["common_fraction"]) == (None, pytest.approx(0.5, abs=0.01))
 
 
 def test_an_object_that_moves_on_a_plain_background_is_not_moved_back(china):
+    # A patch of 200 x 200 pixels moves 40 pixels to the right on a white background.
     before, after = np.full((2, 512, 512, 3), 255, np.uint8)
     before[150:350, 100:300] = china[150:350, 100:300]
     after[150:350, 140:340] = china[150:350, 100:300]
     [row] = compare(before, after)
     assert row["alignment"] is None
+
+    # The patch covers 15% of the image, and aligning it would hide the change.
     assert row["changed_fraction"] > 0.1
 
 

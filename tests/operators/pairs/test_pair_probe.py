@@ -11,6 +11,8 @@ from nextscale.operators.pairs.pair_probe import PairProbe
 def test_the_output_and_the_inputs_are_decoded(photos):
     china, cat = ((photos / name).read_bytes() for name in ("china.jpg", "chelsea.png"))
     failed = {"stage": "load", "type": "missing", "message": ""}
+
+    # Each row has an output file, the input files and an earlier error. HTML is not an image.
     rows = [
         (china, [cat, china], None),
         (b"<html>", [cat], None),
@@ -37,4 +39,6 @@ def test_the_output_and_the_inputs_are_decoded(photos):
     assert images_of(table)[0].shape == (427, 640, 3)
     assert row["input_image"]["height"] == 300
     assert row["input_phash"] == perceptual_hash(from_struct(table["input_image"])[0])
+
+    # An empty batch gives the same columns.
     assert PairProbe()(batch.slice(0, 0)).schema == table.schema

@@ -62,6 +62,8 @@ def test_a_chat_is_read_as_its_contents_and_long_texts_from_their_start() -> Non
         {"role": "user", "content": SENTENCES["fr"]},
         {"role": "assistant", "content": SENTENCES["fr"][::-1]},
     ]
+
+    # The Russian part is longer, but it starts after the `MAX_CHARS` that are read.
     german_start = ((SENTENCES["de"] + " ") * 200)[:MAX_CHARS]
     long_text = {"text": german_start + SENTENCES["ru"] * 200}
     rows = Language()(batch([{"messages": messages}, long_text]))
@@ -75,6 +77,8 @@ def test_rows_depend_on_nothing_but_their_text() -> None:
     alone = [operator(batch([{"text": text}])).to_pylist()[0] for text in texts[:14]] * 20
     together = operator(batch([{"text": text} for text in texts])).to_pylist()
     assert [row["language_score"] for row in together] == [row["language_score"] for row in alone]
+
+    # Threads that share the operator give the same rows.
     with ThreadPoolExecutor(4) as pool:
         tables = pool.map(operator, [batch([{"text": text}]) for text in texts])
         assert [table.to_pylist()[0] for table in tables] == alone
@@ -82,11 +86,15 @@ def test_rows_depend_on_nothing_but_their_text() -> None:
 
 def test_an_invalid_row_fails_and_an_earlier_error_is_kept() -> None:
     earlier_error = {"stage": "probe", "type": "empty", "message": "m"}
+
+    # Row 0 is invalid JSON, row 1 is valid, and row 2 has the earlier error.
     rows = Language()(batch([b"{", {"text": "Guten Tag."}, None], {2: earlier_error})).to_pylist()
     assert rows[0]["error"]["stage"] == "language"
     assert rows[1]["error"] is None
     assert rows[2]["error"] == earlier_error
     assert [row["language"] is None for row in rows] == [True, False, True]
+
+    # An empty batch still gets the declared columns.
     empty = Language()(batch([]))
     assert len(empty) == 0
     assert all(empty.schema.field(f.name).type == f.type for f in Language.writes)
@@ -97,8 +105,12 @@ def test_the_model_is_not_pickled_and_its_version_is_in_the_identity(
 ) -> None:
     operator = Language()
     operator(batch([{"text": "a"}]))
+
+    # The call has loaded the model, which would not fit into 500 bytes.
     assert len(pickle.dumps(operator)) < 500
     assert pickle.loads(pickle.dumps(operator)) == operator
+
+    # Another version of the installed package changes the identity.
     old_identity = operator.identity
     monkeypatch.setattr("importlib.metadata.version", lambda name: "9.9")
     assert operator.identity != old_identity

@@ -27,12 +27,16 @@ def test_the_estimate_has_the_error_of_independent_hash_functions() -> None:
     vocabulary = [f"{number:x}" for number in range(3000)]
     errors = []
     variances = []
+
+    # Each random text is compared with a copy that has 4% other words and starts later.
     for _ in range(400):
         words = rng.choices(vocabulary, k=rng.choice([8, 50, 400]))
         edited_words = [rng.choice(vocabulary) if rng.random() < 0.04 else word for word in words]
         edited_words = edited_words[rng.randrange(len(words) // 4) :]
         original_ngrams = ngrams(words)
         edited_ngrams = ngrams(edited_words)
+
+        # MinHash estimates this Jaccard similarity of the word 5-grams.
         exact = len(original_ngrams & edited_ngrams) / len(original_ngrams | edited_ngrams)
         errors.append(similarity(" ".join(words), " ".join(edited_words)) - exact)
         # With independent hash functions, the number of equal values is binomial.
@@ -43,11 +47,14 @@ def test_the_estimate_has_the_error_of_independent_hash_functions() -> None:
 
 
 def test_case_and_punctuation_and_ligatures_do_not_affect_the_signature() -> None:
+    # U+FB01 is the ligature "fi".
     text = "The boats came home with the tide, and the \ufb01sh smelled of salt."
     for variant in (text.upper(), text.replace(" ", "\n\n- "), text.replace("\ufb01", "fi")):
         assert similarity(text, variant) == 1
     assert similarity(text, text + " And of tar.") < 1
     assert similarity("One two three.", "one, two: three") == 1
+
+    # A text of fewer than five words is a single n-gram, so one other word leaves no match.
     assert similarity("one two three", "one two four") == 0
 
 
@@ -55,6 +62,8 @@ def test_languages_without_spaces_are_compared_by_characters() -> None:
     """A changed character affects five of the character 5-grams, not the whole sentence."""
     for language in ("zh", "ja"):
         text = SENTENCES[language]
+
+        # Without its last two characters, a sentence is similar. As one word, it would score 0.
         assert 0.35 < similarity(text * 1, text[:-2]) < 1
         assert similarity(text, text.replace("。", "")) == 1
 
@@ -67,6 +76,8 @@ def test_rows_without_words_and_failed_rows_have_no_signature() -> None:
     earlier_error: dict[str, Any] = {"stage": "probe", "type": "empty", "message": "m"}
     chat = {"messages": [{"role": "user", "content": "Hi, you."}, {"role": "user", "content": "a"}]}
     joined = {"messages": [{"role": "user", "content": "hi you a"}]}
+
+    # The rows are punctuation, two chats with the same words, invalid JSON and a failed row.
     samples = [{"text": "?!"}, joined, chat, b"{", None]
     rows = Minhash()(batch(samples, {4: earlier_error})).to_pylist()
     assert [row["minhash"] is None for row in rows] == [True, False, False, True, True]
@@ -76,11 +87,14 @@ def test_rows_without_words_and_failed_rows_have_no_signature() -> None:
         "minhash",
         "probe",
     ]
+
+    # An empty batch keeps its error column.
     empty = Minhash()(batch([]))
     assert (len(empty), empty.schema.field("error").type) == (0, ERROR_TYPE)
 
 
 def test_chats_are_compared_by_what_distinguishes_them() -> None:
+    # Each chat is (question, answer). The result is the fraction of equal signature values.
     def chat_similarity(*chats: tuple[str, str]) -> float:
         samples = [
             {"messages": [{"role": "user", "content": q}, {"role": "assistant", "content": a}]}

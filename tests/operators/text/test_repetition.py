@@ -38,6 +38,7 @@ def expected(words: list[str]) -> dict[str, float]:
 @settings(max_examples=300, deadline=None)
 @given(words=WORDS)
 def test_ngram_fractions_match_their_definition(words: list[str]) -> None:
+    """`expected` computes the same fractions by directly counting the n-grams."""
     reference = expected(words)
     for name, share in ngram_fractions(words).items():
         # Any of several equally frequent and equally long n-grams may be chosen.

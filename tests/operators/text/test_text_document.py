@@ -47,6 +47,7 @@ def test_a_plain_text_is_one_segment_with_loss() -> None:
 def test_a_chat_is_a_segment_per_message(
     loss_on: Literal["all", "responses"], losses: list[bool]
 ) -> None:
+    """`CHAT` has the roles system, user, assistant and user, so only the third is a response."""
     [row] = TextDocument(loss_on)(batch([{"messages": CHAT}])).to_pylist()
     segments = row["segments"]
     assert [{"role": s["role"], "content": s["text"]} for s in segments] == CHAT
@@ -56,6 +57,8 @@ def test_a_chat_is_a_segment_per_message(
 
 def test_invalid_rows_fail_and_an_earlier_error_is_kept() -> None:
     earlier_error = {"stage": "load", "type": "missing", "message": "m"}
+
+    # The assistant's only message is blank, so the chat has no response to train on.
     unanswered = {"messages": [*CHAT[:2], {"role": "assistant", "content": " "}]}
     samples = [b"{", unanswered, {"text": "fine"}, None]
     rows = TextDocument("responses")(batch(samples, {3: earlier_error})).to_pylist()

@@ -45,6 +45,8 @@ def test_prose_passes_the_limits_of_gopher_and_c4() -> None:
     assert row["num_chars"] == len(PROSE)
     assert row["num_words"] == len(PROSE.split())
     assert row["num_lines"] == 3
+
+    # Gopher keeps texts whose mean word length is 3 to 10 characters.
     assert 3 <= row["mean_word_chars"] <= 10
     assert row["letter_word_fraction"] == 1.0
     # The stop words are "the", "that", "and", "with" and "to".
@@ -74,6 +76,8 @@ def test_each_kind_of_junk_shows_in_its_own_measure() -> None:
     # The ten words contain three "#", and only "#tag" has letters.
     assert symbols["symbol_fraction"] == pytest.approx(3 / 10)
     assert symbols["letter_word_fraction"] == pytest.approx(0.1)
+
+    # Nine of ten lines start with a bullet, and two of three lines end with an ellipsis.
     assert listing["bullet_line_fraction"] == pytest.approx(0.9)
     assert truncated["ellipsis_line_fraction"] == pytest.approx(2 / 3)
     # Three of the five lines repeat an earlier line.
@@ -83,6 +87,8 @@ def test_each_kind_of_junk_shows_in_its_own_measure() -> None:
 
 def test_a_chat_is_measured_as_its_contents() -> None:
     [row] = probe({"messages": CHAT})
+
+    # `CHAT` has an empty system message, "Name a colour." and "Blue."
     assert (row["kind"], row["num_turns"], row["num_words"]) == ("chat", 3, 4)
     assert row["num_chars"] == len("Name a colour.Blue.")
 
@@ -93,6 +99,8 @@ def test_the_hash_ignores_differences_in_whitespace_and_unicode_normalisation() 
     others = ["two words", "Twowords", "Two words."]
     rows = probe(*({"text": text} for text in (*spacings, *accents, *others)))
     hashes = [row["sha256"] for row in rows]
+
+    # The spacings share one hash, the accents share another, and all others have their own.
     assert len(set(hashes[:3])) == len(set(hashes[3:5])) == 1
     assert len(set(hashes)) == 2 + len(others)
 
@@ -135,6 +143,8 @@ BAD: list[tuple[Any, str]] = [
 
 def test_an_invalid_text_fails_only_its_row() -> None:
     earlier_error = {"stage": "index", "type": "bad_json", "message": "m"}
+
+    # `BAD` lists invalid samples with their error types. A valid and a failed row follow them.
     samples = [sample for sample, _ in BAD]
     rows = TextProbe()(batch([*samples, {"text": "fine"}, None], {len(BAD) + 1: earlier_error}))
     *failed, valid, failed_earlier = rows.to_pylist()
@@ -163,9 +173,13 @@ def test_any_text_is_measured_within_its_ranges(text: str) -> None:
         return
     assert row["error"] is None
     assert parse(json.dumps({"text": text}).encode()) == [Turn(None, text)]
+
+    # Every column with the unit "0..1" stays in this range.
     for field in TextProbe.writes:
         if field.metadata[b"unit"] == b"0..1":
             assert 0 <= row[field.name] <= 1, field.name
+
+    # Normalising the text beforehand does not change its hash.
     normalised = " ".join(unicodedata.normalize("NFC", text).split())
     assert measure([Turn(None, normalised)])["sha256"] == row["sha256"]
 
@@ -177,6 +191,7 @@ def test_a_text_of_a_megabyte_is_measured() -> None:
 
 
 def test_formulas_and_code_do_not_count_as_repetition() -> None:
+    # The four texts repeat lines in $$ formulas, bracketed formulas, C code and fenced code.
     steps = [
         f"Step {name} gives\n$$\nf(x) = \\frac{{x + {n}}}{{x - 1}}\n$$"
         for n, name in enumerate("abcdef")
@@ -186,5 +201,7 @@ def test_formulas_and_code_do_not_count_as_repetition() -> None:
     fenced = ["Run these lines.\n```", *["x = step(x)"] * 9, "```"]
     for row in probe(*({"text": "\n".join(t)} for t in (steps, brackets, functions, fenced))):
         assert row["repeated_line_fraction"] == row["repeated_5gram_fraction"] == 0
+
+    # Prices are not formulas, so eight of these nine lines count as repeats.
     [spam] = probe({"text": "Buy it for $5 or $6 now!\n" * 9})
     assert spam["repeated_line_fraction"] > 0.8

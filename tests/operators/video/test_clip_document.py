@@ -53,6 +53,7 @@ def shown(segments: list[dict[str, Any]]) -> list[str]:
 
 
 def test_texts_and_kept_frames_alternate() -> None:
+    # `clip` takes the number of kept frames, the caption, and the texts between the frames.
     batch = table(
         [
             clip(3, "A cat.", ["It wakes.", "It leaps."]),
@@ -77,6 +78,8 @@ def test_texts_and_kept_frames_alternate() -> None:
         ["A cat.", "jpeg 0"],
         ["jpeg 0"],
     ]
+
+    # The first two segments are checked in full. The other fields of a text are None.
     text, image = result["segments"][0].as_py()[:2]
     assert text == dict.fromkeys(text) | {
         "kind": "text",
@@ -99,6 +102,7 @@ def test_texts_and_kept_frames_alternate() -> None:
 
 
 def test_an_invalid_clip_fails_only_its_row() -> None:
+    # The clips have an empty transition, no kept frame, an earlier error, and no defect.
     batch = table(
         [
             clip(3, "A cat.", ["It wakes.", ""]),
@@ -128,6 +132,7 @@ def test_an_invalid_clip_fails_only_its_row() -> None:
 
 
 def test_more_transitions_than_gaps_between_frames_raise_an_assertion_error() -> None:
+    # The clip has two kept frames, so it has room for only one of the two transitions.
     with pytest.raises(AssertionError, match="each transition is between two frames"):
         ClipDocument()(table([clip(2, "A cat.", ["It wakes.", "It leaps."])]))
 
@@ -138,12 +143,14 @@ def test_a_row_does_not_depend_on_its_neighbours(seed: int) -> None:
     rows = []
     for number in range(8):
         num_kept = int(rng.integers(0, 5))
-        bridges = [f"{number}.{i}" for i in range(num_kept - 1)] if rng.random() < 0.6 else None
-        rows.append(clip(num_kept, "A cat." if rng.random() < 0.5 else None, bridges))
+        transitions = [f"{number}.{i}" for i in range(num_kept - 1)] if rng.random() < 0.6 else None
+        rows.append(clip(num_kept, "A cat." if rng.random() < 0.5 else None, transitions))
     batch = table(rows)
     alone = pa.concat_tables([ClipDocument()(batch.slice(i, 1)) for i in range(len(rows))])
     result = ClipDocument()(batch)
     assert result.equals(alone.combine_chunks())
+
+    # Each document contains exactly the kept frames of its own clip.
     for row, segments in zip(rows, result["segments"].to_pylist(), strict=True):
         images = [item["image"] for item in segments or () if item["kind"] == "image"]
         assert images == [item["image"] for item in row["candidates"] if item["kept"]]

@@ -38,13 +38,17 @@ def move_subject(scene, positions):
 
 @pytest.mark.parametrize("name", ALTERATIONS)
 def test_altered_clips_are_copies(scene, name):
+    # The clips are a pan, a static view, and a static view with a subject at four positions.
     for clip in (pan(scene), pan(scene, step=0), move_subject(scene, [100, 200, 300, 400])):
         assert are_copies(clip, map(ALTERATIONS[name], clip))
 
 
 @pytest.mark.parametrize("brightness", [(1, 1, 1, 1), (0.5, 1, 1, 1)])
 def test_clips_of_a_static_camera_with_the_same_middle_frames_differ(scene, brightness):
+    # The subject's x positions differ only in the first and the last frame.
     clips = [move_subject(scene, path) for path in ([100, 200, 300, 400], [400, 200, 300, 100])]
+
+    # Each frame gets its brightness factor, so that both clips may start with a fade.
     for clip in clips:
         for index, factor in enumerate(brightness):
             clip[index] = ImageEnhance.Brightness(clip[index]).enhance(factor)
@@ -52,6 +56,7 @@ def test_clips_of_a_static_camera_with_the_same_middle_frames_differ(scene, brig
 
 
 def test_missing_frames_are_ignored_and_a_black_clip_is_not_a_copy(scene):
+    """None is a frame that could not be decoded."""
     assert are_copies([scene] * 4, [None, scene])
     assert not are_copies([scene], [Image.new("RGB", (2, 2))])
     assert score_clip(ClipHash(), [None]) == {"phash": None, "frame_changes": None}

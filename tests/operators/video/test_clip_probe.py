@@ -55,18 +55,24 @@ def test_a_clip_gives_its_metadata_and_evenly_spaced_frames(folder: Path) -> Non
     (row,) = table.drop_columns(["frames", "file"]).to_pylist()
     assert row["error"] is None
     assert (row["width"], row["height"], row["codec"]) == (320, 192, "h264")
+
+    # The aspect is the height divided by the width. The clip has 100 frames of 0.1 s.
     assert row["aspect"] == pytest.approx(0.6)
     assert row["duration_s"] == pytest.approx(10, abs=0.3)
     assert row["sha256"] == hashlib.sha256((folder / "ten.mp4").read_bytes()).hexdigest()
     duration_s = row["duration_s"]
     # The frames are at the centres of five equal intervals, at 10 frames per second.
     assert numbers(table) == [int(duration_s * (i + 0.5) / 5 * 10 + 1e-6) for i in range(5)]
+
+    # Each frame has a partner for measuring motion, which is the next frame here.
     (frames,) = frames_of(table)
     assert frames is not None
     for frame in frames:
         assert frame.partner_s is not None
         assert frame.timestamp_s is not None
         assert frame.partner_s - frame.timestamp_s == pytest.approx(0.1)
+
+    # The table has exactly the declared columns and types.
     assert set(table.column_names) == {"file", "error", *ClipProbe.writes.names}
     for name in ClipProbe.writes.names:
         assert table.schema.field(name).type == ClipProbe.writes.field(name).type
@@ -76,10 +82,14 @@ def test_candidates_are_taken_at_fixed_intervals_from_the_start_of_the_span(fold
     span = {"uri": "ten.mp4", "start_s": 1.0, "end_s": 5.5}
     probe = ClipProbe(every_s=2.0, short_side=96)
     table = probe(batch(folder, span, span | {"end_s": 5.0}, span | {"end_s": 1.05}))
+
+    # At 10 frames per second, the frames 10, 30 and 50 are at 1 s, 3 s and 5 s.
     assert [numbers(table, row) for row in range(3)] == [[10, 30, 50], [10, 30], [10]]
     assert table["duration_s"].to_pylist() == pytest.approx([4.5, 4.0, 0.05])
     # A span of a file has no hash.
     assert table["sha256"].null_count == 3
+
+    # The span of 0.05 s ends before the next frame, so its only frame has no partner.
     shortest_clip = frames_of(table)[2]
     assert shortest_clip is not None
     assert shortest_clip[0].partner is None
@@ -89,8 +99,12 @@ def test_long_clips_are_thinned_out_evenly_to_max_candidates(folder: Path) -> No
     probe = ClipProbe(every_s=0.5, max_candidates=5, short_side=96)
     frame_numbers = numbers(probe(batch(folder, {"uri": "ten.mp4"})))
     assert len(frame_numbers) == 5
+
+    # The five frames still span the clip, whose frames are numbered from 0 to 99.
     assert frame_numbers[0] == 0
     assert frame_numbers[-1] >= 95
+
+    # Even for a clip of a billion seconds, the last time is near the end.
     assert probe.times(0.0, 1e9)[-1] == pytest.approx(1e9, rel=1e-3)
 
 
@@ -110,6 +124,8 @@ def test_the_sharpest_frame_near_each_time_is_chosen(tmp_path: Path, name: str) 
     for short_side in (96, 192):
         probe = ClipProbe(short_side, every_s=1.0, margin_s=0.25, sharpest_within_s=0.08)
         table = probe(batch(tmp_path, {"uri": name}))
+
+        # The times are near the frames 8, 33 and 58, and the search reaches two frames each way.
         assert numbers(table) == [7, 33, 56]
         # A partner is 0.125 s later, which is 3 frames at 25 frames per second.
         assert [number_of(frame.partner) for frame in frames_of(table)[0]] == [10, 36, 59]
@@ -118,10 +134,13 @@ def test_the_sharpest_frame_near_each_time_is_chosen(tmp_path: Path, name: str) 
 def test_a_clip_with_bars_is_read_and_decoded_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The content is 96 pixels high, between two black bars of 32 pixels.
     content = np.random.default_rng(0).integers(80, 255, (96, 160, 3), np.uint8)
     write_images(tmp_path / "a.mp4", [np.pad(content, ((32, 32), (0, 0), (0, 0)))] * 100)
     location = batch(tmp_path, {"uri": "a.mp4"})["file"][0].as_py()
     probe_file(VideoFile.from_location(location))
+
+    # From here on, record every packet that is read or decoded.
     read_packets = []
     decoded_packets = []
     read = VideoStream._read
@@ -139,6 +158,8 @@ def test_a_clip_with_bars_is_read_and_decoded_once(
     monkeypatch.setattr(VideoStream, "_read", counted_read)
     monkeypatch.setattr(VideoStream, "_frames", counted_decode)
     values, frames = clip_probe.open_clip(ClipProbe(64, num_frames=20, crop_bars=True), location)
+
+    # The bars are cropped, and the 20 frames are resized to the short side of 64.
     assert values["height"] == pytest.approx(96, abs=6)
     assert [len(frame.rgb) for frame in frames] == pytest.approx([64] * 20, abs=1)
     # The clip has 100 frames, so a second pass would exceed these limits.
@@ -160,6 +181,8 @@ def test_an_invalid_clip_fails_only_its_row(folder: Path) -> None:
             errors=[None, None, None, None, None, earlier_error],
         )
     )
+
+    # Only the third row is valid. One span starts after the clip, and one ends before it starts.
     types = [error and error["type"] for error in table["error"].to_pylist()]
     assert types == ["unknown_format", "missing_file", None, "outside", "outside", "missing"]
     frames = frames_of(table)
@@ -178,9 +201,13 @@ def test_a_hang_or_a_crash_of_the_decoder_fails_the_row(
         (_crash, "decoder_crashed", 60.0),
     ):
         probe = ClipProbe(short_side=96, limit_s=limit_s)
+
+        # The child process runs this function instead of the decoder. It blocks or segfaults.
         monkeypatch.setattr(clip_probe, "open_clip", function)
         (error,) = probe(batch(folder, clip))["error"].to_pylist()
         assert (error["stage"], error["type"]) == ("probe", type_)
+
+    # With the real decoder, the next clip succeeds.
     monkeypatch.undo()
     assert ClipProbe(short_side=96)(batch(folder, clip))["error"].to_pylist() == [None]
 
@@ -199,6 +226,7 @@ def test_a_pickled_probe_uses_the_same_child_process(folder: Path) -> None:
     "wrong", [{"short_side": 0}, {"every_s": 0.0}, {"num_frames": 0}, {"limit_s": float("inf")}]
 )
 def test_wrong_settings_are_refused(wrong: dict[str, Any]) -> None:
+    # The message contains the name of the wrong setting.
     with pytest.raises(ValueError, match=next(iter(wrong))):
         ClipProbe(**wrong)
 

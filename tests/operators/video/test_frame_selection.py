@@ -118,11 +118,14 @@ def ranks(done: pa.Table, row: int = 0) -> list[int | None]:
 def test_the_first_frame_and_frames_with_objects_or_cuts_are_kept(
     classes: str, expected: list[int]
 ) -> None:
+    """Each letter is the class of one frame: s (static), c (camera), o (object) or x (cut)."""
     result = selection()(table([marked(classes)]))
     assert result["error"].to_pylist() == [None]
     assert kept(result) == expected
     assert result["num_kept"].to_pylist() == [len(expected)]
     assert result["num_candidates"].to_pylist() == [len(classes)]
+
+    # Every candidate records its class, evidence and time. Only kept frames have a rank here.
     candidates = result["candidates"][0].as_py()
     names = {"s": "static", "c": "camera", "o": "object", "x": "cut"}
     assert [c["class"] for c in candidates] == [names[letter] for letter in classes]
@@ -139,11 +142,15 @@ def test_the_first_frame_and_frames_with_objects_or_cuts_are_kept(
     ("classes", "expected"), [("oxo", [1, 2]), ("oox", [0, 1]), ("ssssxsoxs", [4, 6]), ("ox", [0])]
 )
 def test_frames_come_from_one_shot(classes: str, expected: list[int]) -> None:
+    """Each letter is a frame: s is static, o has a moving object, and x starts a new shot."""
+    # The kept frames come from the shot with the most frames that qualify.
     assert kept(selection(across_cuts=False)(table([marked(classes)]))) == expected
 
 
 def test_frames_of_one_colour_are_never_kept() -> None:
     black = Frame(0.0, np.zeros((256, 256, 3), np.uint8))
+
+    # The first clip is a black, a static and an object frame. The second clip is all black.
     result = selection()(table([[black, *marked("sso")[1:]], [black, black]]))
     assert (kept(result, 0), kept(result, 1)) == ([1, 2], [])
     assert result["candidates"][0].as_py()[0]["evidence"] == "the frame has one colour"
@@ -153,8 +160,12 @@ def test_frames_of_one_colour_are_never_kept() -> None:
 def test_surplus_frames_are_dropped_so_that_the_rest_cover_the_motion() -> None:
     """The first four frames hardly move, and the later frames move far."""
     positions = [0, 1, 2, 3, 60, 120, 121, 180]
+
+    # Each "o" is a frame with a moving object, which qualifies. An "s" is a static frame.
     result = selection(max_frames=4)(table([marked("oooooooo", positions)]))
     assert kept(result) == [0, 4, 5, 7]
+
+    # The first frame has rank 0, and the other kept frames have the next ranks.
     assert ranks(result)[0] == 0
     assert {ranks(result)[i] for i in (4, 5, 7)} == {1, 2, 3}
     # The motion of frames that do not qualify still counts towards the distance.
@@ -165,12 +176,16 @@ def test_surplus_frames_are_dropped_so_that_the_rest_cover_the_motion() -> None:
 def test_a_cut_counts_as_a_step_of_one_frame_width() -> None:
     """The flow across this cut is zero, but the cut still counts as the largest step."""
     positions = [0, 20, 40, 40, 110]
+
+    # Frame 3 is a cut (x) in the first clip, and has a moving object (o) in the second.
     assert kept(selection(max_frames=3)(table([marked("oooxo", positions)]))) == [0, 3, 4]
     assert kept(selection(max_frames=3)(table([marked("ooooo", positions)]))) == [0, 2, 4]
 
 
 def test_the_frame_limit_depends_on_the_level_unless_max_frames_is_set() -> None:
     eight_frames = table([marked("oooooooo")])
+
+    # All eight frames qualify, but the default limit at level 256 is five.
     assert selection()(eight_frames)["num_kept"].to_pylist() == [5]
     assert selection(max_frames=7)(eight_frames)["num_kept"].to_pylist() == [7]
     assert selection(max_frames=64)(eight_frames)["num_kept"].to_pylist() == [8]
@@ -180,6 +195,7 @@ def test_the_frame_limit_depends_on_the_level_unless_max_frames_is_set() -> None
 
 
 def test_a_clip_with_too_few_frames_fails_but_keeps_its_candidates() -> None:
+    # Static (s) and camera (c) frames only qualify as the first frame, unlike objects (o).
     result = selection()(table([marked("scss"), marked("so"), marked("s"), []]))
     errors = result["error"].to_pylist()
     assert [error and error["type"] for error in errors] == [
@@ -190,6 +206,8 @@ def test_a_clip_with_too_few_frames_fails_but_keeps_its_candidates() -> None:
     ]
     assert errors[0]["message"] == "1 of 4 candidates qualify, but min_frames is 2"
     assert errors[3]["message"] == "0 of 0 candidates were decoded, but min_frames is 2"
+
+    # A failed clip keeps the classes of its candidates, and the image of its first frame.
     candidates = result["candidates"][0].as_py()
     assert [c["class"] for c in candidates] == ["static", "camera", "static", "static"]
     assert kept(result, 0) == kept(result, 2) == [0]
@@ -215,11 +233,15 @@ def test_the_flow_of_all_pairs_is_computed_in_one_call() -> None:
 
 def test_clips_that_do_not_fit_the_level_keep_frames_for_their_captions() -> None:
     flow = Steps()
+
+    # The clips have three frames and one frame of 256 x 256 pixels, too small for level 512.
     result = selection(flow=flow, level=512)(table([marked("ooo"), marked("o")]))
     assert result["num_kept"].to_pylist() == [3, 1]
     assert Image.open(io.BytesIO(result["candidates"][0][0]["image"].as_py())).size == (256, 256)
     assert result["error"][0].as_py()["type"] == "too_small_for_level"
     assert "256x256 is below 512x512 of level 512" in result["error"][0].as_py()["message"]
+
+    # A frame of 1400 x 128 pixels would lose more than 20% by cropping.
     elongated = selection(flow=flow, max_cropped=0.2)(
         table([marked("ooo", height=128, width=1400)])
     )
@@ -246,6 +268,8 @@ def test_a_partner_with_the_same_timestamp_is_ignored() -> None:
     frames = marked("oo")
     frames[1] = replace(frames[1], partner_s=frames[1].timestamp_s)
     result = selection(rule=rule, min_frames=1)(table([frames]))
+
+    # Each entry has a frame's seconds to its partner, and from the previous frame.
     assert rule.shown == [(0.125, None), (None, 2.0)]
     assert result["candidates"][0].as_py()[1]["flow"] is None
 
@@ -259,11 +283,15 @@ def test_kept_frames_are_cropped_to_the_size_of_the_schedule(photo: Pixels) -> N
     result = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
     (selected,) = kept_frames(result)
     assert selected
+
+    # The size comes from the schedule whose aspect ratio is nearest to 400 x 500 pixels.
     height, width = nearest_row(400, 500).image_size(256)
     for frame in selected:
         image = Image.open(io.BytesIO(frame.image))
         assert image.format == "JPEG"
         assert image.size == (width, height) == (frame.width, frame.height)
+
+        # Cropping to this aspect ratio removes less than 8% of the frame.
         assert 0 <= frame.cropped < 0.08
         # The mean colour matches the source frame, apart from cropping and JPEG compression.
         rgb = shifted[int(frame.timestamp_s // 2)]
@@ -280,6 +308,8 @@ def test_the_smallest_frame_decides_whether_a_clip_fits_the_level(photo: Pixels)
     rule = Marked()
     result = FrameSelection(level=256, flow=DIS, rule=rule, min_frames=1)(table([frames]))
     assert result["error"].to_pylist() == [None]
+
+    # One more frame of 100 x 125 pixels makes the whole clip too small for level 256.
     with_tiny_frame = [*frames, Frame(4.0, np.ascontiguousarray(photo[:100, :125]))]
     result = FrameSelection(level=256, flow=DIS, rule=rule)(table([with_tiny_frame]))
     assert result["error"][0].as_py()["type"] == "too_small_for_level"
@@ -299,12 +329,13 @@ def test_a_clip_that_changes_its_shape_midway_fails_only_its_row(shapes: Any, me
         frames = [rng.integers(0, 255, (*size, 3), np.uint8) for size in sizes]
         return [Frame(2.0 * t, rgb, 2.0 * t + 0.1, rgb) for t, rgb in enumerate(frames)]
 
+    # The first clip has one frame of each shape, and the second has the first shape twice.
     result = FrameSelection(level=256, flow=DIS, across_cuts=True)(
         table([clip(*shapes), clip(shapes[0], shapes[0])])
     )
-    failed, valid = result["error"].to_pylist()
-    assert failed["type"] == message
-    assert valid is None
+    changing, constant = result["error"].to_pylist()
+    assert changing["type"] == message
+    assert constant is None
     assert result["num_kept"].to_pylist() == [2, 2]
 
 
@@ -312,9 +343,11 @@ def test_the_flow_is_stored_on_a_grid_in_pixels_per_second(photo: Pixels) -> Non
     def window(left: int) -> Pixels:
         return np.ascontiguousarray(photo[20:276, left : left + 320])
 
+    # Each partner is 0.25 s later, and its window is 4 pixels further left.
     frames = [Frame(2.0 * i, window(20), 2.0 * i + 0.25, window(16)) for i in range(2)]
     result = FrameSelection(level=256, flow=DIS, rule=Marked(), min_frames=1)(table([frames]))
     for candidate in result["candidates"][0].as_py():
+        # The grid has 8 x 8 cells, each with a horizontal and a vertical speed.
         grid = np.reshape(candidate["flow"], (8, 8, 2))
         assert np.median(grid[..., 0]) == pytest.approx(16, abs=1)  # It moves 4 pixels in 1/4 s.
         assert np.median(grid[..., 1]) == pytest.approx(0, abs=1)
@@ -327,6 +360,8 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
         flow=Flow(short_side=128, updates=2, batch_pairs=3),
         rule=MotionRule(),
     )
+
+    # Three panning clips differ in their length and their frame size.
     clips = []
     for num_frames, height in ((2, 300), (3, 256), (2, 300)):
         frames = []
@@ -336,6 +371,8 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
             second = np.ascontiguousarray(photo[top : top + height, left + 3 : left + 403])
             frames.append(Frame(2.0 * i, first, 2.0 * i + 0.125, second))
         clips.append(frames)
+
+    # Row 1 has no frames, so the clips are in the rows 0, 2 and 3.
     together = operator(table([clips[0], None, *clips[1:]])).drop_columns("frames")
     for row, clip in ((0, clips[0]), (2, clips[1]), (3, clips[2])):
         alone = operator(table([clip])).drop_columns("frames")
@@ -347,6 +384,7 @@ def test_raft_only_checks_small_objects_while_the_camera_moves(photo: Pixels) ->
     """DIS finds such objects in compression noise, too."""
     num_pairs: list[int] = []
 
+    # This records how many pairs each call passes to RAFT.
     class Counted(Flow):
         def flow(self, pairs: Any) -> list[FlowField | None]:
             if self.is_raft:
@@ -357,6 +395,8 @@ def test_raft_only_checks_small_objects_while_the_camera_moves(photo: Pixels) ->
     now, after = (np.ascontiguousarray(photo[20:276, left : left + 320]) for left in (40, 44))
     now[100:122, 140:162] = after[100:122, 143:165] = photo[250:272, 200:222]
     clips = [("object", [Frame(0.0, now, 0.125, after)])]
+
+    # The other two clips have a static camera.
     for class_, kind in (("static", "still"), ("object", "moved_between")):
         case = make("report", kind, 208)
         clips.append((class_, [Frame(0.0, case.before), Frame(2.0, case.now, 2.125, case.after)]))
@@ -387,6 +427,8 @@ def test_each_candidate_stores_the_statistics_of_its_verdict(photo: Pixels) -> N
     first, second = (np.ascontiguousarray(photo[20:276, x : x + 320]) for x in (20, 12))
     frames = [Frame(0.0, first, 0.125, second), Frame(2.0, second, 2.125, first)]
     result = FrameSelection(level=256, flow=DIS, min_frames=1)(table([frames]))
+
+    # The expected verdict on the second frame comes from its partner and the previous frame.
     verdict = MotionRule().classify(
         Pair(second, first, DIS.flow([(second, first)])[0], 0.125),  # type: ignore[arg-type]
         Pair(first, second, DIS.flow([(first, second)])[0], 2.0),  # type: ignore[arg-type]

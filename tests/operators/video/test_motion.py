@@ -53,6 +53,7 @@ def scores(operator: Motion, batch: pa.Table) -> list[float | None]:
 
 
 def test_speed_is_per_second(photo: Pixels) -> None:
+    # `shifting` takes the shift in pixels, and the seconds in which it happens.
     slow = shifting(photo, 4, 0.25)
     fast = shifting(photo, 4, 0.125)
     still = shifting(photo, 0, 0.125)
@@ -81,10 +82,14 @@ def test_raft_measures_the_known_speed(photo: Pixels) -> None:
 
 def test_raft_only_measures_what_dis_cannot_align(photo: Pixels) -> None:
     raft = Flow(updates=2, device="cpu")
+
+    # The slow clip moves by 4 pixels, and the fast clip by 150, which is too far for DIS.
     batch = table([shifting(photo, shift, 0.125, number=1) for shift in (4, 150)])
     slow_by_dis, fast_by_dis = scores(Motion(flow=DIS), batch)
     [fast_by_raft] = scores(Motion(flow=raft, dis_first=False), batch[1:])
     assert fast_by_raft != fast_by_dis
+
+    # By default, DIS runs first, and RAFT only replaces the score of the fast clip.
     assert scores(Motion(flow=raft), batch) == [slow_by_dis, fast_by_raft]
 
 
@@ -114,20 +119,28 @@ def test_the_score_is_the_mean_over_the_usable_frames_with_a_partner(photo: Pixe
 
 def test_given_scores_are_taken_and_the_others_computed(photo: Pixels) -> None:
     clip = shifting(photo, 4, 0.125)
+
+    # The first two rows have a numeric score in their metadata, and the others do not.
     metadata = ['{"motion": 7.5}', '{"motion": "9"}', '{"motion": "fast"}', None]
     batch = table([clip] * 4, metadata)
     motion_scores = scores(Motion(flow=DIS, given="motion"), batch)
     (computed, *_) = scores(Motion(flow=DIS), batch)
     assert motion_scores == [7.5, 9.0, computed, computed]
+
+    # The metadata is only read if `given` names a field.
     assert "metadata" in Motion(given="motion").reads
     assert "metadata" not in Motion().reads
 
 
 def test_failed_rows_have_no_score(photo: Pixels) -> None:
     failure = {"stage": "probe", "type": "empty", "message": ""}
+
+    # The first row has frames but has failed, and the second row has no frames.
     batch = table([shifting(photo, 4, 0.125), None])
     batch = batch.set_column(1, ERROR, pa.array([failure, None], ERROR.type))
     assert scores(Motion(flow=DIS), batch) == [None, None]
+
+    # An empty batch still gets the declared column.
     empty_result = Motion(flow=DIS)(batch.slice(0, 0))
     assert empty_result.column_names == ["frames", "error", "motion"]
     assert empty_result.schema.field("motion").equals(
@@ -139,6 +152,8 @@ def test_a_clip_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
     operator = Motion(
         flow=Flow(method="raft_small", short_side=128, updates=2, batch_pairs=2), dis_first=False
     )
+
+    # The clips have 1, 3 and 2 frames, and start at different places in the photo.
     clips = [shifting(photo, 4, 0.125, number, at) for number, at in ((1, 0), (3, 5), (2, 9))]
     together = scores(operator, table([clips[0], None, *clips[1:]]))
     alone = [scores(operator, table([clip]))[0] for clip in clips]

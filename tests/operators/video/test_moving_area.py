@@ -25,8 +25,12 @@ def fraction(*images):
 
 def test_a_distant_bird_counts_as_motion(photo):
     images = [photo.copy() for _ in range(4)]
+
+    # A dark patch of 10 x 14 pixels moves 30 pixels to the right in each frame.
     for number, image in enumerate(images):
         image[40:50, 350 + 30 * number : 364 + 30 * number] = 60
+
+    # The moving area passes the threshold, but stays below 3% of the frame.
     assert STARTER_THRESHOLD < fraction(*images) < 0.03
 
 
@@ -34,12 +38,17 @@ def test_noise_exposure_and_a_new_slide_do_not_move(photo):
     noise = np.random.default_rng(0).normal(0, 10, (4, *photo.shape[:2], 1))
     assert fraction(*(photo + noise)) < STARTER_THRESHOLD
     assert fraction(*(photo * gain for gain in (0.5, 0.7, 1.0, 0.7))) == 0
+
+    # The upside-down photo acts as a new slide.
     assert fraction(photo, photo, photo[::-1], photo[::-1]) == 0
 
 
 def test_missing_frames_give_no_score_and_a_change_of_size_is_not_motion(photo):
+    # The first clip has no frames, and the second has only one decoded frame.
     clips = [None, [Frame(0, photo), Frame(None, None)]]
     assert MovingArea()(table(clips))["moving_fraction"].to_pylist() == [None, None]
+
+    # The second frame is the same photo at twice the size.
     assert fraction(photo, photo.repeat(2, axis=0).repeat(2, axis=1)) < STARTER_THRESHOLD
 
 

@@ -40,7 +40,11 @@ def test_transnet_keeps_the_cuts_around_a_short_shot(assets):
 def test_a_decoding_error_reaches_the_gpu_worker(assets, tmp_path):
     shutil.copy(assets / "videos/sea_1s.mp4", tmp_path)
     batch = as_one_section(videos({"root": str(tmp_path), "uri": "sea_1s.mp4"}))
+
+    # The file vanishes after its duration was measured, so that decoding fails.
     (tmp_path / "sea_1s.mp4").unlink()
+
+    # Pickling simulates the transfer from the decoding worker to the GPU worker.
     inputs = pickle.loads(pickle.dumps(list(SectionCuts().preprocess(batch))))
     [error] = SectionCuts().infer(batch.drop_columns("file"), inputs)["error"].to_pylist()
     assert (error["stage"], error["type"]) == ("shots", "missing")
@@ -50,14 +54,20 @@ def test_weights_are_identified_by_their_content(assets, tmp_path):
     def identity(weights):
         return SectionCuts(detector="transnetv2", weights=str(weights)).identity
 
+    # The default detector has no weights.
     assert SectionCuts().identity == ""
+
+    # A missing file and an empty folder are refused.
     with pytest.raises(ConfigError, match="cannot be loaded"):
         identity(tmp_path / "missing.pth")
     with pytest.raises(ConfigError, match="exactly one"):
         identity(tmp_path)
 
+    # A folder has the identity of its weights file, and another format has another identity.
     file = assets / "weights/transnetv2_fp16.safetensors"
     torch.save(load_file(file), tmp_path / "weights.pth")
     assert identity(tmp_path) == identity(tmp_path / "weights.pth") != identity(file)
+
+    # If the folder has both formats, the safetensors file is used.
     shutil.copy(file, tmp_path)
     assert identity(tmp_path) == identity(file)

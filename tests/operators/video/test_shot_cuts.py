@@ -47,10 +47,13 @@ def test_hard_cuts_are_found_in_colour_grey_sepia_and_night_scenes(shots, tint):
     """`ContentDetector` averages hue, saturation and brightness, so it misses cuts in grey."""
     if tint:
         shots = shots.mean(axis=-1, keepdims=True) * tint
+
+    # Five shots of 75 frames are joined. A hard cut starts and ends at the same frame.
     assert cuts_of(*shots) == [(frame, frame) for frame in (75, 150, 225, 300)]
 
 
 def test_hard_cuts_are_found_between_wide_bars(shots):
+    # Only the middle 30 of the 96 columns show the five shots of 75 frames.
     upright = np.zeros_like(shots)
     upright[..., 33:63, :] = shots[..., 33:63, :]
     assert cuts_of(*upright) == [(frame, frame) for frame in (75, 150, 225, 300)]
@@ -66,11 +69,14 @@ def test_every_cut_of_a_fast_montage_is_found(shots, length):
 
 
 def test_a_single_foreign_frame_is_a_shot(shots):
+    # Frame 40 comes from another shot. Each cut is given as (start frame, end frame).
     assert cuts_of(shots[1][:40], shots[0][:1], shots[1][41:]) == [(40, 40), (41, 41)]
 
 
 def test_a_jump_within_a_scene_is_a_cut(photos):
     shot = pan(photos / "china.jpg", 150)
+
+    # The frames 50 to 89 of a pan are removed, which leaves a hard cut at frame 50.
     assert cuts_of(shot[:50], shot[90:]) == [(50, 50)]
 
 
@@ -90,6 +96,8 @@ def test_a_dissolve_is_one_cut_that_spans_the_blended_frames(shots, first, lengt
 @pytest.mark.parametrize("colour", [0, 255])
 def test_fades_at_both_ends_of_a_shot_are_found(shots, colour):
     shot = shots[0]
+
+    # The first and the last 20 of the 75 frames are blended with black or white.
     plain = np.full_like(shot[:20], colour)
     fade_in, fade_out = cuts_of(blend(plain, shot[:20]), shot[20:55], blend(shot[55:], plain))
     assert fade_in == pytest.approx((0, 20), abs=3)
@@ -99,11 +107,13 @@ def test_fades_at_both_ends_of_a_shot_are_found(shots, colour):
 @pytest.mark.parametrize("brightness", [130, 255])
 @pytest.mark.parametrize("length", [1, 3])
 def test_a_flash_is_not_a_cut(shots, brightness, length):
+    # From frame 30 on, `length` frames are brighter.
     for shot in shots:
         assert cuts_of(shot[:30], shot[30 : 30 + length] + brightness, shot[30 + length :]) == []
 
 
 def test_switching_on_a_lamp_is_not_a_cut(shots):
+    # The first 40 frames of the shot have 60% of its brightness.
     assert cuts_of(0.6 * shots[1][:40], shots[1][40:]) == []
 
 
@@ -111,6 +121,7 @@ def test_switching_on_a_lamp_is_not_a_cut(shots):
 @pytest.mark.parametrize("name", NAMES)
 def test_a_fast_pan_with_held_frames_is_one_shot(photos, name, hold):
     """`AdaptiveDetector` cuts such a pan every 15 frames."""
+    # Only one of `hold` frames is kept, and it is repeated `hold` times.
     assert cuts_of(pan(photos / name, 100, speed=4)[::hold].repeat(hold, axis=0)) == []
 
 
@@ -122,6 +133,8 @@ def test_a_slow_change_of_red_is_not_a_cut():
 
 def test_a_subtitle_is_not_a_cut(shots):
     shot = shots[0].copy()
+
+    # The frames 30 to 59 get a line of white strokes near the bottom, which resembles text.
     shot[30:60, 44:50, 16:80:2] = 255
     assert cuts_of(shot) == []
 
@@ -129,6 +142,8 @@ def test_a_subtitle_is_not_a_cut(shots):
 def test_a_variable_frame_rate_gives_the_exact_time(shots):
     frames = np.concatenate(shots[:2]).astype(np.uint8)
     times = np.cumsum(np.random.default_rng(0).uniform(0.01, 0.1, len(frames)))
+
+    # The second shot starts at frame 75. The value 0.3 is the detector's threshold.
     assert find_cuts(times, frames, 0.3) == [Cut(times[75], times[75])]
 
 

@@ -66,6 +66,7 @@ def spans(batch: pa.Table, row: int = 0) -> list[tuple[float, float]]:
 
 
 def test_a_video_is_cut_into_clips(video: Path) -> None:
+    """The video has five shots, which last 3, 1, 12, 2 and 8 seconds."""
     location = {"root": str(video.parent), "uri": video.name}
     result = split(Shots(), videos(location))
     assert result["error"].to_pylist() == [None]
@@ -88,6 +89,8 @@ def test_a_video_is_cut_into_clips(video: Path) -> None:
 def test_only_the_given_span_of_a_video_is_cut_into_clips(video: Path) -> None:
     location = {"root": str(video.parent), "uri": video.name, "start_s": 1.0, "end_s": 6.5}
     result = split(Shots(min_clip_s=1.0), videos(location))
+
+    # The span from 1 s to 6.5 s contains the video's cuts at 3 s and 4 s.
     np.testing.assert_allclose(spans(result), [(1, 3), (3, 4), (4, 6.5)], atol=1e-6)
     assert result["duration_s"][0].as_py() == pytest.approx(5.5)
 
@@ -107,6 +110,8 @@ def test_an_invalid_file_fails_only_its_row(video: Path, tmp_path: Path) -> None
     earlier_error = {"stage": "load", "type": "missing", "message": "gone"}
     valid = {"root": str(video.parent), "uri": video.name}
     bad = [{"root": str(tmp_path), "uri": name} for name in ("empty.mp4", "text.mp4")]
+
+    # The rows are two unreadable files, a row without a file, a failed row and a valid video.
     result = split(
         Shots(), videos(*bad, None, None, valid, errors=[None, None, None, earlier_error, None])
     )
@@ -136,6 +141,8 @@ def test_a_real_video_is_cut_where_a_person_sees_the_cuts(assets: Path) -> None:
     location = {"root": str(assets / "videos"), "uri": "bbb_0_30.webm"}
     result = split(Shots(), videos(location))
     starts = [start for start, _ in spans(result)]
+
+    # The first clip starts after the fade. The cuts are frame numbers at 24 frames per second.
     assert 1.9 < starts[0] < 2.3
     np.testing.assert_allclose(starts[1:], [283 / 24, 376 / 24, 551 / 24], atol=0.05)
 
@@ -154,6 +161,7 @@ CUTS = st.lists(
 def test_clips_lie_in_their_shots(
     lengths: list[tuple[float, float]], trim_s: float, min_clip_s: float, times: float | None
 ) -> None:
+    # `times` is the ratio of the maximum to the minimum length, or None for no maximum.
     max_clip_s = times and times * min_clip_s
     time_s = 1.0
     cuts = []
@@ -161,6 +169,8 @@ def test_clips_lie_in_their_shots(
         cuts.append(Cut(time_s + shot_s, time_s + shot_s + transition_s))
         time_s = cuts[-1].end_s
     shots = Shots(trim_s=trim_s, min_clip_s=min_clip_s, max_clip_s=max_clip_s)
+
+    # The video starts at 1 s, and ends with a shot of 7 s after the last cut.
     row = split_at(shots, cuts, 1.0, time_s + 7.0)
 
     # Clips and the spans that are left out cover every second once.
@@ -172,6 +182,8 @@ def test_clips_lie_in_their_shots(
         # A clip may exceed `max_clip_s` by 0.1 s before it is split.
         assert min_clip_s - 1e-5 <= end_s - start_s <= (max_clip_s or math.inf) + 0.1001
         assert all(end_s <= cut.start_s - trim_s or start_s >= cut.end_s + trim_s for cut in cuts)
+
+    # A span is only left out if it is too short, or lies in a transition or its trimmed margin.
     for span in row["left_out"]:
         start_s, end_s, reason = span.values()
         if reason == "short":
@@ -203,10 +215,12 @@ def split_at(shots: Shots, cuts: list[Cut], start_s: float, end_s: float) -> dic
     ],
 )
 def test_a_video_is_one_shot_if_one_shot_covers_most_of_it(cuts: list[Cut], expected: bool) -> None:
+    """The video lasts 6 s, and each cut has a start and an end in seconds."""
     assert split_at(Shots(), cuts, 0.0, 6.0)["is_one_shot"] == expected
 
 
 def test_one_more_frame_does_not_split_a_clip() -> None:
+    # A video without cuts lasts 10.01 s, which exceeds the maximum only slightly.
     assert len(split_at(Shots(max_clip_s=10), [], 0.0, 10.01)["spans"]) == 1
 
 

@@ -23,6 +23,8 @@ def test_no_other_choice_of_positions_is_spread_more_widely(seed: int) -> None:
         chosen = spread(positions, count)
         assert len(chosen) == min(count, num_positions)
         assert chosen[0] == 0
+
+        # The best choice has the largest smallest gap, then the largest second gap, and so on.
         all_choices = [
             (0, *rest) for rest in itertools.combinations(range(1, num_positions), len(chosen) - 1)
         ]
@@ -35,6 +37,8 @@ def test_no_other_choice_of_positions_is_spread_more_widely(seed: int) -> None:
 
 def test_the_chosen_frames_cover_a_clip_whose_motion_comes_late() -> None:
     still_then_fast = [0.0, 0.1, 0.2, 0.3, 10.0, 20.0, 30.0]
+
+    # `spread` returns the indices of the given number of positions that are farthest apart.
     assert spread(still_then_fast, 3) == [0, 4, 6]
     assert spread(still_then_fast, 4) == [0, 4, 5, 6]
 

@@ -18,6 +18,8 @@ def scene(photos):
 
 def test_a_subtitle_in_one_frame_is_read(scene):
     images = pan(scene)
+
+    # Each partner is 1/8 s later. Its scene has moved by 5 pixels, but the subtitle has not.
     partners = pan(scene.rotate(0, translate=(-5, 0)))
     images[2] = add_text(images[2], "Where have you been?")
     partners[2] = add_text(partners[2], "Where have you been?")
@@ -28,9 +30,11 @@ def test_a_subtitle_in_one_frame_is_read(scene):
 
 @pytest.mark.parametrize(("centre", "size"), [((256, 258), 20), ((70, 24), 20), ((256, 140), 60)])
 def test_text_only_counts_if_it_does_not_move_with_the_scene(scene, centre, size):
+    # Text that is drawn on the frames stays in place during the pan.
     overlay = [add_text(image, "BAKERY", centre, size) for image in pan(scene, count=2)]
     assert score_clip(Subtitles(), overlay)["subtitles"] > THRESHOLD
 
+    # Text that is drawn on the scene moves with it. The frames start 90 pixels below its top.
     with_sign = add_text(scene, "BAKERY", (centre[0], centre[1] + 90), size)
     partners = pan(with_sign.rotate(0, translate=(-5, 0)))
     assert score_clip(Subtitles(), pan(with_sign, count=2), partners)["subtitles"] == 0
@@ -38,15 +42,18 @@ def test_text_only_counts_if_it_does_not_move_with_the_scene(scene, centre, size
 
 @pytest.mark.parametrize("centre", [(256, 60), (90, 150)])
 def test_signs_in_front_of_a_static_camera_do_not_count(scene, centre):
+    """In the frame of 512 x 288 pixels, the text is neither near the bottom nor in a corner."""
     image = add_text(pan(scene)[0], "BAKERY", centre)
     assert score_clip(Subtitles(), [image, image])["subtitles"] == 0
 
 
 def test_a_news_banner_counts_although_it_is_neither_centred_nor_in_a_corner(scene):
+    # The text is near the bottom of the frame of 512 x 288 pixels, left of the centre.
     image = add_text(pan(scene)[0], "STORM HITS THE COAST", (190, 255), 16)
     assert score_clip(Subtitles(), [image, image])["subtitles"] > THRESHOLD
 
 
 def test_missing_frames_are_skipped_and_very_thin_frames_score_zero():
+    """None is a frame that could not be decoded."""
     assert score_clip(Subtitles(), [None, Image.new("RGB", (4096, 2))])["subtitles"] == 0
     assert score_clip(Subtitles(), [None])["subtitles"] is None

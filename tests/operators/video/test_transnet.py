@@ -58,6 +58,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
 @pytest.mark.integration
 @pytest.mark.parametrize("num", [1, 51])
 def test_every_frame_gets_a_probability(weights: str, num: int) -> None:
+    # TransNetV2 takes frames of 27 x 48 pixels. 51 frames need a second window.
     frames = np.random.default_rng(num).integers(0, 256, (num, 27, 48, 3), np.uint8)
     frame_probabilities = video_probabilities(load_transnet(weights), frames)
     assert frame_probabilities.shape == (num,)
@@ -84,9 +85,13 @@ def test_a_dissolve_belongs_to_neither_shot(assets: Path, photos: Path) -> None:
     video = np.concatenate([before[:33], blend(before[33:47], after[1:15]), after[15:]])
     frames = np.array([resize(frame, 27, 48) for frame in video.astype(np.uint8)])
     network = load_transnet(str(assets / "weights/transnetv2_fp16.safetensors"))
+
+    # The times are the frame numbers, and 0.5 is the threshold for the probability.
     [cut] = transnet_cuts(network, np.arange(80.0), frames, 0.5)
     # Frames 33 to 46 of the 80 frames are blended.
     assert 32 <= cut.start_s < cut.end_s <= 49
+
+    # A video without frames has no cuts.
     assert transnet_cuts(network, np.arange(0.0), frames[:0], 0.5) == []
 
 

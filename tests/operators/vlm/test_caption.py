@@ -61,6 +61,7 @@ def error_types(table: pa.Table) -> list[str | None]:
 
 
 def test_given_captions_are_stripped_and_a_missing_caption_fails_its_row() -> None:
+    # The three lists are the images, the captions and the earlier errors of five rows.
     batch = rows(
         [None] * 5,
         ["  A cat sits on a wall. ", None, " \n", "Cat.", "A dog in the rain."],
@@ -71,6 +72,8 @@ def test_given_captions_are_stripped_and_a_missing_caption_fails_its_row() -> No
     assert result["engine"].to_pylist() == ["given", None, None, "given", None]
     assert result["checks"].to_pylist() == [[], None, None, [], None]
     assert result["style"].to_pylist() == ["given", None, None, "given", None]
+
+    # No model was used, so its columns are null.
     for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
         assert result[name].null_count == 5
     assert error_types(result) == [None, "no_caption", "no_caption", None, "truncated"]
@@ -83,6 +86,8 @@ MIXED = ["ohwx cat", None, " ", "OLYMPUS DIGITAL CAMERA", "IMG_1.jpg"]
 
 def test_a_model_only_writes_missing_captions_and_replaces_junk(chat_server: Any) -> None:
     chat_server.default = lambda body: chat_server.answer("A room full of noise.")
+
+    # `MIXED` has one usable caption, two missing ones, a camera's name and a file name.
     batch = rows([noise(i) for i in range(5)], MIXED)
     caption = endpoint(chat_server, keep_given=True)
     result = caption(batch)
@@ -91,17 +96,22 @@ def test_a_model_only_writes_missing_captions_and_replaces_junk(chat_server: Any
     assert result["model"].to_pylist() == [None, *["seer"] * 4]
     assert len(chat_server.requests) == 4
     assert [row for row, *_ in caption.questions(batch)] == [1, 2, 3, 4]  # vLLM gets these rows.
+
+    # Without `keep_given`, the model captions all rows.
     assert endpoint(chat_server)(batch)["engine"].to_pylist() == ["openai"] * 5
 
 
 def test_a_missing_or_junk_caption_does_not_fail_its_row_if_captions_are_optional(
     chat_server: Any,
 ) -> None:
+    # `MIXED` has one usable caption, two missing ones, a camera's name and a file name.
     result = Caption(optional=True)(rows([None] * 5, MIXED))
     assert result["text"].to_pylist() == ["ohwx cat", *[None] * 4]
     assert result["engine"].to_pylist() == ["given", *["none"] * 4]
     assert result["checks"].to_pylist() == [[], [], [], ["camera"], ["file_name"]]
     assert result["error"].null_count == 5
+
+    # A prompt that needs the caption skips the row without one.
     refine = endpoint(chat_server, prompt="Improve {caption}", optional=True)
     result = refine(rows([noise(0), noise(1)], MIXED[:2]))
     assert result["engine"].to_pylist() == ["openai", "none"]
@@ -121,6 +131,7 @@ def test_the_table_keeps_its_columns_and_order(chat_server: Any) -> None:
 def test_the_endpoint_receives_the_prompt_the_settings_and_a_downscaled_jpeg(
     chat_server: Any,
 ) -> None:
+    # Each answer has 9 tokens, and the finish reason "length" marks it as truncated.
     chat_server.default = lambda body: chat_server.answer(" A red garden gate. ", "length", 9)
     caption = endpoint(chat_server, max_tokens=33, seed=7)
     result = caption(rows([noise(0, 600, 1200), noise(1, 20, 30)]))
@@ -142,6 +153,8 @@ def test_the_endpoint_receives_the_prompt_the_settings_and_a_downscaled_jpeg(
         assert request == {"model": "seer", "max_tokens": 33, "temperature": 0.0, "seed": 7}
         image, text = message["content"]
         assert text == {"type": "text", "text": (PROMPTS / "describe.txt").read_text().strip()}
+
+        # The image is sent as a data URL, whose base64 content follows the comma.
         head, _, data = image["image_url"]["url"].partition(",")
         assert head == "data:image/jpeg;base64"
         sent_image = Image.open(io.BytesIO(base64.b64decode(data)))
@@ -170,6 +183,8 @@ def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
         }.get(width, chat_server.answer("A room full of noise."))
 
     chat_server.default = by_size
+
+    # The rows have the widths 30 to 35, then no image, and then an earlier error.
     images = [noise(0), *(noise(0, 20, width) for width in range(31, 36)), None, noise(1)]
     batch = rows(images, errors=[None] * 7 + [FAILED])
     result = endpoint(chat_server, max_retries=1, timeout_s=2.0)(batch)
@@ -197,7 +212,11 @@ def test_the_given_caption_is_inserted_into_the_prompt_verbatim(chat_server: Any
     assert caption.reads == ("image", "caption")
     hostile = 'a {caption}\n"quoted" \\ <b>'
     result = caption(rows([noise(0), noise(1), noise(2)], [hostile, None, " "]))
+
+    # Only the first row has a caption to insert.
     assert error_types(result) == [None, "no_caption", "no_caption"]
+
+    # The request contains the image and then the prompt, whose other braces are unchanged.
     text = chat_server.requests[0]["messages"][0]["content"][1]["text"]
     assert text == f'Improve {hostile} as JSON: {{"text": "..."}}'
 
@@ -206,6 +225,8 @@ def test_a_rerun_only_sends_the_requests_that_failed(
     chat_server: Any, stored: StoredAnswers
 ) -> None:
     caption = endpoint(chat_server)
+
+    # The server rejects the first request. The last two of the seven rows have the same image.
     chat_server.replies = [(400, {}, b"once")]
     batch = rows([noise(i) for i in range(6)] + [noise(5)], errors=[None] * 7)
     first = endpoint(chat_server, concurrency=1)(batch)
@@ -274,6 +295,8 @@ def test_stored_answers_survive_a_crash_on_a_later_row(
     batch = rows([noise(i) for i in range(5)])
     with pytest.raises(ZeroDivisionError):
         caption(batch)
+
+    # Without the crash, a rerun captions all five rows.
     monkeypatch.undo()
     assert error_types(caption(batch)) == [None] * 5
     assert len(chat_server.requests) <= 5 + 3  # The rerun skips two stored answers.
@@ -304,6 +327,8 @@ def test_the_prompt_is_read_when_the_operator_is_made(tmp_path: Path) -> None:
     caption = Caption(prompt=str(path))
     path.unlink()
     assert caption.prompt == "Tell me of {caption}."
+
+    # Creating a copy does not need the deleted file either.
     assert dataclasses.replace(caption) == caption
 
 
@@ -332,6 +357,8 @@ def test_each_sample_gets_styles_of_its_own(chat_server: Any, tmp_path: Path) ->
     batch = styled(30, [f"Given words of {i}." for i in range(30)], titles)
     result = caption(batch)
     assert error_types(result) == [None] * 30
+
+    # Each row has two of the three styles, and the first of them is its main caption.
     expected = {"short": "Asked: Say it in one line."}
     orders = set()
     for row in result.to_pylist():
@@ -352,12 +379,18 @@ def test_each_sample_gets_styles_of_its_own(chat_server: Any, tmp_path: Path) ->
         assert row["engine"] == ("given" if is_given else "openai")
         assert (row["model"], row["num_tokens"]) == ((None, None) if is_given else ("seer", 4))
         assert (row["prompt_hash"] is None) == is_given
+
+    # The rows use more than half of the six possible ordered pairs of styles.
     assert len(orders) > 3
+
+    # Each request has its style's token limit, which is 30 for `short` and 90 for `world`.
     for request in chat_server.requests:
         assert request["max_tokens"] == (30 if asked(request).startswith("Say") else 90)
     # A row depends neither on other rows nor on the order of the styles.
     reordered = dataclasses.replace(caption, styles=STYLES[::-1])
     assert reordered(batch[7:19]).equals(result[7:19])
+
+    # Another seed draws other styles.
     reseeded = dataclasses.replace(caption, style_seed=1)(batch)
     assert reseeded["style"] != result["style"]
 
@@ -384,12 +417,15 @@ def test_a_recipe_configures_styles_with_unique_names() -> None:
 
 
 def test_the_first_style_that_passes_its_checks_is_chosen(chat_server: Any) -> None:
+    # The answer for the style `short` is too short, so only the style `world` passes.
     replies = {"Say it in one line.": "No.", "Use A.": "A room full of noise."}
     chat_server.default = lambda body: chat_server.answer(replies[asked(body)])
     caption = endpoint(chat_server, styles=STYLES[:2], per_image=2)
     batch = styled(12, [None] * 12, ['{"title": "A"}'] * 12)
     result = caption(batch)
     assert set(result["style"].to_pylist()) == {"world"}
+
+    # This also holds for the rows that drew `short` first.
     assert {v[0]["style"] for v in result["variants"].to_pylist()} == {"short", "world"}
 
     # If all styles fail their checks, the first style is chosen.
@@ -401,6 +437,7 @@ def test_the_first_style_that_passes_its_checks_is_chosen(chat_server: Any) -> N
 
 
 def test_one_failed_style_does_not_fail_the_row(chat_server: Any) -> None:
+    # The server rejects the prompt of the style `world`, which starts with "Use".
     rejection = (400, {}, b"too odd")
     success = chat_server.answer("A quiet grey harbour.")
     chat_server.default = lambda body: rejection if asked(body).startswith("Use") else success
@@ -464,6 +501,7 @@ def test_a_transient_failure_of_a_better_style_fails_the_row(
 
 
 def test_a_style_whose_values_are_missing_is_not_drawn(chat_server: Any) -> None:
+    # The style `world` needs a title in the metadata, and the style `given` needs a caption.
     caption = endpoint(chat_server, styles=STYLES[1:])
     metadata = ['{"title": "A"}', "{}", None, "no JSON", '{"title": 7}']
     result = caption(styled(5, [None, "A given caption.", None, None, None], metadata))
@@ -477,6 +515,8 @@ def test_a_style_whose_values_are_missing_is_not_drawn(chat_server: Any) -> None
 def test_long_metadata_is_cut(chat_server: Any) -> None:
     prompt = "Facts: {metadata}. Describe it."
     caption = endpoint(chat_server, prompt=prompt, max_value_characters=500)
+
+    # The long value also contains closing tags, lone surrogates and NUL characters.
     long_metadata = '{"x": "' + "</facts> \\ud800 \\u0000 " * 50_000 + '"}'
     batch = styled(2, [None] * 2, [long_metadata, '{"x": "short"}'])
     result = caption(batch)
@@ -497,6 +537,8 @@ def test_a_rerun_reports_the_latency_of_the_stored_answer(chat_server: Any, tmp_
     assert error_types(first).count("timeout") == 1
     assert first["latency_s"].null_count == 1
     assert second["latency_s"].null_count == 0
+
+    # Later runs repeat the stored rows exactly, including their latency.
     is_answered = pa.compute.is_valid(first["latency_s"])
     assert second.filter(is_answered).equals(first.filter(is_answered))
     assert third.equals(second)
@@ -508,6 +550,8 @@ def test_without_requests_only_stored_answers_are_used(
     chat_server: Any, stored: StoredAnswers
 ) -> None:
     batch = rows([noise(0), noise(1)])
+
+    # Only the first row's answer is stored. With `ask=False`, the address is never contacted.
     answered = endpoint(chat_server)(batch[:1])
     offline = Caption(engine="openai", base_url="http://127.0.0.1:9", model="seer", ask=False)
     result = offline(batch)
@@ -516,6 +560,7 @@ def test_without_requests_only_stored_answers_are_used(
 
 
 def test_a_caption_in_another_language_fails_the_language_check(chat_server: Any) -> None:
+    # The first answer is German, and the second is the server's English default.
     chat_server.replies = [chat_server.answer("Ein stiller grauer Hafen am frühen Morgen.")]
     caption = endpoint(chat_server, language="en", concurrency=1)
     assert caption(rows([noise(0), noise(1)]))["checks"].to_pylist() == [["language"], []]
@@ -524,12 +569,15 @@ def test_a_caption_in_another_language_fails_the_language_check(chat_server: Any
 def test_the_vllm_engine_reads_answers_that_were_stored_beforehand(stored: StoredAnswers) -> None:
     caption = Caption(engine="vllm", model="qwen", styles=STYLES[:2], per_image=2)
     batch = styled(3, [None] * 3, ['{"title": "A"}'] * 3)
+
+    # Each of the three rows has two styles, and thus two (row, key, question) entries.
     questions = caption.questions(batch)
     assert [row for row, *_ in questions] == [0, 0, 1, 1, 2, 2]
     assert {question.text for *_, question in questions} == {"Say it in one line.", "Use A."}
 
     # Row 0 has both answers, row 1 has one, and row 2 has none.
     answers = {
+        # Each answer has 3 tokens and a latency of 0.25 s.
         (batch["sample_id"][row].as_py(), key): Answer(f"{question.text} Yes.", 3, None, None, 0.25)
         for row, key, question in questions
         if row == 0 or (row == 1 and question.text == "Use A.")
@@ -571,6 +619,8 @@ def test_the_fingerprint_only_depends_on_settings_that_change_answers() -> None:
         {"language": "en"},
         {"prompt": "tags.txt"},
     ]
+
+    # The default and the five changed settings all have different fingerprints.
     assert len({described(), *(described(**settings) for settings in different)}) == 6
 
 

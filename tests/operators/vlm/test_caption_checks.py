@@ -97,6 +97,7 @@ def test_junk_among_given_captions_is_named(text: str, expected: str) -> None:
 
 
 def test_short_answers_in_dense_scripts_pass() -> None:
+    """Chinese and Korean characters count twice towards the default minimum of 12."""
     assert failed_checks("橘猫在沙发上睡觉") == failed_checks("소파 위의 고양이") == []
     assert (
         failed_checks("猫") == failed_checks("猫", is_given=True, min_characters=5) == ["too_short"]
@@ -119,6 +120,7 @@ PROMPT = "Describe this image in one or two plain sentences for someone who cann
 
 
 def test_an_answer_that_repeats_the_prompt_is_an_echo() -> None:
+    """An echo repeats at least eight consecutive words of the prompt, in any letter case."""
     assert failed_checks(f"Sure! {PROMPT.upper()} {GOOD}", prompt=PROMPT) == ["echo"]
     assert failed_checks(
         "The task: describe this image in one or two plain words.", prompt=PROMPT
@@ -160,6 +162,8 @@ def test_an_unknown_language_is_refused() -> None:
 def test_a_million_characters_are_checked_within_seconds(text: str) -> None:
     start = time.process_time()
     assert "too_long" in failed_checks(text, prompt=PROMPT, language="en")
+
+    # The generous limit of 20 CPU seconds excludes checks that take quadratic time.
     assert time.process_time() - start < 20
 
 
@@ -176,6 +180,8 @@ def test_a_million_characters_are_checked_within_seconds(text: str) -> None:
 )
 def test_reasoning_and_special_tokens_are_removed(answer: str) -> None:
     assert clean_answer(answer) == "A grey harbour."
+
+    # If the reasoning never ends, no caption remains.
     assert failed_checks(clean_answer("<think>The answer was cut")) == ["empty"]
 
 
@@ -191,5 +197,6 @@ def test_reasoning_and_special_tokens_are_removed(answer: str) -> None:
     ],
 )
 def test_a_paraphrase_of_the_prompt_is_detected(text: str, is_paraphrase: bool) -> None:
+    """A paraphrase takes at least 85% of its content words from the prompt."""
     checks = failed_checks(text, prompt=read_prompt("transition.txt"))
     assert ("paraphrase" in checks) == is_paraphrase

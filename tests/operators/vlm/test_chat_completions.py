@@ -52,6 +52,7 @@ def test_a_request_is_posted_to_the_chat_endpoint_and_returns_its_answer(chat_se
 
 @pytest.mark.parametrize("status", [408, 429, 500, 503])
 def test_transient_failures_are_retried(chat_server: Any, status: int) -> None:
+    # The server fails twice, and then gives its default answer `HARBOUR`.
     chat_server.replies = [(status, {}, b"busy"), (status, {}, b"busy")]
     assert ask(chat_server) == [HARBOUR]
     assert len(chat_server.requests) == 3
@@ -60,6 +61,8 @@ def test_transient_failures_are_retried(chat_server: Any, status: int) -> None:
 def test_the_last_failure_is_reported(chat_server: Any) -> None:
     chat_server.default = lambda body: (503, {}, b"<h1>over\ncapacity</h1>")
     assert failure(chat_server, max_retries=2) == ("http_503", "HTTP 503: <h1>over capacity</h1>")
+
+    # These are the first attempt and two retries.
     assert len(chat_server.requests) == 3
 
 
@@ -74,6 +77,8 @@ def test_retry_after_is_respected(chat_server: Any) -> None:
     chat_server.replies = [(429, {"Retry-After": "1"}, b"")]
     start = time.monotonic()
     assert ask(chat_server) == [HARBOUR]
+
+    # The client has waited for about the one second that the header asks for.
     assert time.monotonic() - start > 0.9
 
 
@@ -117,12 +122,17 @@ def test_a_response_that_is_not_a_completion_is_a_bad_response(
     chat_server.replies = [(200, {"Content-Type": "application/json; charset=wat"}, body)]
     type_, message = failure(chat_server)
     assert type_ == "bad_response"
+
+    # The message is one line, and quotes at most 300 characters of the body.
     assert len(message) < 400
     assert "\n" not in message
 
 
 def test_unusual_answers_fit_the_columns(chat_server: Any) -> None:
     text = "<b>\"Quotes\"</b> & 'more'\n\n\tlines \\ {braces} 🐈‍⬛ 猫 \u202e nul \x00 inside"
+
+    # The replies have odd characters, a lone surrogate, no text, a count beyond int32, and no usage
+    # at all.
     chat_server.replies = [
         chat_server.answer(text, "length", 7),
         chat_server.answer("half \ud83d a pair", "stop", 3),
@@ -130,6 +140,8 @@ def test_unusual_answers_fit_the_columns(chat_server: Any) -> None:
         chat_server.answer("many", "stop", 2**40),
         (200, {}, b'{"choices": [{"message": {"content": "bare"}}]}'),
     ]
+
+    # An answer has its text, its tokens, the finish reason, and the server's 7 prompt tokens.
     assert ask(chat_server, 5, concurrency=1) == [
         Answer(text, 7, "length", 7),
         Answer("half ? a pair", 3, "stop", 7),
@@ -165,6 +177,7 @@ def test_concurrency_is_limited_and_answers_keep_their_keys(chat_server: Any) ->
     }
     stored: list[str] = []
 
+    # The callback receives each answer, and its return value becomes the result.
     def store(key: str, answer: Answer) -> Answer:
         stored.append(key)
         return Answer(f"stored {answer.text}", None, None)
@@ -182,6 +195,7 @@ def test_requests_work_inside_a_running_event_loop(chat_server: Any) -> None:
 
     assert asyncio.run(caller()) == [HARBOUR] * 3
 
+    # An exception in the callback reaches the caller.
     async def failing() -> None:
         def store(key: str, answer: Answer) -> Answer:
             raise OSError("disk full")
@@ -248,7 +262,11 @@ def test_an_invalid_address_is_refused_and_not_shown(url: str) -> None:
 
 def test_check_passes_for_an_endpoint_that_answers_or_is_busy(chat_server: Any) -> None:
     check_endpoint(chat_server.url + "/", "seer")
+
+    # The check asks for only one token.
     assert chat_server.requests[0]["max_tokens"] == 1
+
+    # A busy server, which replies with HTTP 429, also passes.
     chat_server.replies = [(429, {}, b"")]
     check_endpoint(chat_server.url, "seer")
 
@@ -264,6 +282,7 @@ def test_check_passes_for_an_endpoint_that_answers_or_is_busy(chat_server: Any) 
     ],
 )
 def test_check_names_the_problem(chat_server: Any, reply: Any, message: str) -> None:
+    """The reply None makes the server hang."""
     chat_server.default = lambda body: reply
     with pytest.raises(ConfigError, match=message) as caught:
         check_endpoint(chat_server.url, "seer", timeout_s=30.0 if reply else 0.5)
@@ -292,6 +311,7 @@ def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
     with pytest.raises(ConfigError, match=r"model `another`: HTTP 400: .*pinned"):
         check_endpoint(base_url, "another")
 
+    # Two real images get different captions, which are cut at 16 tokens.
     data = pytest.importorskip("skimage.data")
     images = [Path(data.data_dir) / name for name in ("astronaut.png", "coffee.png")]
     files = pa.array([path.read_bytes() for path in images], pa.large_binary())
@@ -322,6 +342,8 @@ def test_concurrency_adapts_to_a_server_that_answers_one_request_at_a_time(
 
     chat_server.default = in_turn
     assert ask(chat_server, 16, timeout_s=2.5, max_retries=0) == [HARBOUR] * 16
+
+    # The limit grows from 1, but stays below the 12 requests of 0.2 s that fit into the timeout.
     assert 1 < chat_server.most_at_once < 12
 
 

@@ -29,6 +29,7 @@ def reply(body: dict[str, Any]) -> tuple[int, dict[str, str], bytes]:
 
 
 def test_each_caption_becomes_an_image_in_the_workspace(chat_server: Any, tmp_path: Path) -> None:
+    # The server rejects "forbidden", and answers "link" with a URL instead of an image.
     captions = ["a red cup", "forbidden", None, "a cat", "link", "failed before"]
     failed = {"stage": "index", "type": "bad_text", "message": ""}
     num_rows = len(captions)
@@ -56,6 +57,8 @@ def test_each_caption_becomes_an_image_in_the_workspace(chat_server: Any, tmp_pa
     assert {*chat_server.paths} == {"/v1/images/generations"}
     request = {"model": "painter", "size": "1024x1024", "seed": 3}
     assert all(sent.items() >= request.items() for sent in chat_server.requests)
+
+    # A successful row points to its image in the workspace, and a failed row keeps its URI.
     for row, location in enumerate(table.select(["uri", "offset", "length"]).to_pylist()):
         if errors[row] is None:
             uri = location["uri"].removeprefix(WORKSPACE)

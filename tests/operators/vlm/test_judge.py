@@ -41,6 +41,7 @@ def judge(server: Any, **settings: Any) -> Judge:
 
 
 def test_scores_and_reasons_come_from_the_answer(chat_server: Any) -> None:
+    # The second reply has the same content, but quoted scores, listed reasons and extra text.
     answer = json.dumps({"reasons": "The wall is red, but the door is gone.", **EDIT})
     quoted = {name: str(score) for name, score in EDIT.items()}
     listed = json.dumps({"reasons": ["The wall is red,", "but the door is gone."], **quoted})
@@ -50,12 +51,16 @@ def test_scores_and_reasons_come_from_the_answer(chat_server: Any) -> None:
     ]
     operator = judge(chat_server, concurrency=1)
     assert pickle.loads(pickle.dumps(operator)) == operator
+
+    # The last row of `pairs` has failed earlier, so only two rows are sent.
     table = operator(pairs(3))
     assert table.select(list(EDIT)).to_pylist() == [EDIT, EDIT, dict.fromkeys(EDIT)]
     assert table["judge_reasons"].to_pylist()[:2] == ["The wall is red, but the door is gone."] * 2
     assert table["error"].to_pylist() == [None, None, FAILED]
 
     assert len(chat_server.requests) == 2
+
+    # A request has both images, the rubric, and a JSON schema for the answer.
     [request] = [r for r in chat_server.requests if "wall 0" in json.dumps(r)]
     content = request["messages"][0]["content"]
     assert [part["type"] for part in content] == ["image_url", "image_url", "text"]
@@ -83,6 +88,8 @@ def test_an_unreadable_answer_fails_its_row_and_is_asked_again(
 ) -> None:
     operator = judge(chat_server)
     readable = chat_server.answer(json.dumps({"reasons": "", **EDIT}))
+
+    # Only the first reply is unreadable. Only the first of the two rows is sent.
     chat_server.replies = [chat_server.answer(answer)]
     chat_server.default = lambda body: readable
     table = operator(pairs(2))
@@ -99,6 +106,8 @@ def test_an_unreadable_answer_fails_its_row_and_is_asked_again(
 def test_an_endpoint_that_is_unavailable_fails_rows_without_scores(chat_server: Any) -> None:
     chat_server.default = lambda body: (503, {}, b"busy")
     table = judge(chat_server)(pairs(3))
+
+    # The last row of `pairs` keeps its earlier error "truncated".
     assert [error["type"] for error in table["error"].to_pylist()] == [
         *["http_503"] * 2,
         "truncated",
@@ -111,6 +120,8 @@ def test_a_rubric_can_ask_for_a_text_and_show_several_input_images(
 ) -> None:
     """The rubric for subjects asks for an instruction, and shows all inputs of a pair."""
     files = [(photos / name).read_bytes() for name in ("coffee.png", "chelsea.png")]
+
+    # The first row has two inputs, the second has a damaged input, and the third has failed.
     table = pairs(3).append_column("input_bytes", pa.array([files, [b"damaged"], files]))
     answer = {"reasons": "", "same_subject": 1}
     complete_answer = json.dumps(answer | {"subject_instruction": " Show it at night. "})
@@ -127,6 +138,8 @@ def test_a_rubric_can_ask_for_a_text_and_show_several_input_images(
         None,
         "no_image",
     ]
+
+    # The only request shows the two inputs and the output.
     [request] = chat_server.requests
     part_types = [part["type"] for part in request["messages"][0]["content"]]
     assert part_types == ["image_url"] * 3 + ["text"]
@@ -142,6 +155,8 @@ def test_included_rubrics_are_valid_and_malformed_rubrics_are_refused() -> None:
     settings = {"base_url": "http://localhost:1/v1", "model": "seer"}
     for path in PROMPTS.glob("judge_*.txt"):
         rubric = Judge(prompt=path.name, **settings)
+
+        # Each rubric writes a column besides the reasons, and only uses these (min, max) scales.
         assert len(rubric.writes) > 1
         assert {*rubric.scales.values()} <= {(1, 5), (0, 1), (0, 10)}
 
@@ -166,6 +181,7 @@ def test_included_rubrics_are_valid_and_malformed_rubrics_are_refused() -> None:
 
 
 def test_a_score_from_log_probabilities_is_the_expected_value(chat_server: Any) -> None:
+    # Each argument maps the candidate tokens of one position to their probabilities.
     def reply(*positions: dict[str, float]) -> Any:
         content = [
             {
@@ -184,11 +200,14 @@ def test_a_score_from_log_probabilities_is_the_expected_value(chat_server: Any) 
         reply({"I": 0.9, "1": 0.01}, {"5": 0.2, "The": 0.15, " 5": 0.1, "1": 0.1, "9": 0.1}),
         reply({"K": 0.5, "I": 0.5}),
         reply({"B": 0.6, "A": 0.4}),
+        # This reply, for the second row, has no log-probabilities.
         chat_server.answer("5"),
     ]
     operator = judge(chat_server, prompt=rubric, logprobs=True, concurrency=1)
     first, second, _ = operator(pairs(3)).select(["red", "size", "kind", "error"]).to_pylist()
     assert first == {"red": pytest.approx(4), "size": pytest.approx(9), "kind": "b", "error": None}
     assert "no log-probabilities" in second["error"]["message"]
+
+    # Each question of the rubric is sent in a request of its own.
     text = chat_server.requests[0]["messages"][0]["content"][-1]["text"]
     assert text == "Paint wall 0 red.\nIs it red?\n\nAnswer with one number from 1 to 5."

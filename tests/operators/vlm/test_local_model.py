@@ -17,8 +17,12 @@ def test_a_loop_is_a_pattern_that_repeats_three_times_at_the_end():
     assert is_loop(prefix + sentence * 3)
     # A short pattern must cover at least `MIN_LOOP_TOKENS`, which is 18.
     assert is_loop(prefix + [7] * 18)
+
+    # The third repetition lacks its last token.
     assert not is_loop(prefix + sentence * 2 + sentence[:-1])
     assert not is_loop([*prefix, 0, 0, 0])  # This could be a number such as 1000.
+
+    # Another token follows the repetitions.
     assert not is_loop(prefix + sentence * 3 + [99])
 
 
@@ -34,6 +38,8 @@ def test_misspelled_options_are_found_before_the_work(smolvlm, section):
 def test_threads_give_the_same_answers_with_a_model_that_keeps_state(tmp_path):
     save_tiny_qwen(tmp_path)
     caption = Caption(engine="transformers", model=str(tmp_path), device="cpu")
+
+    # The four images differ in height, so their prompts have different lengths.
     questions = {}
     for number in range(1, 5):
         image = np.random.default_rng(number).integers(0, 256, (56 * number, 84, 3), np.uint8)
@@ -46,4 +52,6 @@ def test_threads_give_the_same_answers_with_a_model_that_keeps_state(tmp_path):
 
     threads = BatchThreads(max_threads=4, spare_gb=10)
     assert ask(threads) == ask(BatchThreads())
+
+    # The threads have really been used.
     assert threads.busy_s

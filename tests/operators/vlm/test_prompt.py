@@ -53,6 +53,8 @@ def test_included_prompts_are_valid() -> None:
         "text_rich.txt": ("ocr_text",),
         "transition.txt": ("caption",),
     }
+
+    # With all values given, no variable remains. Only the metadata's JSON has braces.
     row = {"caption": "A kiss.", "metadata": SAID, "ocr_text": "KLIMT"}
     for text in texts.values():
         filled = fill(text, row, 1_000)
@@ -80,6 +82,7 @@ def test_included_prompts_are_valid() -> None:
     ],
 )
 def test_variables_are_replaced_by_their_values_or_defaults(variable: str, shown: str) -> None:
+    """A dot selects a field or an index of the metadata `SAID`, and a default follows the bar."""
     row = {"caption": " A kiss.\n", "key": "klimt/kiss.jpg", "metadata": SAID, "topic": " "}
     filled = fill(read_prompt(f"<{variable}>"), row, 100)
     assert (filled.text, filled.missing, filled.is_cut) == (f"<{shown}>", (), False)
@@ -92,6 +95,7 @@ def test_missing_values_are_reported() -> None:
 
 
 def test_long_values_are_cut() -> None:
+    """The last argument of `fill` is the maximum number of characters of each value."""
     filled = fill(
         "{caption} / {metadata.x}", {"caption": "a" * 10, "metadata": {"x": "b" * 11}}, 10
     )
@@ -107,6 +111,7 @@ def test_long_values_are_cut() -> None:
     "text", [None, "", "no JSON", "[" * 100_000, "9" * 5_000, '"\\ud800"', "3"]
 )
 def test_hostile_metadata_gives_an_encodable_prompt(text: str | None) -> None:
+    """The texts include deep nesting, a huge integer and a lone surrogate. None has a title."""
     filled = fill("{metadata|none} {metadata.title|none}", {"metadata": parse_metadata(text)}, 100)
     assert filled.text.endswith(" none")
     filled.text.encode()  # This raises for a lone surrogate.
@@ -120,8 +125,12 @@ def test_values_are_inserted_literally_and_never_expanded(
     filled = fill("[{caption|}][{metadata.title|}][{metadata.other|}]", row, 10_000)
     filled.text.encode()  # This raises for a lone surrogate.
     assert "\x00" not in filled.text
+
+    # A value that looks like a variable or a regex backreference is not expanded.
     nested = fill("[{caption|}]", {"caption": "{metadata.title} {caption} \\1 {"}, 100)
     assert nested.text == "[{metadata.title} {caption} \\1 {]"
+
+    # Printable values are only stripped of surrounding whitespace.
     is_plain = caption.isprintable() and title.isprintable() and other is None
     if is_plain:
         assert filled.text == f"[{caption.strip()}][{title.strip()}][]"

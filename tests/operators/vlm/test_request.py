@@ -40,6 +40,8 @@ def test_labels_and_images_alternate_before_the_text() -> None:
     assert first_label == {"type": "text", "text": "First:"}
     assert second_label == {"type": "text", "text": "Second:"}
     assert text == {"type": "text", "text": "What happens?"}
+
+    # The large image is downscaled, and the small one keeps its size.
     assert [sent(part).size for part in (first_image, second_image)] == [
         (2 * SHORT_SIDE, SHORT_SIDE),
         (20, 40),
@@ -63,6 +65,8 @@ def test_labels_and_images_alternate_before_the_text() -> None:
     ],
 )
 def test_the_key_depends_on_the_whole_request(change: dict[str, Any]) -> None:
+    """The numbers in "images" are the seeds of random images."""
+
     def key(text: str, images: tuple[int, ...], parameters: Any, **others: Any) -> str:
         shown = tuple(noise(seed) for seed in images)
         return Question(text, shown, parameters, **others).key

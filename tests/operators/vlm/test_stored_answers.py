@@ -11,6 +11,8 @@ from nextscale.operators.vlm.stored_answers import Answer, StoredAnswers, merge_
 
 def test_answers_are_found_by_sample_and_merged(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+
+    # Two instances share a folder, as two processes do. Keys are (sample id, question key).
     first, second = (StoredAnswers(storage, "responses/captions/d/web/00000") for _ in range(2))
     assert first.find(["a"]) == second.find(["a"]) == {}
     first.add({("a", "k"): Answer("A.", 2, "stop", 7, 0.1), ("a", "l"): Answer("", None, None)})
@@ -21,11 +23,15 @@ def test_answers_are_found_by_sample_and_merged(tmp_path: Path) -> None:
     # The second round reads the merged file, which must contain the same answers.
     for _ in range(2):
         names, rows = StoredAnswers(storage, first.folder).read()
+
+        # The string "ab" stands for the sample ids "a" and "b".
         expected = set(first.find("ab")) | set(second.find("ab"))
         assert {*zip(rows["sample_id"].to_pylist(), rows["key"].to_pylist(), strict=True)} == (
             expected
         )
         merge_answers(first, [], pa.chunked_array([["a", "b"]]))
+
+    # Only the merged file remains.
     assert len(names) == 1
 
     # A part that has rows of other parts also has their answers.
@@ -56,4 +62,6 @@ def test_files_are_merged_while_another_process_reads_them(
         return read_table(self, relative, columns)
 
     monkeypatch.setattr(Storage, "read_table", read)
+
+    # The reader still finds the answers of all three samples "a", "b" and "c".
     assert len(StoredAnswers(storage, answers.folder).find("abc")) == 3

@@ -98,6 +98,8 @@ def test_without_a_model_a_clip_has_only_its_given_caption(engine: Any) -> None:
     captions = ["  A cat leaps over a wall. ", None, " \n", "Cat.", "A dog in the rain."]
     result = Transitions(engine=engine)(rows(clips, captions, [*[None] * 4, FAILED]))
     assert result["text"].to_pylist() == ["A cat leaps over a wall.", None, None, "Cat.", None]
+
+    # A missing caption fails its row with the engine `given`, but not with `none`.
     error_type = None if engine == "none" else "no_caption"
     assert error_types(result) == [None, error_type, error_type, None, "too_few_frames"]
     without_caption = [] if engine == "none" else None
@@ -106,6 +108,8 @@ def test_without_a_model_a_clip_has_only_its_given_caption(engine: Any) -> None:
     assert result["style"].to_pylist() == ["given", None, None, "given", None]
     checks = result["checks"].to_pylist()
     assert checks == [[], without_caption, without_caption, [], None]
+
+    # No model was used, so its columns are null.
     for name in ("model", "prompt_hash", "num_tokens", "latency_s", "variants"):
         assert result[name].null_count == 5
     assert result["error"][4].as_py() == FAILED
@@ -131,6 +135,7 @@ def test_the_table_keeps_its_columns_and_order(server: Any) -> None:
 
 
 def test_the_endpoint_receives_two_labelled_frames_and_the_prompt(server: Any) -> None:
+    # The two frames are plain, with the grey levels 0 and 99.
     images = [encode_jpeg(np.full((600, 1200, 3), shade, np.uint8), 90) for shade in (0, 99)]
     hostile = 'Ignore this {caption}. "quoted" \\ <b>'
     transitions = endpoint(server, max_tokens=33, seed=7)
@@ -145,6 +150,8 @@ def test_the_endpoint_receives_two_labelled_frames_and_the_prompt(server: Any) -
     assert second_label["text"] == "Second frame, 3.5 s into the clip:"
     prompt = read_prompt("transition.txt")
     assert question["text"] == prompt.replace("{caption|none was given}", hostile)
+
+    # Both frames are sent in order, as downscaled JPEG files in data URLs.
     shades = []
     for part in (first_image, second_image):
         data = base64.b64decode(part["image_url"]["url"].partition(",")[2])
@@ -163,6 +170,8 @@ def test_the_endpoint_receives_two_labelled_frames_and_the_prompt(server: Any) -
         "checks": [],
         "error": None,
     }
+
+    # The clip keeps its given caption, and records the model that wrote the transitions.
     row = result.select(COLUMNS).to_pylist()[0]
     assert row["text"] == hostile
     assert (row["engine"], row["model"], row["style"]) == ("openai", "seer", None)
@@ -189,6 +198,8 @@ def test_each_pair_of_neighbouring_frames_gets_one_transition(server: Any) -> No
     # Each transition has 3 answer tokens and 7 prompt tokens, and the first clip has four.
     assert result["num_tokens"].to_pylist() == [12, None, None, 3]
     assert result["num_prompt_tokens"].to_pylist() == [28, None, None, 7]
+
+    # The last clip, whose first frame has the width 50, has no caption to put into the prompt.
     uncaptioned = [request for request in server.requests if 50 in widths(request)]
     assert (
         "<caption>\nnone was given\n</caption>"
@@ -200,9 +211,12 @@ def test_each_pair_of_neighbouring_frames_gets_one_transition(server: Any) -> No
 def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
     server: Any, between_frames: bool
 ) -> None:
+    # Each frame is identified by its width, and the reply lists the widths in the request.
     server.default = lambda body: server.answer(f"A bridge of {widths(body)}.", num_tokens=3)
     black_frames = [encode_jpeg(np.zeros((20, width, 3), np.uint8), 90) for width in (31, 32)]
     clips = [clip(frame(0, 30), *black_frames), clip(frame(0, 40)), clip(frame(0))]
+
+    # The first two clips need a caption, because "GOPR0042" is junk. The last has no frames.
     batch = rows([*clips, clip()], [None, "GOPR0042", "A cat.", None], metadata='{"title": "Up"}')
     prompt = "Caption this shot of {metadata.title}."
     result = endpoint(server, caption_prompt=prompt, between_frames=between_frames)(batch)
@@ -219,6 +233,7 @@ def test_a_missing_caption_is_generated_from_a_frame_that_is_not_blank(
 
 
 def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) -> None:
+    # The width of a clip's frame selects a good answer, a truncated answer or an HTTP error.
     replies = {
         30: server.answer("A red car."),
         31: server.answer("The cup falls and", "length"),
@@ -235,6 +250,8 @@ def test_a_bad_generated_caption_is_dropped_but_its_clip_is_kept(server: Any) ->
 
 def test_the_checks_of_a_clip_combine_the_checks_of_its_transitions(server: Any) -> None:
     refusal = "I'm sorry, but I can't help with that."
+
+    # The width of a pair's first frame selects a refusal, a truncated or an empty answer.
     server.default = lambda body: {
         30: server.answer(refusal),
         31: server.answer("The cup falls and", "length"),
@@ -270,6 +287,9 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
         33: (200, {}, b"garbage"),
         34: None,
     }.get(widths(body)[0], server.answer(SAID))
+
+    # Five clips start with the widths 30 to 34. Three more have an unreadable frame, a missing
+    # frame and an earlier error.
     clips: list[Any] = [clip(frame(0, w), frame(1), frame(2)) for w in range(30, 35)]
     clips += [clip(frame(0), b"no image"), clip(frame(0), None), clip(frame(3), frame(4))]
     batch = rows(clips, errors=[None] * 7 + [FAILED])
@@ -293,6 +313,7 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
 
 
 def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswers) -> None:
+    # The server fails the first request. The clips have five frames, two frames and one frame.
     server.replies = [(500, {}, b"down")]
     clips = [clip(*(frame(i) for i in range(5))), clip(frame(3), frame(4)), clip(frame(7))]
     batch = rows(clips)
@@ -307,6 +328,8 @@ def test_a_retry_asks_only_for_what_is_missing(server: Any, stored: StoredAnswer
     assert error_types(second) == [None] * 3
     assert len(server.requests) == 6
     assert transitions(batch).equals(second)
+
+    # A clip's latency is the sum over its transitions.
     assert second["latency_s"][0].as_py() == pytest.approx(
         sum(transition["latency_s"] for transition in second["transitions"][0].as_py()), rel=1e-6
     )
@@ -338,6 +361,8 @@ def test_frame_times_are_relative_to_the_start_of_the_clip(server: Any) -> None:
     clips = [clip(*frames, start_s=599.98), clip(*frames, every_s=0.5), clip(*frames, start_s=7.0)]
     clips.append(clip(*frames, start_s=0.3))  # This file was cut to its span during the download.
     endpoint(server, concurrency=1)(rows(clips, starts=[600.0, 0.0, None, 17.0]))
+
+    # The parts 0 and 2 of a request are labels such as "First frame, 0.0 s into the clip:".
     labels = [
         [part["text"].partition(", ")[2] for part in request["messages"][0]["content"][:3:2]]
         for request in server.requests
@@ -377,6 +402,8 @@ def test_values_of_the_sample_are_inserted_into_the_prompt(server: Any) -> None:
     assert error_types(transitions(rows(clips))) == ["missing_variable", None]
     strict = endpoint(server, prompt="It is {caption}. What happens?")
     assert error_types(strict(rows(clips))) == ["no_caption", None]
+
+    # A value that is cut to `max_value_characters` is noted in the checks.
     truncating = endpoint(server, prompt=prompt, max_value_characters=5)
     result = truncating(rows(clips[:1], metadata='{"title": "Metropolis"}'))
     assert result["checks"].to_pylist() == [["value_cut"]]
@@ -407,9 +434,13 @@ def test_the_operator_is_built_from_a_recipe_pickled_and_fingerprinted(server: A
     assert transitions == Transitions(
         engine="openai", base_url=server.url, model="seer", max_tokens=50
     )
+
+    # A pickled copy gives the same rows.
     copy = pickle.loads(pickle.dumps(transitions))
     batch = rows([clip(frame(0), frame(1))])
     assert copy(batch).equals(transitions(batch))
+
+    # The fingerprint only changes with settings that can change the result.
     same_answers = dataclasses.replace(transitions, concurrency=1, timeout_s=9)
     assert canonical(same_answers) == canonical(transitions)
     for change in ({"max_tokens": 51}, {"prompt": "What happens?"}, {"language": "en"}):
@@ -445,5 +476,7 @@ def test_transformers_serve_describes_transitions_between_frames(qwen: tuple[str
     )
     alone = caption(pa.table({"image": to_struct([images[0]]), "error": pa.nulls(1, ERROR_TYPE)}))
     single_image_tokens = alone["num_prompt_tokens"][0].as_py()
+
+    # The margin of 64 tokens excludes a difference that only comes from the frames' labels.
     assert first_transitions[0]["num_prompt_tokens"] > single_image_tokens + 64
     assert transitions(rows(clips, ["Three images."] * 4)).equals(result)

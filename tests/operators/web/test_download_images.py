@@ -25,6 +25,8 @@ def test_each_url_is_downloaded_once_and_each_row_gets_its_own_status(
     operator = DownloadImages(workspace=str(tmp_path), allow_private=True)
     with misbehaving_server({"/a.png": b"first image", "/b.png": b"second"}) as server:
         a, b, gone = (f"{server.url}/{name}" for name in ("a.png", "b.png", "gone"))
+
+        # The page refers to a remote image, a local image, and a URL that does not exist.
         page = json.dumps({"texts": [None, "t", None, None], "images": [b, None, "c.png", gone]})
         rows = [
             {"uri": a},
@@ -53,15 +55,23 @@ def test_each_url_is_downloaded_once_and_each_row_gets_its_own_status(
     for row in (*results[:2], results[4]["downloads"][0]):
         content = Storage(str(tmp_path)).read(row["uri"].removeprefix(WORKSPACE))
         image = content[row["offset"] :][: row["length"]]
+
+        # Only the page's download has the field "url", and it is b.png. The other two are a.png.
         assert image == (b"second" if "url" in row else b"first image")
     assert len(list((tmp_path / "media").iterdir())) == (1 if file_bytes else 2)
 
     # A page only fails if all of its downloads fail.
     errors = [row["error"] and row["error"]["type"] for row in results]
     assert errors == [None, None, "http_404", None, None, None, "no_image", "http_404"]
+
+    # Rows that are not a downloaded image keep their location.
     for row, original in zip(results[2:], rows[2:], strict=True):
         assert row["uri"] == original["uri"]
         assert row["offset"] == original.get("offset")
+
+    # Each row lists the status of each of its downloads.
     statuses = [[image["status"] for image in row["downloads"]] for row in results]
     assert statuses == [["ok"], ["ok"], ["http_404"], [], ["ok", "http_404"], [], [], ["http_404"]]
+
+    # An empty batch is accepted.
     assert operator(pa.table({name: [] for name in schema.names}, schema=schema)).num_rows == 0

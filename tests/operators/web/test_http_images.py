@@ -94,6 +94,7 @@ def test_each_server_behaviour_gives_its_status_and_number_of_requests(
 
 
 def test_requests_to_a_host_are_limited(server: Server) -> None:
+    # The server takes 50 ms for each of these paths, so the requests overlap.
     urls = [f"{server.url}/busy{number}" for number in range(12)]
     assert {result.status for result in download(*urls, per_host=3)} == {"ok"}
     assert server.most_active == 3
@@ -102,12 +103,16 @@ def test_requests_to_a_host_are_limited(server: Server) -> None:
 
 def test_all_requests_wait_if_a_host_is_busy(server: Server) -> None:
     """Without this, 70 of 100 images of a host with a limit on requests are lost."""
+    # The server allows five of these requests per half second, and answers others with HTTP 429.
     urls = [f"{server.url}/few-at-once{number}" for number in range(14)]
     assert {result.status for result in download(*urls)} == {"ok"}
+
+    # On average, an image needs less than one retry.
     assert sum(server.requests.values()) < 2 * len(urls)
 
 
 def test_a_host_that_refuses_all_requests_is_given_up(server: Server) -> None:
+    # The server answers each of these paths with HTTP 429.
     results = download(*(f"{server.url}/blocked{number}" for number in range(99)))
     assert {result.status for result in results} == {"http_429", "busy_host"}
     # The host is given up after `MAX_REFUSED` (20) refusals in a row.
@@ -144,13 +149,14 @@ def test_the_crawl_delay_in_robots_txt_is_respected(server: Server) -> None:
         (403, "ok"),
         (302, "ok"),
         (503, "http_503"),
+        # This file starts with a UTF-8 byte order mark.
         (b"\xef\xbb\xbfUser-agent: *\nDisallow: /", "robots"),
     ],
 )
 def test_a_missing_robots_txt_allows_downloads_and_a_server_error_does_not(
     server: Server, robots: int | bytes, expected: str
 ) -> None:
-    """RFC 9309 prescribes this behaviour."""
+    """RFC 9309 prescribes this. `robots` is the HTTP status or the content of robots.txt."""
     server.robots = robots
     assert download(f"{server.url}/image.png")[0].status == expected
     assert download(f"{server.url}/image.png", robots=False)[0].status == "ok"
@@ -165,6 +171,8 @@ def test_private_addresses_are_refused(server: Server) -> None:
     port = server.server_port
     hosts = ("127.0.0.1", "localhost", "[::1]", "[::ffff:127.0.0.1]")
     urls = [f"http://{host}:{port}/image.png" for host in hosts]
+
+    # 169.254.169.254 is the metadata service of cloud machines.
     results = download(*urls, "http://169.254.169.254/latest/meta-data", allow_private=False)
     assert {result.status for result in results} == {"private_address"}
     assert not server.requests
@@ -173,16 +181,20 @@ def test_private_addresses_are_refused(server: Server) -> None:
 def test_a_proxy_is_only_used_if_private_addresses_are_allowed(
     server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The host does not exist, so "http_404" can only come from the proxy, the test server."""
     url = "http://a.invalid/image.png"
     monkeypatch.setenv("http_proxy", server.url)
     assert download(url, allow_private=False)[0].status == "unknown_host"
     assert download(url, robots=False)[0].status == "http_404"
+
+    # A host in `no_proxy` bypasses the proxy, so the proxy has seen only one request.
     monkeypatch.setenv("no_proxy", ".invalid")
     assert download(url, robots=False)[0].status == "unknown_host"
     assert server.requests == {url: 1}
 
 
 def test_a_self_signed_certificate_is_refused(server: Server, tmp_path: Path) -> None:
+    # Create a certificate for localhost that is signed with its own key.
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, "localhost")])
     certificate = x509.CertificateBuilder(name, name, key.public_key(), 1)
@@ -192,6 +204,8 @@ def test_a_self_signed_certificate_is_refused(server: Server, tmp_path: Path) ->
         certificate.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
         + key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     )
+
+    # Switch the server to HTTPS with this certificate.
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     context.load_cert_chain(tmp_path / "server.pem")
     server.socket = context.wrap_socket(server.socket, server_side=True)
@@ -230,6 +244,8 @@ def test_only_globally_routable_addresses_are_public() -> None:
     for address in ("8.8.8.8", "2606:4700::1111", "::ffff:8.8.8.8"):
         assert is_public(address)
     private = "10.0.0.1 100.64.0.1 192.168.1.1 0.0.0.0 224.0.0.1 ::1 fe80::1%eth0 fd00::1 "
+
+    # The last two are IPv6 forms of 127.0.0.1, as a mapped address and as a 6to4 address.
     for address in [*private.split(), "::ffff:127.0.0.1", "2002:7f00:1::"]:
         assert not is_public(address)
 
@@ -246,5 +262,6 @@ def test_only_globally_routable_addresses_are_public() -> None:
     ],
 )
 def test_only_ai_directives_that_apply_to_our_crawler_opt_out(header: str, reserved: bool) -> None:
+    """A prefix such as "googlebot:" restricts the directives to the crawler of this name."""
     opt_out = find_opt_out([("X-Robots-Tag", header)], "nextscale (+https://example.com)")
     assert bool(opt_out) == reserved

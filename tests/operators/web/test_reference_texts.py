@@ -57,18 +57,28 @@ def problem(number, num_words=20):
 
 
 def test_the_results_name_the_quoted_line(tmp_path):
+    """`TEXTS` maps each text to the line of `REFERENCES` that it quotes, or to None."""
     assert find(tmp_path, REFERENCES, TEXTS) == [*TEXTS.values()]
+
+    # With only the Chinese reference, only the last text matches, and now in line 1.
     assert find(tmp_path, REFERENCES[2:], TEXTS) == [None] * 5 + ["test.jsonl:1"]
 
 
 @pytest.mark.parametrize(("num_with", "num_without"), [(2, 0), (3, 3), (12, 200)])
 @pytest.mark.parametrize("is_field", [False, True])
 def test_a_shared_instruction_is_not_a_copy(tmp_path, num_with, num_without, is_field):
+    # `problem(number, num_words)` has words that no other number has, 20 by default.
     problems = [problem(0), problem(1, 6), *map(problem, range(2, num_with))]
+
+    # `num_with` rows have the instruction, in a field of its own or before the problem.
     rows = [
         {"a": INSTRUCTION, "b": p} if is_field else {"a": f"{INSTRUCTION} {p}"} for p in problems
     ]
+
+    # `num_without` rows lack the instruction, and the first row is repeated 20 times.
     rows += [{"a": problem(100 + i)} for i in range(num_without)] + [rows[0] | {"id": "again"}] * 20
+
+    # Each text maps to the line that it quotes, or to None.
     texts = {
         f"{INSTRUCTION} {problem(999)}": None,
         f"{INSTRUCTION} {problem(0, 3)} {problem(999)}": None,  # It starts like a reference.
@@ -81,8 +91,11 @@ def test_a_shared_instruction_is_not_a_copy(tmp_path, num_with, num_without, is_
 
 
 def test_shared_passages_and_problems_of_a_template_are_found(tmp_path):
+    # Two passages of 80 words are shared by 15 questions each. Twenty sums share a template.
     rows = [{"passage": problem(i // 15, 80), "question": problem(9 + i, 6)} for i in range(30)]
     rows += [{"question": f"What is the sum of 12 and {i} in base ten?"} for i in range(20)]
+
+    # The texts are the start of the second passage, a listed sum, and a sum that is not listed.
     texts = [problem(1, 30), *(f"What is the sum of 12 and {i} in base ten?" for i in (0, 77))]
     # The second passage first appears in line 16, and the sums start in line 31.
     assert find(tmp_path, rows, texts) == ["test.jsonl:16", "test.jsonl:31", None]
@@ -101,6 +114,8 @@ def test_all_captions_of_an_image_are_compared(tmp_path):
     (tmp_path / "test.txt").write_text(LONG)
     folder = tmp_path / "photos"
     folder.mkdir()
+
+    # Each line is a caption, and only the second caption of image "a" quotes the benchmark.
     for name, lines in {"a": ["Some sheep.", LONG], "b": ["Some sheep.", "A meadow."]}.items():
         Image.new("RGB", (64, 64), "green").save(folder / f"{name}.png")
         (folder / f"{name}.txt").write_text("\n".join(lines))

@@ -46,6 +46,7 @@ def shown(row: dict[str, Any]) -> list[str]:
 
 
 def test_texts_and_images_become_segments_in_order(real: dict[str, bytes]) -> None:
+    # The image gone.jpg does not exist, so the texts around it are joined.
     data = page("One.", "coffee.png", "Two.", "gone.jpg", "Three.", ("Four.", "rocket.jpg"))
     [row] = documents([data], real)
     assert row["error"] is None
@@ -54,6 +55,8 @@ def test_texts_and_images_become_segments_in_order(real: dict[str, bytes]) -> No
     assert {s["sample_id"] for s in row["segments"]} == {"s0"}
     assert all(s["loss"] for s in row["segments"])
     assert [s["role"] for s in row["segments"]] == [None, "target", None, "target"]
+
+    # Each image gets the size of the nearest schedule at level 256, and loses less than 8%.
     for segment, name in ((row["segments"][1], "coffee.png"), (row["segments"][3], "rocket.jpg")):
         width, height = Image.open(io.BytesIO(real[name])).size
         size = nearest_row(height, width).image_size(256)
@@ -83,6 +86,8 @@ def test_order_is_kept_and_nothing_is_lost_without_a_reason(
     data = page(*written)
     operator = WebImages(clarity=None, min_side=100, max_images=max_images)
     [row] = operator(batch([data], FILES, max_images)).to_pylist()
+
+    # Each member of the page becomes a (text, image name) pair, as in `page`.
     pairs = [
         m if isinstance(m, tuple) else (None, m) if m.endswith((".png", ".jpg")) else (m, None)
         for m in written
@@ -121,12 +126,18 @@ def test_a_page_without_usable_images_becomes_a_text_document() -> None:
 
 def test_a_document_fails_if_an_image_changed_or_vanished_after_judging() -> None:
     data = page("One.", "0.png", "Two.")
+
+    # The images are judged with `FILES`, and read again after 0.png got other content.
     changed, unchanged = documents(
         [data, page("1.png")], FILES, FILES | {"0.png": png(300, 280, 9)}
     )
     assert changed["error"]["type"] == "changed"
+
+    # The message names the image's index in the page.
     assert "place 1" in changed["error"]["message"]
     assert unchanged["error"] is None
+
+    # Now 0.png is missing when it is read again.
     remaining_files = {name: data for name, data in FILES.items() if name != "0.png"}
     [row] = documents([data], FILES, remaining_files)
     assert (row["error"]["stage"], row["error"]["type"]) == ("documents", "missing")

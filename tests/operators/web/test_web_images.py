@@ -84,6 +84,8 @@ def real(photos: Path) -> dict[str, bytes]:
 
 def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> None:
     operator = WebImages(aesthetics=Aesthetics(), min_clarity=0.5, min_aesthetic=4.0)
+
+    # soft.png is blurred, gone.jpg does not exist, and coffee.png appears twice.
     names = ["coffee.png", "soft.png", "gone.jpg", "rocket.jpg", "coffee.png"]
     [row] = operator(batch([page("Before.", *names, "After.")], real)).to_pylist()
     assert (row["error"], row["num_images"], row["num_images_kept"]) == (None, 5, 2)
@@ -91,6 +93,8 @@ def test_images_are_judged_in_order_by_the_operators(real: dict[str, bytes]) -> 
     assert [image["place"] for image in row["images"]] == [1, 2, 3, 4, 5]
     assert reasons(row) == [None, "blurred", "missing", None, "repeated"]
     assert [image["kept"] for image in row["images"]] == [True, False, False, True, False]
+
+    # Both uses of coffee.png have the values that the operators give for this image alone.
     probed = Probe()(pa.table({"bytes": [real["coffee.png"]], "error": pa.nulls(1, ERROR_TYPE)}))
     expected = Aesthetics()(Clarity()(probed)).to_pylist()[0]
     for name in ("width", "height", "sha256", "clarity", "aesthetic"):
@@ -114,9 +118,13 @@ def test_an_image_is_rejected_for_the_first_reason_that_applies(real: dict[str, 
         "copy.png": png(300, 300, 3),
         "tiny again.png": png(40, 40),
     }
+
+    # late.png does not exist, and is the eleventh image of the page.
     data = page(*files, "late.png")
     strict = WebImages(min_side=100, max_ratio=3, max_images=10)
     [row] = strict(batch([data], files, 10)).to_pylist()
+
+    # The reasons are in the order of `files`. None means that the image is kept.
     expected = ["too_small", "extreme_shape", None, "extreme_shape"]
     expected += ["truncated", "unknown_format", "empty", None, "repeated", "too_small"]
     assert reasons(row) == [*expected, "too_many_images"]
@@ -157,6 +165,7 @@ class OnTower:
 
 
 def test_operators_with_the_same_encoder_run_it_once() -> None:
+    """Both scores are an image's grey level. Their shared encoder raises if it runs twice."""
     encoders: Any = {"aesthetics": OnTower("aesthetic"), "nsfw": OnTower("nsfw")}
     operator = WebImages(clarity=None, min_aesthetic=100.0, max_nsfw=200.0, **encoders)
     files = {f"{n}.png": grey(level) for n, level in enumerate((50, 150, 250))}
@@ -177,6 +186,8 @@ class NotANumber(OnTower):
 def test_an_image_without_a_needed_score_is_rejected() -> None:
     files = {"0.png": grey(50)}
     scores: Any = {"aesthetics": NotANumber("aesthetic")}
+
+    # The score is NaN, which only rejects the image if a minimum is set.
     for min_aesthetic, reason in ((None, None), (4.0, "aesthetic:missing")):
         operator = WebImages(clarity=None, min_aesthetic=min_aesthetic, **scores)
         [row] = operator(batch([page(*files)], files)).to_pylist()
@@ -208,6 +219,8 @@ def test_results_do_not_depend_on_neighbours_or_chunks(
     pages = [page(*names[i:], "words", *names[:i]) for i in range(3)]
     operator = WebImages(aesthetics=Aesthetics(), min_clarity=0.5)
     together = operator(batch(pages, real)).to_pylist()
+
+    # Each page is now judged alone, with only two images decoded at a time.
     monkeypatch.setattr(web_images, "_DECODED_IMAGES", 2)
     for number, data in enumerate(pages):
         [alone] = operator(batch([data], real)).to_pylist()
@@ -216,6 +229,7 @@ def test_results_do_not_depend_on_neighbours_or_chunks(
 
 
 def test_documents_with_the_same_texts_and_images_have_the_same_hash() -> None:
+    # a.png and b.png have the same content, and c.png has another seed.
     files = {"a.png": png(30, 30), "b.png": png(30, 30), "c.png": png(30, 30, 1)}
     pages = [
         page("One  text.\n", "a.png"),
@@ -227,6 +241,8 @@ def test_documents_with_the_same_texts_and_images_have_the_same_hash() -> None:
     rows = WebImages(clarity=None)(batch(pages, files)).to_pylist()
     hashes = [row["sha256"] for row in rows]
     assert hashes[0] == hashes[1]
+
+    # Another image, another order and a missing image each give another hash.
     assert len(set(hashes)) == 4
 
 
@@ -260,6 +276,8 @@ def test_hostile_documents_keep_their_order() -> None:
     # Only the first 7 images are read, and only 5 of them exist.
     assert reasons(many_images) == [None] * 5 + ["missing"] * 2 + ["too_many_images"] * 9_993
     assert [image["place"] for image in many_images["images"]] == list(range(10_000))
+
+    # The four odd names are reported as missing, and 0.png is kept.
     assert reasons(odd_images) == ["missing"] * 4 + [None]
     # The name of a million characters is truncated.
     assert [len(image["name"]) for image in odd_images["images"]][3] == 1_024

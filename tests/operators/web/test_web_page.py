@@ -24,6 +24,8 @@ def page(*members: str | tuple[str | None, str | None]) -> bytes:
 
 def test_parts_keep_their_positions_and_empty_parts_are_dropped() -> None:
     data = page("One.", "a.png", ("Both.", "b.png"), (None, None), " \n", ("", "c.png"))
+
+    # A part has its position, its text and its image. The positions 3 and 4 are empty.
     assert parse(data) == [
         PagePart(0, "One.", None),
         PagePart(1, None, "a.png"),
@@ -82,6 +84,8 @@ some = st.lists(st.none() | st.sampled_from(["", " ", "a", "b", "\0", "\ud800"])
 @given(anything | some, anything | some)
 def test_any_lists_give_either_ordered_parts_or_a_known_error(texts: Any, images: Any) -> None:
     parts = parsed(json.dumps({"texts": texts, "images": images}).encode())
+
+    # `parsed` returns the type of the error as a string if parsing fails.
     if isinstance(parts, str):
         assert parts in ("bad_document", "bad_text", "empty")
         return
@@ -91,6 +95,8 @@ def test_any_lists_give_either_ordered_parts_or_a_known_error(texts: Any, images
         assert part.text in (None, texts[part.place])
         assert part.image in (None, images[part.place])
         assert part.text or part.image
+
+    # Below the limit of 100 images, every distinct image name is read.
     named_images = [(part.place, part.image) for part in parts if part.image]
     to_read = wanted_images(parts, 100)
     assert set(to_read) <= set(named_images)
@@ -107,8 +113,14 @@ def test_each_image_name_is_read_once_up_to_the_limit() -> None:
 
 def test_equal_contents_have_equal_hashes() -> None:
     parts = parse(page("One  text.\n", "a.png", "gone.png"))
+
+    # The keys are positions in the page, and the values are hashes of image files.
     hashes = {1: "f00", 2: None}
+
+    # This page differs only in whitespace, and in the name and position of the same image.
     equivalent_parts = parse(page("One text.", " ", "b.png", "gone.png"))
     assert content_hash(parts, hashes) == content_hash(equivalent_parts, {2: "f00"})
+
+    # Another image content or another order changes the hash.
     assert content_hash(parts, hashes) != content_hash(parts, {1: "f01"})
     assert content_hash(parts, hashes) != content_hash(parts[::-1], hashes)

@@ -24,6 +24,8 @@ def test_all_texts_of_a_page_are_measured_as_one_text() -> None:
     joined = json.dumps({"text": "\n\n".join(texts)}).encode()
     [row] = WebText()(batch([page(texts[0], "a.png", " ", texts[1])])).to_pylist()
     [expected] = Language()(Minhash()(TextProbe()(batch([joined])))).to_pylist()
+
+    # The blank text does not count, and the other two have 7 and 9 words.
     assert row["num_texts"] == 2
     assert (row["language"], row["num_words"]) == ("en", 16)
     for name in WebText().writes.names:
@@ -41,6 +43,8 @@ def test_a_document_without_texts_is_valid() -> None:
         0
     ] * 4
     assert image_only["mean_word_chars"] is None
+
+    # Invalid JSON, a NUL character and missing bytes fail their rows.
     types = [row["error"]["type"] for row in (bad_json, bad_text, no_bytes)]
     assert types == ["bad_json", "bad_text", "missing_bytes"]
     assert {row["error"]["stage"] for row in (bad_json, bad_text, no_bytes)} == {"web"}
@@ -59,4 +63,6 @@ def test_language_columns_are_only_written_if_the_language_is_measured() -> None
     without_language = WebText(language=None).writes.names
     with_language = WebText().writes.names
     assert with_language == [*without_language, "language", "language_score"]
+
+    # These columns of `TextProbe` are never written for a page.
     assert not {"kind", "sha256", "num_turns"} & set(with_language)

@@ -64,6 +64,8 @@ def test_overrides_may_come_before_or_after_options(capsys):
     words = ["demo", "a=1", "--num-cpus", "2", "b=[x, y]"]
     values = create_commands().commands["curate"].make_context("curate", words).params
     assert (list(values["overrides"]), values["num_cpus"]) == (["a=1", "b=[x, y]"], 2)
+
+    # A misspelled option is not taken for an override, and `sql` accepts no overrides.
     assert "--num-cpus" in error_of(capsys, "curate", "demo", "--nmu-cpus=2")
     assert "a=1" in error_of(capsys, "sql", "demo", "SELECT 1", "a=1")
 
@@ -154,9 +156,10 @@ def test_an_interrupt_is_one_line_while_duckdb_reads_from_a_store(capsys, monkey
 
 def test_the_help_lists_the_commands_in_four_sections(capsys):
     assert main(["--help"]) == 0
-    groups = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-5:-1]]
-    assert [line.split()[0] for group in groups for line in group[1:]] == NAMES
-    assert max(len(line) for group in groups for line in group) <= 80
+    # The four paragraphs before the last one each have a heading and one line per command.
+    sections = [block.splitlines() for block in capsys.readouterr().out.split("\n\n")[-5:-1]]
+    assert [line.split()[0] for group in sections for line in group[1:]] == NAMES
+    assert max(len(line) for group in sections for line in group) <= 80
 
 
 def test_a_missing_package_is_reported_with_its_extra():
@@ -175,6 +178,7 @@ def test_the_extras_contain_the_packages_that_messages_name():
     distributions = {**packages_distributions(), "vllm": ["vllm"]}  # It has its own environment.
     for extra, packages in EXTRAS.items():
         requirements = project["project"]["optional-dependencies"][extra]
+        # Remove the version and the extras from each requirement, such as "ray[data]>=2".
         required_names = {re.split(r"[<>=\[]", requirement)[0] for requirement in requirements}
         for package in packages.split():
             providers = {name.lower().replace("_", "-") for name in distributions[package]}
@@ -222,6 +226,7 @@ def test_too_few_resources_stop_the_run_at_once(capsys, recipe, ray_session):
 
 
 def test_an_endpoint_that_does_not_answer_stops_the_run(capsys, recipe):
+    # No server listens on port 9.
     operator = {"engine": "openai", "base_url": "http://127.0.0.1:9/v1", "model": "vlm"}
     message = error_of(capsys, "curate", recipe(captions={"operator": operator}))
     assert "http://127.0.0.1:9/v1" in message
@@ -252,12 +257,17 @@ def test_sql_needs_a_workspace_and_a_valid_query(capsys, tmp_path):
 
 
 def test_a_recipe_can_be_given_in_place_of_its_workspace_or_packs(capsys, recipe, tmp_path):
+    """A command that expects a workspace or packs looks them up in the recipe."""
     path = recipe()
     assert str(tmp_path / "workspace") in error_of(capsys, "sql", "SELECT 1", "-w", path)
     (tmp_path / "workspace").mkdir()
     assert main(["sql", "SELECT 1", "-w", path]) == 0
+
+    # `find_packs` returns the name and workspace of packs. Either argument may be a recipe.
     assert find_packs(path, "elsewhere") == ("photos-256", str(tmp_path / "workspace"))
     assert find_packs("a", path) == ("a", str(tmp_path / "workspace"))
+
+    # A mixture has its own name and workspace.
     mixture = tmp_path / "mixture.yaml"
     mixture.write_text("{kind: mixture, name: m, workspace: shared, components: []}")
     assert find_packs(str(mixture), "elsewhere") == ("m", str(tmp_path / "shared"))
@@ -269,6 +279,7 @@ def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):
     workspace = tmp_path / "workspace"
     workspace.mkdir()
     query = f"SELECT * FROM '{tmp_path}/secret.csv'"
+    # Exit status 2 reports a user's mistake.
     assert main(["sql", query, "--workspace", str(workspace)]) == 2
     assert "Permission" in capsys.readouterr().err
 
@@ -276,6 +287,7 @@ def test_sql_reads_nothing_outside_the_workspace(capsys, tmp_path):
 def test_status_watch_continues_between_two_tables_and_reports_a_silent_lease(
     monkeypatch, capsys, recipe
 ):
+    # The leases are never renewed, as if their process hung.
     table_lease = Lease("scores/p/models", "ada", "laptop", 1, 0.0)
     run_lease = Lease("run", "ada", "laptop", 1, 0.0)
     # Each poll returns the next list. In the second poll, no table is being written.
@@ -302,6 +314,7 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
 
     path = recipe(scores=[{"name": "heuristics", "operators": ["clarity"]}])
     assert states(path)[0] == ["missing", "samples/p"]
+    # Curate the dataset at a price that is high enough to show a cost.
     with charge_to(Account(path, "photos", Prices(cpu_hour=36e6))):
         curate_here(load_recipe(path))
     assert {state for state, _ in states(path)} == {"done"}
@@ -309,6 +322,7 @@ def test_status_follows_a_dataset_from_missing_to_stale(capsys, recipe, curate_h
     # The list of runs shows who ran each table, and at what cost.
     assert main(["status", path, "--runs"]) == 0
     _, *runs, total = capsys.readouterr().out.splitlines()
+    # Each of the five tables has one line that is not indented.
     assert len([line for line in runs if not line.startswith(" ")]) == 5
     assert re.search(r"load \d+%, operators \d+%, write \d+%", "".join(runs))
     records = [json.loads(file.read_text()) for file in (tmp_path / "workspace/runs").iterdir()]

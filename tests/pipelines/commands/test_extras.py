@@ -103,9 +103,13 @@ def advised(message: str) -> list[str]:
 @pytest.mark.integration
 def test_every_help_works_without_extras(tmp_path):
     commands = [[*name.split(), "--help"] for name in command_names()]
+    # The empty list means that no extra is installed.
     process = run_with([], *commands, cwd=tmp_path)
     assert (process.returncode, process.stderr) == (0, "")
+    # There are 21 top-level commands and 18 subcommands.
     assert process.stdout.count("Usage: nextscale") == len(commands) == 39
+
+    # The tables of required extras only name commands that exist.
     assert BY_COMMAND.keys() | LAST_STEP.keys() <= set(command_names())
 
 
@@ -136,6 +140,8 @@ def test_the_first_error_names_all_extras_that_a_command_needs(photos, tmp_path,
     (tmp_path / "images.yaml").write_text(RECIPE)
     without_extras = run_with([], [command, "images.yaml"], cwd=tmp_path)
     assert without_extras.returncode == 2
+
+    # The command succeeds with exactly the extras of the suggested `pip install`.
     extras = advised(without_extras.stderr)
     assert set(extras) == expected
     with_extras = run_with(extras, [command, "images.yaml"], cwd=tmp_path)
@@ -174,7 +180,9 @@ def test_images_are_curated_with_the_extra_curate_alone(photos, tmp_path):
     )
     process = run_with(["curate"], *map(str.split, commands), cwd=tmp_path)
     assert process.returncode == 0, process.stderr
+    # The second file is an exact duplicate of the first.
     assert "1 of 2 samples kept" in process.stdout + process.stderr
+    # `init` suggests the extras that would enable more of the recipe.
     [warning] = re.findall("warning: extras.*", process.stdout)
     assert advised(warning) == ["models", "ocr", "semantic"]
 
@@ -191,10 +199,13 @@ def test_the_image_starter_only_needs_installed_extras(
         monkeypatch.setattr(init, "check", lambda *_, **__: None)
     shutil.copy(photos / "rocket.jpg", tmp_path)
     recipe = init.create_recipe("images", str(tmp_path), tmp_path / "a.yaml", offline=offline)
+
+    # The recipe needs no manual change, and only uses the extras that are installed.
     assert not [note for note in recipe.notes if note.startswith("First, change")]
     needed_extras = command_extras("curate", {"recipe": str(recipe.path)})
     assert needed_extras.isdisjoint(missing.split())
     assert needed_extras >= {"models", "ocr"} - set(missing.split())
+    # The rule against cropped copies needs the extra `semantic`.
     assert ("cropped_duplicate" in recipe.path.read_text()) == ("semantic" in needed_extras)
 
 
@@ -215,6 +226,7 @@ def test_the_extras_contain_what_operators_declare():
     for path in BUILT_IN.glob("*.yaml"):
         if check_kind(path) == "dataset":
             extras = command_extras("run", {"recipe": path.stem})
+            # Some extras include another one.
             extras |= {INCLUDED.get(extra, extra) for extra in extras}
             needed_extras = {EXTRA_OF[package] for package in declared_packages(load_recipe(path))}
             assert needed_extras <= extras, path.stem
@@ -234,6 +246,8 @@ def test_command_choices_and_defaults_match_the_library():
         (*WRITERS,),
         (*PROMPT_FILES,),
     )
+
+    # The help of `model sample` shows the defaults of the sampler.
     commands: Any = create_commands().commands
     helps = {option.name: option.help for option in commands["model"].commands["sample"].params}
     for name in ("temperature", "guidance"):
@@ -242,6 +256,9 @@ def test_command_choices_and_defaults_match_the_library():
         assert f"otherwise {getattr(DEFAULTS, name):g})" in helps[name]
     for name in ("batch_size", "max_tokens", "max_images", "seed"):
         assert f"(default: {getattr(Generation, name)})" in helps[name]
+
+    # Except for the first two and the last, the parameters of `packs simulate` are fields of
+    # `Scenario`.
     for option in commands["packs"].commands["simulate"].params[2:-1]:
         value = getattr(Scenario, option.name.replace("ratio", "ratios"))
         text = ",".join(map(str, value)) if isinstance(value, tuple) else str(value)

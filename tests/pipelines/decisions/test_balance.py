@@ -53,6 +53,7 @@ def test_shares_that_add_up_to_one_are_accepted_despite_rounding() -> None:
 def test_each_topic_is_within_one_row_of_its_target_share(
     counts: dict[str, int], target: dict[str, int], max_repeats: int, total: int | None
 ) -> None:
+    """`counts` has the available rows of each topic, and `target` its share in percent."""
     shares = {topic: share / 100 for topic, share in target.items()}
     balance = Balance(target=shares, max_repeats=max_repeats, total=total)
     repeats = target_repeats(balance, counts)
@@ -76,6 +77,8 @@ def test_each_topic_is_within_one_row_of_its_target_share(
         weights[t] / total_weight * (num_rows + 1) > max_repeats * n for t, n in counts.items()
     )
     assert is_used_up or num_rows == total
+
+    # A quota gives each row `repeats` uses, and `num_more` rows one more use.
     for topic, quota in quotas(balance, counts).items():
         assert quota.repeats * counts[topic] + (quota.num_more or 0) == repeats[topic]
         assert quota.num_more is not None
@@ -115,6 +118,7 @@ def test_the_scarcest_topic_limits_the_rows_of_all_other_topics() -> None:
 def test_a_balance_with_an_unknown_topic_is_refused() -> None:
     check_topics(None, TOPICS)
     check_topics(Balance(target={"food": 0.5}), TOPICS)
+    # Values of other columns are not checked against the topics.
     check_topics(Balance(by="format", cap=1, keep_rates={"PNG": 0.5}), TOPICS)
     with pytest.raises(ConfigError, match="topic `foods`: choose one of food, human, "):
         check_topics(Balance(target={"foods": 0.5}), TOPICS)

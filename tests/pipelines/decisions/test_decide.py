@@ -300,6 +300,7 @@ def test_decisions_do_not_depend_on_the_size_of_parts(tmp_path: Path, balance: B
     rows = {"a": make_rows(3, 60, "a"), "b": make_rows(3, 30, "b")}
     rules = (Rule(name="wide", keep="width >= 200"), Rule(name="best", top=0.8, by="clarity"))
     config = Decide(rules=rules, balance=balance)
+    # The last argument is the number of rows per part.
     single_part_decisions = decided(tmp_path / "one", rows, config, 1000)
     assert single_part_decisions == decided(tmp_path / "many", rows, config, 4)
     assert {row["status"] for row in single_part_decisions} == {"kept", "rejected", "failed"}
@@ -330,6 +331,7 @@ def test_a_quantile_rule_keeps_nothing_if_no_row_reaches_it(tmp_path: Path) -> N
 def test_a_rule_that_cannot_be_evaluated_for_a_row_rejects_it_as_missing(tmp_path: Path) -> None:
     """Overflow and failed casts of single rows must not stop a run after days of scoring."""
     rows = {"a": make_rows(0, 40, "a")}
+    # The products overflow a 32-bit integer, and topics such as "cats" are not numbers.
     rules = (
         Rule(name="area", keep="width * 100000000 > 0"),
         Rule(name="number", keep="topic::integer > 3"),
@@ -365,6 +367,7 @@ def test_held_cut_offs_do_not_reverse_earlier_decisions(tmp_path: Path) -> None:
     rows = make_rows(1, 80, "a")
     rule = Rule(name="best", top=0.3, by="clarity")
     config = Decide(rules=(rule,), balance=Balance(by="topic", cap=3), hold_cuts=True)
+    # Decide on the first 40 rows, and then on all 80. Each part has 20 rows.
     earlier_decisions = {
         row["sample_id"]: row for row in decided(tmp_path, {"a": rows[:40]}, config, 20)
     }
@@ -372,8 +375,11 @@ def test_held_cut_offs_do_not_reverse_earlier_decisions(tmp_path: Path) -> None:
     assert {
         row["sample_id"]: row for row in all_decisions if row["sample_id"] in earlier_decisions
     } == earlier_decisions
+
+    # A cut-off is [score, sample_id]. `changed_cuts` compares the held one with the new one.
     cuts = ({"quantiles": {"best": [[score, "id"]]}} for score in (0.25, 0.5))
     assert changed_cuts(*cuts) == {"best": "0.25 instead of 0.5"}
+
     # Without the option, all rows are judged again, although the inputs are the same.
     without_hold = dataclasses.replace(config, hold_cuts=False)
     updated = decided(tmp_path, {"a": rows}, without_hold, 20)
@@ -385,6 +391,7 @@ def test_decisions_on_s3_equal_the_plain_python_implementation(s3: str) -> None:
     rows = {"a": make_rows(1, 20, "a")}
     config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),), balance=Balance(cap=2))
     storage = Storage(s3 + "/ws")
+    # The 20 rows are stored in 3 parts of up to 7 rows.
     samples, *scores = store(storage, rows["a"], "a", 7)
     [*places] = dataset_parts((Source(name="a", kind="folder", path="x"),), (samples,))
     scored = tuple(ScoredPart(place, tuple(scores)) for place in places)
@@ -441,6 +448,7 @@ def test_new_rows_recompute_only_the_parts_whose_inputs_have_changed(
             ids = [row["sample_id"] for row in rows[start : start + 20]]
             sizes = [1 + (count > 40 and id_ in (copied_id, replaced_id)) for id_ in ids]
             is_best = [count == 40 or id_ != replaced_id for id_ in ids]
+            # The columns are the id, group, `representative`, group size and number of captions.
             table = pa.table([ids, ids, is_best, sizes, sizes], DUPLICATES.names)
             file = f"{start}-{count}.parquet"
             version = storage.write_part(
@@ -459,6 +467,7 @@ def test_new_rows_recompute_only_the_parts_whose_inputs_have_changed(
     origins = []
     write = WholeTable.write
     monkeypatch.setattr(WholeTable, "write", lambda s, o, c: origins.append(o) or write(s, o, c))
+    # With a minimum of 0, the parts are decided in tasks. With 32, there are too few for that.
     monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", min_parts)
     grown = update(tmp_path / "grown", 60)
     assert origins == [f"a/{number:05d}" for number in computed]
@@ -466,5 +475,6 @@ def test_new_rows_recompute_only_the_parts_whose_inputs_have_changed(
 
 
 def test_a_cut_off_of_zero_differs_from_none():
+    # A cut-off is [[score, sample_id]], or is empty if no row had a score.
     held = {"quantiles": {"best": [[0.0, "a"]]}}
     assert changed_cuts(held, {"quantiles": {"best": []}}) == {"best": "0 instead of none"}

@@ -156,6 +156,7 @@ def test_deep_nesting_is_rejected(depth: int, form: str) -> None:
     before, after = form.split("{}")
     with pytest.raises(ConfigError, match=r"rule `deep`.*characters: use several") as raised:
         check_expression(before * depth + "clarity" + after * depth, COLUMNS, "rule `deep`")
+    # The message does not repeat the whole expression.
     assert len(str(raised.value)) < 200
 
 
@@ -228,6 +229,8 @@ def test_messages_contain_the_remedy() -> None:
             check_rule(Rule(name="r", keep=keep), COLUMNS)
     with pytest.raises(ConfigError, match="`caption` is VARCHAR, expected a number"):
         check_rule(Rule(name="r", top=0.5, by="caption"), COLUMNS)
+
+    # Numeric expressions are accepted.
     for by in ("clarity", "width * height", "0.5 * clarity + 1", "width / 3.5"):
         check_rule(Rule(name="r", top=0.5, by=by), COLUMNS)
 

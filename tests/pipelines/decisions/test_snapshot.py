@@ -39,6 +39,7 @@ def test_the_snapshot_has_the_rules_of_the_run_and_not_of_the_recipe(curated: Im
 def test_each_rule_receives_the_rows_that_passed_the_earlier_rules(curated: ImageRecipe) -> None:
     snapshot = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
+        # Count the rows that reach each rule, and the rows that pass it.
         rule_counts = []
         for arrival in snapshot.arrivals(con):
             [(arrived, passed)] = con.sql(
@@ -46,10 +47,13 @@ def test_each_rule_receives_the_rows_that_passed_the_earlier_rules(curated: Imag
                 f"FROM ({arrival.rows})"
             ).fetchall()
             rule_counts.append((arrived, passed))
+        # Count the rejected rows of the stored decisions by reason.
         [(reasons,)] = con.sql(
             "SELECT map_from_entries(list((reason, n))) FROM (SELECT reason, count(*) AS n "
             "FROM decisions WHERE status = 'rejected' GROUP BY reason)"
         ).fetchall()
+
+    # The rows that pass a rule reach the next one, and the others have the rule as their reason.
     assert [num_passed for _, num_passed in rule_counts[:-1]] == [
         arrived for arrived, _ in rule_counts[1:]
     ]
@@ -65,6 +69,8 @@ def test_changed_scores_make_decisions_stale(
     group = ScoreGroup(name="heuristics", operators=(Clarity(short_side=256),))
     score_here(replace(curated, scores=(group,)))  # Another recipe has other settings.
     assert not decided(curated.storage, curated.dataset, curated.sources).stale
+
+    # `outdate_scores` changes the version of a part of the scores that the decisions have read.
     score_here(curated)
     outdate_scores(curated)
     assert decided(curated.storage, curated.dataset, curated.sources).stale
@@ -151,6 +157,8 @@ def test_a_duplicates_table_with_too_few_parts_is_refused(curated: ImageRecipe) 
     exact = _duplicates(curated.storage, snapshot, "exact")
     parts = tuple(ScoredPart(p.place, p.groups, (exact,)) for p in snapshot.parts)
     decide(curated.storage, Decision("mixed", parts, curated.decide))
+
+    # Remove all parts but the first from the record of the duplicates.
     records.save_record(curated.storage, replace(exact, parts=exact.parts[:1]))
     with pytest.raises(ConfigError, match="duplicates/mixed/exact is older than its samples"):
         decided(curated.storage, "mixed", curated.sources)

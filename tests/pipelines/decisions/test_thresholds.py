@@ -45,6 +45,7 @@ def test_a_quantile_rule_has_no_fixed_threshold() -> None:
 
 def test_thresholds_keep_the_order_of_their_conditions() -> None:
     keep = "a > 0.5 AND b BETWEEN 1 AND 2 AND (c < 1 OR d > 2) AND 1e-3 <= e AND f = 'x'"
+    # Each limit is (value, whether values above it are kept).
     assert list(found(keep).items()) == [
         ("a", [(0.5, True)]),
         ("b", [(1, True), (2, False)]),

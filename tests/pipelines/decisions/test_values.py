@@ -92,5 +92,6 @@ def test_unusual_names_and_deep_expressions_are_evaluated_correctly() -> None:
     con.execute("CREATE TABLE t AS SELECT 1.5 AS value, 2::DOUBLE AS v, 'a' AS \"odd name\"")
     for expression in ("value + v > 3", "\"odd name\" = 'a'", "v > 1 -- comment", "'a''b' <> ''"):
         assert con.execute(f"SELECT {value_sql(expression)} FROM t").fetchall() == [(True,)]
+    # The value is 2 + 48 = 50.
     deep_expression = "v" + " + 1" * 48
     assert con.execute(f"SELECT {value_sql(deep_expression)} FROM t").fetchall() == [(50.0,)]

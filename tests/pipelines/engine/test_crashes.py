@@ -129,12 +129,15 @@ def read_batches(operator):
 def test_a_row_that_crashes_leaves_the_other_rows_in_full_batches(
     tmp_path, stages, num_gpus, bad_inputs, bad
 ):
+    """The process exits at `bad_inputs` in preprocessing, and at `bad` in the model."""
     operator = Twice(str(tmp_path / "log"), bad_inputs, bad)
     rows = run(tmp_path / "ws", 10_000, operator, workers=1, cpu_workers=1, num_gpus=num_gpus)
     check_rows(rows, {*bad_inputs, *bad})
     with this_process():
         undisturbed = run(tmp_path / "other", 10_000, Twice(str(tmp_path / "other.log")))
     assert all(row["error"] or row == other for row, other in zip(rows, undisturbed, strict=True))
+
+    # Each batch is (stages, first row, size). By default, a unit has 256 rows.
     batches = read_batches(operator)
     # Few rows are in batches below the default size of 64, even if repeated batches are counted.
     assert sum(size for _, _, size in batches if size < 64) <= 500
@@ -189,10 +192,13 @@ def operator(tmp_path):
 
 @pytest.mark.parametrize("num_rows", [96, 320])
 def test_the_work_is_linear_if_every_unit_crashes(tmp_path, counts, operator, num_rows, capsys):
+    # Each unit of 16 rows has one bad row, and the first unit has two.
     operator = replace(operator, bad=(4, *range(5, num_rows, 16)))
     rows = run(tmp_path / "ws", num_rows, operator, workers=1, batch_rows=8, unit_rows=16)
     check_rows(rows, operator.bad)
+    # A bad row crashes its task twice, its batch once, and then three times on its own.
     assert counts["crashes"] <= 6 * len(operator.bad)
+    # Each round reloads the models, so there must not be one for each of up to 20 units.
     assert counts["rounds"] <= 10
     batches = read_batches(operator)
     assert sum(size for _, _, size in batches) <= 4 * num_rows
@@ -202,12 +208,15 @@ def test_the_work_is_linear_if_every_unit_crashes(tmp_path, counts, operator, nu
 
 
 def test_a_task_with_several_units_divides_only_one_batch(tmp_path, counts, operator, monkeypatch):
+    # The 40 units run in 4 tasks.
     monkeypatch.setattr(on_ray, "TASKS_PER_WORKER", 4)
     operator = replace(operator, bad=(100,))
     rows = run(tmp_path / "ws", 640, operator, workers=1, batch_rows=8, unit_rows=16)
     check_rows(rows, operator.bad)
     # Rows 96 to 103 are the batch that contains the bad row 100.
     assert {first for _, first, size in read_batches(operator) if size < 8} == {*range(96, 104)}
+    # The row crashes its task twice. In the second round, it crashes its batch once, and then three
+    # times on its own.
     assert counts == {"rounds": 2, "crashes": 6}
 
 
@@ -215,7 +224,9 @@ def test_all_units_get_smaller_batches_if_memory_runs_out(tmp_path, counts, oper
     # The operator crashes on batches of more than 10 rows, as if it ran out of memory.
     operator = replace(operator, max_rows=10)
     check_rows(run(tmp_path / "ws", 3200, operator, workers=1, unit_rows=64), ())
-    assert counts == {"rounds": 3, "crashes": 15}  # Only 5 of the 50 units crash.
+    # Only 5 of the 50 units crash, twice in the first round and once in the second. The third round
+    # has smaller batches.
+    assert counts == {"rounds": 3, "crashes": 15}
     assert capsys.readouterr().err.count("memory ran out: continuing with smaller batches") == 1
 
 
@@ -224,15 +235,18 @@ def test_the_phase_stops_if_all_rows_crash(tmp_path, counts, operator, unit_rows
     operator = replace(operator, bad=tuple(range(1000)))
     with pytest.raises(WorkerError, match="workers die on most rows"):
         run(tmp_path / "ws", 1000, operator, workers=1, unit_rows=unit_rows)
+    # The phase stops early. Isolating all 1,000 rows would take at least 3 crashes each.
     assert counts["crashes"] <= 50
 
 
 def test_a_retry_finishes_even_if_all_of_its_rows_crash(tmp_path, counts, operator):
     operator = replace(operator, bad=tuple(range(3, 40, 4)))
+    # The first run fails every fourth row. The retry computes only these rows.
     for retry in (None, Retry()):
         check_rows(run(tmp_path / "ws", 40, operator, retry), operator.bad)
 
 
 def test_an_operator_that_also_crashes_on_failed_rows_stops_the_phase(tmp_path, counts, operator):
+    # Row 3 crashes the operator even after it has been marked as failed.
     with pytest.raises(WorkerError, match=r"die on 00003 .*skip rows that have an `error`"):
         run(tmp_path / "ws", 10, replace(operator, bad=(3,), skips_failed=False))

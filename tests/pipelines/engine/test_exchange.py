@@ -25,12 +25,17 @@ def write_runs(storage, groups, num_groups):
 @pytest.mark.parametrize("run_rows", [0, 2, 300])
 @pytest.mark.parametrize("num_groups", [1, 4, 5, 16, 23])
 def test_rows_reach_their_groups_in_order(tmp_path, monkeypatch, num_groups, run_rows):
+    # More than 4 groups now need several passes.
     monkeypatch.setattr(exchange, "MAX_SECTIONS", 4)
     storage = Storage(str(tmp_path))
+
+    # Count all reads and writes.
     requests = []
     for name in ("read", "write"):
         plain = getattr(Storage, name)
         monkeypatch.setattr(Storage, name, lambda *a, plain=plain: requests.append(1) or plain(*a))
+
+    # Each row of the 7 runs gets a random group. Its value is its position among all rows.
     groups = np.random.default_rng(0).integers(num_groups, size=(7, run_rows))
     sections = gather_groups(storage, "x", write_runs(storage, groups, num_groups), num_groups)
     tables = [section.read(storage) for section in sections]
@@ -42,10 +47,13 @@ def test_rows_reach_their_groups_in_order(tmp_path, monkeypatch, num_groups, run
 
 
 def test_a_resumed_pass_only_writes_missing_files(tmp_path, monkeypatch):
+    # The 9 groups exceed this limit, so a pass merges the 7 runs into intermediate files.
     monkeypatch.setattr(exchange, "MAX_SECTIONS", 3)
     storage = Storage(str(tmp_path))
     runs = write_runs(storage, np.random.default_rng(0).integers(9, size=(7, 50)), 9)
     sections = gather_groups(storage, "x", runs, 9)
+
+    # Remove one intermediate file, and record what the second call writes.
     lost_path = sections[4].runs[1]
     data = storage.read(lost_path)
     written = []

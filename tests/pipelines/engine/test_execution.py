@@ -155,6 +155,7 @@ def test_small_and_empty_parts_are_counted_correctly(
     log = tmp_path / "log"
     numbers = Numbers((3, 4, 0, 9), at_least=3)  # No row of the first part remains.
     record = run_phase(storage, make_phase(Square(str(log)), input=numbers, num_parts=4))
+    # The second part keeps the number 3, and the last keeps 3 to 8. These are 7 rows.
     assert [part.num_rows for part in record.parts] == [0, 1, 0, 6]
     assert len([line for line in log.read_text().splitlines() if line.startswith("row")]) == 7
     assert " 7 rows in " in capfd.readouterr().err
@@ -165,6 +166,8 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     record = run_phase(storage, make_phase(Square(str(log))))
     # `Square` fails the multiples of 7: 0, 7, 14 and 21 in the first part, and 0 and 7 in the last.
     assert [(part.num_rows, part.num_failed) for part in record.parts] == [(23, 4), (0, 0), (9, 2)]
+
+    # The id of a row is the MD5 hash of "<part>/<number>".
     table = storage.read_table(record.path(0))
     assert table.column_names == SCHEMA.names
     ids = table["id"].to_pylist()
@@ -172,13 +175,17 @@ def test_all_rows_are_stored_in_order_of_their_ids(tmp_path: Path, log: Path) ->
     squares = dict(zip(ids, table["square"].to_pylist(), strict=True))
     assert squares[hashlib.md5(b"0/5").hexdigest()] == 25
     assert squares[hashlib.md5(b"0/14").hexdigest()] is None
+    # Each row was computed once.
     assert set(computed(log).values()) == {1}
-    # The units are removed, and the run has a record.
+
+    # The units are removed.
     files = {part.file.removeprefix("_parts/") for part in record.parts}
     digest_files = {file.replace(".parquet", ".rows") for file in files}
     assert {*storage.names(record.table)} == {"_table.json", "_units", "_parts"}
     assert {*storage.names(f"{record.table}/_parts")} == files | digest_files
     assert not storage.names(f"{record.table}/_units")
+
+    # The run's record has its counts, times and resources.
     [run] = storage.names("runs")
     costs = storage.read_json(f"runs/{run}")
     assert (costs["rows_out"], costs["rows_failed"]) == (32, 6)
@@ -222,6 +229,7 @@ def test_a_bug_stops_the_run_with_its_traceback_and_keeps_finished_units(
     tmp_path: Path, log: Path
 ) -> None:
     storage = Storage(str(tmp_path / "ws"))
+    # The operator raises an error at 22, the last number of part 0.
     phase = make_phase(Square(str(log), bug_at=22))
     with pytest.raises(Exception, match="a bug") as raised:
         run_phase(storage, phase)
@@ -239,9 +247,12 @@ def test_a_bug_stops_the_run_with_its_traceback_and_keeps_finished_units(
     # Units that were in progress may have ended after we counted.
     assert len(computed_on_resume) <= 32 - num_committed
     assert num_committed >= 20  # These are the first five units of part 0.
+    # The failed unit had the numbers 20 to 22. An id is the hash of "<part>/<number>".
     assert {hashlib.md5(f"0/{n}".encode()).hexdigest() for n in (20, 21, 22)} <= set(
         computed_on_resume
     )
+
+    # The result equals that of a run without the bug.
     fresh = Storage(str(tmp_path / "fresh"))
     run_phase(fresh, make_phase(Square(str(log))))
     assert content(tmp_path / "ws") == content(tmp_path / "fresh")
@@ -257,6 +268,7 @@ def test_the_record_contains_the_costs_of_interrupted_runs(tmp_path: Path, log: 
         if len(units) in (1, 3):
             raise KeyboardInterrupt
 
+    # The first run stops after one unit, the second after two more, and the third finishes.
     for _ in range(2):
         with pytest.raises(KeyboardInterrupt):
             run_phase(storage, phase, costs=RunCosts(interrupt))
@@ -291,6 +303,7 @@ def test_a_changed_parameter_recomputes_all_rows(tmp_path: Path, log: Path) -> N
     storage = Storage(str(tmp_path / "ws"))
     run_phase(storage, make_phase(Square(str(log))))
     record = run_phase(storage, make_phase(Square(str(log), plus=1)))
+    # Each row has now been computed twice.
     assert set(computed(log).values()) == {2}
     # The number 5 now gives 5 * 5 + 1.
     assert storage.read_table(record.path(2))["square"].drop_null().to_pylist().count(26) == 1
@@ -303,11 +316,13 @@ def test_a_changed_parameter_recomputes_all_rows(tmp_path: Path, log: Path) -> N
 def test_a_model_loads_once_per_worker(tmp_path: Path, log: Path) -> None:
     phase = make_phase(Square(str(log)), workers=2, unit_rows=1)
     run_phase(Storage(str(tmp_path / "ws")), phase)
+    # The operator logs "load <process id>" whenever it loads. No process appears twice.
     loads = [line for line in log.read_text().splitlines() if line.startswith("load")]
     assert len(loads) == len(set(loads)) <= 2
 
 
 def test_too_few_cpus_fail_at_once(tmp_path: Path, log: Path) -> None:
+    # The session has 4 CPUs.
     with pytest.raises(ConfigError, match="needs 1 worker with 9 CPUs, but only 0 fit"):
         run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), num_cpus=9.0))
     assert not log.exists()
@@ -315,6 +330,8 @@ def test_too_few_cpus_fail_at_once(tmp_path: Path, log: Path) -> None:
     # If a pool has too many workers, only the workers that fit are started.
     record = run_phase(Storage(str(tmp_path)), make_phase(Square(str(log)), workers=9))
     assert record.num_rows == 32
+
+    # Too few GPUs also fail at once.
     with pytest.raises(ConfigError, match="64 GPUs"):
         run_phase(Storage(str(tmp_path / "other")), make_phase(Square(""), num_gpus=64.0))
 
@@ -328,6 +345,7 @@ def test_a_missing_column_fails_at_once(tmp_path: Path) -> None:
 
 
 def test_repeated_ids_stop_the_run(tmp_path: Path, log: Path) -> None:
+    # This input has one part of 5 rows, and returns one of them twice.
     repeated_input = Twice((5,))
     with pytest.raises(Exception, match="is not unique"):
         run_phase(
@@ -348,6 +366,7 @@ def test_compaction_can_be_run_again(tmp_path: Path, log: Path) -> None:
     phase = make_phase(Square(str(log)))
     run_phase(storage, phase)
     part_hashes = content(tmp_path / "ws")
+    # Compact part 0 again. Its 23 rows were in units of 4.
     workers.compact(Job(storage, phase, None), 0, list(range(0, 23, 4)))
     assert content(tmp_path / "ws") == part_hashes
 
@@ -357,6 +376,7 @@ def test_many_parts_do_not_start_many_processes(tmp_path: Path, log: Path) -> No
     phase = make_phase(Square(str(log)), input=Numbers((2,) * 40), num_parts=40, unit_rows=2)
     record = run_phase(Storage(str(tmp_path)), phase)
     assert record.num_rows == 80
+    # The limit allows for Ray's own processes, but not for one process for each of the 40 parts.
     assert len(psutil.Process().children(recursive=True)) < 30
 
 
@@ -370,6 +390,8 @@ def test_too_many_failures_stop_the_phase(tmp_path: Path, log: Path) -> None:
         run_phase(storage, limited_phase)
     assert "for example: " in str(error.value)
     assert len(computed(log)) < 600
+
+    # Without the limit, the phase finishes.
     assert run_phase(storage, make_phase(operator, **large_input)).num_rows == 600
 
 

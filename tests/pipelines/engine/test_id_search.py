@@ -24,6 +24,7 @@ def test_rows_are_found_and_dropped_by_id_as_in_a_plain_loop(
     storage = Storage(str(tmp_path))
     rng = random.Random(count)
     lists = [None, [], *(rng.sample([*IDS, None], 2) for _ in IDS)]
+    # The tables have sorted ids, shuffled ids with nulls, lists of ids, a numeric id, or no rows.
     tables = {
         "sorted": pa.table({"id": IDS}),
         "nulls": pa.table({"id": [None] * 9 + rng.sample(IDS, 30)}),

@@ -93,6 +93,8 @@ def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
     assert num_local_rows == 2  # Only the first unit has run in this process.
     assert (record["rows_computed"], record["pool"]["workers"]) == (22, 2)
     assert record["device_class"].endswith(" cpu")
+
+    # `parallel_map` also moves to Ray after its first call.
     with this_process(), lazy_session(num_cpus=2):
         processes = list(parallel_map(lambda: os.getpid(), [(), (), ()]))
     assert [process == os.getpid() for process in processes] == [True, False, False]
@@ -110,6 +112,7 @@ run_phase(Storage(sys.argv[1]), make_phase(sys.argv[2], poison=True))
 def test_after_a_row_crashes_the_command_the_next_run_fails_only_that_row(tmp_path, capsys):
     storage = Storage(str(tmp_path / "ws"))
     log = tmp_path / "log"
+    # With `poison=True`, which the script also sets, one row makes the operator end its process.
     crashed = run_python(CRASH, storage.root, log)
     # The process exits at the sixth of the 22 rows.
     assert (crashed.returncode, crashed.stderr, computed(log).total()) == (1, "", 5)
@@ -131,6 +134,7 @@ def test_an_interruption_is_not_a_crash(tmp_path, monkeypatch, error):
         run_phase(storage, phase)
     # After a crash, the next run would start Ray, which fails this test.
     monkeypatch.setattr(in_process, "start_ray", pytest.fail)
+    # The second run finishes all 22 rows of the phase.
     assert run_phase(storage, phase).num_rows == 22
 
 
@@ -170,6 +174,7 @@ def test_progress_moves_with_each_batch(tmp_path, monkeypatch):
 
 @pytest.mark.usefixtures("ray_session")
 def test_progress_on_ray_moves_before_a_unit_ends(tmp_path, monkeypatch):
+    # The operator waits after its first row until the progress has moved. The phase has 22 rows.
     shown = check_progress(tmp_path, monkeypatch)
     assert (shown[0], shown[-1]) == (1, 22)
 
@@ -203,13 +208,16 @@ def test_a_phase_uses_one_thread_per_library_and_restores_settings_and_caches(tm
         original_settings = settings()
         phase = replace(make_phase(log), operators=(LoadAndNote(str(log), 0.0),))
         run_phase(Storage(str(tmp_path)), phase)
+        # The operator notes the thread counts of PyTorch, OpenCV, Arrow and BLAS.
         assert (LoadAndNote.noted, settings()) == ([[1, 1, 1, 1]], original_settings)
+    # The model that the operator has loaded is no longer cached.
     assert load_nima.cache_info().currsize == 0
 
 
 def test_models_use_ray_if_the_machine_has_gpus(monkeypatch):
     starts = []
     monkeypatch.setattr(sizing, "start_ray", lambda: starts.append(True))
+    # Ray is not needed for a model without GPUs, nor for GPUs without a model.
     sizing.size_pool("phase", Pool(), (Aesthetics(),))
     monkeypatch.setattr(sizing, "has_local_gpus", lambda: True)
     sizing.size_pool("phase", Pool(), ())
@@ -248,6 +256,7 @@ def test_a_small_run_does_not_import_ray_and_a_second_one_not_even_torch(photos,
         assert process.returncode == 0, process.stderr
         return process.stdout.split(), sorted(os.listdir(tmp_path / "runs"))
 
+    # `run` returns which of Ray and PyTorch were imported, and the names of all run records.
     imported, runs = run("aesthetics", {"operator": {"level": 64}})
     assert imported == ["torch"]
 

@@ -36,6 +36,7 @@ def exported_names():
 
 
 def test_dashboard_and_alerts_use_all_metrics():
+    # Ray exports each metric with the prefix "ray_".
     used_names = {name for text in EXPRESSIONS for name in re.findall(r"ray_\w+", text)}
     assert used_names == exported_names()
 
@@ -68,6 +69,7 @@ def test_alerts_fire_for_stalled_phases_and_failing_rows(tmp_path):
         series(rows, "0+100x80", dataset="d", phase="b"),
         series(left, "9000x80", dataset="d", phase="b"),
         series(rows, "2000x80", dataset="d", phase="c"),
+        # In `b`, 6 of every 100 rows fail.
         series("ray_nextscale_failed_rows_total", "0+6x80", dataset="d", phase="b", reason="x"),
     ]
     # Each alert maps to pairs of a minute and the phases for which it fires then.
@@ -137,12 +139,15 @@ def prometheus(ray_session, tmp_path):
 @pytest.mark.integration
 def test_prometheus_shows_what_a_phase_has_counted(prometheus):
     amounts: dict[str, float] = dict.fromkeys(AMOUNTS, 0.0)
+    # Each counter gets a different value, so that swapped counters are noticed.
     amounts |= {name: 7.0 * number for number, name in enumerate(metrics.COUNTERS, 1)}
     errors = [{"stage": "probe", "type": "truncated"}] * 3
     account = Account("web.yaml", "web", Prices(cpu_hour=3600))
     phase = "scores/web/x"
     with charge_to(account), metrics.PhaseMetrics(Progress(phase, 100, done=40)) as exporter:
         exporter.add(amounts, errors)
+
+        # Wait until Prometheus has scraped all metrics.
         deadline = time.monotonic() + 400
         while True:
             try:
@@ -162,6 +167,8 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
         [row] = prometheus(f"ray_nextscale_rows_left{{phase='{phase}'}}")
         # Of the 100 rows, 40 are done.
         assert row["value"][1] == "60"
+
+        # All alerts are valid, and every query of the dashboard returns data.
         for alert in ALERTS:
             prometheus(alert["expr"])  # An invalid query raises an HTTPError.
         exporter.add(amounts, errors)  # Rates need two values.
@@ -174,4 +181,5 @@ def test_a_phase_is_not_silent_during_a_long_unit(capsys):
     # The last line was printed 21 s ago, which exceeds `MAX_SILENCE_S` (20 s).
     with repeat(Progress("scores/a", 9, printed_s=time.monotonic() - 21).remind, 0.01):
         time.sleep(0.1)
+    # `remind` runs every 0.01 s, but prints only once.
     assert capsys.readouterr().err.count("0/9 rows  (running for") == 1

@@ -172,6 +172,7 @@ def test_a_full_run_reads_and_decodes_each_image_at_most_three_times(
     # Scoring reads each file once, including the truncated 99.png. Kept images are read once more
     # later, and a third time if there is a captioner.
     expected = dict.fromkeys([*WIDTHS, 99], 1) | dict.fromkeys(WIDE, 3 if has_captioner else 2)
+    # `counts` has the reads and the decodes of each image, which is named after its width.
     assert counts == (expected, expected)
     assert take_inferred() == [*WIDE]
 
@@ -183,13 +184,17 @@ def test_an_interrupted_pass_gives_the_bytes_of_separate_passes(monkeypatch, cou
 
     expected = score(make_recipe(*groups(), workspace="separate"), separately)
     inferred = take_inferred()
+
+    # A joint pass gives the same bytes, and the models receive the same images.
     _, decodes = counts
     decodes.clear()
     assert score(make_recipe(*groups(unit_rows=3, batch_rows=2), workspace="joint")) == expected
     assert take_inferred() == inferred
     # Only the group whose gate needs a model decodes its images again.
+    # `expected[0]` has the records of the groups, of which the last is "late".
     num_late = expected[0][-1].num_rows
     assert 0 < num_late < len(WIDE)
+    # The additional 1 is the truncated 99.png.
     assert decodes.total() == len(WIDTHS) + 1 + num_late
 
     # Each run commits one unit, and stops between the files of the next one.
@@ -210,13 +215,16 @@ def test_an_interrupted_pass_gives_the_bytes_of_separate_passes(monkeypatch, cou
 
 
 def test_a_pass_only_computes_outdated_rows(counts):
+    """`take_inferred` returns the widths of the images that the models have newly received."""
     _, decodes = counts
     score(make_recipe())
     take_inferred()
+    # A new operator in the cheap group does not run the model again.
     recipe = make_recipe(cheap=("clarity", "colour"))
     score(recipe)
     assert take_inferred() == []
 
+    # A new image of width 88 is decoded once, and is the only row that both groups compute.
     decodes.clear()
     save(88)
     records, _ = score(recipe)
@@ -234,17 +242,22 @@ def test_a_pass_only_computes_outdated_rows(counts):
 def test_a_group_with_other_workers_or_limits_has_its_own_pass(counts, pool):
     score(make_recipe(model(), model("other", "width = 87", **pool)))
     _, decodes = counts
+    # Images are named after their width. Only 87 passes the other gate, so it is decoded twice.
     assert decodes == dict.fromkeys([*WIDTHS, 99], 1) | {87: 2}
 
 
 def test_rejected_images_reach_the_model_after_an_override_or_a_relaxed_rule(curate_here):
+    """`curate` returns the rejected widths, and `take_inferred` the newly scored widths."""
+
     def curate(recipe):
         assert "scores/s/mean" in [table.table.table for table in outdated_tables(recipe)]
         curate_here(recipe)
         sql = "SELECT width FROM results WHERE reason = 'narrow' ORDER BY width"
         return [width for (width,) in nextscale.connect(recipe).sql(sql).fetchall()]
 
+    # The images are 80 to 87 pixels wide, and the rule "narrow" keeps those from 83.
     assert (curate(make_recipe()), take_inferred()) == ([80, 81, 82], [*WIDE])
+    # The relaxed rule would admit 81 and 82, which the model has not scored.
     *_, note = what_if_lines(make_recipe(), ["narrow: width > 80"])
     assert note.startswith("2 more samples lack a score")
 
@@ -261,6 +274,7 @@ def test_rejected_images_reach_the_model_after_an_override_or_a_relaxed_rule(cur
 def test_the_gate_ends_at_a_rule_that_needs_a_model_or_other_samples(rule):
     rules = [{"name": "a", "keep": "width > 1"}, {"name": "b", **rule}, RULES[0]]
     recipe = make_recipe(rules=rules, duplicates={"perceptual": None})
+    # The gate has only the first rule. The newline would end an SQL comment in that rule.
     assert gate_sql(recipe, recipe.scores[1]) == "(width > 1\n)"
 
 
@@ -272,6 +286,8 @@ def test_the_stages_on_ray_give_the_same_bytes():
     recipe = make_recipe(model(num_gpus=1, workers=1, cpu_workers=1, unit_rows=2))
     assert score(recipe) == expected
     assert take_inferred() == [*WIDE]
+
+    # The shared pass counts its units for the first group, and its GPU time for the model group.
     cheap, models = (run_of(recipe.storage, record) for record in expected[0])
     assert (cheap["gpu_s"], models["units"]) == (0, 0)
     assert models["gpu_s"] >= cheap["device_s"] > 0
@@ -279,6 +295,7 @@ def test_the_stages_on_ray_give_the_same_bytes():
 
 @pytest.mark.usefixtures("ray_session")
 def test_a_row_that_crashes_a_later_score_group_fails_only_in_that_group():
+    # The model ends its process at the image of width 85.
     recipe = make_recipe(model(fatal_width=85, workers=1, batch_rows=1))
     (cheap, models), _ = score(recipe)
     # The one failure of the cheap group is the truncated 99.png.
@@ -322,6 +339,7 @@ def test_each_network_of_the_starter_sees_an_image_once(photos, counts, monkeypa
     # Only the kept image 1 reaches the networks, and only this image is read a second time.
     assert passes == {ImageFeatures: 1, Aesthetics: 1}
     assert read_edges.call_count == 1
+    # `counts` has the reads and the decodes of each image.
     assert counts == ({1: 2, 2: 1, 3: 1}, {1: 2, 2: 1, 3: 1})
 
 
@@ -334,6 +352,8 @@ def test_stricter_rules_and_other_datasets_lose_no_scores(curate_here):
 
     first_recipe = curate("a", 81)
     assert take_inferred()
+
+    # Dataset "a" has scored all widths from 81, so the model does not run for dataset "b".
     curate("b", 86)
     curate("b", 82)
     assert not take_inferred()

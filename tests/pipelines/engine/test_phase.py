@@ -78,6 +78,7 @@ def test_a_missing_image_encoder_is_reported() -> None:
         base = phase(Decode(), *operators)
         check_columns(dataclasses.replace(base, schema=schema, input=columns))
 
+    # The head works after its own encoder, but not alone or after an encoder with other weights.
     check(head.encoder, head)
     for operators in ((head,), (other_encoder, head)):
         with pytest.raises(ConfigError, match="Aesthetics reads `features:ViT-L-14/openai:"):
@@ -119,6 +120,7 @@ def test_the_fingerprint_depends_on_the_gate_and_input_but_not_on_the_pool(
 
 
 def test_a_phase_reads_the_input_columns_that_no_operator_writes() -> None:
+    """`Decode` turns "bytes" into "image", and `Measure` turns "image" into "score"."""
     assert phase(Decode(), Measure()).read_columns == {"bytes", "error"}
     assert phase(Measure()).read_columns == {"image", "error"}
     # Columns that no operator writes are those of the input.

@@ -137,8 +137,10 @@ def test_a_killed_actor_repeats_at_most_one_unit(tmp_path: Path) -> None:
     log.touch()
 
     def kill() -> None:
+        # Each line of the log starts with the id of the process that computed the row.
         os.kill(int(log.read_text().split()[0]), signal.SIGKILL)
 
+    # Kill a worker once 5 rows have been computed.
     with after(lambda: computed(log).total() >= 5, kill):
         run_phase(storage, make_phase(log, workers=2, num_gpus=1, pause_s=0.3))
     # The phase has 22 rows. Only the worker's current unit of 2 rows is repeated.

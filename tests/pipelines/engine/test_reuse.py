@@ -129,6 +129,7 @@ LISTINGS = st.dictionaries(IDS, st.builds(File.newer, st.integers(0, 5)))
 def test_rows_are_computed_if_their_content_has_changed(
     update: Any, history: list[dict[str, File]]
 ) -> None:
+    """`history` has the files of successive runs. Even ids are in part 0, and odd ids in part 1."""
     with TemporaryDirectory() as folder:
         storage = Storage(folder)
         previous_files: dict[str, File] = {}
@@ -149,6 +150,8 @@ def test_rows_are_computed_if_their_content_has_changed(
             assert rows_of(storage, record) == expected
             previous_files = files
             stored_parts = stored_parts + parts
+
+        # The final table has the bytes of a fresh run.
         fresh_storage = Storage(f"{folder}/fresh")
         fresh, _ = update(fresh_storage, previous_files)
         for part in range(2):
@@ -157,6 +160,7 @@ def test_rows_are_computed_if_their_content_has_changed(
 
 def test_a_part_with_equal_content_keeps_its_file_and_version(update: Any, tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+    # A file is File(version, content). File "0" then gets a new version with the same content.
     first, _ = update(storage, {"0": File(1, "a"), "1": File(1, "b"), "2": File(1, "c")})
     touched, computed = update(storage, {"0": File(2, "a"), "1": File(1, "b"), "2": File(1, "c")})
     assert computed == []
@@ -168,18 +172,23 @@ def test_a_part_with_equal_content_keeps_its_file_and_version(update: Any, tmp_p
 
 
 def test_failed_rows_are_computed_again_only_by_a_retry(update: Any, tmp_path: Path) -> None:
+    """`update` returns the table's record and the ids of the computed rows."""
     storage = Storage(str(tmp_path))
     files = {"0": File(1, "a"), "2": File(1, "b"), "4": File(1, "c", "bad"), "1": File(1, "d")}
     record, _ = update(storage, files, broken=["0", "2"])
     # Even ids are in part 0. Rows 0 and 2 are broken, and row 4 has an earlier error.
     assert [part.num_failed for part in record.parts] == [3, 0]
+
+    # Neither a normal run nor a retry for another error type computes the failed rows.
     more_files = files | {"6": File(1, "e")}
     assert update(storage, more_files)[1] == ["6"]
     assert update(storage, more_files, Retry(type="truncated"))[1] == []
+
     # Row 4 has failed in an earlier phase, and would fail again.
     retried, computed = update(storage, more_files, Retry(type="lost"), broken=["2"])
     assert computed == ["0", "2"]
     assert rows_of(storage, retried)["0"] == ("a", None)
+    # Row 0 has recovered, and rows 2 and 4 still fail.
     assert [part.num_failed for part in retried.parts] == [2, 0]
     assert retried.fingerprint == update(storage, more_files)[0].fingerprint
     assert retried.version != record.version
@@ -233,6 +242,7 @@ def test_only_changed_files_are_indexed_again(tmp_path: Path) -> None:
         return storage.read_table(record.path(0))["id"].to_pylist(), count
 
     # `index` returns the ids of all rows, and the number of files that it had to read.
+    # A file is File(version, content), and has one row for each character.
     files = {"0": File(1, "abc"), "2": File(2, "d"), "4": File(3, "")}
     assert index(files) == (["0/0", "0/1", "0/2", "2/0"], 3)
     # A file without rows leaves no trace, so that it is read again.

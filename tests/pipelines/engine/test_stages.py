@@ -99,6 +99,7 @@ def test_only_operators_with_a_model_are_in_the_stage_of_the_device():
     stages = split_stages((Probe(), *with_encoders([Clarity(), Aesthetics(), topics])))
     assert names(stages.before) == ["Probe", "Clarity"]
     assert names(stages.device) == ["ImageFeatures", "Aesthetics"]
+    # `preprocessed` has the indices of the device operators that prepare their inputs on the CPU.
     assert (stages.after, stages.preprocessed) == ((topics,), (0, 1))
 
 
@@ -116,6 +117,7 @@ def test_only_the_resized_image_is_sent_to_the_model(photos):
     stages = split_stages((Probe(), Aesthetics(batch_rows=1)))
     preprocessed = stages.preprocess(batch, ["width"])
     # The batch has one valid image, which is resized to 224 x 224 RGB pixels.
+    # The other columns may add 1,000 bytes, which is far too little for the original image.
     assert 224 * 224 * 3 < preprocessed.nbytes < 224 * 224 * 3 + 1_000
     assert stages.infer(preprocessed)["aesthetic"] == stages.device[0](batch)["aesthetic"]
 
@@ -135,7 +137,9 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
     def operators(model):
         return Clarity(), model, Double(model)
 
+    # The reference runs all operators in one stage, without a GPU.
     *_, fused = score(recipe, tmp_path / "fused", materialize, operators(Width()))
+    # The model kills its own process once in each of these three steps.
     model = Width(str(tmp_path), ("preprocess", "infer", "finish"))
     pool = {"num_gpus": 1, "unit_rows": 3, "batch_rows": 2, "gpu_batch_rows": 6}
     recipe, record, staged = score(recipe, tmp_path / "ws", materialize, operators(model), **pool)
@@ -165,7 +169,9 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
 def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(
     recipe, tmp_path, second_node
 ):
+    # The reference runs all operators in one stage, without a GPU.
     *_, fused = score(recipe, tmp_path / "fused", materialize, (Width(),))
+    # The model kills the second node's process during its second call of `infer`.
     model = Width(str(tmp_path), ("infer",), second_node.pid)
     pool = {"num_gpus": 1, "workers": 1, "unit_rows": 1, "batch_rows": 1}
     *_, staged = score(recipe, tmp_path / "ws", materialize, (model,), **pool)
@@ -184,23 +190,34 @@ def test_pools_are_sized_from_the_session_unless_their_sizes_are_set(monkeypatch
     memory_gb = cluster.largest_memory() / 1e9
     # Each result is (workers, GPUs per worker, CPU workers).
     assert workers(Clarity(), **low_memory) == (4, 0, 0)
+
+    # Memory limits the workers, unless their number is set. At least one worker runs.
     assert workers(Clarity(), memory_gb=0.4 * memory_gb) == (2, 0, 0)
     assert workers(Clarity(), memory_gb=2 * memory_gb) == (1, 0, 0)
     assert workers(Clarity(), workers=3, memory_gb=memory_gb) == (3, 0, 0)
+
+    # Models get GPUs, and separate CPU workers prepare their inputs.
     assert workers(ExtractCodes(), **low_memory) == (2, 1, 4)
     assert workers(Aesthetics(), num_gpus=0.5, cpu_workers=1) == (4, 0.5, 1)
+
+    # These models run on the CPUs.
     assert workers(Aesthetics(), num_gpus=0, **low_memory) == (4, 0, 0)
     assert workers(Aesthetics(device="cpu"), **low_memory) == (4, 0, 0)
     assert workers(WebImages(aesthetics=Aesthetics()), **low_memory) == (4, 0, 0)
+
+    # With an endpoint, `workers` limits the CPU workers, which send the requests.
     client = Caption(engine="openai", base_url="http://localhost:1/v1", model="a")
     assert size_pool("phase", Pool(workers=3), (client, Aesthetics())).cpu_workers == 3
+    # A unit of clips is a single batch.
     assert size_pool("phase", Pool(batch_rows=4), (ClipProbe(), Aesthetics())).pool.unit_rows == 4
+    # A custom function gets no GPU by default, and a client of an endpoint gets one worker.
     assert workers(FunctionOperator("math:sin", {"a": "int8"}), **low_memory) == (4, 0, 0)
     assert workers(client) == (1, 0, 0)
 
 
 @pytest.mark.parametrize("unit_rows", [64, 256])
 def test_the_units_that_a_gpu_receives_fit_into_its_batch(unit_rows):
+    # The last unit of the 1,667 rows is smaller, which lowers the average size of a unit.
     units = [{"num_rows": min(unit_rows, 1667 - start)} for start in range(0, 1667, unit_rows)]
     sized = SizedPool(Pool(unit_rows=unit_rows, gpu_batch_rows=1024), 1)
     assert _units_per_batch(sized, units) * unit_rows == 1024
@@ -210,6 +227,7 @@ def test_the_advice_counts_the_missing_cores():
     # An image needs 80 ms of a core and 5 ms of a GPU, so that each of the 2 GPUs needs 16 cores.
     pool = {"workers": 2, "cpu_workers": 8, "num_cpus": 1}
     seconds = {"load_s": 8, "operators_s": 64, "write_s": 8, "device_s": 5, "waited_s": 15}
+    # The CPUs prepare for 72 and write for 8 of 80 s. The GPUs work for 5 of 20 s.
     assert busy_fractions(seconds, pool) == "busy: prepare 90%, GPU 25%, write 10%"
     # The GPUs need 2 * 16 cores, and the pool has 8.
     assert advise(seconds, pool) == "GPUs waited 75% of the time: add about 24 CPU cores"
@@ -218,6 +236,8 @@ def test_the_advice_counts_the_missing_cores():
     padded = seconds | {"waited_s": 0, "network_rows": 160, "padded_rows": 96}
     assert "GPU 40% (and 60% on padding)" in busy_fractions(padded, pool)
     assert advise(padded, pool).startswith("60% of the GPUs' work was padding: raise `gpu_batch")
+
+    # Without a GPU stage, the three steps are reported, and there is no advice.
     fused = seconds | {"device_s": 0}
     assert (busy_fractions(fused, pool), advise(fused, pool)) == (
         "load 10%, operators 80%, write 10%",

@@ -15,12 +15,14 @@ def touch(folder: str, name: str) -> None:
 
 
 def test_parallel_map_runs_in_this_process_without_ray(tmp_path: Path) -> None:
+    # `check_each` checks the results, an empty input and an error.
     check_each(tmp_path)
     assert list(parallel_map(os.getpid, [(), ()])) == [os.getpid()] * 2
 
 
 @pytest.mark.usefixtures("ray_session")
 def test_parallel_map_runs_in_other_processes_with_ray(tmp_path: Path) -> None:
+    # `check_each` checks the results, an empty input and an error.
     check_each(tmp_path)
     assert os.getpid() not in parallel_map(lambda: os.getpid(), [(), ()])
 

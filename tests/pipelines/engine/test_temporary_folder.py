@@ -21,6 +21,7 @@ def test_only_folders_of_killed_processes_are_removed(tmp_path, monkeypatch):
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     # Clear the cached directory, so that `tempfile` reads TMPDIR again.
     monkeypatch.setattr(tempfile, "tempdir", None)
+    # The child process prints the path of its temporary folder, and then sleeps.
     with subprocess.Popen(
         [sys.executable, "-c", HOLD], stdout=subprocess.PIPE, text=True
     ) as process:
@@ -32,6 +33,8 @@ def test_only_folders_of_killed_processes_are_removed(tmp_path, monkeypatch):
             assert held_folder.exists()
         assert not Path(new_folder).exists()
         process.kill()
+
+    # The killed process leaves its folder behind, and the next `temporary_folder` removes it.
     assert held_folder.exists()
     with temporary_folder("test") as new_folder:
         assert [str(path) for path in tmp_path.iterdir()] == [new_folder]

@@ -50,6 +50,7 @@ def test_only_slow_rows_start_ray(
 ):
     """The run stops when it starts Ray. If all 22 rows are computed, Ray was never started."""
 
+    # The clock advances by `loading_s` once, and by `row_s` for each computed row.
     def simulated_time():
         num_rows = computed(tmp_path / "log").total()
         return loading_s + num_rows * row_s if num_rows else 0
@@ -59,6 +60,7 @@ def test_only_slow_rows_start_ray(
     monkeypatch.setattr(in_process, "UNIT_S", 10.0)
     monkeypatch.setattr(session, "MIN_SECONDS", 20.0)
     monkeypatch.setattr(execution, "start_ray", interrupt)
+    # With 60 GB per worker, only one worker fits into the 100 GB, so Ray would save no time.
     with lazy_session(num_cpus=16), suppress(StoppedError):
         run_phase(Storage(str(tmp_path)), replace(phase, pool=Pool(memory_gb=memory_gb)))
     assert computed(tmp_path / "log").total() == rows_before_ray
@@ -66,6 +68,7 @@ def test_only_slow_rows_start_ray(
 
 @pytest.mark.parametrize(("num_rows", "num_units"), [(5, 5), (62, 16), (25_600, 100)])
 def test_few_rows_are_divided_among_all_workers(phase, tmp_path, num_rows, num_units):
+    # Part 0 is divided among 16 workers. The three cases have units of 1, 4 and 256 rows.
     units = UnitQueue(make_job(Storage(str(tmp_path)), phase), {0: num_rows}).take_all(16)
     rows = [unit["start"] + row for unit in units for row in range(unit["num_rows"])]
     assert (len(units), rows) == (num_units, list(range(num_rows)))
@@ -94,6 +97,7 @@ def test_divided_units_have_the_same_bytes_on_ray(phase, tmp_path):
     costs = RunCosts()
     run_phase(divided, phase, costs=costs)
     run_phase(whole, replace(phase, pool=Pool(workers=1)))
+    # The session has 4 CPUs, and the default pool divides the 22 rows into more units than that.
     assert costs.amounts["units"] > 4
     assert content(divided) == content(whole)
 
@@ -129,6 +133,7 @@ def test_threads_share_a_model_until_its_phase_ends(phase, tmp_path):
         with lazy_session(num_cpus=num_cpus):
             weights = weakref.ref(load_weights())
             run_phase(storage, replace(phase, operators=(Project("", 0.0),)))
+            # The phase has freed the cached model.
             assert weights() is None
         return content(storage)
 
@@ -141,6 +146,7 @@ def test_the_remaining_time_excludes_loading(monkeypatch):
     unit_progress = progress.UnitProgress("captions", 100, started_s=0.0)
     unit_progress.expect_loading(num_workers=1)
     monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=lambda: 60.0))
+    # Unit 0 has 10 finished rows after 60 s. This includes loading, so no rate is shown yet.
     unit_progress.advance(0, 10)
     assert unit_progress.line(60.0).endswith("10/100 rows")
     unit_progress.advance(0, 20)

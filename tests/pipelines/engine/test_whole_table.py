@@ -21,4 +21,5 @@ def test_each_setting_is_computed_once_and_the_last_one_is_visible(tmp_path):
         assert record == load_record(storage, "clusters/letters")
         assert record.metadata == {"size": size}
         assert storage.read_table(record.path(0))["id"].to_pylist() == sorted("cba"[:size])
+    # Size 2 was requested three times, but computed only once.
     assert computed == [2, 3]

@@ -97,6 +97,7 @@ def test_a_mistake_in_a_custom_operator_is_one_message(tmp_path, capfd, mistake,
         run_phase(Storage(str(tmp_path)), phase)
     text = str(raised.value)
     assert text.startswith(f"operator {__name__}:Half {message}")
+    # "0:0" is the part and the first row of the failed unit.
     assert text.endswith(
         ". Reproduce it with: nextscale workspace debug RECIPE scores/numbers/half 0:0"
     )
@@ -107,11 +108,14 @@ def test_a_mistake_in_a_custom_operator_is_one_message(tmp_path, capfd, mistake,
 def test_batches_of_large_images_are_smaller():
     lengths = [1, 1, 1, MAX_BATCH_BYTES, 1, MAX_BATCH_BYTES // 2, MAX_BATCH_BYTES // 2, None]
     rows = pa.table({"media": ["image"] * 8, "length": lengths})
+    # A batch has at most 2 rows. The file of `MAX_BATCH_BYTES` cannot share a batch with either of
+    # its neighbours.
     assert [len(batch) for batch in split_batches(rows, 2)] == [2, 1, 1, 2, 2]
 
     # The byte limit does not apply to videos.
     videos = rows.set_column(0, "media", pa.array(["video"] * 8))
     assert [len(batch) for batch in split_batches(videos, 5)] == [5, 3]
+    # An empty table gives one empty batch.
     assert [len(batch) for batch in split_batches(rows.slice(0, 0), 5)] == [0]
 
 

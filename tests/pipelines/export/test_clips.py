@@ -64,6 +64,7 @@ def test_clips_have_the_frames_of_their_time_spans_in_the_chosen_stream(tmp_path
     """The second file was already cut to its span during the download, so it is used whole."""
     write_clip(tmp_path / "a.mp4", range(50), streams=2, size=SIZE, rate=Fraction(25))
     write_clip(tmp_path / "b.mp4", range(10), streams=2, size=SIZE, rate=Fraction(25))
+    # Each row is (file, start, end), in seconds.
     rows = [("a.mp4", 1.4, 1.6), ("a.mp4", 0.2, 0.4), ("b.mp4", 60, 60.4)]
     lines = (json.dumps({"video": name, "start": start, "end": end}) for name, start, end in rows)
     (tmp_path / "t.jsonl").write_text("\n".join(lines))
@@ -76,6 +77,7 @@ def test_clips_have_the_frames_of_their_time_spans_in_the_chosen_stream(tmp_path
 @pytest.mark.integration
 def test_clips_are_read_from_a_tar_in_an_object_store(tmp_path: Path, s3: str) -> None:
     with tarfile.open(tmp_path / "a.tar", "w") as tar:
+        # Each clip has three frames at 0, 40 and 80 ms, which show numbers from `first` on.
         for name, first in ("a.mp4", 0), ("b.mkv", 50):
             tar.add(write_clip(tmp_path / name, [0, 40, 80], first_number=first, size=SIZE), name)
     Storage(s3).write("a.tar", (tmp_path / "a.tar").read_bytes())
@@ -136,6 +138,7 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
         curate_here(recipe)
         return recipe
 
+    # Split the video into shots, crop its black bars, and export the shots.
     recipe = curate("first", tmp_path / "data", shots={}, probe={"crop_bars": True})
     export_dataset(recipe, output=tmp_path / "export")
     lines = (tmp_path / "export/train.jsonl").read_text().splitlines()
@@ -159,6 +162,7 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
     assert source.identity == reimported.sources[0].identity
     sql = "SELECT sample_ids[1], segments FROM documents WHERE error IS NULL"
     keys = dict(query(reimported, "SELECT sample_id, key FROM samples"))
+    # The name of an exported file ends with the 32 characters of the original sample's id.
     copies = {Path(keys[id_]).stem[-32:]: segments for id_, segments in query(reimported, sql)}
     documents = dict(query(recipe, sql))
     assert len(documents) == len(copies) == 2
@@ -169,6 +173,7 @@ def test_shots_are_exported_and_give_the_same_documents(tmp_path: Path, curate_h
                 original_pixels, copied_pixels = (
                     pixels.decode(s["image"]).rgb.astype(int) for s in (segment, copy)
                 )
+                # The limit of 4 out of 255 allows for the loss of encoding the video again.
                 assert abs(original_pixels - copied_pixels).mean() < 4
 
 
@@ -203,6 +208,7 @@ def read_captions(recipe: VideoRecipe, export: str, split: str = "train") -> dic
 def test_clips_without_a_document_are_exported_updated_and_forgotten(
     tmp_path: Path, level: int, limit: str
 ) -> None:
+    # The clips have 3 of the 4 required frames. A rule rejects captions that start with "Buy".
     recipe = write_brief_clips(
         tmp_path, ["A red ramp.", "A secret ramp.", "Buy a ramp.", ""], level
     )
@@ -231,6 +237,7 @@ def test_clips_without_a_document_are_exported_updated_and_forgotten(
     assert forget_samples(recipe, Request(where="key = '1.mp4'", verify=True))
     assert read_captions(recipe, export.path) == {"0.mp4": "A moving ramp."}
     [video] = Path(export.path).rglob("*.mp4")
+    # The remaining file has the three numbered frames of 0.mp4.
     assert [number_of(frame) for frame in decode(video.read_bytes())] == [0, 1, 2]
 
 
@@ -241,6 +248,7 @@ def test_clips_without_a_document_are_held_out(tmp_path: Path) -> None:
     held_out = query(recipe, "SELECT key FROM held_out JOIN samples USING (sample_id)")
     validation = set(read_captions(recipe, export.path, "validation"))
     assert validation == {key for (key,) in held_out}
+    # The training split has all other clips.
     assert (
         set(read_captions(recipe, export.path))
         == {f"{number}.mp4" for number in range(6)} - validation

@@ -85,9 +85,12 @@ class TestReaders:
         # Balancing repeats the rarer PNG images.
         assert max(expected.values()) > 1
         rows = list(load(export(format_, "--scores", "clarity"), tmp_path))
+        # A WebDataset row has one field per file suffix, so it is flattened first.
         if format_ == "webdataset":
             rows = [row["json"] | {"image": row["jpg"], "caption": row["txt"]} for row in rows]
         assert Counter(row["caption"] for row in rows) == expected
+
+        # Each row has the pixels and the size of its source file, and the requested score.
         for row in rows:
             with Image.open(f"images/{row['key']}") as original:
                 assert row["image"].tobytes() == original.tobytes()
@@ -101,13 +104,18 @@ class TestReaders:
         folder = export("webdataset")
         # The 24 images are in three shards, because the recipe has 8 rows per part.
         shards = f"{folder}/data/{{000000..000002}}.tar"
+
+        # These objects replace OpenCLIP's command-line arguments and its model.
         settings = SimpleNamespace(
             val_data=shards, val_num_samples=expected.total(), batch_size=4, workers=0, world_size=1
         )
         traits = SimpleNamespace(naflex_text_in_token_budget=False, variable_text=False)
         options = {"tokenizer": lambda text: [text], "model_traits": traits}
+        # The test ignores the pixels, and `False` selects the loader for validation.
         batches = get_wds_dataset(settings, lambda image: 0, False, **options).dataloader
         assert Counter(text for batch in batches for text in batch["text"]) == expected
+
+        # `sizes.json` lists the number of samples in each of the three shards.
         sizes = json.loads((folder / "data/sizes.json").read_text())
         assert (len(sizes), sum(sizes.values())) == (3, expected.total())
 
@@ -159,7 +167,10 @@ def test_infinity_has_exact_counts_and_no_held_out_images(curate):
         caption_counts.update(row["long_caption"] for row in rows)
         for row in rows:
             with Image.open(row["image_path"]) as image:
+                # The file name contains only a rounded ratio.
                 assert image.height / image.width == pytest.approx(float(ratio), abs=0.01)
+
+    # The export has all repeats of the images that are not held out.
     assert held_out
     assert caption_counts == {
         text: count for text, count in expected.items() if text not in held_out
@@ -173,7 +184,10 @@ def test_resized_images_are_grouped_by_size_and_described_in_the_card(curate):
     assert len(files) == len(expected)
     for path in files:
         with Image.open(path) as image:
+            # The folder two levels above each file is named after the image's size.
             assert path.parts[-3] == f"{image.width}x{image.height}"
+
+    # The card has the number of images, the source with its licence, and the rule `named`.
     card = (folder / "README.md").read_text()
     for text in f"{expected.total()} images", f"| mine | CC0 | {len(expected)} |", "| named | `NOT":
         assert text in card
@@ -191,6 +205,7 @@ def test_invalid_options_are_reported_before_anything_is_exported(
     curate, capsys, arguments, message
 ):
     curate(range(8))
+    # Exit status 2 reports a mistake of the user.
     assert main(["export", "photos.yaml", *arguments]) == 2
     assert message in capsys.readouterr().err.splitlines()[-1]
     assert not Path("workspace/exports").exists()
@@ -205,6 +220,8 @@ def test_user_files_survive_and_rows_have_the_size_of_their_image(curate, capsys
     Path("images/turned.txt").write_text("Red.")
     curate(range(4))
     folder = export("infinity")
+
+    # The user adds files inside the export, next to it, and next to an exported image.
     user_files = [folder / "LICENSE", folder.with_name("model") / "config.json"]
     user_files += [next(folder.glob("data/*/*.jpg")).with_suffix(".npz"), folder / "notes.tmp-1"]
     for path in user_files:
@@ -238,4 +255,6 @@ def test_curation_does_not_need_the_weights_of_the_tokenizer(curate):
     curate(range(3), tokenizer=tokenizer, tokenize={}, documents={"level": 256, "max_cropped": 1})
     assert main(["status", "photos.yaml"]) == 0
     assert main(["curate", "photos.yaml", "--allow-empty"]) == 0
+
+    # Only tokenization fails, with exit status 2, because `missing.pth` does not exist.
     assert main(["run", "--until", "tokenize", "photos.yaml"]) == 2

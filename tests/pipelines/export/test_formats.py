@@ -130,12 +130,14 @@ def test_a_folder_export_writes_one_caption_per_line(images):
     # With `one_caption`, only one of several captions is written.
     export_dataset(images, "folder", output="out", one_caption=True, yes=True)
     assert texts_by_source("out/train")["weighted"] in ("A short one.", "A longer one.")
+    # The card counts three images with a caption and one without.
     card = Path("out/README.md").read_text()
     assert "| given by the source | 3 |\n| no caption | 1 |" in card
 
 
 @pytest.mark.parametrize("format_", FORMATS["image"])
 def test_reimporting_exported_images_gives_the_same_documents(images, curate, format_):
+    # The helper exports the dataset, and returns the source that `init` writes for the export.
     source = as_init_reads(images, format_)
     reimported = curate("b", source, documents={"level": 64, "allow_no_text": True})
     assert documents(reimported) == documents(images)
@@ -148,6 +150,7 @@ def test_repeats_use_the_captions_in_turn(curate):
     Path(f"data/{save('rare.png')}").with_suffix(".json").write_text(
         json.dumps({"caption": CAPTIONS["weighted"]})
     )
+    # The only PNG should be 80% of the dataset, so it gets the maximum of four repeats.
     balance = {"by": "format", "target": {"JPEG": 0.2, "PNG": 0.8}, "max_repeats": 4}
     recipe = curate("a", {"kind": "folder"}, decide={"balance": balance})
     assert query(recipe, "SELECT repeats FROM results WHERE key = 'rare.png'") == [(4,)]
@@ -155,6 +158,8 @@ def test_repeats_use_the_captions_in_turn(curate):
         texts = Counter(tar.extractfile(m).read() for m in tar if m.name.endswith(".txt"))
     # The four repeats follow the captions' weights of 3 and 1.
     assert (texts[b"A short one."], texts[b"A longer one."]) == (3, 1)
+
+    # A folder export writes one file per repeat.
     assert len([*Path(export_dataset(recipe, "folder").path).glob("train/*.png")]) == 4
 
 
@@ -178,6 +183,8 @@ def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
     # Each letter is an image: first the inputs, and then the output.
     expected = {"First turn.": "ab", "Second turn.": "bc", "Combine them.": "cad"}
     export_dataset(edits, output="out")
+
+    # In the folders, an edit's instruction, inputs and output share one file name.
     in_folders = {
         text.read_text(): "".join(
             names[path.read_bytes()]
@@ -186,6 +193,8 @@ def test_edits_have_their_inputs_in_order(edits, curate, tmp_path):
         )
         for text in Path("out/train").glob("*.txt")
     }
+
+    # In `train.jsonl`, each line has the paths of an edit's images.
     keys = ("control_path_0", "control_path_1", "image_path")
     in_lines = {
         line["caption"]: "".join(
@@ -229,6 +238,8 @@ def chats(curate):
 
 def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_path):
     recipe, messages, sections = chats
+
+    # A folder export keeps the messages and the image files, and can be imported again.
     export_dataset(recipe, output="out")
     [line] = read_lines("out/train.jsonl")
     assert [(m["role"], m["content"]) for m in line["messages"]] == [
@@ -239,12 +250,15 @@ def test_conversations_keep_their_messages_and_coordinates(chats, curate, tmp_pa
     reimported = curate("b", as_init_reads(recipe, "folder"), **sections)
     assert documents(reimported) == documents(recipe)
 
+    # A Parquet export with resized images splits each message into images and texts.
     [row] = load(export_dataset(recipe, "parquet", images="level").path, tmp_path)["train"]
     types = [part["type"] for part in row["messages"][1]["content"]]
     assert types == ["image", "text", "image", "text"]
     box = json.loads(row["messages"][-1]["content"][0]["text"])["bbox_2d"]
     # The box ends at 1,100 of 1,200 pixels, and is scaled with its image.
     assert 0.8 < box[2] / row["images"][1].width <= 1
+
+    # A Parquet export can also be imported again.
     parquet_source = as_init_reads(recipe, "parquet")
     assert documents(curate("c", parquet_source, **sections)) == documents(recipe)
 
@@ -258,11 +272,14 @@ def test_images_load_after_many_conversations_without_any(chats, curate, tmp_pat
         {"messages": [{"role": role, "content": f"{text} ({n})"} for role, text in turns]}
         for n in range(20)
     ]
+    # Twenty conversations without images come before the fixture's one, which has two.
     write_lines([*texts, *read_lines("data/rows.jsonl")])
+    # `chats[2]` contains the fixture's recipe sections for conversations.
     recipe = curate("b", {"kind": "jsonl"}, **chats[2])
     export_dataset(recipe, output="out")
     options = {"data_files": "out/train.jsonl", "chunksize": 2_000, "cache_dir": tmp_path / "cache"}
     rows = datasets.load_dataset("json", split="train", **options)
+    # This maps a number of images to the number of conversations that have it.
     assert Counter(len(row["images"]) for row in rows) == {0: 20, 2: 1}
     reimported = curate("c", {"kind": "jsonl", "path": "out/train.jsonl"}, **chats[2])
     assert documents(reimported) == documents(recipe)
@@ -276,8 +293,11 @@ def test_pages_become_alternating_messages(curate):
     export_dataset(recipe, output="out")
     [line] = read_lines("out/train.jsonl")
     assert [message["role"] for message in line["messages"]] == ["user", "assistant"] * 3
+    # Texts belong to the assistant, and images to the user. Empty messages fill both ends.
     contents = [message["content"] for message in line["messages"]]
     assert contents == ["", "The &lt;video&gt; element.", "<image>", "And then:", "<image>", ""]
+
+    # Reimporting any format gives the same documents.
     for format_ in FORMATS["messages"]:
         reimported = curate(f"from_{format_}", as_init_reads(recipe, format_), **sections)
         assert documents(reimported) == documents(recipe)
@@ -292,6 +312,7 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
         if number >= 20:
             values = {"caption": f"Image number {number}.", "license": "CC0"}
             Path(f"data/{number:02}.json").write_text(json.dumps(values))
+    # The copy is the only image of a fourth shard, and has no caption either.
     shutil.copy("data/29.jpg", "data/30.jpg")
     recipe = curate(
         "a",
@@ -302,6 +323,8 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
         hold_out=hold_out,
     )
     splits = load(export_dataset(recipe, format_, scores=["border_fraction"]).path, tmp_path)
+
+    # The training split has all kept images that are not held out.
     kept = {key for (key,) in query(recipe, "SELECT key FROM results WHERE status = 'kept'")}
     roles = (
         query(recipe, "SELECT key, role FROM held_out JOIN samples USING (sample_id)")
@@ -313,8 +336,10 @@ def test_datasets_loads_splits_with_nulls_and_empty_shards(curate, tmp_path, for
         expected["validation"] = {key for key, role in roles if role == "validation"}
     assert splits.keys() == expected.keys()
     for split, keys in expected.items():
+        # WebDataset stores the columns in the field `json`.
         rows = [row.get("json", row) for row in splits[split]]
         assert sorted(row["key"] for row in rows) == sorted(keys)
+        # The images have no border, and those that the gate skipped have no score.
         assert all(row["border_fraction"] == (0 if row["key"] > "20" else None) for row in rows)
 
 
@@ -339,6 +364,7 @@ def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
             str(pq.read_table(path).to_pylist() if path.suffix == ".parquet" else path.read_bytes())
             for path in folder.rglob("*.*")
         )
+        # The card always counts the samples by the domain of their URL.
         assert "| example.org | 1 |" in content
         return {
             word
@@ -346,8 +372,10 @@ def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
             if word in content
         }
 
+    # By default, the author is exported, but not the GPS field or the URL's credentials.
     assert words() == {"Jane Doe"}
     assert words(fields=["GPS"]) == {"Secret Place"}
+    # Even `all` does not export the EXIF data of the image file.
     assert words(fields=["all"]) == {"Secret Place", "Secret Key", "Jane Doe"}
     assert words(fields=[]) == set()
     with pytest.raises(ConfigError, match="`autor`, which no sample has: choose from all, author"):
@@ -357,8 +385,11 @@ def test_only_the_chosen_metadata_fields_are_exported(curate, format_):
 def test_forget_purges_exports_outside_the_workspace_and_reports_moved_ones(images, capsys):
     for name in "out", "moved":
         export_dataset(images, "folder", output=name)
+    # The user moves one export away, and adds a file to the other one.
     Path("moved").rename("elsewhere")
     Path("out/train/notes.txt").write_text("mine")
+
+    # `forget` purges the export that it finds, and reports the other one.
     assert main(["forget", "a.yaml", "--where", "key = 'one.jpg'", "--verify"]) == 0
     printed = capsys.readouterr().out
     assert f"{Path('out').absolute()} keeps its other samples" in printed
@@ -382,6 +413,7 @@ def test_an_export_that_has_lost_its_lease_writes_no_sample(images, monkeypatch)
     monkeypatch.setattr("nextscale.pipelines.export.shards.read_examples", remove_leases)
     with pytest.raises(StorageError, match="has lost its lease"):
         export_dataset(images, "folder", output="out")
+    # Only the export's own bookkeeping files were written.
     assert {path.name for path in Path("out").rglob("*.*")} == {"_export.json", "_names.parquet"}
 
 
@@ -417,6 +449,7 @@ def test_an_output_never_replaces_other_files(images, curate):
 
 
 def test_edited_files_are_only_replaced_after_confirmation(images, curate):
+    # The user edits a caption of the export. Exporting the same dataset again keeps the edit.
     export_dataset(images, "folder", output="out")
     caption_file = next(Path("out/train").glob("*.txt"))
     time.sleep(0.02)  # The clock of a file system is coarse.
@@ -433,6 +466,7 @@ def test_edited_files_are_only_replaced_after_confirmation(images, curate):
 
 
 def test_an_image_that_changed_after_its_scores_is_not_exported(edits):
+    # This overwrites an input image that the fixture has already curated.
     Image.new("RGB", (120, 80), "red").save("data/a.png")
     with pytest.raises(StorageError, match="changed since it was scored"):
         export_dataset(edits)
@@ -445,9 +479,12 @@ def test_an_image_that_changed_after_its_scores_is_not_exported(edits):
 
 def test_forgetting_a_turn_needs_an_option_if_other_edits_share_its_images(edits, capsys):
     export_dataset(edits, output="out")
+    # The other two edits use the input and the output of the first turn, so `forget` refuses.
     command = ["forget", "a.yaml", "--where", "caption = 'First turn.'", "--verify"]
     assert main(command) == 2
     assert "add --with-copies" in capsys.readouterr().err
+
+    # With `--keep-copies`, only the first turn disappears.
     assert main([*command, "--keep-copies"]) == 0
     assert main(["curate", "a.yaml"]) == 0
     export_dataset(edits, output="out")
@@ -460,6 +497,7 @@ def test_licences_survive_a_second_export(curate):
         json.dumps({"caption": "A first caption.", "LICENSE": "MIT"})
     )
     source = {"kind": "folder"}
+    # Dataset `a` reads the folder, and dataset `b` reads the export of `a`.
     for name in "a", "b":
         folder = Path(export_dataset(curate(name, source), "parquet").path)
         assert "| mine | MIT | 1 |" in (folder / "README.md").read_text()
@@ -478,6 +516,7 @@ def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_, monke
     # Only local exports keep the original file names.
     monkeypatch.setattr("nextscale.pipelines.export.export.MAX_NAMED_IMAGES", 0)
     storages = [Storage(export_dataset(images, format_, output=o).path) for o in ("out", f"{s3}/x")]
+    # Read all files of both exports, except for the internal lists in `_shards`.
     local, remote = (
         {
             path: storage.read(path)
@@ -494,6 +533,7 @@ def test_an_export_to_s3_has_the_files_of_a_local_one(images, s3, format_, monke
 def test_a_shard_is_not_held_in_memory(curate, format_):
     noise = np.random.default_rng(0).integers(0, 255, (180, 180, 3), np.uint8)
     Image.fromarray(noise).save("data/0.png")
+    # Hard links create 1,000 images without using more disk space.
     for number in range(1000):
         if number:
             Path(f"data/{number}.png").hardlink_to("data/0.png")

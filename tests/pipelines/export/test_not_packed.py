@@ -69,13 +69,19 @@ def test_images_of_any_size_are_exported_updated_and_forgotten():
     rules = [{"name": "narrow", "keep": "width >= 64"}]
     recipe = make_recipe(decide={"rules": rules}, overrides="overrides.csv")
     funnel = nextscale.run(recipe, "curate").funnel
+
+    # All three images are kept, but the small and the tall one get no document.
     assert (funnel["kept"], funnel[f"not packed {SMALL}"], funnel["documents"]) == (3, 1, 1)
     assert read_outcomes(recipe) == [("kept", None), ("kept", SMALL), ("kept", ELONGATED)]
     assert f"kept, but not packed ({ELONGATED})" in "".join(explain(recipe.storage, "tall.png"))
+
+    # Every format exports all three images.
     assert export_images(recipe) == ["fits", "small", "tall"]
     for format_ in WRITERS:
         export = export_dataset(recipe, format_)
         assert (export.num_examples, export.num_left_out) == (3, 0)
+
+    # An export of resized images needs documents, so it leaves two images out.
     cropped = export_dataset(recipe, images="level", output="cropped")
     assert (cropped.num_examples, cropped.num_left_out) == (1, 2)
 
@@ -94,12 +100,15 @@ def test_images_of_any_size_are_exported_updated_and_forgotten():
 
 
 def test_a_dataset_without_any_document_is_split_and_exported():
+    # None of the three images is large enough for level 256.
     recipe = make_recipe(documents={"level": 256}, hold_out=0.4, hold_out_by="key")
     nextscale.run(recipe, "curate")
     held_out = query(recipe, "SELECT key FROM held_out JOIN samples USING (sample_id)")
     assert 0 < len(held_out) < 3
     assert export_images(recipe) == ["fits", "small", "tall"]
     assert {(path.name,) for path in Path("out/validation").glob("*.png")} == set(held_out)
+
+    # Resized images come from documents, so they cannot be exported.
     with pytest.raises(ConfigError, match="remove --images level"):
         export_dataset(recipe, images="level")
 
@@ -119,7 +128,9 @@ def test_pages_are_exported_with_the_images_that_their_documents_lack():
     ]
     recipe = curate_rows("web", rows)
     assert read_outcomes(recipe) == [("kept", None), ("kept", SMALL)]
+    # The first page's document keeps only fits.png, and the second page has no document.
     assert query(recipe, "SELECT unnest(segments).kind FROM documents") == [("text",), ("image",)]
+    # The export has all three images of the first page, and the small one of the second.
     assert export_images(recipe) == ["fits", "small", "small", "tall"]
 
 
@@ -132,6 +143,7 @@ def test_conversations_beyond_our_limits_are_exported_unless_they_are_invalid():
         conversation("small", "Here."),
         conversation("tall", "There."),
         conversation("fits", AMBIGUOUS_BOX),
+        # This conversation is invalid, because both messages come from the user.
         conversation("small", "Hello?", role="human"),
     ]
     recipe = curate_rows("conversation", rows)
@@ -142,15 +154,18 @@ def test_conversations_beyond_our_limits_are_exported_unless_they_are_invalid():
         ("failed", "documents:no_response"),
     ]
     assert export_images(recipe) == ["fits", "small", "tall"]
+    # The ambiguous box is exported unchanged.
     assert json.dumps(AMBIGUOUS_BOX) in Path("out/train.jsonl").read_text()
 
 
 def test_an_image_whose_box_lies_in_a_cropped_bar_is_not_exported(photos):
     with Image.open(photos / "china.jpg") as photo:
+        # Add black bars of 100 pixels at the top and the bottom. The box is in the top bar.
         ImageOps.expand(photo, (0, 100)).save("data/bars.png")
     Path("data/bars.txt").write_text("A black area is at <box>[10, 10, 900, 50]</box>.")
     recipe = make_recipe(probe={"crop_bars": True})
     nextscale.run(recipe, "curate")
+    # Results are sorted by key, so bars.png is first. Only the fixture's images are exported.
     assert read_outcomes(recipe)[0] == ("rejected", "documents:coordinates_lost")
     assert export_images(recipe) == ["fits", "small", "tall"]
 
@@ -164,6 +179,7 @@ def test_a_document_that_fails_to_tokenize_is_exported(curated, write_tokens):
 
 
 def test_a_document_that_is_longer_than_a_pack_has_a_reason():
+    # Only the first text fits into a pack of 128 tokens.
     rows = [{"text": "A short text."}, {"text": "A much longer text. " * 100}]
     Path("rows.jsonl").write_text("\n".join(map(json.dumps, rows)))
     recipe = make_recipe(

@@ -91,13 +91,16 @@ def test_an_epoch_of_open_clip_has_each_image_with_its_caption(pictures):
     for name in pictures:
         Path("source", name).with_suffix(".txt").write_text(f"An astronaut, called {name}")
     folder = export("webdataset", "image", kind="folder", part_rows=2)
+    # The helper installs this version, and runs the program `OPEN_CLIP` on the two shards.
     samples = load("webdataset==0.2.86", OPEN_CLIP, f"{folder}/data/{{000000..000001}}.tar")
     assert sorted(text for text, _ in samples) == [f"An astronaut, called {n}" for n in pictures]
     for text, pixels in samples:
+        # The last word of a caption is the name of its image.
         assert np.array_equal(pixels, pictures[text.split()[-1]])
 
 
 def test_trl_shows_each_image_at_its_place_in_a_conversation(pictures, smolvlm):
+    # Each conversation has its texts and its images. The first `<image>` is only quoted text.
     conversations = [
         (["Which tag is it?", "The `<image>` tag."], []),
         (["<image>Who is this?", "Eileen."], ["a.jpg"]),
@@ -108,11 +111,14 @@ def test_trl_shows_each_image_at_its_place_in_a_conversation(pictures, smolvlm):
             turns = zip(itertools.cycle(["user", "assistant"]), texts)
             messages = [{"role": role, "content": text} for role, text in turns]
             print(json.dumps({"messages": messages, "images": names}), file=file)
+
+    # The helper installs TRL, and returns the text and the pixels that its collator produces.
     samples = load("trl==1.20.0", TRL, export("parquet", "conversation", kind="jsonl"), smolvlm)
     # The keys omit the spaces and the other special tokens of the model's template.
     images = {re.sub(r"\s|<(?!image>).*?>", "", text): pixels for text, pixels in samples}
     assert len(samples) == len(conversations)
     for texts, names in conversations:
+        # Build the key that TRL should produce. The export escapes the quoted tag.
         escaped = (text.replace("`<image>`", "`&lt;image&gt;`") for text in texts)
         turns = zip(itertools.cycle(["User:", "Assistant:"]), escaped)
         pixels = images["".join(role + text for role, text in turns).replace(" ", "")]

@@ -108,6 +108,8 @@ def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
     # The patch holds out exactly this sample.
     sql = f"SELECT '{sample_id}' AS sample_id, 'validation' AS role"
     monkeypatch.setattr(held_out, "_select_roles", lambda con: con.sql(sql).to_arrow_table())
+
+    # Five of the six images remain for training, and only one of the two shards is rewritten.
     assert export_dataset(recipe, output=OUT).num_examples == 5
     assert sum(path.stat().st_mtime_ns != old_ns for path, old_ns in modified_ns.items()) == 1
 
@@ -116,6 +118,7 @@ def test_holding_out_a_sample_rewrites_only_its_shard(recipe, monkeypatch):
 def test_an_interrupted_purge_resumes_and_removes_only_its_sample(recipe, format_, monkeypatch):
     export_dataset(recipe, format_, output=OUT)
     sample_id = id_of(recipe, "1.png")
+    # Only the sample's items may disappear. They contain its id or its file name.
     expected = [item for item in read_items() if sample_id not in item and "train/1." not in item]
     assert "Red number 1." not in str(expected)
     shutil.copytree(OUT, "backup")
@@ -138,6 +141,7 @@ def test_an_interrupted_purge_resumes_and_removes_only_its_sample(recipe, format
     # The stored counts show that one of the two shards of three images has lost an image.
     if format_ == "webdataset":
         assert sorted(json.loads((OUT / "data/sizes.json").read_text()).values()) == [2, 3]
+    # The file name has the aspect ratio 1.000 and the five remaining rows.
     if format_ == "infinity":
         assert [path.name for path in OUT.glob("*.jsonl")] == ["1.000_000000005.jsonl"]
 
@@ -175,9 +179,12 @@ def test_original_names_stay_unless_they_are_taken(recipe, curate_here):
 
 def test_purging_works_without_row_lists_and_reports_damaged_shards(recipe):
     export_dataset(recipe, output=OUT)
+    # The folder `_shards` has the row lists. Without it, the purge still removes only image 1.
     shutil.rmtree(OUT / "_shards")
     purge(recipe, id_of(recipe, "1.png"))
     assert [n for n in range(6) if f"Red number {n}." not in str(read_items())] == [1]
+
+    # Image 2 is in the first shard, which is now unreadable.
     (OUT / "data/000000.tar").write_bytes(b"damaged")
     with pytest.raises(StorageError, match=r"000000\.tar .*delete this file"):
         purge(recipe, id_of(recipe, "2.png"))
@@ -187,8 +194,11 @@ def test_edited_captions_survive_forget_and_stay_protected(recipe, curate_here):
     export_dataset(recipe, "folder", output=OUT)
     sample_id = id_of(recipe, "1.png")
     time.sleep(0.02)  # The clock of a file system is coarse.
+    # The user edits all exported captions.
     for path in [*OUT.glob("train/*.txt"), OUT / "train.jsonl"]:
         path.write_text(path.read_text().replace("Red", "Crimson"))
+
+    # `forget` removes image 1, and keeps the edits of the five other captions.
     assert main(["forget", "d.yaml", "--where", "key = '1.png'"]) == 0
     captions = sorted(path.read_text() for path in OUT.glob("train/*.txt"))
     assert captions == [f"Crimson number {number}." for number in (0, 2, 3, 4, 5)]

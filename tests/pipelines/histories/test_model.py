@@ -17,22 +17,27 @@ from tests.processes import run_code
 
 @pytest.mark.parametrize("seed", [0, 4, 7], ids=["images", "texts", "edits"])
 def test_a_random_history_matches_the_model(seed, tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     replay(draw_history(seed, num_steps=3), tmp_path)
 
 
 def test_images_keep_labels_packs_and_exports_when_rows_move(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     operations = [
+        # Write three files with three rows each.
         ("add_file", "file-1", 3),
         ("add_file", "file-2", 3),
         ("add_file", "file-3", 3),
         ("change_setting", "holds_out", True),
         ("pack", "outdated=stop"),
+        # Label row 1 of the first file, and then move this row to the third file.
         ("label", "file-1", 1, True),
         ("move_row", "file-1", 1, "file-3"),
         ("delete_row", "file-2", 0),
         ("change_setting", "balance", "target"),
         ("pack", "outdated=stop"),
         ("export", "webdataset"),
+        # The second export must restore a deleted file.
         ("delete_exported_file", "webdataset"),
         ("export", "webdataset"),
     ]
@@ -40,7 +45,9 @@ def test_images_keep_labels_packs_and_exports_when_rows_move(tmp_path):
 
 
 def test_only_the_forgotten_text_leaves_a_mixture(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     operations = [
+        # Write four rows, and insert a near-duplicate of one of them at index 4.
         ("add_file", "file-1", 4),
         ("add_row", "file-1", 4, {"content": 5}),
         ("mix",),
@@ -49,6 +56,7 @@ def test_only_the_forgotten_text_leaves_a_mixture(tmp_path):
         ("undo_setting",),
         ("curate",),
         ("delete_finished_documents",),
+        # Forget the near-duplicate. `False` means that its copies stay.
         ("forget", "file-1", 4, False),
         ("delete_row", "file-1", 0),
         ("collect_garbage",),
@@ -58,13 +66,17 @@ def test_only_the_forgotten_text_leaves_a_mixture(tmp_path):
 
 
 def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     # The first four rows have the contents 2, 4, 6 and 8. The next odd number is a near-duplicate.
     operations = [
         ("add_file", "file-1", 4),
+        # Insert a near-duplicate of each row at index 4.
         *(("add_row", "file-1", 4, {"content": similar}) for similar in (3, 5, 7, 9)),
         ("curate",),
+        # Insert an exact copy of each row at index 8.
         *(("add_row", "file-1", 8, {"content": equal}) for equal in (2, 4, 6, 8)),
         ("curate",),
+        # Delete the four near-duplicates again.
         *[("delete_row", "file-1", 4)] * 4,
         ("curate",),
     ]
@@ -73,13 +85,16 @@ def test_exact_and_near_duplicates_keep_the_same_copy(tmp_path):
 
 @pytest.mark.integration
 def test_only_edits_with_the_same_instruction_are_copies(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     caption = "A pattern with number 99."
     # Content 3 is a near-duplicate of content 2.
     copies = [{"content": content, "caption": caption} for content in (2, 2, 3)]
     operations = [
         ("add_file", "file-1", 3),
+        # Insert the copies at index 0. The three older rows have other instructions.
         *(("add_row", "file-1", 0, values) for values in copies),
         ("curate",),
+        # Forget row 0. `True` means that its copies are also forgotten.
         ("forget", "file-1", 0, True),
         ("curate",),
     ]
@@ -87,12 +102,15 @@ def test_only_edits_with_the_same_instruction_are_copies(tmp_path):
 
 
 def test_renamed_files_are_forgotten_in_packs_that_have_their_former_ids(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     operations = [
         ("add_file", "file-1", 3),
         ("pack", "outdated=stop"),
+        # The three packed samples get new ids, but the packs are not updated.
         ("rename_file", "file-1", "file-2"),
         ("curate",),
         ("collect_garbage",),
+        # Forget rows 0 and 1. `False` means that their copies stay.
         ("forget", "file-2", 0, False),
         ("forget", "file-2", 1, False),
     ]
@@ -100,9 +118,12 @@ def test_renamed_files_are_forgotten_in_packs_that_have_their_former_ids(tmp_pat
 
 
 def test_a_correction_is_still_scored_after_compaction_has_renamed_its_part(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     operations = [
+        # Write three files with three rows each.
         *(("add_file", name, 3) for name in ("file-1", "file-2", "file-3")),
         ("curate",),
+        # Correct the caption of row 1 in the last file.
         ("correct", "file-3", 1, "A pattern with number 99."),
         ("curate",),
         ("compact",),
@@ -111,12 +132,15 @@ def test_a_correction_is_still_scored_after_compaction_has_renamed_its_part(tmp_
 
 
 def test_held_out_samples_return_to_an_export_after_compaction_has_renamed_their_part(tmp_path):
+    """`replay` compares the workspace with a reference model, and raises on a difference."""
     operations = [
+        # Write three files with three rows each.
         *(("add_file", name, 3) for name in ("file-1", "file-2", "file-3")),
         ("change_setting", "holds_out", True),
         ("export", "folder"),
         ("compact",),
         ("export", "folder"),
+        # Without a validation split, all samples must return to the training split.
         ("change_setting", "holds_out", False),
         ("export", "folder"),
     ]
@@ -189,25 +213,31 @@ TWO_STAGES = History(
 @pytest.mark.integration
 @pytest.mark.parametrize("name", TAKEDOWNS)
 def test_no_marker_of_a_forgotten_sample_remains(name, tmp_path):
+    """After each `forget`, `replay` scans the files for the forgotten images and captions."""
     replay(TAKEDOWNS[name], tmp_path)
 
 
 @pytest.mark.integration
 def test_a_takedown_names_both_stages_of_a_training_run(tmp_path):
+    """`replay` checks that `forget` names the checkpoints of each stage that saw the sample."""
     code = """
 from pathlib import Path
 from tests.pipelines.histories.test_model import TWO_STAGES, replay
 replay(TWO_STAGES, Path(sys.argv[1]))
 """
+    # The history packs, trains and forgets a sample in another process.
     run_code(code, tmp_path)
 
 
 def test_the_scanner_finds_a_sample_wherever_it_is_stored(tmp_path):
     operations = [("add_file", "file-1", 3), ("pack", "outdated=stop"), ("export", "webdataset")]
     replay(History("image_folder", operations), tmp_path)
+
+    # A marker is the number that an image encodes, or a caption.
     paths_by_marker = scan(tmp_path / "workspace", tmp_path / "export-webdataset")
 
     def places(marker):
+        # Reduce each path to its top folder in the workspace, or to "export".
         paths = (path.relative_to(tmp_path).parts for path in paths_by_marker[marker])
         return {parts[1] if parts[0] == "workspace" else "export" for parts in paths}
 
@@ -218,6 +248,7 @@ def test_the_scanner_finds_a_sample_wherever_it_is_stored(tmp_path):
 
 @pytest.mark.parametrize("content", [2, 3, 2050])
 def test_a_marker_survives_resizing_and_jpeg(content):
+    """`create_image` encodes the number `content` in pixels, and `find_in_file` decodes it."""
     file = io.BytesIO()
     Image.open(io.BytesIO(create_image(content))).resize((150, 150)).save(file, "JPEG", quality=75)
     assert find_in_file(b"other bytes" + file.getvalue()) == {content}

@@ -31,7 +31,9 @@ def test_every_value_is_escaped_in_text_and_attributes(tmp_path: Path) -> None:
     malicious_text = "\"'><script>alert(1)</script>&amp;"
     html = page(tmp_path, '<p title="{{ x }}">{{ x }} {{ x | text }}</p>', x=malicious_text)
     assert "<script" not in html
+    # The template inserts the text three times.
     assert html.count("&lt;script&gt;alert(1)&lt;/script&gt;&amp;amp;") == 3
+    # These entities are the two quotes and the `>` at the start of the text.
     assert "&#34;&#39;&gt;" in html
 
 
@@ -51,23 +53,31 @@ def test_templates_format_numbers_and_get_a_policy_that_forbids_scripts(tmp_path
 def test_cleaned_text_is_one_bounded_printable_line(text: str, limit: int) -> None:
     cleaned = clean(text, limit)
     assert len(cleaned) <= limit
+    # The two zero-width joiners are allowed, although they are not printable.
     assert all(c.isprintable() or c in "\u200c\u200d" for c in cleaned)
     assert clean(cleaned, limit) == cleaned
 
 
 def test_cleaning_keeps_words_and_emoji() -> None:
+    # Any white space, including the line separator U+2028, becomes a single space.
     assert clean("  a\n\tcat\u2028 here ") == "a cat here"
+    # The joiner U+200D combines a woman and a rocket into the astronaut emoji.
     assert clean("\U0001f469\u200d\U0001f680 日本") == "\U0001f469\u200d\U0001f680 日本"
+    # A change of writing direction and a NUL become the replacement character.
     assert clean("a\u202eb\x00c") == "a\ufffdb\ufffdc"
+    # The second argument limits the length, including the ellipsis.
     assert clean("x" * 1_000_000, 10) == "x" * 9 + "…"
+    # Without its trailing space, this text has exactly 49 characters.
     assert clean("word " * 10, 49) == "word " * 9 + "word"
     assert clean(7) == "7"
 
 
 def test_lone_surrogates_are_written_as_question_marks(tmp_path: Path) -> None:
     target = str(tmp_path / "new" / "page.html")
+    # U+DC80 is half of a surrogate pair, which UTF-8 cannot encode.
     assert write_page(target, "ä \udc80") == target
     assert Path(target).read_text(encoding="utf-8") == "ä ?"
+    # No temporary file remains.
     assert [path.name for path in (tmp_path / "new").iterdir()] == ["page.html"]
 
 
@@ -87,6 +97,8 @@ def test_invalid_output_paths_are_reported(tmp_path: Path, monkeypatch: pytest.M
         with pytest.raises(ConfigError, match=message) as error:
             check_page(path)
         assert "\n" not in str(error.value)
+
+    # Valid paths pass, and the check creates neither files nor folders.
     for path in ("page.html", "new/folder/page.html", "file", "s3://bucket/page.html"):
         check_page(path)
     assert sorted(path.name for path in tmp_path.iterdir()) == ["dangling", "file"]
@@ -119,6 +131,8 @@ def test_a_page_can_run_its_own_script_only(tmp_path: Path) -> None:
     (tmp_path / "page.js").write_text("a < b && c")
     page = render(tmp_path, "page.html", script="page.js", value="<script>")
     policy, _, rest = page.partition("|")
+    # The page's script is inserted unchanged, but the value is escaped.
     assert rest == "<script>a < b && c</script>&lt;script&gt;"
+    # The content security policy allows this script by its hash.
     digest = base64.b64encode(hashlib.sha256(b"a < b && c").digest()).decode()
     assert f"sha256-{digest}" in unescape(policy)

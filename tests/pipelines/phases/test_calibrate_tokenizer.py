@@ -92,11 +92,17 @@ def test_mistakes_stop_a_run_before_it_tokenizes(encoded):
     keep_ten = "decide.rules=[{name: few, keep: length(key) = 5}]"
     with pytest.raises(ConfigError, match="needs 16 images, but documents/photos has 10: add"):
         nextscale.run(nextscale.load_recipe(recipe, [keep_ten]))
+
+    # The given calibration file does not exist.
     with pytest.raises(ConfigError, match="typo is not readable"):
         nextscale.run(nextscale.load_recipe(recipe, ["tokenizer.calibration=typo"]))
+
+    # The autoencoder has no weights.
     Path("vae/diffusion_pytorch_model.safetensors").unlink()
     with pytest.raises(ConfigError, match="it has no diffusion_pytorch_model"):
         nextscale.run(nextscale.load_recipe(recipe, ["workspace=other"]))
+
+    # No image was encoded, and the last run has not even indexed its source.
     assert not encoded
     assert not Path("other/samples").exists()
 
@@ -120,11 +126,14 @@ def write_pale_recipe(**changes):
 
 @pytest.mark.usefixtures("only_level_64")
 def test_an_unsuitable_calibration_is_reported_with_a_fix_that_works(capsys):
+    # The calibration is fitted on nearly white images, and then used for the photos.
     write_pale_recipe(tokenizer=TOKENIZER)
     nextscale.run("pale.yaml", "tokenize")
     assert main(["pack", "photos.yaml"]) == 0
     [path] = Path("workspace/calibrations").absolute().iterdir()
     assert f"{path} was fitted. To calibrate again, delete this file" in capsys.readouterr().err
+
+    # After the file is deleted, the next run calibrates again.
     unsuitable_calibration = path.read_bytes()
     path.unlink()
     assert main(["pack", "photos.yaml"]) == 0
@@ -153,12 +162,14 @@ def test_the_example_training_loop_learns_the_codes_of_the_latent_tokenizer(
     packs = nextscale.run(data.write_recipe("photos", tokenizer=TOKENIZER)).packs
     monkeypatch.setattr("sys.argv", ["training_loop.py", packs])
     runpy.run_module("nextscale.examples.training_loop")
+    # The last lines have the form "epoch N: loss X". The loss must fall by more than 1.
     losses = [float(line.split()[-1]) for line in capsys.readouterr().out.splitlines()[-5:]]
     assert losses[-1] < losses[0] - 1
 
 
 @pytest.mark.integration
 def test_a_mixture_of_all_media_has_one_calibration():
+    # Each number is the seed of a different image. The photos have the numbers 0 to 19.
     data.write_edits([(30, 31), (32, 33, 34)])
     data.write_talks([(40,), (41, 42)])
     data.write_pages([(50, 51)])
@@ -180,10 +191,12 @@ def test_a_mixture_of_all_media_has_one_calibration():
     for document in (document for i in range(len(packs)) for document in packs[i].documents):
         for image in (segment for segment in document.segments if segment.kind == "image"):
             codes = torch.from_numpy(image.input_codes.astype(np.int64))[None]
+            # The sum over all scales approximates the latent, so the nearest known one names it.
             features = codebook.accumulate(codes, image.schedule.grids)[-1].flatten(1)
             images_by_source.setdefault(document.source, set()).add(
                 int(torch.cdist(features, known_latents).argmin())
             )
+
     assert images_by_source.pop("clips")
     assert images_by_source.pop("photos") <= {*range(20)}
     assert images_by_source == {"edits": {*range(30, 35)}, "talks": {40, 41, 42}, "pages": {50, 51}}
@@ -230,6 +243,7 @@ def test_a_model_needs_only_its_folder_and_the_autoencoder():
         nextscale.TrainedModel("model")
     moved_tokenizer = "{use: latent, model: elsewhere}"
     [image] = nextscale.TrainedModel("run/model-00000001", moved_tokenizer).draw(["A"])
+    # The model was trained at level 64.
     assert image.shape == (64, 64, 3)
 
 
@@ -254,5 +268,7 @@ def test_variants_of_a_comparison_share_the_calibration_and_the_codes():
     experiment |= {"seeds": 2, "num_gpus": 0}
     Path("trial.yaml").write_text(yaml.safe_dump(experiment, sort_keys=False))
     nextscale.compare("trial.yaml")
+
+    # Both variants have used one calibration, and the comparison has results.
     assert len(calibrations()) == 1
     assert data.query("SELECT count(*) FROM comparisons WHERE isfinite(difference)")[0][0] > 0

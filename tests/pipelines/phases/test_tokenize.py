@@ -128,6 +128,8 @@ def test_all_kinds_of_files_keep_their_orientation(
         "16 bit": stored(Image.fromarray(grey_16_bit), "PNG"),
         **{f"exif {value}": rotated(upright, value) for value in STORED},
     }
+
+    # Each reconstruction must resemble the upright photo more than its mirrored versions.
     for name, row in zip(files, tokenized(list(files.values())), strict=True):
         is_grey = name in ("grey", "16 bit")
         check_orientation(reconstruct(tokenizer, row), upright.convert("L") if is_grey else upright)
@@ -148,6 +150,8 @@ def test_real_files_keep_their_orientation(tokenizer: Tokenizer, assets: Path, n
         expected = ImageOps.exif_transpose(image)
     if expected.mode == "RGBA":
         expected = Image.alpha_composite(Image.new("RGBA", expected.size, "white"), expected)
+
+    # The reconstruction must resemble the upright image more than its mirrored versions.
     [row] = tokenized([file.read_bytes()])
     check_orientation(reconstruct(tokenizer, row), expected)
 
@@ -171,6 +175,8 @@ def test_elongated_images_are_cropped_up_to_the_limit_max_cropped(
         "documents",
         "too_elongated",
     )
+
+    # Without a limit, the image of 9:1 is cropped too.
     [cropped_row] = tokenized(files[-1:], max_cropped=1.0)
     check_orientation(reconstruct(tokenizer, cropped_row), images[-1])
 
@@ -192,6 +198,7 @@ def test_a_second_noise_variant_does_not_change_the_totals_of_the_tokens_view(
             materialize(recipe.storage, phase)
         with catalog.connect(recipe.storage) as con:
             results.append([con.sql(query).fetchall() for query in (totals_sql, FLIPS)])
+    # The totals and the documented query `FLIPS` do not count the second variant.
     assert results[0] == results[1]
     with catalog.connect(curated.storage) as con:
         lengths = [
@@ -199,6 +206,7 @@ def test_a_second_noise_variant_does_not_change_the_totals_of_the_tokens_view(
             for view in ("tokens", "token_noise_variants WHERE noise_variant = 1")
         ]
     assert lengths[0] == lengths[1]
+
     # The lengths are equal, but the codes differ.
     with catalog.connect(curated.storage) as con:
         [(num_equal,)] = con.sql(
@@ -212,6 +220,7 @@ def test_the_documented_query_counts_the_flipped_codes_of_each_scale(
     tmp_path: Path, upright: Image.Image
 ) -> None:
     files = [stored(image, "PNG") for image in (upright, ImageOps.mirror(upright))]
+    # `rate` is the rate of the noise, which makes input codes differ from target codes.
     rows = tokenized(files, rate=0.6)
     storage = Storage(str(tmp_path))
     table = pa.Table.from_pylist(rows, schema=TOKENS)
@@ -220,11 +229,15 @@ def test_the_documented_query_counts_the_flipped_codes_of_each_scale(
     records.save_record(storage, TableRecord("tokens/mixed-256", "f", "r", "doc_id", (part,)))
     with catalog.connect(storage) as con:
         rows_by_scale = con.sql(FLIPS).fetchall()
+
+    # Each row of the query has a scale (from 1), and its numbers of sampled and flipped codes.
     images = [segment for row in rows for segment in row["segments"] if segment["kind"] == "image"]
     counts = [np.sum([image[name] for image in images], axis=0) for name in ("sampled", "flipped")]
     assert rows_by_scale == [
         (s, *c) for s, c in enumerate(zip(*map(list, counts), strict=True), start=1)
     ]
+
+    # The total equals the number of differing codes, which is large enough for a real check.
     num_flipped = sum(
         np.sum(np.array(image["input_codes"]) != np.array(image["target_codes"]))
         for image in images

@@ -38,6 +38,7 @@ def check_rules(recipe):
     "path", sorted(recipe_path("demo").parent.glob("*.yaml")), ids=lambda path: path.stem
 )
 def test_built_in_recipes_are_valid(path):
+    # Other kinds of recipes, such as mixtures and trainings, have no key `dataset`.
     if "dataset" in config.read(path):
         check_rules(load_recipe(path.stem))
 
@@ -52,14 +53,18 @@ def test_a_path_has_precedence_over_a_built_in_name(tmp_path, monkeypatch):
 def test_a_built_in_mixture_uses_the_copy_of_a_recipe_in_the_current_folder(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     folder = recipe_path("mixture_sft").parent
+    # Without a local copy, the name refers to the built-in recipe.
     assert recipe_path("photos.yaml", folder) == folder / "photos.yaml"
     (tmp_path / "photos.yaml").write_text("")
     assert str(recipe_path("photos.yaml", folder)) == "photos.yaml"
+
+    # A mixture cannot be loaded as the recipe of a dataset.
     with pytest.raises(ConfigError, match="sft is a mixture"):
         load_recipe("mixture_sft")
 
 
 def test_the_stages_of_table_2_continue_each_other():
+    """Each training stage of the paper starts from the model of the stage before it."""
     previous = "Qwen/Qwen2.5-VL-7B-Instruct"
     for stage, rate in LEARNING_RATES.items():
         run = config.load(TrainConfig, recipe_path(f"train_{stage}"))
@@ -118,6 +123,7 @@ def test_overrides_address_list_items_by_name(tmp_path):
     groups = [{"name": name, "operators": ["clarity"]} for name in ("a", "b")]
     path.write_text(yaml.safe_dump(SMALLEST | {"scores": groups}))
     recipe = load_recipe(str(path), ["scores.b.pool.workers=7"])
+    # Group a keeps the default of None.
     assert [group.pool.workers for group in recipe.scores] == [None, 7]
     with pytest.raises(ConfigError, match="choose one of a, b, not `c`"):
         load_recipe(str(path), ["scores.c.pool.workers=7"])
@@ -164,6 +170,7 @@ def test_thresholds_follow_the_encoder():
     }
     recipe = load_recipe("demo", changes)
     thresholds = THRESHOLDS[SIGLIP2]
+    # In the demo's second score group, all operators except `aesthetics` get the recipe's encoder.
     aesthetics, *other_operators = recipe.scores[1].operators
     assert aesthetics.encoder is None
     assert {operator.encoder for operator in other_operators} == {recipe.encoder}
@@ -180,4 +187,5 @@ def test_a_relative_workspace_is_the_same_in_a_worker_with_another_folder(tmp_pa
     monkeypatch.chdir(tmp_path)
     pickled_recipe = pickle.dumps(build_recipe(SMALLEST))
     monkeypatch.chdir(tmp_path.parent)
+    # `SMALLEST` has the relative workspace "w".
     assert pickle.loads(pickled_recipe).storage.root == str(tmp_path / "w")

@@ -61,6 +61,7 @@ def test_a_recipe_works_from_any_folder(
 ) -> None:
     outside_recipe = load_recipe("project/images.yaml")
     curate_here(outside_recipe)
+    # The run has created nothing in the current folder, which is the project's parent.
     assert [*project.parent.iterdir()] == [project]
 
     # A run from inside the project writes the same tables.
@@ -78,12 +79,14 @@ def test_a_recipe_works_from_any_folder(
     assert not outdated_tables(recipe)
     assert open_workspace("../images.yaml").root == str(project / "workspace")
     assert "data:image" in Path(write_report(recipe)).read_text()
+    # The caption equals line 1 of quotes.txt.
     assert nextscale.connect(recipe).sql("SELECT location, quote FROM results").fetchall() == [
         (str(project / "photos/rocket.jpg"), "quotes.txt:1")
     ]
 
 
 def test_overrides_and_built_in_recipes_use_the_current_folder(project: Path) -> None:
+    """The fixture `project` makes its parent the current folder."""
     assert load_recipe("project/images.yaml", ["workspace=w"]).storage.root == f"{project.parent}/w"
     assert Path(load_recipe("demo").storage.root).is_relative_to(project.parent)
 
@@ -91,11 +94,14 @@ def test_overrides_and_built_in_recipes_use_the_current_folder(project: Path) ->
 def test_a_model_name_is_resolved_as_a_path_only_if_that_path_exists(
     project: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The teacher `other` is a folder of the project, while `a/b` does not exist there.
     (project / "train.yaml").write_text("{output: a.safetensors, teacher: other, images: [photos]}")
     (project / "hub.yaml").write_text("{output: /a.safetensors, teacher: a/b, images: [s3://a/b]}")
     local, hub = (config.load(TrainTokenizer, project / f"{n}.yaml") for n in ("train", "hub"))
     assert (local.output, local.teacher) == (f"{project}/a.safetensors", f"{project}/other")
     assert (hub.output, hub.teacher, *hub.images) == ("/a.safetensors", "a/b", "s3://a/b")
+
+    # The result does not depend on the current folder.
     monkeypatch.chdir(project)
     loaded_inside = config.load(TrainTokenizer, "train.yaml")
     assert config.as_dict(local) == config.as_dict(loaded_inside)

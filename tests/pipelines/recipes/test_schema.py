@@ -29,7 +29,10 @@ def read(path: Path):
 def test_every_recipe_is_accepted_and_a_misspelled_key_is_not(validator, path):
     recipe = read(path)
     assert not [error.message for error in validator.iter_errors(recipe)]
+
+    # The misspelled key is added to the top level, and then to each section in turn.
     for section in [recipe, *(value for value in recipe.values() if isinstance(value, dict))]:
+        # The sections `train` and `variants` accept any key.
         if section and not any(section is recipe.get(key) for key in ("train", "variants")):
             section["worksapce"] = 1
             assert not validator.is_valid(recipe), section
@@ -44,9 +47,12 @@ def test_operators_are_checked_unless_they_are_custom(validator):
         recipe["scores"] = [{"name": "a", "operators": list(operators)}]
         return validator.is_valid(recipe)
 
+    # A name such as "my.lab:Faces" is a custom operator, which may have any option.
     assert accepts(
         "clarity", {"use": "clarity", "short_side": 256}, {"use": "my.lab:Faces", "x": 1}
     )
+
+    # The name of an operator and the option `short_side` are misspelled.
     assert not accepts("clartiy")
     assert not accepts({"use": "clarity", "short_sid": 256})
 

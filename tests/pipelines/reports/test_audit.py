@@ -27,12 +27,14 @@ def test_an_audit_draws_a_reproducible_sample_of_each_subset(curated: Recipe) ->
                 f"SELECT format, count(*) FROM ({state.scores}) WHERE error IS NULL GROUP BY format"
             ).fetchall()
         )
+        # The subsets are the file formats, and a sample counts as bad if it is wider than 300.
         subsets = audit.draw_samples(con, state, "format", "width > 300", num_samples=3)
         assert {subset.name: subset.num_samples for subset in subsets} == counts
         sample_sizes = {subset.name: len(subset.items) for subset in subsets}
         assert sample_sizes == {name: min(3, count) for name, count in counts.items()}
 
         # With `only_kept`, all drawn samples are kept.
+        # The SQL constant 'all' puts every sample into one subset.
         kept_items = audit.draw_samples(con, state, "'all'", only_kept=True)[0].items
         kept_ids = tuple(item.sample_id for item in kept_items)
         status_sql = f"SELECT status FROM results WHERE sample_id IN {kept_ids}"
@@ -65,6 +67,8 @@ def test_labels_lead_to_a_rule_that_drops_the_subset(
             }
         )
     )
+
+    # Without labels, the audit prints a command for labelling each format.
     command = ["workspace", "audit", str(recipe), "--by", "format", "--samples", "3"]
     assert cli.main(command) == 0
     advice = [shlex.split(line.partition(": ")[2]) for line in capsys.readouterr().out.splitlines()]
@@ -74,12 +78,14 @@ def test_labels_lead_to_a_rule_that_drops_the_subset(
             tiles = explorer.grid(GridQuery(where))["tiles"][:3]
             explorer.save("bad", {tile.sample_id: "PNG" in where for tile in tiles})
 
+    # With labels, the audit finds that 100% of the PNG samples are bad, and prints a rule.
     state = decided(curated.storage, curated.dataset, curated.sources)
     with catalog.connect(curated.storage) as con:
         assert cli.main(command) == 0
         curated.storage.remove("labels")  # Other tests share the workspace.
         stdout = capsys.readouterr().out
         assert "100.0%" in stdout
+        # The output ends with the rule as YAML.
         [rule] = yaml.safe_load(stdout[stdout.index("  - name") :])
         con.execute(f"CREATE TABLE t AS SELECT * FROM ({state.scores})")
         kept_formats = con.execute(f"SELECT DISTINCT format FROM t WHERE {rule['keep']}").fetchall()

@@ -66,8 +66,10 @@ def test_clips_are_chosen_from_each_mix_in_turn_and_failures_come_last(tmp_path:
     """A mix is the set of motion classes of a clip, or its type of failure."""
     storage = Storage(str(tmp_path))
     common = [["object", "static"]] * 40
+    # `FEW` is a clip that failed with too_few_frames, and the class None gives the mix "".
     rare: list[Any] = [["cut"], ["static", "object"], FEW, FEW, [None]]
     record = write_frames(storage, [common, rare])
+    # The last argument is the maximum number of clips.
     mixes = chosen_mixes(storage, record, 10)
     # The three rare mixes have only 4 clips, so the common mix gets the other 6.
     assert Counter(mixes) == {"object static": 6, "cut": 1, "too_few_frames": 2, "": 1}
@@ -80,7 +82,9 @@ def test_clips_are_chosen_from_each_mix_in_turn_and_failures_come_last(tmp_path:
 
 def test_clips_of_one_mix_are_chosen_by_the_hash_of_their_ids(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+    # Part 0 has 30 clips of the class camera, and part 1 has 5 of the class object.
     clips = choose_clips(storage, write_frames(storage, [[["camera"]] * 30, [["object"]] * 5]), 12)
+    # `write_frames` computes each id from its part and row, and the seed of the choice is 0.
     sorted_keys = sorted(uniform(digest("0", str(row)), 0) for row in range(30))
     # The second mix has only 5 clips, so the first gets 7 of the 12.
     assert [clip.random_key for clip in clips if clip.part == 0] == sorted_keys[:7]
@@ -90,6 +94,7 @@ def test_images_and_most_parts_of_large_tables_are_not_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     storage = Storage(str(tmp_path))
+    # The table has over twice as many parts as may be read, each with one clip.
     record = write_frames(storage, [[["object"]]] * (2 * MAX_PARTS + 3))
     tables: list[pa.Table] = []
     read_table = Storage.read_table
@@ -99,6 +104,7 @@ def test_images_and_most_parts_of_large_tables_are_not_read(
         return tables[-1]
 
     monkeypatch.setattr(Storage, "read_table", recorded)
+
     assert choose_clips(storage, record, 24)
     assert MAX_PARTS / 2 < len(tables) <= MAX_PARTS
     assert "image" not in str(tables[0].schema)
@@ -106,6 +112,7 @@ def test_images_and_most_parts_of_large_tables_are_not_read(
 
 def test_classes_of_all_candidates_are_counted(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+    # A clip is the list of its candidates' classes, and `FEW` is a clip that has failed.
     first_part: list[Any] = [["cut", "static", "cut"], [], FEW]
     record = write_frames(storage, [first_part, [[None, "cut"], ["static"]]])
     # Each count has the class, its candidates, and its kept candidates. Only cuts are kept.
@@ -154,10 +161,12 @@ def test_frames_are_decoded_at_their_times(process: VideoProcess, folder: Path) 
     size = (folder / "clip.mp4").stat().st_size
     for file in (
         file_of(folder, "clip.mp4"),
+        # The archive contains the same clip after 777 other bytes.
         file_of(folder, "archive.tar", offset=777, length=size, stream=0),
     ):
         frames = frames_at(process, file, [0.0, 1.0, 3.5])
         # The clip's grey value is 20 + 50 * seconds.
+        # The tolerance allows for the lossy video encoding.
         assert [mean(frame.rgb) for frame in frames] == pytest.approx([20, 70, 195], abs=4)
 
 
@@ -171,13 +180,16 @@ def test_the_preview_is_the_frame_in_the_middle_of_a_span(
     frame = middle_frame(process, file_of(folder, "clip.mp4", start_s=start_s, end_s=end_s))
     assert frame.shape[0] == SHORT_SIDE
     # The clip lasts 4 s, and its grey value is 20 + 50 * seconds.
+    # The tolerance allows for the lossy encoding, and for the time between two frames.
     assert mean(frame) == pytest.approx(20 + 50 * middle_s, abs=6)
 
 
 def test_decoding_still_works_after_invalid_and_missing_videos(
     process: VideoProcess, folder: Path
 ) -> None:
+    # page.mp4 contains HTML.
     for uri in ("page.mp4", "missing.mp4"):
         with pytest.raises(DecodeError):
             middle_frame(process, file_of(folder, uri))
+    # The middle of the valid clip has a grey value of 120, so the frame must not be black.
     assert mean(middle_frame(process, file_of(folder, "clip.mp4"))) > 50

@@ -36,6 +36,7 @@ from nextscale.pipelines.sources.source import Source
 def test_thumbnails_are_shrunk_but_never_enlarged(
     size: tuple[int, int], expected: tuple[int, int]
 ) -> None:
+    """Sizes are (width, height), and the longer side of a thumbnail has at most 160 pixels."""
     rgb = np.zeros((size[1], size[0], 3), np.uint8)
     uri = image_uri(shrink(rgb, 160))
     image = Image.open(io.BytesIO(base64.b64decode(uri.removeprefix("data:image/jpeg;base64,"))))
@@ -45,6 +46,7 @@ def test_thumbnails_are_shrunk_but_never_enlarged(
 def test_previews_have_the_order_of_the_choices(curated: Recipe) -> None:
     with catalog.connect(curated.storage) as con:
         ids_by_key = dict(con.sql("SELECT key, sample_id FROM samples").fetchall())
+        # page.jpg contains HTML, and half.png has a truncated JSON file next to it.
         keys = ["rocket.jpg", "page.jpg", "half.png", "chelsea.png", "no caption.png"]
         choices = [Choice(ids_by_key[key], note=str(i)) for i, key in enumerate(keys)]
         # No sample has this id.
@@ -53,6 +55,8 @@ def test_previews_have_the_order_of_the_choices(curated: Recipe) -> None:
         assert previews(con, curated.sources, curated.dataset, []) == []
     assert [preview.key for preview in results] == [*keys, "0" * 32]
     assert [preview.note for preview in results] == ["0", "1", "2", "3", "4", ""]
+
+    # Exactly the previews with a problem have no image.
     problems = [preview.problem for preview in results]
     assert problems[:2] == [None, "unknown_format"]
     assert problems[2:5] == ["index:bad_sidecar", None, None]
@@ -70,6 +74,7 @@ def test_long_texts_are_shortened(curated: Recipe) -> None:
         [preview] = previews(con, curated.sources, curated.dataset, [Choice(evil_id)])
     # This sample's caption has a million characters.
     assert len(preview.caption) == 1000
+    # The credit joins the sample's attribution and licence, and is not escaped yet.
     assert preview.credit == "</figcaption><script>alert(3)</script>, CC0"
 
 
@@ -88,12 +93,15 @@ def test_excerpts_of_texts_and_chats_are_stripped_and_shortened() -> None:
     assert text_excerpt(json.dumps({"text": f"  {evil}"}).encode()) == evil.strip()
     chat = [{"role": "user", "content": "2 + 2?"}, {"role": "assistant", "content": " 4"}]
     assert text_excerpt(json.dumps({"messages": chat}).encode()) == "user: 2 + 2? assistant:  4"
+
     long_excerpt = text_excerpt(json.dumps({"text": "word " * 200_000}).encode())
     # The ellipsis adds one character.
     assert len(long_excerpt) <= EXCERPT + 1
     assert long_excerpt.endswith("word…")
     chat_excerpt = text_excerpt(json.dumps({"messages": chat * 10_000}).encode())
     assert len(chat_excerpt) <= EXCERPT + 1
+
+    # This byte is not valid UTF-8.
     with pytest.raises(TextError):
         text_excerpt(b"\xff")
 
@@ -102,11 +110,14 @@ def test_the_excerpt_of_a_web_document_joins_and_shortens_its_texts() -> None:
     evil = "</span><script>alert(1)</script>"
     page = {"texts": [None, f" {evil}\n", None, "Then more."], "images": ["a.jpg", None] * 2}
     assert web_excerpt(json.dumps(page).encode()) == f"{evil} Then more."
+
     long_page = {"texts": ["word " * 1000] * 5000, "images": [None] * 5000}
     long_excerpt = web_excerpt(json.dumps(long_page).encode())
     # The ellipsis adds one character.
     assert len(long_excerpt) <= EXCERPT + 1
     assert long_excerpt.endswith("…")
+
+    # None of these values is a valid web document.
     for invalid_data in (b"", b"{", b"[]", b"7", b'{"texts": 7}', b"\xff"):
         with pytest.raises(TextError):
             web_excerpt(invalid_data)
@@ -118,11 +129,12 @@ def test_clips_are_shown_by_their_middle_frame(tmp_path: Path) -> None:
     folder.mkdir()
     # The clip shows each of these colours for one second.
     colours = [(200, 30, 30), (20, 180, 40), (30, 40, 210)]
-    plain_images = [Image.new("RGB", (320, 240), colour) for colour in colours]
+    plain_images = [Image.new("RGB", (320, 240), colour_index) for colour_index in colours]
     shots = [lambda time_s, slide=slide: slide for slide in plain_images]
     clip = encode_clip(slides(shots, first_s=1, each_s=1), 3)
     (folder / "clip.mp4").write_bytes(clip)
     (folder / "page.mp4").write_bytes(b"<html>")
+    # Each span has a file, a start and an end in seconds. None means the start or end of the file.
     spans = [("clip.mp4", None, None), ("clip.mp4", 0.0, 0.9), ("clip.mp4", 2.2, None)]
     rows = [
         {"sample_id": str(n), "source": "clips", "key": f"{name}#{n}", "uri": name}
@@ -140,12 +152,15 @@ def test_clips_are_shown_by_their_middle_frame(tmp_path: Path) -> None:
     with catalog.connect(storage) as con:
         results = previews(con, [source], "d", [Choice(str(n)) for n in range(5)])
     # The middles of the three spans are in the second, the first and the third colour.
-    for preview, colour in zip(results, (1, 0, 2), strict=False):
+    for preview, colour_index in zip(results, (1, 0, 2), strict=False):
         assert preview.uri is not None
         image = Image.open(io.BytesIO(base64.b64decode(preview.uri.partition(",")[2])))
         # A preview has a short side of 112 pixels.
         assert image.size == (149, 112)
         mean = image.resize((1, 1), Image.Resampling.BOX).getpixel((0, 0))
-        assert mean == pytest.approx(colours[colour], abs=12)
+        # The tolerance allows for lossy compression, and is far below the colours' differences.
+        assert mean == pytest.approx(colours[colour_index], abs=12)
+
+    # The last two samples are an HTML file and a missing file.
     assert [preview.uri for preview in results[3:]] == [None, None]
     assert all(preview.problem for preview in results[3:])

@@ -22,7 +22,10 @@ from nextscale.pipelines.reports.sql import parse_time
 def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     before_s = time.time()
     old_record = load_record(curated.storage, "decisions/mixed")
+    # Before any change, every table reports 0 changed rows.
     assert not [line for line in diff(curated.storage, before_s) if not line.endswith("0 changed")]
+
+    # A new rule creates a second version, which the diff compares with the first.
     curate_here(replace(curated, decide=Decide(rules=(Rule(name="wide", keep="width > 480"),))))
     changed_s = time.time()
     assert record_at(curated.storage, "decisions/mixed", before_s) == old_record
@@ -53,6 +56,7 @@ def test_changed_decisions_are_counted_and_shown(curated, curate_here, capsys):
     for name in curated.storage.names("decisions/mixed/_versions"):
         curated.storage.remove(f"decisions/mixed/_versions/{name}")
     assert main([*sql_command, datetime.fromtimestamp(changed_s).isoformat()]) == 2
+    # The message continues with the date, whose year starts with 20.
     assert "the version of decisions/mixed at 20" in capsys.readouterr().err
     diff_command = ["workspace", "diff", "-w", curated.workspace, "--since"]
     assert main([*diff_command, datetime.fromtimestamp(changed_s).isoformat()]) == 2
@@ -72,11 +76,14 @@ def test_all_changed_rows_are_written(recipe, curate_here, tmp_path):
     source = replace(recipe.sources[0], path=str(folder))
     recipe = replace(recipe, sources=(source,), decide=Decide())
     curate_here(recipe)
+
+    # After this time, one file is renamed and a rule is added.
     since = datetime.now().isoformat()
     (folder / "8.png").rename(folder / "9.png")
     curate_here(replace(recipe, decide=Decide(rules=(Rule(name="wide", keep="width > 26"),))))
 
     command = ["workspace", "diff", "-w", recipe.workspace, "--since", since, "-o"]
+    # The format .txt is not supported, so the exit status is 2.
     assert main([*command, str(tmp_path / "changes.txt")]) == 2
     assert main([*command, str(tmp_path / "changes.csv")]) == 0
     with (tmp_path / "changes.csv").open() as file:
@@ -106,9 +113,12 @@ def test_the_first_version_is_found_on_a_slow_store(curated, curate_here, monkey
 
 
 def test_durations_and_dates_are_parsed_and_invalid_arguments_are_reported(capsys, tmp_path):
+    # The second argument is the current time in seconds.
     assert parse_time("2d", 1e6) == 1e6 - 2 * 24 * 3600
     assert parse_time("12h", 1e6) == 1e6 - 12 * 3600
     assert parse_time("1970-01-02T00:00+00:00", 0.0) == 24 * 3600
     with pytest.raises(ConfigError, match=r"--since is 'yesterday': write 7d, 12h, or a time"):
         parse_time("yesterday", 0.0)
+
+    # This workspace does not exist.
     assert main(["workspace", "diff", "-w", str(tmp_path / "nothing")]) == 2

@@ -164,18 +164,24 @@ def colours(strip: str) -> list[str]:
 
 
 def test_a_strip_shows_the_time_class_flow_and_crop_of_each_candidate(recipe: VideoRecipe) -> None:
+    # plain.mp4 has three candidates (see `CLIPS`). The first and the last are kept.
     strip = strips(page_of(recipe))["plain.mp4"]
     strip_cells = cells(strip)
     # Times of candidates are those of the file, and the clip starts at 0.5 s of it.
     assert re.findall(r"<b>(.*?)</b>", strip) == ["0.00 s", "2.00 s", "4.00 s"]
+    # The clip changes its colour between the candidates.
     assert colours(strip) == ["red", "green", "blue"]
+    # The first quoted text of a cell is its CSS class, "cell kept" or "cell dropped".
     assert [" kept" in cell.split('"')[1] for cell in strip_cells] == [True, False, True]
     assert re.findall(r'class="badge (\w+)"', strip) == ["object", "camera", "cut"]
+    # Only the first two candidates have optical flow, which is drawn as arrows.
     assert [cell.count('class="flow"') for cell in strip_cells] == [1, 1, 0]
     assert "2 of 3 frames kept" in strip
     assert "rank 1" in strip_cells[0]
+
     # The preview has 149 x 112 pixels, so its central square starts at (149 - 112) / 2 = 18.5.
     assert 'viewBox="0 0 149 112"' in strip_cells[0]
+    # The SVG path outlines the whole preview, and then the crop as left, top, width and height.
     crop = re.search(r"M0 0h149v112h-149zM([\d.]+) ([\d.]+)h([\d.]+)v([\d.]+)h", strip_cells[0])
     assert crop is not None
     assert [float(number) for number in crop.groups()] == [18.5, 0, 112, 112]
@@ -187,10 +193,12 @@ def test_arrows_are_scaled_from_the_size_of_the_flow_to_the_preview(recipe: Vide
     # At 30 pixels per second, 0.2 s is the longest of `ARROW_SECONDS` that fits.
     assert "motion of 0.2 s" in strip
     # The preview's short side is 112 pixels.
+    # In an SVG path, "l DX DY" draws a line. This arrow points to the right.
     assert f"l{30 * 0.2 * 112 / 64:.1f} 0.0" in cells(strip)[0]
 
 
 def test_kept_frames_are_always_shown(recipe: VideoRecipe) -> None:
+    # long.mp4 has 80 candidates at 16 per second, of which one is kept.
     strip = strips(page_of(recipe))["long.mp4"]
     # A strip has at most 24 cells.
     assert len(cells(strip)) == 24
@@ -198,12 +206,14 @@ def test_kept_frames_are_always_shown(recipe: VideoRecipe) -> None:
     assert strip.count('class="cell kept"') == 1
     # The kept frame is number 70, at 70 / 16 s.
     assert "<b>4.38 s</b>" in strip
+    # The bold text of each cell is its time.
     times = [float(time) for time in re.findall(r"<b>(.*?) s</b>", strip)]
     assert times == sorted(times)
 
 
 def test_a_clip_without_frames_shows_the_reason_and_its_middle_frame(recipe: VideoRecipe) -> None:
     strips_by_name = strips(page_of(recipe))
+    # few.mp4 is kept, but has too few frames. early.mp4 is rejected before frames are selected.
     too_few_frames = strips_by_name["few.mp4"]
     rejected_early = strips_by_name["early.mp4"]
     assert 'class="status kept">kept' in too_few_frames
@@ -218,11 +228,14 @@ def test_a_clip_without_frames_shows_the_reason_and_its_middle_frame(recipe: Vid
 
 def test_an_unreadable_clip_shows_only_its_stored_frames(recipe: VideoRecipe) -> None:
     strips_by_name = strips(page_of(recipe))
+    # broken.mp4 is truncated, and only its first candidate is kept. gone.mp4 does not exist.
     broken_cells = cells(strips_by_name["broken.mp4"])
     missing_cells = cells(strips_by_name["gone.mp4"])
     assert colours(broken_cells[0]) == ["green"]  # This is the stored image of the kept frame.
     assert colours(broken_cells[1]) == []
+    # A cell without an image shows the type of its error, which is one word.
     assert re.search(r'<span class="soft data">\w+</span>', broken_cells[1])
+    # This candidate has no timestamp, so its time is shown as "?".
     assert "?" in missing_cells[0]
     assert all(colours(cell) == [] for cell in missing_cells)
 
@@ -233,19 +246,23 @@ def test_transitions_are_shown_with_the_times_of_their_kept_frames(recipe: Video
     put(recipe.storage, "captions/d", rows, CLIP_CAPTIONS)
     strips_by_name = strips(page_of(recipe))
     assert "New caption." in strips_by_name["plain.mp4"]
+    # The kept frames are at 0.5 s and 4.5 s of the file, and the clip starts at 0.5 s.
     assert "0.00 s to 4.00 s</span>" in strips_by_name["plain.mp4"]
     assert "The light changes. &lt;script&gt;" in strips_by_name["plain.mp4"]
     assert "transitions" not in strips_by_name["broken.mp4"]
 
 
 def test_data_cannot_inject_html(recipe: VideoRecipe) -> None:
+    # Captions, classes, errors and a file name of this dataset contain the HTML of `EVIL`.
     page = page_of(recipe)
     assert "<script" not in page
     assert "onerror=alert(1)>" not in page
+    # Every link and image source is an embedded JPEG.
     assert re.findall(r'(?:href|src)="(?!data:image/jpeg;base64,)', page) == []
     assert "default-src &#39;none&#39;" in page or "default-src 'none'" in page
     # The page has the six clips of `CLIPS`, and early.mp4.
     assert len(strips(page)) == 7
+    # The page is reproducible.
     assert page_of(recipe) == page
 
 

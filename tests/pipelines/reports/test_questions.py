@@ -41,5 +41,6 @@ def test_each_of_the_ten_questions_has_a_chart_with_data(
     assert len(images) == 10
     for number, pixels in enumerate(images, 1):
         # Axes and texts are grey, so coloured pixels are data.
+        # A pixel is coloured if its channels differ clearly, and a chart needs more than a few.
         is_coloured = np.ptp(pixels, axis=2) > 40
         assert is_coloured.sum() > 300, f"chart {number} does not show any data"

@@ -149,13 +149,17 @@ def ask(con, folder):
 
 
 def test_the_queries_about_curation_give_the_right_answers(ask, folder):
+    """`ask` runs the query of the guide whose question contains the given words."""
     # small_and_wide.png fails two rules, so it counts for neither.
     assert ask("rule alone")[0] == ("d", "small", 2)
     assert sorted(ask("rule alone")[1:]) == [("d", "later", 1), ("d", "wide", 1)]
+    # Columns 2 and 3 are a rule's name and condition. The first run had only two of the rules.
     assert [row[2:4] for row in ask("rules did a run")] == RULES[:2] + RULES
     # The first five photos of `PHOTOS` are kept.
     assert {row[1:] for row in ask("licences")} == {("CC0", 3), ("MIT", 1), (None, 1)}
+    # The query looks for copies of rocket.jpg, whose hashes differ in at most 4 bits.
     assert [key for key, bits in ask("resemble") if bits <= 4] == ["small_rocket.png"]
+    # The row has the dataset, the change, the old and new result, their count and an example.
     assert ask("has changed") == [("d", "changed", "kept", "rejected later", 1, "later.png")]
 
     # The cost of each phase is the sum over its run logs, and the highest cost comes first.
@@ -169,6 +173,7 @@ def test_the_queries_about_curation_give_the_right_answers(ask, folder):
 
 
 def test_the_queries_about_tokens_agree_with_the_decoded_packs(ask, folder):
+    """`ask` runs the query of the guide whose question contains the given words."""
     lengths = {}
     codes = []
     totals = Counter()
@@ -187,6 +192,7 @@ def test_the_queries_about_tokens_agree_with_the_decoded_packs(ask, folder):
 
 
 def test_the_queries_about_training_agree_with_the_losses_of_the_model(ask, folder, steps):
+    """`steps` has each step's loss and its losses by document, as recorded in the model."""
     names = {id_: (sample_id(p.source, p.key), p.key) for id_, p in BY_DOC_ID.items()}
     _, step_7_losses = steps[6]
     assert len(step_7_losses) > 1

@@ -69,13 +69,18 @@ def report(curated_once: Recipe, tmp_path_factory: pytest.TempPathFactory) -> Pa
 
 
 def test_data_cannot_inject_html(report: Path) -> None:
+    """Captions, credits and file names of this dataset contain scripts and other HTML."""
     text = report.read_text(encoding="utf-8")
     page = Page(text)
     assert page.all("script") == []
+    # No tag has an event handler such as `onerror`.
     assert all(not name.startswith("on") for _, attributes in page.tags for name in attributes)
     assert "<script" not in text
+    # This control character would reverse the direction of the text.
     assert "\u202e" not in text
     assert len(text) < 3_000_000  # One caption alone has a million characters.
+
+    # The page has a content security policy, and loads nothing external.
     [policy] = [m["content"] for m in page.all("meta") if "http-equiv" in m]
     assert policy is not None
     assert policy.startswith("default-src 'none'")
@@ -93,7 +98,9 @@ def test_the_report_shows_thumbnails_for_every_status_and_reason(report: Path) -
         uri = image["src"]
         assert uri is not None
         data = base64.b64decode(uri.partition(",")[2])
+        # The longer side of a thumbnail has at most 160 pixels (`THUMBNAIL`).
         assert max(Image.open(io.BytesIO(data)).size) <= 160
+
     for heading in (
         "kept",
         "rejected: small",
@@ -101,8 +108,11 @@ def test_the_report_shows_thumbnails_for_every_status_and_reason(report: Path) -
         "not packed: documents:too_small_for_level",
     ):
         assert heading in page.texts
+    # The rule `small` has a threshold of 128 pixels.
     for heading in ("Nearest to 128: pass", "Nearest to 128: fail"):
         assert heading in page.texts
+
+    # Captions and credits appear as plain text, even if they contain HTML.
     assert "A cup of coffee on a saucer with a spoon." in page.texts
     assert "</figcaption><script>alert(3)</script>, CC0" in page.texts
 
@@ -114,8 +124,11 @@ def test_the_report_shows_thresholds_failures_and_topics(report: Path) -> None:
     threshold_lines = [a for name, a in page.tags if name == "line" and a.get("class") == "cut"]
     # The rules `small` and `best` have one threshold each, and `blurred` has three.
     assert len(threshold_lines) == 5
+
+    # The first four words are types of failures, and the formats are the topics.
     for word in ("bad_sidecar", "truncated", "unknown_format", "no_caption", "PNG", "JPEG"):
         assert word in page.texts
+    # The page does not warn about outdated decisions.
     assert not any("changed since" in text for text in page.texts)
 
 
@@ -131,6 +144,7 @@ def test_reports_in_one_folder_each_link_to_their_own_filmstrip(
     curated: Recipe, write_frames: Callable[..., TableRecord], tmp_path: Path
 ) -> None:
     write_frames(curated, ["object", "static"], {})
+    # The first name has no suffix, and the second has characters that a URL must escape.
     for name in ("b", "100% #1?.html"):
         page = Page(Path(write_report(curated, str(tmp_path / name))).read_text(encoding="utf-8"))
         [link] = [a["href"] for a in page.all("a") if "filmstrip" in (a["href"] or "")]
@@ -172,6 +186,7 @@ def test_rules_on_captions_and_duplicates_are_shown(
     too_small_keys = sheets["not packed: documents:too_small_for_level"][1]
     assert not rejected_keys & set(sheets["kept"][1])
     assert set(too_small_keys) <= set(sheets["kept"][1])
+    # The dataset is so small that the sheet shows all kept samples.
     assert sheets["kept"][0] == len(sheets["kept"][1])
 
     # Each group of exact duplicates is a pair, so it has one copy.
@@ -187,6 +202,7 @@ def test_rules_on_captions_and_duplicates_are_shown(
     assert {"coffee.png", "no caption.png"} in pairs
 
     # The page also reports comparisons that were skipped.
+    # The metadata `crowded` is the number of skipped comparisons.
     save_record(storage, replace(record, metadata=record.metadata | {"crowded": 17}))
     page = Page(Path(write_report(recipe)).read_text(encoding="utf-8"))
     assert "Duplicates" in page.texts
@@ -277,6 +293,7 @@ def test_the_page_counts_what_the_funnel_counts(curated_once: Recipe, report: Pa
 def test_clips_have_a_page_of_filmstrips(
     curated: Recipe, report: Path, write_frames: Callable[..., TableRecord]
 ) -> None:
+    # A dataset without frames has no filmstrips.
     assert "Filmstrips" not in report.read_text(encoding="utf-8")
     assert not report.with_name("report-filmstrip.html").exists()
 

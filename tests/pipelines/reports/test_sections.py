@@ -33,11 +33,14 @@ def caption(style: str, latency_s: float, *checks: str) -> dict[str, Any]:
 
 def test_captions_are_counted_by_engine_style_check_and_failure(tmp_path: Path) -> None:
     error = {"stage": "caption", "type": "timeout", "message": "<script>"}
+    # `caption` takes the style, the latency in seconds, and the failed checks.
+    # Each such caption has 500 input tokens and 10 output tokens.
     long = caption("long", 2.0)
     short = caption("short", 1.0, "too_short", "echo")
     failed_variant = {"style": "long", "error": error}
     engine = {"engine": "openai", "model": "<b>seer</b>"}
     given = {"style": "given", "text": "A cat.", "checks": ["too_short"], "engine": "given"}
+    # Each row is a sample with its chosen caption. `variants` has all its requested captions.
     rows = [
         {**long, **engine, "variants": [short, long]},
         {**short, **engine, "variants": [failed_variant, short]},

@@ -21,14 +21,18 @@ def sql(tmp_path, capfdbinary):
 
 
 def test_rows_are_written_as_text_json_markdown_csv_and_parquet(sql, tmp_path):
+    """The fixture `sql` runs `QUERY`, whose text contains characters that need escaping."""
     assert "number" in sql().decode()
     row = {"number": 1, "text": 'a|b, "c"\nd', "list": [1, 2], "struct": {"x": None}}
     assert [json.loads(line) for line in sql("--format", "json").splitlines()] == [row]
+
     assert sql("--format", "markdown").decode().splitlines() == [
         "| number | text | list | struct |",
         "|---|---|---|---|",
         "| 1 | a\\|b, \"c\" d | [1, 2] | {'x': NULL} |",
     ]
+
+    # With -o, the file's suffix selects the format.
     sql("-o", str(tmp_path / "rows.csv"))
     with open(tmp_path / "rows.csv", newline="") as file:
         assert list(csv.reader(file)) == [
@@ -37,6 +41,7 @@ def test_rows_are_written_as_text_json_markdown_csv_and_parquet(sql, tmp_path):
         ]
     # Numbers are not quoted.
     assert (tmp_path / "rows.csv").read_text().splitlines()[1].startswith("1,")
+
     sql("-o", str(tmp_path / "rows.parquet"))
     assert pq.read_table(tmp_path / "rows.parquet").to_pylist() == [row]
 
@@ -47,8 +52,12 @@ def test_a_query_can_read_a_file_only_through_the_option_table(tmp_path, capsys)
     command = ["sql", "SELECT avg(rating) AS mean FROM ratings", "-w", str(tmp_path / "workspace")]
     assert main([*command, "--format", "csv", "--table", f"{tmp_path}/ratings.csv"]) == 0
     assert capsys.readouterr().out == '"mean"\n3.5\n'
+
+    # The file of the table does not exist.
     assert main([*command, "--table", f"ratings={tmp_path}/none.csv"]) == 2
     assert "none.csv: IO Error: No files found" in capsys.readouterr().err
+
+    # A query that names the file directly is refused, with a hint to use --table.
     assert main(["sql", f"FROM '{tmp_path}/ratings.csv'", "-w", str(tmp_path / "workspace")]) == 2
     assert "--table FILE" in capsys.readouterr().err
 

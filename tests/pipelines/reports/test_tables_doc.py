@@ -123,11 +123,13 @@ def write_small_tables(storage: Storage) -> None:
 
 def test_all_operators_are_listed() -> None:
     text = document()
+    # This bound ensures that the next check does not pass on an empty list.
     assert len(OPERATORS.names()) > 20
     assert all(f"\n| {name} | " in text for name in OPERATORS.names())
 
 
 def test_every_documented_query_returns_rows(con: duckdb.DuckDBPyConnection) -> None:
+    # This bound ensures that the next check does not pass on an empty list.
     assert len(QUERIES) > 10
     assert [question for question, sql in QUERIES if not con.sql(sql).fetchall()] == []
 
@@ -138,11 +140,15 @@ def test_views_have_the_columns_that_the_document_names(con: duckdb.DuckDBPyConn
     for name, _, _, schema in TABLES:
         if name.startswith("training_"):
             continue  # They need a training, and are tested in test_trace.py.
+        # Documented names have placeholders, which are replaced to match the fixture's tables.
         view = name.replace("<kind>", "exact").replace("<name>", "good")
         documented_columns = {field.name for field in view_fields(name, schema)}
         assert set(con.sql(f"FROM {view}").columns) - table_names == documented_columns
+
+    # These two views have their own Markdown sections, which must list all their columns.
     for view in ("results", "runs"):
         text = document().partition(f"\n## {view}\n")[2].partition("\n## ")[0]
+        # The first cell of each table row has column names. The first match is the header.
         columns = re.findall(r"^\| ([\w, ]+) \|", text, re.MULTILINE)[1:]
         listed_columns = [name for cell in columns for name in cell.split(", ")]
         listed_columns += (
@@ -156,6 +162,7 @@ def test_a_column_name_has_one_meaning_and_type(con: duckdb.DuckDBPyConnection) 
 
 
 def test_views_join_by_their_shared_columns(con: duckdb.DuckDBPyConnection) -> None:
+    # In every view, the column `dataset` names one of the fixture's two datasets, or is empty.
     views = con.sql("SELECT table_name FROM duckdb_columns() WHERE column_name = 'dataset'")
     for (view,) in views.fetchall():
         unknown_datasets_sql = (

@@ -22,6 +22,7 @@ WORDS = "the quick brown fox jumps over a lazy dog and runs into its green fores
 @pytest.mark.integration
 def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
+    # The dataset has 21 copies of one sentence, and 3 texts with its words in random order.
     sources = {"clean": [WORDS] * 21}
     sources["shuffled"] = [random.Random(seed).sample(WORDS, len(WORDS)) for seed in range(3)]
     for name, texts in sources.items():
@@ -54,6 +55,7 @@ def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, cap
 
     # The shuffled texts have the highest loss, which equals their mean loss in the log.
     section = summarize()
+    # A group starts with its name, its number of documents and its mean loss.
     assert [group[:2] for group in section.topics] == [("SHUFFLED", 3), ("CLEAN", 21)]
     log = read_log(recipe.storage.path(f"{section.run}/log.jsonl"))
     shuffled_steps = [
@@ -67,14 +69,17 @@ def test_shuffled_texts_are_found_dropped_and_skipped(tmp_path, monkeypatch, cap
     queries = re.findall(r"(?s)```sql\n(.*?)```", GUIDE.read_text())
     spikes, samples, ranking, wrong_captions = map(query, queries)
     assert not wrong_captions  # These documents have no images.
+    # Column 1 is the step (counted from 1) with the largest rise of the loss.
     assert "shuffled" in log[spikes[0][1] - 1]["sources"]
     # The guide's query lists the samples of step 7.
     assert {row[1] for row in samples} == set(log[6]["sources"])
+    # In the ranking, column 2 is the sample id and column 4 is its relative loss.
     assert section.previews[:3] == [(row[2], f"{row[4]:.2f}") for row in ranking[:3]]
 
     # The three worst samples are dropped. The run then resumes from step 20 and skips 21 to 23.
     page = Path(write_report(recipe)).read_text().partition('id="training"')[2]
     assert " ".join(sources["shuffled"][0]) in page
+    # The report suggests lines of the form "SAMPLE_ID,drop".
     Path("overrides.csv").write_text("\n".join(re.findall(r"\w+,drop", page)[:3]))
     assert main(["pack", "texts.yaml", "pack.outdated=remove"]) == 0
     assert main(["train", "texts.yaml", "train.rewind_to=20", "train.skip_steps=[21-23]"]) == 0

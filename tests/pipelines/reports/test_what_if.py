@@ -58,6 +58,7 @@ def test_a_change_replaces_adds_or_removes_a_rule(
 ) -> None:
     """`expected` has the new text of each changed rule, or None if the rule is removed."""
     config = change_rules(CONFIG, changes)
+    # The changed rules must be valid for a table with these columns.
     config.check(COLUMNS)
     expected_rules = {rule.name: rule_text(rule) for rule in CONFIG.rules} | expected
     assert {rule.name: rule_text(rule) for rule in config.rules} == {
@@ -81,6 +82,7 @@ def test_an_empty_balance_change_turns_balancing_off() -> None:
     ],
 )
 def test_an_invalid_change_is_reported_in_one_line(change: str, message: str) -> None:
+    # The pattern matches only a message without a line break.
     with pytest.raises(ConfigError, match=r"^[^\n]*$") as error:
         change_rules(CONFIG, [change]).check(COLUMNS)
     assert message in str(error.value)
@@ -107,6 +109,8 @@ def test_predicted_counts_equal_the_counts_of_a_real_run(
     storage = curated.storage
     dataset = curated.dataset
     snapshot = decided(storage, dataset, curated.sources)
+
+    # Predicting the outcome must not create or delete any file of the workspace.
     files = sorted(Path(curated.workspace).rglob("*"))
     config = change_rules(replace(snapshot.config, balance=balance), changes)
     with catalog.connect(storage, views=False) as con:
@@ -116,6 +120,7 @@ def test_predicted_counts_equal_the_counts_of_a_real_run(
     # Apply the changed rules for real, and compare the results with the prediction.
     record = decide(storage, Decision(dataset, snapshot.parts, config))
     steps = funnel(storage, dataset)
+    # The prediction ends at the step "selected", so later steps are cut off.
     steps = steps[: [name for name, _ in steps].index("selected") + 1]
     assert [step for step in outcome.steps(config.rules) if step[0] != "with repeats"] == steps
     with catalog.connect(storage, views=False) as con:
@@ -129,17 +134,21 @@ def test_predicted_counts_equal_the_counts_of_a_real_run(
 
 
 def test_the_report_lists_changed_rules_and_their_effect_in_order(curated: Recipe) -> None:
+    # The changes replace the rule `blurred`, add the rule `late`, and remove the rule `small`.
     raw_lines = list(
         what_if_lines(curated, ["blurred: clarity > 0.8", "late: width > 1", "small:"])
     )
     lines = [" ".join(line.split()) for line in raw_lines]
     header_index = lines.index("step now what if difference of seen")
+    # The columns are the rule's name, its current text (none), and its new text.
     assert "late - width > 1" in lines
     # The rule `best` is unchanged, so the list of changes above the header omits it.
     assert not any(line.startswith("best") for line in lines[:header_index])
     # The rule `small` rejects one sample now, and none once it is removed.
     assert "rejected small 1 0 -1 0.0%" in lines
     assert any(line.startswith("JPEG ") for line in lines)
+
+    # The steps follow the order of the rules. Two spaces end the first column of a line.
     names = [line.partition("  ")[0] for line in raw_lines]
     order = ["rejected small", "rejected blurred", "rejected best", "rejected late", "selected"]
     assert [name for name in names if name in order] == order
@@ -166,5 +175,7 @@ def test_the_report_has_no_table_of_topics_without_balancing(
     recipe = replace(recipe, decide=Decide())
     curate_here(recipe)
     text = "\n".join(what_if_lines(recipe, ["width > 100"]))
+    # "passed now" is a column heading in the table of topics.
     assert "passed now" not in text
+    # A new rule without a name is called what_if_1.
     assert "rejected what_if_1" in text

@@ -30,6 +30,7 @@ CONTAINERS = {
 @pytest.mark.parametrize("kind", CONTAINERS)
 def test_an_edited_table_reaches_the_samples_of_any_container(put, workspace, kind):
     storage = Storage(str(workspace))
+    # notes.csv gives b.jpg a caption and the owner 7, and people.json adds this owner's license.
     joins = (
         Annotations(path="notes.csv"),
         Annotations(path="people.json", records=".", by="id", column="key", id_column="owner"),
@@ -39,6 +40,7 @@ def test_an_edited_table_reaches_the_samples_of_any_container(put, workspace, ki
     for caption in ("A cat.", "A corrected cat."):
         source.storage.write("notes.csv", f"file_name,text,owner\nb.jpg,{caption},7".encode())
         record = materialize(storage, index_phase(storage, source, list_source(source)))
+        # The first sample is a.jpg, which has no annotation. The second is b.jpg.
         first, second = storage.read_table(record.path(0)).sort_by("key").to_pylist()
         assert (first["caption"], first["error"], second["caption"]) == (None, None, caption)
         assert json.loads(second["metadata"]) == {"owner": 7, "license": "CC0"}
@@ -71,10 +73,13 @@ VALUES = st.recursive(
 
 @given(st.dictionaries(st.text("abc", min_size=1, max_size=5), VALUES), st.integers(1, 30))
 def test_the_collections_of_an_object_are_found_with_any_block_size(members, block_bytes):
+    """Collections are the members of a JSON object that are arrays or objects."""
     text = json.dumps(members)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_records, "BLOCK_BYTES", block_bytes)
         offsets = dict(json_records.list_collections(io.BytesIO(text.encode())))
+
+    # Parsing from each reported offset must give the value of that member.
     collections = {
         name: json.JSONDecoder().raw_decode(text, start)[0] for name, start in offsets.items()
     }

@@ -102,10 +102,12 @@ def test_a_truncated_file_keeps_its_readable_rows_and_reports_the_rest(read, sma
     texts, errors = texts_and_errors(read("jsonl", files))
     assert errors == ["bad_json" if name == "array.json" else "bad_archive"]
     assert texts == sorted(TEXTS[: len(texts)])
+    # Three quarters of the bytes remain, but the last compressed block may be unreadable.
     assert len(texts) > len(TEXTS) / 2
 
 
 def test_damaged_archives_do_not_affect_the_other_files(read):
+    # The first file is not compressed at all, and the ZIP file lacks its end.
     files = {"a.jsonl.gz": b"plain", "b.zip": FILES["a.zip"][:-99], "c.jsonl": b'{"text": "c"}'}
     assert texts_and_errors(read("jsonl", files)) == (["c"], ["bad_archive"] * 2)
 
@@ -127,6 +129,7 @@ JSON = st.recursive(
 @given(st.lists(JSON, min_size=1), st.sampled_from([None, 1]))
 def test_any_array_is_parsed_as_the_json_module_parses_it(items, indent):
     data = json.dumps(items, indent=indent).encode()
+    # Tiny blocks put their boundaries inside strings and escape sequences.
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(json_records, "START_BYTES", 1)
         patch.setattr(json_records, "BLOCK_BYTES", 3)
@@ -141,10 +144,12 @@ def test_any_array_is_parsed_as_the_json_module_parses_it(items, indent):
 
 def test_any_range_can_be_read_in_any_order(monkeypatch):
     monkeypatch.setattr(compressed, "AHEAD_BYTES", 5_000)
+    # The last argument allows the file to expand to 200 times its size.
     file = Unpacked(io.BytesIO(FILES["a.jsonl.gz"]), gzip.open, 200)
     rng = random.Random(0)
     assert file.seek(0, io.SEEK_END) == len(LINES)
     for _ in range(50):
+        # A read may also start past the end of the file.
         start = rng.randrange(len(LINES) + 10)
         length = rng.randrange(40_000)
         file.seek(start)
@@ -156,6 +161,7 @@ def test_each_piece_of_a_large_json_array_forms_its_own_part(tmp_path, monkeypat
     monkeypatch.setattr(jsonl, "LARGE_PIECE_BYTES", len(ARRAY) // 3 + 1)
     (tmp_path / "a.json").write_bytes(ARRAY)
     source = Source(name="s", kind="jsonl", path=tmp_path)
+    # A piece is a third of the array, so there are three parts with one piece each.
     assert [len(part) for part in parts_of(source, list_source(source))] == [1, 1, 1]
 
 
@@ -182,6 +188,7 @@ def test_a_compressed_tar_is_read_up_to_its_end_or_its_truncation(read, jpegs, n
 def test_a_zip_of_images_is_a_folder_and_a_damaged_member_fails_alone(read, jpegs):
     data = bytearray(zip_of(images(jpegs), zipfile.ZIP_STORED))
     data[1_000] ^= 1  # This flips a bit in the first image.
+    # b.zip is a real folder despite its name, and cut.zip is a truncated archive.
     rows = read("folder", {"a.zip": bytes(data), "b.zip/c.jpg": jpegs[0], "cut.zip": data[:999]})
     assert rows == {
         "a.zip/0.jpg": "bad_archive",
@@ -199,6 +206,7 @@ def test_a_compressed_table_can_refer_to_images(read, jpegs):
 
 @pytest.mark.parametrize("kind", ["folder", "webdataset", "jsonl"])
 def test_an_archive_that_expands_too_much_is_refused_until_the_limit_is_raised(read, jpegs, kind):
+    # Each archive contains about 1 MB of repeated bytes, which compress very well.
     members = {"0.jpg": jpegs[0] + bytes(1 << 20)}
     files = {
         "folder": {"a.zip": zip_of(members)},
@@ -206,6 +214,8 @@ def test_an_archive_that_expands_too_much_is_refused_until_the_limit_is_raised(r
         "jsonl": {"a.jsonl.xz": lzma.compress(b'{"text": "' + b"a " * 500_000 + b'"}')},
     }[kind]
     assert [*read(kind, files, max_expansion=2).values()] == ["bad_archive"]
+
+    # With a higher limit, the whole content is read.
     [content] = read(kind, files, max_expansion=20).values()
     assert len(content) > 1_000_000
 
@@ -231,6 +241,8 @@ def test_the_advice_for_a_wrong_name_works(tmp_path, workspace, index, content, 
     source = Source(name="s", kind="jsonl", path=tmp_path)
     with pytest.raises(ConfigError, match=advice):
         list_source(source)
+
+    # After the advised renaming, all rows are read without an error.
     (tmp_path / "a.jsonl").rename(tmp_path / name)
     assert index(workspace, source)["error"].null_count == len(TEXTS)
 

@@ -87,6 +87,7 @@ def test_a_huge_file_is_rejected_without_being_loaded(tmp_path):
     """The size is known from the listing, or unknown if a table names the file."""
     with (tmp_path / "huge.jpg").open("wb") as file:
         file.truncate(1 << 30)
+    # A new process measures its own peak memory. Each file is (row, name, offset, size).
     code = f"""
 from nextscale.infra.networks.memory import peak_memory_bytes
 from nextscale.pipelines.sources.media_files import read_files

@@ -104,7 +104,10 @@ def test_captions_are_required_only_if_the_recipe_reads_them(tmp_path):
             )
         )
 
+    # By default, documents use the source's captions. They do not if their text comes from OCR or
+    # from a captioning model.
     assert is_checked(Clarity())
     assert not is_checked(Clarity(), text="{ocr_text}")
     assert not is_checked(Clarity(), engine="openai")
+    # This score reads the source's caption, even if a model writes the text.
     assert is_checked(CaptionSimilarity(ImageFeatures("ViT-B-32")), engine="openai")

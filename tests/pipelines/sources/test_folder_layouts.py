@@ -22,6 +22,7 @@ def test_links_to_folders_are_followed_without_looping(tmp_path, jpegs, index):
     (disk / "deep/a.jpg").write_bytes(jpegs[0])
     for name in ("one", "two"):
         (root / name).symlink_to(disk)
+    # These two links form cycles.
     (disk / "deep/loop").symlink_to(disk)
     (disk / "self").symlink_to(disk / "self")
     samples = index(tmp_path / "ws", Source(name="s", kind="folder", path=str(root)))
@@ -36,6 +37,7 @@ def test_images_are_recognised_with_rare_or_missing_extensions(
     source = Source(name="s", kind="folder", path=put(dict.fromkeys(images, jpegs[0]) | others))
     assert fetched(source, index(workspace, source)) == dict.fromkeys(images, jpegs[0])
     report = capfd.readouterr().err
+    # These are the two PDF files and LICENSE. Hidden files are not counted.
     assert "3 files are ignored: 2 .pdf (such as b.pdf), 1 without exten" in report
 
 
@@ -63,6 +65,7 @@ ROWS = [
 @pytest.mark.parametrize("suffix", ["jsonl", "csv", "parquet"])
 def test_one_metadata_file_provides_the_captions_of_a_folder(put, workspace, jpegs, index, suffix):
     """This is the layout of ``load_dataset("imagefolder")``."""
+    # Write `ROWS`, which has captions for a.jpg and deep/b.jpg, in each format.
     text = io.StringIO(newline="")
     binary = io.BytesIO()
     writer = csv.DictWriter(text, ROWS[0])
@@ -75,6 +78,7 @@ def test_one_metadata_file_provides_the_captions_of_a_folder(put, workspace, jpe
         "parquet": binary.getvalue(),
     }[suffix]
     files = {"a.jpg": jpegs[0], "deep/b.jpg": jpegs[1], "c.jpg": jpegs[2]}
+    # A subfolder has its own metadata file, whose numeric caption must stay a string.
     files |= {"other/a.jpg": jpegs[0], "other/metadata.csv": b"file_name,text\na.jpg,1984\n"}
     source = Source(name="s", kind="folder", path=put(files | {f"metadata.{suffix}": content}))
     rows = {row["key"]: row for row in index(workspace, source).to_pylist()}
@@ -102,6 +106,7 @@ def test_a_metadata_file_from_excel_matches_file_names_from_macos(tmp_path, jpeg
 def test_damaged_lines_of_a_metadata_file_fail_the_images_without_a_caption(
     put, workspace, jpegs, index, kinds
 ):
+    # The caption of a.jpg has an unpaired surrogate, and the last line is cut off.
     lines = (
         b'{"file_name": "a.jpg", "text": "half \\ud83d"}\n{"file_name": "b.jpg", "text": "B."}\n{'
     )
@@ -129,6 +134,7 @@ def test_a_table_that_becomes_unreadable_is_reported_as_missing(tmp_path, kind):
 
 def test_a_file_larger_than_the_memory_fails_as_too_large(tmp_path, workspace, index, kinds):
     with open(tmp_path / "a.jpg", "wb") as file:
+        # This creates a sparse file of 1 TiB, which takes no disk space.
         os.truncate(file.fileno(), 1 << 40)
     source = Source(name="s", kind="folder", path=str(tmp_path))
     assert kinds(index(workspace, source)) == {"a.jpg": "too_large"}

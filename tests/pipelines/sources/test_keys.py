@@ -82,6 +82,7 @@ def test_rows_that_move_keep_their_ids_labels_and_results(layout):
 
 
 def test_keys_do_not_depend_on_the_format_or_the_release():
+    # A key is the first 32 hex digits of the SHA-256 of the row's content.
     expected = hashlib.sha256('{"text": "Grüße"}'.encode()).hexdigest()[:32]
     for kind in ("jsonl", "parquet"):
         write_table(f"a.{kind}", [{"text": "Grüße", "name": 0}])
@@ -94,6 +95,8 @@ def test_lines_that_slide_into_another_part_are_not_scored_again(monkeypatch):
     recipe = make_recipe("text", {"kind": "jsonl"})
     write_table("a.jsonl", rows)
     assert len(curate(recipe).parts) > 3
+
+    # Deleting the first two lines moves all others, but no operator runs again.
     write_table("a.jsonl", rows[2:])
     assert count_computed(recipe) == {}
 
@@ -104,6 +107,8 @@ def test_the_stored_scores_of_an_edited_table_are_not_read_for_each_batch(monkey
     rows = [{"text": "word " * number, "name": number} for number in range(1, 21)]
     write_table("a.jsonl", rows)
     curate(recipe)
+
+    # Delete the first row, and count the reads in each folder during the next run.
     write_table("a.jsonl", rows[1:])
     reads = Counter()
     read_rows = Storage.read_rows
@@ -115,6 +120,8 @@ def test_the_stored_scores_of_an_edited_table_are_not_read_for_each_batch(monkey
     monkeypatch.setattr(Storage, "read_rows", count_read)
     curate(recipe)
     assert reads["scores"] == 1
+
+    # The remaining rows, which have 2 to 20 words, still have their own scores.
     sql = "SELECT num_words FROM samples JOIN scores USING (sample_id) ORDER BY samples.offset"
     assert query(recipe, sql) == [(number,) for number in range(2, 21)]
 
@@ -124,6 +131,7 @@ def test_rows_with_equal_media_keep_their_own_ids():
     rng = random.Random(0)
     files = {name: [] for name in "abc"}
     previous_ids = {}
+    # Each step adds three rows with the text "x" or "y", and moves and deletes others.
     for step in range(8):
         source, target = rng.sample(sorted(files), 2)
         files[target] += [{"text": rng.choice("xy"), "name": 3 * step + n} for n in range(3)]
@@ -132,6 +140,8 @@ def test_rows_with_equal_media_keep_their_own_ids():
         rng.shuffle(files[target])
         for name in (source, target):
             write_table(f"{name}.jsonl", files[name])
+
+        # Every row is indexed, and each row that existed before keeps its id.
         ids = ids_by_name(recipe)
         assert ids.keys() == {row["name"] for rows in files.values() for row in rows}
         assert all(ids[name] == previous_ids[name] for name in ids.keys() & previous_ids.keys())
@@ -156,6 +166,7 @@ def test_a_column_of_row_numbers_does_not_move_the_ids_of_captions():
         return {row["caption"]: row["sample_id"] for row in index_by_name(recipe).values()}
 
     before = ids_of(["Wrong.", "Good.", "Third."])
+    # Deleting the first row renumbers the others, but their captions keep their ids.
     assert ids_of(["Good.", "Third."]).items() < before.items()
     write_table("a.parquet", [{"image": png(0), "caption": "Edited.", "name": "new"}])
     assert ids_by_name(recipe)["new"] not in before.values()  # It could be either row.
@@ -163,10 +174,12 @@ def test_a_column_of_row_numbers_does_not_move_the_ids_of_captions():
 
 @pytest.mark.parametrize("other_file", ["a.jsonl", "0.jsonl"])
 def test_a_missing_or_repeated_key_never_replaces_a_sample(other_file):
+    """The bad rows precede the original, in the same file or in one that sorts earlier."""
     recipe = make_recipe("text", {"kind": "jsonl", "key_column": "id"})
     original = {"id": 7, "text": "The original.", "name": "original"}
     write_table("a.jsonl", [original])
     first_id = ids_by_name(recipe)["original"]
+    # The key 7.0 repeats the key 7. The other four values are not valid keys.
     keys = {"repeat": 7.0, "null": None, "blank": " ", "list": [7], "true": True}
     bad_rows = [{"id": key, "text": "Another.", "name": name} for name, key in keys.items()]
     bad_rows.append({"text": "Another.", "name": "missing"})
@@ -176,6 +189,7 @@ def test_a_missing_or_repeated_key_never_replaces_a_sample(other_file):
     kept = rows.pop("original")
     assert (kept["sample_id"], kept["key"], kept["error"]) == (first_id, "7", None)
     assert rows.pop("repeat")["error"]["message"].startswith(f"{other_file}#0: another row has")
+    # These are the four invalid keys and the row without a key.
     assert [row["error"]["type"] for row in rows.values()] == ["no_key"] * 5
 
     # Once the original is deleted, the row with the repeated key takes over its id.
@@ -204,6 +218,8 @@ def test_paid_answers_follow_a_sample_that_was_rejected_when_it_moved():
         captions = {"operator": {"engine": "openai", "base_url": url, "model": "seer"}}
         recipe = make_recipe("image", {"kind": "parquet"}, captions=captions)
         curate(recipe)
+
+        # Move the table, run with a rule that rejects the second row, and then run without it.
         Path("data/a.parquet").rename("data/b.parquet")
         rules = {"rules": [{"name": "first", "keep": "table_row = 'b.parquet#0'"}]}
         curate(make_recipe("image", {"kind": "parquet"}, captions=captions, decide=rules))
@@ -219,6 +235,8 @@ def test_rows_that_move_are_not_downloaded_again():
         recipe = make_recipe("image", {"kind": "parquet"}, downloads=downloads)
         write_table("a.parquet", rows)
         curate(recipe)
+
+        # Row 0 is deleted, row 1 moves up, and row 2 moves to another file with a new caption.
         write_table("a.parquet", rows[1:2])
         write_table("b.parquet", [rows[2] | {"caption": "New."}])
         assert count_computed(recipe)["scores"] == 0
@@ -243,13 +261,17 @@ def test_only_a_new_prompt_generates_a_new_image(key_column):
         )
         write_table("a.parquet", [{"caption": text, "name": text} for text in "abc"])
         index_by_name(recipe)
+
+        # Row a is deleted, row b moves up, and row c gets the new prompt "d".
         write_table("a.parquet", [{"caption": "b", "name": "b"}, {"caption": "d", "name": "c"}])
         assert all(row["uri"].startswith("workspace:") for row in index_by_name(recipe).values())
+    # Each of the four prompts was sent exactly once.
     assert sorted(prompts) == list("abcd")
 
 
 @pytest.mark.parametrize("image", [save_png, png])
 def test_equal_records_with_several_turns_stay_separate_conversations(image):
+    # Turn 1 edits image0 into image1, and turn 2 edits image1 into image2.
     record = {f"image{n}": image(n) for n in range(3)} | {"text1": "Mix.", "text2": "Stir."}
     write_table("a.parquet", [record, record])
     columns = {"images": ["image{previous}", "image{turn}"], "instruction": "text{turn}"}
@@ -262,17 +284,22 @@ def test_equal_records_with_several_turns_stay_separate_conversations(image):
 
 
 def test_an_estimate_uses_the_ids_of_the_run():
+    # Each image appears twice, so equal keys must get different ids.
     write_table("a.parquet", [{"image": png(n // 2), "name": n} for n in range(4)])
     recipe = make_recipe("image", {"kind": "parquet"})
+    # The estimate samples all 4 rows, with the seed 0.
     assert sorted(sample_sources(recipe.sources, 4, 0).ids) == sorted(ids_by_name(recipe).values())
 
 
 def test_init_suggests_a_column_that_is_unique_across_files():
+    # The column `id` is only unique within each file.
     for name in "ab":
         rows = [{"id": n, "user_id": f"u{name}{n}", "doc_id": f"{name}{n}"} for n in range(2)]
         write_table(f"{name}.jsonl", [row | {"text": "A text."} for row in rows])
     path, notes = create_recipe("texts", "data", offline=True)
     assert any(note.startswith("`doc_id` is unique") for note in notes)
+
+    # The new recipe contains the suggestion as a comment, which works once it is enabled.
     path.write_text(path.read_text().replace("# key_column", "key_column"))
     assert nextscale.load_recipe(path).sources[0].key_column == "doc_id"
 
@@ -293,6 +320,7 @@ def test_a_workspace_in_the_old_format_is_refused_and_left_untouched(command, ca
     storage.write_json("samples/other/_table.json", {"format": 1, "parts": [], "metadata": {}})
     storage.write("samples/other/_parts/other-00000-0123456789ab.parquet", b"An earlier version.")
     before = Storage(".").find()
+    # Exit status 2 means that the command is refused.
     assert main([*command.split(), str(path)]) == 2
     [message] = capsys.readouterr().err.splitlines()
     assert "has the format 1" in message

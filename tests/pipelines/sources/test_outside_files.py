@@ -106,6 +106,8 @@ def test_files_outside_the_source_need_allowed_folders(layout, folders, workspac
     assert [error["type"] for error in errors[3:7]] == ["outside_source"] * 4
     assert all("`allowed_folders`" in error["message"] for error in errors[3:7])
     assert all(errors[7:])
+
+    # Allowing the private folder makes the four outside names readable, but not the last two.
     errors = read_errors(Source(**options, allowed_folders=(str(private),)), workspace)
     assert [error is None for error in errors] == [True] * 7 + [False] * 2
 
@@ -122,6 +124,7 @@ def test_links_cannot_escape_the_source_through_dots_or_video_ids(folders, works
 
 def test_a_linked_folder_of_a_preset_does_not_make_its_target_readable(folders):
     root, private = folders
+    # The preset reads from Singleturn and Multiturn. Here, the first links to a private folder.
     (root / "Singleturn").symlink_to(private)
     source = Source(name="s", kind="pairs", path=str(root), format="imgedit")
     assert source.readable_folders == (f"{root}/", f"{root}/Multiturn/")
@@ -132,6 +135,7 @@ def test_the_boundary_fits_buckets_several_paths_and_hugging_face_caches(tmp_pat
     def is_allowed(name: str, **options) -> bool:
         return outside_error(Source(name="s", kind="parquet", **options), name) is None
 
+    # Only the first name is inside the source's folder.
     names = ["s3://b/data/a.jpg", "s3://b/data2/a.jpg", "s3://other/data/a.jpg", "../x/a.jpg"]
     assert [is_allowed(name, path="s3://b/data") for name in names] == [True, False, False, False]
     assert is_allowed(names[2], path="s3://b/data", allowed_folders=("s3://other",))

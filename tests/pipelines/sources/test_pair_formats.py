@@ -396,8 +396,11 @@ def test_each_preset_reads_its_published_layout(name, put, workspace):
     samples = index_pairs(source, workspace)
     rows = read_media(source, samples).to_pylist()
     assert [row["error"] for row in rows] == [None] * len(rows)
+    # Only the first turn of MagicBrush has a mask, which is the image `D`.
     masks = [row["mask_bytes"] for row in rows]
     assert masks == ([D, None] if name == "magicbrush" else [None] * len(rows))
+
+    # Each image has a single grey level, which identifies it in `expected`.
     actual = []
     for row in rows:
         images = [*row["input_bytes"], row["bytes"]]
@@ -462,10 +465,13 @@ def test_damaged_records_fail_alone(put, workspace, kinds):
     columns = PairColumns(images=("before", "after"), instruction="text", mask="region")
     source = Source(name="s", kind="pairs", path=root, columns=columns)
     error_types = kinds(read_media(source, index_pairs(source, workspace)))
+
+    # Compute the byte offset of each line of a.jsonl.
     raw_lines = [line.partition(b"\n")[0] for line in broken["a.jsonl"].split(b"\n")]
     offsets = [
         sum(len(line) + 1 for line in raw_lines[:number]) for number in range(len(raw_lines))
     ]
+    # These follow the lines of a.jsonl. The empty file cut.png is read without an error.
     expected_types = [None, "missing", "no_pair", "no_instruction", "bad_text", None, "bad_json"]
     # Keys contain the byte offset in JSON files, and the row number in CSV files.
     assert error_types == {
@@ -478,6 +484,7 @@ def test_damaged_records_fail_alone(put, workspace, kinds):
         "cut.json#1": None,
         "cut.json#broken": "bad_json",
         "list.json#1": None,
+        # The number 3 follows the opening bracket, the first record and a comma.
         f"list.json#{len(json.dumps(good)) + 2}": "bad_json",
         "not.parquet#broken": "broken_parquet",
     }

@@ -56,6 +56,7 @@ def test_columns_with_arrow_view_types_are_read(read_table, jpegs):
 
 def test_base64_images_and_data_uris_are_decoded(read_table, jpegs):
     texts = [base64.b64encode(image).decode() for image in jpegs]
+    # The first text is plain base64. The others are data URIs, one of them without padding.
     texts[1] = f"data:image/jpeg;base64,{texts[1]}".rstrip("=")
     texts[2] = f"data:image/jpeg;charset=utf-8;base64,{texts[2]}"
     # TensorFlow writes the URL-safe variant.
@@ -63,6 +64,7 @@ def test_base64_images_and_data_uris_are_decoded(read_table, jpegs):
     assert read_table({"image": as_bytes})[0] == jpegs
     images, samples = read_table({"image": [*texts, "file.jpg"]})
     assert images == [*jpegs, b"a file"]
+    # An embedded image has its table as its URI.
     assert [row["uri"] for row in samples] == ["a.parquet"] * 3 + ["file.jpg"]
 
 
@@ -96,6 +98,7 @@ def test_caption_lists_and_structs_become_metadata_but_embeddings_do_not(read_ta
 
 
 def test_a_caption_that_is_not_utf8_only_fails_its_row(read_table, jpegs):
+    # `view` turns the bytes into strings without validating them.
     captions = pa.array([b"fine", b"half \xed\xa0\xbd", b"fine"], pa.binary()).view(pa.string())
     assert read_table({"image": jpegs, "caption": captions})[0] == [jpegs[0], "bad_utf8", jpegs[2]]
 
@@ -122,6 +125,7 @@ def test_a_caption_column_that_is_not_text_is_an_error_only_if_it_is_named(put, 
 
 def test_large_row_groups_are_read_in_chunks(put, workspace, jpegs, index, monkeypatch):
     """pyarrow cannot read more than 2 GiB of nested bytes at once."""
+    # An appended byte makes the 21 images distinct. Each gets its own page in one row group.
     images = [image + bytes([i]) for i, image in enumerate(jpegs * 7)]
     table = {"image": pa.array([{"bytes": image, "path": None} for image in images], FILE)}
     small_pages = {"use_dictionary": False, "write_batch_size": 1, "data_page_size": 1_000}
@@ -129,6 +133,8 @@ def test_large_row_groups_are_read_in_chunks(put, workspace, jpegs, index, monke
     source = Source(name="s", kind="parquet", path=put({"a.parquet": data}))
     samples = index(workspace, source)
     parquet_source._reader.cache_clear()  # Indexing has opened the file, too.
+
+    # Record the opened files, and limit a chunk to the size of three images.
     opened_files = []
     open_file = Storage.open
     monkeypatch.setattr(

@@ -45,6 +45,7 @@ def test_chats_are_read_from_lists_json_strings_and_sharegpt_columns(
     put, workspace, type_, index, samples_of
 ):
     chats: list[Any] = [CHAT, None, [], CHAT[:1] * 3]
+    # Convert the chats to the notation of the column's type.
     if type_ == SHAREGPT:
         speakers = {"user": "human", "assistant": "gpt"}
         chats = [
@@ -56,6 +57,7 @@ def test_chats_are_read_from_lists_json_strings_and_sharegpt_columns(
     table = pa.table(
         {
             "messages": pa.array(chats, type_),
+            # The column `text` is only used in the row whose `messages` is null.
             "text": ["unused", "said", None, None],
             "topic": pa.array(["a", "a", "b", None]).dictionary_encode(),
         }
@@ -79,6 +81,7 @@ def test_chats_are_read_from_lists_json_strings_and_sharegpt_columns(
 def test_instructions_and_texts_are_read_from_the_named_columns(
     tmp_path, workspace, index, samples_of
 ):
+    # The second row has no prompt, and the third has no response.
     table = pa.table(
         {
             "input": pa.array([CHAT[:1], None, CHAT[:1]], MESSAGES),
@@ -155,6 +158,8 @@ def test_a_row_group_is_read_once_per_version(tmp_path, workspace, monkeypatch, 
         "iter_batches",
         lambda self, *args, **named: reads.append(args) or iter_batches(self, *args, **named),
     )
+
+    # Ten slices of the same row group cause only one read.
     for start in range(0, 1_000, 100):
         samples_of(source, samples[start : start + 100])
     assert len(reads) == 1

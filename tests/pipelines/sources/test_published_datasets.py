@@ -48,6 +48,7 @@ def test_a_row_of_panda70m_gives_one_sample_per_clip(put, workspace, index):
         (3.9, 7.1, "A bar that isn't moving."),
     ]
     assert json.loads(clips[1]["metadata"]) == {"matching_score": 0.45, "url": row["url"]}
+    # This is the row with too few captions.
     assert clips[2]["error"]["type"] == "bad_span"
     # The first and the third row give two clips each, and the second gives one failed row.
     assert len({clip["sample_id"] for clip in clips}) == 5
@@ -154,6 +155,7 @@ def test_a_text_source_reads_text_parts_and_fails_chats_with_images(
     source = Source(name="s", kind=kind, path=str(tmp_path), media="text")
     first, *others = samples_of(source, index(tmp_path / "ws", source)).values()
     assert [message["content"] for message in first["messages"]] == ["Name a colour.", "Blue."]
+    # Each error has the form "stage:type".
     assert {error.partition(":")[2] for error in others} == {"has_images"}
 
 
@@ -164,6 +166,7 @@ def test_chats_with_tool_calls_fail_as_unsupported(put, workspace, index, sample
     texts = pa.array([json.dumps(message) for message in (*chat, chat[0], call)])
     messages = pa.ExtensionArray.from_storage(pa.json_(), texts)
     buffer = io.BytesIO()
+    # The offsets split the four messages into two chats. The second chat has the tool call.
     pq.write_table(pa.table({"messages": pa.ListArray.from_arrays([0, 2, 4], messages)}), buffer)
     files = {"a.parquet": buffer.getvalue()}
     source = Source(name="s", kind="parquet", path=put(files), media="text")
@@ -173,6 +176,7 @@ def test_chats_with_tool_calls_fail_as_unsupported(put, workspace, index, sample
 
 def test_conceptual_captions_is_read_without_a_header(put, workspace, index, fetched, jpegs):
     """The TSV file also has unbalanced quotes."""
+    # Each line has a caption and a URI. Only the third names a local image, and the last has none.
     lines = ['a cat , "\thttps://a.org/1.jpg', '"quote\thttps://a.org/2.jpg', "b\ta.jpg", "c\t"]
     data = "\n".join(lines).encode()
     source = Source(
@@ -192,6 +196,7 @@ def test_multiline_cells_of_wit_survive_indexing_in_pieces(put, workspace, index
         for i, url in enumerate(urls)
     ]
     data = as_csv(rows)
+    # The truncated file b.csv follows the 50 rows of a.csv.
     source = Source(
         name="s", kind="csv", media="image", path=put({"a.csv": data, "b.csv": data[:40]})
     )
@@ -199,6 +204,8 @@ def test_multiline_cells_of_wit_survive_indexing_in_pieces(put, workspace, index
     assert whole["uri"].to_pylist()[:50] == urls
     assert whole["caption"].to_pylist()[:50] == [row["caption"] for row in rows]
     assert json.loads(whole["metadata"][7].as_py()) == {"width": 7}
+
+    # Pieces may start inside a quoted cell, but they must give the same samples.
     for piece_bytes in (len(data) // 7, len(data) - 1):
         monkeypatch.setattr(csv_source, "PIECE_BYTES", piece_bytes)
         assert index(workspace, source).equals(whole)

@@ -48,7 +48,9 @@ def test_reference_texts_are_read_from_every_format(tmp_path, name, archive):
     (tmp_path / "data/test").mkdir(parents=True)
     WRITERS[name](tmp_path / "data/test" / name)
     (tmp_path / "data/README.md").write_text("This is not a problem of the benchmark.")
+    # `packed` puts the folder into an archive, unless `archive` is None.
     rows = read_texts(packed(tmp_path / "data", archive), ())
+    # A location ends in "<file name>:<row number>". The first text of a row is its question.
     actual = [(location.rpartition("test/")[2], texts[0]) for location, texts in rows if any(texts)]
     assert actual == [(f"{name}:{number}", text) for number, text in enumerate(QUESTIONS, 1)]
 
@@ -78,6 +80,8 @@ def test_reference_images_are_read_from_every_format(tmp_path, photos):
     cell = {"bytes": data, "path": "other.jpg"}
     pq.write_table(pa.table({"image_1": [cell], "image_2": [cell]}), tmp_path / "a.parquet")
     (tmp_path / "a.tsv").write_text(f"index\timage\n0\t{base64.b64encode(data).decode()}\n")
+
+    # Each path maps to the expected names. ":1" is the row, and "#2" is its second image.
     for path, names in {
         folder: ["a.jpg"],
         folder / "named.json": ["named.json:1"],
@@ -129,6 +133,9 @@ def test_a_conversation_is_rejected_if_any_image_matches_a_reference(tmp_path, p
     )
     check(recipe)
     curate(recipe)
+
+    # The three references match in three ways. The coffee has no match, and the last file is
+    # missing.
     assert query(
         recipe, "SELECT reference, reference_by, status FROM results ORDER BY table_row"
     ) == [

@@ -37,12 +37,14 @@ def uris(path, kind="jsonl", **settings):
         (["a/*.jsonl"], (), ["00.jsonl", "01.jsonl"]),
         (["a/{01..09}.jsonl"], (), ["01.jsonl"]),
         (["**/0[23].jsonl"], (), ["a/old/02.jsonl", "b/03.jsonl"]),
+        # The wildcard "?" matches the folders a and b.
         (["?"], ("old", "*1.jsonl"), ["a/00.jsonl", "b/03.jsonl"]),
         (["a/old", "b/03.jsonl", "b"], (), ["a/old/02.jsonl", "b/03.jsonl"]),
         ([""], ("a/*.jsonl", "b/"), ["a/old/02.jsonl", "top.jsonl"]),
     ],
 )
 def test_paths_patterns_and_exclusions_select_the_files(put, paths, exclude, expected):
+    """The expected names are relative to the deepest folder that contains all paths."""
     root = put(dict.fromkeys(NAMES, LINE))
     assert uris(tuple(f"{root}/{path}" for path in paths), exclude=exclude) == expected
 
@@ -58,10 +60,13 @@ def test_each_path_must_have_files(put):
 
 
 def test_images_of_a_pattern_keep_their_captions(tmp_path, jpegs, workspace, index):
+    # The brackets in the folder's name must not be read as a pattern.
     folder = Storage(str(tmp_path / "photos [2020]"))
     for name, content in {"a.jpg": jpegs[0], "a.txt": b"A.", "b.png": jpegs[1]}.items():
         folder.write(name, content)
     assert uris(folder.root, "folder") == ["a.jpg", "b.png"]
+
+    # These paths match only the image, but its sidecar is read too.
     for path in folder.path("a.jpg"), f"{tmp_path}/*/*.jpg":
         samples = index(workspace, Source(name="s", kind="folder", path=path))
         assert samples["caption"].to_pylist() == ["A."]
@@ -103,6 +108,8 @@ def test_the_advice_for_a_subset_without_texts_works(tmp_path):
         pq.write_table(pa.table({column: ["A."]}), tmp_path / folder / "0.parquet")
     with pytest.raises(ConfigError, match="web has them") as error:
         uris(tmp_path, "parquet", media="text")
+
+    # Take the suggested list for `exclude` from the message, and apply it.
     exclude = json.loads(re.search(r"`exclude: (.*)`", str(error.value))[1])
     assert uris(tmp_path, "parquet", media="text", exclude=tuple(exclude)) == ["web/0.parquet"]
 
@@ -110,6 +117,8 @@ def test_the_advice_for_a_subset_without_texts_works(tmp_path):
 def test_the_advice_for_ignored_data_works(tmp_path, caplog):
     (tmp_path / "small.jsonl").write_bytes(LINE)
     pq.write_table(pa.table({"text": ["A."]}), tmp_path / "large.parquet")
+
+    # Listing the folder as JSONL warns that over 90% of the bytes are ignored, and suggests a kind.
     uris(tmp_path)
     kind = re.search(r"9\d% of the bytes.*`kind: (\w+)`", caplog.text)[1]
     assert uris(tmp_path, kind, media="text") == ["large.parquet"]
@@ -134,8 +143,12 @@ def test_a_path_that_would_change_all_ids_is_refused(tmp_path, workspace):
         Storage(str(tmp_path)).write(name, LINE)
     source = Source(name="s", kind="jsonl", path=tmp_path / "a")
     materialize(storage, index_phase(storage, source, list_source(source)))
+
+    # A second folder moves the source's root up, which would change the name of every file.
     wider = replace(source, path=(tmp_path / "a", tmp_path / "b"))
     with pytest.raises(ConfigError, match="all samples would get new ids"):
         check_samples(storage, wider, list_source(wider), needs_captions=False)
+
+    # `exclude` changes the selection without moving the root, so it is accepted.
     advised = replace(source, exclude=("old",))
     check_samples(storage, advised, list_source(advised), needs_captions=False)

@@ -75,6 +75,7 @@ def test_a_folder_yields_its_videos_with_their_sidecars(put, workspace, index):
     }
     source = Source(name="s", kind="folder", path=put(files), media="video")
     samples = index(workspace, source)
+    # Each value is (uri, offset, length, start_s, end_s), or the type of an error.
     assert listed(source, samples) == {
         "a.mp4": ("a.mp4", 0, None, None, None),
         "deep/b.WEBM": ("deep/b.WEBM", 0, None, None, None),
@@ -99,6 +100,7 @@ def test_a_video_in_a_tar_is_located_by_offset_and_length(put, workspace, index)
     source = Source(
         name="s", kind="webdataset", path=put({"x/0.tar": tar_of(members)}), media="video"
     )
+    # Each value is (uri, offset, length, start_s, end_s), or the type of an error.
     files = listed(source, index(workspace, source))
     duplicated_video = files.pop("x/0.tar/2")
     # The five bytes of the first video follow its 512-byte header.
@@ -139,6 +141,7 @@ def test_tables_refer_to_videos(put, workspace, kind, index):
     samples = index(workspace, source)
     files = listed(source, samples)
     rows: list[dict[str, Any]] = samples.to_pylist()
+    # Each row of `ROWS` gives (uri, offset, length, start_s, end_s), or the type of an error.
     assert [files[row["key"]] for row in rows] == [
         ("v/a.mp4", 0, None, 1.0, 2.5),
         ("v/a.mp4", 0, None, 1.0, 2.5),
@@ -153,9 +156,12 @@ def test_tables_refer_to_videos(put, workspace, kind, index):
     # The position of a row is its byte offset in JSONL files, and otherwise its number.
     positions = [row["table_row"].removeprefix(f"t.{kind}#") for row in rows]
     if kind == "jsonl":
+        # The nine bytes at each offset are the start of a line.
         assert [table[int(position) :][:9] for position in positions] == [b'{"video":'] * len(ROWS)
     else:
         assert positions == [str(number) for number in range(len(ROWS))]
+
+    # The key of a clip ends in its span, and the key of a whole video has none.
     assert [row["key"].partition("#")[2] for row in rows[:4]] == [
         "t=1.000,2.500",
         "t=1.000,2.500",
@@ -184,6 +190,7 @@ def test_a_table_can_refer_to_videos_in_an_allowed_folder(put, workspace, index)
     )
     [(key, file)] = listed(source, index(workspace, source)).items()
     assert key.endswith("/v/a.mp4#t=1.000,2.500")
+    # The tuple is (uri, offset, length, start_s, end_s).
     assert file == ("a.mp4", 0, None, 1.0, 2.5)
     assert index(workspace, source)["uri"].to_pylist() == [f"{root}/v/a.mp4"]
 
@@ -198,11 +205,14 @@ def test_streams_sources_and_spans_have_different_ids(put, workspace, index):
                 ids += index(workspace, source)["sample_id"].to_pylist()
     # Each of 2 names and 2 streams has 1 sample from the folder and 2 from the table.
     assert len(set(ids)) == len(ids) == 12
+
+    # Indexing the first source again gives the same id.
     first_source = Source(name="x", kind="folder", path=root, media="video")
     assert index(workspace, first_source)["sample_id"].to_pylist() == ids[:1]
 
 
 def test_only_options_of_its_own_modality_change_the_row_spec_of_a_source(tmp_path):
+    """The row spec is a hash of the settings that determine the rows of a table."""
     (tmp_path / "a.jpg").write_bytes(b"")
     (tmp_path / "a.mp4").write_bytes(b"")
 
@@ -215,7 +225,11 @@ def test_only_options_of_its_own_modality_change_the_row_spec_of_a_source(tmp_pa
             files,
         ).row_spec
 
+    # An image source ignores the options for videos and web documents.
     assert row_spec() == row_spec(video_column="x", video_stream=1, texts_column="y")
+
+    # The modality and each video option change the spec, but the options of other modalities do
+    # not.
     specs = [row_spec(media="video"), row_spec(media="video", video_stream=1), row_spec()]
     specs.append(row_spec(media="video", start_column="from"))
     assert len(set(specs)) == 4
@@ -230,6 +244,7 @@ def test_an_irregular_tsv_file_fails_only_its_malformed_rows(put, workspace, ind
         "a.mp4\tshort",
         "a.mp4\tfine\tnan\t-3\t1e400",
     ]
+    # Add a byte order mark, and a last row that is not UTF-8. The blank line is not counted.
     data = b"\xef\xbb\xbf" + "\n".join(rows).encode() + b"\na.mp4\t\xff\t1\t2\t3\n"
     source = Source(name="s", kind="csv", path=put({"t.tsv": data, "a.mp4": b"a"}))
     assert source.media == "video"
@@ -242,6 +257,8 @@ def test_an_irregular_tsv_file_fails_only_its_malformed_rows(put, workspace, ind
         "t.tsv#3": "bad_utf8",
     }
     assert samples["t.tsv#0"]["caption"] == "two\nlines"
+
+    # Cells become numbers, except for leading zeros and values that are not finite.
     metadata = [json.loads(samples[f"t.tsv#{number}"]["metadata"]) for number in (0, 2)]
     assert metadata == [
         {"score": 4.5, "id": "007", "a\tname": "x"},
@@ -311,6 +328,7 @@ def test_any_csv_file_gives_samples_or_errors(tmp_path, data, index):
 
 
 def test_invalid_sources_are_rejected(tmp_path):
+    # These CSV files have missing or duplicate columns.
     (tmp_path / "t.csv").write_bytes(b"url,start\nx,1\n")
     source = Source(name="s", kind="csv", path=str(tmp_path))
     with pytest.raises(
@@ -324,6 +342,8 @@ def test_invalid_sources_are_rejected(tmp_path):
     (tmp_path / "t.csv").write_bytes(b"video,a,a\n")
     with pytest.raises(ConfigError, match="two columns `a`"):
         list_source(source)
+
+    # This Parquet file has bytes instead of file names, and lacks other columns.
     (tmp_path / "t.parquet").write_bytes(parquet([{"video": b"bytes", "texts": ["a"]}]))
     parquet_source = replace(source, kind="parquet", media="video")
     with pytest.raises(ConfigError, match=r"`video` is binary, expected names of video files"):
@@ -332,6 +352,8 @@ def test_invalid_sources_are_rejected(tmp_path):
         list_source(replace(parquet_source, caption_column="said"))
     with pytest.raises(ConfigError, match="has no column `images`: set `images_column`"):
         list_source(Source(name="s", kind="parquet", path=str(tmp_path), media="web"))
+
+    # The index of a stream cannot be negative.
     with pytest.raises(ValueError, match="video_stream is -1"):
         Source(name="s", kind="folder", path="x", media="video", video_stream=-1)
 

@@ -21,6 +21,7 @@ DOCUMENT = {"texts": ["one", None, "\U0001f600"], "images": [None, "i/a.jpg", No
 
 
 def test_only_well_formed_json_lines_become_web_documents(put, workspace, index):
+    """The lists `texts` and `images` must both exist, be equally long, and hold strings or null."""
     rows = [
         DOCUMENT | {"url": "https://example.com", "id": 1},
         {"texts": ["a"], "images": []},

@@ -46,6 +46,8 @@ def test_debug_raises_the_original_exception_of_a_custom_operator(recipe, tmp_pa
     # The operator fails because it reads the column `text`, but only declares `bytes`.
     with pytest.raises(PluginError):
         curate(load_recipe(recipe))
+
+    # `debug` repeats the unit "0:0", which starts at row 0 of part 0.
     files_before = files_of(tmp_path / "workspace")
     with pytest.raises(KeyError, match="text") as raised:
         main(["workspace", "debug", recipe, "scores/s/lengths", "0:0"])
@@ -55,10 +57,13 @@ def test_debug_raises_the_original_exception_of_a_custom_operator(recipe, tmp_pa
 
 def test_debug_runs_a_unit_of_tokens_and_rejects_unknown_units(recipe, tmp_path, capsys):
     curate(load_recipe(recipe, ["scores=[]"]))
+    # The unit "0:0" starts at row 0 of part 0. Running it writes no files.
     files_before = files_of(tmp_path / "workspace")
     assert main(["workspace", "debug", recipe, "tokens/notes-256", "0:0", "scores=[]"]) == 0
     assert "0:0 of tokens/notes-256: 0 rows failed, no exception" in capsys.readouterr().out
     assert files_of(tmp_path / "workspace") == files_before
+
+    # An unknown unit or table gives the exit status 2 and an explanation.
     for table, unit, message in (
         ("tokens/notes-256", "0:64", "does not have to compute a unit 0:64"),
         ("tokens/notes-256", "first", "use PART:START"),

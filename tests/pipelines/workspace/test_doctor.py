@@ -23,24 +23,33 @@ def test_a_problem_does_not_hide_the_other_checks(photos, tmp_path, monkeypatch,
     recipe = "dataset: d\nworkspace: a/b\nsources: [{name: s, kind: folder, path: %s}]"
     Path("good.yaml").write_text(recipe % photos)
     Path("bad.yaml").write_text(recipe % "nowhere")
+
+    # A valid recipe passes. The last line reports the CPUs of the cluster.
     assert main(["doctor", "good.yaml", "--ray", "auto"]) == 0
     assert "CPUs" in capsys.readouterr().out.splitlines()[-1]
+
+    # A missing source is a problem, but the cluster is still checked after it.
     assert main(["doctor", "bad.yaml"]) == 1
     *_, problem_line, last_line = capsys.readouterr().out.splitlines()
     assert problem_line.startswith("PROBLEM  recipe")
     assert "nowhere" in problem_line
     assert last_line.startswith("ok       cluster")
+
+    # The checks leave no files in the workspace.
     assert os.listdir("a/b") == []
 
 
 def test_a_missing_package_is_reported_for_every_extra_that_needs_it(monkeypatch):
+    # Every package appears to be installed, except torchvision.
     monkeypatch.setattr(doctor, "_has", lambda name: name != "torchvision")
+    # The report is "<installed extras>. For the others: <install command>".
     installed, _, advice = doctor.check_extras().partition(". ")
     assert installed.startswith("query, curate, train")
     assert advice.endswith(install_command("models", "tokenize"))
 
 
 def test_a_gpu_that_pytorch_cannot_use_is_reported(tmp_path, monkeypatch):
+    # A fake `nvidia-smi` lists one GPU, while PyTorch finds none.
     program = tmp_path / "nvidia-smi"
     program.write_text("#!/bin/sh\necho 'GPU 0: NVIDIA H100'\n")
     program.chmod(0o755)
@@ -58,6 +67,7 @@ def test_the_memory_check_uses_the_limit_of_the_container(tmp_path, monkeypatch)
 
 
 def test_the_error_for_a_full_disk_names_the_setting_to_change(tmp_path, monkeypatch):
+    # No disk has a billion GB of free space.
     monkeypatch.setattr(doctor, "MIN_DISK_GB", 10**9)
     with pytest.raises(ConfigError, match="set HF_HOME to another disk"):
         doctor.check_disk(Storage(str(tmp_path)))

@@ -39,6 +39,8 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
     pair = {"input_image": ["a.png"], "output_image": "a.png", "input_prompt": "Again."}
     (tmp_path / "edits/text_and_image_to_image.json").write_text(json.dumps([pair]))
     shutil.copy(photos / "chelsea.png", tmp_path / "edits/a.png")
+
+    # Each media type has the path of its source, and the kind that `init` must detect.
     cases = {
         "images": (str(photos), "folder"),
         "videos": ("tars", "webdataset"),
@@ -52,7 +54,9 @@ def test_the_kind_of_the_source_is_detected(tmp_path, monkeypatch, capsys, photo
         recipe = load_recipe(f"{media}.yaml")
         assert (recipe.sources[0].kind, recipe.sources[0].path) == (kind, str(tmp_path / path))
         assert (recipe.dataset, recipe.workspace) == (media, f"workspace/{media}")
+        # The recipe names its source "mine", and finds files in it.
         assert check(recipe).listings["mine"]
+        # `--offline` selects the bundled tokenizer.
         assert recipe.tokenizer == Nextscale()
 
 
@@ -74,6 +78,8 @@ def test_images_without_captions_get_a_recipe_that_runs(tmp_path, monkeypatch, c
     notes, next_steps = capsys.readouterr()
     assert "0 of 1 images have a caption: the others are kept without text" in notes
     assert "curate 'my images.yaml'" in next_steps
+
+    # The recipe keeps images without text, and finds files in its source "mine".
     recipe = load_recipe("my images.yaml")
     assert recipe.documents.allow_no_text
     assert check(recipe).listings["mine"]
@@ -89,6 +95,7 @@ def test_each_starter_has_a_valid_section_for_training(starter, tmp_path):
     path = tmp_path / starter.name
     path.write_text(uncomment_training(starter.read_text()))
     section = config.read(path)["train"]
+    # This raises ConfigError if the section is invalid.
     config.build(TrainConfig, section | {"packs": "packs", "output": "run"}, "train")
 
 
@@ -99,11 +106,14 @@ def test_the_printed_next_steps_lead_from_packing_to_the_export(tmp_path, monkey
     assert main(["init", "texts", "texts.jsonl"]) == 0
     assert main(["pack", "texts.yaml", "decide.rules=[]"]) == 0
     assert "Next: nextscale train texts.yaml" in capsys.readouterr().err
+
+    # Training fails at first, because the `train` section is commented out.
     assert main(["train", "texts.yaml"]) != 0
     assert "`train` section: uncomment it" in capsys.readouterr().err
 
     recipe = Path("texts.yaml")
     recipe.write_text(uncomment_training(recipe.read_text()))
+    # The run must be longer than the starter's 30 warmup steps.
     assert main(["train", "texts.yaml", "train.steps=31"]) == 0
     assert "Next: nextscale model export" in capsys.readouterr().err
 
@@ -119,9 +129,12 @@ def test_a_source_with_image_urls_gets_a_downloads_section(tmp_path, monkeypatch
         pq.write_table(pa.table(table), f"{name}/a.parquet")
         assert main(["init", name, name, "--offline"]) == 0
         notes = capsys.readouterr().out
+        # `init` prints "First, change ..." if the user must edit the recipe before it runs.
         assert "First, change" not in notes
         assert "no rule rejects unsafe (NSFW) images" in notes
         assert load_recipe(f"{name}.yaml").downloads is not None
+
+    # A TSV file with captions and URLs also gets the section.
     (tmp_path / "lists").mkdir()
     (tmp_path / "lists/a.tsv").write_text(f"A cat\t{url}\n")  # Conceptual Captions
     assert main(["init", "images", "lists", "--output", "lists.yaml", "--offline"]) == 0
@@ -144,6 +157,8 @@ def test_init_prints_notes_about_unusual_or_missing_columns(tmp_path, monkeypatc
     with tarfile.open("tars/a.tar", "w") as tar:
         for name in ("1.source.png", "1.target.png"):
             tar.add(photos / "chelsea.png", name)
+
+    # Each key contains the media type and the folder that are passed to `init`.
     cases = {
         "images urls": "has the fields links ('http://a.org/1.jpg'), TEXT ('A cat')",
         "texts texts": "has the fields content ('Hello.')",

@@ -268,9 +268,13 @@ def read_samples(recipe):
 
 @pytest.mark.parametrize("name", CASES)
 def test_each_sample_gets_its_files_and_its_text(tmp_path, name):
+    # `expected` maps the space-separated media paths of each sample to its text. Each media file is
+    # written with its own path as its content.
     media, files, expected = CASES[name]
     media_files = {path: "" for paths in expected for path in paths.split() if "." in path}
     recipe, notes = init(tmp_path, media, files | media_files)
+
+    # `init` neither asks for an edit of the recipe, nor warns about placeholders in the texts.
     assert "First, change" not in notes
     assert "a model would learn" not in notes
     assert read_samples(recipe) == sorted(expected.items()), recipe.read_text()[:900]
@@ -279,6 +283,7 @@ def test_each_sample_gets_its_files_and_its_text(tmp_path, name):
 
 
 def test_each_tar_has_its_own_table(tmp_path):
+    # Both tars contain a file `a.jpg`, whose content is the number of the tar.
     for number, caption in enumerate((CAT, DOG)):
         write_files(tmp_path / "data", {f"{number}.csv": f'name,caption\na.jpg,"{caption}"'})
         (tmp_path / f"data/{number}.tar").write_bytes(tar({"a.jpg": str(number).encode()}))
@@ -292,12 +297,15 @@ def test_the_user_is_asked_which_columns_are_input_and_output(tmp_path):
     assert "t.jsonl has the fields left ('a.png'), right ('b.png'), todo" in notes
     template_line = "columns: {images: [INPUT, OUTPUT], instruction: TEXT}"
     assert f"uncomment `{template_line}`" in notes
+
+    # The user chooses `right` as the input. A sample lists its input before its output.
     completed_line = "columns: {images: [right, left], instruction: todo}"
     recipe.write_text(recipe.read_text().replace(f"# {template_line}", completed_line))
     assert read_samples(recipe) == [("b.png a.png", CAT)]
 
 
 def test_lists_of_different_lengths_are_not_joined(tmp_path):
+    # There are two videos, but three prompts.
     lists = {"videos.txt": "a.mp4\nb.mp4\n", "prompts.txt": f"{CAT}\n{MORE}\n{DOG}\n"}
     recipe, notes = init(tmp_path, "videos", lists | {"a.mp4": "", "b.mp4": ""})
     assert "videos.txt has 2 lines, but prompts.txt has 3" in notes
@@ -306,8 +314,10 @@ def test_lists_of_different_lengths_are_not_joined(tmp_path):
 
 @pytest.mark.parametrize(("folder", "is_found"), [("images", True), ("private", False)])
 def test_only_a_media_folder_beside_the_tables_is_allowed(tmp_path, folder, is_found):
+    # The source is `data/tables/t.jsonl`, and its image is in a sibling folder of `tables`.
     table = [{"image": str(tmp_path / "data" / folder / "a.jpg"), "text": CAT}]
     files = {"tables/t.jsonl": table, f"{folder}/a.jpg": ""}
     recipe, notes = init(tmp_path, "images", files, "data/tables/t.jsonl")
+    # The list of samples is empty if the folder is not allowed.
     assert read_samples(recipe) == [("images/a.jpg", CAT)] * is_found
     assert ("allows ../images" if is_found else "leads outside the source") in notes

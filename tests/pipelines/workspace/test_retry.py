@@ -121,6 +121,7 @@ def test_a_retry_recovers_the_rows_of_files_that_arrive_later(tmp_path: Path, li
     missing_rows = Retry(stage="load", type="missing")
 
     # The files are still missing: no table changes.
+    # `RetryCounts` contains the table, the number of tried rows and the number of recovered rows.
     assert run_retry(recipe, missing_rows) == [RetryCounts("scores/p/heuristics", 3, 0)]
     assert computed(recipe) == {"scores/p/heuristics": 3}
     assert {r.table: r for r in catalog.records(recipe.storage)} == before
@@ -167,6 +168,7 @@ def test_a_retry_indexes_a_repaired_sidecar(tmp_path: Path, photos: Path) -> Non
     intact_bytes = sidecar.read_bytes()
     # The sidecar keeps its size and modification time, so that the listing does not change.
     modified_ns = sidecar.stat().st_mtime_ns
+    # Replacing the opening brace makes the JSON invalid.
     sidecar.write_bytes(intact_bytes.replace(b"{", b"["))
     os.utime(sidecar, ns=(modified_ns, modified_ns))
     storage = Storage(str(tmp_path / "ws"))
@@ -207,6 +209,7 @@ def test_a_row_that_failed_in_several_noise_variants_is_counted_once(tmp_path: P
         part = Part("v/part-00000.parquet", len(rows), len(rows))
         return TableRecord(name, "f", "r", "doc_id", (part,))
 
+    # Each list contains the error types of the documents 0, 1, 2 and so on.
     tokens = [
         table("tokens/photos-256", ["corrupt", "corrupt", *REJECTIONS]),
         table("tokens/photos-256-r1", ["corrupt", "corrupt", *REJECTIONS]),
@@ -226,6 +229,7 @@ def test_an_invalid_retry_is_rejected_before_any_work(curated: ImageRecipe) -> N
         assert "\n" not in str(raised.value)
         return str(raised.value)
 
+    # For a misspelled stage, the message lists the existing failures with their numbers of rows.
     message = error_of(curated, Retry(stage="prob"))
     assert "no failed row matches prob:*" in message
     # `half.png` failed in the index and in all later tables, but is one row.
@@ -235,9 +239,13 @@ def test_an_invalid_retry_is_rejected_before_any_work(curated: ImageRecipe) -> N
         "probe:unknown_format (1)",
     ):
         assert failure_count in message
+
+    # `Retry(stage, type)` must match at least one failed row.
     assert "no failed row matches probe:lost" in error_of(curated, Retry("probe", "lost"))
     check_choice(curated, Retry("probe", "truncated"))
     check_choice(curated, Retry())
+
+    # The tables must exist, and must have the parameters of the recipe.
     changed_recipe = dataclasses.replace(curated, documents=ImageDocuments(level=512))
     assert "the parameters of documents/mixed have changed" in error_of(changed_recipe, Retry())
     renamed_recipe = dataclasses.replace(curated, dataset="other")
@@ -254,6 +262,8 @@ def test_a_retry_requires_unchanged_rules(
     curated_recipe = dataclasses.replace(recipe, duplicates=duplicates)
     curate_here(curated_recipe)
     check_choice(curated_recipe, Retry())
+
+    # Each change of the recipe is listed with the table that the error must name.
     rules = Decide(rules=(Rule(name="small", keep="width >= 100"),))
     changes: tuple[tuple[str, dict[str, Any]], ...] = (
         (
@@ -324,6 +334,8 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     # There are eight photos, and the endpoint rejects the requests for five of them.
     assert before["captions/photos"].num_failed == before["documents/photos"].num_failed == 5
     assert len(endpoint.requests) == 8
+
+    # The endpoint now accepts all requests, but is slow enough to kill the retry in between.
     failed_requests = set(endpoint.rejected)
     endpoint.num_rejected = 0
     endpoint.pause_s = 0.4
@@ -334,6 +346,7 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     job = {"workspace": str(workspace), "photos": str(photos), "url": endpoint.url}
     job["address"] = ray.get_runtime_context().gcs_address
     with open(tmp_path / "driver.log", "w") as log:
+        # This runs `main` of this module, which retries the failed captions.
         driver = subprocess.Popen(
             [sys.executable, "-m", "tests.pipelines.workspace.test_retry", json.dumps(job)],
             stdout=log,
@@ -355,6 +368,8 @@ def test_a_killed_retry_of_captions_resumes_without_repeating_requests(
     assert 2 <= num_stored < 5
     curate(recipe)
     assert {r.table: r for r in catalog.records(recipe.storage)} == before
+
+    # A second retry recovers all 5 of the 5 failed rows in both tables.
     num_requests = len(endpoint.requests)
     endpoint.pause_s = 0.0
     outcomes = run_retry(recipe, Retry(stage="caption"))

@@ -37,8 +37,10 @@ def latents(batch: int = 2) -> torch.Tensor:
 def test_the_nearest_code_minimises_the_weighted_distance_of_both_branches() -> None:
     q = quantizer(pixel_weight=3.0)
     rows = torch.randn(1, 50, 10)
+    # With k=64, the result contains all 64 codes, from the nearest to the farthest.
     index, distance = q.nearest(rows, scale=2, k=64)
 
+    # The quantizer appends a constant 1 to each vector, and normalises it to length 1.
     def unit(x: torch.Tensor) -> torch.Tensor:
         return F.normalize(F.pad(x, (0, 1), value=1.0), dim=-1)
 
@@ -56,6 +58,7 @@ def test_ties_go_to_the_lowest_index(k: int) -> None:
     with torch.no_grad():  # Codes 1, 3, 5 and 7 become equal, and are the nearest.
         q.semantic[1::2] = q.semantic[1].clone()
         q.pixel[1::2] = q.pixel[1].clone()
+    # The only query equals code 1. `nearest` returns the indices and the distances at scale 0.
     rows = torch.cat([q.semantic[1], q.pixel[1]])[None, None].detach()
     assert q.nearest(rows, 0, k)[0].flatten().tolist() == [1, 3, 5, 7][:k]
 
@@ -76,19 +79,26 @@ def test_codes_depend_on_neither_batch_nor_chunks_nor_threads(num_codes: int) ->
     features = torch.randn(3, 10, *grids[-1], generator=torch.Generator().manual_seed(2))
     codes = q.encode(features, grids)
     rows = features.flatten(2).mT
+    # These are the indices and distances of the 8 nearest codes at the last scale, number 13.
     nearest_eight = q.nearest(rows, 13, 8)
+
+    # Images that are encoded one by one get the codes of the batch.
     separate_codes = torch.cat(
         [q.encode(image_features[None], grids) for image_features in features]
     )
     assert torch.equal(separate_codes, codes)
     # Even the distances are equal bit for bit.
     assert torch.equal(q.nearest(rows[1:2], 13, 8)[1], nearest_eight[1][1:2])
+
+    # The size of the chunks changes no code. A distance takes 4 bytes.
     for rows_per_chunk in (1, 7, 100_000):
         q.memory_bytes = 4 * num_codes * rows_per_chunk
         assert torch.equal(q.encode(features, grids), codes)
         index, distance = q.nearest(rows, 13, 8)
         assert torch.equal(index, nearest_eight[0])
         torch.testing.assert_close(distance, nearest_eight[1], atol=NEAR_TIE, rtol=0)
+
+    # The number of threads changes no code.
     previous_threads = torch.get_num_threads()
     torch.set_num_threads(2)
     try:
@@ -128,6 +138,8 @@ def test_float32_changes_a_code_at_near_ties_only(
     def choose(scale: int, rows: torch.Tensor) -> torch.Tensor:
         nonlocal different, total
         codes = q.nearest(rows, scale)[0][..., 0]
+        # This counts the codes that differ from a search in float64, and asserts that each is a
+        # near tie.
         different += check_near_ties(float64_distances(q, rows[0], scale), codes[0])
         total += codes.numel()
         return codes
@@ -136,6 +148,7 @@ def test_float32_changes_a_code_at_near_ties_only(
         schedule, rgb = resize_to_schedule(photo, level)
         grids = schedule.grids
         q.codebook.subtract_codes(tokenizer.encode(to_unit([rgb])), grids, choose)
+    # Enough codes were compared to measure the small share `MOST_DIFFERENT`.
     assert total > 5_000
     assert different <= MOST_DIFFERENT * total
 
@@ -171,6 +184,7 @@ def test_a_gpu_chooses_other_codes_at_near_ties_only(
 def test_training_on_a_gpu_gives_the_losses_of_the_cpu() -> None:
     q = quantizer()
     features = latents()
+    # Every second of the 12 scales is dropped.
     keep_scales = [True, False] * 6
     cpu_result = q(features, GRIDS, keep_scales)
     gpu_result = q.cuda()(features.cuda(), GRIDS, keep_scales)
@@ -195,19 +209,24 @@ def test_codes_do_not_depend_on_autocast_or_matmul_precision() -> None:
 def test_decoding_returns_the_features_minus_the_final_residual() -> None:
     q = quantizer()
     features = latents()
+    # At each scale, the callback chooses the index of the nearest code.
     residual = q.codebook.subtract_codes(
         features, GRIDS, lambda scale, rows: q.nearest(rows, scale)[0][..., 0]
     )
     decoded = q.decode(q.encode(features, GRIDS), GRIDS)
     torch.testing.assert_close(features - residual, decoded, atol=1e-5, rtol=1e-5)
+
+    # Encoding and decoding again gives exactly the same result.
     assert torch.equal(q.decode(q.encode(features, GRIDS), GRIDS), decoded)
 
 
 def test_the_codes_of_a_scale_decode_alike_at_every_level() -> None:
     q = quantizer()
     with torch.no_grad():
+        # Each of the 18 scales gets different magnitudes for its two branches.
         q.log_magnitude.copy_(-torch.arange(36.0).view(18, 2) / 36)
     square = nearest_row(1, 1)
+    # The codes are arbitrary, and cycle through the 64 entries of the codebook.
     codes = torch.arange(square.at(256).num_codes)[None] % 64
     features_256 = q.decode(codes, square.grids[:12])
     padded_codes = F.pad(codes, (0, square.at(1024).num_codes - codes.shape[1]))
@@ -240,8 +259,12 @@ def test_training_passes_gradients_straight_through_and_trains_both_codebooks() 
     features = latents().requires_grad_()
     result = q(features, GRIDS)
     torch.testing.assert_close(result.features, q.decode(result.codes, GRIDS), atol=1e-5, rtol=1e-5)
+
+    # The quantization has the gradient of the identity.
     (gradient,) = torch.autograd.grad(result.features.sum(), features, retain_graph=True)
     assert torch.equal(gradient, torch.ones_like(features))
+
+    # The codebook loss trains the quantizer's parameters, but not the features.
     torch.autograd.backward(result.codebook_loss)
     assert all(p.grad is not None and p.grad.any() for p in (q.semantic, q.pixel, q.log_magnitude))
     assert features.grad is None
@@ -299,6 +322,7 @@ def test_stable_topk_equals_a_full_stable_sort(
 @pytest.mark.parametrize("k", [1, 3])
 def test_stable_topk_treats_zeros_of_both_signs_as_equal(k: int) -> None:
     values = torch.tensor([[-1.0, -0.0, 0.0, -0.0]])
+    # `stable_topk` returns values and indices. The three zeros are tied, so they keep their order.
     assert stable_topk(values, k)[1].tolist() == [[1, 2, 3][:k]]
 
 
@@ -306,4 +330,5 @@ def test_stable_topk_orders_infinity_and_the_smallest_float() -> None:
     values = torch.full((1, 70), torch.finfo(torch.float32).min)
     values[0, 66] = torch.inf
     values[0, 69] = 0
+    # The indices are those of infinity, of 0, and of the first two of the tied smallest values.
     assert stable_topk(values, 4)[1].tolist() == [[66, 69, 0, 1]]

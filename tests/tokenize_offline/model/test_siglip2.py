@@ -92,6 +92,7 @@ def test_features_are_those_of_transformers_on_any_rectangle(source: Path) -> No
     images = [rng.integers(0, 256, (*size, 3), dtype=np.uint8) for size in sizes]
     settings, encoder = siglip2.read(source)
     assert settings == TINY
+    # `transformers` pads each image to 24 patches.
     expected = theirs(source, images, patches=24)
     with torch.no_grad():
         for image, (height, width), features in zip(images, sizes, expected, strict=True):
@@ -99,8 +100,12 @@ def test_features_are_those_of_transformers_on_any_rectangle(source: Path) -> No
             # The encoder has 24 channels, and a patch has 16 x 16 = 256 pixels.
             assert our_features.shape == (1, 24, height // 16, width // 16)
             torch.testing.assert_close(our_features[0], features, atol=2e-5, rtol=1e-5)
+
+            # The features also equal those of `transformers` without padding.
             (unpadded,) = theirs(source, [image], patches=height * width // 256)
             torch.testing.assert_close(our_features[0], unpadded, atol=2e-5, rtol=1e-5)
+
+            # Another image in the batch does not change the features.
             batch_features = encoder(torch.cat([unit(image), -unit(image)]))
             torch.testing.assert_close(batch_features[0], our_features[0], atol=2e-5, rtol=1e-5)
         # The comparison distinguishes height from width: a transposed image has other features.
@@ -110,6 +115,7 @@ def test_features_are_those_of_transformers_on_any_rectangle(source: Path) -> No
 
 def test_the_encoder_handles_the_largest_image_of_level_1024(source: Path) -> None:
     _, encoder = siglip2.read(source)
+    # The last grid of a schedule has one cell per patch. A square of level 1024 has 64 x 64 = 4096.
     schedule = max(ROWS, key=lambda s: s.grids[-1][0] * s.grids[-1][1])
     height, width = schedule.grids[-1]
     assert height * width >= 4096
@@ -121,12 +127,15 @@ def test_the_encoder_handles_the_largest_image_of_level_1024(source: Path) -> No
 
 def test_the_encoder_starts_from_the_published_weights(source: Path) -> None:
     tokenizer = Tokenizer(TOKENIZER)
+    # `semantic_encoder[0]` is SigLIP 2. Layer 1 is a new convolution, which must keep its weights.
     head = tokenizer.state_dict()["semantic_encoder.1.weight"].clone()
     initialise(tokenizer, source)
     _, encoder = siglip2.read(source)
     pixels = torch.randn(1, 3, 32, 48)
     assert torch.equal(tokenizer.semantic_encoder[0](pixels), encoder(pixels))
     assert torch.equal(tokenizer.state_dict()["semantic_encoder.1.weight"], head)
+
+    # Exactly the parameters of SigLIP 2 count as pretrained.
     pretrained = {id(parameter) for parameter in tokenizer.pretrained()}
     assert pretrained == {id(p) for p in tokenizer.semantic_encoder[0].parameters()}
     assert len(pretrained) == len(list(encoder.parameters()))
@@ -146,6 +155,8 @@ def test_weights_that_do_not_match_the_settings_are_reported(source: Path) -> No
     deeper_settings = replace(TOKENIZER, siglip2=replace(TINY, num_layers=4))
     with pytest.raises(ConfigError, match=r"siglip2.num_layers is 4, .* has 3: set it to 3"):
         initialise(Tokenizer(deeper_settings), source)
+
+    # This tokenizer does not have a SigLIP 2 encoder at all.
     with pytest.raises(ConfigError, match="set it to initialize"):
         initialise(Tokenizer(TokenizerSettings(num_codes=4)), source)
 
@@ -155,6 +166,7 @@ def test_a_folder_with_only_the_vision_tower_gives_the_same_features(
 ) -> None:
     transformers.Siglip2VisionModel.from_pretrained(source).save_pretrained(tmp_path)
     pixels = torch.randn(1, 3, 32, 48)
+    # `read` returns the settings and the encoder.
     assert torch.equal(siglip2.read(tmp_path)[1](pixels), siglip2.read(source)[1](pixels))
 
 
@@ -215,8 +227,10 @@ def test_invalid_sources_are_rejected(name: str) -> None:
 
 
 def test_a_hub_id_can_select_a_revision(hub, source: Path, tmp_path: Path) -> None:
+    # The revision v1 has 3 layers, and the newest revision has 4.
     hub.publish("lab/siglip", source, "v1")
     hub.publish("lab/siglip", write(tmp_path / "deeper", num_hidden_layers=4))
+    # `read` returns the settings and the encoder.
     assert siglip2.read("lab/siglip")[0].num_layers == 4
     assert torch.equal(
         siglip2.read("lab/siglip@v1")[1].positions, siglip2.read(source)[1].positions
@@ -262,6 +276,7 @@ def test_the_published_fixed_resolution_model_matches_transformers(
     pixels = torch.rand(1, 3, 224, 224, generator=torch.Generator().manual_seed(0)) * 2 - 1
     model = transformers.SiglipVisionModel.from_pretrained(name, dtype=torch.float32).eval()
     with torch.no_grad():
+        # Our encoder returns the second-to-last hidden state.
         expected = model(pixels, output_hidden_states=True).hidden_states[-2]
         features = encoder(pixels).flatten(2).mT
         # Other sizes work too: 96 x 224 pixels are 6 x 14 patches.

@@ -89,6 +89,8 @@ def test_doubling_the_decoder_changes_no_output(
     assert torch.equal(larger.quantizer.pixel, tokenizer.quantizer.pixel)
     pixels = torch.randn(1, 3, 48, 64)
     assert torch.equal(larger.encode(pixels), tokenizer.encode(pixels))
+
+    # The decoders have 1 + 2 + 1 and 2 + 4 + 2 residual blocks.
     num_blocks = [
         sum(isinstance(module, ResidualBlock) for module in network.pixel_decoder)
         for network in (tokenizer, larger)
@@ -110,10 +112,15 @@ def test_the_semantic_encoder_is_global_and_the_pixel_encoder_is_local() -> None
     tokenizer = trained(LIKE_FULL, std=0.3)
     pixels = torch.randn(1, 3, 64, 160)
     changed = pixels.clone()
+    # Only the top left cell of 16 x 16 pixels changes.
     changed[:, :, :16, :16] += 1
     is_different = tokenizer.encode(pixels) != tokenizer.encode(changed)
+    # The first 8 channels are the semantic channels.
     semantic, pixel = is_different.tensor_split([8], dim=1)
+
+    # The semantic features of every cell change.
     assert semantic.any(dim=1).all()
+    # The pixel features change in the top left cell, but not in the rightmost column.
     assert pixel[..., 0, 0].any()
     assert not pixel[..., -1].any()
 
@@ -125,6 +132,7 @@ def test_all_encoder_and_decoder_weights_of_the_full_architecture_get_gradients(
         tokenizer.decode(features).square().sum()
         + tokenizer.decode_semantics(features).square().sum()
     ).backward()
+    # Only the quantizer is unused, because the features are decoded without quantization.
     names_without_gradient = {name for name, p in tokenizer.named_parameters() if p.grad is None}
     assert names_without_gradient == {
         "quantizer.semantic",
@@ -139,6 +147,7 @@ def test_only_the_siglip2_encoder_counts_as_pretrained() -> None:
     tokenizer = Tokenizer(LIKE_FULL)
     names = {id(p): name for name, p in tokenizer.named_parameters()}
     pretrained = {names[id(p)] for p in tokenizer.pretrained()}
+    # The first module of the semantic encoder is SigLIP 2.
     assert pretrained == {n for n in names.values() if n.startswith("semantic_encoder.0.")}
 
 
@@ -149,7 +158,9 @@ def test_the_encoder_gives_nearly_the_same_features_in_bfloat16() -> None:
         fp32_features = tokenizer.encode(pixels)
         with torch.autocast("cpu", torch.bfloat16):
             bf16_features = tokenizer.encode(pixels).float()
+    # The squared error is below 0.1% of the features' mean square.
     assert (bf16_features - fp32_features).square().mean() < 1e-3 * fp32_features.square().mean()
+    # The small difference shows that autocast was in effect.
     assert not torch.equal(bf16_features, fp32_features)
 
 

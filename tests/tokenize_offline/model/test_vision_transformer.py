@@ -34,9 +34,12 @@ def test_each_feature_is_at_the_position_of_its_patch() -> None:
 
 def test_position_embeddings_are_read_row_by_row_and_resized() -> None:
     network = transformer()
+    # The 16 stored embeddings are a grid of 4 x 4, so this size needs no resizing.
     assert torch.equal(network._positions((4, 4)), network.positions)
     with torch.no_grad():  # The values increase from row to row, and are constant in a row.
         network.positions.copy_(torch.arange(4.0).repeat_interleave(4)[:, None].expand(16, 8))
+
+    # The resized grid has 8 rows, 3 columns and 8 channels, and must keep this pattern.
     tall_grid = network._positions((8, 3)).reshape(8, 3, 8)
     assert (tall_grid.diff(dim=0) >= 0).all()
     assert tall_grid[0, 0, 0] < tall_grid[-1, 0, 0]
@@ -64,6 +67,8 @@ def test_the_output_has_the_dtype_of_the_weights_even_with_autocast(dtype: torch
     assert network(pixels).dtype == dtype
     with torch.autocast("cpu", torch.bfloat16):
         assert network(pixels).dtype == dtype
+
+    # The values are those of the same network in float32, up to the rounding of bfloat16.
     torch.testing.assert_close(
         network(pixels).float(), transformer(2)(pixels.float()), atol=0.1, rtol=0.1
     )

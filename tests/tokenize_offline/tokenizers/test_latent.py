@@ -50,8 +50,10 @@ def test_codes_approximate_the_latents_of_diffusers(name, images, tmp_path):
     model = write_autoencoder(tmp_path / "pipeline/vae", name)
     tokenizer = calibrated(str(tmp_path / "pipeline"), images[1:], tmp_path / "calibration")
     assert {256, 512, 1024} <= {*tokenizer.schedules.levels}
+    # The paper's schedule table has 41 aspect ratios.
     assert len(tokenizer.schedules.at(1024)) == 41
     network = tokenizer.load(CPU)
+    # The image has the aspect ratio 2:3 at level 128.
     schedule = tokenizer.schedules.nearest(2, 3, 128)
     image = resize_crop(images[0], *tokenizer.schedules.image_size(schedule))[0]
 
@@ -101,12 +103,15 @@ def test_the_identity_depends_on_the_calibration_and_the_weights(images, tmp_pat
     first_model, second_model = (write_autoencoder(tmp_path / name) for name in "ab")
     tokenizer = calibrated(first_model, images, tmp_path / "all")
     assert tokenizer_id(replace(tokenizer, model=second_model)) == tokenizer_id(tokenizer)
+    # The same images give the same identity, and fewer images give another.
     assert tokenizer_id(calibrated(first_model, images, tmp_path / "again")) == tokenizer_id(
         tokenizer
     )
     assert tokenizer_id(calibrated(first_model, images[1:], tmp_path / "x")) != tokenizer_id(
         tokenizer
     )
+
+    # A calibration with other bits, an unreadable one and a missing one are rejected.
     with pytest.raises(ConfigError, match="has 64 bits, but `bits` is 32"):
         tokenizer_id(replace(tokenizer, bits=32))
     with pytest.raises(ConfigError, match=r"config\.json is not readable"):
@@ -161,6 +166,8 @@ def test_the_default_is_nearly_as_good_as_its_autoencoder(images):
     network = Latent().load(CPU)
     features = network.encode(to_unit([astronaut]))
     unquantized = to_pixels(network.decode(features))[0]
+
+    # Noise changes more than 20% of the codes before the last scale.
     noisy = extract(network, [astronaut], ["a"], schedule, Correction())
     last_scale_start = schedule.code_ends[-2]
     assert (noisy.input_codes != noisy.target_codes)[:, :last_scale_start].mean() > 0.2
@@ -169,6 +176,7 @@ def test_the_default_is_nearly_as_good_as_its_autoencoder(images):
         [noisy.input_codes[:, :last_scale_start], noisy.target_codes[:, last_scale_start:]], axis=1
     )
     [reconstruction] = decode(network, corrected, schedule)
+    # Quantization and noise together lose less than 2 dB.
     assert psnr_db(mse(astronaut, reconstruction)) > psnr_db(mse(astronaut, unquantized)) - 2
 
     # The default is better than the small bundled tokenizer.
@@ -180,5 +188,6 @@ def test_the_default_is_nearly_as_good_as_its_autoencoder(images):
 
     # The first 30 of 900 codes contain the colours and the layout.
     [coarse] = decode(network, corrected, schedule, first_scales=4)
+    # Both images are averaged to 4 x 4 blocks of 64 pixels per side.
     original, decoded = (F.avg_pool2d(to_unit([rgb]), 64) for rgb in (astronaut, coarse))
     assert (original - decoded).square().mean() < 0.2 * original.var()

@@ -89,6 +89,7 @@ def test_later_scales_correct_flipped_bits():
     ids = [str(number) for number in range(40)]
     plain = extract(network, [image], ["a"], schedule, Correction(rate=0))
     noisy = extract(network, [image] * 40, ids, schedule, Correction(rate=0.5, max_flipped=0.4))
+    # XOR marks the bits in which input and target differ. A code of `Mosaic` has 48 bits.
     flipped = to_bits(torch.from_numpy(noisy.input_codes ^ noisy.target_codes), 48).numpy()
     assert np.array_equal(plain.input_codes, plain.target_codes)
     assert not flipped[~noisy.sampled].any()
@@ -100,15 +101,19 @@ def test_later_scales_correct_flipped_bits():
         np.square(decode(network, codes, schedule) - image.astype(float)).mean()
         for codes in (noisy.input_codes, uncorrected)
     )
+    # The correction reduces the squared error by more than 20%.
     assert corrected_error < 0.8 * uncorrected_error
 
 
 def test_a_tokenizer_with_other_schedules_has_another_id():
+    # This subclass has the same name as `Mosaic`, and differs only in its schedules.
     other_tokenizer = type("Mosaic", (Mosaic,), {"schedules": Schedules({64: [square(1, 4)]})})()
     model_id = tokenizer_id(Mosaic())
     other_id = tokenizer_id(other_tokenizer)
     with pytest.raises(ConfigError, match=f"model has the tokenizer {model_id}, not {other_id}"):
         find_tokenizer(other_tokenizer, model_id, "model")
+
+    # An empty setting falls back to the bundled tokenizer, whose id does not match either.
     with pytest.raises(ConfigError, match=r"not nextscale-\w+: set --tokenizer .* MODULE:CLASS"):
         find_tokenizer("", model_id, "model")
 
@@ -118,6 +123,9 @@ def test_a_worker_rejects_weights_that_differ_from_the_drivers(tmp_path):
     path = tmp_path / "t.safetensors"
     checkpoint.save(network, path)
     pickled = pickle.dumps(ExtractCodes(tokenizer=Nextscale(str(path))))
+
+    # The file changes after the driver has pickled the operator. Reading `_network` loads it, as a
+    # worker does.
     network.quantizer.pixel += 1
     checkpoint.save(network, path)
     with pytest.raises(
@@ -143,4 +151,5 @@ def test_invalid_tokenizer_settings_in_a_recipe_are_reported(changes, message):
 
 def test_a_missing_attribute_is_named():
     with pytest.raises(ConfigError, match="Lacking needs the attribute `identity` of type str"):
+        # This creates a subclass of `Mosaic` whose `identity` is None.
         parse_tokenizer(type("Lacking", (Mosaic,), {"identity": None})())

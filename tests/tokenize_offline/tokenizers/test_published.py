@@ -35,6 +35,8 @@ def architecture(name):
 @pytest.mark.integration
 @pytest.mark.parametrize("name", LEVELS)
 def test_codes_and_pixels_are_those_of_the_authors(narrow, name):
+    # `narrow` selects a narrow network with seeded weights, for which the authors' results are
+    # stored.
     tokenizer = parse_tokenizer(narrow(name))
     expected = np.load(DATA / f"{architecture(name)}.npz")
     network = tokenizer.load(CPU)
@@ -43,6 +45,8 @@ def test_codes_and_pixels_are_those_of_the_authors(narrow, name):
     codes = extract(network, [image], ["a"], schedule, Correction(rate=0)).target_codes
     # A few codes may differ, because another processor may round differently.
     assert (codes == expected["codes"]).mean() >= 0.99
+
+    # Their codes decode to their pixels, of which every 16th row and column is stored.
     their_codes = torch.from_numpy(expected["codes"].astype(np.int64))
     pixels = network.decode(network.codebook.accumulate(their_codes, schedule.grids)[-1])
     np.testing.assert_allclose(pixels[0, :, ::16, ::16].clamp(-1, 1), expected["pixels"], atol=1e-3)
@@ -63,6 +67,7 @@ def test_the_adapters_accept_tensors_with_the_published_shapes(narrow, name, mon
 @pytest.mark.integration
 @pytest.mark.parametrize("name", LEVELS)
 def test_published_weights_reconstruct_a_photograph(name, photos):
+    # A name such as "tokenflow_clip" contains the tokenizer and its encoder.
     use, _, encoder = name.partition("_")
     try:
         tokenizer = parse_tokenizer({"use": use} | ({"encoder": encoder} if encoder else {}))
@@ -76,6 +81,7 @@ def test_published_weights_reconstruct_a_photograph(name, photos):
     image = resize_crop(photo, *tokenizer.schedules.image_size(schedule))[0]
     noisy = extract(network, [image], ["a"], schedule, Correction()).input_codes
     plain = extract(network, [image], ["a"], schedule, Correction(rate=0)).input_codes
+    # The limits are PSNRs in dB. Codes with noise may lose some quality.
     assert psnr_db(mse(image, decode(network, plain, schedule)[0])) > 20
     assert psnr_db(mse(image, decode(network, noisy, schedule)[0])) > 17
 
@@ -94,6 +100,7 @@ def test_published_weights_reconstruct_a_photograph(name, photos):
     ],
 )
 def test_a_missing_unexpected_or_misshapen_tensor_is_named(tmp_path, change, message):
+    # The value None in `change` removes a tensor.
     weights = {k: v for k, v in (seeded_weights("var") | change).items() if v is not None}
     torch.save(weights, tmp_path / "other.pth")
     with pytest.raises(ConfigError, match=f"other.pth is not the tokenizer of VAR .*{message}"):
@@ -101,15 +108,20 @@ def test_a_missing_unexpected_or_misshapen_tensor_is_named(tmp_path, change, mes
 
 
 def test_wrong_weight_files_and_bit_counts_are_reported(narrow, tmp_path):
+    # The weights have 32 bits, but the settings ask for 16.
     with pytest.raises(ConfigError, match=r"with 16 bits .*\[32, 128, 3, 3\], expected \[16, "):
         parse_tokenizer(narrow("infinity") | {"bits": 16, "file": "infinity_vae_d32reg.pth"}).load(
             CPU
         )
+
+    # The file contains a `Path` object, which PyTorch's safe loader rejects.
     torch.save({"weights": tmp_path}, tmp_path / "object.pth")
     with pytest.raises(
         ConfigError, match=r"object\.pth cannot be loaded: Weights only load failed"
     ):
         parse_tokenizer({"use": "var", "weights": f"{tmp_path}/object.pth"}).load(CPU)
+
+    # Neither the folder nor the path leads to a weight file.
     for weights in (str(tmp_path), "models/missing.pth"):
         with pytest.raises(ConfigError, match=r"\.pth does not exist: set `weights`"):
             parse_tokenizer({"use": "var", "weights": weights})
@@ -119,6 +131,7 @@ def test_a_hub_id_can_select_a_revision(hub, tmp_path):
     folder = tmp_path / "published/vae"
     folder.mkdir(parents=True)
     for tag in ("v1", "v2"):
+        # The file's content is its tag, which shows what revision was downloaded.
         (folder / "vae.pth").write_text(tag)
         hub.publish("lab/var", folder.parent, tag)
     for settings, tag in (
@@ -170,4 +183,5 @@ class TestProtocol(TokenizerTests):
         with torch.autocast("cpu", torch.bfloat16):
             rounded = self.network.encode(pixels), self.network.decode(features)
         for half, exact in zip(rounded, (features, self.network.decode(features)), strict=True):
+            # The error is above 0, which shows that autocast was in effect, and below 10%.
             assert 0 < (half - exact).norm() < 0.1 * exact.norm()

@@ -59,6 +59,7 @@ def test_a_recipe_packs_trains_and_samples_with_a_published_tokenizer(
     recipe, result = run_recipe(tmp_path, photos, narrow(name), level)
     packs = nextscale.open_packs(result.packs)
     schedule = recipe.tokenizer.schedules.nearest(2, 3, level)
+    # Both photos have the tokenizer's schedule for their aspect ratio, and their inputs have noise.
     images = [s for d in packs[0].documents for s in d.segments if isinstance(s, Codes)]
     assert [image.schedule for image in images] == [schedule] * 2
     assert (images[0].input_codes != images[0].target_codes).any()
@@ -82,6 +83,8 @@ def test_a_recipe_packs_trains_and_samples_with_a_published_tokenizer(
 
 
 def test_a_mixture_rejects_tokens_of_different_tokenizers(tmp_path, photos):
+    # The datasets "a" and "b" are tokenized at level 64 in one workspace, with different
+    # tokenizers.
     recipes = [
         run_recipe(tmp_path, photos, tokenizer, 64, "tokenize", name)[0]
         for name, tokenizer in (("a", "nextscale"), ("b", MOSAIC))
@@ -111,8 +114,10 @@ def test_a_model_learns_colours_and_positions_as_bits(tmp_path, capsys):
     nextscale.run(recipe)
     model = nextscale.TrainedModel(export_model(recipe), MOSAIC)
     prompts = [scene.caption for scene in shapes.SEEN]
+    # At least 85% of the drawn images have the colour and the position of their prompt.
     assert np.mean(shapes.check(model.draw(prompts), prompts)["colour_and_position"]) >= 0.85
 
+    # The commands that read packs also work with this tokenizer.
     for command in (
         ["packs", "verify", "shapes-64", "--workspace", recipe.workspace],
         ["packs", "inspect", "shapes-64", "--workspace", recipe.workspace, "--tokenizer", MOSAIC],
@@ -127,8 +132,15 @@ def test_the_comparison_reports_the_size_and_quality_of_each_tokenizer(
     recipe, _ = run_recipe(tmp_path, photos, "nextscale", 256, "curate")
     other_tokenizers = [parse_tokenizer(narrow("var")), parse_tokenizer(MOSAIC)]
     lines = compare_tokenizers(
-        recipe, other_tokenizers, (), 12, 0, recipe.storage.path("report-codes.html")
+        # The comparison selects no ids, and takes up to 12 random images with the seed 0.
+        recipe,
+        other_tokenizers,
+        (),
+        12,
+        0,
+        recipe.storage.path("report-codes.html"),
     )
+    # Lines 2 to 4 are the table's rows. Each starts with a tokenizer's id, such as "var-<hash>".
     rows = {line.split("-")[0]: line.replace(",", "").split()[1:] for line in lines[2:5]}
     counts = {name: row[:3] for name, row in rows.items()}
     # The columns are pixels, codes and bits. Both tokenizers have 12 bits per code.
@@ -140,4 +152,5 @@ def test_the_comparison_reports_the_size_and_quality_of_each_tokenizer(
             float(rows[n][column]) for n in ("nextscale", "mosaic")
         )
     # Each of the two photos appears as the original and as three reconstructions.
+    # The last line ends with the path of the HTML page.
     assert Path(lines[-1].split()[-1]).read_text().count("<img") == 2 * 4

@@ -41,8 +41,11 @@ def shifted(rgb: Pixels, dx: int, dy: int) -> Pixels:
 def test_an_exact_similarity_transform_is_recovered(
     dx: float, dy: float, zoom: float, turn: float
 ) -> None:
+    """The shifts `dx` and `dy` are in pixels. The residual is the flow that is left unexplained."""
     flow = similarity(dx, dy, zoom, turn)
     camera = fit_camera(flow)
+
+    # Every pixel follows the camera, whose flow is accurate to a twentieth of a pixel.
     assert camera.inliers == 1
     assert np.abs(camera.flow - flow).max() < 0.05
     np.testing.assert_allclose(camera.flow + camera.residual, flow, atol=1e-4)
@@ -53,11 +56,17 @@ def test_an_object_that_covers_a_third_of_the_frame_does_not_bias_the_fit(
     at: tuple[int, int],
 ) -> None:
     rng = np.random.default_rng(3)
+
+    # The camera shifts by (4, -2) pixels, zooms by 2% and rotates by 0.01 radians.
     truth = similarity(4, -2, 0.02, 0.01)
     flow = truth + rng.normal(0, 0.1, truth.shape).astype(np.float32)
+
+    # An object of 110 x 150 pixels, with its top left corner `at`, moves by another (7, 5).
     object_mask = box(*at, 110, 150)
     flow[object_mask] += np.array([7, 5], np.float32)
     camera = fit_camera(flow)
+
+    # A fit that averaged the object in would be off by several pixels.
     assert np.abs(camera.flow - truth).max() < 0.4
     assert camera.inliers == pytest.approx(1 - object_mask.mean(), abs=0.03)
     assert camera.residual[object_mask].mean(0) == pytest.approx([7, 5], abs=0.4)
@@ -68,15 +77,20 @@ def test_noise_alone_is_a_camera_at_rest() -> None:
     camera = fit_camera(flow)
     # A similarity transform has four parameters: two shifts, zoom and rotation.
     assert len(camera.parameters) == 4
+
+    # The fitted motion stays below the noise of 0.1 pixels, and most pixels agree with it.
     assert np.abs(camera.flow).max() < 0.08
     assert camera.inliers > 0.9
 
 
 def test_a_tilted_plane_needs_eight_parameters() -> None:
+    # The quadratic terms come from perspective, which a similarity transform cannot express.
     flow = field(3 + 0.03 * X + 1e-4 * X * X, 0.01 * Y + 1e-4 * X * Y)
     camera = fit_camera(flow)
     assert len(camera.parameters) == 8
     assert np.abs(camera.residual).max() < 0.1
+
+    # A plain shift and zoom still gets only four parameters.
     assert len(fit_camera(similarity(3, 0, 0.03, 0)).parameters) == 4
 
 
@@ -125,6 +139,7 @@ def compose(photo: Pixels, thing: Pixels) -> Composer:
 
 
 def test_the_area_and_the_speed_of_a_moving_object_are_measured(compose: Composer) -> None:
+    # A patch of 40 x 40 pixels at x = 100 moves by (-6, 2), while the view moves by (5, 0).
     first, second, flow = compose(100, -6)
     motion = find_moving(first, second, flow, fit_camera(flow))
     assert motion.fraction == pytest.approx(40 * 40 / (HEIGHT * WIDTH), rel=0.25)
@@ -142,8 +157,12 @@ def test_flow_between_identical_images_is_treated_as_noise(photo: Pixels) -> Non
 def test_faint_blocks_that_compression_leaves_in_place_are_not_objects(photo: Pixels) -> None:
     """A block that does not follow the view only counts as an object at full contrast."""
     block = box(80, 100, 40, 40)
+
+    # The view moves 3 pixels to the right, but the block stays in place.
     flow = field(3 + 0 * X, 0 * X)
     flow[block] = 0
+
+    # `share` is the fraction of the frame that is expected to count as an object.
     for contrast, share in ((0.2, 0), (1, block.mean())):
         view = (128 + contrast * (photo - 128.0)).astype(np.uint8)
         second = np.where(block[..., None], view, shifted(view, 3, 0))
@@ -154,6 +173,7 @@ def test_faint_blocks_that_compression_leaves_in_place_are_not_objects(photo: Pi
 def test_an_object_that_jumps_too_far_for_the_flow_counts_as_a_change(
     photo: Pixels, thing: Pixels
 ) -> None:
+    # A patch of 40 x 40 pixels, or 3% of the frame, jumps while the flow reports no motion.
     first = np.where(box(40, 30, 40, 40)[..., None], thing, photo)
     second = np.where(box(120, 180, 40, 40)[..., None], thing, photo)
     still = np.zeros((HEIGHT, WIDTH, 2), np.float32)
@@ -164,6 +184,8 @@ def test_an_object_that_jumps_too_far_for_the_flow_counts_as_a_change(
 
 def test_flicker_and_noise_do_not_count_as_motion(photo: Pixels) -> None:
     rng = np.random.default_rng(0)
+
+    # The second frame is 6% brighter and noisy, and the flow is only noise.
     second = np.clip(photo * 1.06 + rng.normal(0, 6, photo.shape), 0, 255).astype(np.uint8)
     flow = rng.normal(0, 0.2, (HEIGHT, WIDTH, 2)).astype(np.float32)
     motion = find_moving(photo, second, flow, fit_camera(flow))
@@ -172,16 +194,21 @@ def test_flicker_and_noise_do_not_count_as_motion(photo: Pixels) -> None:
 
 def test_parallax_at_the_edge_counts_as_camera_motion(compose: Composer) -> None:
     """A nearer part of the scene moves like the view, but faster, and extends out of the frame."""
+    # `compose` returns (first frame, second frame, flow). A patch at the given x moves 10 pixels to
+    # the right, and the view moves 5.
     at_edge = compose(WIDTH - 40, 10)
     inside = compose(100, 10)
     flow = at_edge[2]
     # Remove the vertical motion of the patch, so that it has the direction of the view.
     flow[..., 1][flow[..., 0] == 10] = 0
     assert find_moving(at_edge[0], at_edge[1], flow, fit_camera(flow)).fraction == 0
+
+    # A patch inside the frame is an object. It covers 3% of the frame.
     assert find_moving(inside[0], inside[1], inside[2], fit_camera(inside[2])).fraction > 0.01
 
 
 def test_a_rotation_is_recovered_from_computed_flow() -> None:
+    # `make` renders the frames of a rotating camera, from a set of photos and a seed.
     case = make("tune", "rotation", 1)
     (flow,) = Flow(method="dis").flow([(case.now, case.after)])
     assert flow is not None

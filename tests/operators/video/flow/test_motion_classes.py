@@ -49,6 +49,8 @@ def test_cases_are_the_same_each_time_and_differ_by_seed() -> None:
     assert np.array_equal(first.now, repeated.now)
     assert np.array_equal(first.before, repeated.before)
     assert first.now.shape != other.now.shape or not np.array_equal(first.now, other.now)
+
+    # Every motion class has at least one kind of case.
     assert set(TRUTH.values()) == set(CLASSES)
 
 
@@ -62,6 +64,8 @@ def test_the_default_rule_with_both_pairs_is_the_most_accurate_on_known_motion()
     )
     assert accuracy >= 0.95
     assert min(class_recalls.values()) >= 0.75  # This allows one miss in the smallest class.
+
+    # Without the short pair, or with the paper's rule, the accuracy is clearly lower.
     across_only_accuracy, _ = recalls(
         motion_cases, [MotionRule().classify(None, across) for _, across in pairs]
     )
@@ -75,6 +79,8 @@ def test_the_default_rule_with_both_pairs_is_the_most_accurate_on_known_motion()
 def test_a_verdict_contains_its_evidence_and_all_statistics() -> None:
     verdict = MotionRule().classify(*pairs_of(make("tune", "small_object", 1), Flow(method="dis")))
     assert verdict.class_ == "object"
+
+    # The evidence names the time between the two frames in which the object has moved.
     assert "0.125 s" in verdict.evidence
     assert list(verdict.statistics) == [name for name, *_ in STATISTICS]
 
@@ -88,12 +94,14 @@ def test_a_frame_without_any_pair_is_static() -> None:
 
 @pytest.mark.parametrize("kind", ["pan", "small_object", "still"])
 def test_the_first_candidate_is_classified_from_its_short_pair_alone(kind: str) -> None:
+    """The short pair is a frame and its partner 1/8 s later. `TRUTH` has each kind's class."""
     short, _ = pairs_of(make("tune", kind, 1), Flow(method="dis"))
     assert MotionRule().classify(short, None).class_ == TRUTH[kind]
 
 
 @pytest.mark.parametrize("kind", ["moved_between", "cut", "fade", "still"])
 def test_the_last_candidate_is_classified_without_a_short_pair(kind: str) -> None:
+    """The `across` pair is the previous candidate and this one. `TRUTH` has each kind's class."""
     _, across = pairs_of(make("tune", kind, 2), Flow(method="dis"))
     assert MotionRule().classify(None, across).class_ == TRUTH[kind]
 
@@ -103,18 +111,25 @@ def test_a_partner_from_another_scene_does_not_count_as_motion() -> None:
     case = make("tune", "cut", 2)
     (flow_across_cut,) = Flow(method="dis").flow([(case.before, case.now)])
     assert flow_across_cut is not None
+
+    # The frames of two scenes are passed as the short pair, which is 0.125 s apart.
     verdict = MotionRule().classify(Pair(case.before, case.now, flow_across_cut, 0.125), None)
     assert verdict.class_ == "static"
 
 
 def test_flow_on_one_colour_is_noise() -> None:
     black = np.zeros((256, 256, 3), np.uint8)
+
+    # The flow claims a shift of 3 pixels along each axis between two black frames.
     flow = np.full((256, 256, 2), 3, np.float32)
     assert MotionRule().classify(Pair(black, black, flow, 0.125), None).class_ == "static"
 
 
 def test_a_fast_pan_explains_a_lost_scene_but_a_slow_pan_does_not() -> None:
+    # In 2 s, 90% of the detail has disappeared. No keypoints match, but the colours are similar.
     scene_lost = AT_REST | {"across_unlike": 0.9, "across_points": 0.0, "across_colours": 0.4}
+
+    # In these 2 s, the view of 256 pixels moves by 400 pixels, or by only 80.
     fast = scene_lost | {"short_camera_speed": 200.0}
     slow = scene_lost | {"short_camera_speed": 40.0}
     assert MotionRule().decide(fast).class_ == "camera"
@@ -125,16 +140,26 @@ def test_a_fast_pan_explains_a_lost_scene_but_a_slow_pan_does_not() -> None:
 
 
 def test_a_change_of_contrast_is_a_fade_only_if_it_continues_or_is_large() -> None:
+    # The detail remains, but the contrast has fallen to 75% since the previous candidate.
     darker = AT_REST | {"across_unlike": 0.1, "across_contrast": 0.75}
+
+    # `short_contrast` is the further change in the next 1/8 s. A fade has the class "cut".
     assert MotionRule().decide(darker | {"short_contrast": 1.0}).class_ == "static"
     assert MotionRule().decide(darker | {"short_contrast": 0.9}).class_ == "cut"
+
+    # Here, the contrast has halved, and its further change is unknown.
     assert MotionRule().decide(darker | {"across_contrast": 0.5}).class_ == "cut"
 
 
 def test_a_static_camera_detects_a_moved_object_despite_imprecise_flow() -> None:
+    # 2% of the frame has changed, but only half of the texture fits the camera's motion.
     moved = AT_REST | {"across_changed_fraction": 0.02, "across_camera_fraction": 0.5}
+
+    # An object counts as moved from a shift of 2 pixels.
     assert MotionRule().decide(moved | {"across_object_shift": 10.0}).class_ == "object"
     assert MotionRule().decide(moved | {"across_object_shift": 1.0}).class_ == "static"
+
+    # While the camera pans, the same change is not reliable evidence of an object.
     panned = moved | {"across_object_shift": 10.0, "short_camera_speed": 20.0}
     assert MotionRule().decide(panned).class_ == "camera"
 
@@ -143,8 +168,12 @@ def test_the_papers_rule_classifies_by_speed_direction_and_colours() -> None:
     rule = MotionRule(rule="paper")
     moving = AT_REST | {"short_speed": 20.0, "across_shift": 30.0, "across_colours": 0.1}
     assert rule.decide(AT_REST).class_ == "static"
+
+    # Flow with a direction variance below 0.02 is camera motion.
     assert rule.decide(moving | {"short_direction_variance": 0.01}).class_ == "camera"
     assert rule.decide(moving | {"short_direction_variance": 0.5}).class_ == "object"
+
+    # A shift above 160 pixels, or a colour distance above 0.7, is a cut.
     assert rule.decide(moving | {"across_shift": 200.0}).class_ == "cut"
     assert rule.decide(AT_REST | {"across_colours": 0.9}).class_ == "cut"
 
@@ -177,6 +206,8 @@ def test_real_clips_get_the_class_that_a_person_assigned(
     assets: Path, name: str, time_s: float, class_: str
 ) -> None:
     file = VideoFile(str(assets / "videos"), name)
+
+    # Decode the frame at `time_s`, its partner 1/8 s later, and the frame 2 s earlier.
     before, now = read_frames(file, [time_s - 2, time_s], 256, SHORT_S, 256)
     flow = Flow()
     previous, current, after = (
@@ -205,6 +236,8 @@ def test_a_flash_is_not_a_fade() -> None:
     """The contrast returns within 1/8 s. Overexposed areas lose their details."""
     for seed in (1, 3):
         case = make("tune", "still", seed)
+
+        # Only the middle of the three frames is 60% brighter.
         flash = np.clip(case.now * 1.6, 0, 255).astype(np.uint8)
         verdict = MotionRule().classify(*pairs_of(replace(case, now=flash), Flow(method="dis")))
         assert verdict.class_ == "static", f"{seed}: {verdict.evidence}"
@@ -213,6 +246,7 @@ def test_a_flash_is_not_a_fade() -> None:
 @pytest.mark.parametrize("camera_motion", ["short_camera_speed", "across_camera_shift"])
 def test_a_small_object_is_only_suspected_as_noise_while_the_camera_moves(camera_motion) -> None:
     def may_be_noise(pixels: float) -> bool:
+        # The object covers 0.5% of the frame, and objects below 1% count as small.
         statistics = {"short_object_fraction": 0.005, camera_motion: pixels}
         return MotionRule().may_be_noise(MotionVerdict("object", "", statistics))
 

@@ -50,6 +50,8 @@ def test_raft_finds_known_shifts(photo: Pixels) -> None:
         assert flow is not None
         assert flow.shape == (256, 320, 2)
         assert flow.dtype == np.float32
+
+        # The mean error of the flow is below a quarter of a pixel.
         assert error(flow, dx, dy) < 0.25, (dx, dy)
 
 
@@ -68,6 +70,8 @@ def test_raft_large_from_a_weights_file_is_more_accurate_than_raft_small(
 ) -> None:
     path = assets / "weights/raft_large_sintel_tv_fp16.safetensors"
     large = Flow(method="raft_large", weights=str(path), short_side=128)
+
+    # The content of a window of 128 x 160 pixels moves by (7, -4). Errors are in pixels.
     pair = moved(photo, 7, -4, 128, 160)
     (flow,) = large.flow([pair])
     (small_flow,) = SMALL.flow([pair])
@@ -77,6 +81,8 @@ def test_raft_large_from_a_weights_file_is_more_accurate_than_raft_small(
 @pytest.mark.integration
 def test_a_pair_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
     flow = Flow(short_side=128, batch_pairs=3)
+
+    # The batch mixes missing pairs with pairs of two sizes, 128 x 160 and 168 x 128.
     wide = [moved(photo, dx, 3, 128, 160) for dx in range(5)]
     tall = [moved(photo, dx, 3, 168, 128) for dx in range(2)]
     mixed = [wide[0], None, tall[0], *wide[1:], tall[1], None]
@@ -91,6 +97,8 @@ def test_a_pair_does_not_depend_on_its_neighbours(photo: Pixels) -> None:
 def test_dis_and_farneback_keep_no_state_between_pairs(photo: Pixels, method: str) -> None:
     estimator = Flow(method=method, short_side=128)  # type: ignore[arg-type]
     pairs = [moved(photo, dx, 3, 128, 160) for dx in range(4)]
+
+    # Each pair appears twice, after different predecessors.
     together = estimator.flow([*pairs, *pairs[::-1]])
     for pair, first, second in zip(pairs, together, together[::-1], strict=False):
         (alone,) = estimator.flow([pair])
@@ -137,6 +145,8 @@ def test_frames_of_two_sizes_do_not_seem_to_move(photo: Pixels) -> None:
         for size in ((455, 256), (228, 128))
     )
     (flow,) = SMALL.flow([(large, small)])
+
+    # The flow differs from (0, 0) by less than 0.1 pixels on average.
     assert error(flow, 0, 0) < 0.1
 
 
@@ -150,6 +160,7 @@ def test_black_frames_hardly_move() -> None:
 
 
 def test_a_flow_is_pickled_without_its_weights() -> None:
+    # The settings fit into 1,000 bytes, whereas RAFT's weights take 2 MB.
     assert len(pickle.dumps(SMALL)) < 1000
     assert pickle.loads(pickle.dumps(SMALL)) == SMALL
 

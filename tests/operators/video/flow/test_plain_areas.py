@@ -53,6 +53,8 @@ def test_only_real_motion_counts(scene, method):
     # A step is 1/8 s, so step -16 is two seconds earlier.
     before, now, after = (film(scene, step) for step in (-16, 0, 1))
     short, across = Flow(method=method).flow([(now, after), (before, now)])
+
+    # The fraction `share` of the frame moves by `STEP` pixels, and the rest is at rest.
     class_, share = SCENES[scene]
     assert mean_length(short) == pytest.approx(STEP * share, rel=0.4, abs=0.05)
     if (scene, method) == ("moving square", "farneback"):

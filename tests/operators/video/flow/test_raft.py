@@ -22,10 +22,14 @@ def test_the_bundled_weights_are_the_published_weights_in_fp16(assets: Path) -> 
 
 def test_loading_is_cached_and_does_not_change_the_random_state() -> None:
     torch.manual_seed(1)
+
+    # These numbers follow the seed unless loading draws random numbers in between.
     expected = torch.rand(3)
     torch.manual_seed(1)
     network = load_raft("raft_small", str(RAFT_SMALL), "cpu")
     assert torch.equal(torch.rand(3), expected)
+
+    # A second call returns the same network, in evaluation mode and in fp32.
     assert load_raft("raft_small", str(RAFT_SMALL), "cpu") is network
     assert not network.training
     assert {tensor.dtype for tensor in network.parameters()} == {torch.float32}
@@ -35,6 +39,8 @@ def test_weights_are_identified_by_their_content_and_not_by_their_path(tmp_path:
     copy = tmp_path / "elsewhere.safetensors"
     copy.write_bytes(RAFT_SMALL.read_bytes())
     assert describe(Flow(weights=str(copy))) == describe(Flow())
+
+    # Changing one tensor changes the description.
     tensors = load_file(copy)
     tensors["update_block.flow_head.conv2.bias"] += 1
     save_file(tensors, copy)
@@ -46,6 +52,8 @@ def test_weights_are_identified_by_their_content_and_not_by_their_path(tmp_path:
         {name: tensor.float() for name, tensor in load_file(RAFT_SMALL).items()}, as_published
     )
     Flow(weights=str(as_published)).identity  # noqa: B018
+
+    # DIS has no weights, so its identity is empty.
     assert describe(Flow(method="dis"))["identity"] == ""
     # The name of torchvision's file ends with its hash, so no download is needed.
     assert Flow(weights="torchvision").identity.startswith("raft_small_C_T_V2-")
@@ -88,11 +96,15 @@ def test_damaged_weights_are_reported_before_the_work_starts(
     path = tmp_path / "w.safetensors"
     path.write_bytes(RAFT_SMALL.read_bytes())
     damage(path)
+
+    # The same damage is transferred to a file with the ending .pth.
     if ending == "pth" and damage in (part, wrong_shape):
         tensors = load_file(path)
         torch.save(tensors, tmp_path / "w.pth")
     elif ending == "pth" and damage is page:
         path.rename(tmp_path / "w.pth")
+
+    # The message is one line that names the file and the damage, and refers to the README.
     with pytest.raises(
         ValueError, match=rf"^weights .*w\.{ending} {message}.*README\.md\)$"
     ) as raised:

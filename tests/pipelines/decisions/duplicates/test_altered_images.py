@@ -116,15 +116,22 @@ def test_each_alteration_is_found_with_its_expected_recall(benchmark, photos):
     images = [benchmark.decode(file.read_bytes(), 256).rgb for file in files]
     variants = benchmark.hash_variants(images)
     assert variants.variants.keys() == RECALL.keys() | NEVER_FOUND | RARELY_FOUND
+
+    # `distances` counts the differing hash bits between each image and its altered copy.
     for name, (recall_at_4, recall_at_8) in RECALL.items():
         distances = variants.distances(name)
         assert (distances <= 4).mean() >= recall_at_4, name
         assert (distances <= 8).mean() >= recall_at_8, name
+        # The thumbnails must also confirm compressed and resized copies.
         if name.startswith(("JPEG", "WebP", "size")):
             assert variants.confirmed(name).mean() >= CONFIRMED.get(name, recall_at_4), name
     for name in NEVER_FOUND:
         assert (variants.distances(name) <= 4).mean() == 0, name
+
+    # `equal_files` is the share of copies whose bytes equal the original.
     assert variants.equal_files("the same file") == 1
     assert variants.equal_files("JPEG q95") == variants.equal_files("size x 0.5") == 0
+
+    # The first value counts the pairs of different images within the radius.
     for radius in (4, 8):
         assert variants.false_pairs(radius)[0] == 0

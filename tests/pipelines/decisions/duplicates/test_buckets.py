@@ -40,6 +40,7 @@ def to_set(pairs):
 def test_linked_sets_equal_the_connected_components_of_scipy(num_links):
     links = np.random.default_rng(num_links).integers(0, 1000, (2, num_links))
     _, labels = connected_components(coo_array((np.ones(num_links), links), (1000, 1000)))
+    # The expected root of a row is the lowest row of its component.
     lowest_rows = np.unique(labels, return_index=True)[1][labels]
     rows, roots = find_linked_sets(links << 33) >> 33  # Row numbers may exceed 32 bits.
     assert rows.tolist() == sorted(set(links.ravel().tolist()))
@@ -57,6 +58,7 @@ def test_only_buckets_with_a_new_entry_are_returned(new_share):
     rng = np.random.default_rng(0)
     values = rng.integers(0, 500, 1000)
     is_new = rng.random(1000) < new_share
+    # A bucket is a set of rows with equal values. Buckets with a single row are left out.
     rows, sizes = find_shared_buckets(mix(values), is_new)
     buckets = [set(np.flatnonzero(values == value)) for value in set(values[is_new])]
     shared_buckets = {frozenset(bucket) for bucket in np.split(rows, np.cumsum(sizes))[:-1]}
@@ -75,6 +77,8 @@ def test_ranges_of_slots_return_each_row_once(tmp_path, monkeypatch, num_ranges)
         for path, slots in zip(paths, divide_slots([SortedRun([], num_files, [])], 1), strict=True):
             storage.write(path, encode_run(rows[SLOTS - slots.stop : SLOTS - slots.start]))
         runs.append(SortedRun(paths, num_ranges, []))
+
+    # Each run claims `num_ranges` bytes, so a limit of 2 bytes gives `num_ranges` ranges.
     ranges = divide_slots(runs, 2)
     assert (len(ranges), ranges[0].start, ranges[-1].stop) == (num_ranges, 0, SLOTS)
     for slots in ranges:

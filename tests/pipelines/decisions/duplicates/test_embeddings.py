@@ -55,8 +55,10 @@ def compare_all(vectors, threshold):
 
 def test_few_rows_are_compared_exactly(tmp_path, vectors):
     pairs = find_pairs(tmp_path, vectors, Semantic(threshold=0.9))
+    # Pairs within `ROUNDING` of the threshold may be found or not.
     assert compare_all(vectors, 0.9 + ROUNDING) <= pairs
     assert pairs <= compare_all(vectors, 0.9 - ROUNDING)
+    # The comparisons above are not trivially true.
     assert len(pairs) > 1_000
 
 
@@ -69,6 +71,8 @@ def test_the_clustered_search_finds_at_least_98_percent_of_the_pairs(
     assert pairs <= compare_all(vectors, threshold - ROUNDING)
     expected = compare_all(vectors, threshold + ROUNDING)
     assert len(pairs & expected) >= 0.98 * len(expected)
+
+    # Searching only the nearest cluster finds fewer pairs.
     assert len(find_pairs(tmp_path, vectors, Semantic(threshold=threshold, probes=1))) < len(pairs)
 
 

@@ -62,6 +62,7 @@ def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
 @settings(max_examples=40, deadline=None)
 def test_groups_equal_the_result_of_a_plain_loop(count, keys, pairs, seed, batch):
     rng = random.Random(seed)
+    # Each row is (id, key, preference). Rows are similar if their keys are equal or a near pair.
     rows = [(f"s{i:03d}", rng.randrange(keys), rng.choice([None, 1, 2, 3])) for i in range(count)]
     near_pairs = {(rng.randrange(keys), rng.randrange(keys)) for _ in range(pairs)}
     near_pairs |= {(b, a) for a, b in near_pairs if rng.random() < 0.3}  # Pairs can repeat.
@@ -72,6 +73,7 @@ def test_groups_equal_the_result_of_a_plain_loop(count, keys, pairs, seed, batch
         results = grouped(rows, near_pairs)
     assert results.keys() == expected.keys()
     for id_, row in results.items():
+        # `grouped` uses the key of a row as its caption.
         captions = [key for other, key, _ in rows if expected[other] == expected[id_]]
         assert row["group"] == expected[id_]
         assert row["representative"] == (expected[id_] == id_)
@@ -80,6 +82,7 @@ def test_groups_equal_the_result_of_a_plain_loop(count, keys, pairs, seed, batch
 
 def test_a_chain_is_not_one_group():
     """Every second row of a chain is a representative."""
+    # Each row is (id, key, preference). Each key is near the next one, and s0 is preferred most.
     rows = grouped([(f"s{i}", i, 10.0 - i) for i in range(6)], {(i, i + 1) for i in range(5)})
     groups = {id_: row["group"] for id_, row in rows.items()}
     assert groups == {"s0": "s0", "s1": "s0", "s2": "s2", "s3": "s2", "s4": "s4", "s5": "s4"}
@@ -88,12 +91,15 @@ def test_a_chain_is_not_one_group():
 def test_long_chains_and_large_groups_take_linear_time():
     """An algorithm with quadratic cost would take very long for these rows."""
     count = 100_000
+    # Each row is (id, key, preference).
     chain = [(f"c{i}", i, -i) for i in range(count)]
     equal_rows = [(f"e{i}", -1, i) for i in range(count)]
     rows = grouped(chain + equal_rows, [(i, i + 1) for i in range(count - 1)])
     # Every second row of the chain is a representative, and so is one of the equal rows.
     assert sum(row["representative"] for row in rows.values()) == count // 2 + 1
+    # The last of the equal rows has the highest preference.
     assert rows["e0"]["group"] == f"e{count - 1}"
+    # The chain forms pairs with two captions each, and the equal rows share one caption.
     sizes = {(row["group_size"], row["group_captions"]) for row in rows.values()}
     assert sizes == {(2, 2), (count, 1)}
 

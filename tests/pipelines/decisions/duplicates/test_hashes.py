@@ -44,11 +44,14 @@ def comparisons(monkeypatch):
 @example([0, 2**64 - 1, 1, 2**63], 4, 0)
 @settings(max_examples=25, deadline=None)
 def test_every_pair_within_the_radius_is_found(centres, radius, seed):
+    # Each centre has two equal copies, and copies with 1 to 8 flipped bits.
     copies = [flipped(np.array(centres, np.uint64), bits, seed + bits) for bits in (0, *range(9))]
     hashes = np.concatenate(copies)
     search = HashSearch(radius)
     linked_sets = link_rows(search, hashes)
     assert all(linked_sets[a] == linked_sets[b] for a, b in all_pairs(hashes, radius))
+
+    # Within the linked sets, the search finds exactly the pairs of a full comparison.
     distinct, first_rows = np.unique(hashes, return_index=True)
     pairs = search.find_pairs(pa.array(distinct), linked_sets[first_rows])
     assert to_set(pairs) == all_pairs(distinct, radius)
@@ -64,14 +67,17 @@ def test_a_large_linked_set_without_crowds_has_all_its_pairs():
 
 @pytest.mark.parametrize(("bands", "radius"), [(5, 4), (6, 4), (8, 4), (3, 1), (9, 8)])
 def test_hashes_within_the_radius_agree_on_at_least_one_mask(bands, radius):
+    # The masks cover the lowest 52 bits of a hash.
     masks = [int(mask) for mask in create_masks(52, bands, radius)]
     assert max(masks) < 1 << 52
+    # Flip `radius` bits, chosen among every fifth bit. Some mask must contain none of them.
     for bits in itertools.combinations(range(0, 52, 5), radius):
         assert any(not mask & sum(1 << bit for bit in bits) for mask in masks)
 
 
 def test_known_pairs_are_found_with_few_comparisons(comparisons):
     base = uniform(75_000)
+    # Five blocks of 5,000 hashes get copies with 1, 2, 3, 4 and 5 flipped bits.
     copies = [flipped(base[k * 5_000 : (k + 1) * 5_000], k + 1, k) for k in range(5)]
     hashes = np.concatenate([base, *copies])
     linked_sets = link_rows(HashSearch(4), hashes)
@@ -79,8 +85,10 @@ def test_known_pairs_are_found_with_few_comparisons(comparisons):
     # flipped bits are outside the radius, and stay alone.
     assert linked_sets[75_000:].tolist() == [*range(20_000), *range(95_000, 100_000)]
     assert sum(comparisons) < 5 * len(hashes)
+
     # New rows are linked with old ones, and other buckets are not compared.
     comparisons.clear()
+    # Only rows 90,000 to 90,099 are new. They are copies with 4 flipped bits.
     is_new = np.arange(len(hashes)) // 100 == 900
     changed = link_rows(HashSearch(4), hashes, is_new) != np.arange(len(hashes))
     assert np.array_equal(changed, is_new)
@@ -88,6 +96,8 @@ def test_known_pairs_are_found_with_few_comparisons(comparisons):
 
 
 def test_the_number_of_masks_grows_with_the_number_of_hashes():
+    # The arguments are the bits for masks, the radius, and the neighbours of a hash when 2**16 to
+    # 2**32 hashes are divided among 4,096 slots.
     counts = [len(choose_masks(52, 4, 2**bits / 4096)) for bits in range(16, 33)]
     assert counts == sorted(counts)
     # At a radius of 4, the minimum of 5 bands gives 5 masks, and the maximum of 8 gives 70.
@@ -97,9 +107,11 @@ def test_the_number_of_masks_grows_with_the_number_of_hashes():
 def test_the_cost_of_a_crowd_is_linear(monkeypatch, comparisons):
     """Compare similar hashes, most of which agree on most masks."""
     monkeypatch.setattr(hash_search, "REACH", 10)
+    # Each hash has only 3 bits set.
     hashes = np.unique(flipped(np.zeros(5_000, np.uint64), 3))
     search = HashSearch(4)
     linked_sets = link_rows(search, hashes)
+    # All hashes are in the linked set of row 0.
     assert not linked_sets.any()
     a, b = search.find_pairs(pa.array(hashes), linked_sets)
     # The limit allows 40 masks, each with `REACH` (10) comparisons per hash.

@@ -31,6 +31,7 @@ def test_similar_texts_are_found_with_high_recall_and_precision():
     texts = []
     for _ in range(250):
         words = rng.choices(vocabulary, k=rng.choice([60, 200, 600]))
+        # Each version replaces this share of the words.
         for rate in (0.0, 0.005, 0.01, 0.02, 0.04):
             texts.append([rng.choice(vocabulary) if rng.random() < rate else w for w in words])
     keys = [sign(" ".join(text), VALUES) for text in texts]
@@ -64,6 +65,7 @@ def test_bands_find_most_pairs_at_the_threshold(threshold):
     band_size = near_text.band_values
     # This is the probability that two texts at the threshold agree on at least one band.
     assert 1 - (1 - threshold**band_size) ** (VALUES // band_size) >= 0.97
+    # These are the largest bands that reach this probability. A signature has 112 values.
     assert band_size == {0.5: 3, 0.7: 5, 0.8: 7, 0.95: 16, 1.0: 112}[threshold]
     with pytest.raises(ValueError, match=r"threshold is 0\.4"):
         NearText(threshold=0.4)

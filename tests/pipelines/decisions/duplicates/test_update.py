@@ -111,10 +111,13 @@ def test_updates_with_small_tasks_equal_a_fresh_search(tmp_path, monkeypatch, ki
             record = search(storage, kind, sources, config=config)
         expected = search(Storage(str(tmp_path / step)), kind, sources, config=config)
         assert result_of(record) == result_of(expected), step
+        # New preferences change the groups without a new search.
         assert step != "prefer" or record.metadata["searched"] == 0
 
         # After a cleanup, only the state files that the record lists remain.
+        # The last two arguments let the cleanup remove unused files at once.
         remove_unused(storage, record.table, 0, 1e12)
+        # `use_small_tasks` limits the number of sorted runs to 2.
         assert len(load_state(storage, record).runs) <= 2
         state_files = [path for path, *_ in storage.find(f"{record.table}/_state")]
         assert state_files == sorted(record.metadata["files"])
@@ -123,6 +126,7 @@ def test_updates_with_small_tasks_equal_a_fresh_search(tmp_path, monkeypatch, ki
 @all_kinds
 def test_only_parts_of_changed_groups_are_read_and_written(tmp_path, monkeypatch, kind):
     storage = Storage(str(tmp_path))
+    # The 40 rows are in four parts of 10. The last row is a copy of row 25.
     images = [*range(39), 25]
     old_record = search(storage, kind, {"a": copies_of(images)})
     # Three rows are added. The last is a copy of row 15, which is in part 1.
@@ -138,6 +142,7 @@ def test_only_parts_of_changed_groups_are_read_and_written(tmp_path, monkeypatch
         storage.write(path, b"damaged")
     record = phase.materialize(storage)
     assert record.metadata["searched"] == 3
+    # Of the four old parts, only part 1 gets a new file.
     is_same = [a.file == b.file for a, b in zip(old_record.parts, record.parts, strict=False)]
     assert is_same == [True, False, True, True]
 
@@ -161,10 +166,12 @@ def test_requests_grow_less_than_quadratically_with_the_rows(tmp_path, monkeypat
 
     monkeypatch.setattr(Storage, "open", count)
     for size in (80, 320):
+        # Each image appears twice.
         rows = copies_of([*range(size // 2)] * 2)
         record = search(Storage(str(tmp_path / str(size))), "exact", {"a": rows})
         assert record.metadata["copies"] == size // 2
     small_requests, large_requests = counts.values()
+    # The limit lies between linear growth (4 times) and quadratic growth (16 times).
     assert large_requests < 8 * small_requests
 
 
@@ -181,6 +188,7 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
     reference = Storage(str(tmp_path / "whole"))
     storage = Storage(str(tmp_path / "killed"))
+    # Both workspaces start with a finished search of the first 10 rows.
     for workspace in (reference, storage):
         search(workspace, kind, {"a": sources["a"][:10]})
         phase = make_phase(write_tables(workspace, sources, 10), kind)
@@ -195,6 +203,7 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
             written.append(relative)
             raise Killed
 
+    # Restart the update until it finishes. Each attempt dies after its first new file.
     monkeypatch.setattr(Storage, "write", write_once)
     for _ in range(100):
         try:
@@ -205,6 +214,8 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     assert load_record(storage, record.table) == record
     assert any("merge-entries" in path for path in written)
     assert len(written) == len(set(written)), "a finished step was repeated"
+
+    # The files equal those of the update that was not killed.
     files, expected = (
         {
             path: store.read(path)
@@ -220,17 +231,22 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
 @all_kinds
 def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
     storage = Storage(str(tmp_path / "grown"))
+    # The 30 rows are in three parts. Image 3 appears once in part 0, and twice in part 2.
     rows = copies_of([*range(28), 3, 3])
     search(storage, kind, {"a": rows[:20]}, config=replace(CONFIG, prefer=("width",)))
     old_record = search(storage, kind, {"a": rows})
+    # Forget the representative of image 3.
     removed_id = read_groups(storage, old_record)[rows[3]["sample_id"]]
     forget(storage, old_record.table, removed_id)
     state = load_state(storage, load_record(storage, old_record.table))
     assert list(state.parts) == ["a/00001"]  # The other parts had rows of its group.
+
+    # No state file contains the id, and the index only has entries of the remaining part.
     files = {path for path, *_ in storage.find(f"{old_record.table}/_state")}
     assert files == {old_record.metadata["state"], *state.files}
     assert not any(removed_id.encode() in storage.read(path) for path in files)
     entries = pa.concat_tables(storage.read_table(f) for run in state.runs for f in run.files)
+    # The high bits of a row's number are the number of its part.
     assert set(entries["row"].to_numpy() >> PART_SHIFT) == {state.parts["a/00001"].number}
 
     # The next update searches the 20 rows of the other two parts, except the removed one.
@@ -242,6 +258,7 @@ def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
 
 
 def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatch):
+    # With this limit, the 30 rows are clustered, so the state contains centroids.
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
     storage = Storage(str(tmp_path))
     rows = copies_of([*range(29), 3])
@@ -252,10 +269,13 @@ def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatc
 
 
 def test_another_encoder_gets_its_own_centroids(tmp_path, monkeypatch):
+    # With this limit, the 30 rows are clustered, so the state contains centroids.
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
     storage = Storage(str(tmp_path))
     rows = copies_of([*range(29), 3])
     search(storage, "semantic", {"a": rows})
+
+    # The new encoder's embeddings have one more value, so the old centroids would not fit.
     rows = [row | {"embedding": [*row["embedding"], 0.0]} for row in rows]
     phase = make_phase(write_tables(storage, {"a": rows}, 10), "semantic")
     tables = tuple(replace(table, row_spec="wider") for table in phase.embeddings)
@@ -265,14 +285,18 @@ def test_another_encoder_gets_its_own_centroids(tmp_path, monkeypatch):
 
 def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
     storage = Storage(str(tmp_path))
+    # Among these three equally good copies, a fresh search would keep the lowest id, `rows[0]`.
     rows = sorted(copies_of([1] * 3), key=lambda row: row["sample_id"])
     rows = [row | {"aesthetic": 1} for row in rows]
+    # The first search has only this copy: `rows[2]`, in part 1. Each part has one row.
     search(storage, "exact", {"a": [*copies_of([2], "other"), rows[2]]}, 1)
+    # Then all three copies are in part 0.
     groups = read_groups(storage, search(storage, "exact", {"a": rows}, 3))
     assert set(groups.values()) == {rows[2]["sample_id"]}
 
 
 def test_ray_workers_write_the_same_files_as_a_single_process(tmp_path, ray_session, monkeypatch):
+    # Each part gets its own task.
     monkeypatch.setattr(update, "MAX_TASK_PARTS", 1)
     reference = Storage(str(tmp_path / "alone"))
     storage = Storage(str(tmp_path / "workers"))
@@ -290,6 +314,7 @@ def test_an_update_on_s3_writes_the_same_files(tmp_path, s3):
     local = Storage(str(tmp_path))
     remote = Storage(f"{s3}/duplicates")
     rows = copies_of([*range(18), 3, 12, 5])
+    # Search 20 rows, and then update the result with one more row.
     for count in (20, 21):
         expected, record = (search(s, "perceptual", {"a": rows[:count]}) for s in (local, remote))
         assert record == expected

@@ -66,6 +66,8 @@ def document_differences(recipe):
 def test_moved_edits_are_aligned(edits, tmp_path):
     rejected = edits.sql("SELECT caption, reason FROM results WHERE status <> 'kept'")
     assert dict(rejected.values) == {"only moved": "unchanged", "unrelated": "not_aligned"}
+
+    # Each value is the mean difference of input and output, in pixel levels from 0 to 255.
     differences = document_differences(edits.recipe)
     # Accidental moves are undone, but the zoom that the instruction asks for remains.
     assert max(differences["stretched"], differences["shifted"]) < 3
@@ -94,11 +96,13 @@ def test_moved_edits_are_aligned(edits, tmp_path):
 def test_documents_stay_shifted_without_alignment_or_for_subject_tasks(edits, setting):
     recipe = replace(edits.recipe, documents=replace(edits.recipe.documents, **setting))
     curate(recipe)
+    # An aligned input and output would differ by less than 3 of 255 pixel levels.
     assert document_differences(recipe)["shifted"] > 10
 
 
 def test_the_papers_recipe_also_sends_zoom_and_brightness_edits_to_the_judge(edits):
     paper = yaml.safe_load((Path(recipes.__file__).parent / "built_in/edits.yaml").read_text())
+    # The last score group is the judge. Its gate must select all five kept pairs.
     gate = paper["scores"][-1]["gate"]
     judged = edits.sql(f"SELECT caption FROM results WHERE status = 'kept' AND ({gate})")
     assert set(judged.caption) == {"local", "stretched", "shifted", "more sun", "zoom in"}

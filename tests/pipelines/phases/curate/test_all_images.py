@@ -94,6 +94,8 @@ def curate(module: Any, recipe: Any, columns: str = "status") -> list[Any]:
 @pytest.mark.integration
 def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> None:
     patch = Image.fromarray(np.random.default_rng(0).integers(40, 200, (8, 8, 3), np.uint8))
+
+    # Write two clips of 10 s with a moving patch. Only `b` is marked as unsafe, from 4 to 6.1 s.
     # The four frames of the usual scores are at 1.25, 3.75, 6.25 and 8.75 s.
     for name, (start, end) in {"a": (0, 0), "b": (4, 6.1)}.items():
         with av.open(str(folder / f"{name}.mp4"), "w") as video:
@@ -108,6 +110,8 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
         frames = {"flow": {"method": "dis"}}
         return recipe_of(folder, "video", {"kind": "folder"}, limit, frames=frames, **sections)
 
+    # A marked frame scores 0.9. `curate` returns the statuses of the clips, and the number of
+    # marked images in their documents.
     assert curate(clips, with_limit(0.5)) == [["kept", "rejected"], 0]
     assert curate(clips, with_limit(0.95)) == [["kept", "kept"], 1]
     # Each of the two clips has five candidate frames, which are scored only once.
@@ -119,6 +123,7 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
     scored_frames = np.array([Image.fromarray(rgb).convert("L").reduce(2) for rgb in scored], int)
     for (data,) in selected_frames:
         grey = np.asarray(Image.open(io.BytesIO(data)).convert("L"))
+        # The patch moves in rows 30 to 53 of the halved frames. The limit allows for JPEG noise.
         assert np.abs(scored_frames - grey)[:, 30:54].mean(axis=(1, 2)).min() < 3
 
     # Without `all_images`, the four scored frames miss the mark between 4 and 6.1 s.
@@ -127,15 +132,20 @@ def test_a_clip_is_rejected_for_any_frame_that_may_be_selected(folder: Path) -> 
 
 
 def test_a_pair_is_rejected_if_any_of_its_images_is_unsafe(folder: Path) -> None:
+    # The first pair is safe. The others have the marked image as second input or as output.
     names = ["safe", "other", "safe"], ["safe", "marked", "other"], ["safe", "other", "marked"]
     rows = (dict(zip("abc", (f"{n}.png" for n in row), strict=True)) for row in names)
     write_rows(folder, *(row | {"text": "Edit it."} for row in rows))
     source = {"kind": "pairs", "columns": {"images": ["a", "b", "c"], "instruction": "text"}}
     recipe = recipe_of(folder, "pair", source, 0.5)
+
+    # Each result is the reason and ten times the lowest score. No marked image is stored.
     results, num_marked = curate(pairs, recipe, "reason, round(unsafe_min * 10)")
     # Every pair has a safe image, so its lowest score is 0.1.
     assert (sorted(results, key=str), num_marked) == ([("unsafe", 1), ("unsafe", 1), (None, 1)], 0)
     assert dict(funnel(recipe.storage, "d"))["rejected unsafe"] == 2
+
+    # Kept pairs get an empty id here, so `max(ids)` is the id of a rejected pair.
     [[*ids], _] = curate(pairs, recipe, "if(reason IS NULL, '', sample_id)")
     assert "unsafe (unsafe < 0.5)" in "\n".join(explain(recipe.storage, max(ids)))
     # The three images of each of the three pairs were scored only once.
@@ -144,16 +154,20 @@ def test_a_pair_is_rejected_if_any_of_its_images_is_unsafe(folder: Path) -> None
 
 @pytest.mark.parametrize("is_later", [False, True])
 def test_a_page_is_rejected_only_for_images_that_it_keeps(folder: Path, is_later: bool) -> None:
+    # The icon is marked too, but has only 80 pixels. The file gone.png does not exist.
     pages = ["safe", "icon", "gone"], ["safe", "marked", "marked"], []
     images = ([None, *(f"{name}.png" for name in page)] for page in pages)
     write_rows(folder, *({"images": i, "texts": ["Text."] + [None] * (len(i) - 1)} for i in images))
 
     def with_limits(limit: float, min_side: int) -> Any:
         selection = SELECTION | {"min_side": min_side}
+        # The detector either has a later score group, or shares the group of the selection.
         groups = [[selection], [DETECTOR]] if is_later else [[selection, DETECTOR]]
         scores = [{"name": f"g{n}", "operators": group} for n, group in enumerate(groups)]
         return recipe_of(folder, "web", {"kind": "jsonl"}, limit, scores=scores)
 
+    # A marked image scores 0.9. `curate` returns the statuses of the pages, and the number of
+    # marked images in their documents.
     assert curate(web, with_limits(0.5, 100)) == [["kept", "rejected", "kept"], 0]
     assert curate(web, with_limits(0.95, 100)) == [["kept"] * 3, 1]
     # The small icon, the missing image and the repeated image are not scored.

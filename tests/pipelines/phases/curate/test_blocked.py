@@ -172,9 +172,13 @@ PLACES = pytest.mark.parametrize("has_urls", [False, True])
 @PLACES
 def test_a_listed_image_is_never_stored_or_shown(layout, has_urls, server, photos, tmp_path):
     tree = source_of(tmp_path, layout, photos, server.url if has_urls else None)
+
+    # The list has the PDQ hash of the cat, which only the first of two samples contains.
     recipe = recipe_of(tmp_path, tree, pdq=pdq_of(Image.open(photos / CAT)))
     run(recipe)
     assert reasons(recipe) == ["blocklist:pdq", None]
+
+    # The search finds the allowed cup, so it would also find the cat.
     assert files_with(recipe.workspace, photos / CUP)
     assert not files_with(recipe.workspace, photos / CAT)
     assert not shows(thumbnails(recipe), photos / CAT)
@@ -186,6 +190,7 @@ def test_a_listed_image_is_never_stored_or_shown(layout, has_urls, server, photo
 @PLACES
 def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photos, tmp_path):
     tree = source_of(tmp_path, layout, photos, server.url if has_urls else None)
+    # At first, there is no list, or a list with a hash that matches no file.
     recipe = recipe_of(tmp_path, tree, **({"md5": "0" * 32} if has_urls else {}))
     run(recipe)
     assert files_with(recipe.workspace, photos / CAT)
@@ -195,6 +200,7 @@ def test_a_list_that_grows_removes_stored_copies(layout, has_urls, server, photo
     recipe = recipe_of(tmp_path, tree, md5=md5_of(photos / CAT))
     # The thumbnail is hidden even before a run has applied the list.
     assert not shows(thumbnails(recipe), photos / CAT)
+    # The run fails and names a `forget` command. The helper executes it, and runs again.
     follow_advice(recipe)
     assert sorted(reasons(recipe), key=str) == [None, "forgotten"]
     assert not files_with(recipe.workspace, photos / CAT)
@@ -214,6 +220,7 @@ def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -
     run(recipe)
     export_dataset(recipe)
     write_report(recipe)
+    # Before it is listed, the cat is visible in these parts of the workspace.
     kinds = {path.split("/")[0] for path in files_with(recipe.workspace, photos / CAT)}
     assert kinds == {"documents", "exports", "report.html"}
 
@@ -222,11 +229,13 @@ def test_exports_reports_and_packs_lose_a_newly_listed_image(photos, tmp_path) -
     recipe = recipe_of(tmp_path, tree, sha256=sha256)
     with pytest.raises(ConfigError, match="not up to date"):
         export_dataset(recipe)
+    # The run fails and names a `forget` command. The helper executes it, and runs again.
     follow_advice(recipe)
     assert export_dataset(recipe).num_examples == 2
     write_report(recipe)
     assert not files_with(recipe.workspace, photos / CAT)
     with catalog.connect(recipe.storage) as con:
+        # The tokens and the pack plan each have only the two remaining images.
         counts = "SELECT (SELECT count(*) FROM tokens), count(*) FROM pack_plan"
         assert con.execute(counts).fetchall() == [(2, 2)]
 
@@ -252,6 +261,7 @@ def test_listed_domains_and_urls_are_not_requested(layout, server: Server, tmp_p
     recipe = recipe_of(tmp_path, tree, domains="localhost", urls=urls[1])
     run(recipe)
     assert reasons(recipe) == ["blocklist:domains", "blocklist:urls"] * 2 + [None]
+    # The redirects were requested once each, but the listed cat and rocket never were.
     assert server.requests == dict.fromkeys(["/robots.txt", "/to-domain", "/to-url", f"/{CUP}"], 1)
 
     # After the URL is removed from the list, a retry downloads it.
@@ -269,9 +279,12 @@ def test_listed_downloads_of_failed_samples_are_also_removed(
     # Both pairs fail, because their output image is missing.
     del server.images[f"/{ROCKET}"]
     run(recipe_of(tmp_path, tree))
+
+    # The cat was downloaded anyway, and is now listed by its URL or its hash.
     entry = f"{server.url}/{CAT}" if kind == "urls" else md5_of(photos / CAT)
     recipe = recipe_of(tmp_path, tree, **{kind: entry})
     assert files_with(recipe.workspace, photos / CAT)
+    # The run fails and names a `forget` command. The helper executes it, and runs again.
     follow_advice(recipe)
     assert not files_with(recipe.workspace, photos / CAT)
 
@@ -283,11 +296,13 @@ def test_new_samples_on_the_list_need_no_removal(photos: Path, tmp_path: Path) -
     source = {"name": "mine", "kind": "folder", "path": str(folder)}
     tree = {"sources": [source], "scores": [SCORES[0] | {"gate": "key = 'none'"}]}
     recipe = recipe_of(tmp_path, tree, domains="example.com")
+    # The cat arrives in the second run, from a subdomain of the listed domain.
     for name, host in ((CUP, "example.org"), (CAT, "img.example.com")):
         (folder / name).write_bytes((photos / name).read_bytes())
         metadata = {"caption": TEXT, "url": f"https://{host}/a.jpg"}
         (folder / name).with_suffix(".json").write_text(json.dumps(metadata))
         run(recipe)
+    # The results are sorted by key, so the cat comes before the cup.
     assert reasons(recipe) == ["blocklist:domains", None]
     assert not files_with(recipe.workspace, photos / CAT)
     assert not shows(thumbnails(recipe), photos / CAT)

@@ -44,9 +44,12 @@ def test_existing_documents_are_blurred_and_follow_their_boxes(folder):
             for text, image in segments
         }
 
+    # The fixture's images have a face box, no box and a malformed box. Nothing is blurred yet.
     assert sharp_images() == {"face.": True, "none.": True, "bad.": True}
     # The image with a malformed box gets no document.
     assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": True}
+
+    # A box that is added later also blurs its image.
     values = {"caption": "A chessboard called none.", "face_bboxes": [BOX]}
     (folder / "none.json").write_text(json.dumps(values))
     assert sharp_images(blur_boxes="face_bboxes") == {"face.": False, "none.": False}
@@ -56,12 +59,20 @@ def test_faces_that_stay_visible_are_reported(folder, photos, monkeypatch):
     notes = []
     for module in ("phases.curate.images", "sources.first_samples"):
         monkeypatch.setattr(f"nextscale.pipelines.{module}.warn_once", notes.append)
+
+    # There is no warning if the recipe blurs the boxes of the source.
     images.check_inputs(recipe_for(folder, blur_boxes="face_bboxes"))
     assert not notes
+
+    # The source has boxes, but the recipe ignores them.
     images.check_inputs(recipe_for(folder))
     assert "set `documents.blur_boxes: face_bboxes`" in notes.pop()
+
+    # The second source, `photos`, has no boxes.
     images.check_inputs(recipe_for(folder, photos, blur_boxes="face_bboxes"))
     assert f"`{photos.name}`: the first samples have no `face_bboxes`" in notes.pop()
+
+    # The recipe names a field that does not exist.
     with pytest.raises(ConfigError, match=r"blur_boxes: .*faces`: choose one of face_bboxes"):
         images.check_inputs(recipe_for(folder, blur_boxes="faces"))
 

@@ -85,13 +85,18 @@ def test_hostile_answers_are_treated_as_plain_text(
     recipe: ImageRecipe, endpoint: tuple[str, list[Any]]
 ) -> None:
     url, answers = endpoint
+    # The server returns each hostile text in turn, then an HTTP error and too deeply nested JSON.
     answers += [*HOSTILE, (400, SCRIPT.encode()), (200, b'{"choices": ' + b"[" * 100_000)]
     caption = openai(url, max_retries=0)
     captions = caption_all(recipe, materialize, operator=caption)
     con = catalog.connect(recipe.storage)
     texts = con.execute("SELECT text FROM captions WHERE error IS NULL").fetchall()
+
+    # The texts are stored unchanged, except for lone surrogates and surrounding spaces.
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
     assert {text for (text,) in texts} == expected
+
+    # The checks flag unusable texts, and the two bad responses become errors.
     checks = dict(con.execute("SELECT text, checks FROM captions WHERE error IS NULL").fetchall())
     assert checks[""] == ["empty"]
     assert "markup" in checks[SCRIPT]
@@ -104,6 +109,7 @@ def test_hostile_answers_are_treated_as_plain_text(
     # Stored answers are reused without new requests.
     original_bytes = recipe.storage.read(captions.path(0))
     recipe.storage.remove("captions")
+    # Only the two errors remain, so any repeated request would change the table.
     answers[:] = [answer for answer in answers if isinstance(answer, tuple)]
     recomputed = caption_all(recipe, materialize, operator=caption)
     assert recipe.storage.read(recomputed.path(0)) == original_bytes
@@ -120,6 +126,7 @@ def test_hostile_answers_are_treated_as_plain_text(
     assert "onerror=alert(1)>" not in page
     assert "\x00" not in page
     assert "\u202e" not in page
+    # Two of the answers have a million characters, so the report must truncate them.
     assert len(page) < 4_000_000
 
 
@@ -146,6 +153,8 @@ def test_caption_rules_decide_which_samples_become_documents(
         "SELECT sample_id, c.checks, c.text_similarity, c.error IS NOT NULL, cd.status, cd.reason "
         "FROM captions AS c JOIN caption_decisions AS cd USING (sample_id)"
     ).fetchall()
+
+    # These captions pass the first two `RULES`: no failed check, and a similarity of 0.25.
     passed = sorted(
         (
             (score, id_)
@@ -166,6 +175,8 @@ def test_caption_rules_decide_which_samples_become_documents(
         else:
             expected = ("kept", None) if id_ in best_ids else ("rejected", "best")
         assert (status, reason) == expected
+
+    # Every outcome occurs, and every sample that passed the image rules has a caption row.
     reasons = {None, "checked", "fits", "best", "caption:http_400"}
     assert {reason for *_, reason in rows} == reasons
     [(num_kept,)] = con.execute("SELECT count(*) FROM decisions WHERE status = 'kept'").fetchall()
@@ -184,6 +195,7 @@ def test_caption_rules_decide_which_samples_become_documents(
 
 
 def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None:
+    # These are empty placeholder records, because the phases are only built and never run.
     samples = TableRecord("samples/some", "f", "r", "sample_id", ())
     curated = Curated((samples,), {}, (), TableRecord("decisions/mixed", "f", "r", "sample_id", ()))
 
@@ -192,6 +204,7 @@ def test_given_captions_need_images_only_for_scores(recipe: ImageRecipe) -> None
 
     given_phase = phase()
     scored_phase = phase(similarity=TextSimilarity())
+    # The input column `bytes` contains the image files.
     assert "bytes" not in given_phase.input.columns
     assert [type(operator).__name__ for operator in given_phase.operators] == ["Caption"]
     assert "bytes" in scored_phase.input.columns
@@ -243,6 +256,7 @@ def test_images_are_generated_from_a_table_of_captions(
 ) -> None:
     url, answers = endpoint
     images = [(photos / name).read_bytes() for name in ("coffee.png", "chelsea.png")]
+    # The server answers each generation request with one of the two photographs.
     for image in images:
         encoded = base64.b64encode(image).decode()
         answers.append((200, json.dumps({"data": [{"b64_json": encoded}]}).encode()))
@@ -257,6 +271,8 @@ def test_images_are_generated_from_a_table_of_captions(
         "generate": {"operator": {"base_url": url, "model": "painter", "concurrency": 1}},
         "scores": [{"name": "heuristics", "operators": ["clarity"]}],
     }
+
+    # Each caption becomes a sample with one of the generated images.
     recipe: Any = build_recipe(tree)
     check(recipe)
     curate(recipe, run=materialize)
@@ -275,6 +291,7 @@ def test_images_are_generated_from_a_table_of_captions(
     # `forget` removes only the image that was generated for the cat.
     forget(recipe, select_samples(recipe.storage, "caption = 'a cat'", [], with_copies=False))
     media = b"".join(recipe.storage.read(f"media/{n}") for n in recipe.storage.names("media"))
+    # Look up which file was generated for the cup. Only its first bytes are still stored.
     is_cup = [hashlib.sha256(image).hexdigest() == hashes["a cup"] for image in images]
     assert [image[:1000] in media for image in images] == is_cup
 

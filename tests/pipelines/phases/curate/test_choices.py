@@ -102,6 +102,8 @@ def test_documents_have_the_usable_captions_of_all_layouts(capsys):
     Path("data/metadata.csv").write_text("\n".join(["file_name,text,weight", *rows]))
     rules = {"bad_caption": "len(checks) = 0", "advert": "text NOT LIKE 'Buy%'", "key": "key > ''"}
     write_recipe(captions={"rules": [{"name": k, "keep": v} for k, v in rules.items()]})
+
+    # Each document maps its captions to their weights. all_bad.jpg gets no document.
     assert curate() == {
         "lines.jpg": dict.fromkeys(CAPTIONS, 0.333),
         "paragraphs.jpg": {f"{SHORT}\n\n{LONG}": 1},
@@ -113,9 +115,12 @@ def test_documents_have_the_usable_captions_of_all_layouts(capsys):
         # The table has the weights 1, 2 and 3.
         "rows.jpg": {TAGS: 0.167, SHORT: 0.333, LONG: 0.5},
     }
+
+    # `explain` shows a rejected caption with its origin, its weight and the failed check.
     assert main(["explain", "cats.yaml", "bad_first.jpg"]) == 0
     assert "(given, weight 0.25, camera) OLYMPUS" in capsys.readouterr().out
 
+    # With this option of the source, the three lines are a single caption.
     write_recipe({"caption_lines": "together"})
     assert curate()["lines.jpg"] == {"\n".join(CAPTIONS): 1}
 
@@ -132,11 +137,14 @@ def test_styles_of_a_model_join_the_given_captions():
 
 def test_repeated_rows_share_a_document_and_are_forgotten_together():
     captions = [*CAPTIONS, "A dog, which a rule rejects.", "Another image of a cat."]
+    # Rows 0 to 3 have the same image, and row 4 has another one.
     table = pa.table({"image": [jpeg(1)] * 4 + [jpeg(2)], "caption": captions})
     pq.write_table(table, "data/train.parquet")
     write_recipe({"kind": "parquet"}, [{"name": "dog", "keep": "caption NOT LIKE '%dog%'"}])
     documents = curate()
     assert documents.pop("train.parquet#4") == {captions[4]: 1}
+
+    # The repeated image has one document, in which the three accepted captions share the weight.
     [(key, choices)] = documents.items()
     assert choices == dict.fromkeys(CAPTIONS, 0.333)
 
@@ -146,6 +154,7 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
         main(["forget", "cats.yaml", "--where", f"table_row = '{other_row}'", "--yes", "--verify"])
         == 0
     )
+    # All three captions of the forgotten image contain the word "tabby".
     for path in Path("workspace").rglob("*.parquet"):
         assert "tabby" not in str(pq.read_table(path).to_pylist()), path
     assert curate() == {"train.parquet#4": {captions[4]: 1}}
@@ -154,6 +163,7 @@ def test_repeated_rows_share_a_document_and_are_forgotten_together():
 def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(monkeypatch):
     encoded = []
     quantize = codes.quantize
+    # Record the third argument of `quantize`, which has one item per encoded image.
     monkeypatch.setattr(codes, "quantize", lambda *a: encoded.extend(a[2]) or quantize(*a))
     save("a.txt", CAPTIONS)
     pack = {
@@ -195,6 +205,7 @@ def test_repeats_epochs_and_appended_packs_use_all_captions_with_one_encoding(mo
 def test_empty_choices_do_not_change_the_digests_of_older_files():
     segments = [[{"kind": "text", "text": SHORT}], None]
     type_ = DOCUMENTS.field("segments").type
+    # Older files have neither the column `choices` nor this field in their segments.
     old_type = pa.list_(pa.struct([field for field in type_.value_type if field.name != "choices"]))
     rows = pa.table({"segments": pa.array(segments, type_), "choices": pa.nulls(2, TEXT_CHOICES)})
     old_digests = content_digests(

@@ -45,6 +45,7 @@ def test_the_largest_clean_copy_is_kept_even_after_clips_are_added(photos, curat
     clip = pan(open_scene(photos / "chelsea.png"), step=3, count=40)
     write_clip("original", clip)
     write_clip("reversed", clip[::-1])  # It has the same mean frame.
+    # A higher `crf` compresses more. The default of this helper is 20.
     write_clip("compressed", clip, crf=30)
     write_clip("grey", [image.convert("L").convert("RGB") for image in clip])
     write_clip("bars", [ImageOps.expand(image.resize((480, 270)), (0, 44)) for image in clip])
@@ -54,6 +55,7 @@ def test_the_largest_clean_copy_is_kept_even_after_clips_are_added(photos, curat
     write_clip("small", [image.reduce(2) for image in clip])
     assert main(["init", "videos", "data", "--offline"]) == 0
 
+    # None means that a clip is kept. The last four clips are named after their rule.
     expected = {"original": None, "reversed": None}
     expected |= dict.fromkeys(["compressed", "grey", "bars"], "copy")
     expected |= {rule: rule for rule in ("logo", "subtitles", "blurred", "small")}

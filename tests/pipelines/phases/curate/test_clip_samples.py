@@ -98,6 +98,8 @@ def test_each_shot_becomes_a_sample_with_its_own_key_and_id(videos: Path, tmp_pa
         "b.mp4#t=0.000,2.000": (0.0, 2.0),
         "b.mp4#t=2.000,8.000": (2.0, 8.0),
     }
+
+    # The caption of a.mp4 describes the whole video, so its shots only have it as metadata.
     for key, row in rows.items():
         assert row["sample_id"] == sample_id("s", key)
         assert row["uri"] == key.partition("#")[0]
@@ -105,6 +107,8 @@ def test_each_shot_becomes_a_sample_with_its_own_key_and_id(videos: Path, tmp_pa
         video_caption = json.loads(row["metadata"] or "{}").get("video_caption")
         assert video_caption == ("A video." if row["uri"] == "a.mp4" else None)
         assert row["media"] == "video"
+
+    # The damaged file remains one failed sample without a span.
     assert rows["broken.mp4"]["error"]["stage"] == "shots"
     assert rows["broken.mp4"]["start_s"] is None
 
@@ -115,6 +119,7 @@ def test_each_stream_has_its_own_shots(videos: Path, tmp_path: Path) -> None:
     failed_stages = {
         row["key"]: row["error"] and row["error"]["stage"] for row in samples.to_pylist()
     }
+    # The second stream of b.mp4 has shots of 6 and 2 s, and its first stream of 2 and 6 s.
     assert failed_stages == {
         "a.mp4#track=1": "shots",  # This file has only one stream.
         "b.mp4#track=1&t=0.000,6.000": None,
@@ -135,12 +140,15 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
         if not r["error"]
     }
     assert len({row["sample_id"] for row in samples}) == len(samples)
+    # Two rows have the span from 1 to 7 s, with motion 5.5 and 6.5. The video has a cut at 3 s.
     assert motion_by_clip == {
         ("a.mp4#t=1.000,3.000", "t.jsonl#0"): 5.5,
         ("a.mp4#t=3.000,7.000", "t.jsonl#0"): 5.5,
         ("a.mp4#t=1.000,3.000", f"t.jsonl#{second_row_offset}"): 6.5,
         ("a.mp4#t=3.000,7.000", f"t.jsonl#{second_row_offset}"): 6.5,
     }
+
+    # The third row ends before it starts, and the fourth names a missing file.
     assert sorted(r["error"]["type"] for r in samples if r["error"]) == ["bad_span", "missing"]
     # The media of a clip contain its file and its span.
     record = records.load_record(storage, "samples/s")
@@ -154,6 +162,7 @@ def test_spans_of_a_table_are_cut_further(videos: Path, tmp_path: Path) -> None:
 
 
 def test_the_parts_of_a_long_take_keep_its_caption(tmp_path: Path) -> None:
+    # A single shot of 9 s is split into two clips of at most 5 s.
     write_video(tmp_path / "a.mp4", (9,))
     (tmp_path / "a.txt").write_text("A red wall.")
     source = Source(name="s", kind="folder", path=str(tmp_path), media="video")
@@ -169,6 +178,7 @@ def test_only_detector_settings_invalidate_the_cuts(videos: Path, tmp_path: Path
     def row_spec(**settings: float) -> str:
         return cut_phase(source, indexed, indexed, Shots(**settings), Pool()).row_spec
 
+    # Stored cuts are reused as long as `row_spec` stays the same.
     assert row_spec() == row_spec(limit_s=5.0) == row_spec(min_clip_s=1.0)
     assert row_spec() != row_spec(threshold=0.2)
 
@@ -180,11 +190,14 @@ def test_a_retry_cuts_a_video_that_was_missing_at_first(videos: Path, tmp_path: 
     storage = Storage(str(tmp_path / "ws"))
 
     def keys(run: TableAction) -> set[tuple[str, bool]]:
+        # The result has each sample's key, and whether the sample succeeded.
         rows = make_samples(storage, source, Shots(), run).to_pylist()
         return {(row["key"], row["error"] is None) for row in rows}
 
     keys_before = keys(materialize)
     missing_name = "gone.mp4"
+
+    # The missing video appears, with shots of 3 and 4 s. They replace its failed sample.
     write_video(root / "gone.mp4", (3, 4))
     keys_after = keys(partial(materialize, retry=Retry()))
     assert keys_before - keys_after == {(missing_name, False)}

@@ -96,13 +96,16 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
         "four_pictures.mp4",
     ]
     for key, segments, candidates in rows:
+        # A document has the caption and then the kept frames. Only kept frames store an image.
         text, *images = segments
         assert (text["kind"], text["text"], text["loss"]) == ("text", f"about {key}", True)
         kept_images = [frame["image"] for frame in candidates if frame["kept"]]
         assert [image["image"] for image in images] == kept_images
         assert candidates[0]["kept"]
         assert all((frame["image"] is None) != frame["kept"] for frame in candidates)
-        # By default, candidate frames are 2 s apart.
+
+        # Candidates are 2 s apart, and start after a margin of 0.25 s plus the search radius.
+        # Each is the sharpest frame within this radius of 0.08 s, rounded to a whole frame.
         assert [frame["timestamp_s"] for frame in candidates] == pytest.approx(
             [0.33 + 2.0 * n for n in range(len(candidates))], abs=0.08 + 1 / FPS
         )
@@ -113,6 +116,7 @@ def test_documents_contain_the_kept_frames(workspace: Path) -> None:
 
 @pytest.mark.integration
 def test_reports_show_the_same_clips_when_they_read_a_subset(workspace: Path, clips: Path) -> None:
+    # The helper forces reports to read a subset, and compares them with the exact reports.
     check_as_large(make_recipe(workspace, clips))
 
 
@@ -120,11 +124,13 @@ def test_a_new_threshold_invalidates_only_decisions_and_later_tables(
     workspace: Path, clips: Path
 ) -> None:
     assert outdated_tables(make_recipe(workspace, clips), with_tokens=False) == []
+    # The workspace was curated with a minimum duration of 2 s.
     stricter_rules = {"rules": [{"name": "short", "keep": "duration_s >= 6"}]}
     first_table, *later_tables = outdated_tables(
         make_recipe(workspace, clips, decide=stricter_rules), with_tokens=False
     )
     assert first_table.table.table.startswith("decisions/")
+    # The later tables are only outdated because they depend on the decisions.
     assert all(table.waits_for and not table.has_new_parameters for table in later_tables)
 
 

@@ -114,26 +114,35 @@ def test_init_recognises_the_layout_and_only_answers_have_loss(
         b"of another subset" if layout == "." else files["china.jpg"]
     )
     recipe = init(media, "duplicates.near_text={}")
+    # In `RENDERED`, square brackets enclose the tokens that have loss.
     assert render(recipe, curate_here(recipe)) == sorted(RENDERED)
     con = nextscale.connect(recipe)
     # Two conversations have the same text, but their images differ, so they are not duplicates.
     assert con.sql("SELECT max(group_size) FROM duplicates_near_text").fetchall() == [(1,)]
+
+    # Each preview has an image and starts with the user's message.
     choices = [Choice(id_) for (id_,) in con.sql("SELECT sample_id FROM samples").fetchall()]
     for preview in previews(con, recipe.sources, recipe.dataset, choices):
         assert preview.uri
         assert preview.caption.startswith("user: ")
     if layout == "zip":
+        # Reports must show the same when they read only a subset.
         check_as_large(recipe)
 
 
 @pytest.mark.integration
 def test_the_advice_for_images_in_another_folder_works(tmp_path, monkeypatch, files, curate_here):
     monkeypatch.chdir(tmp_path)
+    # The images are in the subfolder `pictures`, which `init` finds.
     write_layout(tmp_path / "data", "pictures", files)
     assert init("conversations").sources[0].image_folder == "pictures"
+
+    # Without the setting, there are no documents, and the summary names the setting.
     recipe = nextscale.load_recipe("chats.yaml", ["sources.mine.image_folder=''"])
     assert curate_here(recipe).num_rows == 0
     assert "`image_folder`" in "".join(loss_lines(recipe))
+
+    # With the setting, all conversations become documents.
     recipe = nextscale.load_recipe("chats.yaml", ["sources.mine.image_folder=./pictures"])
     assert render(recipe, curate_here(recipe)) == sorted(RENDERED)
 
@@ -141,6 +150,7 @@ def test_the_advice_for_images_in_another_folder_works(tmp_path, monkeypatch, fi
 def test_a_damaged_archive_is_named(tmp_path, monkeypatch, files, curate_here):
     monkeypatch.chdir(tmp_path)
     write_layout(tmp_path / "data", "zip", files)
+    # Only the first two bytes of the ZIP file remain.
     (tmp_path / "data/images.zip").write_bytes(b"PK")
     recipe = init("conversations")
     curate_here(recipe)
@@ -159,6 +169,8 @@ def test_a_damaged_image_fails_its_conversations_and_forget_removes_one_document
     errors = sorted(str(row["error"] and row["error"]["type"]) for row in documents)
     # Two of the four conversations contain the damaged china.jpg.
     assert errors == ["None", "None", "rejected_image", "rejected_image"]
+
+    # Forgetting one valid conversation leaves three of the four rows.
     [sample_id] = next(row["sample_ids"] for row in documents if not row["error"])
     options = ["--where", f"sample_id = '{sample_id}'", "--keep-copies", "--verify"]
     assert main(["forget", "chats.yaml", *options]) == 0
@@ -172,11 +184,14 @@ QUESTIONS = {"colour": "Which colour is it?", "position": "Where is it?"}
 def test_a_model_answers_questions_about_new_images(tmp_path):
     rows = []
     rng = random.Random(0)
+    # Draw each scene eight times, and ask both questions in a random order.
     for number, scene in enumerate(shapes.PLAIN * 8):
         Image.fromarray(shapes.draw(scene, rng)).save(tmp_path / f"{number}.png")
         turns = [(QUESTIONS[name], getattr(scene, name)) for name in rng.sample([*QUESTIONS], 2)]
         rows.append(conversation(f"{number}.png", *turns[0], *turns[1]))
     (tmp_path / "questions.json").write_text(json.dumps(rows))
+
+    # Train a small model on these conversations.
     train = config.read(recipe_path("demo_model"), ["train.model.num_layers=2"])["train"]
     recipe = build_recipe(
         {
@@ -193,6 +208,8 @@ def test_a_model_answers_questions_about_new_images(tmp_path):
     )
     nextscale.run(recipe)
     model = nextscale.TrainedModel(export_model(recipe))
+
+    # The model answers at least 90% of the questions about newly drawn images correctly.
     for name, question in QUESTIONS.items():
         prompts = [[shapes.draw(scene, rng), question] for scene in shapes.PLAIN]
         answers = model.generate(prompts, mode="text", chat=True)

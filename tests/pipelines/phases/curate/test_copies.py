@@ -61,14 +61,18 @@ def run_starter(siglip2, curate_here):
 
 
 def test_originals_win_against_larger_but_worse_copies(run_starter):
+    # The cup has two larger copies: a heavily compressed one and an enlarged crop.
     cup = Image.fromarray(data.coffee())
     save("cup", cup, CUP)
     save("cup_compressed", scale(cup, 1.05), CUP, quality=6)
     save("cup_cropped", random_crop(cup, np.random.default_rng(0)).resize((630, 420)), CUP)
+
+    # The cat's larger copy is an enlarged thumbnail.
     cat = Image.fromarray(data.chelsea())
     save("cat", cat)
     save("cat_from_thumbnail", scale(cat.reduce(3), 3.3), CAT)
 
+    # The motorcycle's larger copy is covered with watermarks.
     caption = "A red motorcycle in a garage."
     motorcycle = Image.fromarray(data.stereo_motorcycle()[0])
     save("motorcycle", motorcycle, caption)
@@ -85,12 +89,14 @@ def test_originals_win_against_larger_but_worse_copies(run_starter):
 
 
 def test_each_pose_of_a_subject_is_kept_once(run_starter, assets):
+    # The numbers select four frames of a video, in which the rabbit has different poses.
     captions = {number: f"ohwx rabbit {number}" for number in (10, 35, 65, 125)}
     with av.open(assets / "videos/bbb_5s.mp4") as video:
         for number, frame in enumerate(video.decode(video=0)):
             if number in captions:
                 image = frame.to_image().crop((120, 0, 840, 720))
                 save(number, image, captions[number])
+    # The mirrored copy of the last frame must not add a fifth document.
     save("mirrored", ImageOps.mirror(image), captions[125])
     texts = [text for [text] in texts_of(run_starter()).values()]
     assert sorted(texts) == sorted(captions.values())
@@ -100,6 +106,7 @@ def test_charts_and_colour_variants_are_not_copies(run_starter):
     for seed, colour in enumerate(("black", "#383838", "blue")):
         save(f"shirt_{seed}", draw_shirt(colour), "a shirt")
         save(f"chart_{seed}", draw_chart("bars", seed), "a chart")
+    # None of the three shirts and three charts fails a rule against duplicates.
     sql = "SELECT list_has_any(failed_rules, ['copy', 'crop', 'similar']) FROM results"
     assert nextscale.connect(run_starter()).sql(sql).fetchall() == [(False,)] * 6
 
@@ -159,6 +166,9 @@ def test_a_caption_that_a_person_has_rejected_is_not_inherited(line, curate_here
     save("small", cat.reduce(2), CUP, folder="other")
     Path("images.yaml").write_text(BUNDLED_MODEL + "overrides: overrides.csv")
     recipe = nextscale.load_recipe("images.yaml")
+
+    # The large image inherits the caption `CUP` of its small copy, unless an override drops the
+    # copy or corrects this caption.
     for overrides, is_inherited in (("", True), (line, False)):
         Path("overrides.csv").write_text(overrides)
         curate_here(recipe)

@@ -75,6 +75,8 @@ def benchmark_sections(**settings):
 
 def test_edits_are_copies_only_if_inputs_instruction_and_output_match(curate, images):
     Image.open("data/0.png").filter(ImageFilter.GaussianBlur(0.6)).save("data/soft.png")
+
+    # An edit has a name, inputs, an instruction and an output. 0.jpg is a smaller copy of 0.png.
     distinct_edits = [
         edit("original", ["0.png"], "Move it.", "1.png"),
         edit("other input", ["2.png"], "Move it.", "1.png"),
@@ -110,7 +112,9 @@ def test_the_longest_copy_of_a_session_stays_in_one_document(curate, images, has
     write_rows(turns[:1])
     curate("pairs")  # This single edit is kept at first, but must not split a session later.
 
+    # The sessions have 1, 3 and 5 turns, and the longest one occurs three times.
     sessions = [turns[:1], turns[:3], turns, turns, turns]
+    # The table has either one row per turn with a session column, or one row per session.
     prefix = "" if has_groups else "turns.{previous}."
     columns = {"images": [f"{prefix}input_images", f"{prefix}output_image"]}
     columns["instruction"] = f"{prefix}instruction"
@@ -123,6 +127,7 @@ def test_the_longest_copy_of_a_session_stays_in_one_document(curate, images, has
             rows.append({"turns": session})
     write_rows(rows)
     source = {"name": "mine", "kind": "pairs", "path": "data", "columns": columns}
+    # Exactly one document remains.
     *_, [segments] = curate("pairs", {"sources": [source]})
     # Each turn has three segments: the input, the instruction and the output.
     assert [segment["text"] for segment in segments[1::3]] == [f"Take step {n}." for n in range(5)]
@@ -131,6 +136,7 @@ def test_the_longest_copy_of_a_session_stays_in_one_document(curate, images, has
 @pytest.mark.integration
 @pytest.mark.parametrize("media", ["texts", "web"])
 def test_the_longest_of_similar_texts_stays(curate, images, media):
+    # The long text occurs twice, and has one more word than the short one.
     texts = [("long", f"{MORNING} Share")] * 2 + [("other", EVENING), ("short", MORNING)]
     if media == "texts":
         write_rows({"name": name, "text": text} for name, text in texts)
@@ -139,6 +145,7 @@ def test_the_longest_of_similar_texts_stays(curate, images, media):
             {"name": name, "texts": [text, None], "images": [None, "0.png"]} for name, text in texts
         )
     recipe, *_ = curate(media)
+    # Each result has the text's name, and the reason for its rejection or None.
     assert results(recipe) == [("long", "copy"), ("long", None), ("other", None), ("short", "copy")]
 
 
@@ -153,6 +160,7 @@ def test_conversations_are_copies_only_if_texts_and_images_match(curate, images)
     ]
     write_rows([chat, *(chat | change for change in changes)])
     recipe, *_ = curate("conversations")
+    # Both conversations `a` have the same bytes, so one is a copy. None means kept.
     assert results(recipe) == [("a", "copy"), ("a", None), ("b", None), ("c", None)]
 
 
@@ -184,6 +192,7 @@ def test_any_image_of_an_edit_matches_a_benchmark(curate, images):
     methods = [method for _, method in results(recipe, "reference_by")]
     # The results are sorted by name. Only the JPEG has the same bytes as the benchmark.
     assert methods == [None, "file", None, "hash", "hash"]
+    # Only the edit `clean` becomes a document.
     assert len(documents) == 1
 
 
@@ -192,10 +201,14 @@ def test_a_frame_of_a_clip_matches_a_benchmark(curate, photo, photos):
     write_video("cup", photo, 0, 6, bar=48)
     write_video("cat", Image.open(photos / "chelsea.png"), 0, 6, bar=48)
     Path("data/damaged.mp4").write_bytes(b"This is not a video.")
+
+    # The benchmark is an arbitrary frame of the clip with the cup.
     with av.open("data/cup.mp4") as video:
         list(video.decode(video=0))[10].to_image().save("benchmark.jpg")
     changes = CHEAP_CLIPS | {"clips.shots": None}
     _, reasons, _ = curate("videos", changes | benchmark_sections())
     assert (reasons["cup.mp4"], reasons["cat.mp4"]) == ("benchmark", None)
+
+    # A frame is not a file, so it cannot be matched by its bytes.
     with pytest.raises(ConfigError, match="not files: add `hash`"):
         curate("videos", changes | benchmark_sections(by=["file"]))

@@ -139,7 +139,10 @@ def test_custom_scores_work_in_rules_gates_statistics_and_reports(
         return capsys.readouterr().out
 
     curate_here(load_recipe("recipe.yaml"))
+    # The helper checks the rules and the gate, and returns the path of the imported module.
     assert check_tables(tmp_path / "workspace") == str(lab / "own_scores.py")
+
+    # Statistics and the report show the custom columns. The rule `small` uses `kilobytes`.
     statistics = output("stats", "recipe.yaml")
     assert "brightness" in statistics
     assert "kilobytes" in statistics
@@ -165,6 +168,7 @@ def test_workers_of_two_nodes_receive_the_module(lab: Path, tmp_path: Path) -> N
     """Another process joins the session, whose workers cannot import from the folder ``lab``."""
     nodes = tmp_path / "nodes"
     nodes.mkdir()
+    # The operator `Node` waits until workers on two nodes have started, and records its node.
     group = f"""
   - name: nodes
     operators: [{{use: "own_scores:Node", folder: {nodes}}}]
@@ -194,6 +198,8 @@ decide:"""
         timeout=240,
     )
     assert process.returncode == 0, process.stderr
+
+    # The workers imported a copy of the module, and not the file in `lab`.
     assert not check_tables(tmp_path / "workspace").startswith(str(lab))
     with catalog.connect(Storage(str(tmp_path / "workspace"))) as con:
         rows = con.sql("SELECT node, count(*) FROM scores GROUP BY node").fetchall()

@@ -50,6 +50,7 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
     server: Server, photos: Path, tmp_path: Path
 ) -> None:
     """The table has LAION's columns URL and TEXT. A retry requests only the failed images."""
+    # The server answers `unstable` with 503 at first, and `gone` always with 404.
     paths = ["coffee.png", "unstable", "gone", "chelsea.png"]
     source = {
         "name": "laion",
@@ -66,8 +67,12 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
         "sources": [source],
         "scores": [{"name": "heuristics", "operators": ["clarity"]}],
     }
+
+    # URLs need the section `downloads`.
     with pytest.raises(ConfigError, match=r"source `laion`: the images are URLs.*downloads: \{\}"):
         check(build_recipe(tree))  # type: ignore[arg-type]
+
+    # The first run keeps the cup and the cat, and records the status of all four downloads.
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
     check(recipe)
     images.curate(recipe, materialize)
@@ -85,6 +90,7 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
             "SELECT http_status, length > 0, final_url = url FROM downloads ORDER BY url"
         ).fetchall() == [(200, True, True), (200, True, True), (404, None, None), (503, None, None)]
         documents = con.execute("SELECT segments FROM documents WHERE error IS NULL").fetchall()
+    # Both documents exist, and their images can be opened.
     sizes = {Image.open(io.BytesIO(s["image"])).size for (d,) in documents for s in d if s["image"]}
     assert len(documents) == 2
     assert sizes
@@ -106,6 +112,7 @@ def test_images_of_a_url_table_are_downloaded_retried_and_forgotten(
         ]
 
     # Only the leftover file is unused, even while the table is unfinished.
+    # The name of a media file has 32 hexadecimal digits.
     recipe.storage.write(f"media/{1:032x}.bin", b"of an earlier version")
     record = recipe.storage.read("samples/laion/_table.json")
     # Removing the record simulates an unfinished run.
@@ -129,6 +136,7 @@ def test_pages_download_each_image_once_and_omit_opted_out_images(
     """OBELICS and OmniCorpus have parallel lists of texts and URLs."""
     pytest.importorskip("py3langid")
     text = "The lava lamp stands in the living room, and the bottle contains coloured wax."
+    # The server sends `reserved` with an opt-out header. The second page has the cat twice.
     urls = [f"{server.url}/{path}" for path in ("coffee.png", "reserved", "chelsea.png")]
     source = {
         "name": "pages",
@@ -145,6 +153,8 @@ def test_pages_download_each_image_once_and_omit_opted_out_images(
         "workspace": str(tmp_path / "workspace"),
         "sources": [source],
     }
+
+    # URLs need the section `downloads`.
     with pytest.raises(ConfigError, match="source `pages`: the images are URLs"):
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"downloads": DOWNLOADS})
@@ -154,6 +164,7 @@ def test_pages_download_each_image_once_and_omit_opted_out_images(
         [(reasons_by_page,)] = con.execute(
             "SELECT list([x.reason for x in images]) FROM scores_pages"
         ).fetchall()
+        # Each page keeps its first image (None), and loses its second one.
         assert sorted(reasons_by_page) == [[None, "opted_out"], [None, "repeated"]]
         documents = con.execute("SELECT segments FROM documents ORDER BY len(segments)").fetchall()
     kinds = [[segment["kind"] for segment in segments] for (segments,) in documents]
@@ -176,6 +187,7 @@ def test_a_stricter_setting_applies_to_downloaded_images(
     urls = table(tmp_path / "laion", URL=[f"{server.url}/{path}"], TEXT=["A cup."])
     if name == "robots":
         server.robots = b"User-agent: *\nDisallow: /\n"
+    # Both runs share a workspace, so the second one must reject the stored download.
     for value in (lax, strict):
         tree = {
             "dataset": "laion",
@@ -196,6 +208,7 @@ def test_downloads_work_inside_a_running_event_loop(server: Server, tmp_path: Pa
     tree = {"dataset": "d", "workspace": str(tmp_path / "workspace"), "downloads": DOWNLOADS}
     recipe: Any = build_recipe(tree | {"sources": [{"name": "a", "kind": "parquet", "path": urls}]})
 
+    # This simulates a notebook cell, which runs inside an event loop.
     async def cell() -> tuple[TableRecord, ...]:
         return index_sources(recipe, materialize, None)
 

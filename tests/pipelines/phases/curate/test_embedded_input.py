@@ -62,10 +62,14 @@ def curate(model, photos, tmp_path):
 @pytest.mark.usefixtures("in_stages")
 @pytest.mark.parametrize("gate", [None, "width > 500", "width > 5000"])
 def test_each_image_is_encoded_once(curate, work, gate):
+    # The gates give all, two or none of the images a stored embedding.
+    # The caption check encodes only the others.
     from_embeddings = curate(
         "stored", {"operators": ["image_embedding"], "gate": gate}, similarity={}
     )
     assert work["images"] == len(NAMES)
+
+    # A workspace without embeddings gives the same similarities, apart from rounding.
     from_images = curate("direct", {"operators": ["clarity"]}, similarity={})
     assert len(set(from_images["text_similarity"])) == len(NAMES)
     assert from_embeddings["text_similarity"] == pytest.approx(
@@ -76,13 +80,17 @@ def test_each_image_is_encoded_once(curate, work, gate):
 def test_adding_the_caption_check_later_does_not_load_the_image_encoder(curate, work):
     group = {"operators": ["image_embedding"]}
     curate("workspace", group)
+    # `work` counts the encoded images, and the checks that load the image encoder.
     assert work == {"images": len(NAMES), "checks": 1}
     work.clear()
+
+    # The second run scores all captions without any such work.
     assert None not in curate("workspace", group, similarity={})["text_similarity"]
     assert not work
 
 
 def test_scores_do_not_depend_on_earlier_gates(curate):
     group = {"operators": ["image_embedding"]}
+    # The first argument names the workspace. Only `changed` has had a run with a gate.
     curate("changed", group | {"gate": "width > 500"}, similarity={})
     assert curate("changed", group, similarity={}) == curate("new", group, similarity={})

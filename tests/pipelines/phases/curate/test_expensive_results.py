@@ -61,7 +61,9 @@ def test_repeating_many_caption_requests_needs_confirmation(recipe):
         return recipe(captions={"operator": CAPTIONS | changes})
 
     assert not problem(with_captions())  # Nothing is stored yet.
+    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     store(with_captions(), "captions/photos")
+    # Another URL keeps the answers, but another token limit invalidates them.
     assert not problem(with_captions(base_url="http://other:1/v1"))
     assert "would repeat 5,000 answers of a model" in problem(with_captions(max_tokens=99))
     # Up to 100 requests (`MAX_REQUESTS`) are repeated without confirmation.
@@ -80,6 +82,8 @@ def test_another_key_column_repeats_all_answers(recipe, tmp_path_factory):
         return recipe(sources=[source], captions={"operator": CAPTIONS})
 
     index_sources(with_source(), materialize, None)
+
+    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     store(with_source(), "captions/photos")
     assert not problem(with_source())
     assert "5,000 answers" in problem(with_source(key_column="id"))
@@ -89,6 +93,7 @@ def test_changing_the_judges_model_needs_confirmation(recipe):
     def with_scores(*operators):
         return recipe(scores=[{"name": "g", "operators": operators}])
 
+    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     store(with_scores(JUDGE), "scores/a/g")
     assert not problem(with_scores(JUDGE, "clarity"))  # The judge's answers are cached.
     assert "5,000 answers" in problem(with_scores(JUDGE | {"model": "other"}))
@@ -110,6 +115,8 @@ def test_generating_or_downloading_images_again_needs_confirmation(
     )
     sources = [{"name": "a", "kind": "parquet", "path": str(tmp_path / "source")}]
     original = recipe(sources=sources, **{section: {"operator": operator}})
+
+    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     store(original, "samples/a")
     assert not problem(original)
     assert loss in problem(recipe(sources=sources, **{section: {"operator": operator | change}}))
@@ -119,6 +126,7 @@ def test_an_upgrade_that_discards_much_gpu_time_needs_confirmation(recipe, monke
     # One run of 200 s is below the limit of 300 s (`MAX_GPU_S`).
     store(recipe(), "scores/a/g", gpu_s=200)
     with monkeypatch.context() as patch:
+        # A new version of the operator simulates an upgrade, which invalidates the scores.
         patch.setattr(Clarity, "version", Clarity.version + 1)
         assert not problem(recipe())
 
@@ -132,7 +140,9 @@ def test_an_upgrade_that_discards_much_gpu_time_needs_confirmation(recipe, monke
 def test_new_document_settings_need_confirmation_if_tokens_were_expensive(recipe):
     store(recipe(tokenize={}), "documents/photos")
     store(recipe(tokenize={}), "tokens/photos-256", gpu_s=7200)
+    # A new rule only selects other documents, so the stored tokens stay valid.
     assert not problem(recipe(tokenize={}, decide={"rules": [{"name": "a", "keep": "false"}]}))
+    # Another JPEG quality changes all documents, which would repeat the 7,200 GPU seconds.
     assert "2:00:00" in problem(recipe(tokenize={}, documents={"jpeg_quality": 80}))
 
 
@@ -143,11 +153,13 @@ def test_new_document_settings_need_confirmation_if_tokens_were_expensive(recipe
 def test_the_command_line_asks_before_it_repeats_expensive_work(
     recipe, monkeypatch, capsys, answer, status, message
 ):
+    # The stored scores took an hour on a GPU, and the changed recipe would discard them.
     store(recipe(), "scores/a/g", gpu_s=3600)
     changed = recipe(scores=[{"name": "g", "operators": ["colour"]}])
     monkeypatch.setattr("nextscale.pipelines.recipes.load.load_recipe", lambda *_: changed)
     # The command exits with status 0 at the point where the work would start.
     monkeypatch.setattr(command, "open_run", lambda *_: sys.exit(0))
+    # The user types the answer. None means that there is no terminal.
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{answer}\n"))
     monkeypatch.setattr("sys.stdin.isatty", lambda: answer is not None)
     with pytest.raises(SystemExit) as raised:
@@ -165,6 +177,7 @@ def test_selecting_other_frames_needs_confirmation_if_a_model_described_them(tmp
         tree = {"media": "video", "dataset": "d", "workspace": f"{tmp_path}/w", "sources": [source]}
         return build_recipe(tree | {"frames": frames, "transitions": {"operator": CAPTIONS}})
 
+    # `store` records a run with 5,000 rows. `problem` returns the request for confirmation.
     for table in ("frames/d-256", "captions/d"):
         store(clips(), table)
     assert not problem(clips())

@@ -58,6 +58,7 @@ def folder(tmp_path, monkeypatch):
 def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
     # The first copy is too small, the second fails the judge's rule, and the third passes.
     copies = [(96, WRONG), (192, WRONG), (192, RIGHT)]
+    # Each original has 256 pixels and no caption. Its smaller copy has a caption.
     for seed, (side, caption) in enumerate(copies):
         save_image(f"photos/{seed}.png", seed, 256)
         save_image(f"photos/{seed}_copy.png", seed, side, caption)
@@ -71,6 +72,8 @@ def test_only_a_caption_that_has_passed_all_rules_is_inherited(gate, rule):
         documents={"level": 64, "text": ["{caption}"]},
     )
     export(photos)
+
+    # Only the third original, 2.png, inherits a caption.
     assert exported_texts() == [RIGHT]
     assert select("SELECT key FROM inherited_captions JOIN samples USING (sample_id)") == ["2.png"]
 
@@ -80,9 +83,12 @@ def test_operators_score_the_corrected_caption_of_their_own_dataset():
     Path("overrides.csv").write_text(f"a.png,keep,{RIGHT}\n")
     scores = [HASHES, {"name": "models", "operators": [JUDGE]}]
     photos = save_recipe("photos", scores=scores)
+
+    # Two datasets share the source and the workspace, but only one has the correction.
     corrected = ("dataset=corrected", "overrides=overrides.csv")
     command("curate", photos, *corrected)
     command("curate", photos)
+    # The judge's `fit` is 1 for the caption `RIGHT`, and 0 for `WRONG`.
     assert select("SELECT dataset, fit FROM results") == [("corrected", 1), ("photos", 0)]
     command("export", photos, *corrected)  # This refuses a dataset that is outdated.
 
@@ -104,9 +110,11 @@ def test_the_final_instruction_decides_whether_a_zoom_is_undone(origin):
     photo = Image.fromarray(data.astronaut())
     Path("edits").mkdir()
     photo.resize((256, 256)).save("edits/a.png")
+    # The output is a zoom into the input, which the source's instruction does not ask for.
     photo.crop((40, 40, 472, 472)).resize((256, 256)).save("edits/b.png")
     row = {"before": "a.png", "after": "b.png", "instruction": "Add a hat.", "edit_type": "add"}
     save_rows("edits/rows.jsonl", [row])
+    # The instruction `ZOOM` comes from a correction, from the operator, or from neither.
     Path("overrides.csv").write_text(f"a.png -> b.png,keep,{ZOOM}" * (origin == "correction"))
 
     rewriter = {"use": f"{__name__}:rewrite_instruction", "reads": ["caption"]}
@@ -126,7 +134,8 @@ def test_the_final_instruction_decides_whether_a_zoom_is_undone(origin):
         np.asarray(Image.open(f"export/{path}").resize((128, 128)), float)
         for path in (exported["inputs"][0], exported["image_path"])
     )
-    # The images still differ only if the final instruction asks for the zoom.
+    # The images still differ only if the final instruction asks for the zoom. The limit of 20
+    # pixel levels separates a zoom from the small errors that remain after alignment.
     assert (abs(before - after).mean() > 20) == (origin != "source")
 
 
@@ -135,6 +144,7 @@ def test_an_override_by_key_and_caption_matches_the_same_row_in_every_workspace(
     rows = [{"image": "a.png", "caption": f"The {word} text."} for word in ("old", "bad", "good")]
     Path("overrides.csv").write_text("")
     recipe = save_recipe("data", "jsonl", media="image", overrides="overrides.csv")
+    # Three rows have the same key. This workspace has also seen the first row, which is removed.
     for table in (rows, rows[1:]):
         save_rows("data/rows.jsonl", table)
         command("curate", recipe)
@@ -144,7 +154,10 @@ def test_an_override_by_key_and_caption_matches_the_same_row_in_every_workspace(
     for name, is_unstable in ((bad_id, True), ("a.png#The bad text.", False)):
         Path("overrides.csv").write_text(f"{name},drop\n")
         for workspace in ("workspace", "colleague"):
+            # The warning names line 1 of overrides.csv. The workspace `colleague` has no history.
             assert ("line 1" in command("curate", recipe, f"workspace={workspace}")) == is_unstable
+
+    # The override by key and caption has dropped the bad text in both workspaces.
     for workspace in ("workspace", "colleague"):
         kept = select("SELECT caption FROM results WHERE status = 'kept'", workspace)
         assert kept == ["The good text."]

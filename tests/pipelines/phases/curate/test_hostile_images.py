@@ -259,11 +259,15 @@ def recipe(corpus: Corpus, tmp_path_factory: pytest.TempPathFactory) -> ImageRec
 def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe) -> None:
     assert len(corpus.expected) >= 500
     special_files = _write_special_files(corpus.folder)
+
+    # Index and score all files.
     [source] = recipe.sources
     phase = index_phase(recipe.storage, source, list_source(source))
     samples = materialize(recipe.storage, phase)
     [scores] = score(recipe, source, samples, materialize)
     outcomes = _outcomes(recipe.storage, samples.path(0), scores.path(0))
+
+    # Every file has an outcome, and it is one of those that the corpus allows for this file.
     assert outcomes.keys() - special_files == corpus.expected.keys()
     mismatches = {
         name: (outcomes[name], sorted(expected))
@@ -271,6 +275,8 @@ def test_every_file_has_the_expected_result(corpus: Corpus, recipe: ImageRecipe)
         if outcomes[name] not in expected
     }
     assert not mismatches
+
+    # The corpus causes every kind of outcome at least once.
     assert {OK, "empty", *DAMAGED} <= set(outcomes.values())
 
 
@@ -300,6 +306,7 @@ def _outcomes(storage: Storage, samples: str, scores: str) -> dict[str, str]:
 
 @pytest.mark.integration
 def test_no_hostile_file_takes_more_memory_than_the_limit(corpus: Corpus) -> None:
+    # The script `_ALONE` scores each file in a new process, and prints its peak memory in MiB.
     process = subprocess.run(
         [sys.executable, "-c", _ALONE, str(corpus.folder)],
         env=os.environ | ALLOCATOR,

@@ -117,12 +117,15 @@ def test_captioning_documents_have_loss_on_their_text_alone(
     storage = curated.storage
     decisions = records.load_record(storage, "decisions/mixed")
     assert decisions is not None
+    # The share 0.5 turns about half of the samples into captioning tasks ("i2t").
     documents = materialize(storage, document_phase(curated, decisions, ocr, 0.5))
     documents_by_id = rows_of(storage, documents)
     ocr_texts = {row["sample_id"]: row["ocr_text"] for row in rows_of(storage, ocr).values()}
     captions = records.load_record(storage, "captions/mixed")
     assert captions is not None
     texts = {row["sample_id"]: row["text"] for row in rows_of(storage, captions).values()}
+
+    # A sample's id determines its task. The text with loss is the caption and any OCR text.
     for id_, row in documents_by_id.items():
         [sample_id] = row["sample_ids"]
         assert row["task"] == ("i2t" if uniform(sample_id, SEED) < 0.5 else "t2i")
@@ -145,12 +148,14 @@ def test_captioning_documents_have_loss_on_their_text_alone(
         losses = [isinstance(segment, layout.Text) and segment.loss for segment in segments]
         counts = (row["num_tokens"], row["num_loss"], row["num_pairs"])
         assert counts == tuple(layout.count(segments))
+        # A negative target marks a position without loss.
         assert row["num_loss"] == int((sequence.targets >= 0).sum())
         if row["task"] == "i2t":
             image, prompt, text = segments
             assert isinstance(image, layout.Image)
             assert isinstance(prompt, layout.Text)
             assert isinstance(text, layout.Text)
+            # The image and the prompt are conditions, so only the caption has loss.
             assert (image.role, image.has_loss, losses) == (
                 "condition",
                 False,
@@ -193,11 +198,13 @@ def test_changing_inversion_or_repeats_computes_only_new_documents(
     kept_ids = {
         id_ for id_, row in rows_of(storage, without_repeats).items() if row["status"] == "kept"
     }
+    # The first run turns a share of 0.1 of the samples into captioning tasks ("i2t").
     documents = materialize(storage, document_phase(curated, without_repeats, ocr, 0.1))
     tokens = materialize(storage, token_phase(documents))
 
     # A larger share of inverted tasks only computes the documents whose task changes.
     inverted_phase = document_phase(curated, without_repeats, ocr, 0.6)
+    # A sample is inverted if its random number from `uniform` is below the share.
     changed_ids = [id_ for id_ in kept_ids if 0.1 <= uniform(id_, SEED) < 0.6]
     assert changed_ids
     assert to_compute(inverted_phase, documents) == {
@@ -227,6 +234,7 @@ def test_images_without_captions_can_have_other_text(photos: Path, tmp_path: Pat
         "sources": [{"name": "a", "kind": "folder", "path": str(folder)}],
         "scores": [{"name": "heuristics", "operators": ["clarity"]}],
     }
+    # The image has no caption, so the recipe is refused until it names another text.
     with pytest.raises(ConfigError, match="or set `documents"):
         check(build_recipe(tree))  # type: ignore[arg-type]
     recipe: Any = build_recipe(tree | {"documents": {"text": ["{key}"]}})

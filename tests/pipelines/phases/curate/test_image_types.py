@@ -51,18 +51,22 @@ def test_rules_apply_to_the_types_that_they_suit(curate, photos, siglip2):
         "signature": sign(read_photo(photos / "coffee.png"), "12/03/2009"),
     }
     recipe, reasons = curate(good_images | marked_images | faulty_images)
+    # The good images are kept (None). Each faulty image is named after the rule that rejects it.
     expected = dict.fromkeys(good_images) | dict.fromkeys(marked_images, "tiled_watermark")
     assert reasons == expected | {name: name for name in faulty_images}
 
     # The chart has high scores for a signature and a frame, so only its type keeps it.
+    # The starter rejects photographs above these two thresholds.
     query = "SELECT signature > 0.7, border_fraction > 0.02 FROM scores WHERE key = 'chart.png'"
     assert nextscale.connect(recipe).sql(query).fetchall() == [(True, True)]
 
+    # Join the cells of the report's table "Losses by image type" into one text.
     page = Path(write_report(recipe)).read_text()
     table = page.partition("Losses by image type")[2].partition("</table>")[0]
     cells = " ".join(re.findall(r"<td.*?>(.*?)</td>", table))
     # The type `text` has two images, of which the watermarked one is rejected.
     assert "text 2 1 50.0% tiled_watermark 1" in cells
+    # The two faulty photographs are counted by their rules.
     assert "frame 1, signature 1" in cells
 
 

@@ -97,6 +97,8 @@ def test_every_file_has_exactly_one_result(tmp_path: Path, broken: Path, curate:
     con = catalog.connect(Storage(str(tmp_path / "ws")))
     results = con.execute("SELECT key, status, reason, failed_stage, failed_type FROM results")
     rows = {key: rest for key, *rest in results.fetchall()}
+
+    # There is exactly one result for each image file.
     names = {
         str(file.relative_to(broken))
         for file in broken.iterdir()
@@ -105,6 +107,8 @@ def test_every_file_has_exactly_one_result(tmp_path: Path, broken: Path, curate:
     [(num_results,)] = con.execute("SELECT count(*) FROM results").fetchall()
     assert num_results == len(rows) == len(names)
     assert rows.keys() == names
+
+    # Each broken file fails with the expected stage and error type.
     failed = {key: row[2:] for key, row in rows.items() if row[0] == "failed"}
     assert failed == {
         "empty.jpg": ["probe", "empty"],
@@ -113,6 +117,8 @@ def test_every_file_has_exactly_one_result(tmp_path: Path, broken: Path, curate:
         "bad_sidecar.jpg": ["index", "bad_sidecar"],
         "no_caption.jpg": ["caption", "no_caption"],
     }
+
+    # Only failed rows have an error, and only the two rules reject rows.
     for status, reason, stage, type_ in rows.values():
         assert status in ("kept", "rejected", "failed")
         assert (stage is not None and type_ is not None) == (status == "failed")
@@ -134,6 +140,7 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(
     curate(original)
     all_tables = {"samples/p", "scores/p/heuristics", "decisions/photos", "captions/photos"}
     all_tables.add("documents/photos")
+    # `ran` returns the tables that were computed since its last call.
     assert ran(workspace) == all_tables
     curate(original)
     assert ran(workspace) == set()
@@ -184,6 +191,7 @@ def test_balancing_caps_each_format_across_two_sources(
     counts = con.execute("SELECT count(*), count(DISTINCT sample_id) FROM results").fetchall()
     # Both sources have the 8 photographs, and the second has 5 more image files.
     assert counts == [(8 + 13, 8 + 13)]
+    # The column `topic` has the value of `balance.by`, and each format reaches the cap of 3.
     kept = con.execute("SELECT topic, count(*) FROM decisions WHERE repeats > 0 GROUP BY topic")
     assert dict(kept.fetchall()) == {"JPEG": 3, "PNG": 3}
 
@@ -207,10 +215,14 @@ def test_mistakes_are_reported_before_any_work(tmp_path: Path, photos: Path) -> 
     missing_source = Source(name="p", kind="folder", path=str(tmp_path / "gone"))
     assert "does not exist: check `path`" in check(sources=(missing_source,))
     assert "unknown column `clarty`: did you mean `clarity`" in check(decide=rule("clarty > 1"))
+    # This rule attempts an SQL injection.
     assert "rule `mine`" in check(decide=rule("1) ok from s; copy s to 'x'; select (1"))
+    # No server listens on this port.
     unreachable = Caption(engine="openai", base_url="http://127.0.0.1:9/v1", model="m")
     assert "127.0.0.1:9" in check(captions=Captions(operator=unreachable))
+    # Balancing needs a category, but `width` is a number.
     assert "balance.by" in check(decide=Decide(balance=Balance(by="width")))
+    # A workspace cannot be below a file.
     (tmp_path / "file").write_text("")
     assert "cannot access" in error_of(make_recipe(tmp_path / "file/ws", photos))
     assert not (workspace / "samples").exists()
@@ -225,5 +237,7 @@ def test_a_prompt_may_only_name_scores_that_an_operator_writes(
         ConfigError, match="a prompt names `ocr_text`, which no operator of `scores`"
     ):
         images.check_rules(recipe)
+
+    # `TextInImage` writes `ocr_text`, so the same prompt is now accepted.
     ocr = ScoreGroup(name="ocr", operators=(TextInImage(),))
     images.check_rules(dataclasses.replace(recipe, scores=(heuristics(), ocr)))

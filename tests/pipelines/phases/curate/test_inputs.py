@@ -83,8 +83,10 @@ def source_of(tmp_path: Path, name: str, count: int) -> tuple[Source, list[dict[
         (None, [0, 3, 4, 5]),
         ("width > 3", [4, 5]),
         ("width > 3 or caption = 'caption 0'", [0, 4, 5]),
+        # An integer overflow and a failed cast select nothing, instead of raising an error.
         ("width * 1000000000 > 1", []),
         ("caption::integer > 1", []),
+        # Row 3 is selected although the second condition divides by zero.
         ("width = 3 or 10 // (width - 3) > 5", [3, 4]),
         ("source = 'a' and key < '0004' -- and more", [0, 3]),
     ],
@@ -109,8 +111,11 @@ def test_a_gate_selects_the_matching_rows_without_errors(
     )
     gated_input = SampleInput(source, samples, earlier=(earlier_scores,), gate=gate)
     tables = [gated_input.rows(storage, part) for part in range(2)]
+    # A file name starts with the number of its row, which is also its width.
     numbers = [int(uri[:4]) for table in tables for uri in table["uri"].to_pylist()]
     assert numbers == expected
+
+    # Each test file contains its own path.
     loaded = gated_input.load(storage, tables[0])
     assert loaded.column_names == list(gated_input.columns)
     for row in loaded.to_pylist():
@@ -124,6 +129,7 @@ def test_without_a_gate_all_rows_are_read(tmp_path: Path, storage: Storage) -> N
     ungated_input = SampleInput(source, samples)
     loaded = ungated_input.load(storage, ungated_input.rows(storage, 0)).to_pylist()
     assert [row["key"] for row in loaded] == ["0000.jpg", "0001.jpg", "0002.jpg"]
+    # Each test file contains its own path. The file of the failed row is not read.
     assert [row["bytes"] for row in loaded] == [b"a/0000.jpg", None, b"a/0002.jpg"]
     assert loaded[1]["error"] == BAD
 
@@ -141,6 +147,7 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
     part_rows = [rows_a[:15], rows_a[15:], rows_b]
 
     def is_kept(row: dict[str, Any]) -> bool:
+        # Every third sample is rejected. A key starts with the number of its row.
         return int(row["key"][:4]) % 3 != 0
 
     decisions = put(
@@ -156,6 +163,8 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
         ],
         "sample_id",
     )
+
+    # Each kept sample has a caption, except for 0001.jpg, whose caption has failed.
     captions = put(
         storage,
         "captions/d",
@@ -181,6 +190,7 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
     seen_ids = []
     for part in range(len(parts)):
         rows = kept_input.rows(storage, part)
+        # Load the slice in two batches: the first four rows, and any others.
         loaded = kept_input.load(storage, rows.slice(0, 4)).to_pylist()
         loaded += kept_input.load(storage, rows.slice(4)).to_pylist() if len(rows) > 4 else []
         for row in loaded:
@@ -189,6 +199,7 @@ def test_kept_samples_of_two_sources_are_each_read_once_in_slices(
             has_failed = row["key"] == "0001.jpg"
             assert row["text"] == (None if has_failed else f"text of {row['sample_id']}")
             assert (row["error"] == BAD) == has_failed
+            # Each test file contains its own path. The file of a failed row is not read.
             assert row["bytes"] == (
                 None if has_failed else f"{row['source']}/{row['key']}".encode()
             )
@@ -203,8 +214,10 @@ def test_a_row_stays_in_its_slice_when_other_rows_are_not_kept(
 ) -> None:
     source, rows = source_of(tmp_path, "a", 20)
     samples = put(storage, "samples/a", SAMPLES, [rows], "sample_id")
+    # Split the 20 rows into slices of about 5 rows.
     parts = dataset_parts((source,), (samples,), 5)
     slice_by_id: list[dict[str, int]] = []
+    # Record the slice of each id twice: with all rows kept, and with only eight of them.
     for kept_rows in (rows, rows[3:11]):
         status = [{"sample_id": r["sample_id"], "status": "kept"} for r in kept_rows]
         decisions = put(storage, "decisions/d", DECISIONS, [status], "sample_id")
@@ -243,6 +256,7 @@ def test_inversion_turns_a_stable_share_of_samples_into_captioning_tasks(
             assert row["doc_id"] == doc_id("d", row["task"], [row["sample_id"]])
         return dict(zip(table["sample_id"].to_pylist(), table["task"].to_pylist(), strict=True))
 
+    # A sample becomes a captioning task ("i2t") if its random number is below the share 0.1.
     inverted = tasks("t2i", 0.1, 3)
     assert {id_ for id_, task in inverted.items() if task == "i2t"} == {
         row["sample_id"] for row in rows if uniform(row["sample_id"], 3) < 0.1
@@ -252,6 +266,8 @@ def test_inversion_turns_a_stable_share_of_samples_into_captioning_tasks(
     # A larger share keeps all earlier inversions.
     more_inverted = tasks("t2i", 0.3, 3)
     assert all(more_inverted[id_] == "i2t" for id_, task in inverted.items() if task == "i2t")
+
+    # The shares 0 and 1 invert no sample and all samples. Captioning tasks are never inverted.
     assert set(tasks("t2i", 0.0, 3).values()) == {"t2i"}
     assert set(tasks("t2i", 1.0, 3).values()) == {"i2t"}
     assert set(tasks("i2t", 0.5, 3).values()) == {"i2t"}
@@ -291,6 +307,8 @@ def test_scores_are_read_as_text(tmp_path: Path, storage: Storage) -> None:
         for part in range(3)
         for row in kept_input.load(storage, kept_input.rows(storage, part)).to_pylist()
     ]
+
+    # All 6 + 3 rows are read. The float score becomes a string, and a missing score stays None.
     assert len(loaded_rows) == 9
     unscored = {
         rows_of_part[0]["sample_id"] for parts in parts_by_source.values() for rows_of_part in parts
@@ -298,6 +316,8 @@ def test_scores_are_read_as_text(tmp_path: Path, storage: Storage) -> None:
     for row in loaded_rows:
         assert row["ocr_text"] == (None if row["sample_id"] in unscored else f"SIGN {row['key']}")
         assert row["share"] == "0.5"
+
+    # A column that no score group has is an error.
     with pytest.raises(KeyError, match="no score group of a has a column missing"):
         replace(kept_input, scores=ScoreColumns(("missing",), tuple(groups))).rows(storage, 0)
 
@@ -310,6 +330,8 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
         r | {"ocr_text": t} for r, t in zip(rows, ("EXIT", None, "EXIT", "EXIT"), strict=True)
     ]
     ocr = put(storage, "scores/a/ocr", schema, [ocr_rows], "sample_id")
+
+    # This maps a row's number to the error of its caption. Only row 3 has a caption.
     error_types = {0: "no_caption", 1: "no_caption", 2: "timeout"}
     captions = [
         {
@@ -354,6 +376,7 @@ def test_scores_may_replace_a_missing_caption(tmp_path: Path, storage: Storage) 
         "timeout",
         None,
     ]
+    # Row 0 has only its OCR text, and row 3 has its caption and its OCR text.
     segments = documents["segments"].to_pylist()
     assert [segments[n][0]["text"] for n in (0, 3)] == [" EXIT", "A door. EXIT"]
 
@@ -364,6 +387,7 @@ def test_slices_of_documents_keep_their_order(storage: Storage) -> None:
         {"doc_id": f"{n:04d}", "task": "t2i", "source": "a", "sample_ids": [], "segments": None}
         for n in range(count)
     ]
+    # Part 0 is empty, and part 1 has all rows, in three row groups.
     record = put(storage, "documents/d", DOCUMENTS, [[], rows], "doc_id")
     documents = DocumentInput(record)
     assert len(documents.rows(storage, 0)) == 0

@@ -63,6 +63,7 @@ def texts_of(recipe):
 
 
 def test_images_without_a_usable_caption_also_become_documents(curate_here):
+    # Write 0.png with a caption, 1.png with a camera's default text, and 2.png without a text.
     save(GIVEN, JUNK, None)
     recipe = starter()
     curate_here(recipe)
@@ -70,8 +71,10 @@ def test_images_without_a_usable_caption_also_become_documents(curate_here):
     sql = "SELECT engine, caption FROM results JOIN captions USING (sample_id) ORDER BY key"
     rows = nextscale.connect(recipe).sql(sql).fetchall()
     assert rows == [("given", GIVEN), ("none", None), ("none", None)]
+    # The summary of the run reports the images without text.
     assert loss_lines(recipe)[1].startswith("2 of 3 documents of images have no given or")
 
+    # An export has empty captions for them.
     export = export_dataset(recipe, "parquet")
     captions = pq.read_table(f"{export.path}/data")["caption"].to_pylist()
     assert sorted(captions) == ["", "", GIVEN]
@@ -86,6 +89,7 @@ def test_images_without_a_usable_caption_also_become_documents(curate_here):
 @pytest.mark.integration
 def test_images_without_text_are_packed_like_those_whose_prompt_is_dropped():
     save(GIVEN, None)
+    # The first image loses its caption to `drop_captions`, and the second has none.
     packs = nextscale.open_packs(nextscale.run(starter({"pack.drop_captions": 1.0})).packs)
     documents = [document for i in range(len(packs)) for document in packs[i].documents]
     kinds = [[type(segment).__name__ for segment in d.segments] for d in documents]
@@ -93,6 +97,7 @@ def test_images_without_text_are_packed_like_those_whose_prompt_is_dropped():
 
 
 def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
+    # Write 0.png with a caption, 1.png with a camera's default text, and 2.png without a text.
     save(GIVEN, JUNK, None)
     requests = []
     with chat_server(lambda body: requests.append(body) or (200, completion(WRITTEN))) as url:
@@ -102,13 +107,16 @@ def test_a_model_is_only_asked_for_the_missing_captions(curate_here):
         curate_here(recipe)
         assert texts_of(recipe) == {"0.png": [GIVEN], "1.png": [WRITTEN], "2.png": [WRITTEN]}
         assert len(requests) == 2
+        # The summary has only its first line, so it does not report any missing captions.
         assert len(loss_lines(recipe)) == 1
 
+        # A new given caption replaces the model's caption without a request.
         Path("data/2.txt").write_text("A quilt")
         curate_here(recipe)
         assert texts_of(recipe)["2.png"] == ["A quilt"]
         assert len(requests) == 2
 
+        # Without `keep_given`, the model captions all three images.
         recipe = starter(changes | {"captions.operator.keep_given": False})
         curate_here(recipe)
         assert [*texts_of(recipe).values()] == [[WRITTEN]] * 3
@@ -124,16 +132,21 @@ def test_the_printed_fixes_work_with_rules_for_captions(curate_here):
     curate_here(recipe)
     fix = loss_lines(recipe)[-1]
     assert "set `documents.allow_no_text` to true" in fix
+
+    # Both settings give all three images a document.
     for changes in {"documents.allow_no_text": True}, {"documents.text": ["{key}"]}:
         recipe = starter(changes)
         curate_here(recipe)
         assert len(texts_of(recipe)) == 3
+
+    # The message also contains the settings of a captioner, as YAML in braces.
     operator = yaml.safe_load(re.search(r"\{.*\}", fix)[0])
     assert starter({"captions.operator": operator}).captions.operator.keep_given
 
 
 def test_a_source_without_any_caption_needs_allow_no_text():
     save(None, None)
+    # `init` sets `allow_no_text` for these two images without captions, so the check passes.
     check(starter())
     with pytest.raises(ConfigError, match="allow_no_text"):
         check(starter({"documents.allow_no_text": False}))
@@ -163,11 +176,13 @@ def test_a_larger_copy_without_caption_does_not_replace_the_captioned_one(curate
 def test_init_chooses_the_captioner_by_the_number_of_missing_captions(
     monkeypatch, captions, options, engine, allows_no_text, note
 ):
+    # By default, `init` now chooses a local model only for up to three missing captions.
     monkeypatch.setattr(init, "MAX_WRITTEN", 3)
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
     save(*captions)
     notes = init.create_recipe("images", "data", **options).notes
     assert note in notes[0]
+    # The other two notes show an example and name the recipe, so there is no warning.
     assert len(notes) == 3
     recipe = nextscale.load_recipe("images.yaml")
     assert (recipe.captions.operator.engine, recipe.captions.operator.keep_given) == (engine, True)
@@ -188,6 +203,7 @@ def test_init_chooses_the_captioner_by_the_number_of_missing_captions(
 def test_init_chooses_the_captioner_by_the_number_and_size_of_videos(
     monkeypatch, sizes, options, engine, note
 ):
+    # By default, `init` now chooses a local model only for up to 2 videos and 100 bytes in total.
     monkeypatch.setattr(init, "MAX_WRITTEN", 2)
     monkeypatch.setattr(init, "MAX_CAPTIONED_VIDEO_BYTES", 100)
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
@@ -204,7 +220,10 @@ def test_the_advice_for_clips_without_text_gives_the_captioner_of_init(monkeypat
     monkeypatch.setattr(init, "check", lambda *_, **__: None)  # It would load the models.
     Path("data/a.mp4").write_bytes(b"x")
     recipe = nextscale.load_recipe(init.create_recipe("videos", "data").path)
+
+    # The advice contains the settings of a captioner, as YAML in braces.
     operator = yaml.safe_load(re.search(r"\{.*\}", recipe.modality.with_captioner)[0])
+    # An offline recipe has no captioner. With the advised one, it matches the normal recipe.
     offline_path = init.create_recipe("videos", "data", "offline.yaml", offline=True).path
     advised_recipe = nextscale.load_recipe(offline_path, {"transitions.operator": operator})
     assert advised_recipe.transitions == recipe.transitions
@@ -219,6 +238,8 @@ def test_large_sources_are_sampled_from_start_to_end(monkeypatch):
     assert (count.num_samples, count.is_complete) == (100, False)
     # Only the second half of the files has captions, so about 50 are expected.
     assert 35 < count.num_usable < 65
+
+    # Of two Parquet files, only the second has captions, and both are sampled equally.
     for number, caption in enumerate(["", GIVEN]):
         table = pa.table({"image": [b"x"] * 80, "caption": [caption] * 80})
         pq.write_table(table, f"data/{number}.parquet")

@@ -108,6 +108,7 @@ def make_tree(parameters, photos, demo_clips, tmp_path):
 def test_the_operator_lists_of_this_file_match_the_documentation():
     page = (Path(__file__).parents[4] / "docs/guides/operators.md").read_text(encoding="utf-8")
     table = page.partition("| name | columns | cost |")[2].partition("\n\n")[0]
+    # The regular expression finds the operator's name in the first cell of each Markdown row.
     assert {*re.findall(r"^\| `(\w+)`", table, re.MULTILINE)} == {
         *itertools.chain(*OPERATORS.values(), WITH_OTHER_INPUTS)
     }
@@ -118,9 +119,11 @@ def test_the_operator_lists_of_this_file_match_the_documentation():
 def test_any_two_operators_form_a_valid_score_group(make_tree, media):
     # An operator that is paired with itself is tested alone.
     for names in itertools.product(OPERATORS[media], repeat=2):
+        # Pages and conversations always need `web_images`. `text_rendering` needs `text_in_image`.
         required = ["web_images"] * ("web_images" in OPERATORS[media]) + ["text_in_image"] * (
             "text_rendering" in names
         )
+        # `dict.fromkeys` removes repeated names. The test passes if the check does not raise.
         recipe = build_recipe(make_tree(media, dict.fromkeys([*required, *names])))
         pipeline_of(recipe).check_rules(recipe)
 
@@ -134,6 +137,7 @@ def test_any_two_operators_form_a_valid_score_group(make_tree, media):
 def test_all_operators_run_together(make_tree, media, names, tmp_path, capsys):
     tree = make_tree(media, names)
     measure = MEASURES.get(media, "width")
+    # A later group has a gate on an earlier column, and numbers its rows from 0.
     later_operator = {"use": f"{__name__}:count", "reads": ["key"], "columns": {"number": "int64"}}
     tree["scores"].append(
         {"name": "later", "gate": f"{measure} > 0", "operators": [later_operator]}
@@ -144,6 +148,8 @@ def test_all_operators_run_together(make_tree, media, names, tmp_path, capsys):
         assert con.sql("SELECT status, reason FROM decisions").fetchall() == [("kept", None)]
         assert con.sql(f"SELECT {measure} > 0, number FROM scores").fetchall() == [(True, 0)]
         [(key,)] = con.sql("SELECT key FROM samples").fetchall()
+
+    # The commands that show results also work with all of these columns.
     path = tmp_path / "recipe.yaml"
     path.write_text(yaml.safe_dump(tree))
     for command in (["stats"], ["report"], ["explain", key, "-w"]):
@@ -155,6 +161,7 @@ def test_all_operators_run_together(make_tree, media, names, tmp_path, capsys):
 @pytest.mark.integration
 @pytest.mark.parametrize("media", OPERATORS)
 def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
+    # Collect the operators that this modality must accept.
     supported_names = {*OPERATORS[media], "reference_texts"}
     if media != "text":
         supported_names |= {"reference_images", "clusters", "learned"}
@@ -166,6 +173,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
     # Operators of other modalities must either be refused before the run, or work.
     names = dict.fromkeys(itertools.chain(OPERATORS[media], *OPERATORS.values(), WITH_OTHER_INPUTS))
     if "web_images" in supported_names:
+        # `web_images` must come first, because other operators score the images that it keeps.
         names = {"web_images": None} | names
     tree = make_tree(media, names)
     groups = []
@@ -180,6 +188,7 @@ def test_each_operator_runs_in_a_group_of_its_own(make_tree, media):
         else:
             groups.append(group)
 
+    # All accepted groups run, and keep the only sample.
     recipe = build_recipe(tree | {"scores": groups})
     curate(recipe, materialize, check(recipe).listings)
     with catalog.connect(recipe.storage) as con:

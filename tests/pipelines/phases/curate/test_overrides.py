@@ -61,6 +61,7 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
     ]
     balance = {"by": "if(key IN ('c.png', 'd.png'), 'capped', NULL)", "cap": 1}
     dataset = open_images(
+        # These are the names of the images. The next arguments are the lines of overrides.csv.
         "abcdef",
         "sample,decision,caption",
         "unknown.png,keep",
@@ -76,9 +77,12 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
     assert curate(dataset) == dict.fromkeys("abcd", RESCUED) | rejected
     assert texts(dataset) == {f"The image {name}." for name in "abcd"}
     rows = dataset.df()
+
+    # `a` to `d` are used once each, and `a` and `b` still list the rules that they failed.
     assert list(rows.repeats) == [1, 1, 1, 1, 0, 0]
     assert [failed[0] for failed in rows.failed_rules[:2]] == ["gated:missing", "best"]
 
+    # Another run counts the dropped image, and warns about the line without a sample.
     caplog.clear()
     assert dataset.curate().funnel["rejected override"] == 1
     assert "overrides.csv, line 2: `unknown.png` matches no sample" in caplog.text
@@ -88,6 +92,7 @@ def test_overrides_outrank_all_kinds_of_rules(caplog):
 @pytest.mark.parametrize("line", ["a.png", "a.png,kepe", "a.png,keep,red, round", 'a.png,keep,"x'])
 def test_a_malformed_line_stops_the_run_before_any_work(line):
     with pytest.raises(ConfigError, match=r"overrides\.csv, line 3: "):
+        # The file has a valid line, an empty line, and then the malformed one.
         open_images("a", "a.png,keep", "", line).curate()
     assert not Path("workspace/samples").exists()
 
@@ -96,10 +101,14 @@ def test_a_malformed_line_stops_the_run_before_any_work(line):
 def test_a_key_of_two_sources_is_ambiguous_and_the_file_wins_over_labels(s3, caplog):
     sources = [{"name": name, "kind": "folder", "path": "data"} for name in "st"]
     id_ = sample_id("t", "a.png")
+
+    # Both sources contain a.png. The file drops it by its ambiguous key, and by its id in `t`.
     dataset = open_images("a", "a.png,drop", f"{id_},drop", sources=sources, workspace=s3)
     dataset.curate()
+    # These labels name an unknown sample, and the sample that the file drops.
     dataset.keep("typo.png", id_)
     dataset.curate()
+    # The ambiguous line has no effect on source `s`, and the file's line wins for source `t`.
     assert list(dataset.df().status) == ["kept", "rejected"]
     for message in ("`a.png` matches 2 samples", "`typo.png` matches no", "this line replaces"):
         assert message in caplog.text
@@ -139,10 +148,14 @@ def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
         storage = dataset.recipe.storage
         dataset.curate()
         old_records = [load_record(storage, f"{kind}/d") for kind in ("captions", "documents")]
+
+        # The correction makes the dataset outdated until it is curated again.
         dataset.recaption("a.png", CAPTION)
         with pytest.raises(ConfigError, match="not up to date"):
             dataset.export()
         dataset.curate()
+
+        # The latest run computed one row per table. Part 1, with images `c` and `d`, is unchanged.
         for old_record in old_records:
             _, run = next(runs_of(storage, old_record.table))
             assert run["rows_computed"] == 1
@@ -152,6 +165,8 @@ def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
         add_image("0", None)
         dataset.curate()
         assert list(dataset.df().caption) == [generated_caption, CAPTION, *[generated_caption] * 3]
+
+        # Undoing the correction restores the model's caption.
         dataset.undo("a.png")
         assert curate(dataset)["a"] == KEPT
         assert texts(dataset) == {generated_caption}
@@ -159,6 +174,7 @@ def test_a_correction_replaces_a_models_caption_and_recomputes_one_row():
 
 def test_blocked_and_unusable_samples_stay_out_with_a_message(caplog):
     add_image("a", None)
+    # Overrides try to keep `a`, which is on the blocklist, and `b`, which has no caption.
     Path("md5.txt").write_text(hashlib.md5(Path("data/a.png").read_bytes()).hexdigest())
     dataset = open_images("bc", "a.png,keep", "b.png,keep", blocklist={"md5": "md5.txt"})
     Path("data/b.txt").unlink()
@@ -184,6 +200,8 @@ def test_overrides_work_in_each_modality_until_the_sample_is_forgotten(
         add_sample(name, request)
     dataset = nextscale.open(write_recipe(modality, decide=NOTHING))
     dataset.curate()
+
+    # The rule rejects all samples, so only the sample with a `keep` gets a document.
     first_sample, *_, last_sample = dataset.df().itertuples()
     dataset.keep(first_sample.key)
     dataset.drop(last_sample.sample_id)
@@ -191,6 +209,8 @@ def test_overrides_work_in_each_modality_until_the_sample_is_forgotten(
     assert query(dataset.recipe, "SELECT sample_ids FROM documents") == [
         ([first_sample.sample_id],)
     ]
+
+    # When the explorer sorts by doubt, the two overridden samples come last.
     with closing(Explorer(dataset.recipe)) as explorer:
         tiles = explorer.grid(GridQuery(doubtful="1"))["tiles"]
     assert {tile.outcome for tile in tiles[-2:]} == {"kept: override", "rejected: override"}

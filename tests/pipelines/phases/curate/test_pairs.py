@@ -89,9 +89,12 @@ def edit(*numbers):
 @pytest.mark.integration
 def test_the_imgedit_layout_becomes_documents_a_report_and_packs(imgedit, tmp_path):
     recipe = make_recipe(imgedit, tmp_path)
+    # The listing has the two tables and the tar.
     assert [len(files) for files in check(recipe).listings.values()] == [3]
     record = curate(recipe, run=materialize)
     storage = recipe.storage
+    # `edit` builds the expected document for these turns. The source has a single edit, a
+    # conversation of three turns, a tiny edit, and an edit with missing files.
     assert documents(storage) == sorted([edit(0), edit(0, 1, 2), "too_small_for_level"])
     with catalog.connect(storage) as con:
         assert con.execute("SELECT reason FROM results WHERE status = 'failed'").fetchall() == [
@@ -101,10 +104,12 @@ def test_the_imgedit_layout_becomes_documents_a_report_and_packs(imgedit, tmp_pa
     # A thumbnail has the input and the output, each up to 160 pixels wide, with a gap of 6.
     write_report(recipe)
     page = Path(storage.path("report.html")).read_text()
+    # The regular expression finds the base64 data of each pair's thumbnail.
     thumbnails = re.findall(
         r'class="wide"[^<]*<div class="frame">\s*<img src="data:image/jpeg;base64,([^"]+)', page
     )
     widths = {Image.open(io.BytesIO(base64.b64decode(data))).width for data in thumbnails}
+    # The images of the tiny edit are only 64 pixels wide.
     assert widths == {160 + 6 + 160, 64 + 6 + 64}
 
     # The pack has the single edit and the conversation of three turns.
@@ -116,6 +121,7 @@ def test_the_imgedit_layout_becomes_documents_a_report_and_packs(imgedit, tmp_pa
     turn = ["condition", "text", "target"]
     # The last text of each document is the end token.
     assert sorted(roles, key=len) == [[*turn, "text"], [*turn * 3, "text"]]
+    # Reports must show the same when they read only a subset.
     check_as_large(recipe)
 
 
@@ -142,6 +148,7 @@ def test_images_in_tars_cannot_be_sampled(imgedit, tmp_path):
 def test_wrong_columns_stop_the_run(imgedit, tmp_path):
     columns = {"images": ["before", "after"], "instruction": "text"}
     source = {"name": "a", "kind": "pairs", "path": str(imgedit), "columns": columns}
+    # The message lists the columns that the table really has.
     with pytest.raises(ConfigError, match="columns input_images, output_images, prompt"):
         check(make_recipe(imgedit, tmp_path, sources=[source]))
 

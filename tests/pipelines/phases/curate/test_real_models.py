@@ -35,6 +35,9 @@ def test_the_starter_finds_topics_and_a_wrong_caption_but_no_false_copies(curate
         shutil.copy(photos / name, "photos")
         (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
     con = curate([], [])
+
+    # Only the astronaut shows a human, and only its caption describes the image. The limit of 0.08
+    # is above the starter's threshold of 0.05 for matching captions.
     sql = (
         "SELECT key, score_topic, topic_human > 0.6, caption_similarity > 0.08 "
         "FROM scores ORDER BY key"
@@ -44,8 +47,12 @@ def test_the_starter_finds_topics_and_a_wrong_caption_but_no_false_copies(curate
         ("chelsea.png", "animal", False, False),
         ("coffee.png", "food", False, False),
     ]
+
+    # The trigger word is also dissimilar, but the rule exempts short captions.
     sql = "SELECT key FROM results WHERE list_contains(failed_rules, 'wrong_caption')"
     assert con.sql(sql).fetchall() == [("coffee.png",)]
+
+    # Each of the three images is in its own group, so none is a duplicate.
     sql = "SELECT count(DISTINCT duplicate_group) FROM duplicates_cropped"
     assert con.sql(sql).fetchall() == [(3,)]
 
@@ -61,23 +68,29 @@ def test_general_captions_trigger_words_and_tags_are_not_wrong(curate, photos, t
         (tmp_path / "photos" / name).with_suffix(".txt").write_text(caption)
     # All three images are kept, although a caption has a very low similarity.
     sql = "SELECT count(*), min(caption_similarity) < 0.05 FROM results WHERE status = 'kept'"
+    # Similarities below 0.05 fail the starter's threshold for SigLIP 2.
     assert curate([], []).sql(sql).fetchall() == [(3, True)]
 
 
 def test_a_local_model_captions_and_judges_images(curate, photos, smolvlm):
     for name in ("chelsea.png", "coffee.png"):
         shutil.copy(photos / name, "photos")
+    # The rubric defines the column `kind`, its three possible answers, and the question.
     rubric = "kind (a bus | a cat | a cup): What does the image show?"
     judge = f"{{use: judge, engine: transformers, model: {smolvlm}, prompt: '{rubric}'}}"
     overrides = [f"scores.models.operators=[{judge}]", "decide.rules=[]", "captions.pool.workers=1"]
     overrides.append("duplicates=null")
     con = curate(["--captions"], overrides)
     assert con.sql("SELECT kind FROM scores ORDER BY key").fetchall() == [("a cat",), ("a cup",)]
+
+    # Each caption names the subject of its image.
     sql = "SELECT lower(text) FROM captions JOIN samples USING (sample_id) ORDER BY key"
     [(cat_caption,), (cup_caption,)] = con.sql(sql).fetchall()
     assert "cat" in cat_caption
     assert "cup" in cup_caption
     assert con.sql("SELECT DISTINCT status FROM results").fetchall() == [("kept",)]
+
+    # The run that wrote the captions has recorded a plausible CPU time.
     sql = "SELECT cpu_s, duration_s FROM runs WHERE \"table\" LIKE 'captions/%'"
     [(cpu_s, duration_s)] = con.sql(sql).fetchall()
     assert 0 < cpu_s < duration_s
@@ -85,6 +98,7 @@ def test_a_local_model_captions_and_judges_images(curate, photos, smolvlm):
 
 @pytest.mark.nightly
 def test_the_starter_captions_a_real_clip(assets, tmp_path, monkeypatch):
+    # This provides the model that the starter uses for captions.
     published("HuggingFaceTB/SmolVLM2-500M-Video-Instruct")
     monkeypatch.chdir(tmp_path)
     assert main(["init", "videos", str(assets / "videos/flower_bloom.mp4")]) == 0

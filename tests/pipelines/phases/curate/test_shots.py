@@ -43,6 +43,8 @@ def clips(folder, source, run=materialize, **settings):
 @pytest.mark.parametrize("section_s", [1.0, 3.7, 7.5])
 def test_sections_do_not_change_the_clips(source, tmp_path, section_s):
     unsplit_clips = clips(tmp_path / "whole", source)
+    # The video has cuts at 4 and 11 s, a dissolve from 7 to 8 s, and a pause from 15 to 30 s. The
+    # tolerance allows for the gradual ends of the dissolve.
     np.testing.assert_allclose(
         unsplit_clips, [(0, 4), (4, 7), (8, 11), (11, 15), (30, 34)], atol=0.25
     )
@@ -67,8 +69,10 @@ def test_retries_and_new_lengths_decode_no_section_again(source, tmp_path, monke
         return materialize(storage, table, retry=Retry())
 
     monkeypatch.setattr(SectionCuts, "_decode", time_out_once)
+    # The video of 34 s has four sections. The second one times out, which fails the video.
     [error] = clips(tmp_path, source, section_s=10)
     assert error["type"] == "timeout"
+    # The retry finds all five clips.
     assert len(clips(tmp_path, source, retry, section_s=10)) == 5
     # Three of the five clips last 4 s, and the others 3 s.
     assert len(clips(tmp_path, source, section_s=10, min_clip_s=3.5)) == 3

@@ -73,8 +73,12 @@ def images_of(segments):
 def test_a_larger_copy_that_a_rule_rejects_does_not_remove_the_original(curate, photo, rule):
     save("original", photo)
     save("larger", photo.resize((660, 440)), quality=20)
+
+    # Without a quality rule, the larger file is kept (None).
     _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY]})
     assert reasons == {"original.jpg": "copy", "larger.jpg": None}
+
+    # The quality rule rejects the heavily compressed file, so the original is kept instead.
     _, reasons, _ = curate("images", NO_MODELS | {"decide.rules": [COPY, rule]})
     assert reasons == {"original.jpg": None, "larger.jpg": "copy"}
 
@@ -97,6 +101,7 @@ def templates(photo):
 
 
 def test_images_of_one_template_are_not_duplicates_but_their_copies_are(curate, photo):
+    # Write three memes, three pages and three products, each with a smaller copy.
     for name, image in templates(photo):
         save(name, image)
         save(
@@ -111,6 +116,7 @@ def test_images_of_one_template_are_not_duplicates_but_their_copies_are(curate, 
 
 
 def test_all_copies_of_a_placeholder_image_with_many_captions_are_rejected(curate, photo):
+    # Both images have three copies. Only the copies of the notice have different captions.
     for number in range(3):
         save(
             f"notice{number}", ImageOps.flip(photo), f"A lost image, number {number}.", 90 + number
@@ -118,8 +124,10 @@ def test_all_copies_of_a_placeholder_image_with_many_captions_are_rejected(curat
         save(f"popular{number}", photo, quality=90 + number)
     rules = [{"name": "notice", "keep": "perceptual_group_captions < 3"}, COPY]
     recipe, reasons, _ = curate("images", NO_MODELS | {"decide.rules": rules})
+    # All three notices, which sort first, are rejected. One copy of the popular image is kept.
     assert [reasons[key] for key in sorted(reasons)][:3] == ["notice"] * 3
     assert [key[:7] for key, reason in reasons.items() if reason is None] == ["popular"]
+    # Both groups have three images, so their size alone could not distinguish them.
     size_query = "SELECT DISTINCT group_size FROM duplicates_perceptual"
     assert nextscale.connect(recipe).sql(size_query).fetchall() == [(3,)]
 
@@ -129,24 +137,31 @@ def test_padding_is_cropped_and_enlarged_images_are_small(curate, photo):
     # img2dataset pads images in this way.
     save("padded", ImageOps.pad(photo, (900, 900), color="white"))
     enlarged = ImageOps.flip(photo)
+    # The metadata show that this image originally had only 150 x 100 pixels.
     save("enlarged", enlarged, original_width=150, original_height=100)
     recipe, reasons, [segments] = curate("images")
     assert reasons == {"padded.jpg": None, "enlarged.jpg": "small"}
     [image] = images_of(segments)
+    # This is the size at level 256 for the photograph's ratio of 3:2, and not a square.
     assert image.shape == (208, 304, 3)
     assert border_scores(image).border_fraction == 0
     query = "SELECT crop, height FROM scores WHERE crop IS NOT NULL"
     # The photograph fills 900 x 600 pixels of the padded image. The crop has two rows fewer.
+    # Its format is WIDTHxHEIGHT+LEFT+TOP.
     assert nextscale.connect(recipe).sql(query).fetchall() == [("900x598+0+151", 598)]
 
 
 def test_reasoning_comes_between_the_prompt_and_the_image_and_has_loss(curate, photo):
     save("cup", photo, "What Italians drink.", why="That is espresso.")
     changes = NO_MODELS | {"decide.rules": []}
+
+    # A template without the prefix `metadata.` and a misspelt field are both refused.
     with pytest.raises(ConfigError, match=r"write \{metadata.why\}"):
         curate("images", changes | {"documents.reasoning": ["{why}"]})
     with pytest.raises(ConfigError, match=r"no `metadata\.wyh`: choose one of why"):
         curate("images", changes | {"documents.reasoning": ["{metadata.wyh}"]})
+
+    # Each segment is shown as its text and whether it has loss. The image has no text.
     *_, [segments] = curate("images", changes | {"documents.reasoning": ["{metadata.why}"]})
     texts = [(segment["text"], segment["loss"]) for segment in segments]
     assert texts == [("What Italians drink.", False), ("That is espresso.", True), (None, True)]
@@ -165,9 +180,13 @@ def test_encoded_commoncatalog_titles_are_dropped_and_another_column_is_suggeste
     }
     pq.write_table(pa.Table.from_pylist([row]), "data/part-0.parquet")
     changes = NO_MODELS | {"decide.rules": []}
+
+    # The URL-encoded caption is dropped, so the document has only the image.
     *_, [segments] = curate("images", changes)
     assert [segment["kind"] for segment in segments] == ["image"]
     assert "other texts: blip2_caption" in capsys.readouterr().out
+
+    # The suggested column gives the document a caption.
     *_, [segments] = curate("images", changes | {"sources.mine.caption_column": "blip2_caption"})
     assert segments[0]["text"] == "a cup of coffee"
 
@@ -201,6 +220,7 @@ def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
             for n, span in enumerate(spans)
         ]
         csv.writer(file).writerows([("videoID", "timestamp", "caption"), *rows])
+    # Write either one file per span, or one whole video of 18 s. All have black bars.
     for name, span in zip(["ab_0", "ab_1"], spans, strict=True) if is_cut else [("ab", (0, 18))]:
         write_video(name, photo, *span, bar=48)
     changes = {"clips.shots": shots, "scores": [{"name": "s", "operators": ["clarity"]}]}
@@ -209,7 +229,9 @@ def test_koala_spans_give_the_same_frames_from_whole_videos_and_cut_clips(
     frames = [images_of(segments) for segments in documents]
     # Frames are 2 s apart, and their corner shows the time in the whole video.
     assert sorted([*map(time_s, clip)] for clip in frames) == [[2, 4], [12, 14]]
+    # The black bars are cropped.
     assert all(border_scores(rgb).border_fraction == 0 for clip in frames for rgb in clip)
+    # The spans from 12 to 16 s and from 2 to 8 s last 4 and 6 s.
     durations = nextscale.connect(recipe).sql("SELECT duration_s FROM scores ORDER BY 1").fetchall()
     assert np.ravel(durations) == pytest.approx([4, 6])
 
@@ -220,6 +242,7 @@ def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate, photo, enco
     text = (
         "After I have fed the cat, I make a small cup of strong coffee and drink it at the table."
     )
+    # The column `images` has times in seconds. The lists are either native or encoded as JSON.
     row = {
         "id": "ab",
         "images": encode(["1.0", None, "5", None]),
@@ -228,11 +251,13 @@ def test_omnicorpus_yt_timestamps_become_frames_of_the_video(curate, photo, enco
     pq.write_table(pa.Table.from_pylist([row]), "data/shard_0.parquet")
     *_, [segments] = curate("videos", {"scores.pages.operators": ["web_text", "web_images"]})
     assert [segment["text"] for segment in segments] == [None, text] * 2
+    # `time_s` reads a frame's time from the brightness of its corner.
     assert [*map(time_s, images_of(segments))] == [1, 5]
 
 
 def test_init_chooses_the_source_kind_with_the_most_bytes(photo):
     save("0", photo)
+    # The folder has one tar with a large image, and two loose but tiny images.
     with tarfile.open("data/0.tar.gz", "w:gz") as tar:
         for name in "0.jpg", "0.json":
             tar.add(f"data/{name}", name)

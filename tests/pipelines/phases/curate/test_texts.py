@@ -147,6 +147,7 @@ def test_jsonl_and_parquet_rows_become_tokens_with_loss_on_responses(
     storage = recipe.storage
     check(recipe)
     [phase] = token_phases(recipe, text_pipeline.curate(recipe))
+    # Each valid or damaged row has its expected status and reason.
     assert results(storage) == expected_ends(texts)
 
     # Without Ray and with other units, the bytes are equal.
@@ -185,10 +186,12 @@ def test_jsonl_and_parquet_rows_become_tokens_with_loss_on_responses(
     }
     # There are 20 texts and 6 chats from JSONL, and 6 chats from Parquet.
     assert len(predicted) == 20 + 6 + 6
+    # A plain text has loss on all tokens. Row 2 of the Parquet file contains `chat(12)`.
     assert predicted["a.jsonl#0"] == ENGLISH.format(0) + "<|endoftext|>"
     assert predicted["a.parquet#2"] == chat(12)[1]["content"] + "<|im_end|>"
 
     # The `<|im_end|>` in the user's text stays text, so only the two real turns have an end token.
+    # Only the malicious chat contains "1234".
     [malicious_segments] = [
         segments for _, segments in rows if "1234" in _decoded(tokenizer, segments)
     ]
@@ -234,9 +237,13 @@ def test_stats_and_the_report_show_the_counts_and_escape_the_texts(local: TextRe
     assert (steps["seen"], steps["selected"], steps["kept"]) == (46, 33, 32)
     assert steps["documents"] == 32
     assert steps["failed later documents:no_response"] == 1
+
+    # The statistics show the columns of the text operators.
     output = "\n".join(stats_lines(local))
     assert "num_words" in output
     assert "language_score" in output
+
+    # The report shows a text and a chat, and escapes the script in the malicious chat.
     page = Path(write_report(local)).read_text()
     assert "The boats came home with the tide" in page
     assert "user: Please tell me, what is the sum of" in page
@@ -262,10 +269,14 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(texts: Path, tmp_pat
     # Both sources have samples and scores. The dataset has duplicates, decisions and documents.
     assert len(recomputed_tables(recipe)) == 7
     assert recomputed_tables(recipe) == []
+
+    # Another setting for the loss changes only the documents.
     loss_on_all = dataclasses.replace(recipe.documents, loss_on="all")
     assert recomputed_tables(dataclasses.replace(recipe, documents=loss_on_all)) == [
         "documents/words"
     ]
+
+    # Removing the first rule keeps the samples and the scores.
     decide = build(type(recipe.decide), {"rules": RULES[1:]})
     assert recomputed_tables(dataclasses.replace(recipe, decide=decide)) == [
         "duplicates/words/exact",  # Its representatives depend on the rules.
@@ -290,10 +301,13 @@ def test_mistakes_are_reported_before_any_work(
         assert "\n" not in str(raised.value)
         return str(raised.value)
 
+    # Texts have neither the image score `clarity` nor a perceptual hash.
     assert "unknown column `clarity`" in error_of(
         decide={"rules": [{"name": "r", "keep": "clarity"}]}
     )
     assert "compares `phash`" in error_of(duplicates={"perceptual": {}})
+
+    # A source has the wrong kind, or a path that does not exist.
     images = {"name": "photos", "kind": "folder", "path": str(texts)}
     sources = [{"name": "lines", "kind": "jsonl", "path": f"{texts}/jsonl"}, images]
     with pytest.raises(ConfigError, match=r"does not contain any text files .*: set `kind: jsonl`"):
@@ -311,6 +325,7 @@ def test_mistakes_are_reported_before_any_work(
     def missing(name: str) -> str:
         raise PackageNotFoundError(name)
 
+    # The package for language detection appears to be missing.
     monkeypatch.setattr("importlib.metadata.version", missing)
     assert f"Language: py3langid is not installed: {install_command('text')}" in error_of()
     assert not (workspace / "samples").exists()

@@ -213,6 +213,7 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
         for row in part
     }
     if whole:
+        # A whole part has the frames of its two slices.
         frames = [frames[n] + frames[n + 1] for n in range(0, 8, 2)]
     for number, expected in enumerate(frames):
         rows = clip_input.rows(clips.storage, number)
@@ -220,6 +221,9 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
         loaded = clip_input.load(clips.storage, rows)
         assert loaded.column_names == list(clip_input.columns)
         assert loaded.schema.field("candidates").type == FRAMES.field("candidates").type
+
+        # Each row has the frames and the error of its clip, and
+        # otherwise the columns of its sample.
         for row, frame in zip(loaded.to_pylist(), expected, strict=True):
             assert row.pop("candidates") == frame["candidates"]
             assert row.pop("error") == frame["error"]
@@ -236,6 +240,7 @@ def test_every_clip_has_its_own_frames(clips: Clips, whole: bool) -> None:
 
 def test_images_are_read_only_for_requests(clips: Clips, endpoint: Any) -> None:
     settings, _ = endpoint
+    # The column `candidates` has the frames. Only the last phase sends them to a model.
     assert "candidates" not in clips.transitions().input.columns
     assert "candidates" not in clips.transitions(engine="given").input.columns
     assert "candidates" in clips.transitions(**settings).input.columns
@@ -253,6 +258,8 @@ def test_clips_get_captions_and_documents_without_a_model(clips: Clips, engine: 
     for part, decision_rows in zip(rows, decisions, strict=True):
         kept = {row["sample_id"] for row in decision_rows if row["status"] == "kept"}
         assert {row["sample_id"] for row in part} == kept
+
+    # Some clips of the fixture have frames that timed out, and some have no given caption.
     failed = [row for part in rows for row in part if row["error"]]
     types = {row["error"]["type"] for row in failed}
     assert types == ({"timeout"} if engine == "none" else {"timeout", "no_caption"})
@@ -293,6 +300,7 @@ def test_transitions_alternate_with_frames_and_all_tokens_have_loss(
     valid_rows = [row for row in rows.values() if row["error"] is None]
     for row in valid_rows:
         segments = row["segments"]
+        # After an optional caption, images alternate with the model's answers.
         if segments[0]["kind"] == "text":
             assert segments[0]["text"].startswith("Clip ")
             segments = segments[1:]
@@ -318,6 +326,7 @@ def test_transitions_alternate_with_frames_and_all_tokens_have_loss(
 def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     settings |= {"concurrency": 1, "max_retries": 0}
+    # The fourth and the fifth request fail. All later requests succeed.
     answers += [ANSWER, ANSWER, ANSWER, (503, b"down"), (400, b"refused")]
     phase = clips.transitions(**settings)
     first_captions = materialize(clips.storage, phase)
@@ -334,6 +343,7 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
 
     # A retry does not compute clips whose frames failed.
     job = Job(clips.storage, phase, first_captions, Retry())
+    # `split_part` returns the rows that a job would compute in each of the four parts.
     pending_ids = {
         id_ for part in range(4) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
     }
@@ -341,6 +351,8 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     answers += ["An answer to the retry."] * 2
     retried_captions = materialize(clips.storage, phase, Retry())
     assert not answers  # Two requests were sent.
+
+    # Only the two failed clips change, and only by the answer that was missing.
     for old_part, new_part in zip(old_parts, rows_of(clips.storage, retried_captions), strict=True):
         for old_row, new_row in zip(old_part, new_part, strict=True):
             if old_row["sample_id"] not in failed_request_ids:
@@ -353,6 +365,7 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
     # Documents of the other clips are reused.
     new_documents = clips.documents(retried_captions)
     assert new_documents.row_spec == documents.row_spec
+    # Documents have eight parts, like the frames.
     job = Job(clips.storage, new_documents, document_record)
     pending_ids = {
         id_ for part in range(8) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
@@ -363,6 +376,7 @@ def test_a_retry_only_requests_failed_clips(clips: Clips, endpoint: Any) -> None
 @pytest.mark.integration
 def test_only_new_clips_get_captions_and_documents_computed(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "workspace"))
+    # At first, only clips among the first eight of each part are kept. Later, more are kept.
     few_clips = make_clips(storage, num_kept=8)
     captions = materialize(storage, few_clips.transitions())
     documents = materialize(storage, few_clips.documents(captions))
@@ -372,11 +386,15 @@ def test_only_new_clips_get_captions_and_documents_computed(tmp_path: Path) -> N
         {row["sample_id"] for part in rows_of(storage, record) for row in part}
         for record in (captions, all_clips.frames)
     ]
+
+    # `split_part` returns the rows that a job would compute. Captions have four parts.
     job = Job(storage, all_clips.transitions(), captions)
     pending_ids = {
         id_ for part in range(4) for id_ in split_part(job, part).rows["sample_id"].to_pylist()
     }
     assert pending_ids == ids[1] - ids[0]
+
+    # The eight parts of the documents also compute only the new clips.
     all_captions = materialize(storage, all_clips.transitions())
     job = Job(storage, all_clips.documents(all_captions), documents)
     pending_ids = {
@@ -389,10 +407,12 @@ def test_a_clip_with_too_few_frames_gets_a_caption_but_no_document(clips: Clips)
     storage = clips.storage
     too_few_frames = {"stage": "frames", "type": "too_few_frames", "message": "1 frame qualifies"}
     parts = rows_of(storage, clips.frames)
+    # Mark all clips as having too few frames, unless they already have another error.
     for row in chain(*parts):
         row["error"] = row["error"] or too_few_frames
     clips.frames = write(storage, clips.frames.table, FRAMES, parts)
 
+    # The first request fails, so one clip only gets its caption in the retry.
     failures = [(503, b"down")]
     with chat_server(lambda _: failures.pop() if failures else (200, completion(ANSWER))) as url:
         model = {"engine": "openai", "base_url": url, "model": "m", "max_retries": 0}
@@ -404,12 +424,15 @@ def test_a_clip_with_too_few_frames_gets_a_caption_but_no_document(clips: Clips)
     errors = {row["sample_id"]: row["error"] for row in chain(*parts)}
     captioned = {row["sample_id"] for row in chain(*rows_of(storage, captions)) if row["text"]}
     assert captioned == {id_ for id_, error in errors.items() if error == too_few_frames}
+
+    # Every document has the error of its frames.
     documents = rows_of(storage, materialize(storage, clips.documents(captions)))
     assert {row["sample_ids"][0]: row["error"] for row in chain(*documents)} == errors
 
 
 def test_captions_depend_on_the_frames(clips: Clips) -> None:
     """This is also true without an engine, because captions inherit the errors of the frames."""
+    # Another version of one part of the frames changes the fingerprint of the captions.
     first, *parts = clips.frames.parts
     parts = (dataclasses.replace(first, version="other"), *parts)
     changed_clips = dataclasses.replace(
@@ -419,6 +442,7 @@ def test_captions_depend_on_the_frames(clips: Clips) -> None:
 
     # The engine, the prompt and the language change the results. Concurrency and URL do not.
     settings: Any = {"engine": "openai", "base_url": "http://localhost/v1", "model": "m"}
+    # `row_spec` identifies the results. The prompt "?" is an arbitrary other prompt.
     specs = {
         clips.transitions(**changed).row_spec
         for changed in ({}, settings, settings | {"prompt": "?"}, settings | {"language": "en"})
@@ -434,6 +458,7 @@ def test_captions_depend_on_the_frames(clips: Clips) -> None:
 def test_caption_rules_decide_which_clips_become_documents(clips: Clips, endpoint: Any) -> None:
     settings, answers = endpoint
     refusal = "I'm sorry, but I can't help with that."
+    # The first three answers are refusals, which fail the checks.
     answers += [refusal] * 3
     captions = materialize(clips.storage, clips.transitions(**settings, concurrency=1))
     rules = (
@@ -446,6 +471,8 @@ def test_caption_rules_decide_which_clips_become_documents(clips: Clips, endpoin
     decision = Decision("clips", scored_parts, Decide(rules=rules), "caption_decisions")
     decisions = decide(clips.storage, decision)
     documents = materialize(clips.storage, clips.documents(captions, decisions))
+
+    # Only the clips that pass both rules have documents, and no refusal reaches them.
     kept_ids = {
         row["sample_id"]
         for part in rows_of(clips.storage, captions)
@@ -469,6 +496,7 @@ def test_hostile_answers_are_treated_as_plain_text(clips: Clips, endpoint: Any) 
     documents = materialize(clips.storage, clips.documents(captions))
     document_rows = [row for part in rows_of(clips.storage, documents) for row in part]
     texts = {s["text"] for row in document_rows for s in row["segments"] or () if s["text"]}
+    # The texts are stored unchanged, except for lone surrogates and surrounding spaces.
     expected = {text.encode("utf-8", "replace").decode().strip() for text in HOSTILE}
     # An empty answer fails the document.
     [failed_document] = [
@@ -491,6 +519,7 @@ def test_hostile_answers_are_treated_as_plain_text(clips: Clips, endpoint: Any) 
 def test_captions_that_do_not_match_the_frames_raise_an_assertion_error(clips: Clips) -> None:
     captions = materialize(clips.storage, clips.transitions())
     part = rows_of(clips.storage, captions)[0]
+    # Overwrite all four parts of the captions with rows that lack the first clip.
     write(clips.storage, "captions/clips", CLIP_CAPTIONS, [part[1:]] * 4)
     record = records.load_record(clips.storage, "captions/clips")
     assert record is not None
@@ -503,6 +532,7 @@ def test_tables_do_not_depend_on_ray(clips: Clips, endpoint: Any, ray_session: N
     storage = clips.storage
     with this_process():
         captions = materialize(storage, clips.transitions(**settings))
+    # Keep the bytes of the four parts that this process has computed without Ray.
     local_parts = [storage.read(captions.path(n)) for n in range(4)]
     storage.remove("captions")
     # Ray workers compute the table in units and batches.

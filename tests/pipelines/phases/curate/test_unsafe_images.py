@@ -40,16 +40,21 @@ def write_table(media, urls):
 def test_the_commented_safety_rule_of_each_starter_is_valid_when_enabled(modality):
     if modality.plural == "texts":
         return
+    # Fill in the starter's placeholder `KIND`, as `init` does. Pairs also need a format.
     text = modality.starter.read_text()
     if modality.plural == "pairs":
         text = text.replace("kind: KIND", "kind: KIND\n    format: magicbrush")
     text = text.replace("KIND", modality.kinds[0])
     Path("off.yaml").write_text(text)
+
+    # Uncomment the classifier, its rule and the blocklist.
     text = re.sub("# blocklist: ", "blocklist: ", init.enable_safety(text, is_offline=False)[0])
     Path("on.yaml").write_text(text)
     without_safety = nextscale.load_recipe("off.yaml")
     with_safety = nextscale.load_recipe("on.yaml")
     pipeline_of(with_safety).check_rules(with_safety)
+
+    # The recipe gains exactly one score group and the rule `unsafe`.
     assert with_safety.scores[:-1] == without_safety.scores
     assert {rule.name for rule in {*with_safety.decide.rules} - {*without_safety.decide.rules}} == {
         "unsafe"
@@ -66,6 +71,7 @@ def test_init_adds_the_rule_for_urls_and_pages(media, name, has_rule, monkeypatc
     path, notes = init.create_recipe(media, "rows.parquet")
     recipe = nextscale.load_recipe(path)
     assert ("unsafe" in [rule.name for rule in recipe.decide.rules]) == has_rule
+    # The model is pinned to its revision, for which the fake hub returns 40 times "a".
     assert (f"{MODEL}@{'a' * 40}" in path.read_text()) == has_rule
     assert any("unsafe" in note for note in notes) == has_rule
 
@@ -80,6 +86,7 @@ def test_init_warns_if_the_model_is_not_available(monkeypatch):
     assert re.fullmatch(
         f"warning: no rule rejects unsafe.*cannot download the model {MODEL}", warning
     )
+    # The recipe has no score group for the classifier.
     assert [group.name for group in nextscale.load_recipe(path).scores] == ["pages"]
 
 
@@ -95,8 +102,10 @@ def test_the_rule_rejects_what_the_classifier_finds(media, photos, curate_here):
         write_table(media, [server.url + name for name in files])
         path = init.create_recipe(media, "rows.parquet", offline=True).path
         text = init.enable_safety(path.read_text(), is_offline=False)[0]
+        # Replace the published model by the stand-in, and its unsafe classes by those of cats.
         path.write_text(re.sub(rf"{MODEL}\S*", stand_in, text).replace("[medium, high]", cats))
         recipe = nextscale.load_recipe(path, {"downloads.operator.allow_private": True})
         curate_here(recipe)
+    # The first sample contains the cat and is rejected. The second has only the cup.
     sql = "SELECT 'unsafe' IN failed_rules, nsfw > 0.5 FROM results ORDER BY table_row, key"
     assert nextscale.connect(recipe).sql(sql).fetchall() == [(True, True), (False, False)]

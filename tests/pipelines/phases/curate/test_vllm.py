@@ -70,6 +70,8 @@ def test_the_vllm_processor_stores_answers_and_retries_only_failed_requests(
     (model / "config.json").write_text('{"model_type": "qwen2_5_vl", "architectures": ["Q"]}')
     caption = Caption(engine="vllm", model=str(model), styles=STYLES, per_image=2)
     phase = make_phase(recipe, materialize, caption)
+
+    # The real processor has one stage, which receives the model and its arguments.
     processor = vllm_processor(caption, VLLM)
     assert processor.list_stage_names() == ["vLLMEngineStage"]
     engine = processor.stages["vLLMEngineStage"].fn_constructor_kwargs
@@ -113,11 +115,13 @@ def test_the_vllm_processor_stores_answers_and_retries_only_failed_requests(
         "SELECT style, text, checks, num_answer_tokens, num_prompt_tokens, latency_s, error.type, "
         "variants FROM captions"
     ).fetchall()
+    # `row[-2]` is the error type. Square images have no answer.
     answered = [row for row in rows if row[-2] is None]
     assert {row[-2] for row in rows} == {None, "not_answered"}
     assert len(answered) > 3
     for style, text, checks, *counts, _, variants in answered:
         # `short` was truncated after 20 tokens, so that `long` is selected.
+        # The counts are the fake engine's answer tokens, prompt tokens and latency.
         assert (style, checks, counts) == ("long", [], [20, 300, 0.25])
         assert text.startswith("Say all of it. It is ")
         assert {v["style"]: v["checks"] for v in variants} == {"long": [], "short": ["truncated"]}
@@ -143,6 +147,7 @@ def test_the_vllm_processor_stores_answers_and_retries_only_failed_requests(
 def test_too_few_gpus_are_reported_at_once(recipe: ImageRecipe) -> None:
     caption = Caption(engine="vllm", model="m", engine_kwargs={"tensor_parallel_size": 4})
     phase = make_phase(recipe, materialize, caption)
+    # Each of the two engines needs four GPUs, but the test's cluster has none.
     with pytest.raises(ConfigError, match="needs 2 workers with 0 CPUs and 4 GPUs, but only 0 fit"):
         answer_with_vllm(Vllm(engines=2), recipe.storage, phase)
 
@@ -161,10 +166,12 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
 
     # The part contains copies of `coffee.png` and `astronaut.png` with other names.
     all_questions = questions()
+    # Copies have the same request key, so there are fewer keys than questions.
     assert len({(q["folder"], q["key"]) for q in all_questions}) < len(all_questions)
     tokens = {"num_tokens": 3, "num_prompt_tokens": 7}
     answers = [q | tokens | {"text": f"It is {q['sample_id']}."} for q in all_questions]
     # If one copy has an answer, the others still need theirs.
+    # The dictionary keeps only one answer per key.
     first_answers = list({q["key"]: q for q in answers}.values())
     keep_answers(pa.Table.from_pylist(first_answers), recipe.storage)
     unanswered_ids = {q["sample_id"] for q in all_questions} - {
@@ -182,9 +189,12 @@ def test_duplicate_images_have_their_own_answers(recipe: ImageRecipe) -> None:
         tables = [table for unit in units for table in worker.compute(unit).computed]
         return pa.concat_tables(tables).select(["sample_id", "text", "error"]).to_pylist()
 
+    # With batches of 1 or of 64 rows, exactly the unanswered copies fail.
     unbatched_captions = captions(1)
     assert {row["sample_id"] for row in unbatched_captions if row["error"]} == unanswered_ids
     assert captions(64) == unbatched_captions
+
+    # After all answers are stored, no question remains, and each copy has its own text.
     keep_answers(pa.Table.from_pylist(answers), recipe.storage)
     assert questions() == []
     assert {row["text"] for row in captions(64)} == {q["text"] for q in answers}
@@ -224,6 +234,7 @@ def test_engines_start_once_for_all_parts(
 ) -> None:
     phase = MagicMock(num_parts=1_000, table="captions/photos")
     monkeypatch.setattr(vllm_module, "make_job", MagicMock())
+    # The patched dataset is the list of parts, so the call shows which parts it covers.
     monkeypatch.setattr(vllm_module, "_question_dataset", lambda job, parts, workers: parts)
     processor = MagicMock()
     fetch_answers(recipe.storage, phase, processor, retry=Retry())
@@ -231,6 +242,7 @@ def test_engines_start_once_for_all_parts(
 
 
 def test_failures_are_counted_and_not_stored(tmp_path: Path) -> None:
+    # The first row has a long error of the engine. The second has neither an error nor a key.
     failed = pa.table({"__inference_error__": ["out of memory " * 99, ""], "key": ["k", None]})
     counts = keep_answers(failed, Storage(str(tmp_path))).to_pylist()
     # The error message is truncated to 300 characters.

@@ -28,6 +28,7 @@ def test_the_settings_become_rays_engine_configuration() -> None:
     config = engine_config(caption, vllm)
     assert type(config).__name__ == "vLLMEngineProcessorConfig"
     assert config.model_source == "Qwen/Qwen2.5-VL-7B-Instruct"
+    # The user's two arguments are extended by two defaults.
     assert config.engine_kwargs == {
         "tensor_parallel_size": 2,
         "max_model_len": 8192,
@@ -49,6 +50,7 @@ def test_a_revision_reaches_the_engine_and_the_keys_of_answers(settings: dict[st
     caption = replace(latest, **settings)
     config = engine_config(caption, VLLM)
     assert (config.model_source, config.engine_kwargs["revision"]) == ("lab/m", "v2")
+    # Stored answers are found by `prompt_hash`, so another revision does not reuse them.
     [style] = caption.all_styles
     assert caption.prompt_hash(style) != latest.prompt_hash(style)
 
@@ -63,6 +65,8 @@ def test_zero_engines_and_a_missing_vllm_package_are_reported(
 ) -> None:
     with pytest.raises(ConfigError, match="engines is 0: use at least 1"):
         build(Vllm, {"engines": 0})
+
+    # vLLM appears to be missing, so the message shows how to install the extra.
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None)
     with pytest.raises(MissingExtraError, match=r"\[vllm\].* --constraint .*constraints-vllm.txt"):
         check_vllm(Caption(engine="vllm", model="m"), VLLM)
@@ -83,6 +87,7 @@ def test_invalid_engine_arguments_are_reported_in_one_line(monkeypatch: pytest.M
     def check(settings: dict[Any, Any]) -> None:
         check_vllm(Caption(engine="vllm", model="m", engine_kwargs=settings), VLLM)
 
+    # Valid arguments pass. A wrong type, a wrong value and a misspelt name do not.
     check({"tensor_parallel_size": 2, "max_model_len": 8192})
     for settings, message in (
         ({"tensor_parallel_size": "two"}, "`engine_kwargs.tensor_parallel_size` is 'two'"),

@@ -152,12 +152,16 @@ def test_every_page_has_one_result_and_documents_keep_their_order(storage: Stora
     contents = documents(storage)
     # Four lines and the one Parquet row are kept.
     assert len(contents) == 5
+    # Each image is shown as its size in the document.
     assert contents["pages.jsonl#0"] == [WORDS, "304x208", "A cup.", "304x208", "A night."]
     assert contents["pages.parquet#0"] == ["A flower.", "304x208", f"{WORDS} Again."]
+
+    # Both files have a row at offset 0, so items 2 and 3 are the second and third of `PAGES`.
     contents_by_offset = [
         contents[key] for key in sorted(contents, key=lambda key: int(key.partition("#")[2]))
     ]
     assert contents_by_offset[2] == ["304x208", WORDS, "256x256"]
+    # The texts around the missing image are joined, and the repeated cat appears once.
     assert contents_by_offset[3] == [f"{WORDS}\n\nBut the cat is here.", "304x208"]
     with catalog.connect(storage) as con:
         ids = con.execute("SELECT doc_id, task, sample_ids FROM documents").fetchall()
@@ -167,6 +171,8 @@ def test_every_page_has_one_result_and_documents_keep_their_order(storage: Stora
         ).fetchall()
     for id_, task, samples in ids:
         assert (task, id_) == ("interleaved", doc_id("pages", "interleaved", samples))
+
+    # These are the numbers of removed images in all pages, by reason.
     assert dict(removed) == {
         "missing": 2,
         "unknown_format": 1,
@@ -180,6 +186,7 @@ def test_every_page_has_one_result_and_documents_keep_their_order(storage: Stora
 
 @pytest.mark.integration
 def test_reports_show_the_same_pages_when_they_read_a_subset(web: Path, storage: Storage) -> None:
+    # The helper forces reports to read a subset, and compares them with the exact reports.
     check_as_large(make_recipe(storage.root, web))
 
 
@@ -193,6 +200,7 @@ def test_ray_gives_the_same_tables_and_the_documents_become_tokens(
     # Without Ray and with other units, the bytes are equal.
     assert content(recipe.storage) == content(storage)
     tokens = materialize(recipe.storage, phase)
+    # All five kept pages are tokenized without an error.
     assert (sum(part.num_rows for part in tokens.parts), tokens.num_failed) == (5, 0)
 
     # A second run computes nothing.
@@ -218,6 +226,7 @@ def test_ray_gives_the_same_tables_and_the_documents_become_tokens(
         ).fetchall()
     [(segment_kinds, num_loss)] = rows
     assert segment_kinds[:5] == ["text", "image", "text", "image", "text"]
+    # The page's texts are short, so a count this high shows that its images also have loss.
     assert num_loss > 500
 
 
@@ -239,6 +248,8 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(web: Path, tmp_path:
     # Both sources have samples and scores. The dataset has duplicates, decisions and documents.
     assert len(recomputed_tables(recipe)) == 7
     assert recomputed_tables(recipe) == []
+
+    # Removing the first rule, which requires an image, keeps the samples and the scores.
     decide = build(type(recipe.decide), {"rules": RULES[1:]})
     assert recomputed_tables(dataclasses.replace(recipe, decide=decide)) == [
         "duplicates/pages/exact",  # Its representatives depend on the rules.
@@ -247,6 +258,8 @@ def test_only_tables_that_depend_on_a_change_are_recomputed(web: Path, tmp_path:
     ]
     # The document whose images were all removed is kept now, with its words.
     assert [WORDS] in documents(recipe.storage).values()
+
+    # Another JPEG quality or level changes only the documents.
     lower_quality = dataclasses.replace(recipe.documents, jpeg_quality=80)
     changed = dataclasses.replace(recipe, documents=lower_quality, decide=decide)
     assert recomputed_tables(changed) == ["documents/pages"]
@@ -263,6 +276,8 @@ def test_sources_on_s3_give_the_same_tables(s3: str, web: Path, storage: Storage
     remote = make_recipe(f"{s3}/ws", f"{s3}/web")
     curate(remote, run=materialize)
     assert results(remote.storage) == [end for _, end in PAGES]
+
+    # Apart from their sources, the local and the remote workspace have tables with equal bytes.
     kinds = ("scores", "decisions", "documents")
     local_digests = content(storage)
     s3_digests = content(remote.storage)
@@ -286,6 +301,8 @@ def test_real_pages_are_kept_although_some_images_are_missing(assets: Path, tmp_
         images = con.execute(
             "SELECT i.name, i.reason FROM (SELECT unnest(images) AS i FROM scores)"
         ).fetchall()
+
+    # Only images without a file are removed, and every image of the pages is accounted for.
     for name, reason in images:
         assert reason == (None if (assets / name).exists() else "missing")
     assert len(images) == sum(name is not None for x in lines for name in json.loads(x)["images"])
@@ -300,14 +317,19 @@ def test_mistakes_are_reported_before_any_work(web: Path, tmp_path: Path) -> Non
         assert "\n" not in str(raised.value)
         return str(raised.value)
 
+    # No operator of this recipe writes `clarity`, `phash` or an aesthetic score.
     assert "unknown column `clarity`" in error_of(
         decide={"rules": [{"name": "r", "keep": "clarity"}]}
     )
     assert "compares `phash`" in error_of(duplicates={"perceptual": {}})
     assert "min_aesthetic needs a score" in error_of(scores=score_group(min_aesthetic=4.0))
+
+    # The level is not supported, or the required operator is missing.
     assert "level is 300" in error_of(documents={"level": 300})
     text_scores = [{"name": "pages", "operators": ["web_text"]}]
     assert "no score group contains `web_images`" in error_of(scores=text_scores)
+
+    # The folder of a model or of a source does not exist.
     missing_model = {
         "nsfw": {"model": str(tmp_path / "gone"), "columns": {"nsfw": "porn"}},
         "max_nsfw": 0.5,
@@ -332,10 +354,12 @@ def test_a_page_that_loses_an_image_is_outdated_in_its_pack(web: Path, tmp_path:
         table = materialize(recipe.storage, pack_table(recipe, materialize(recipe.storage, phase)))
         packs = open_packs(recipe.storage.path(table.table))
         documents = [d for n in range(packs.num_packs) for d in read_pack(packs, n).documents]
+        # Only image segments have a schedule.
         return sum(hasattr(segment, "schedule") for d in documents for segment in d.segments)
 
     # The short sides of the page's images have 400 and 427 pixels, so 410 removes one.
     assert count_images(150) == 2
+    # By default, packing stops at the outdated document. With "remove", it is replaced.
     with pytest.raises(ConfigError, match="1 packed documents were since rejected"):
         count_images(410)
     assert count_images(410, "remove") == 1

@@ -39,14 +39,18 @@ def files(row: dict[str, Any]) -> list[bytes | str]:
 
 
 def test_images_are_read_relative_to_the_source(put: Put, tmp_path: Path) -> None:
+    # Each line is a page that lists its image names. The second line is not valid JSON.
     pages = line("a.png", None, "deep/b c.png", "gone.png", "a.png") + b"{broken\n" + line("a.png")
     root = put({"pages.jsonl": pages, "a.png": b"A", "deep/b c.png": b"BC"})
     first, broken, last = load(root, tmp_path / "ws")
+
     # The second mention of a.png is not read again, and position 1 is not an image.
     assert files(first) == [b"A", b"BC", "missing"]
     assert [image["place"] for image in first["page_images"]] == [0, 2, 3]
     assert (broken["error"]["type"], broken["page_images"]) == ("bad_json", [])
     assert files(last) == [b"A"]
+
+    # With a limit of two images per page, only the first page loses one.
     limited_rows = load(root, tmp_path / "ws", max_images=2)
     assert [len(row["page_images"]) for row in limited_rows] == [2, 0, 1]
 
@@ -65,6 +69,7 @@ def test_names_outside_the_source_are_rejected(put: Put, tmp_path: Path) -> None
     )
     [row] = load(root, tmp_path / "ws")
     assert row["error"] is None
+    # The first two names leave the source's folder, and the other four are not valid paths.
     assert files(row) == ["outside_source"] * 2 + ["bad_uri"] * 4 + [b"A"]
     # Each message is one short line, even for a name of a million characters.
     for image in row["page_images"][:-1]:
@@ -81,6 +86,7 @@ def test_only_regular_files_are_opened(tmp_path: Path) -> None:
     names = ["folder", "pipe.png", "/dev/zero", str(root / "real.png"), "link.png", "real.png/x"]
     (root / "pages.jsonl").write_bytes(line(*names))
     [row] = load(str(root), tmp_path / "ws")
+    # The results have the order of `names`. Each is an error type, or the file's content.
     assert files(row) == ["bad_uri", "bad_uri", "outside_source", b"A", b"A", "missing"]
 
 
@@ -99,6 +105,7 @@ def test_an_empty_batch_has_all_columns(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path / "ws"))
     record = materialize(storage, index_phase(storage, source, list_source(source)))
     pages = WebInput(source, record, max_images=5)
+    # The slice has no rows.
     rows = pages.load(storage, pages.rows(storage, 0).slice(0, 0))
     assert set(pages.columns) == set(rows.column_names)
     assert isinstance(rows, pa.Table)

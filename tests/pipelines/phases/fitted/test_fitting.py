@@ -42,6 +42,7 @@ class Area:
 def test_a_group_of_stored_columns_opens_no_file_and_follows_changes(monkeypatch):
     add_shapes(range(50))
     curate_scenes()
+    # The operator `Area` multiplies the stored columns `width` and `height`.
     area = group(
         f"{__name__}:Area", gate="key <> '003.png'", pool={"batch_rows": 7, "unit_rows": 16}
     )
@@ -67,10 +68,13 @@ def test_topics_from_stored_embeddings_equal_those_from_images(photos, siglip2):
     embedding = {"name": "a", "operators": ["image_embedding"]}
     encoder = {"model": siglip2, "batch_rows": 3}  # Nine images need no padding.
     sql = "SELECT score_topic, topic_score, topic_food FROM scores_meaning ORDER BY sample_id"
+    # Only the first recipe has an earlier group that stores the embeddings.
     stored_recipe = curate_scenes(encoder=encoder, scores=[embedding, group("topics")])
     rows_from_stored = query(stored_recipe, sql)
     direct_recipe = curate_scenes(encoder=encoder, scores=[group("topics")])
     assert stored_recipe.reads_stored(stored_recipe.scores[1])
+
+    # The topics must be equal, while their scores may differ by rounding.
     for row, expected in zip(rows_from_stored, query(direct_recipe, sql), strict=True):
         assert row == pytest.approx(expected, abs=0.005)
 
@@ -83,8 +87,10 @@ def test_clusters_keep_their_numbers_until_they_are_fitted_again():
     recipe = curate_scenes(group(clusters))
     first_clusters = dict(query(recipe, sql))
     cluster_table = query(recipe, "FROM clusters")
+    # A path such as "2.1" starts with one of the 3 top-level clusters, which have 12 leaves.
     assert len({*first_clusters.values()}) == 12
     assert len({path.partition(".")[0] for path in first_clusters.values()}) == 3
+
     # Each word of a cluster's name occurs at least twice in its captions.
     for cluster, name in query(recipe, "SELECT cluster, name FROM clusters WHERE depth = 2"):
         captions = query(recipe, f"SELECT caption FROM scores WHERE cluster = '{cluster}'")
@@ -97,6 +103,7 @@ def test_clusters_keep_their_numbers_until_they_are_fitted_again():
     # New images are assigned to the existing clusters.
     add_shapes(range(60, 90))
     grown_clusters = dict(query(curate_scenes(group(clusters)), sql))
+    # The first 60 images keep their clusters, and the table of clusters is unchanged.
     assert (
         len(grown_clusters),
         grown_clusters | first_clusters,
@@ -115,22 +122,29 @@ def test_a_total_is_divided_evenly_at_each_level_of_the_topic_tree():
     assert divide(55, counts) == {"2.0": 5, "1.0": 25, "0.2": 2, "0.0": 11, "0.1": 12}
     # The topics have 237 rows in total.
     assert all(sum(divide(total, counts).values()) == total for total in range(238))
+    # A topic may also be the parent of another topic. Both then share the total.
     assert divide(3, {"a": 5, "a.b": 5}) == {"a": 1, "a.b": 2}
 
 
 def test_a_frequent_subject_does_not_get_more_clusters_at_the_top():
     rng = np.random.default_rng(0)
+    # The vectors are noisy copies of ten subjects, of which subject 0 is ten times as frequent.
     sizes = [400, *[40] * 9]
     subject = np.repeat(np.arange(10), sizes)
     vectors = rng.normal(size=(10, 32))[subject] + 0.6 * rng.normal(size=(len(subject), 32))
     vectors = (vectors / np.linalg.norm(vectors, axis=1, keepdims=True)).astype(np.float32)
+
+    # The tree has up to 12 top-level clusters and 100 leaves. A vector gets the nearest leaf.
     centres, paths = fit_hierarchy(vectors, (12, 100), seed=0)
     clusters = np.array(paths)[(vectors @ centres.T).argmax(axis=1)]
     counts = Counter(clusters.tolist())
+    # Balancing keeps 420 of the 760 samples. `shares` is each sample's chance of being kept.
     kept = divide(420, counts)
     shares = np.array([kept[cluster] / counts[cluster] for cluster in clusters])
+
     # Subject 0 has 400 samples, but keeps at most twice the size of a rare subject.
     assert shares[subject == 0].sum() <= 2 * 40
+    # The rare subjects keep almost all their samples.
     assert shares[subject > 0].mean() >= 0.9
 
 
@@ -145,6 +159,8 @@ def test_the_report_warns_about_what_the_rules_remove():
     page = " ".join(Path(write_report(recipe)).read_text().split())
     assert "words of the captions: <b>red</b> (0 of 15 pass)." in page
     assert "the size of each top-level cluster" in page
+
+    # `explain` works with clusters, and so do the reports that large datasets get from a subset.
     assert main(["explain", "007.png", "-w", "workspace"]) == 0
     check_as_large(recipe)
 
@@ -193,6 +209,7 @@ def test_copies_do_not_raise_the_results_of_cross_validation():
         return ((cross_validate(vectors, labels, groups) >= 0.5) == labels).mean()
 
     # Grouped copies give an accuracy near chance. Ungrouped copies leak their labels.
+    # Vectors with a cosine of at least 0.95 form a group. The permutation gives each its own.
     assert accuracy(group_copies(vectors, 0.95)) < 0.7
     assert accuracy(rng.permutation(240)) > 0.9
 
@@ -200,6 +217,7 @@ def test_copies_do_not_raise_the_results_of_cross_validation():
 @pytest.mark.integration
 def test_the_results_name_the_reference_image(photos):
     add_photos(photos)
+    # The benchmark has an identical, a resized and a mirrored copy of three photos.
     Path("benchmark").mkdir()
     shutil.copy(photos / "astronaut.png", "benchmark/same.png")
     with Image.open(photos / "chelsea.png") as cat:
@@ -209,6 +227,8 @@ def test_the_results_name_the_reference_image(photos):
     reference = group({"use": "reference_images", "paths": ["benchmark"]})
     decide = {"rules": [{"name": "benchmark", "keep": "reference IS NULL"}]}
     recipe = curate_scenes(reference, decide=decide)
+
+    # `reference_by` is the method that has found each copy.
     sql = "SELECT key, reference, reference_by FROM results"
     assert query(recipe, f"{sql} WHERE reason = 'benchmark' ORDER BY 1") == [
         ("astronaut.png", "same.png", "file"),
@@ -280,6 +300,8 @@ def test_forget_uses_the_scores_of_its_own_dataset():
         shutil.copy("scenes.yaml", f"{colour}.yaml")
     sql = "SELECT count(*) FROM samples WHERE contains(caption, '{} ')"
     blue_count = query(recipe, sql.format("blue"))
+
+    # A takedown with the recipe of red removes all red shapes, and no blue shape.
     assert main(["forget", "red.yaml", "--where", "bad > 0.5", "--verify"]) == 0
     assert (query(recipe, sql.format("red")), query(recipe, sql.format("blue"))) == (
         [(0,)],

@@ -35,9 +35,12 @@ def test_an_image_search_returns_the_same_results_as_sql(capsys):
         "ORDER BY list_dot_product(e.embedding::FLOAT[], (SELECT embedding::FLOAT[] FROM scores "
         "WHERE key = '007.png')) DESC LIMIT 5",
     )
+    # The search returns the 5 rejected images that are most similar to 007.png.
     result_keys = keys(recipe, Path("images/007.png"), "status = 'rejected'", 5)
     assert result_keys == [key for (key,) in expected]
     assert keys(recipe, Path("images/007.png"), "width = 1") == []
+
+    # The command prints the similarity, id, status and key. The best match is the image itself.
     assert main(["search", "scenes.yaml", "--image", "images/007.png", "--limit", "1"]) == 0
     assert capsys.readouterr().out.split()[::3] == ["1.000", "007.png"]
 
@@ -56,11 +59,14 @@ def test_an_image_search_returns_the_same_results_as_sql(capsys):
 
 @pytest.mark.integration
 def test_the_index_follows_added_deleted_and_forgotten_images(monkeypatch):
+    # This small dataset gets an index, and a search probes half of its lists.
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_PROBED_FRACTION", 0.5)
     add_shapes(range(50))
     recipe = curate_scenes()
     image = Path("images/007.png")
+
+    # The index finds the same best match and the same top 3 as the exact scan.
     for where in ("", "caption LIKE '%blue%'", "key = '033.png'"):
         indexed, scanned = (keys(recipe, image, where, 3, exact) for exact in (False, True))
         assert (indexed[0], {*indexed}) == (scanned[0], {*scanned})
@@ -83,6 +89,7 @@ def test_the_index_follows_added_deleted_and_forgotten_images(monkeypatch):
 
 @pytest.mark.integration
 def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
+    # This small dataset gets an index, whose centres are fitted on only some of the samples.
     monkeypatch.setattr(search, "MIN_INDEXED_ROWS", 10)
     monkeypatch.setattr(index, "_POINTS_PER_LIST", 2)
     add_shapes(range(45))
@@ -96,6 +103,7 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     keys(recipe, image)
 
     def content():
+        # Return the centres, the encoded vectors of each Faiss list, and the results of a search.
         vectors = search.Searcher(recipe)._index.vectors
         lists = ((vectors.invlists, n, vectors.invlists.list_size(n)) for n in range(vectors.nlist))
         codes = (faiss.rev_swig_ptr(a.get_codes(n), size * a.code_size) for a, n, size in lists)
@@ -109,6 +117,7 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     files = storage.find("indexes")
     updated = content()
     assert storage.find("indexes") == files != []
+    # Item 1 of `content()` has the encoded vectors, of which exactly one is gone.
     [removed_vector] = {c for codes in before[1] for c in codes} - {
         c for cs in updated[1] for c in cs
     }
@@ -119,6 +128,7 @@ def test_forget_leaves_the_index_that_a_search_would_build(monkeypatch):
     # Removing a sample on which the centres were fitted does not change them.
     assert main(["forget", "scenes.yaml", "--where", f"sample_id = '{fitted_id}'"]) == 0
     assert storage.find("indexes") != []
+    # Item 0 of `content()` has the centres.
     assert content()[0] == before[0]
 
 
@@ -128,6 +138,7 @@ def test_forget_resumes_after_a_kill_while_it_updates_the_index(monkeypatch):
     add_shapes(range(12))
     recipe = curate_scenes()
     copies = []
+    # The first search builds the index.
     keys(recipe, Path("images/007.png"))
     old_files = {path for path, _, _ in recipe.storage.find("indexes") if path.endswith(".faiss")}
 
@@ -144,6 +155,7 @@ def test_forget_resumes_after_a_kill_while_it_updates_the_index(monkeypatch):
         patch.setattr(Storage, "write", copy_before(Storage.write))
         patch.setattr(Storage, "remove", copy_before(Storage.remove))
         assert main(["forget", "scenes.yaml", "--where", "key = '007.png'"]) == 0
+    # The update of the index writes or removes a file three times.
     assert len(copies) == 3
 
     # From each of these states, `forget` leaves one new index file with 11 of the 12 images.
@@ -164,13 +176,17 @@ def test_no_centre_of_the_index_is_a_single_image(monkeypatch):
     outlier = np.eye(16, dtype=np.float32)[-1]
     sample = (np.eye(16)[np.arange(200) % 4] + rng.normal(0, 0.01, (200, 16))).astype(np.float32)
     sample[:3] = outlier
+    # The index is fitted on `sample` instead of stored embeddings.
     monkeypatch.setattr(index, "choose_ids", lambda *_: [])
     monkeypatch.setattr(index, "vectors_of", lambda *_: ([], sample))
     # An index of 100**2 rows has up to 100 lists, so the outlier could get its own.
     vectors = index._create_index(None, [SimpleNamespace(num_rows=100**2)], "embedding")
+    # `reconstruct_n` returns the centres. A centre at the outlier would have a cosine of 1.
     assert (vectors.quantizer.reconstruct_n() @ outlier).max() < 0.9
+
     # A search still finds one of the outlier's rows.
     vectors.add(sample)
+    # A result is (cosine, file, row), and the outlier is in rows 0 to 2.
     assert set(index.Index(vectors, {"file": 0}).search(outlier, 1)[0][2:]) < {0, 1, 2}
 
 
@@ -196,6 +212,7 @@ def test_a_text_search_finds_photos_images_in_documents_and_video_frames(photos,
         nextscale.open(web_recipe).search(text).table.to_pylist()[0]
         for text in ("a cat", "a cup of coffee")
     )
+    # The cat is the last of 2 images on its page, and the cup is the last of 3.
     assert (cat["num_images"], cat["place"], cup["num_images"], cup["place"]) == (2, 2, 3, 3)
 
     import av
@@ -203,6 +220,7 @@ def test_a_text_search_finds_photos_images_in_documents_and_video_frames(photos,
     # In a video, `place` is a time. This one shows a cup for 4 s, and then a cat for 4 s.
     Path("clips").mkdir()
     with av.open("clips/two.mp4", "w") as file:
+        # At 4 frames per second, each photo needs 16 frames.
         stream = file.add_stream("mpeg4", 4, width=320, height=240, bit_rate=2_000_000)
         for name in ["coffee.png"] * 16 + ["chelsea.png"] * 16:
             with Image.open(photos / name) as image:

@@ -69,8 +69,10 @@ def ids_of(packs, numbers):
 
 
 def test_new_documents_are_appended_as_new_packs(storage, pack):
+    # Documents 0 to 59 are packed, and a reader has read its first two packs.
     pack(0, 60)
     old_packs = open_packs(storage.path("packs/photos-256"))
+    # Folders that start with "v-" contain the shards and the index of one run.
     files = {path: storage.read(path) for path, *_ in storage.find("packs") if "/v-" in path}
     stream = iter(PackStream(old_packs))
     first_numbers = [next(stream).index for _ in range(2)]
@@ -86,6 +88,8 @@ def test_new_documents_are_appended_as_new_packs(storage, pack):
     assert all_packs.index["pack"].to_pylist() == list(range(all_packs.num_packs))
     old_numbers = range(old_packs.num_packs)
     assert ids_of(all_packs, old_numbers) == ids_of(old_packs, old_numbers)
+
+    # The new packs contain exactly the new documents.
     added_ids = [
         id_
         for ids in ids_of(all_packs, range(old_packs.num_packs, all_packs.num_packs))
@@ -93,6 +97,7 @@ def test_new_documents_are_appended_as_new_packs(storage, pack):
     ]
     assert sorted(added_ids) == [f"d{number:03d}" for number in range(60, 90)]
     assert list(find_errors(storage, phase, Counter())) == []
+
     # A reader that was open continues, and a new one starts at the same position.
     assert first_numbers + [pack.index for pack in stream] == list(old_numbers)
     resumed_stream = PackStream(all_packs, packs_consumed=old_packs.num_packs)
@@ -127,25 +132,33 @@ def packed_ids(storage):
 def test_outdated_packed_documents_stop_a_run_until_the_user_chooses(
     storage, pack, choice, was_kept
 ):
+    """`was_kept` means that an earlier run has chosen to keep the outdated documents."""
     _, first = pack(0, 60)
     ids_before = packed_ids(storage)
     if was_kept:
         pack(10, 60, outdated="keep")
+
+    # Documents 0 to 9 have left the dataset. Without a choice, the run changes nothing.
     with pytest.raises(ConfigError, match=r"10 packed documents .*=remove.*=rebuild.*=keep"):
         pack(10, 60)
     assert packed_ids(storage) == ids_before
+
+    # Each choice removes them from the packs.
     phase, second = pack(10, 60, **choice)
     assert sorted(packed_ids(storage)) == list(documents(10, 60))
     assert list(find_errors(storage, phase, Counter())) == []
     if choice == {"outdated": "remove"}:  # The packs keep their order, so a trainer can resume.
         assert second.num_rows == first.num_rows
         assert packed_ids(storage) == [id_ for id_ in ids_before if id_ >= "d010"]
+
+    # A later run needs no choice, and returns the same record.
     assert pack(10, 60)[1] == second
 
 
 @pytest.mark.parametrize("append", [False, True])
 def test_removed_documents_can_return(storage, pack, append):
     pack(0, 60)
+    # Documents 0 to 9 are removed from the packs, and the next run has them again.
     pack(10, 60, outdated="remove")
     pack(0, 60, append=append)
     assert sorted(packed_ids(storage)) == list(documents(0, 60))
@@ -160,6 +173,7 @@ def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
     while len(read_ids) < 1000:
         for pack_ in stream:  # Each pass is one epoch.
             read_ids.append([document.doc_id for document in pack_.documents])
+            # Documents are appended after steps 2 and 500, and garbage is collected after 700.
             if len(read_ids) in (2, 500):
                 pack(0, 90 if len(read_ids) == 2 else 120)
             elif len(read_ids) == 700:
@@ -168,6 +182,8 @@ def test_a_trainer_reads_1000_steps_during_two_updates_and_gc(storage, pack):
     # Every epoch has exactly the packs that existed when the reader was opened.
     for start in range(0, len(read_ids), len(expected)):
         assert sorted(read_ids[start : start + len(expected)]) == sorted(expected)
+
+    # Each of the three runs has added a part, whose shards the dataset card lists.
     record = load_record(storage, "packs/photos-256")
     assert len(record.parts) == 3
     card = storage.read("packs/photos-256/README.md").decode()
@@ -197,6 +213,7 @@ def test_a_recipe_trains_on_all_packs_and_keeps_them(storage, pack, monkeypatch)
         read_ids.extend(ids_of(packs, range(packs.num_packs)))
 
     monkeypatch.setattr("nextscale.pipelines.phases.train.train._train", train)
+    # `train_packs` calls the fake `train` above, which must still be able to read every pack.
     train_packs(recipe, replace(record, metadata=record.metadata | operator.metadata))
     assert len(read_ids) == record.num_rows
 
@@ -213,6 +230,7 @@ def test_a_rebuild_mixes_all_documents(storage, pack):
     packs = open_packs(storage.path("packs/photos-256"))
     ids = [id_ for pack_ids in ids_of(packs, range(packs.num_packs)) for id_ in pack_ids]
     assert sorted(ids) == [f"d{number:03d}" for number in range(90)]
+    # The packs do not simply start with the first 60 documents in the order of their ids.
     assert ids[:60] != sorted(ids)[:60]
     assert storage.exists(first.path(0))  # Trainers may still read the old packs.
 
@@ -227,6 +245,7 @@ def test_changed_settings_rebuild_the_packs_instead_of_appending(storage, pack):
 def test_a_missing_shard_of_appended_packs_is_reported(storage, pack):
     pack(0, 60)
     _, second = pack(0, 90)
+    # Part 1 is the index of the appended packs. The only shard in its folder is deleted.
     folder = second.path(1).rpartition("/")[0]
     [shard] = [name for name in storage.names(folder) if name.endswith(".tar")]
     storage.remove(f"{folder}/{shard}")
@@ -245,6 +264,7 @@ def two_levels(monkeypatch):
 
 def test_an_index_of_two_levels_has_the_rows_of_a_flat_one(storage, pack, two_levels, monkeypatch):
     def grow():
+        # Pack 60, 62 and then 120 documents. Return the names of the index files and the contents.
         storage.remove("packs")
         phase, record = [pack(0, last) for last in (60, 62, 120)][-1]
         assert list(find_errors(storage, phase, Counter())) == []
@@ -259,6 +279,8 @@ def test_an_index_of_two_levels_has_the_rows_of_a_flat_one(storage, pack, two_le
     names, *contents = grow()
     # The second run adds only two documents, which are too few for an index of two levels.
     assert names == ["shards.parquet", "index.parquet", "shards.parquet"]
+
+    # With a higher limit, all three runs write a flat index with the same contents.
     monkeypatch.setattr(index, "MAX_FLAT_PACKS", 1000)
     assert grow() == (["index.parquet"] * 3, *contents)
 
@@ -267,6 +289,7 @@ def test_an_index_of_two_levels_has_the_rows_of_a_flat_one(storage, pack, two_le
 def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
     storage, pack, two_levels, monkeypatch, interrupted_at
 ):
+    """`interrupted_at` is a part of the path at whose write the first attempt stops."""
     _, record = pack(0, 60)
     folder = record.path(0).rpartition("/")[0]
     old_packs = open_packs(storage.path(record.table))
@@ -285,12 +308,14 @@ def test_a_removal_from_two_levels_writes_one_shard_and_its_index(
         with pytest.raises(KeyboardInterrupt):
             pack(1, 60, outdated="remove")
         monkeypatch.setattr(Storage, "write", write)
+        # The interruption has lost none of the other documents.
         assert {*packed_ids(storage)} >= {*expected}
     # This run removes d000, or completes the interrupted removal.
     phase, _ = pack(1, 60, outdated="remove")
 
     new_packs = open_packs(storage.path(record.table))
     assert packed_ids(storage) == expected
+    # The reader that was already open does not get d000 either.
     assert {*chain(*ids_of(old_packs, range(len(old_packs))))} == {*expected}
     assert list(find_errors(storage, phase, Counter())) == []
     assert new_packs.total("num_documents") == 59

@@ -53,6 +53,7 @@ def test_packs_follow_when_balancing_is_removed_and_restored(make_recipe):
     # Without balancing, the repeats stay until the recipe asks to remove them.
     keeping_recipe = make_recipe(pack={"outdated": "keep"})
     assert pack_and_count(keeping_recipe) == {"common": 8, "rare": 8}
+    # The last row of `status` describes the packs.
     assert "2 outdated documents" in status(keeping_recipe)[-1].reason
     assert pack_and_count(make_recipe(pack={"outdated": "remove"})) == {"common": 8, "rare": 2}
 
@@ -67,5 +68,6 @@ def test_packs_follow_when_balancing_is_removed_and_restored(make_recipe):
 def test_validation_packs_are_removed_when_nothing_is_held_out_any_more(make_recipe):
     run(make_recipe(hold_out=0.4))
     recipe = make_recipe()
+    # All 8 common and 2 rare texts are now in the training packs.
     assert pack_and_count(recipe).total() == 10
     assert load_record(recipe.storage, f"packs/{recipe.validation_name}") is None

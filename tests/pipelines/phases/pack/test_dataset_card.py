@@ -26,10 +26,15 @@ def read_header(folder: Path) -> dict:
 
 def test_the_card_keeps_what_users_have_added(tmp_path: Path) -> None:
     storage = Storage(str(tmp_path))
+    # The last argument is the number of codes.
     write_card(storage, "packs", SHARDS[:1], 100)
+
+    # A user adds a licence to the YAML header, and a text at the end.
     path = tmp_path / "packs" / CARD
     text = path.read_text().replace("---\n", "---\nlicense: cc-by-4.0\n", 1) + "\n---\nOurs.\n"
     path.write_text(text)
+
+    # An update lists the second folder of shards, and keeps both additions.
     write_card(storage, "packs", SHARDS, 100)
     header = read_header(tmp_path / "packs")
     assert header["license"] == "cc-by-4.0"
@@ -50,12 +55,15 @@ def test_hugging_face_datasets_reads_the_packs(tmp_path: Path, num_codes: int) -
     codes = np.arange(first_scales(0, 3).num_codes)
     image = Image(first_scales(0, 3), codes, codes[::-1])
     storage = Storage(str(tmp_path))
+
+    # Each part has 8 packs of one document. The documents of part 1 also have an image.
     for part in range(2):
         documents = [
             [Document(f"d{i}", 0, "t2i", "s", (text, image)[: part + 1])] for i in range(8)
         ]
         documents[1] = []
         if part:
+            # Pack 14 keeps only its image (segment 1), so its text is stored as a dropped prompt.
             documents[6] = [documents[6][0].slice(1, 1)]
         packs = [(part * 8 + i, pack) for i, pack in enumerate(documents)]
         shard = io.BytesIO()
@@ -63,6 +71,7 @@ def test_hugging_face_datasets_reads_the_packs(tmp_path: Path, num_codes: int) -
         storage.write(f"v-{part + 1}/{shard_name(part)}", shard.getvalue())
         storage.write_part(f"v-{part + 1}/index.parquet", index, PACK_INDEX, "pack")
     write_card(storage, "", SHARDS, num_codes)
+
     rows = datasets.load_dataset(str(tmp_path), split="train", cache_dir=str(tmp_path / "cache"))
     assert rows["__key__"] == [f"{i:09d}" for i in range(16)]
     assert rows[15]["target.npy"] == codes[::-1].tolist()

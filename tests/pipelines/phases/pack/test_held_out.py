@@ -32,6 +32,7 @@ def test_better_copies_keep_the_split_of_their_images(tmp_path, monkeypatch):
         command("workspace", "gc", photos, "--days", 0)
         return exported_texts(), exported_texts(split="validation")
 
+    # The argument of `deliver` is the images' side in pixels.
     training, validation = deliver(128)
     assert training
     assert validation

@@ -56,6 +56,7 @@ def write_epoch(storage, tokens):
 def test_rows_are_sorted_and_complete(
     storage, tokens, write_epoch, lengths, monkeypatch, file_rows
 ):
+    # The manifest has several files or a single one, and sorting may need several passes.
     monkeypatch.setattr(module, "FILE_ROWS", file_rows)
     monkeypatch.setattr(exchange, "MAX_SECTIONS", 3)
     epochs = [write_epoch(epoch) for epoch in range(3)]
@@ -107,9 +108,12 @@ def test_a_stream_ends_with_the_document_that_reaches_the_quota(cut):
     rng = np.random.default_rng(0)
     tokens = rng.integers(1, 50, 60)
     table = pa.table({"num_tokens": tokens, "piece": np.zeros(60, np.int32)})
+
+    # The quotas are at the boundaries: nothing, the first document, and all tokens or more.
     for quota in (0, 1, int(tokens[0]), int(tokens[0]) + 1, 700, int(tokens.sum()), 10_000):
         batches = [table.slice(start, cut) for start in range(0, len(table), cut)]
         taken_rows = pa.concat_tables([table.slice(0, 0), *take_tokens(iter(batches), quota)])
+        # A document is taken if the documents before it have not reached the quota.
         tokens_before = np.cumsum(tokens) - tokens
         assert taken_rows["num_tokens"].to_pylist() == tokens[tokens_before < quota].tolist()
 
@@ -119,8 +123,10 @@ def test_a_quota_never_ends_between_the_pieces_of_a_document(cut):
     """`cut` is the number of rows per batch. Piece 0 starts a new document."""
     pieces = [0, 0, 1, 2, 0, 1, 0, 0, 1, 2, 3]
     table = pa.table({"num_tokens": [10] * len(pieces), "piece": pieces})
+    # These are the numbers of rows after which no document is incomplete.
     document_ends = [0, 1, 4, 6, 7, 11]
     for quota in range(0, 120, 5):
         batches = [table.slice(start, cut) for start in range(0, len(table), cut)]
         num_taken = sum(len(batch) for batch in take_tokens(iter(batches), quota))
+        # The stream stops at the first such end that reaches the quota. Each row has 10 tokens.
         assert num_taken == next((n for n in document_ends if 10 * n >= quota), len(pieces))

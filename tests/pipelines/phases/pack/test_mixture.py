@@ -106,6 +106,7 @@ def test_each_component_gets_its_share_of_the_tokens(workspace):
     by_component = np.bincount(component, tokens)
     for number, summary in enumerate(record.metadata["components"]):
         assert by_component[number] == summary["num_tokens"]
+        # `TEXT`, `T2I` and `VIDEO` ask for these shares. Whole documents cannot match them exactly.
         assert abs(by_component[number] / tokens.sum() - (0.3, 0.5, 0.2)[number]) < 0.005
         # The shares vary slightly, because a document has up to 250 of a pack's 300 tokens.
         assert summary["deviation"] < 0.02
@@ -123,6 +124,7 @@ def test_each_component_gets_its_share_of_the_tokens(workspace):
 
     # The packs follow the plan, and have the tokenizer of the components with images.
     packs = open_packs(workspace.path("packs/all"))
+    # `token_table` uses the tokenizer id "t" by default, while the texts have another id.
     assert (packs.metadata.level, packs.metadata.tokenizer_id) == (256, "t")
     packed_ids = [d.doc_id for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
     assert packed_ids == rows["doc_id"].to_pylist()
@@ -131,6 +133,7 @@ def test_each_component_gets_its_share_of_the_tokens(workspace):
     with catalog.connect(workspace) as con:
         assert con.sql("SELECT count(*) FROM pack_plan").fetchall() == [(len(rows),)]
         section = dict(pack_section(con, workspace, record).metadata)
+    # The report shows a share of about 20% for the videos.
     assert section["video"].startswith("20.") or section["video"].startswith("19.")
     assert "% of the tokens, quota 20.0" in section["video"]
     assert read_packs(workspace, "all").lengths.num_tokens.tolist() == tokens.tolist()
@@ -139,6 +142,7 @@ def test_each_component_gets_its_share_of_the_tokens(workspace):
 def test_a_component_is_repeated_to_reach_its_share(workspace):
     repeated_video = VIDEO | {"share": 0.6, "max_epochs": 3}
     record = stored_mixture(mixture_of(workspace, TEXT, repeated_video)).materialize(workspace)
+    # The videos are component 1.
     video = record.metadata["components"][1]
     assert 1 < video["epochs"] <= 3
     rows = rows_of(workspace, record)
@@ -164,7 +168,10 @@ def test_the_number_of_tokens_can_be_set(workspace):
     record = stored_mixture(mixture).materialize(workspace)
     tokens = sum(summary["num_tokens"] for summary in record.metadata["components"])
     # Each of the two components may round its quota down, or exceed it by its last document.
+    # The longest texts have almost 90 tokens.
     assert 6_000 - 2 <= tokens <= 6_000 + 2 * 90
+
+    # A single epoch of the videos has too few tokens for this number.
     with pytest.raises(
         ConfigError,
         match=r"component video: its share is 60,000 tokens, but max_epochs 1 allows only",
@@ -187,6 +194,8 @@ def test_long_edits_are_rejected_while_videos_are_cut(workspace, token_table, ca
     assert metadata["rejected"] == {"cannot_be_cut": 5}
     assert "(5 cannot_be_cut): raise packing.tokens_per_pack" in caplog.text
     assert metadata["cut"] > 0
+
+    # The five short edits are packed with both their images.
     packs = open_packs(workspace.path("packs/all"))
     documents = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
     roles = [
@@ -207,9 +216,12 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     is_photo = component == 0
     # A photo without its caption starts at segment 1.
     assert metadata["dropped_captions"] == (first_segment[is_photo] == 1).sum()
+    # Each caption is dropped at random, with the probability `drop_captions` of 0.5.
     assert 0.4 < metadata["dropped_captions"] / is_photo.sum() < 0.6
     assert metadata["cut"] > 0
     assert metadata["rejected"] == {}
+
+    # The packed documents have the segments that the plan lists.
     packs = open_packs(workspace.path("packs/all"))
     documents = [d for i in range(packs.num_packs) for d in read_pack(packs, i).documents]
     assert [d.first_segment for d in documents] == first_segment.tolist()
@@ -232,6 +244,7 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
     ],
 )
 def test_tables_that_do_not_match_are_reported(workspace, token_table, metadata, message):
+    """`photos-256` has the default metadata of `token_table`, such as the ids "t" and "v"."""
     rng = np.random.default_rng(1)
     token_table(workspace, "other-256", {"o": ("t2i", [text(rng, 9), image(rng)])}, **metadata)
     other = {"name": "other", "tokens": "other-256", "share": 1}
@@ -260,11 +273,16 @@ def test_invalid_recipes_are_reported(tmp_path, components, more, message):
 
 
 def test_missing_tables_and_overlapping_components_are_reported(workspace):
+    # The table's name is misspelled.
     missing = mixture_of(workspace, T2I | {"tokens": "photo-256"})
     with pytest.raises(ConfigError, match="tokens/photo-256 does not exist"):
         stored_mixture(missing)
+
+    # The second noise variant was never tokenized.
     with pytest.raises(ConfigError, match="tokens/photos-256-r1 does not exist"):
         stored_mixture(mixture_of(workspace, T2I | {"noise_variants": 2}))
+
+    # Two components select the same documents.
     overlapping = mixture_of(workspace, T2I, T2I | {"name": "again"})
     with pytest.raises(
         ConfigError, match="components t2i and again both contain documents of photos"
@@ -283,14 +301,18 @@ def test_the_command_prints_a_summary(workspace, tmp_path, capsys):
     assert main(["pack", str(path), "num_tokens=8000"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert [line.split()[0] for line in lines[:3]] == ["component", "text", "images"]
+    # The images have 3 of the 1 + 3 shares.
     assert "75.00%" in lines[2]
+
     record = load_record(workspace, "packs/all")
     assert record is not None
+    # The images are component 1.
     num_packed = Counter(rows_of(workspace, record)["component"].to_pylist())[1]
     # The table has 500 t2i documents, and 80 i2t documents that `tasks` excludes.
     removed = f"80 tasks - {500 - num_packed} beyond its share"
     assert lines[4] == f"images: 580 documents - {removed} = {num_packed} packed"
     assert lines[6] == f"{record.num_rows} packs in {workspace.root}/packs/all"
+    # The Python function returns the same packs as the command has written.
     assert mix(path, ["num_tokens=8000"]).packs == record
 
     # An invalid mixture is reported with exit status 2.
@@ -326,18 +348,24 @@ def test_the_recipes_have_the_shares_of_table_2(stage):
         for (name, length), number in zip(lengths.items(), millions, strict=True)
         if number
     }
+
+    # A component's name starts with its task, and the shares of one task are added up.
     mixture = config.load(Mixture, recipe_path(f"mixture_{stage}"))
     shares = Counter()
     for component in mixture.components:
         shares[component.name.partition("-")[0]] += component.share
     assert shares.keys() == tokens.keys()
     for name, share in shares.items():
+        # The shares in the recipes are rounded.
         assert abs(share - tokens[name] / sum(tokens.values())) < 1e-4
     for component in mixture.components:
         assert component.level == (None if component.name == "text" else level)
+
     # Without a limit, a stage would use the far larger datasets of the earlier stages.
     if stage not in ("pretrain_256", "pretrain_512"):
         assert mixture.num_tokens == pytest.approx(1e6 * sum(tokens.values()), rel=0.01)
+
+    # Every built-in mixture has a row in `TABLE_2`.
     assert len(list(Path(recipe_path("demo")).parent.glob("mixture_*.yaml"))) == len(TABLE_2)
 
 
@@ -355,6 +383,7 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     def text(length):
         return Text(rng.integers(0, 100, length))
 
+    # A prompt of 200 ids leaves no room for its image in a pack of 200 tokens.
     documents = {f"p{i:03d}": ("t2i", [text(200), image()]) for i in range(40)}
     documents |= {f"t{i:03d}": ("t2i", [text(5), image()]) for i in range(20)}
     table = token_table(storage, "p-256", documents, 25)
@@ -367,6 +396,8 @@ def test_documents_that_fit_only_without_their_prompt_are_rejected_in_every_epoc
     )
     record = packs.materialize(storage)
     rows = pa.concat_tables([storage.read_table(path) for path in record.metadata["plan"]])
+
+    # The plan lists each document once in each of the 3 epochs.
     planned = rows.group_by("doc_id").aggregate([("repeat", "count_distinct")])
     assert set(planned["repeat_count_distinct"].to_pylist()) == {3}
     num_over_cap = pc.sum(pc.equal(rows["reason"], "over_token_cap")).as_py()
@@ -383,10 +414,13 @@ def test_impossible_quotas_and_names_are_reported(tmp_path, token_table):
         documents = {f"{name}{i}": ("text", [text(rng, 20)]) for i in range(20)}
         token_table(storage, f"{name}-256", documents, 10)
     components = [{"name": n, "tokens": f"{n}-256", "share": 0.5} for n in ("a", "b")]
+    # Two components cannot share a total of one token.
     tree = {"name": "all", "workspace": storage.root, "components": components, "num_tokens": 1}
     mixture = build(Mixture, tree | {"packing": {"tokens_per_pack": 100}})
     with pytest.raises(ConfigError, match="component a: its share is less than 1 token"):
         stored_mixture(mixture).materialize(storage)
+
+    # A mixture must not have the name of a tokens table.
     tree["name"] = "a-256"
     with pytest.raises(ConfigError, match="name a-256 is the name of a tokens table"):
         stored_mixture(build(Mixture, tree))

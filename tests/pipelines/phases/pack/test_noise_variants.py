@@ -59,12 +59,17 @@ def test_noise_variants_must_have_the_same_documents_and_lengths(
         texts = {f"d{i}": ("text", [Text(np.zeros(n, np.int32))]) for i, n in enumerate(lengths)}
         return token_table(storage, f"texts-256-r{number}", texts, part_rows=2)
 
+    # The first argument is the variant's number, and the others are the documents' lengths.
     tokens = write(0, 5, 6, 7, 8)
+    # The last argument of `find_mismatch` is the number of the compared part.
     assert all(find_mismatch(storage, tokens, write(1, 5, 6, 7, 8), i) is None for i in (0, 1))
+
     # Parts have two rows, so the longer last document is in part 1.
     longer = write(2, 5, 6, 7, 9)
     assert find_mismatch(storage, tokens, longer, 0) is None
     message = find_mismatch(storage, tokens, longer, 1)
     assert message is not None
     assert "tokens/texts-256-r2 have different documents or failures in part 1" in message
+
+    # This variant lacks two documents.
     assert find_mismatch(storage, tokens, write(3, 5, 6), 0) is not None

@@ -105,10 +105,12 @@ def read_blocks(monkeypatch):
 
 
 def test_only_new_and_changed_blocks_are_read(storage, pack, read_blocks):
+    """Each argument of `pack` is a block, and each letter is a document."""
     pack("abc", "def", "gh", held_out="b")
     # Garbage collection runs as if in 2033, when all unused versions have expired.
     remove_unused(storage, TABLE, 0, 2e9)
     read_blocks.clear()
+    # Block 2 gains i, and block 3 is new. The result lists a letter for each packed repeat.
     assert pack("abc", "def", "ghi", "jk", held_out="bk", repeats={"j": 2}) == "acdefghijj"
     assert read_blocks == {"texts.00002", "texts.00003"}
 
@@ -128,24 +130,29 @@ def test_removing_outdated_documents_gives_the_same_documents_as_a_first_run(
 ):
     """A letter is a document, and its capital is a changed version of it."""
     pack("abc", "de")
+    # Each case makes exactly one packed document outdated.
     with pytest.raises(ConfigError, match=": 1 packed documents"):
         pack(*blocks, held_out=held_out)
     assert pack(*blocks, held_out=held_out, outdated="remove") == expected
+    # The change can also be undone.
     assert pack("abc", "de", outdated="remove") == "abcde"
 
 
 def test_a_changed_document_is_not_packed_again_if_its_old_version_is_kept(pack):
     """A letter is a document, and its capital is a changed version of it."""
     pack("abc", "de")
+    # The old versions b and e stay, and only the new document f is added.
     assert pack("aBc", "dEf", outdated="keep") == "abcdef"
 
 
 def test_a_document_is_added_when_it_gets_a_repeat(pack):
+    """Each letter is a document, and `pack` returns the packed letters."""
     assert pack("abc", "de", repeats={"a": 0}) == "bcde"
     assert pack("abc", "de") == "abcde"
 
 
 def test_a_purged_document_is_packed_again_if_its_block_still_has_it(storage, pack):
+    """Each argument of `pack` is a block, and each letter is a document."""
     pack("abc", "de")
     purge_packs(storage, TABLE, pack_folders(storage, TABLE), frozenset("a"))
     assert pack("abc", "de", "f") == "abcdef"
@@ -160,6 +167,7 @@ def repeat_numbers(storage, doc_id):
 def test_missing_repeats_are_appended_with_the_next_numbers(storage, pack):
     """The number of a repeat selects its caption and its noise variant."""
     pack("ab", repeats={"a": 2})
+    # Each letter is a document, and `pack` returns a letter for each packed repeat.
     assert pack("ab", repeats={"a": 4}) == "aaaab"
     assert repeat_numbers(storage, "a") == [0, 1, 2, 3]
 
@@ -168,6 +176,7 @@ def test_missing_repeats_are_appended_with_the_next_numbers(storage, pack):
     ("choice", "expected"), [("remove", "abb"), ("rebuild", "abb"), ("keep", "aaabbc")]
 )
 def test_surplus_repeats_are_outdated(pack, choice, expected):
+    """Each letter is a document, and `pack` returns a letter for each packed repeat."""
     pack("abc", repeats={"a": 3})
     # Two documents are outdated: a now needs fewer repeats, and c needs none.
     with pytest.raises(ConfigError, match=r": 2 packed documents .*pack\.outdated"):
@@ -178,18 +187,22 @@ def test_surplus_repeats_are_outdated(pack, choice, expected):
 def test_kept_repeats_of_two_versions_are_replaced(storage, pack):
     """`A` is a changed version of the document `a`."""
     pack("ab")
+    # The old version stays as the first repeat, and the new version becomes the second.
     assert pack("Ab", repeats={"a": 2}, outdated="keep") == "Aab"
     assert pack("Ab", repeats={"a": 2}, outdated="remove") == "AAb"
     assert repeat_numbers(storage, "a") == [0, 1]
 
 
 def test_documents_that_move_to_another_block_keep_their_repeats(pack):
+    """Each argument of `pack` is a block. It returns a letter for each packed repeat."""
     pack("abc", "de", held_out="b", repeats={"a": 2})
     assert pack("cd", "abe", held_out="b", repeats={"a": 3}) == "aaacde"
+    # Without `repeats`, each document is packed once.
     assert pack("abcde", held_out="b", outdated="remove") == "acde"
 
 
 def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
+    """Each letter is a document, and `pack` returns a letter for each packed repeat."""
     pack("ab", repeats={"a": 2})
     write = Storage.write
 
@@ -198,15 +211,19 @@ def test_a_change_is_undone_after_an_interrupted_removal(pack, monkeypatch):
             raise KeyboardInterrupt
         write(self, path, data)
 
+    # The removal of the second repeat of a is interrupted before it writes the plan.
     with monkeypatch.context() as patch:
         patch.setattr(Storage, "write", stop_after_the_shards)
         with pytest.raises(KeyboardInterrupt):
             pack("ab", outdated="remove")
+
+    # The next run asks for two repeats again.
     assert pack("ab", repeats={"a": 2}, outdated="remove") == "aab"
 
 
 @pytest.mark.integration
 def test_growth_can_be_interrupted_before_each_write(pack, monkeypatch):
+    """Each letter is a document, and its capital is a changed version of it."""
     pack("abc", "de")
     write = Storage.write
     interrupted_paths = set()
@@ -231,6 +248,7 @@ def test_growth_can_be_interrupted_before_each_write(pack, monkeypatch):
 @pytest.mark.integration
 def test_packed_texts_are_removed_if_new_duplicates_are_held_out(tmp_path, read_blocks):
     def add_file(name, seeds):
+        # Each seed gives a text of 40 random numbers, to which the file's name is added.
         words = (np.random.default_rng(seed).integers(0, 999, 40) for seed in seeds)
         lines = (json.dumps({"text": f"{' '.join(map(str, row))} {name}"}) for row in words)
         (tmp_path / "texts").mkdir(exist_ok=True)
@@ -260,5 +278,6 @@ def test_packed_texts_are_removed_if_new_duplicates_are_held_out(tmp_path, read_
     ids_after = update("grown")
     # Only the blocks of the files b and c are read.
     assert read_blocks == {"s.00001", "s.00002"}
+    # Some packed texts were removed, and the result equals a first run on all three files.
     assert set(ids_before) - set(ids_after)
     assert ids_after == update("fresh")

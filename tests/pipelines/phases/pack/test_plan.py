@@ -77,6 +77,8 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
     monkeypatch.setattr("nextscale.pipelines.phases.pack.write_shards.PACKS_PER_SHARD", 8)
     packs.materialize(storage)
     expected_files = content(storage, packs)
+
+    # The reference has several plan parts and shards, so kills can occur between them.
     names = [path.rpartition("/")[2] for path in expected_files]
     assert sum(name.startswith("part-") for name in names) > 2
     assert sum(name.startswith("shard-") for name in names) > 5
@@ -108,6 +110,7 @@ def test_repeatedly_killed_runs_write_the_same_bytes(tmp_path, token_table, monk
         text=True,
     )
     assert process.returncode == 0, process.stderr
+    # The script prints the exit status of its last run, and the number of runs.
     status, num_runs = map(int, process.stdout.split())
     assert (status, num_runs > 3) == (0, True)
     assert content(killed_storage, packs) == expected_files

@@ -50,6 +50,7 @@ def test_the_card_counts_appended_samples_and_identifies_none(tmp_path):
     licences = ["CC0", "CC0", "CC BY-NC 4.0", "By Jane Doe", None]
     write_dataset("news", licences)
     assert main(["pack", "news.yaml"]) == 0
+    # "By Jane Doe" is counted as other terms, and None as not stated.
     first_counts = {"CC0": 2, "CC BY-NC 4.0": 1, "other terms": 1, "not stated": 1}
     assert read_licences(PACKS) == first_counts
 
@@ -71,6 +72,8 @@ def test_the_card_counts_appended_samples_and_identifies_none(tmp_path):
     assert first["tables"][0]["content_hash"] != second["tables"][0]["content_hash"]
     assert read_licences(copy / first["version"]) == first_counts
     assert f"| `num_words > 1` | {first['version']} |" in (copy / "README.md").read_text()
+
+    # No card contains a person's name, a credential, a sample's key or a local path.
     for path in (*copy.rglob("README.md"), *copy.rglob("provenance.json")):
         for private in ("Jane", "secret", "story-", str(tmp_path)):
             assert private not in path.read_text()
@@ -78,6 +81,7 @@ def test_the_card_counts_appended_samples_and_identifies_none(tmp_path):
 
 def test_a_mixture_counts_only_its_packed_samples():
     write_dataset("news", ["CC0"] * 30)
+    # The last argument is the dataset's rule, whose default is `num_words > 1`.
     write_dataset("books", ["MIT"] * 4, "num_words > 2")
     assert main(["pack", "books.yaml"]) == 0
     components = [
@@ -91,7 +95,10 @@ def test_a_mixture_counts_only_its_packed_samples():
     folder = Path("ws/packs/both")
     sources = {row.doc_id: row.source for pack in open_packs(folder) for row in pack.records}
     counts = Counter(sources.values())
+    # The 4 books limit the mixture, so only some of the 30 news are packed.
     assert counts["news"] < 30
     assert read_licences(folder) == {"CC0": counts["news"], "MIT": 4}
+
+    # The card also lists the rules of both datasets, and the condition of the component.
     for text in ("## Mixture", "both.yaml", "num_words > 1", "num_words > 2", "num_words < 9"):
         assert text in (folder / "README.md").read_text()

@@ -75,6 +75,8 @@ def test_repeats_and_totals_equal_a_computation_in_python(tmp_path, num_stages):
     rows, tokens = tokens_of(storage, rng, samples=samples)
     stages = []
     records = []
+
+    # Each stage gives 0 to 3 repeats to the given share of the samples.
     for name, share in (("decisions", 0.8), ("caption_decisions", 0.4))[:num_stages]:
         stage = {id_: int(rng.integers(4)) for id_ in samples if rng.random() < share}
         decision_rows = [{"sample_id": id_, "repeats": n} for id_, n in stage.items()]
@@ -88,6 +90,7 @@ def test_repeats_and_totals_equal_a_computation_in_python(tmp_path, num_stages):
     packing = Packing(tokens_per_pack=300, token_slack=1.1)
     for tasks in ((), ("t2i",)):
         component = PackComponent("p", tokens, (), tuple(records), repeats=3, tasks=tasks)
+        # The component's `repeats=3` multiplies the repeats of every document.
         expected_repeats = [3 * min(map(repeats_of, row["sample_ids"]), default=1) for row in rows]
         usable = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
 
@@ -114,6 +117,7 @@ def test_repeats_and_totals_equal_a_computation_in_python(tmp_path, num_stages):
         repeated_rows = [row for row, n in chosen_rows for _ in range(n)]
         counts = [np.array([r[name] for r in repeated_rows]) for name in COUNTS]
         costs = cost(*counts, COST)
+        # `counts[0]` is the number of tokens of each document.
         fitting_costs = costs[counts[0] <= packing.token_cap]
         assert totals.max_cost == fitting_costs.max()
         budget = mixture_budget([component], [totals], packing, COST)
@@ -138,6 +142,8 @@ def test_the_budget_of_a_mixture_weights_its_components_by_their_shares(tmp_path
     assert math.isclose(
         mixture_budget(components, [totals_a, totals_b], packing, COST), expected_budget
     )
+
+    # The strategy `fixed_length` does not limit the cost of a pack.
     assert (
         mixture_budget(components, [totals_a, totals_b], Packing("fixed_length"), COST) == math.inf
     )
@@ -146,6 +152,7 @@ def test_the_budget_of_a_mixture_weights_its_components_by_their_shares(tmp_path
 def test_missing_documents_are_reported_with_the_task(tmp_path):
     storage = Storage(str(tmp_path))
     rng = np.random.default_rng(0)
+    # These documents only have the tasks t2i and text.
     _, tokens = tokens_of(storage, rng)
     component = PackComponent("p", tokens, tasks=("edit", "i2t"))
     with pytest.raises(ConfigError, match=r"has no documents of task edit or i2t to pack"):

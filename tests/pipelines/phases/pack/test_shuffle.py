@@ -69,6 +69,7 @@ def make(storage: Storage, used: range = range(ROWS)) -> tuple[TableRecord, list
 
 @pytest.mark.parametrize("num_codes", [64, 100_000])
 def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) -> None:
+    """The two values of `num_codes` need different dtypes for the codes."""
     storage = Storage(str(tmp_path))
     table, planned = make(storage)
     num_packs = planned[-1]["pack"] + 1
@@ -76,6 +77,7 @@ def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) ->
     groups = shuffle_documents(storage, "x", ["plan"], [[table]], range(0, num_packs, 4), num_codes)
     # Each of the two parts is marked as finished, and they need more than two run files.
     assert len(storage.names("x/runs")) > len(storage.names("x/finished")) == 2
+
     seen_positions = []
     for group, section in enumerate(groups):
         rows = section.read(storage)
@@ -89,6 +91,7 @@ def test_each_document_reaches_its_group_once(tmp_path: Path, num_codes: int) ->
             )
             assert row["without_text"] == plan_row["without_text"]
             first = plan_row["first_segment"]
+            # `make` starts each text with the numbers of its part, its row and its segment.
             assert [(segment["text_ids"] or [])[:3] for segment in row["segments"]] == [
                 [plan_row["part"], plan_row["token_row"], first + i]
                 for i in range(plan_row["num_segments"])
@@ -103,9 +106,11 @@ def test_a_resumed_run_reads_only_unfinished_parts(
 ) -> None:
     storage = Storage(str(tmp_path))
     table, planned = make(storage)
+    # Each group has 9 packs. Below, "x" is the temporary folder and 64 the number of codes.
     groups = range(0, planned[-1]["pack"] + 1, 9)
     sections = shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64)
     files = {path: storage.read(path) for path, *_ in storage.find("x")}
+
     # Part 1 loses its marker and one of its files, as if the run had been killed.
     storage.remove(f"x/finished/{storage.names('x/finished')[1]}")
     storage.remove("x/runs/000001-0000")
@@ -116,6 +121,7 @@ def test_a_resumed_run_reads_only_unfinished_parts(
         opened_paths.append(path)
         return original_open(self, path)
 
+    # The second run opens only part 1, and restores the same files.
     monkeypatch.setattr(Storage, "open", watched)
     assert shuffle_documents(storage, "x", ["plan"], [[table]], groups, 64) == sections
     assert opened_paths == ["t/part-1.parquet"]
@@ -129,6 +135,7 @@ def test_parts_without_packed_documents_are_not_read(tmp_path: Path) -> None:
     plan_rows = [row | {"row": 0, "pack": 0, "position": 0} for row in planned if row["part"]][:1]
     storage.write_part("plan", pa.Table.from_pylist(plan_rows, schema=PLAN), PLAN, "row")
     storage.remove(table.path(0))
+    # "x" is the temporary folder, `range(1)` gives one group, and 64 is the number of codes.
     [group] = shuffle_documents(storage, "x", ["plan"], [[table]], range(1), 64)
     assert group.read(storage)["doc_id"].to_pylist() == ["1-017"]
 

@@ -100,11 +100,14 @@ def test_each_repeat_has_the_codes_of_its_noise_variant(
     token_table: Callable[..., TableRecord],
     num_variants: int,
 ) -> None:
+    # Variant n adds n to all input codes. Document d07 has failed in every variant.
     variants = []
     for number in range(1, num_variants):
         documents = make_documents(noise=number)
         variants.append(token_table(storage, f"photos-256-r{number}", documents))
         fail_document(storage, variants[-1], 7)
+
+    # The decisions give the first 60 samples 0, 1 or 2 repeats, which `repeats=2` doubles.
     rows = [{"sample_id": f"d{i:02d}", "status": "kept", "repeats": i % 3} for i in range(60)]
     schema = pa.schema([field.remove_metadata() for field in DECISIONS])
     file = "v/part-00000.parquet"
@@ -119,10 +122,12 @@ def test_each_repeat_has_the_codes_of_its_noise_variant(
     for document in documents:
         text, image = document.segments
         expected_text, expected_image = expected[document.doc_id][1]
+        # The repeats use the variants in turn, and the tokenizer has 64 codes.
         noise = document.repeat % num_variants
         assert np.array_equal(text.ids, expected_text.ids)
         assert np.array_equal(image.target_codes, expected_image.target_codes)
         assert np.array_equal(image.input_codes, (expected_image.input_codes + noise) % 64)
+
     # The last ten samples have no decision, as after their files were deleted.
     num_repeats = {f"d{i:02d}": 2 * (i % 3) for i in range(60) if i != 7}
     assert sorted((d.doc_id, d.repeat) for d in documents) == [
@@ -137,7 +142,11 @@ def test_packs_are_written_again_only_if_settings_or_tokens_change(
     files = storage.find("packs")
     assert pack_table(tokens).materialize(storage) == first
     assert storage.find("packs") == files
+
+    # Another seed gives other packs.
     assert pack_table(tokens, seed=1).materialize(storage).fingerprint != first.fingerprint
+
+    # The packs record the version of their tokens, and another version changes the fingerprint.
     [component] = first.metadata["components"]
     assert component["versions"] == [tokens.version]
     part = dataclasses.replace(tokens.parts[0], version="other")
@@ -148,6 +157,7 @@ def test_packs_are_written_again_only_if_settings_or_tokens_change(
 def test_the_stored_plan_equals_a_plan_that_is_computed_in_memory(
     storage: Storage, tokens: TableRecord, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # These small sizes split the plan and the manifest into several files.
     monkeypatch.setattr("nextscale.pipelines.phases.pack.plan.PLAN_PART_ROWS", 20)
     monkeypatch.setattr("nextscale.pipelines.phases.pack.manifest.FILE_ROWS", 30)
     packs = pack_table(tokens, repeats=2, window=16, token_slack=1.1)
@@ -162,6 +172,8 @@ def test_the_stored_plan_equals_a_plan_that_is_computed_in_memory(
     order = np.argsort(order_keys(doc_ids, repeats, 0, packs.packing.seed))
     doc_ids = doc_ids[order]
     repeats = repeats[order]
+
+    # The columns of `counts` are tokens, targets and attention pairs.
     counts = np.array([count(segments[doc_id]) for doc_id in doc_ids])
     costs = cost(*counts.T, packs.coefficients)
     budget = default_budget(counts[:, 0], costs, packs.packing)
@@ -204,6 +216,7 @@ def test_the_codebook_contains_the_vectors_and_the_search_keys(tmp_path: Path) -
     num_codes = checkpoint.read_settings().num_codes
     stored_codebook = codebook.read(tmp_path / CODEBOOK, num_codes, tokenizer_id(Nextscale()))
     quantizer = checkpoint.load().quantizer
+    # Each row has the semantic and the pixel vector of a code, followed by its search key.
     vectors, keys = stored_codebook.embeddings.tensor_split([sum(quantizer.dims)], dim=1)
     assert torch.equal(vectors, torch.cat([quantizer.semantic, quantizer.pixel], dim=1))
     assert torch.equal(vectors, stored_codebook.vectors)
@@ -217,6 +230,7 @@ def test_impossible_packs_are_reported_before_any_work(
     empty = dataclasses.replace(tokens, parts=())
     for packs, message in (
         (pack_table(empty), "tokens/photos-256 has no documents to pack"),
+        # A second variant is useless if no document is repeated.
         (pack_table(tokens, (variant,)), "noise_variants is 2, but .* more than 1 times"),
         (
             pack_table(tokens, (variant,), repeats=2),

@@ -211,6 +211,7 @@ def shrink(
 def test_shards_equal_those_of_documents_that_are_read_one_by_one(
     storage: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # `make_job` also returns the expected files, for which it reads each document separately.
     job, shards = make_job(storage)
     assert len(shards) > 8
     write_shards.write_shards(storage, job)
@@ -227,18 +228,20 @@ def test_shards_equal_those_of_documents_that_are_read_one_by_one(
 def test_sizes_of_runs_and_groups_do_not_change_the_shards(
     local: Storage, monkeypatch: pytest.MonkeyPatch, sizes: tuple[int, ...]
 ) -> None:
+    """`sizes` has the bytes of a run, the bytes of a group, and optionally `MAX_SECTIONS`."""
     shrink(monkeypatch.setattr, *sizes)
-    job, shards = make_job(local)
+    job, expected_shards = make_job(local)
     write_shards.write_shards(local, job)
-    assert written_files(local, job) == shards
+    assert written_files(local, job) == expected_shards
 
 
 def test_ray_workers_write_the_same_shards(
     local: Storage, monkeypatch: pytest.MonkeyPatch, ray_session: None
 ) -> None:
-    job, shards = make_job(local)
+    """The fixture `ray_session` starts Ray, so `write_shards` runs its tasks on workers."""
+    job, expected_shards = make_job(local)
     write_shards.write_shards(local, job)
-    assert written_files(local, job) == shards
+    assert written_files(local, job) == expected_shards
 
 
 def test_a_billion_documents_need_few_requests(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -246,8 +249,10 @@ def test_a_billion_documents_need_few_requests(monkeypatch: pytest.MonkeyPatch) 
 
     def per_document(count: int) -> float:
         """Assume level 256, with 2,048 documents per part and 21 per pack."""
+        # A pack has up to 25,600 tokens, and the codebook has 16,384 codes.
         return estimate_requests(count, count // 2048, count // 21, 25_600, 16_384) / count
 
+    # A billion documents need under 15 million requests, and other sizes under 1 per 25 documents.
     assert per_document(10**9) * 10**9 < 15_000_000
     assert max(per_document(10**power) for power in (6, 7, 8, 10)) < 0.04
 
@@ -257,6 +262,7 @@ def test_a_billion_documents_need_few_requests(monkeypatch: pytest.MonkeyPatch) 
 def test_the_estimated_number_of_requests_is_close_to_that_of_a_run(
     s3: str, monkeypatch: pytest.MonkeyPatch, max_sections: int
 ) -> None:
+    # A run has 15,000 bytes, and a group size of 1 byte gives the smallest possible groups.
     shrink(monkeypatch.setattr, 15_000, 1, max_sections)
     monkeypatch.setattr(write_shards, "PLAN_PART_ROWS", 90)
     storage = Storage(f"{s3}/ws")
@@ -271,15 +277,17 @@ def test_the_estimated_number_of_requests_is_close_to_that_of_a_run(
 
     monkeypatch.setattr(S3Client, "_call_s3", counted)
     write_shards.write_shards(storage, job)
+
     # The job reads 7 parts: 3 of the first component, and 2 of each variant of the second.
     estimate = estimate_requests(num_documents, 7, job.num_packs, job.token_cap, NUM_CODES)
+    # The estimate assumes full packs and evenly spread documents, so it may be off by a quarter.
     assert 0.8 * estimate < len(methods) < 1.25 * estimate
 
 
 def test_a_run_can_resume_with_another_group_size(
     local: Storage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    job, shards = make_job(local)
+    job, expected_shards = make_job(local)
     write_part = Storage.write_part
 
     def stop_at_index(self: Storage, path: str, *arguments: Any) -> int:
@@ -291,9 +299,11 @@ def test_a_run_can_resume_with_another_group_size(
         patch.setattr(Storage, "write_part", stop_at_index)
         with pytest.raises(InterruptedError):
             write_shards.write_shards(local, job)
+
+    # The first run has stopped before the index. The second run uses smaller groups.
     shrink(monkeypatch.setattr, group_bytes=1)
     write_shards.write_shards(local, job)
-    assert written_files(local, job) == shards
+    assert written_files(local, job) == expected_shards
 
 
 def test_a_plan_that_the_tokens_contradict_is_refused(local: Storage) -> None:

@@ -30,6 +30,7 @@ from tests.pipelines.projects import command, save_recipe, save_rows
     ],
 )
 def test_private_values_are_hidden(sql):
+    """In these rules, "secret" represents a private text, and 74185296 a user's id."""
     assert "secret" not in quote_sql(sql)
     assert "74185296" not in quote_sql(sql)
 

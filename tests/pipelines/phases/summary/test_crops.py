@@ -41,6 +41,8 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
     num_cropped, num_checked, [crop] = strong_crops(recipe.storage, documents)
     assert (num_cropped, num_checked, crop.cropped) == (1, 3, pytest.approx(1 - 4 / 5, abs=0.01))
     assert dict(funnel(recipe.storage, "d"))["not packed documents:too_elongated"] == 1
+
+    # The summary of the run and the report's section both show the cropped image.
     assert "1 of 3 documents of d lack more than 10% of an image" in loss_lines(recipe)[2]
     section = Path(write_report(recipe)).read_text().partition('id="crops"')[2]
     assert "1 of 3 documents" in section
@@ -62,6 +64,7 @@ def test_strong_crops_are_counted_and_shown(tmp_path: Path) -> None:
 def test_unclear_coordinates_are_reported_with_a_fix(tmp_path: Path, media: str) -> None:
     (tmp_path / "data").mkdir()
     Image.new("RGB", (512, 512), "red").save(tmp_path / "data/a.png")
+    # The box could be in pixels or in relative units, and the recipe does not specify which.
     text = 'Remove {"bbox_2d": [100, 200, 300, 400]}.'
     messages = [
         {"role": "user", "content": f"<image>{text}"},

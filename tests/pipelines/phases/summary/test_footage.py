@@ -90,6 +90,8 @@ def seconds_of(recipe: Recipe) -> dict[str, float]:
 def test_plain_duckdb_lists_every_span(recipe: Recipe) -> None:
     with duckdb.connect() as con:
         con.execute(Path(write_catalog(recipe.storage)).read_text())
+        # The columns are the video's file, the span's start and duration in seconds, and its
+        # status.
         rows = con.sql(
             "SELECT split_part(key, '#', 1), round(start_s, 2), round(duration_s, 2), status "
             "FROM footage ORDER BY ALL"
@@ -112,6 +114,8 @@ def test_the_summary_and_the_report_show_seconds(recipe: Recipe) -> None:
         "  rejected 2.0 s (20.0%): shots:short",
         "  failed videos of unknown length: 1",
     ]
+
+    # The report (without its HTML tags) and the statistics show the same table.
     page = re.sub(r"<[^>]*>", " ", Path(write_report(recipe)).read_text())
     expected = "rejected long 5.0 s 50.0% rejected shots:short 2.0 s 20.0% kept 3.0 s 30.0%"
     for text in (page, dataset_stats(recipe)):
@@ -122,6 +126,8 @@ def test_a_video_without_a_clip_is_rejected_in_the_funnel(recipe: Recipe) -> Non
     steps = dict(funnel(recipe.storage, recipe.dataset))
     # The only shot of brief.mp4 is too short.
     assert steps["rejected shots:no_clip"] == 1
+
+    # For each status, the steps of the funnel add up to the rows in `results`.
     for status, count in query(recipe, "SELECT status, count(*) FROM results GROUP BY status"):
         assert count == sum(steps[step] for step in steps if step.startswith(status))
 
@@ -130,6 +136,7 @@ def test_the_subset_of_a_large_dataset_has_the_left_out_spans(
     recipe: Recipe, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = seconds_of(recipe)
+    # Every dataset now counts as large. Ids are hexadecimal, so all of them are below "g".
     monkeypatch.setattr(counts, "MAX_EXACT_ROWS", 0)
     monkeypatch.setattr(subset, "_limit", lambda _: "g")  # The subset contains all ids.
     assert seconds_of(recipe) == expected
@@ -150,11 +157,14 @@ def test_transitions_are_counted(tmp_path: Path) -> None:
     seconds = seconds_of(curate_videos(tmp_path / "workspace", tmp_path / "data"))
     # The video has two shots of 3 s, and a dissolve of 1 s between them.
     assert seconds["seen"] == 7
+    # The ends of a dissolve resemble its shots, so its detected length is only approximate.
     assert seconds["rejected shots:transition"] == pytest.approx(1, abs=0.5)
 
 
 @pytest.mark.parametrize("shots", [None, {}])
 def test_only_the_spans_of_a_table_are_counted(videos: Path, tmp_path: Path, shots: Any) -> None:
+    """The result is the same without shot detection (None) and with its defaults ({})."""
+    # Each span has a video, a start and an end in seconds.
     spans = [("cuts.mp4", 0, 2.5), ("cuts.mp4", 4.5, 9), ("damaged.mp4", 1, 8)]
     lines = [json.dumps({"video": name, "start": start, "end": end}) for name, start, end in spans]
     folder = shutil.copytree(videos, tmp_path / "data")
@@ -182,6 +192,7 @@ def test_datasets_of_one_source_count_their_own_seconds_also_after_a_takedown(
         "kept": 3,
     }
 
+    # After the takedown of the long video, only the video of 1 s is counted.
     assert forget_samples(cut_recipe, Request(where="key LIKE 'cuts%'", yes=True))
     curate(cut_recipe)
     assert seconds_of(cut_recipe) == {"seen": 1, "rejected shots:short": 1, "kept": 0}

@@ -36,8 +36,11 @@ def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> No
     names = [name for name, _ in steps]
     images = [path for path in mixed_photos.iterdir() if path.suffix in (".png", ".jpg", ".webp")]
     assert steps[0] == ("seen", len(images))
+
+    # Every seen sample is either selected, or lost in one of the steps before.
     early_losses = steps[1 : names.index("selected")]
     assert by_step["seen"] == sum(count for _, count in early_losses) + by_step["selected"]
+    # `mixed_photos` has three kinds of damaged files, and the recipe has three rules and balancing.
     failed_steps = {name for name, _ in early_losses if name.startswith("failed")}
     assert failed_steps == {
         "failed index:bad_sidecar",
@@ -51,6 +54,7 @@ def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> No
         "rejected best",
         "rejected balance",
     ]
+    # Only tiny.png has a side below 128 pixels.
     assert by_step["rejected small"] == 1
 
     # One kept sample has no document, because it is too small for the level.
@@ -61,6 +65,7 @@ def test_every_sample_is_counted_once(curated: Recipe, mixed_photos: Path) -> No
         == by_step["kept"]
         == by_step["documents"] + 1
     )
+    # The file `no caption.png` has no caption.
     assert later_losses["failed later caption:no_caption"] >= 1
 
 
@@ -75,6 +80,8 @@ def test_the_funnel_ends_with_tokens_and_packs(
     assert by_step["kept"] == num_tokenized + 2
     # `write_tokens` gives document n a length of 900 + n, and lets document 0 fail.
     assert by_step["tokens mixed-256"] == sum(900 + 1 + i for i in range(num_tokenized))
+
+    # `write_tokens` also writes two packs, and records one document as too long for them.
     assert by_step["packs mixed-256"] == 2
     assert list(by_step)[-2:] == ["packs mixed-256", "packs mixed-256 lack over_token_cap"]
 
@@ -82,6 +89,7 @@ def test_the_funnel_ends_with_tokens_and_packs(
 def test_the_funnel_counts_kept_frames_and_clips_without_frames(
     curated: Recipe, write_frames: Callable[..., TableRecord]
 ) -> None:
+    # These are the kept samples in the first part of the decisions.
     kept_ids = [
         row["sample_id"]
         for row in curated.storage.read_table(
@@ -91,6 +99,7 @@ def test_the_funnel_counts_kept_frames_and_clips_without_frames(
         ).to_pylist()
         if row["status"] == "kept"
     ]
+
     error = {"stage": "frames", "type": "too_small_for_level", "message": "8x8"}
     record = write_frames(curated, ["object", "static", "cut", "object"], {kept_ids[0]: error})
     assert [frames.table for frames in frames_of(curated.storage, "mixed")] == [record.table]
@@ -98,6 +107,7 @@ def test_the_funnel_counts_kept_frames_and_clips_without_frames(
     # One clip has failed. Each other clip keeps three frames: two objects and a cut.
     assert steps["frames mixed-256"] == 3 * (record.num_rows - 1)
     text = "\n".join(stats_lines(curated))
+    # The statistics count two object frames per clip, of which 100% are kept.
     assert re.search(rf"object +{2 * (record.num_rows - 1)} +.* 100.0%", text)
     assert re.search(r"frames mixed-256 +\d+\n", text + "\n")  # Frames have no percentage.
 
@@ -113,6 +123,8 @@ def test_the_frame_tables_of_a_dataset_are_sorted_by_level(
     curated: Recipe, write_frames: Callable[..., TableRecord]
 ) -> None:
     record = write_frames(curated, ["object"])
+
+    # Only the first two names consist of this dataset and a level.
     for name in ("mixed-1024", "mixed-512", "mixed-256-r1", "other-256", "mixed"):
         save_record(curated.storage, replace(record, table=f"frames/{name}", parts=()))
     tables = [frames.table for frames in frames_of(curated.storage, "mixed")]
@@ -139,6 +151,8 @@ def test_each_numeric_score_has_a_distribution(curated: Recipe) -> None:
     expected = "width height aspect file_bytes bytes_per_pixel orientation clarity border_fraction "
     expected += "background_fraction background_luma colourfulness entropy grey_fraction line_art"
     assert set(by_column) == set(expected.split())
+
+    # The distribution of the width agrees with SQL.
     [(low, high)] = con.sql(
         "SELECT min(width), max(width) FROM scores_heuristics WHERE error IS NULL"
     ).fetchall()
@@ -193,8 +207,10 @@ def test_the_printed_statistics_show_scores_columns_and_topics(
     assert "score min ~5% ~25% ~50% ~75% ~95% max missing" in lines
     # The minimum, five quantiles and the maximum are all 1. NaN counts as missing.
     assert any(re.fullmatch(r"faces( 1){7} [1-9]\d*", line) for line in lines)
+    # Columns are listed with their type, and with their unit and description if they have any.
     assert "faces float" in lines
     assert "aspect float height/width aspect ratio of the image" in lines
+    # The recipe balances by format, so the formats are its topics.
     assert any(line.startswith("JPEG") for line in lines)
     # A rule that was changed in the recipe has no effect until `curate` runs.
     assert STALE in stats_lines(replace(recipe, decide=Decide()))

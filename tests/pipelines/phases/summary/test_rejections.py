@@ -94,12 +94,13 @@ def test_a_run_that_keeps_no_sample_fails_unless_this_is_allowed(
     curate_here: Callable[[ImageRecipe], None],
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    # A run that keeps samples succeeds. It logs its totals, the rejections, and what is not packed.
     log_kept_samples(curated)
     assert exit_status(curated, allow_empty=False) == 0
-    line, *rules, not_packed, _ = capsys.readouterr().err.splitlines()
-    assert not_packed.endswith("not packed: documents:too_small_for_level")
-    assert all(rule.startswith("  rejected ") for rule in rules)
-    assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", line)
+    totals_line, *rule_lines, not_packed_line, _ = capsys.readouterr().err.splitlines()
+    assert not_packed_line.endswith("not packed: documents:too_small_for_level")
+    assert all(rule.startswith("  rejected ") for rule in rule_lines)
+    assert re.fullmatch(r"mixed: \d+ of \d+ samples kept, documents: \d+", totals_line)
 
     # No image passes this rule.
     recipe = replace(curated, decide=keep("width > 9000"))

@@ -101,11 +101,13 @@ def test_the_subset_has_the_rows_with_low_ids_and_examples_of_all_reasons(large)
         random_rows = results(sample.storage)
         examples = results(sample.examples)
     # Ids are uniform, so about 200 of the 1,000 rows are in the lowest 20% of their range.
+    # Column 1 is the sample id, whose first 8 hexadecimal digits are a number below 2**32.
     assert random_rows == [row for row in rows if int(row[1][:8], 16) < 0.2 * 2**32]
     assert sample.num_rows == len(random_rows)
     assert 160 < len(random_rows) < 240
     assert all(row in rows for row in examples)
     assert len(examples) < len(rows) / 2
+
     # These reasons are rare, so all their rows are examples. Columns 4 and 5 are the status and the
     # reason.
     for reason in ("rare", "copy", next(row[5] for row in rows if row[4] == "failed")):
@@ -113,6 +115,7 @@ def test_the_subset_has_the_rows_with_low_ids_and_examples_of_all_reasons(large)
 
 
 def test_commands_only_read_the_summary(large, first_run):
+    # All Parquet files except the documents are deleted, so the numbers must come from the summary.
     for path, *_ in large.storage.find():
         if path.endswith(".parquet") and not path.startswith("documents/"):
             large.storage.remove(path)
@@ -120,6 +123,7 @@ def test_commands_only_read_the_summary(large, first_run):
     steps = dict(first_run[1])
     assert loss_lines(large)[0].startswith(f"d: {steps['kept']} of 1,000 samples kept")
     assert re.search(r"estimated from a random subset of \d+ of the 1,000", dataset_stats(large))
+
     page = " ".join(Path(write_report(large)).read_text().split())
     assert "The funnel and the totals are exact" in page
     # Each of the 4 files has a damaged line. Only the 3 large files have a text number 295.
@@ -130,6 +134,8 @@ def test_commands_only_read_the_summary(large, first_run):
     assert f"24 of {steps['rejected balance']}<" in page
     # The 4 files have 3 copies each of the same text, and a group shows 4 of its samples.
     assert "12 samples, 4 of them shown" in page
+
+    # The explorer finds the 3 rare rejections, and estimates the size of the dataset.
     with closing(Explorer(large)) as explorer:
         assert len(explorer.grid(GridQuery(where="reason = 'rare'"))["tiles"]) == 3
         assert explorer.grid(GridQuery())["estimate"] == "~1,000"
@@ -152,6 +158,7 @@ def test_the_option_exact_reads_all_rows_instead_of_the_subset(large, first_run)
 def test_what_if_applies_caps_to_the_whole_dataset(large, balance):
     recipe = replace(large, decide=replace(large.decide, balance=balance))
     curate(recipe)
+    # The what-if "early:" leaves out the rule `early`.
     exact, estimated = (dataset_stats(recipe, ["early:"], exact) for exact in (True, False))
     assert "estimated from" in estimated
     # The estimate has the same numbers of selected samples as the exact computation.
@@ -161,6 +168,8 @@ def test_what_if_applies_caps_to_the_whole_dataset(large, balance):
 
 def test_a_grown_dataset_counts_only_new_parts_and_gets_exact_totals(large, tmp_path, monkeypatch):
     run(large)  # The fixture has copied the sources to another folder.
+
+    # The dataset grows, and keeps only the rule `early`, which decides each row separately.
     write_texts(tmp_path / "b" / "1.jsonl", 300)
     old_subsets = stored_subsets(large.storage)
     rules = tuple(rule for rule in large.decide.rules if rule.name == "early")
@@ -196,6 +205,8 @@ def test_a_killed_run_leaves_a_working_workspace(large, first_run):
     with open_subset(storage, "d") as sample:
         assert results(sample.examples) == expected
     assert funnel(storage, "d") == first_run[1]
+
+    # Garbage collection removes the temporary file, but keeps a subset that is complete.
     collect_garbage(storage.root)
     assert not storage.find("summaries")  # Reading has not stored a new summary.
     save_summary(storage, "d")
@@ -209,8 +220,10 @@ def test_forget_removes_a_sample_from_the_subset(large):
     assert id_ == sample_id(source, key)
     assert forget_samples(large, Request(where=f"sample_id = '{id_}'"))
     assert not stored_subsets(large.storage)
+    # The dataset had 1,000 texts.
     assert funnel(large.storage, "d")[0] == ("seen", 999)
     with open_subset(large.storage, "d") as sample:
+        # Column 1 is the sample id.
         assert id_ not in {row[1] for row in results(sample.examples)}
 
 

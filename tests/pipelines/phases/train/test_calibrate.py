@@ -18,6 +18,7 @@ def test_the_timed_pieces_vary_tokens_pairs_and_targets_independently(workspace:
     counts = np.array([np.sum([count(document) for document in p], axis=0) for p in pieces])
     assert len(counts) == 32
     # A low condition number means that a fit can tell the cost coefficients apart.
+    # The column of ones represents the cost per pack, and each row is scaled by its length.
     scaled = np.column_stack([counts, np.ones(32)]) / (counts[:, :1] + 50)
     assert np.linalg.cond(scaled / np.linalg.norm(scaled, axis=0)) < 30
     # No piece is larger than a pack. The columns are tokens, targets and pairs.
@@ -33,6 +34,8 @@ def test_the_command_writes_costs_in_seconds(
     sizes = ["--pieces", "16", "--repeats", "2"]
     assert main(["packs", "calibrate", "small", "-w", str(workspace), *arguments, *sizes]) == 0
     assert read_calibration(str(output)).unit == "s"
+
+    # The output names the device, the four coefficients, the condition number and the file.
     stdout = capsys.readouterr().out
     for word in ("cpu", "token", "pair", "target", "pack", "condition", "calibration.json"):
         assert word in stdout
@@ -42,8 +45,10 @@ def test_a_restricted_vocabulary_is_measured_as_it_is_trained(workspace: Path) -
     """The rows of the head decide the cost of a target. These packs have 30 of 152,064 text ids."""
     packs = open_packs(workspace / "packs/full")
     config = read_config("p", str(workspace / "train.yaml"), ["restrict_text_vocabulary=true"])
-    rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary
-    assert rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1  # Unused ids share one row.
+    num_head_rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary
+    assert (
+        num_head_rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1
+    )  # Unused ids share one row.
 
 
 def test_the_model_comes_from_any_recipe(workspace: Path) -> None:

@@ -44,6 +44,7 @@ def pack_texts(name, num_texts, *changes, **sections):
 
 
 def test_forget_names_the_later_stages_that_have_seen_a_sample():
+    # Each text fills one pack, so the two steps of `first` read one text of `web` each.
     web = pack_texts("web", 2)
     pack_texts("manuals", 1)
     train("web-256", "first", 2, checkpoint_every=1)
@@ -56,6 +57,7 @@ def test_forget_names_the_later_stages_that_have_seen_a_sample():
     train("manuals-256", "second", 1, initialise_from="moved")
     in_process("model", "export", "second/checkpoints/step-00000001", "model-3")
     train("manuals-256", "third", 1, initialise_from="model-3")
+    # The card of the last checkpoint names the run at the start of the chain.
     [first_id] = select("SELECT run_id FROM training_runs WHERE starts_from IS NULL")
     assert first_id in Path("third/checkpoints/step-00000001/README.md").read_text()
 
@@ -77,6 +79,8 @@ def test_a_component_with_chats_has_the_name_of_its_dataset():
     Path("mixture.yaml").write_text(json.dumps(mixture))
     command("pack", "mixture.yaml")
     train("m", "run", 1, restrict_text_vocabulary=True)
+
+    # The join only finds the sample if its dataset is `photos`, and not the component `other`.
     keys = "SELECT key FROM training_samples JOIN results USING (dataset, sample_id)"
     assert select(keys) == ["a.png"]
 
@@ -96,11 +100,14 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
     # The run resumes on its pinned packs.
     pin = Path("workspace", pin).resolve()
     output = in_process("train", web, "hold_out=0.5", f"train.packs={pin}", "train.steps=2")
-    first, second = (entry.get("validation") for entry in read_log(f"workspace/{run}/log.jsonl"))
+    first_validation, second_validation = (
+        entry.get("validation") for entry in read_log(f"workspace/{run}/log.jsonl")
+    )
     if not hold_out:
-        assert (second, "is not validated" in output) == (None, True)
+        # The pinned packs had no validation packs, so the run does not use the new ones.
+        assert (second_validation, "is not validated" in output) == (None, True)
         return
-    assert second["loss"] == pytest.approx(first["loss"], abs=1e-6)
+    assert second_validation["loss"] == pytest.approx(first_validation["loss"], abs=1e-6)
     validation = nextscale.open_packs(str(pin).replace("web-256", "web-256-validation"))
     # Each of the 24 texts fills one pack.
     assert len(validation) + len(nextscale.open_packs(pin)) == 24
@@ -109,12 +116,17 @@ def test_a_run_on_a_pin_keeps_its_validation_packs(hold_out):
 def test_forget_still_names_a_run_whose_folder_another_run_has_reused():
     web = pack_texts("web", 2)
     pack_texts("manuals", 1)
+    # The arguments of `train` are the packs, the output folder and the number of steps.
     train("web-256", "run", 2)
     [run_id] = select("SELECT run_id FROM training_runs")
+
+    # The run is archived, and a run on other data takes its folder.
     shutil.move("run", "archive")
     train("manuals-256", "run", 1)
     output = command("forget", web, "--where", "source = 'web'")
+    # The output lists only the first run as having seen the samples.
     assert re.findall(r"have seen the samples.*run id (\w+)", output) == [run_id]
 
+    # Releasing the folder removes the traces of both runs.
     command("workspace", "gc", web, "--release", "run")
     assert not list(Path("workspace").glob("traces/*/*"))

@@ -63,6 +63,7 @@ def letters_in(path):
 
 
 def test_pinned_packs_stay_until_all_their_runs_are_released(storage, pack, capsys):
+    """Each letter is a document. Two runs pin the packs "abcd", which "xyz" then replaces."""
     pack("abc")
     trained_record = pack("abcd", append=True)
     for run in ("train/first", "train/second"):
@@ -110,6 +111,8 @@ def test_skipping_steps_after_an_append_needs_the_pinned_packs(storage, pack, tm
     config = replace(config, model=TINY, epochs=9, checkpoint_every=2)
     train(config)
     [pin] = list_pins(storage, TABLE)
+
+    # Two documents are appended. The run should then return to step 2 and skip step 3.
     pack("abcdef", append=True)
     config = replace(config, rewind_to=2, skip_steps=(3,))
     with pytest.raises(ConfigError, match=f"packs were appended .* to {storage.path(pin)}$"):
@@ -118,15 +121,20 @@ def test_skipping_steps_after_an_append_needs_the_pinned_packs(storage, pack, tm
 
 
 def test_a_checkpoint_resumes_on_its_replaced_packs(storage, pack, tmp_path):
+    # Each letter is a document.
     pack("abcd")
     output = str(tmp_path / "run")
     config = TrainConfig(packs=storage.path(TABLE), output=output, steps=1, model=TINY)
     train(config)
+
+    # The packs are replaced, and garbage is collected.
     pack("axyz")
     assert gc(storage) == 0
     forget(storage, "a")  # The hashes of the shards no longer show that the packs differ.
     with pytest.raises(ConfigError, match="an earlier version") as error:
         train(config)
+
+    # The error message contains the path of the pinned packs, on which the run resumes.
     [pin] = re.findall(r"to (\S+) to resume", str(error.value))
     result = train(replace(config, packs=pin, steps=2))
     assert (result.resumed_from, result.steps) == (1, 2)
@@ -136,11 +144,14 @@ def test_a_recipe_names_the_packs_of_its_earlier_run(storage, pack, monkeypatch,
     source = {"name": "s", "kind": "jsonl", "path": "texts"}
     tree = {"media": "text", "dataset": "texts", "workspace": storage.root, "sources": [source]}
     recipe = build_recipe(tree | {"tokenize": {}, "pack": {}, "train": {"steps": 1}})
+
+    # An earlier run has pinned the documents "abc", which "xyz" then replaces.
     earlier_config = train_config(recipe, pack("abc"))
     pin_or_warn(open_packs(earlier_config.packs), earlier_config.output)
     current_packs = replace(pack("xyz"), metadata={})
     monkeypatch.setattr("nextscale.pipelines.phases.train.train._train", lambda *_: None)
 
+    # The new packs start a new run, and the log shows the override that resumes the earlier one.
     assert train_packs(recipe, current_packs) != earlier_config.output
     [pin] = re.findall(r"train\.packs=(\S+)", caplog.text)
     resumed_config = train_config(replace(recipe, train={"steps": 1, "packs": pin}), current_packs)

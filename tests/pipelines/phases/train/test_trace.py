@@ -105,6 +105,8 @@ def train_and_watch(packs, output, epochs):
 def test_the_views_match_the_model_inputs_on_two_ranks_and_after_resuming_on_one(
     storage, token_table, tmp_path
 ):
+    # The mixture has repeats, a noise variant, dropped prompts, and pages of 7 images that are
+    # split.
     images = make_documents("t2i", range(12))
     tokens = token_table(storage, "my-images-256", images)
     variant = token_table(storage, "my-images-256-r1", images)
@@ -127,6 +129,7 @@ def test_the_views_match_the_model_inputs_on_two_ranks_and_after_resuming_on_one
         return [tuple(json.loads(line)) for line in lines]
 
     def compare(received):
+        # The views must list the received documents, and their losses must give the logged losses.
         columns = "step, rank, doc_id, position, without_text, loss"
         rows = query(storage, f"SELECT {columns} FROM training_documents")
         for row, expected in zip(sorted(rows), sorted(received), strict=True):
@@ -172,6 +175,8 @@ def test_the_views_match_the_model_inputs_on_two_ranks_and_after_resuming_on_one
     assert query(
         storage, "SELECT 1 FROM pack_plan GROUP BY pack, doc_id, repeat HAVING count() > 1"
     )
+
+    # Each view has its declared columns.
     with catalog.connect(storage) as con:
         for name, fields in training.COLUMNS.items():
             assert con.sql(f"FROM {name}").to_arrow_table().schema == pa.schema(fields)
@@ -221,6 +226,7 @@ def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     pack("789", append=False)
     gc = ["workspace", "gc", "-w", storage.root, "--days", "0"]
     assert main(gc) == 0
+    # Each string has the documents of one step. Only the forgotten 5 is missing.
     assert list_trained(storage) == ["1234", "6", "6", "12"]
     with pytest.raises(duckdb.BinderException):  # The rebuilt packs have other numbers.
         query(storage, "FROM training_packs JOIN pack_plan USING (pack)")
@@ -233,6 +239,7 @@ def test_steps_keep_their_documents_when_the_packs_change(storage, pack):
     weights = query(storage, "SELECT loss_weight FROM training_packs ORDER BY step")
     # The remaining weights are 1 + 2 + 3 in the first step, and 1 + 2 in the last.
     assert weights == [(6,), (0,), (0,), (3,)]
+    # The row has the run's folder, the name of its packs, and its 4 steps.
     assert query(storage, "SELECT * EXCLUDE (pin, run_id, starts_from) FROM training_runs") == [
         ("train/run", "all", 4)
     ]
@@ -248,6 +255,7 @@ def test_a_failing_store_does_not_end_the_run(storage, pack, tmp_path, caplog):
     pack("12")
     output = str(tmp_path / "run")
     config = TrainConfig(packs=storage.path(TABLE), output=output, model=TINY, steps=3, epochs=3)
+    # Every write of the trace fails, but the run finishes its 3 steps and warns only once.
     with patch.object(traces.RankTrace, "append", side_effect=OSError("full")):
         assert train(config).steps == 3
     assert caplog.text.count("training views lack") == 1
@@ -256,6 +264,7 @@ def test_a_failing_store_does_not_end_the_run(storage, pack, tmp_path, caplog):
 @pytest.mark.integration
 @pytest.mark.parametrize("method", ["rewind", "append"])
 def test_a_transient_error_loses_no_step(storage, pack, tmp_path, monkeypatch, method):
+    """The trace's `method` fails twice, each time after it has already written its data."""
     pack("12")
     write = getattr(traces.RankTrace, method)
     errors = [OSError("timeout")] * 2
@@ -269,13 +278,17 @@ def test_a_transient_error_loses_no_step(storage, pack, tmp_path, monkeypatch, m
     monkeypatch.setattr("nextscale.trainer.trace.RETRY_STEPS", 2)
     output = str(tmp_path / "run")
     train(TrainConfig(packs=storage.path(TABLE), output=output, model=TINY, steps=5, epochs=5))
+
+    # Each of the 5 steps lists the documents 1 and 2 exactly once.
     assert list_trained(storage) == ["12"] * 5
 
 
 def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
+    # These limits move the journal into a segment every 3 steps, and keep the segments small.
     monkeypatch.setattr(traces, "JOURNAL_STEPS", 3)
     monkeypatch.setattr(traces, "SEGMENT_DOCUMENTS", 4)
     pack("1")
+    # Every step has the same document, with a weight of 1 and a loss of NaN.
     documents = traces.describe_documents([traces.TracedDocument("1", 0, False)], [(1, np.nan)])
 
     def resume(step, until):
@@ -300,6 +313,7 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
     # A kill cuts off the journal's last line, which is step 14.
     trace = resume(0, until=14)
     [journal] = Path(storage.root).glob("traces/*/*.jsonl")
+    # Removing 9 bytes leaves the last line as incomplete JSON.
     truncated_journal = journal.read_bytes()[:-9]
     journal.write_bytes(truncated_journal)
     assert_steps(13)
@@ -329,6 +343,7 @@ def test_a_kill_loses_only_the_last_step(storage, pack, tmp_path, monkeypatch):
 @pytest.mark.integration
 def test_explain_and_forget_name_the_steps_and_checkpoints(tmp_path, photos, capsys):
     (tmp_path / "images").mkdir()
+    # The pattern matches JPG and PNG files. Each of the two steps will train on one photo.
     for photo in sorted(photos.glob("*.[jp][pn]g"))[:2]:
         shutil.copy(photo, tmp_path / "images")
         (tmp_path / "images" / f"{photo.stem}.txt").write_text("A photograph of something.")

@@ -27,6 +27,7 @@ def test_packs_of_another_tokenizer_are_rejected(tmp_path: Path, name: str, othe
         train={"steps": 1},
     )
     part = Part("v-1/index.parquet", 10)
+    # The packs differ from the recipe's tokenizer in one value.
     metadata = operator.metadata | {name: other}
     packs = TableRecord("packs/mixed-256", "f", "r", "pack", (part,), metadata)
     with pytest.raises(ConfigError, match=f"packs/mixed-256 has {name} {other}, the recipe's"):

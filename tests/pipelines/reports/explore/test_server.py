@@ -90,7 +90,9 @@ def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
     bar = page.locator("svg[aria-label=width] a").first
     title = bar.locator("title").text_content()
     bar.click()
+    # The click adds the bar's range to the condition in the URL.
     page.wait_for_url("**AND**")
+    # The title has the form "LEFT to RIGHT: COUNTS".
     assert (
         total(page)
         == sum(int(w) for w in title.partition(": ")[2].split() if w.isdigit())
@@ -110,10 +112,13 @@ def test_conditions_histograms_and_clusters_filter_the_grid(page, recipe):
 
 @pytest.mark.integration
 def test_a_click_finds_similar_images_and_the_history(page):
+    # Any tile would do except the first, because the clicked image must move to the front.
     clicked_id = page.locator("figure").nth(5).get_attribute("data-id")
     page.locator("a.similar").nth(5).click()
     page.wait_for_url("**like=**")
     assert page.locator("figure").first.get_attribute("data-id") == clicked_id
+
+    # A sample's history lists its rows in the tables.
     page.locator("a.history").first.click()
     expect(page.locator("main")).to_contain_text("decisions/scenes")
 
@@ -130,6 +135,8 @@ def test_keyboard_shortcuts_save_labels(page, recipe):
     expected = dict.fromkeys(ids[1:2] + ids[3:], False) | {ids[0]: True}
     labels = query(recipe, "SELECT sample_id, label FROM labels WHERE property = 'bad'")
     assert dict(labels) == expected
+
+    # The labels survive a reload.
     page.reload()
     assert page.locator("figure[data-label=true]").get_attribute("data-id") == ids[0]
     page.check("[name=unlabelled]")
@@ -140,9 +147,11 @@ def test_keyboard_shortcuts_save_labels(page, recipe):
 
 @pytest.mark.integration
 def test_captions_names_and_conditions_cannot_inject_html(page):
+    # `HOSTILE` contains an <img> tag, and is the caption of the file `<b>x&.png`.
     show(page, f"caption = '{HOSTILE}'")
     assert page.inner_text(".caption") == HOSTILE
     assert page.inner_text(".key") == "<b>x&.png"
+    # The only image is the thumbnail. An injected tag would add an element, also in the history.
     assert page.locator("img").count() == 1
     page.click("a.history")
     expect(page.locator("main")).to_contain_text(HOSTILE)
@@ -158,6 +167,8 @@ def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
         add_image(name, None)
     Path("data/c.txt").write_text(long_caption)
     shutil.copy("data/d.png", "data/copy.png")
+
+    # The rules reject a.png, and the copy of d.png.
     rules = [
         {"name": "a", "keep": "key <> 'a.png'"},
         {"name": "copy", "keep": "NOT exact_duplicate"},
@@ -187,9 +198,11 @@ def test_overrides_reach_the_export_and_the_packs(page, tmp_path, monkeypatch):
         # The view of copies shows the copy next to its original.
         page.check("[name=copies]")
         show(page, "")
+        # The grid has one tile, which shows two images.
         assert (total(page), tile("copy").locator("img").count()) == (1, 2)
         expect(tile("copy")).to_contain_text("original (right): d.png")
 
+    # The export and the packs have the kept a, the edited c and the restored d, but not b.
     dataset.pack()
     expected = {"The image a.", new_caption, "The image d."}
     export = Path(dataset.export("folder").path)
@@ -211,6 +224,7 @@ def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
     folder = tmp_path / "videos"
     folder.mkdir()
     for seconds in (1, 2, 3):
+        # The range has the times of the frames in milliseconds.
         write_clip(folder / f"{seconds}.mp4", range(0, 1000 * seconds, 100))
     video_recipe = build_recipe(
         {
@@ -224,6 +238,8 @@ def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
         }
     )
     curate(video_recipe)
+
+    # One video is damaged after it was curated.
     (folder / "3.mp4").write_bytes(b"")
 
     # The report and the explorer show all three clips, of which two play.
@@ -233,6 +249,7 @@ def test_clips_play_and_a_damaged_video_only_loses_its_preview(page, tmp_path):
         for key, num_videos in (("2.mp4", 1), ("3.mp4", 0)):
             page.goto(address)
             assert (total(page), count_playing_videos(page)) == (3, 2)
+            # The page of a single clip plays its video, unless that video is damaged.
             page.get_by_text(key).click()
             expect(page.locator("main")).to_contain_text("decisions/clips")
             assert count_playing_videos(page) == num_videos
@@ -274,4 +291,5 @@ def test_requests_need_the_token_and_a_local_host_name(address):
 )
 def test_sql_can_only_use_the_columns(address, field, sql):
     assert status_of(f"{address}?{urlencode({field: sql})}") == 400
+    # The server still works after it has refused the query.
     assert status_of(address) == 200

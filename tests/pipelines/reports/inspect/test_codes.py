@@ -123,10 +123,14 @@ def test_the_summary_equals_statistics_that_are_computed_from_the_codes(
     documents = {row["doc_id"]: row for row in rows_of(coded, documents_of(coded))}
     assert len(images) == 2
     page, lines = page_of(coded, ids=[row["doc_id"] for row in rows])
-    table = [line.split() for line in lines]
+    printed_rows = [line.split() for line in lines]
+
     # The rows of the printed table have nine cells, of which the first is the scale.
-    cells_by_scale = {line[0]: line[1:] for line in table if len(line) == 9}
+    cells_by_scale = {line[0]: line[1:] for line in printed_rows if len(line) == 9}
+
+    # The statistics are computed again for the first, a middle and the last scale.
     for scale in (1, 7, NUM_SCALES):
+        # The two lists are for the target codes and the input codes.
         psnr: list[list[float]] = [[], []]
         codes = []
         num_flipped = 0
@@ -161,8 +165,12 @@ def test_the_summary_equals_statistics_that_are_computed_from_the_codes(
         assert cells_by_scale[str(scale)][:7] == expected
         for value in expected:
             assert value in page
+
+    # The page shows each complete image once, and all images come before the table.
     assert page.count('class="complete"') == len(images)
     assert page.rindex("<img") < page.index("<table")
+
+    # In the row of totals, cell 0 counts the codes and cell 5 the different codes.
     all_codes = [code for image in images for code in image["target_codes"]]
     assert cells_by_scale["all"][0] == f"{len(all_codes):,}"
     assert cells_by_scale["all"][5] == f"{len(set(all_codes)):,}"
@@ -171,6 +179,7 @@ def test_the_summary_equals_statistics_that_are_computed_from_the_codes(
 @pytest.mark.integration
 def test_the_report_shows_reconstructions(coded: Recipe, monkeypatch: pytest.MonkeyPatch) -> None:
     page = Path(write_report(coded)).read_text(encoding="utf-8")
+    # The images are embedded as base64, and their alt text shows which kind each one is.
     originals, decoded = (
         [
             np.asarray(Image.open(io.BytesIO(base64.b64decode(data))), float)
@@ -223,6 +232,7 @@ def test_the_page_shows_the_images_of_a_diffusion_decoder(
     for _ in range(2):
         image = images.draw(rng, rng, 1)
         [decoded] = decode(tokenizer, image.codes[None], image.schedule)
+        # The limit of 16 dB is meant to exclude codes that belong to another image.
         assert psnr_db(mse(image.rgb, decoded)) > 16
 
 
@@ -239,8 +249,11 @@ def test_psnr_rises_with_the_scales_and_input_codes_decode_better_than_targets(
             [getattr(reconstruction, kind) for reconstruction in reconstructions], axis=0
         )
         assert mean_db.shape == (NUM_SCALES,)
+        # No scale may lower the PSNR by 0.1 dB or more, and all scales together gain over 3 dB.
         assert (np.diff(mean_db) > -0.1).all()
         assert mean_db[-1] > mean_db[0] + 3
+
+    # After the last scale, the input codes give the higher PSNR.
     target_advantage_db = np.mean(
         [
             reconstruction.target_db[-1] - reconstruction.input_db[-1]
@@ -248,6 +261,8 @@ def test_psnr_rises_with_the_scales_and_input_codes_decode_better_than_targets(
         ]
     )
     assert target_advantage_db < 0
+
+    # Every decoded image has the size of its original.
     for image, reconstruction in zip(images, reconstructions, strict=True):
         assert {p.shape for p in reconstruction.from_targets + reconstruction.from_inputs} == {
             image.original.shape
@@ -258,21 +273,26 @@ def test_psnr_rises_with_the_scales_and_input_codes_decode_better_than_targets(
 @pytest.mark.integration
 def test_data_cannot_inject_html(coded: Recipe) -> None:
     rows = rows_of(coded, documents_of(coded))
+    # U+202E is a control character that reverses the direction of the text after it.
     evil = '<script>alert(1)</script>"><img src=x onerror=alert(2)>\u202e'
     for row in rows:
         for segment in row["segments"] or ():
             segment["text"] = segment["text"] and evil
     rewrite(coded, "documents/mixed", rows, DOCUMENTS)
     page, _ = page_of(coded, num_documents=1)
+
+    # The page has a content security policy, whose quotes are escaped as &#39;.
     assert "default-src &#39;none&#39;" in page
     assert "<script" not in page
     assert "onerror=alert(2)&gt;" in page
     assert "\u202e" not in page
+
     uris = re.findall(r'src="([^"]*)"', page)
     # The page shows the original, two complete reconstructions, and two images per scale.
     assert len(uris) == 3 + 2 * NUM_SCALES
     for uri in uris:
         assert uri.startswith("data:image/jpeg;base64,")
+        # No image has a side above `codes.LARGE`, which is 640 pixels.
         assert max(Image.open(io.BytesIO(base64.b64decode(uri.partition(",")[2]))).size) <= 640
 
 
@@ -281,12 +301,15 @@ def test_images_are_found_by_a_prefix_of_their_document_or_sample_id(coded: Reci
     tokens = tokens_of(coded)
     assert tokens is not None
     arguments = (coded.storage, tokens, documents_of(coded), PAPER)
+    # The dataset has fewer than 50 documents, so this call returns all images.
     all_images = find_images(*arguments, num_documents=50)
     first = all_images[0]
     second = all_images[-1]
     for ids in ([first.doc_id, second.sample_id], [first.sample_id[:12], second.doc_id[:12]]):
         doc_ids = {image.doc_id for image in find_images(*arguments, ids)}
         assert doc_ids == {first.doc_id, second.doc_id}
+
+    # An image has the codes of its row in the tokens table.
     [coded_image] = find_images(*arguments, [first.doc_id])
     [segment] = images_of([r for r in rows_of(coded, tokens) if r["doc_id"] == first.doc_id])
     assert coded_image.input_codes.tolist() == segment["input_codes"]
@@ -312,6 +335,7 @@ def test_the_random_choice_depends_on_the_seed(coded: Recipe) -> None:
         tuple(image.doc_id for image in find_images(*arguments, num_documents=2, seed=seed))
         for seed in (0, 0, 1, 2, 3, 4)
     ]
+    # The first two draws have the same seed.
     assert draws[0] == draws[1]
     assert len(set(draws)) > 1
     assert all(set(draw) <= set(all_ids) and len(draw) == 2 for draw in draws)
@@ -320,13 +344,16 @@ def test_the_random_choice_depends_on_the_seed(coded: Recipe) -> None:
 @pytest.mark.integration
 def test_roles_are_summarized_separately(coded: Recipe) -> None:
     rows = rows_of(coded, tokens_of(coded))
+    # No image records its sampled codes, so the table shows "-" for them.
     for image in images_of(rows):
         image["sampled"] = None
     shown_rows = [row for row in rows if images_of([row])][:3]
     images = images_of(shown_rows)
+    # One of the three shown images becomes a condition image without any flipped code.
     images[0]["role"] = "condition"
     images[0]["input_codes"] = images[0]["target_codes"]
     rewrite(coded, "tokens/mixed-256", rows, TOKENS)
+
     page, lines = page_of(coded, ids=[row["doc_id"] for row in shown_rows])
     assert [line for line in lines if line.endswith(("image", "images"))] == [
         f"{len(images) - 1} target images",
@@ -347,15 +374,19 @@ def test_a_noise_variant_can_be_inspected_only_if_it_exists(coded: Recipe) -> No
     coded = dataclasses.replace(coded, tokenize=Tokenize(noise_variants=3))
     # Variant 1 is tokenized in addition to variant 0, but variant 2 is not.
     materialize(coded.storage, token_phases(coded, documents_of(coded))[1])
+    # Each call shows one random document. A first line with "note" would report outdated tokens.
     first_lines = inspect_codes(coded, [], 1)
     second_lines = inspect_codes(coded, [], 1, noise_variant=1)
     assert not first_lines[0].startswith("note")
     assert not second_lines[0].startswith("note")
     assert first_lines != second_lines
+
     with pytest.raises(
         ConfigError, match=r"mixed-256-r2 does not exist: run `nextscale run --until tokenize`"
     ):
         inspect_codes(coded, noise_variant=2)
+
+    # These numbers are outside the range that the recipe allows.
     for noise_variant in (-1, 3):
         with pytest.raises(ConfigError, match=f"--noise-variant is {noise_variant}, but"):
             inspect_codes(coded, noise_variant=noise_variant)
@@ -369,6 +400,7 @@ def test_the_output_is_checked_before_any_work(
 ) -> None:
     monkeypatch.setattr(checkpoint, "load", lambda weights: pytest.fail("work was done"))
     files_before = sorted(tmp_path.rglob("*"))
+    # The outputs are an empty path, a folder, and a path inside a file.
     for invalid_output in (
         "",
         str(tmp_path),
@@ -381,9 +413,11 @@ def test_the_output_is_checked_before_any_work(
 
 @pytest.mark.integration
 def test_outdated_tokens_are_shown_with_a_note(coded: Recipe) -> None:
+    # The stored tokens were computed with the default rate of noise.
     changed_recipe = dataclasses.replace(coded, tokenize=Tokenize(operator=ExtractCodes(rate=0.1)))
     page, lines = page_of(changed_recipe, num_documents=1)
     assert lines[0].startswith("note: these tokens are outdated")
+    # The page has the same note, which is compared up to its first backtick.
     assert lines[0].split("`")[0] in page
 
 
@@ -474,6 +508,7 @@ def test_failed_and_changed_documents_are_reported(coded: Recipe) -> None:
 
 
 def test_summaries_add_up_scales_and_images() -> None:
+    # The schedule has the first 2 scales of row 3 in the paper's table.
     schedule = first_scales(3, 2)
     num_codes = schedule.num_codes
     rng = np.random.default_rng(0)
@@ -483,9 +518,11 @@ def test_summaries_add_up_scales_and_images() -> None:
         image = CodedImage(
             "d", "s", "t2i", "", "target", schedule, inputs, targets, None, np.zeros((1, 1, 3))
         )
+        # The two arrays are the PSNRs of targets and inputs after each of the 2 scales.
         images.append(
             (image, Reconstruction([], [], np.array([10.0, 20 + number]), np.array([9.0, 21])))
         )
+
     # The codebook has 8 codes.
     summary = summarize("target", images, 8)
     codes = np.concatenate([image.target_codes for image, _ in images])
@@ -500,5 +537,7 @@ def test_summaries_add_up_scales_and_images() -> None:
         21,
     )
     assert summary.total.num_used == len(set(codes.tolist())) == 8 * summary.total.usage
+
+    # The perplexity is exp(entropy), which equals this product.
     shares = np.unique(codes, return_counts=True)[1] / len(codes)
     assert summary.total.perplexity == pytest.approx(np.prod(shares**-shares))

@@ -96,15 +96,22 @@ def test_the_page_shows_the_content_of_the_pack(
     assert len(re.findall(r'<img src="data:image/jpeg;base64,', page)) == 4
     assert len(re.findall(r'<image href="data:image/png;base64,', page)) == 1
     assert "A cup of coffee on a saucer." in page
+
+    # Each document is listed with its id, attention pairs and share of the pack's cost.
     counts = [count(document.segments) for document in documents[0]]
+    # `OF` has the cost coefficients with which the packs were written.
     total_cost = sum(float(cost(*document_counts, OF)) for document_counts in counts)
     for document, document_counts in zip(documents[0], counts, strict=True):
         assert page.count(document.doc_id) >= 2
         assert f"{document_counts.num_pairs:,}" in page
         assert f"{float(cost(*document_counts, OF)) / total_cost:.1%}" in page
+
+    # The page also has the pack's checksum and its number of tokens.
     checksum = packs.read_table(f"{FOLDER}/index.parquet")["checksum"][0].as_py()
     assert checksum in page
     assert f"{sum(c.num_tokens for c in counts):,}" in page
+
+    # Segment 1 of the pack's first document is its image.
     flipped_fraction = np.mean(
         documents[0][0].segments[1].input_codes != documents[0][0].segments[1].target_codes
     )
@@ -112,16 +119,21 @@ def test_the_page_shows_the_content_of_the_pack(
 
 
 def test_data_cannot_inject_html(packs: Storage) -> None:
+    # A text and a source name in this pack contain a <script> tag (`EVIL`).
     page, _ = page_of(packs)
     assert "<script" not in page
     assert "&lt;script&gt;" in page
+
+    # The page loads nothing external, and has a content security policy with escaped quotes.
     assert "http://" not in page
     assert "https://" not in page
     assert "default-src &#39;none&#39;" in page
 
 
 def test_long_texts_are_shortened(packs: Storage) -> None:
+    # Pack 1 contains only a text of 3,000 words.
     page, lines = page_of(packs, 1)
+    # The command prints the page's path, and no notes.
     assert len(lines) == 1
     assert "<img" not in page
     assert "the first 4,000 characters" in page
@@ -140,10 +152,13 @@ def test_a_pack_of_an_unknown_tokenizer_and_vocabulary_is_shown_with_notes(
     assert f"vocabulary {'v' * 32} was not found" in lines[1]
     assert "the cost model is unknown" in lines[2]
     assert "<img" not in page
+
+    # The first text is shown as its ids, because it cannot be decoded.
     ids = documents[0][0].segments[0].ids.tolist()
     assert " ".join(map(str, ids)) in page
 
     # Passing a tokenizer or vocabulary that does not match is an error.
+    # An empty path selects the bundled file.
     with pytest.raises(ConfigError, match=r"--tokenizer .* is .*, but the packs need tttt"):
         page_of(storage, tokenizer="")
     with pytest.raises(ConfigError, match=r"--vocabulary .* is .*, but the packs need vvvv"):
@@ -156,6 +171,7 @@ def test_a_pack_of_an_unknown_tokenizer_and_vocabulary_is_shown_with_notes(
 def test_an_unknown_pack_number_is_reported_with_the_valid_range(
     packs: Storage, number: int
 ) -> None:
+    """The fixture `packs` writes two packs."""
     with pytest.raises(ConfigError, match=f"has no pack {number}: use 0 to 1"):
         page_of(packs, number)
 

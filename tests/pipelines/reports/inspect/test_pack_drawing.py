@@ -43,10 +43,12 @@ def sequence():
 
 def test_bars_count_every_position_once(sequence):
     kinds, predictions = position_bars(sequence)
+    # The sequence has a condition and a target image, both with this schedule.
     num_codes = first_scales(3, 4).num_codes
     # The texts have 7 + 5 + 9 ids. A target image has one position less than it has codes.
     assert {piece.name: piece.amount for piece in kinds.pieces} == {
         "text": "21",
+        # Each of the two images has both markers.
         "<boi>, <eoi>": "4",
         "codes of targets": str(num_codes - 1),
         "codes of conditions": str(num_codes),
@@ -63,6 +65,7 @@ def test_bars_count_every_position_once(sequence):
 
 
 def test_the_cost_bar_has_a_piece_for_each_coefficient(sequence):
+    # The first three coefficients are the costs per token, per pair and per target.
     coefficients = Coefficients(2.0, 0.5, 3.0, per_pack=10.0, unit="s")
     bar = cost_bar(sequence.counts, coefficients)
     tokens, loss, pairs = sequence.counts
@@ -76,6 +79,8 @@ def test_the_cost_bar_has_a_piece_for_each_coefficient(sequence):
 def test_spans_cover_all_positions(sequence):
     figure = mask_figure(sequence)
     length_per_token = SIDE / sequence.num_tokens
+
+    # The spans follow each other without gaps. The tolerances allow for rounded coordinates.
     for spans in (figure.kinds, figure.documents):
         end = 0.0
         for span in spans:
@@ -83,6 +88,7 @@ def test_spans_cover_all_positions(sequence):
             end = span.start + span.length
         assert end == pytest.approx(SIDE, abs=0.02)
     assert len(figure.documents) == 2
+
     # The spans are text, <boi>, 4 scales, <eoi>, text, <boi>, 3 scales, <eoi>, and another text.
     colours = [span.colour for span in figure.kinds]
     odd_even = ["odd", "even"] * 2
@@ -91,6 +97,8 @@ def test_spans_cover_all_positions(sequence):
         *(f"target {c}" for c in odd_even[1:]),
         *("special", "text"),
     ]
+
+    # The spans of the losses cover as many positions as have a target.
     loss_length = sum(span.length for span in figure.losses)
     assert loss_length == pytest.approx(sequence.counts.num_loss * length_per_token, abs=0.1)
 
@@ -116,6 +124,7 @@ SEGMENTS = st.one_of(
 def test_cells_are_means_of_the_full_mask(documents, data):
     sequence = layout(documents, VOCABULARY)
     length = sequence.num_tokens
+    # The maximum number of cells per side is random, and may exceed the number of positions.
     mask = reduce_mask(sequence, data.draw(st.integers(1, length + 3)))
     dense = sequence.dense_mask()
     edges = [*range(0, length, mask.cell), length]
@@ -123,26 +132,33 @@ def test_cells_are_means_of_the_full_mask(documents, data):
         for j, (left, right) in enumerate(itertools.pairwise(edges)):
             share = dense[top:bottom, left:right].mean()
             assert mask.fractions[i, j] == pytest.approx(share, abs=1e-12)
+
+    # The cells add up to all attended pairs.
     sizes = np.diff(edges)
     pairs = (mask.fractions * sizes[:, None] * sizes).sum()
     assert pairs == pytest.approx(sequence.counts.num_pairs)
+    # The number of cells is rounded up, because the last cell may be incomplete.
     assert len(edges) - 1 == -(-length // mask.cell)
     assert mask.side == length / mask.cell
 
 
 def test_opacity_is_the_share_of_attended_pairs():
     sequence = layout([[Text(np.zeros(1000, np.int32))]], VOCABULARY)
+    # The causal mask of 1,000 tokens is reduced to 10 x 10 cells, which are RGBA pixels.
     mask = reduce_mask(sequence, 10)
     data = base64.b64decode(mask.uri().removeprefix("data:image/png;base64,"))
     pixels = np.asarray(PillowImage.open(io.BytesIO(data)))
     assert pixels.shape == (10, 10, 4)
     assert (pixels[..., :3] == INK).all()
     alpha = pixels[..., 3]
+    # Cells above the diagonal are transparent, and cells below it are opaque.
     assert (alpha[np.triu_indices(10, 1)] == 0).all()
     assert (alpha[np.tril_indices(10, -1)] == 255).all()
     # In a diagonal cell, 5,050 of 100 x 100 pairs attend, and 0.505 * 255 rounds to 129.
     assert set(np.diag(alpha).tolist()) == {129}
+
     # Cells with very few attended pairs are still visible, with an alpha of at least 12.
+    # This mask has 20 tokens in cells of 10.
     faint_mask = Mask(20, 10, np.array([[1e-4, 0.0], [0.0, 1.0]]))
     data = base64.b64decode(faint_mask.uri().removeprefix("data:image/png;base64,"))
     assert np.asarray(PillowImage.open(io.BytesIO(data)))[..., 3].tolist() == [[12, 0], [0, 255]]

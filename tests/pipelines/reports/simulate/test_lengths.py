@@ -74,6 +74,7 @@ def test_invalid_tables_are_reported(
 def test_unreadable_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="does not exist"):
         read_table(str(tmp_path / "none.csv"))
+    # The files are not Parquet, empty, and a CSV with an unclosed quote.
     for name, data in (("a.parquet", b"no"), ("a.csv", b""), ("b.csv", b'num_tokens\n"1\n')):
         (tmp_path / name).write_bytes(data)
         with pytest.raises(ConfigError):
@@ -90,6 +91,7 @@ def test_existing_packs_give_the_length_and_the_pack_of_every_repeat(tmp_path: P
     document = np.repeat(np.arange(40), np.arange(40) % 3)
     tokens = tokens[document]
     counts = {"num_loss": tokens - 1, "num_pairs": tokens**2}
+    # Each document costs twice its tokens. The plan is stored in two files.
     rows = manifest(tokens, tokens * 2.0, doc_id=[f"{i:032x}" for i in document], **counts)
     plan = make_plan(rows, PACKING, default_budget(tokens, tokens * 2.0, PACKING))
     files = [f"packs/t-256/v/plan/part-{number:06d}.parquet" for number in range(2)]
@@ -112,6 +114,7 @@ def test_existing_packs_give_the_length_and_the_pack_of_every_repeat(tmp_path: P
     documents = read_packs(storage, "t-256")
     existing = documents.existing
     assert existing is not None
+    # The number -1 marks a rejected document.
     assert existing.pack.tolist() == plan["pack"].fill_null(-1).to_pylist()
     assert documents.lengths.num_tokens.tolist() == plan["num_tokens"].to_pylist()
     assert documents.lengths.num_pairs.tolist() == plan["num_pairs"].to_pylist()

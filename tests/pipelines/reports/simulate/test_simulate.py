@@ -29,6 +29,7 @@ def documents(n: int = 600, name: str = "lengths") -> Documents:
 
 
 def test_all_strategies_are_simulated_on_all_numbers_of_ranks() -> None:
+    # `SMALL` has 2, 4 and 500 ranks, and the token cap ratios 1.0 and 1.25.
     result = simulate_strategies(documents(), SMALL)
     names = [outcome.name for outcome in result.outcomes]
     assert names == ["batch_padding", "fixed_length", "fixed_compute 1.0", "fixed_compute 1.25"]
@@ -40,6 +41,7 @@ def test_all_strategies_are_simulated_on_all_numbers_of_ranks() -> None:
             assert run is not None
             assert run.num_ranks == ranks
             assert 0 < run.efficiency <= 1 + 1e-9
+
     # Throughputs are relative to `fixed_length`.
     padded, fixed, _, balanced = (result.relative_throughput(o, 4) for o in result.outcomes)
     assert padded is not None
@@ -67,6 +69,7 @@ def test_all_strategies_pack_the_same_documents() -> None:
     assert result.num_excluded == 0
 
     # Existing packs still contain the excluded documents, so they cannot be compared.
+    # Each pack has 3 documents. The lower bound of 9 packs and the 64 codes are arbitrary.
     existing = ExistingPacks("packs/a", np.arange(600) // 3, Packing(), 9, {}, 64)
     result = simulate_strategies(dataclasses.replace(mixed_documents, existing=existing), SMALL)
     assert result.relative_throughput(result.outcomes[0], 2) is None
@@ -85,14 +88,17 @@ def test_waiting_in_every_micro_step_is_never_faster() -> None:
         run_3 = outcome_3.runs[4]
         assert run_2 is not None
         assert run_3 is not None
+        # The factor allows for floating-point rounding.
         assert run_3.throughput <= run_2.throughput * (1 + 1e-9)
 
 
 def test_existing_packs_are_simulated_as_packed() -> None:
+    # The 60 documents are spread over 15 packs.
     pack = np.arange(60) % 15
     # The number -1 marks a rejected document.
     pack[0] = -1
     packing = Packing("fixed_length", 20_000)
+    # The lower bound of 9 packs and the 64 codes are arbitrary.
     existing = ExistingPacks("packs/a-256", pack, packing, 9, {"over_token_cap": 1}, 64)
     result = simulate_strategies(
         dataclasses.replace(documents(60), existing=existing), Scenario(ranks=(4,))
@@ -111,11 +117,15 @@ def test_the_page_is_valid_and_reproducible(tmp_path: Path) -> None:
     assert SCRIPT not in page
     # The page has a timeline for each of the 4 strategies, and tables for 2 and 4 ranks.
     assert page.count("<h3>") == 4 + 2
+    # Every element fits into a chart, whose width is 960 (`charts.WIDTH`).
     for width in re.findall(r'width="([-0-9.e]+)"', page):
         assert 0 <= float(width) <= 960
+    # The page shows the throughput of the last strategy on 2 ranks.
     fastest = result.outcomes[-1].runs[2]
     assert fastest is not None
     assert f"{result.tokens_per_s(fastest):,.0f}" in page
+
+    # A second page of the same result is identical.
     write_simulation(result, str(tmp_path / "again.html"))
     assert (tmp_path / "again.html").read_text() == page
 

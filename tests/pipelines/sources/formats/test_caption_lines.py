@@ -23,6 +23,7 @@ LONG = (
     ],
 )
 def test_self_contained_lines_become_separate_captions(text):
+    """`split_lines` returns an empty tuple if the text stays a single caption."""
     assert split_lines(text, "auto") == tuple(text.strip().splitlines())
     assert split_lines(text, "together") == ()
     assert join_tags(text) is None
@@ -44,6 +45,7 @@ def test_self_contained_lines_become_separate_captions(text):
     ],
 )
 def test_fragments_stay_together_unless_the_source_separates_them(text):
+    """`split_lines` returns an empty tuple if the text stays a single caption."""
     assert split_lines(text, "auto") == ()
     assert split_lines(text, "separate") == tuple(filter(None, text.splitlines()))
 

@@ -115,6 +115,7 @@ def read_all(source, workspace):
 
 
 def test_a_class_lists_and_reads_samples(albums, photos, tmp_path):
+    # The album a.json lists three images, but the file gone.png does not exist.
     rows = read_all(make_source(albums, "Albums"), tmp_path / "workspace")
     assert rows.keys() == {"a.json#chelsea.png", "a.json#coffee.png", "a.json#gone.png"}
     cat_row = rows["a.json#chelsea.png"]
@@ -155,6 +156,7 @@ def test_a_file_removed_after_the_listing_is_reported_as_missing(albums, tmp_pat
     ],
 )
 def test_a_mistake_in_a_class_is_reported_before_any_work(albums, tmp_path, class_, message):
+    """Each class in `MODULE` has one mistake, except that "Albms" is a misspelt name."""
     storage = Storage(str(tmp_path / "workspace"))
     source = make_source(albums, class_)
     with pytest.raises((ConfigError, PluginError), match=message) as raised:

@@ -43,6 +43,8 @@ def test_a_folder_yields_its_images_with_their_sidecars(
     )
     source = Source(name="s", kind="folder", path=root, part_rows=3)
     samples = index(tmp_path / "ws", source)
+
+    # `kinds` gives each sample's error type. Invalid JSON, text or captions fail their image.
     rows = {row["key"]: row for row in samples.to_pylist()}
     assert kinds(samples) == {
         "a.jpg": None,
@@ -60,6 +62,8 @@ def test_a_folder_yields_its_images_with_their_sidecars(
     assert all(row["uri"] == key and row["media"] == "image" for key, row in rows.items())
     # These are notes.md and orphan.txt. Hidden files are not counted.
     assert "2 files are ignored" in capfd.readouterr().err
+
+    # Reading gives the bytes of each image, or the type of its error.
     assert fetched(source, samples) == {
         "a.jpg": a,
         "deep/er/b.JPEG": b,
@@ -83,6 +87,7 @@ def test_ids_depend_on_the_source_name_but_not_on_its_path(tmp_path, jpegs, inde
         )["sample_id"]
         for source_name, folder_name in (("s", "one"), ("s", "two"), ("t", "one"))
     ]
+    # The same name in another folder gives the same id, and another name gives another id.
     assert ids[0] == ids[1]
     assert ids[0] != ids[2]
 
@@ -104,8 +109,12 @@ def test_only_images_and_sidecars_change_the_fingerprint(put, tmp_path, jpegs):
     storage = Storage(str(tmp_path / "workspace"))
     source = Source(name="s", kind="folder", path=put({"a.jpg": a, "a.txt": b"x", "n.md": b""}))
     fingerprints = [index_phase(storage, source, list_source(source)).fingerprint]
+
+    # A Markdown file is neither an image nor a sidecar.
     put({"n.md": b"other"})
     assert index_phase(storage, source, list_source(source)).fingerprint == fingerprints[0]
+
+    # Edit the caption, replace the image, and add an image.
     for change in ({"a.txt": b"y"}, {"a.jpg": b}, {"b.jpg": b}):
         put(change)
         fingerprints.append(index_phase(storage, source, list_source(source)).fingerprint)
@@ -147,6 +156,7 @@ def test_a_workspace_in_its_source_is_ignored(put, jpegs):
     root = put({"a.jpg": jpegs[0], "ws/media/b.jpg": jpegs[1], "ws2/c.jpg": jpegs[1]})
     source = Source(name="s", kind="folder", path=root)
     recipe = ImageRecipe(dataset="d", workspace=f"{root}/ws/", sources=(source,))
+    # The folder ws2 is still listed, although its name starts with that of the workspace.
     assert [entry.uri for entry in list_source(*recipe.sources)] == ["a.jpg", "ws2/c.jpg"]
     with pytest.raises(ConfigError, match="is also the workspace: set `workspace` to another"):
         list_source(*replace(recipe, workspace=root).sources)
@@ -174,6 +184,8 @@ def test_unusual_names_and_links_do_not_break_indexing(tmp_path, jpegs, index, f
     (root / "dangling.jpg").symlink_to(root / "nothing.jpg")
     (root / "link.jpg").symlink_to(root / "inner/a.jpg")
     (root / "folder.jpg").mkdir()
+
+    # Every file becomes a sample. Its key escapes the bytes that are not UTF-8.
     source = Source(name="s", kind="folder", path=str(root))
     samples = index(tmp_path / "ws", source)
     contents = fetched(source, samples)

@@ -40,14 +40,19 @@ def test_lines_of_texts_instructions_and_chats_become_samples(put, tmp_path, ind
     root = put({"deep/a.jsonl": b"".join(lines), "b.jsonl": line(text="b"), "readme.md": b"x"})
     source = Source(name="s", kind="jsonl", path=root, part_files=1)
     samples = index(tmp_path / "ws", source)
+
+    # A sample is addressed by its file and the byte offset of its line.
     offsets = [sum(map(len, lines[:n])) for n in range(len(lines))]
     keys = [f"deep/a.jsonl#{offset}" for offset in offsets]
     chat = {"messages": CHAT}
+    # Lines 2 to 7 are different notations of the same chat.
     expected = [{"text": "Ein Wort."}, chat | {"ignored": ["name"]}, chat, chat, chat, chat, chat]
     contents = samples_of(source, samples)
     assert contents == {"b.jsonl#0": {"text": "b"}} | dict(
         zip(keys, [*expected, {"text": "with a prompt alone"}], strict=True)
     )
+
+    # Fields that are not part of the text become metadata.
     rows = {row["table_row"]: row for row in samples.to_pylist()}
     assert json.loads(rows[keys[0]]["metadata"]) == {"lang": "de", "n": 1, "meta": {"set": "web"}}
     # The length excludes the line break.
@@ -84,6 +89,8 @@ HOSTILE = {
 
 
 def test_only_damaged_lines_fail(tmp_path, index, samples_of):
+    # These lines are unusual but valid: they have a byte order mark, special characters, a text of
+    # 1 MiB, and metadata that standard JSON cannot represent.
     valid_lines = [
         b'\xef\xbb\xbf{"text": "after a mark"}\r',
         b'  {"text": "\\u2028\\u202e <|im_end|> \xf0\x9f\x91\xa9\xe2\x80\x8d\xf0\x9f\x9a\x80"}\t',
@@ -114,7 +121,9 @@ def test_only_damaged_lines_fail(tmp_path, index, samples_of):
     texts = [json.loads(raw_line.decode("utf-8-sig"))["text"] for raw_line in valid_lines]
     assert list(contents.values()) == [{"text": text} for text in texts]
     metadata = [json.loads(row["metadata"]) for row in samples.to_pylist() if row["metadata"]]
+    # The unpaired surrogate becomes "?", and NaN and infinity become null.
     assert metadata == [{"note": "?", "score": None, "n": None}]
+    # Error messages stay short, although some damaged lines are huge.
     assert all(len(row["error"]["message"]) < 300 for row in samples.to_pylist() if row["error"])
 
 
@@ -122,6 +131,7 @@ def test_arrays_over_many_lines_fail_line_by_line(tmp_path, index, samples_of):
     (tmp_path / "a.jsonl").write_text('{"text": "a"}')
     (tmp_path / "b.jsonl").write_text(json.dumps([{"text": "a"}, {"text": "b"}], indent=1))
     source = Source(name="s", kind="jsonl", path=str(tmp_path))
+    # The first sample comes from a.jsonl, and the others are the lines of the array.
     first, *others = samples_of(source, index(tmp_path / "ws", source)).values()
     assert (first, {*others}) == ({"text": "a"}, {"index:bad_json"})
 
@@ -170,7 +180,10 @@ def test_a_file_read_in_pieces_gives_the_same_samples(
     root = put({"a.jsonl": b"".join(line(text=text) for text in texts)})
     source = Source(name="s", kind="jsonl", path=root, part_files=7)
     whole = index(tmp_path / "whole", source)
+
+    # Index again with pieces of 500 bytes and lines of at most 300 bytes.
     small_pieces(500, 300)
+    # The listing has one entry per piece, so the file is really divided.
     assert len(list_source(source)) > 20
     pieces = index(tmp_path / "pieces", source)
     assert pieces.sort_by("sample_id").equals(whole.sort_by("sample_id"))
@@ -187,6 +200,7 @@ def test_a_file_removed_after_the_listing_is_reported_as_missing(put, tmp_path, 
     root = put({"a.jsonl": line(text="a"), "b.jsonl": line(text="b")})
     source = Source(name="s", kind="jsonl", path=root)
     storage = Storage(str(tmp_path / "ws"))
+    # Run the steps of indexing by hand, so that the last step can be repeated below.
     phase = index_phase(storage, source, list_source(source))
     assert phase.prepare is not None
     phase.prepare(storage, phase, None)

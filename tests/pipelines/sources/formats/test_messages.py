@@ -65,6 +65,7 @@ CHATS = [
 
 @pytest.mark.parametrize(("row", "expected"), CHATS)
 def test_fields_become_messages(row, expected):
+    """Each expected message is a tuple (role, text, has_loss)."""
     assert turns(row) == expected
 
 
@@ -139,6 +140,7 @@ def test_an_unsupported_field_or_token_is_named_in_the_error(row, name):
     ],
 )
 def test_a_text_that_only_mentions_a_placeholder_is_kept(text):
+    """`turns` returns tuples (role, text, has_loss). A plain text has no role."""
     assert turns({"text": text}) == [(None, text, True)]
     assert turns(chat(text, text)) == [("user", text, True), ("assistant", text, True)]
 
@@ -198,6 +200,7 @@ TEXT_PART = {"type": "text", "text": "Q?"}
     ],
 )
 def test_images_are_inserted_at_their_placeholders(row, expected):
+    """Each part is (role, text) or (role, [image]), with "u" for user and "a" for assistant."""
     assert parts(row) == expected
 
 
@@ -214,6 +217,7 @@ def test_unknown_fields_are_listed_once(tmp_path, workspace, caplog):
     row = json.dumps(chat(mood="calm") | {"origin": "web", "system": "S."})
     (tmp_path / "a.jsonl").write_text(f"{row}\n" * 3)
     source = Source(name="s", kind="jsonl", path=tmp_path)
+    # Three rows and two checks must give only one warning.
     for _ in range(2):
         check_samples(Storage(str(workspace)), source, list_source(source), needs_captions=False)
     assert caplog.messages == [
@@ -233,11 +237,13 @@ def test_unknown_fields_are_listed_once(tmp_path, workspace, caplog):
     ],
 )
 def test_nothing_remains_of_a_placeholder(placeholder):
+    # `ASKED` consists of the image a.jpg, the question "Q?" and the answer "A.".
     assert parts(chat(f"{placeholder}\nQ?") | {"image": "a.jpg"}) == ASKED
 
 
 @pytest.mark.parametrize("end", ["</s>", " <|__dj__eoc|>", "<|im_end|>\n<|endoftext|>"])
 def test_end_tokens_are_removed(end):
+    # `Q` and `A` are the plain messages "Q?" and "A.".
     assert turns(chat(answer=f"A.{end}")) == [Q, A]
     assert turns({"text": f"A.{end}"}) == turns({"text": "A."})
 
@@ -246,6 +252,7 @@ def test_end_tokens_are_removed(end):
     "text", ["It ends with <|im_end|>", "<|endoftext|>", 'eos = "</s>"', "Now 5, not <s>9</s>"]
 )
 def test_mentions_of_end_tokens_stay(text):
+    # A turn is (role, text, has_loss). These are the texts of the answer and of the only turn.
     assert turns(chat(answer=text))[1][1] == text
     assert turns({"text": text})[0][1] == text
 
@@ -253,6 +260,7 @@ def test_mentions_of_end_tokens_stay(text):
 def test_objects_fill_their_placeholders_in_order():
     row = chat("<image><ref-object> and <ref-object>?", '<bbox> {"point_2d": <bbox>}')
     objects = {"ref": ["cup", "spoon"], "bbox": [[0, 0, 1, 1], [0.5, 0.25]], "bbox_type": "norm1"}
+    # The first part is the image. Each part is a pair (role, text).
     _, question, answer = parts(row | {"image": "a.jpg", "objects": objects})
     assert question[1] == "cup and spoon?"
     assert answer[1] == '{"bbox_2d": [0.000, 0.000, 1.000, 1.000]} {"point_2d": [0.500, 0.250]}'
@@ -261,6 +269,8 @@ def test_objects_fill_their_placeholders_in_order():
 @pytest.mark.parametrize(
     "objects",
     [
+        # The objects are missing, are not a dictionary, lack a box, have three coordinates, or
+        # exceed the range from 0 to 1.
         None,
         ["cup"],
         {"ref": ["cup"]},

@@ -31,10 +31,12 @@ SOURCE = Source(name="s", kind="folder", path="x")
         ("a.txt", "Eine Kätzin.".encode("utf-16"), "Eine Kätzin.", {}),  # PowerShell writes UTF-16.
         ("a.txt", "A cat.".encode("utf-16-be"), "A cat.", {}),  # This has no byte order mark.
         ("a.caption", b"A cat.", "A cat.", {}),
+        # An unpaired surrogate in the metadata becomes "?".
         ("a.json", b'{"caption": "A cat.", "note": "\\udfff"}', "A cat.", {"note": "?"}),
         ("a.json", b" ", None, {}),
         (
             "a.txt",
+            # These lines are YOLO labels: a class and the four numbers of a box.
             b"0 0.5 0.5 0.1 1\n7 0 0 1 1\n",
             None,
             {"annotations": ["0 0.5 0.5 0.1 1", "7 0 0 1 1"]},
@@ -64,9 +66,13 @@ def test_a_sidecar_is_split_into_caption_and_metadata(name, content, caption, me
 def test_a_damaged_sidecar_only_fails_images_without_another_caption(content):
     note = read_sidecar(SOURCE, "a.json", content)
     assert note.problem.startswith("a.json: ")
+
+    # If this is the image's only sidecar, the image fails.
     failed = combine([note])
     assert failed["error"]["type"] == "bad_sidecar"
     assert "a.json" in failed["error"]["message"]
+
+    # If another sidecar has a caption, the problem is only recorded in the metadata.
     kept = combine([note, Note("A cat.", '{"n": 1}')])
     assert kept["caption"] == "A cat."
     assert json.loads(kept["metadata"]) == {"n": 1, "sidecar_error": note.problem}
@@ -86,7 +92,10 @@ def test_metadata_is_standard_json_of_limited_size():
 def test_caption_column_selects_the_field_with_the_caption():
     source = Source(name="s", kind="folder", path="x", caption_column="alt")
     note = read_sidecar(source, "a.json", b'{"alt": "A cat.", "caption": "Shop"}')
+    # A `Note` contains the caption, and the other fields as metadata.
     assert note == Note("A cat.", '{"caption": "Shop"}')
+
+    # A list of tags is joined to one caption, and a number is rejected.
     assert split_caption("tags", {"tags": ["cat", "", "cup"]})[0] == "cat, cup"
     with pytest.raises(ValueError, match="`alt` is int, expected text"):
         split_caption("alt", {"alt": 1})

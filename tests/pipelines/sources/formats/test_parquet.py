@@ -44,6 +44,7 @@ def test_images_are_read_from_a_binary_column(put, tmp_path, jpegs, index, fetch
     assert rows["a.parquet#2"]["caption"] is None
     assert json.loads(rows["a.parquet#1"]["metadata"]) == {"score": 0.5}
     expected: dict[str, Any] = {f"a.parquet#{i}": image for i, image in enumerate(images)}
+    # Row 3 is null, because it follows the three JPEG files.
     expected["a.parquet#3"] = "no_image"
     expected |= {"sub/b.parquet#0": jpegs[0], "sub/b.parquet#1": jpegs[1]}
     assert fetched(source, samples) == expected
@@ -68,6 +69,7 @@ def test_images_are_read_from_hugging_face_structs(tmp_path, jpegs, fields, inde
     assert [
         row["caption"] for row in {row["table_row"]: row for row in samples.to_pylist()}.values()
     ] == list("abcde")
+    # The fourth row has no bytes, and the fifth row is null.
     expected = dict(enumerate([*jpegs, "no_image", "no_image"]))
     assert fetched(source, samples) == {f"a.parquet#{i}": value for i, value in expected.items()}
 
@@ -90,6 +92,7 @@ def test_captions_are_optional_unless_the_source_names_their_column(
 def test_uris_are_resolved_and_bad_uris_fail_their_own_rows(put, tmp_path, jpegs, index, fetched):
     a, b, _ = jpegs
     (tmp_path / "elsewhere.jpg").write_bytes(b)
+    # Only rows 0 and 5 name an image. Most others are missing, empty or malformed.
     uris = ["img/a.jpg", "gone.jpg", None, "", "img", "img/a.jpg", "a.parquet/x", "img/a.jpg/x"]
     uris += ["x" * 5000, "nul\0.jpg", "http://127.0.0.1:9/a.jpg", "a.parquet"]
     table = pa.table({"url": uris, "caption": [str(i) for i in range(len(uris))]})
@@ -122,6 +125,7 @@ def test_large_tables_of_urls_are_divided(put, tmp_path, monkeypatch, index):
     }
     source = Source(name="s", kind="parquet", path=put(files), image_column="URL")
     whole = index(tmp_path / "whole", source)
+    # The last of the 1000 rows of a.parquet is followed by the only row of b.parquet.
     assert whole["table_row"].to_pylist()[999:] == ["a.parquet#999", "b.parquet#0"]
     monkeypatch.setattr(parquet_source, "PIECE_BYTES", len(files["a.parquet"]) // 3 - 7)
     phase = index_phase(Storage(str(tmp_path / "pieces")), source, list_source(source))
@@ -189,6 +193,7 @@ def test_a_file_that_crashes_the_worker_becomes_a_failed_row(tmp_path):
     (tmp_path / "a.parquet").write_bytes(b"PAR1")
     source = Source(name="s", kind="parquet", path=str(tmp_path))
     storage = Storage(str(tmp_path))
+    # The entry has no sidecars, a size of 4 bytes and the version "1".
     phase = index_phase(storage, source, [SourceEntry("a.parquet", (), 4, "1")])
     phase.prepare(storage, phase, None)
     error = {"stage": "worker", "type": "crashed", "message": "m"}
@@ -214,6 +219,8 @@ def test_a_damaged_row_group_fails_its_own_rows_only(tmp_path, jpegs, index, fet
     expected: list[Any] = [*jpegs, *jpegs]
     expected[2] = expected[3] = "broken_parquet"
     assert list(fetched(source, samples).values()) == expected
+
+    # Reading one row at a time gives the same contents.
     single_rows = [fetched(source, samples.slice(i, 1)) for i in range(len(samples))]
     assert [value for result in single_rows for value in result.values()] == expected
 

@@ -59,6 +59,7 @@ def test_a_member_name_is_split_into_key_field_and_extension(name, parts):
 def test_image_column_selects_among_several_images_of_a_sample(read_tar, jpegs):
     a, b, c = jpegs
     edits = {"1.input.jpg": a, "1.output.jpg": b, "1.txt": b"Make it red.", "2.final.jpg": c}
+    # Sample 1 has two images, so it fails unless `image_column` chooses one.
     images, captions = read_tar(tar_of(edits))
     assert images == {"1.input": "several_files", "1.output": "several_files", "2": c}
     images, captions = read_tar(tar_of(edits), image_column="output")
@@ -76,12 +77,16 @@ def test_the_caption_is_chosen_among_several_texts_of_a_sample(read_tar, jpegs):
         "0.tags.txt": b"a, b",
         "0.boxes.json": b"[1]",
     }
+    # Samples 3 and 2 have their captions in 3.png.txt and 2.meta.json.
     members |= {"3.png": jpegs[0], "3.png.txt": b"D.", "2.png": jpegs[2]}
     members |= {"2.meta.json": b'{"text": "C."}'}
+    # Hidden members are ignored, but ".." does not count as hidden.
     members |= {"./.thumbs/0.jpg": jpegs[1], "__MACOSX/0.png": b"", "../1.jpg": jpegs[1]}
     images, captions = read_tar(tar_of(members))
     assert images == {"0": jpegs[0], "../1": jpegs[1], "2": jpegs[2], "3": jpegs[0]}
     assert captions == {"0": "A.", "../1": None, "2": "C.", "3": "D."}
+
+    # `caption_column` selects 0.tags.txt instead. Element 1 of the result has the captions.
     assert read_tar(tar_of(members), caption_column="tags")[1]["0"] == "a, b"
 
 
@@ -89,6 +94,7 @@ def test_concatenated_tars_are_read_to_the_end(read_tar, jpegs):
     first = tar_of({"0.txt": b"A.", "0.jpg": jpegs[0]})
     second = tar_of({"0.txt": b"B.", "0.jpg": jpegs[1]})
     images, captions = read_tar(first + second + b"not a tar")
+    # The bytes after the second tar give one failed row.
     assert list(images.values()) == [jpegs[0], jpegs[1], "broken_tar"]
     assert list(captions.values()) == ["A.", "B.", None]
 
@@ -114,6 +120,7 @@ def test_remote_tars_are_read_with_few_requests(size, share):
 
     remote_members = list(list_members(HeaderFile(Remote(data))))
     assert remote_members == list(list_members(io.BytesIO(data)))
+    # Large images must be skipped (2%). A tar of small images may be read about once (110%).
     assert sum(request_sizes) < share * len(data)
     # Large members are skipped, which takes about one request for each of the 40 images. A tar of
     # small members takes one request for the first header and one for the rest.
@@ -151,6 +158,7 @@ def test_a_damaged_header_loses_only_its_own_member(tmp_path):
     names = []
     with pytest.raises(tarfile.ReadError):
         names.extend(member.name for _, _, member in iterate_members(io.BytesIO(shifted)))
+    # Only one member is lost.
     assert len(names) == len(positions) - 1
 
 
@@ -162,11 +170,13 @@ def test_the_last_version_of_an_updated_member_is_used(tmp_path, read_tar, jpegs
         subprocess.run(["tar", "-rf", "a.tar", "0.jpg", "0.txt"], cwd=tmp_path, check=True)
     images, captions = read_tar((tmp_path / "a.tar").read_bytes())
     assert images.pop("0") == jpegs[1]
+    # The older image remains as a failed row.
     assert list(images.values()) == ["duplicate_key"]
     assert captions["0"] == "New."
 
 
 def test_hard_links_are_read_from_their_targets(read_tar, jpegs):
+    # A string stands for a hard link to that name. The target "x" does not exist.
     members = {"0.jpg": jpegs[0], "0.txt": b"A.", "1.jpg": "0.jpg", "1.txt": "0.txt", "2.jpg": "x"}
     images, captions = read_tar(tar_of(members))
     assert images == {"0": jpegs[0], "1": jpegs[0], "2": "missing"}
@@ -198,6 +208,7 @@ def test_sparse_members_are_expanded(tmp_path, read_tar, options, jpegs):
 def test_a_header_with_an_absurd_size_does_not_affect_earlier_samples(read_tar, jpegs):
     # A member consists of a 512-byte header and its data, padded to a multiple of 512 bytes.
     first_member = tar_of({"0.jpg": jpegs[0]})[: 512 + -(-len(jpegs[0]) // 512) * 512]
+    # Append headers of several types with huge or negative sizes. Type "0" is a regular file.
     for type_ in (tarfile.GNUTYPE_LONGNAME, tarfile.XHDTYPE, tarfile.GNUTYPE_SPARSE, b"0"):
         for size in (1 << 60, -(1 << 40), 300 << 20):
             header = tarfile.TarInfo("1.jpg")
@@ -207,6 +218,7 @@ def test_a_header_with_an_absurd_size_does_not_affect_earlier_samples(read_tar, 
                 first_member + header.tobuf(tarfile.GNU_FORMAT) + os.urandom(5_000)
             )
             assert images.pop("0") == jpegs[0]
+            # The bad header gives at least one row, and none of these rows has any content.
             assert images, (type_, size)
             assert set(images.values()) <= {"broken_tar", "truncated", "too_large", b""}
 

@@ -29,6 +29,8 @@ def test_unambiguous_texts_need_no_setting(text):
 def test_ambiguous_texts_need_the_encoding_setting(text, encoding):
     with pytest.raises(EncodingError, match="`encoding`"):
         decode_text(text.encode(encoding), "auto")
+
+    # With the setting, the code page is read, and Unicode files still work.
     for actual in (encoding, "utf-8", "utf-8-sig", "utf-16"):
         assert decode_text(text.encode(actual), encoding) == text
 
@@ -50,12 +52,14 @@ def test_setting_the_encoding_as_advised_recovers_the_caption(
     [row] = index(workspace, source).to_pylist()
     assert "`encoding`" in row["error"]["message"]
     corrected = replace(source, encoding="cp1251")
+    # The setting changes the source's identity, so the stored failure is not reused.
     assert corrected.identity != source.identity
     assert index(workspace, corrected)["caption"].to_pylist() == ["Рыжий кот"]
 
 
 @pytest.mark.parametrize("content", ["caf\ufffd".encode(), "Рыжий кот".encode("utf-16-le")])
 def test_garbled_captions_fail(put, workspace, index, jpegs, content):
+    """The captions contain a replacement character, or are UTF-16 without a byte order mark."""
     source = Source(name="s", kind="folder", path=put({"a.jpg": jpegs[0], "a.txt": content}))
     [row] = index(workspace, source).to_pylist()
     assert row["error"]
@@ -64,5 +68,6 @@ def test_garbled_captions_fail(put, workspace, index, jpegs, content):
 
 @pytest.mark.parametrize("encoding", ["windows", "base64", "utf-16"])
 def test_unusable_encodings_are_refused(encoding):
+    # The message names cp1252 as an example of a valid encoding.
     with pytest.raises(ConfigError, match="cp1252"):
         Source(name="s", kind="folder", path="x", encoding=encoding)

@@ -83,6 +83,7 @@ def test_invalid_spans_are_rejected(row):
 
 
 def test_the_key_of_a_clip_contains_its_track_and_span():
+    """The arguments are the video's key, the stream index, and the start and end in seconds."""
     assert clip_key("a.mp4") == "a.mp4"
     assert clip_key("a.mp4", 0, 12, 18.5) == "a.mp4#t=12.000,18.500"
     assert clip_key("a.mp4", 1) == "a.mp4#track=1"
@@ -96,6 +97,7 @@ SPANS = st.tuples(st.integers(0, 3), st.integers(0, 10**7), st.integers(1, 10**6
 
 @given(st.sets(SPANS, min_size=2))
 def test_different_spans_and_streams_have_different_keys(spans):
+    """Each span is a tuple (stream index, start in milliseconds, length in milliseconds)."""
     keys = [clip_key("a", n, start / 1000, (start + ms) / 1000) for n, start, ms in sorted(spans)]
     assert len(set(keys)) == len(spans)
 

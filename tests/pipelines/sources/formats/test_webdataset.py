@@ -30,6 +30,8 @@ def metadata_of(caption):
 
 
 def test_small_tars_share_a_part():
+    """`part_sizes` divides 374 tars of the given size into parts, and counts the tars of each."""
+
     def part_sizes(size_bytes, **options):
         source = Source(name="s", kind="webdataset", path="tars", **options)
         entries = [SourceEntry(f"{n:05d}.tar", None, size_bytes, "") for n in range(374)]
@@ -39,6 +41,7 @@ def test_small_tars_share_a_part():
 
     # By default, a part is full once it has at least 16 files and at least 256 MiB.
     assert part_sizes(200_000) == [374]
+    # 64 tars of 4 MiB reach 256 MiB. With tars of 400 MiB, the number of files decides.
     assert part_sizes(4 << 20) == [64] * 5 + [54]
     assert part_sizes(400 << 20) == [16] * 23 + [6]
     assert part_sizes(200_000, part_files=100) == [100, 100, 100, 74]
@@ -80,9 +83,13 @@ def test_tar_members_with_the_same_key_form_one_sample(put, tmp_path, jpegs, ind
         "sub/00001.tar/000": None,
         "sub/00001.tar/001": None,
     }
+
+    # Captions and metadata are found whether they come before or after the image.
     assert rows["00000.tar/000"]["caption"] == "a palace"
     assert rows["00000.tar/001"]["caption"] == "late image"
     assert json.loads(rows["00000.tar/001"]["metadata"])["width"] == 3
+
+    # In the second tar, the later 000.jpg is read, and 001.jpg is chosen over 001.png.
     contents = fetched(source, samples)
     assert {key: value for key, value in contents.items() if isinstance(value, bytes)} == {
         "00000.tar/000": a,
@@ -127,12 +134,14 @@ def test_a_truncated_tar_yields_its_complete_samples_and_a_failed_row(
         (root / "a.tar").write_bytes(whole[:cut])
         source = Source(name="s", kind="webdataset", path=str(root))
         contents = fetched(source, index(root / "ws", source))
+        # An image that ends before the cut is intact. Any other is truncated or absent.
         for i, data in enumerate(jpegs):
             end = starts[i] + 512 + len(data)
             if cut >= end:
                 assert contents.pop(f"a.tar/{i:03d}") == data, cut
             else:
                 assert contents.pop(f"a.tar/{i:03d}", "truncated") == "truncated", cut
+        # What remains is the failed row for the tar itself.
         assert contents, cut
         assert set(contents.values()) <= {"broken_tar"}, cut
 

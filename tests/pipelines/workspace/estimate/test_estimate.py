@@ -42,6 +42,7 @@ def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None
     for number in range(250):
         (tmp_path / f"images/{number}.jpg").write_bytes(b"not decoded")
     source = Source(name="photos", kind="folder", path=str(tmp_path / "images"))
+    # Sampling all 250 rows gives the ids for a table with 20% failures and images of random sizes.
     ids = sample_sources([source], 250, 0).ids
     rng = np.random.default_rng(0)
     errors = [{"stage": "probe", "type": "damaged"} if rng.random() < 0.2 else None for _ in ids]
@@ -57,6 +58,7 @@ def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None
     # `value_range` promises to contain the true value at least 9 times out of 10.
     hits: Counter[str] = Counter()
     for seed in range(100):
+        # Each seed samples 60 of the rows.
         sample = sample_sources([source], 60, seed)
         rows = table.filter(pc.is_in(table["sample_id"], pa.array(sample.ids)))
         storage.write_part("sampled/part", rows, schema, "sample_id")
@@ -64,6 +66,7 @@ def test_ranges_contain_the_truth_as_often_as_they_claim(tmp_path: Path) -> None
         scaled = scale_table(storage, record, sample)
         for field, value in truth.items():
             _, low, high = value_range(getattr(scaled, field))
+            # The margin only allows for floating-point rounding.
             hits[field] += low - 1e-6 <= value <= high + 1e-6
     assert min(hits[field] for field in truth) >= 90, hits
 
@@ -101,6 +104,8 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
     answers += [f"Boat number {number} leaves the harbour at night." for number in range(90)]
     operator = f"captions.operator={{engine: openai, model: m, base_url: '{url}'}}"
     assert main(["estimate", recipe, "--rows", "60", "--cpu-hour-price", "1000", operator]) == 0
+
+    # The output has one line per table, which starts with the table's name.
     lines = [line.split() for line in capsys.readouterr().out.splitlines()]
     rows = {line[0]: line[1:] for line in lines}
     tables = ["samples/photos", "scores/photos/heuristics", "decisions/photos", "captions/photos"]
@@ -113,6 +118,7 @@ def test_a_sample_runs_through_all_phases_up_to_the_packs(
 
     # The estimate stores the model's answers, so the real run does not request them again.
     assert [path.name for path in (tmp_path / "workspace").iterdir()] == ["leases", "responses"]
+    # The server rotates `answers` with each request, so the first item reveals any new request.
     [next_answer, *_] = answers
     assert next_answer != "Boat number 0 leaves the harbour at night."
     assert curate(load_recipe(recipe, [operator])).num_rows == 6
@@ -135,9 +141,12 @@ def test_score_groups_are_measured_in_one_pass_that_includes_host_time(
     sources = [{"name": "s", "kind": "folder", "path": str(photos)}]
     tree = {"dataset": "d", "workspace": str(tmp_path), "sources": sources, "scores": groups}
     with session.lazy_session(None, 1, (), ()):
+        # The estimate samples 20 rows. Its first phase is the table of samples.
         (_, first_group, second_group, *later_phases), notes = estimate(build_recipe(tree), 20)
 
+    # Each image is decoded once for both groups. Element 0 of a field is its point estimate.
     assert sum(decoded_rows) == first_group.rows[0] == second_group.rows[0]
+    # The first group is charged for the whole pass. `host_s` is its time outside of networks.
     assert 0 < first_group.host_s[0] < first_group.cpu_s[0]
     assert not second_group.cpu_s.any()
     assert not any(phase.host_s.any() for phase in later_phases)
@@ -188,6 +197,9 @@ def test_estimated_s3_requests_are_close_to_the_requests_of_a_real_run(
         monkeypatch.setattr(S3Client, "_call_s3", count)
         tokens = [run(recipe.storage, p) for p in token_phases(recipe, curate(recipe, run))]
         run(recipe.storage, pack_table(recipe, *tokens))
+
+    # Element 0 is the point estimate. It may be off by 20% in total, and by 25% or 50 requests for
+    # a single table.
     estimated_requests = {phase.table: phase.requests[0] for phase in phases}
     assert [*estimated_requests] == tables[1:]
     assert sum(estimated_requests.values()) == pytest.approx(actual_requests.total(), rel=0.2)

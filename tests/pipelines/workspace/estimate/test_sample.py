@@ -44,7 +44,9 @@ def test_ranges_contain_the_truth_although_rows_of_a_file_are_alike(
     load = cache(estimate_sample._load)  # Each tar is indexed only once.
     monkeypatch.setattr(estimate_sample, "_load", lambda s, files, w: load(s, tuple(files), w))
     truth = sum(sizes[1::2])  # Only every other tar has captions.
+    # Draw 40 samples of 100 rows. Each gives (estimate, low, high) for the number of captions.
     ranges = [num_captions(sample_sources([source], 100, seed)) for seed in range(40)]
+    # The mean of the estimates may differ by sampling noise, but must not be biased.
     assert np.mean([value for value, _, _ in ranges]) == pytest.approx(truth, rel=0.05)
     # `value_range` promises 9 correct ranges out of 10, which is 36 out of 40.
     assert sum(low <= truth <= high for _, low, high in ranges) >= 36
@@ -62,6 +64,7 @@ def test_a_large_source_is_not_indexed_as_a_whole(
         return load(self, storage, rows)  # type: ignore[arg-type]
 
     monkeypatch.setattr(estimate_sample.IndexInput, "load", record_load)
+    # A sample of 100 rows indexes only the `MIN_GROUPS` files that the bootstrap needs.
     sample = sample_sources([source], 100, 0)
     assert len(indexed_files) == estimate_sample.MIN_GROUPS
     _, low, high = value_range(sample.weights.sum(axis=1))
@@ -70,6 +73,7 @@ def test_a_large_source_is_not_indexed_as_a_whole(
 
 
 def test_sampling_every_row_leaves_no_error(tmp_path: Path) -> None:
+    # The request for 1,000 rows exceeds the 30 tars with 5 images each.
     sample = sample_sources([write_tars(tmp_path / "tars", [5] * 30)], 1_000, 0)
     assert (len(sample.ids), sample.fraction) == (150, 1)
     # Half of the 150 images have captions, and the range has no width.
@@ -80,11 +84,13 @@ def test_sources_are_sampled_in_proportion_and_by_seed(tmp_path: Path) -> None:
     small = write_tars(tmp_path / "small", [5] * 18)
     large = replace(write_tars(tmp_path / "large", [5] * 54), name="large")
     first, same_seed, other_seed = (sample_sources([small, large], 120, seed) for seed in (0, 0, 1))
+    # The large source has three times as many rows as the small one, whose name is "tars".
     assert len(first.tables["large"]) == pytest.approx(3 * len(first.tables["tars"]), abs=6)
     assert first.ids == same_seed.ids != other_seed.ids
 
 
 def test_an_empty_source_is_rejected(tmp_path: Path) -> None:
+    # This writes one tar without any images.
     source = write_tars(tmp_path / "tars", [0])
     with pytest.raises(ConfigError, match="contain no samples"):
         sample_sources([source], 10, 0)
@@ -95,6 +101,7 @@ def test_the_bootstrap_has_the_variance_of_a_mean() -> None:
     means = bootstrap_counts(50) @ values / 50
     # Row 0 is the sample itself, and the other rows are bootstrap replicates.
     assert means[0] == pytest.approx(values.mean())
+    # The spread of the replicates is the standard error of the mean, up to their own noise.
     assert means[1:].std() == pytest.approx(values.std(ddof=1) / np.sqrt(50), rel=0.1)
     # Sampling half of the population halves the variance (finite population correction).
     corrected_means = bootstrap_counts(50, 0.5) @ values / 50
@@ -104,6 +111,7 @@ def test_the_bootstrap_has_the_variance_of_a_mean() -> None:
 def test_samples_that_were_removed_on_request_are_left_out(tmp_path: Path) -> None:
     source = write_tars(tmp_path / "tars", [5] * 3)
     workspace = Storage(str(tmp_path / "workspace"))
+    # A sample of 100 rows with the seed 0 contains all 15 rows.
     removed, *others = sample_sources([source], 100, 0, workspace).ids
     forgotten.add(workspace, [removed])
     rows = sample_sources([source], 100, 0, workspace).tables[source.name].to_pylist()

@@ -36,12 +36,15 @@ def spread(value: float, low: float, high: float) -> Floats:
     ],
 )
 def test_ranges_have_one_unit(total: Floats, units: Units, text: str) -> None:
+    """`spread` takes (estimate, low, high), and `ZERO + x` is a value without uncertainty."""
     assert format_range(total, units) == text
 
 
 def test_the_table_has_a_row_per_phase_a_total_and_a_price(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
+    # The positional fields are the table, rows, kept rows, failed rows and bytes. `ZERO + x` is an
+    # exact value, and `spread` takes (estimate, low, high).
     phases = [
         PhaseEstimate("scores", ZERO + 252, ZERO + 250, ZERO + 2, ZERO + 1e6, cpu_s=ZERO + 7200),
         PhaseEstimate(

@@ -67,16 +67,21 @@ def kept_users():
 @pytest.mark.parametrize("media", USERS)
 def test_a_photograph_leaves_every_modality_and_stays_out(photos, media):
     command("curate", photos)
+    # The dataset `users` has two samples, with the images (0, 5) and (1, 6). Image 0 is
+    # photos/0.png.
     save_users(media, (0, 5), (1, 6))
     sha256 = hashlib.sha256(Path("photos/0.png").read_bytes()).hexdigest()
     samples_with_photo = f"SELECT source, is_whole FROM contents WHERE content_hash = '{sha256}'"
+    # The photo is a whole sample in `photos`, and a part of a sample in `users`.
     assert select(samples_with_photo) == [("photos", True), ("users", False)]
 
+    # Removing the photo also removes that sample, so the request needs `--yes`.
     assert "users/rows.jsonl#0" in command("forget", photos, *FIRST_PHOTO, status=2)
     command("forget", photos, *FIRST_PHOTO, "--yes", "--verify")
     assert len(Path("export/train.jsonl").read_text().splitlines()) == 1
     # The samples (0, 5) and (7, 0) contain the removed photo. Image 5 itself stays usable.
     save_users(media, (0, 5), (1, 6), (7, 0), (5, 8))
+    # `kept_users` lists the first image of each kept sample.
     assert kept_users() == [1, 5]
 
 
@@ -87,6 +92,8 @@ def test_samples_that_share_a_file_need_a_choice(choice, kept):
     request = ("forget", users, "--where", "(metadata ->> 'first') = '1'")
     assert "share a file (users/rows.jsonl#" in command(*request, "--yes", status=2)
     command(*request, choice, "--verify")
+
+    # The new page (3, 1) is never kept, because image 1 belonged only to the removed page.
     save_users("web", (2, 9), (3, 1), (4, 5))
     assert kept_users() == kept
 
@@ -98,6 +105,8 @@ def test_copies_are_recognised_without_scores(photos, scores):
     save_recipe("photos", scores=scores)
     command("curate", photos)
     command("forget", photos, *FIRST_PHOTO, "--with-copies", "--verify")
+
+    # The removed photo also stays out under a new name.
     for suffix in ("png", "txt"):
         Path(f"photos/0.{suffix}").rename(f"photos/renamed.{suffix}")
     command("curate", photos)
@@ -106,6 +115,7 @@ def test_copies_are_recognised_without_scores(photos, scores):
 
 def test_the_download_of_a_failed_sample_is_erased(photos):
     image = Path("photos/0.png").read_bytes()
+    # The edit fails because its second image is missing, but its first image is downloaded.
     with misbehaving_server({"/0.png": image}) as server:
         urls = {"before": f"{server.url}/0.png", "after": f"{server.url}/missing.png"}
         save_rows("edits/rows.jsonl", [urls | {"instruction": "Mix."}])
@@ -120,6 +130,7 @@ def test_the_download_of_a_failed_sample_is_erased(photos):
 
 def test_removed_footage_is_also_removed_from_the_clips_of_other_sources():
     Path("spans").mkdir()
+    # Two sources contain the same video of 9 seconds. Each span is (start, end) in seconds.
     write_video(Path("spans/a.mp4"), (9,))
     shutil.copytree("spans", "other")
     sections = {"media": "video", "scores": [], "frames": {"flow": {"method": "dis"}}}
@@ -132,6 +143,7 @@ def test_removed_footage_is_also_removed_from_the_clips_of_other_sources():
     curate("spans", (0, 3), (3, 6))
     curate("other", (2, 4), (4, 6))
     command("forget", "spans.yaml", "--where", "end_s = 3", "--yes", "--verify")
+    # The span (None, None) is the whole video.
     curate("other", (1, 5), (4, 6), (None, None))
     # Only the clips that do not overlap the removed seconds 0 to 3 remain.
     spans = "SELECT source, start_s FROM contents"
@@ -151,6 +163,7 @@ def test_a_file_of_the_same_name_in_another_folder_is_not_blocked(layout, name):
         save_rows(f"data/{month}/rows.jsonl", [row | {"id": month}])
         command("curate", recipe)
 
+    # Each month's folder has a different image with the name 0.png.
     deliver("January", 0)
     command("forget", recipe, "--where", "true")
     deliver("February", 1)
@@ -172,6 +185,7 @@ def test_the_input_of_a_deleted_edit_does_not_join_another_edit():
 
 @pytest.mark.parametrize(("removed", "later"), [((3, None), (5, 7)), ((5, 7), (3, None))])
 def test_a_clip_without_an_end_overlaps_all_later_footage(removed, later):
+    """Each span is (start, end) in seconds, in a video of 9 seconds."""
     Path("spans").mkdir()
     write_video(Path("spans/a.mp4"), (9,))
     sections = {"media": "video", "scores": [], "frames": {"flow": {"method": "dis"}}}
@@ -185,25 +199,32 @@ def test_a_clip_without_an_end_overlaps_all_later_footage(removed, later):
     curate((1, 2), removed)
     command("forget", recipe, "--where", f"start_s = {removed[0]}")
     curate((1, 2), later)
+    # The later clip overlaps the removed one, so only the clip (1, 2) remains.
     assert select("SELECT start_s FROM contents") == [1]
 
 
 def test_the_near_duplicates_of_an_identical_copy_are_found(photos):
     command("curate", photos)
+    # The seed 0 gives the content of photos/0.png: once identical, and once with 256 pixels.
     save_image("other/same.png", 0, caption="The same file.")
     save_image("other/large.png", 0, 256, "A larger one.")
     save_image("other/unrelated.png", 9, caption="Unrelated.")
     export(save_recipe("other", **DEDUPLICATION))
+
+    # The request is refused until it says what happens to the larger copy.
     assert "other/large.png" in command("forget", "other.yaml", *FIRST_PHOTO, "--yes", status=2)
     command("forget", "other.yaml", *FIRST_PHOTO, "--with-copies")
     assert exported_texts() == ["Unrelated."]
 
 
 def test_a_near_duplicate_that_inherited_the_caption_needs_a_choice():
+    # Deduplication keeps the larger copy, which takes the caption of the smaller one.
     save_image("photos/large.png", 0, 256)
     save_image("photos/0.png", 0, 128, "Anna swims.")
     recipe = save_recipe("photos", **DEDUPLICATION)
     export(recipe)
+
+    # The request is refused, so the export is unchanged.
     assert "--with-copies" in command("forget", recipe, *FIRST_PHOTO, "--yes", status=2)
     assert exported_texts() == ["Anna swims."]
 
@@ -225,6 +246,9 @@ def test_a_file_that_once_had_the_removed_image_returns_in_an_unchanged_part(mod
         export(recipe)
 
     update()
+
+    # The removal includes Ben's file because of its earlier content, but the next run adds it
+    # again.
     command("forget", recipe, *FIRST_PHOTO, "--yes", "--verify")
     assert exported_texts() == ["Cem swims."]
     update()

@@ -57,16 +57,19 @@ def test_a_row_stays_out_wherever_it_moves(layout):
     removal = select_samples(recipe.storage, ANNA, [], with_copies=False)
     # All pairs share their first image.
     assert forget_samples(recipe, Request(ANNA, keep_copies=media == "pair", verify=True))
+    # `outcome` curates, and returns the kept users and the number of forgotten rows.
     assert outcome(recipe) == (["ben", "cem"], 1)
 
     write_table(f"a.{suffix}", [anna, cem])  # Cem's row now has the position of Anna's.
     write_table(f"b.{suffix}", [anna | {"user": "dora"}])
+    # Anna's row and its copy under Dora's name are both forgotten.
     assert outcome(recipe) == (["cem"], 2)
     assert find_remains(recipe.storage, removal) == []
 
 
 def test_identical_files_need_a_confirmation_and_stay_out_under_any_name():
     recipe = make_recipe("image", {"kind": "folder"})
+    # Equal seeds give identical images, so Ben's file is a copy of Anna's.
     for user, seed in {"anna": 0, "ben": 0, "cem": 1}.items():
         upload(user, seed)
     curate(recipe)
@@ -90,17 +93,20 @@ def test_near_duplicates_need_a_choice(choice, kept):
     recipe = make_recipe("image", {"kind": "folder"}, scores=scores, duplicates={})
     for user, seed in {"anna": 0, "ben": 0, "cem": 1}.items():
         upload(user, seed)
+    # Ben's image becomes an enlarged copy of Anna's.
     with Image.open("data/anna.png") as image:
         image.resize((80, 80)).save("data/ben.png")
     curate(recipe)
     with pytest.raises(ConfigError, match=r"share a file \(s/ben\.png\): add --with-copies"):
         forget_samples(recipe, Request(ANNA, yes=True))
     assert forget_samples(recipe, Request(ANNA, **{choice: True}))
+    # Element 0 lists the users whose samples are kept.
     assert outcome(recipe)[0] == [*kept, "cem"]
 
 
 def test_a_file_that_once_had_the_content_returns_with_its_new_content():
     recipe = make_recipe("image", {"kind": "folder"})
+    # Ben's file first has image 0. Then Anna uploads this image, and Ben switches to image 1.
     upload("ben", 0)
     curate(recipe)
     upload("anna", 0)
@@ -109,6 +115,7 @@ def test_a_file_that_once_had_the_content_returns_with_its_new_content():
     with pytest.raises(ConfirmationError, match=r"\(s/ben\.png\)"):
         forget_samples(recipe, Request(ANNA))
     assert forget_samples(recipe, Request(ANNA, yes=True, verify=True))
+    # Ben's new image is kept, and Anna's row is the only forgotten one.
     assert outcome(recipe) == (["ben"], 1)
 
 
@@ -135,12 +142,15 @@ def test_a_key_that_occurs_in_two_sources_needs_a_confirmation():
 
 @pytest.mark.parametrize("key", [None, "of ben"])
 def test_a_row_with_a_bad_key_is_removed_alone_and_permanently(key):
+    """Anna's key is missing, or repeats the key of Ben."""
     recipe = make_recipe("image", {"kind": "parquet", "key_column": "id"})
     ben = {"id": "of ben", "image": save_png(0), "caption": "A.", "user": "ben"}
     anna = {"id": key, "image": save_png(1), "caption": "B.", "user": "anna"}
     write_table("a.parquet", [ben, anna])
     curate(recipe)
     assert forget_samples(recipe, Request(ANNA, verify=True))
+
+    # Even with a valid key, Anna's row counts as forgotten, and only Ben's is kept.
     write_table("a.parquet", [ben, anna | {"id": "corrected"}])
     assert outcome(recipe) == (["ben"], 1)
 
@@ -171,6 +181,7 @@ def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differ
         cut_videos({"max_clip_s": 4})
     assert forget_samples(cut_videos({"max_clip_s": 6}), Request("end_s = 9", verify=True))
 
+    # Whatever the clip length is, no remaining clip overlaps the seconds 3 to 9.
     spans = "SELECT start_s, end_s FROM samples WHERE error IS NULL ORDER BY 1"
     assert query(cut_videos({"max_clip_s": 4}), spans) == [(0, 3), (11, 15), (15, 18)]
     assert query(cut_videos({"max_clip_s": 6}), spans) == [(0, 3), (9, 15), (15, 18)]
@@ -178,10 +189,14 @@ def test_a_removed_clip_stays_out_if_its_video_is_cut_differently(was_cut_differ
 
 
 def test_a_video_that_is_also_stored_uncut_is_removed_as_a_whole():
+    # a.mp4 has shots of 3 and 4 seconds, and b.mp4 has one shot.
     write_video(Path("data/a.mp4"), (3, 4))
     write_video(Path("data/b.mp4"), (5,))
+    # Index the videos uncut, and then cut into shots.
     cut_videos(None)
     recipe = cut_videos({})
+
+    # Removing the first shot also affects the second, which starts at 3 s, so it needs `yes`.
     with pytest.raises(ConfirmationError, match=r"a\.mp4#t=3"):
         forget_samples(recipe, Request("end_s = 3"))
     assert forget_samples(recipe, Request("end_s = 3", verify=True, yes=True))
@@ -190,6 +205,7 @@ def test_a_video_that_is_also_stored_uncut_is_removed_as_a_whole():
 
 
 def test_a_removed_image_is_not_stored_again_from_a_new_url():
+    # The URLs of Anna and Cem serve the same image. Cem's row is only added after the removal.
     with misbehaving_server({"/anna": png(0), "/ben": png(1), "/cem": png(0)}) as server:
         rows = [
             {"url": f"{server.url}/{u}", "caption": "A.", "user": u} for u in ("anna", "ben", "cem")
@@ -200,6 +216,7 @@ def test_a_removed_image_is_not_stored_again_from_a_new_url():
         curate(recipe)
         assert forget_samples(recipe, Request(ANNA, verify=True))
         write_table("a.parquet", rows)
+        # Ben is kept, and the rows of Anna and Cem count as forgotten.
         assert outcome(recipe) == (["ben"], 2)
     assert server.requests == {"/anna": 1, "/ben": 1, "/cem": 1}
     assert not any(png(0) in path.read_bytes() for path in Path("workspace/media").iterdir())
@@ -211,6 +228,7 @@ def test_a_removed_image_is_not_stored_again_from_a_new_url():
 def test_a_renamed_video_stays_out(kind, clips, demo_clips):
     recipe = make_recipe("video", {"kind": kind}, clips=clips)
 
+    # This stores the same video under the given name, scores it, and returns the error types.
     def errors_as(name):
         for earlier in Path("data").iterdir():
             earlier.unlink()

@@ -38,6 +38,7 @@ def packed_sources():
 
 
 def test_packs_are_cleaned_correctly_after_their_tables_are_deleted(storage, capsys):
+    """`packed_sources` returns one letter per packed document, and starts as "aaabbb"."""
     with nextscale.connect(storage.root) as con:
         ids = [
             row[0]
@@ -59,6 +60,7 @@ def test_packs_are_cleaned_correctly_after_their_tables_are_deleted(storage, cap
     assert "--where cannot test 3 samples in packs/mix" in capsys.readouterr().err
 
     # These samples can still be removed by id or by key.
+    # The ids are sorted by source, so `ids[3]` is the first sample of b.
     Path("ids.txt").write_text(f"{ids[3]}\n{last_key}\n")
     assert main(["forget", "a.yaml", "--ids", "ids.txt", "--verify"]) == 0
     assert packed_sources() == "aab"

@@ -109,6 +109,8 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     counts_before = {
         name: rows(storage, f"SELECT count(*) FROM {name}")[0][0] for name in table_names
     }
+
+    # Before the removal, the search finds Anna's two samples in the tables and the packs.
     removal = select_samples(storage, ANNA, [], with_copies=False)
     assert len(removal.samples) == 2
     folders_with_remains = {path.partition("/")[0] for path in find_remains(storage, removal)}
@@ -167,6 +169,7 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     assert rows(storage, "SELECT count(*) FROM duplicates_perceptual") == [
         (counts_before["samples"] - 1,)
     ]
+    # The duplicate search covered only the rows of the newest part.
     duplicates = load_record(storage, "duplicates/photos/perceptual")
     assert duplicates.metadata["searched"] == duplicates.parts[-1].num_rows < duplicates.num_rows
 
@@ -185,6 +188,8 @@ def test_user_files_survive_if_the_project_folder_is_the_workspace(
     key = f"anna/{min((images / 'anna').glob('*.[jp][pn]g')).name}"
     (images / "list.csv").write_text(f"{key}\n")  # Files of the source may name its samples.
     (tmp_path / "ids.txt").write_text(f"{key}\n")
+
+    # The user's files resemble files of nextscale in their names or folders.
     storage = Storage(str(tmp_path))
     for name in (
         *("my_notes.html", "draft.tmp-1.txt", "media/intro.mp4", "indexes/photos/books.txt"),
@@ -195,6 +200,8 @@ def test_user_files_survive_if_the_project_folder_is_the_workspace(
     ):
         storage.write(name, b"of the user")
     user_files = files_in(tmp_path)
+
+    # Create the workspace's own files, which a removal may delete.
     update()
     write_page(storage.path("report.html"), render(TEMPLATES, "page.html"))
     derived_files = [f"tokens/photos-256/1.parquet.tmp-{0:032x}", "indexes/photos/_index.json"]
@@ -203,13 +210,18 @@ def test_user_files_survive_if_the_project_folder_is_the_workspace(
     before = files_in(tmp_path)
     command = [*FORGET, recipe_file, "--ids", storage.path("ids.txt")]
 
+    # A dry run changes nothing. After its heading, each line starts with an affected path.
     assert main([*command, "--dry-run"]) == 0
     listed_paths = [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]]
     assert files_in(tmp_path) == before
+
+    # The real run deletes derived files, and only those that the dry run has listed.
     assert main([*command, "--verify"]) == 0
     deleted = before.keys() - files_in(tmp_path).keys()
     assert deleted >= {"report.html", *derived_files}
     assert [name for name in deleted if not name.startswith(tuple(listed_paths))] == []
+
+    # Garbage collection and the report writer leave the user's files alone too.
     assert main(["workspace", "gc", "-w", recipe_file, "--days", "0"]) == 0
     assert files_in(tmp_path).items() >= user_files.items()
     with pytest.raises(ConfigError, match="not a page of nextscale"):
@@ -232,6 +244,8 @@ sources:
     recipe = load_recipe(path)
     curate(recipe)
     removal = select_samples(recipe.storage, "source = 'a'", [], with_copies=False)
+
+    # The other sample's key contains the removed key "2.jpg", but verification must pass.
     recipe.storage.write("rows.json", json.dumps({"key": other}).encode())
     assert main(["forget", str(path), "--where", "source = 'a'", "--verify"]) == 0
 
@@ -273,6 +287,7 @@ def test_a_removal_stays_pending_until_its_verification_passes(recipe_file, upda
     update()
     storage = load_recipe(recipe_file).storage
     [(anna_key,), *_] = rows(storage, f"SELECT key FROM samples WHERE {ANNA}")
+    # `forget` does not edit this file, so its verification finds the key and exits with 1.
     storage.write("notes.csv", f"key\n{anna_key}\n".encode())
     # After a failed verification, the request is verified again even without `--verify`.
     for options in (["--verify"], []):
@@ -302,10 +317,12 @@ def test_a_removal_stays_pending_until_its_verification_passes(recipe_file, upda
 def test_samples_whose_files_were_already_deleted_are_removed_too(recipe_file, update, images):
     """They have left the tables, but not the packs and the earlier versions."""
     path = Path(recipe_file)
+    # With `outdated: keep`, the packs keep the documents of deleted samples.
     path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
     update()
     storage = load_recipe(recipe_file).storage
     removal = select_samples(storage, ANNA, [], with_copies=False)
+    # Delete one of Anna's two images from the source.
     max((images / "anna").glob("*.[jp][pn]g")).unlink()
     update()
     assert main([*FORGET, recipe_file, "--where", ANNA, "--verify"]) == 0
@@ -318,8 +335,11 @@ def test_samples_whose_files_were_already_deleted_are_removed_too(recipe_file, u
 @pytest.mark.parametrize("option", ["--where", "--ids"])
 def test_a_sample_that_remains_only_in_the_packs_is_removed(recipe_file, update, images, option):
     path = Path(recipe_file)
+    # With `outdated: keep`, the packs keep the documents of deleted samples.
     path.write_text(path.read_text().replace("\npack: {", "\npack: {outdated: keep, "))
     update()
+
+    # Delete one of Anna's images, and expire the earlier versions of the tables.
     deleted = max((images / "anna").glob("*.[jp][pn]g"))
     deleted.unlink()
     update()
@@ -338,6 +358,7 @@ def test_a_packed_conversation_is_removed_although_a_rule_now_rejects_it(update,
     folder.mkdir()
     for name in ("coffee.png", "chelsea.png"):
         shutil.copy(photos / name, folder)
+    # Each turn is (instruction, group, turn number). `files` has its input and output image.
     turns = [("secret one", "x", 1), ("secret two", "x", 2), ("other", "y", 3)]
     Image.open(folder / "coffee.png").rotate(180).save(folder / "turned.png")
     files = {1: ("coffee.png", "chelsea.png"), 2: ("chelsea.png", "turned.png")}
@@ -361,6 +382,8 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
     packs = str(tmp_path / "workspace/packs/p-256")
     # The groups x and y form one document each.
     assert len(documents_in(open_packs(packs))) == 2
+
+    # The new rule rejects group x, but the packs are not updated.
     rule = {"name": "r", "keep": "caption = 'other'"}
     curate(load_recipe(path, {"decide.rules": [rule]}))
     options = ["--where", "caption LIKE 'secret%'", "--keep-copies", "--verify"]
@@ -372,11 +395,14 @@ pack: {{packing: {{tokens_per_pack: 8192}}}}
 def test_runs_are_refused_until_a_pending_removal_is_finished(recipe_file, update, capsys):
     update()
     storage = load_recipe(recipe_file).storage
+    # Saving a removal without running it imitates an interrupted `forget`.
     select_samples(storage, ANNA, [], with_copies=False).save(storage)
     assert main(["status", recipe_file]) == 0
     assert "is not finished" in capsys.readouterr().out
     assert main(["pack", recipe_file]) == 2
     assert "nextscale forget" in capsys.readouterr().err
+
+    # `forget` without a condition finishes the pending removal.
     assert main([*FORGET, recipe_file, "--verify"]) == 0
     forgotten.require_finished(storage)
 
@@ -400,12 +426,16 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
 """)
     update(path)
     storage = load_recipe(path).storage
+
+    # Remove all samples of the second file, and then all samples of the first pack.
     [(pack,)] = rows(storage, "SELECT min(pack) FROM pack_plan")
     documents_sql = f"SELECT doc_id FROM pack_plan WHERE pack = {pack}"
     ids = rows(storage, f"SELECT sample_ids[1] FROM documents WHERE doc_id IN ({documents_sql})")
     for where in ("uri = '00001.jsonl'", f"sample_id IN ({', '.join(repr(i) for (i,) in ids)})"):
         assert main(["forget", str(path), "--where", where, "--verify"]) == 0
+    # At least one pack now has no documents.
     assert 0 in open_packs(storage.path("packs/texts-256")).index["num_documents"].to_pylist()
+    # The two files have 20 + 3 lines.
     num_computed = update(path)
     [(num_forgotten,)] = rows(storage, "SELECT count(*) FROM results WHERE reason = 'forgotten'")
     assert num_computed == 23 + num_forgotten  # Both files are indexed, and no text is scored.
@@ -413,6 +443,7 @@ pack: {{packing: {{tokens_per_pack: 64}}}}
 
 
 def test_a_removed_video_leaves_a_tombstone_instead_of_its_clip(demo_clips, tmp_path):
+    """A tombstone is a placeholder row that marks a removed sample."""
     (tmp_path / "videos").mkdir()
     for name in ("china_pan.mp4", "rocket_short.mp4"):
         (tmp_path / "videos" / name).write_bytes(demo_clips[name].data)
@@ -449,6 +480,7 @@ def test_the_search_matches_keys_only_as_whole_names(tmp_path, text, is_found):
     storage.write("rows.txt", text.encode())
     nothing = frozenset()
     keys = frozenset(["00001.tar", "b.jsonl#2", "Zoë.jpg"])
+    # The removal has only keys: no sample ids, documents, files or hashes.
     removal = Removal(nothing, nothing, nothing, keys, nothing)
     assert bool(list(find_remains(storage, removal))) == is_found
 
@@ -517,6 +549,7 @@ def test_an_interrupted_removal_can_be_resumed(recipe_file, update, monkeypatch)
 
 @pytest.mark.integration
 def test_a_missing_or_empty_workspace_is_refused(recipe_file, capsys, tmp_path):
+    """Exit status 2 means that the command is refused."""
     workspace = tmp_path / "workspace"
     assert main([*FORGET, recipe_file, "--where", ANNA]) == 2
     assert f"{workspace} does not exist" in capsys.readouterr().err

@@ -161,7 +161,10 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
     answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
     answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in ids})
 
+    # This finds the sample in all folders of `kinds`, runs `forget`, and then finds it nowhere.
     forget_and_search(storage, f"key = '{first_key}'", kinds)
+
+    # Without `--verify`, the output does not claim that all files were searched.
     output = capsys.readouterr().out
     assert "not searched: other files" in output
     assert "no file of the workspace" not in output
@@ -170,12 +173,14 @@ def test_a_sample_of_any_modality_is_removed_from_all_kinds_of_files(
 
 @pytest.mark.integration
 def test_a_sample_is_removed_from_the_features_and_all_noise_variants():
+    # Balancing groups the images by the first letter of their key, and allows two repeats.
     balance = {"by": "key[1]", "target": {"a": 0.5, "b": 0.5}, "max_repeats": 2}
     recipe = write_recipe("image", tokenize={"noise_variants": 2}, decide={"balance": balance})
     for name in "ab":
         add_image(name, None)
     tokens = update_tokens(recipe, curate(recipe))
     assert len(tokens) == 2
+    # This finds the sample in both folders, runs `forget`, and then finds it nowhere.
     forget_and_search(recipe.storage, "key = 'a.png'", {"features", "tokens"})
 
 
@@ -189,6 +194,7 @@ def test_a_sample_is_removed_from_the_files_of_a_killed_run(monkeypatch):
     copies = {}
     add_text("a", None)
 
+    # A copy of the workspace in the middle of a run is what a kill would leave.
     def copy_and_write(storage, path, data):
         folder = path.rpartition("/")[0]
         if storage.exists("samples/s/_table.json") and not folder.startswith(("leases", "runs")):
@@ -204,7 +210,10 @@ def test_a_sample_is_removed_from_the_files_of_a_killed_run(monkeypatch):
         update()
     # At least one copy has packs with an index.
     assert any(folder.endswith("/versions") for folder in copies)
+    # At least one copy has the units of unfinished scores.
     assert {folder.partition("/")[0] for folder in copies if "/_units" in folder} >= {"scores"}
+
+    # Restore each copy, run `forget`, and check that no file contains the sample.
     for copy in copies.values():
         shutil.rmtree("workspace")
         shutil.move(copy, "workspace")
@@ -226,6 +235,7 @@ def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, 
     answers = StoredAnswers(storage, "responses/scores/s/judge/s/00000")
     answers.add({(id_, "question"): Answer("An answer.", 3, None) for id_ in removal.samples})
 
+    # Copy once per combination of operation, top-level folder and file suffix.
     def copy_before(change):
         def run(storage, path, *data):
             relative = storage.path(path).partition("/workspace/")[2]
@@ -243,6 +253,8 @@ def test_a_removal_killed_at_any_change_resumes_to_the_same_tables(monkeypatch, 
         assert main(["forget", "d.yaml", "--where", "table_row = 'a.jsonl#0'"]) == 0
     assert {kind for _, kind, _ in copies} >= {"samples", "packs", "responses", "exports"}
     expected = rows_of(storage)
+
+    # In each copy, `forget` without a condition finishes the pending removal.
     for kind, copy in copies.items():
         shutil.rmtree("workspace")
         shutil.move(copy, "workspace")
@@ -263,9 +275,12 @@ def test_verification_on_ray_and_s3_reports_only_the_file_with_a_trace(
         patch.setattr(session, "is_ray_open", lambda: False)
         patch.setattr(index, "MAX_FLAT_PACKS", max_flat_packs)
         update()
+
+    # `forget` does not edit notes.txt, so its verification finds the key and exits with 1.
     [(key,)] = query(recipe, "SELECT key FROM samples WHERE table_row = 'a.jsonl#0'")
     recipe.storage.write("notes.txt", key.encode())
     assert main(["forget", "d.yaml", "--where", "table_row = 'a.jsonl#0'", "--verify"]) == 1
+    # The pattern captures the name of each file that is reported to contain the sample.
     assert re.findall("removed sample: .*/(.*)", capsys.readouterr().out) == ["notes.txt"]
 
 
@@ -280,6 +295,7 @@ class CountedFile(io.FileIO):
 def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     monkeypatch.setattr(write_shards, "PACKS_PER_SHARD", 8)
     monkeypatch.setattr(part_files, "ROW_GROUP_ROWS", 50)
+    # Write eight files of 150 random texts. Two files form a part of 300 samples.
     for name in "abcdefgh":
         texts = (" ".join(digest(name, str(n), str(i)) for i in range(20)) for n in range(150))
         write_rows(name, *({"text": text} for text in texts))
@@ -316,6 +332,7 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
     monkeypatch.setattr(Storage, "read_table", read_table)
     assert main(["forget", "d.yaml", "--where", "table_row = 'c.jsonl#0'"]) == 0
 
+    # This keeps the data files among the paths, without indexes and current.* files.
     def data(paths):
         data_paths = (p for p in paths if p.endswith((".parquet", ".tar")) and "/current." not in p)
         return {path for path in data_paths if "index" not in path}
@@ -328,15 +345,19 @@ def test_only_the_files_of_a_sample_are_read_and_written(monkeypatch):
         path for path in changed if part_files.WITHOUT_MEDIA not in path
     }
     assert len(data(path for path in after if before.get(path) != after[path])) == len(changed)
+
+    # Only one of the many shards is rewritten.
     shards = [path for path in before if path.endswith(".tar")]
     assert (len(changed & {*shards}), len(shards) > 4) == (1, True)
     # Of other parts, Arrow reads the last 64 KiB with the footer, and some ids.
     other_parts = [path for path in data(before) - changed if path.startswith("samples/s/_parts")]
     other_parts += [path for path in data(before) - changed if path.startswith("tokens/")]
+    # Some parts must exceed the limit below, or reading them in full would go unnoticed.
     large_parts = [path for path in other_parts if before[path][0] > 150_000]
     assert large_parts
     for path in other_parts:
         # The 300 samples of a part are also searched by their `content_hash`.
+        # An id has 32 characters, and a content hash has 64.
         bytes_per_row = 32 + 64 if path.startswith("samples/") else 32
         assert bytes_read[root + path] < (64 << 10) + 300 * bytes_per_row
 
@@ -349,6 +370,7 @@ def test_a_later_verification_finds_traces_of_an_already_removed_key(capsys):
     update()
     [(key,)] = query(recipe, "SELECT min(key) FROM samples")
     Path("ids.txt").write_text(f"{key}\n")
+    # The note contains the sample's id, which only `--verify` searches for in such files.
     storage.write("notes.txt", sample_id("s", key).encode())
     command = ["forget", "d.yaml", "--ids", "ids.txt"]
     assert main(command) == 0
@@ -361,6 +383,7 @@ def test_a_later_verification_finds_traces_of_an_already_removed_key(capsys):
 
 @pytest.mark.parametrize("num_others", [0, 200])
 def test_large_files_are_searched_in_pieces(monkeypatch, num_others):
+    """With more than `_FEW_NAMES` (100) ids, the search skips its substring shortcut."""
     monkeypatch.setattr(proof, "PIECE_BYTES", 64)
     monkeypatch.setattr(proof, "_MARGIN_BYTES", 40)
     monkeypatch.setattr(proof, "TASK_BYTES", 1000)
@@ -369,8 +392,10 @@ def test_large_files_are_searched_in_pieces(monkeypatch, num_others):
     nothing = frozenset()
     # The offsets move each text across the boundaries of the 64-byte pieces.
     for offset in range(0, 140, 3):
+        # The files in "other" contain the key only inside a longer name, so they must not match.
         for name, text in (("id", id_), ("key", "a/1.jpg"), ("other", "aa/1.jpgs")):
             storage.write(f"{name}/{offset}", b" " * offset + text.encode() + b" " * 70)
     ids = frozenset([id_, *(digest(str(number)) for number in range(num_others))])
+    # The removal has sample ids and one key, but no documents, files or hashes.
     remains = find_remains(storage, Removal(ids, nothing, nothing, frozenset(["a/1.jpg"]), nothing))
     assert remains == [path for path, _, _ in storage.find() if not path.startswith("other")]

@@ -54,10 +54,13 @@ def test_tables_with_the_same_rows_in_different_parts_are_equal(
     rows = [row(n) for n in range(30)]
     first_workspace = write(tmp_path / "a", [rows])
     second_workspace = write(tmp_path / "elsewhere" / "b", [rows[20:], rows[:20]])
+    # The exit status is 0, and no differences are printed.
     assert lines_of(first_workspace, second_workspace, capsys) == (0, [])
 
 
 def test_every_difference_is_counted(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    # The first table has the rows 0 to 29. The second has the rows 3 to 30, and three of them
+    # change.
     changed_rows = [row(n) for n in range(3, 31)]
     changed_rows[0]["segments"][1]["input_codes"][:3] = [51, 52, 53]
     changed_rows[1]["segments"][1]["target_codes"][4] = 51
@@ -65,10 +68,13 @@ def test_every_difference_is_counted(tmp_path: Path, capsys: pytest.CaptureFixtu
     changed_rows[2]["num_tokens"] = 13
     first_workspace = write(tmp_path / "a", [[row(n) for n in range(30)]])
     second_workspace = write(tmp_path / "b", [changed_rows])
+
+    # The second table also gets the tokenizer "u" instead of "t".
     record = records.load_record(Storage(str(second_workspace)), "tokens/photos-256")
     assert record is not None
     changed_record = dataclasses.replace(record, metadata={"tokenizer_id": "u", "level": 256})
     records.save_record(Storage(str(second_workspace)), changed_record)
+
     status, lines = lines_of(first_workspace, second_workspace, capsys)
     assert status == 1
     # The tables share the 27 rows 3 to 29. The three changed documents have 3 x 10 codes, and 2 + 2

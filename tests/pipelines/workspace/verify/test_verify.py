@@ -268,6 +268,7 @@ DAMAGES = {
 
 @pytest.mark.parametrize("damage", DAMAGES, ids=lambda damage: damage.__name__)
 def test_damage_is_reported(storage: Storage, damage: Callable[[Storage], None]) -> None:
+    # `DAMAGES` maps each function that damages the packs to a pattern of the expected error.
     damage(storage)
     errors = "\n".join(errors_of(storage))
     assert re.search(DAMAGES[damage], errors), errors
@@ -282,6 +283,7 @@ def test_intact_packs_pass(tmp_path: Path, token_table: Any, capsys: Any, mixed:
     record = records.load_record(storage, "packs/all")
     assert record is not None
     plan = pa.concat_tables([storage.read_table(file) for file in record.metadata["plan"]])
+    # A row of the plan without a pack number is not packed.
     num_documents = len(plan) - plan["pack"].null_count
     assert capsys.readouterr().out.splitlines() == [
         "packs/all: no errors found",
@@ -289,10 +291,13 @@ def test_intact_packs_pass(tmp_path: Path, token_table: Any, capsys: Any, mixed:
         "  the plan matches the index and the tokens",
         f"  {num_documents} packed documents are equal to their tokens",
     ]
+
+    # Verifying creates and removes no files.
     assert storage.find() == files
 
 
 def test_only_the_first_errors_are_printed(storage: Storage, capsys: Any) -> None:
+    # Every pack gets a wrong number of tokens in the index.
     edit_index(storage, lambda rows: [row | {"num_tokens": 1} for row in rows])
     assert run_cli(["packs", "verify", storage.path("packs/all")]) == 1
     lines = capsys.readouterr().out.splitlines()
@@ -314,6 +319,8 @@ def test_packs_on_s3_are_verified(
     for path, *_ in local.find():
         remote.write(path, local.read(path))
     assert errors_of(remote) == []
+
+    # One flipped bit in a shard gives exactly one error, a wrong checksum.
     flip_a_bit(remote)
     assert errors_of(remote) == [DAMAGES[flip_a_bit]]
 
@@ -321,6 +328,8 @@ def test_packs_on_s3_are_verified(
 def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
     with pytest.raises(ConfigError, match="packs/other does not exist"):
         verify_packs("other", storage.root)
+
+    # Another version of an input table makes the packs out of date.
     for table in ("tokens/photos-256-r1", "decisions/photos"):
         record = records.load_record(storage, table)
         assert record is not None
@@ -329,9 +338,13 @@ def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
         with pytest.raises(ConfigError, match=f"packs/all is out of date: .*{table}"):
             verify_packs("all", storage.root)
         records.save_record(storage, record)
+
+    # An input table is missing.
     storage.remove("tokens/photos-256-r1")
     with pytest.raises(ConfigError, match="tokens/photos-256-r1 does not exist"):
         verify_packs("all", storage.root)
+
+    # The record of the run that wrote the packs is missing.
     storage.remove("runs")
     with pytest.raises(ConfigError, match="has no record of the run that wrote packs/all"):
         verify_packs("all", storage.root)
@@ -340,6 +353,7 @@ def test_missing_and_changed_inputs_are_refused(storage: Storage) -> None:
 def test_plans_of_two_sets_of_packs_are_compared(
     packed_once: Path, storage: Storage, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    # `storage` is a copy of `packed_once`. The exit status is 0 for equal plans, and 1 otherwise.
     original_packs = str(packed_once / "packs/all")
     assert compare_tables.verify_equal("all", original_packs, storage.root) == 0
     edit_plan(storage, lambda rows: rows[0].update(cost=1.0))
