@@ -10,6 +10,7 @@ from safetensors.torch import save_file
 from nextscale.lab.sampling import sampler
 from nextscale.lab.tokenizer_training.teacher import EfficientNetTeacher
 from nextscale.pipelines.commands.cli import main
+from tests.pipelines.conftest import curate_here, endpoint
 from tests.pipelines.phases.train.conftest import workspace
 from tests.tokenize_offline.conftest import sample_images, siglip2_folder, tokenizer
 from tests.trainer.conftest import (
@@ -20,11 +21,13 @@ from tests.trainer.conftest import (
     run_config,
     weights_of,
     write_packs,
+    write_recipe,
 )
 
 __all__ = [
-    "config", "fast_conversions", "log_of", "model", "run_config", "sample_images",
-    "siglip2_folder", "tokenizer", "weights_of", "workspace", "write_packs",
+    "config", "curate_here", "endpoint", "fast_conversions", "log_of", "model", "run_config",
+    "sample_images", "siglip2_folder", "tokenizer", "weights_of", "workspace", "write_packs",
+    "write_recipe",
 ]  # fmt: skip
 
 

@@ -31,7 +31,7 @@ from nextscale.pipelines.workspace import status as status_command
 
 NAMES = (
     "init doctor estimate curate pack train run export stats report explore search sql explain "
-    "status compare forget workspace packs model edits"
+    "status forget compare workspace packs model edits"
 ).split()
 
 
