@@ -1,5 +1,9 @@
 """The keys that recipes no longer have, so that an older recipe gets a message that says so."""
 
+from typing import Any
+
+from nextscale.infra.errors import ConfigError
+
 # For each class of a recipe's section, the keys that have become constants, with their values.
 FIXED_KEYS: dict[str, dict[str, object]] = {
     "MotionRule": {
@@ -49,3 +53,22 @@ def explain_removal(section: type, key: str) -> str | None:
     if key in fixed_values:
         return f"its value is always {fixed_values[key]}"
     return REPLACED_KEYS.get(section.__name__, {}).get(key)
+
+
+def drop_fixed_keys(settings: dict[str, Any], location: object) -> dict[str, Any]:
+    """Return the stored settings of a checkpoint or model, without keys that are now constants.
+
+    Raises ConfigError if such a key has another value, because the weights then expect it.
+    """
+    fixed_values = FIXED_KEYS["ModelConfig"] | FIXED_KEYS["Learning"]
+    remaining = {}
+    for key, value in settings.items():
+        if key not in fixed_values:
+            is_section = isinstance(value, dict)
+            remaining[key] = drop_fixed_keys(value, location) if is_section else value
+        elif value != fixed_values[key]:
+            raise ConfigError(
+                f"{location} was trained with {key} {value}, but this key was removed, and is "
+                f"always {fixed_values[key]}: use the version of nextscale that trained it"
+            )
+    return remaining

@@ -7,13 +7,17 @@ bits have not explained, projected onto its vector. This is a probabilistic vers
 tokenizer's own search. The product over the bits is a normalised distribution.
 """
 
+from typing import TYPE_CHECKING
+
 import torch
 from torch import Tensor
 from torch.nn import functional as F
 
 from nextscale.infra.networks.codebook import to_bits
-from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.packing.tensors import PackTensors
+
+if TYPE_CHECKING:  # This module needs safetensors, which other tokenizers' packs do not.
+    from nextscale.infra.networks.latent_codebook import LatentCodebook
 
 _MAX_LOG_PRECISION = 6.0
 
@@ -56,7 +60,7 @@ def bit_logits(parameters: Tensor, vectors: Tensor, bits: Tensor) -> Tensor:
 
 
 def target_bit_logits(
-    latents: LatentCodebook, outputs: Tensor, pack: PackTensors, code_index: Tensor
+    latents: "LatentCodebook", outputs: Tensor, pack: PackTensors, code_index: Tensor
 ) -> Tensor:
     """Return the logits [n, bits] for the bits of a pack's target codes, with teacher forcing.
 

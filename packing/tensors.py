@@ -7,7 +7,7 @@ processes each kind with a single operation.
 from collections import abc
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 import torch
@@ -15,13 +15,15 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn import functional as F
 
-from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence, Text, Vocabulary, layout
 from nextscale.infra.sequence.schedules import Grid, Schedule
 from nextscale.infra.tables.traces import TracedDocument
 from nextscale.packing.packs import Pack
 from nextscale.packing.positions import positions_3d
 from nextscale.packing.scale_inputs import sequence_taps
+
+if TYPE_CHECKING:  # This module needs safetensors, which other tokenizers' packs do not.
+    from nextscale.infra.networks.latent_codebook import LatentCodebook
 
 Label = tuple[str, str]
 """Task and source of a document. The log reports a loss for each."""
@@ -80,7 +82,7 @@ class PackTensors:
             self.tap_index, embeddings, mode="sum", per_sample_weights=self.tap_weights
         )
 
-    def upsample_latents(self, latents: LatentCodebook) -> Tensor:
+    def upsample_latents(self, latents: "LatentCodebook") -> Tensor:
         """Return each image cell's input [T_v, D] for the tokenizer `latent`, on its device."""
         inputs = [latents.vectors[:0]]  # `cat` needs a tensor, even in a pack without images.
         for image in self.images:

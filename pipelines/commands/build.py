@@ -55,7 +55,7 @@ def _print_schema(is_set: bool) -> None:
     if is_set:
         from nextscale.infra.user_errors import require_extras
 
-        require_extras("lab")
+        require_extras("tokenize")
         from nextscale.pipelines.recipes.schema import recipe_schema
 
         print(json.dumps(recipe_schema(), indent=1))

@@ -29,7 +29,7 @@ from typing import Any
 from nextscale.infra.store.part_files import PARTS
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
-from nextscale.infra.tables.accounting import take_used
+from nextscale.infra.tables.accounting import Prices, current_account, take_used
 from nextscale.infra.tables.moves import moves_of, with_moves
 from nextscale.infra.tables.records import Part, TableRecord
 from nextscale.pipelines.engine import workers
@@ -99,6 +99,8 @@ def run_phase(
         costs.save()
         raise
 
+    if current_account().prices != Prices():
+        costs.save()  # The following steps may also be interrupted.
     cost_files = [
         f"{units_folder}/{name}"
         for name in storage.names(units_folder)
