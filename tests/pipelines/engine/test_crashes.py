@@ -174,11 +174,11 @@ def counts(monkeypatch):
         size = len(units) // on_ray._count_tasks(sized, units)
         return SimpleNamespace(iter_rows=lambda: run_tasks(job, units, size))
 
-    def summaries(job, queue, sized, allowance, _):
+    def summaries(job, queue, sized, _):
         worker = UnitWorker(job, watch=watch)
         monkeypatch.setattr(on_ray, "_unit_worker", lambda _: worker)
         with worker.settings:
-            yield from on_ray._summaries(job, job, queue.take_all(1), sized, allowance)
+            yield from on_ray._summaries(job, job, queue.take_all(1), sized)
 
     monkeypatch.setattr(on_ray, "_dataset", dataset)
     monkeypatch.setattr(execution, "_summaries", summaries)
