@@ -2,6 +2,7 @@
 
 import io
 import os
+import random
 import subprocess
 import tarfile
 
@@ -129,8 +130,10 @@ def test_remote_tars_are_read_with_few_requests(size, share):
 
 def test_a_damaged_header_loses_only_its_own_member(tmp_path):
     """GNU tar is the reference for which members remain readable."""
+    # The seed is fixed, because some random damages keep a header's checksum, which is a plain sum.
+    random_bytes = random.Random(0).randbytes
     members = {
-        f"{n}.{suffix}": os.urandom(n * 9_000) for n in range(9) for suffix in ("jpg", "txt")
+        f"{n}.{suffix}": random_bytes(n * 9_000) for n in range(9) for suffix in ("jpg", "txt")
     }
     whole = tar_of(members | {"d" * 120 + ".jpg": b"long name"})
     with tarfile.open(fileobj=io.BytesIO(whole)) as tar:
@@ -140,7 +143,7 @@ def test_a_damaged_header_loses_only_its_own_member(tmp_path):
     for damaged_positions in [[position] for position in positions] + [positions[3:6], positions]:
         data = bytearray(whole)
         for position in damaged_positions:
-            data[position : position + 100] = os.urandom(100)
+            data[position : position + 100] = random_bytes(100)
         (tmp_path / "a.tar").write_bytes(data)
         gnu_listing = subprocess.run(
             ["tar", "-tf", tmp_path / "a.tar"], capture_output=True, text=True
