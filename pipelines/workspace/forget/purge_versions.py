@@ -96,7 +96,8 @@ def _purge(storage: Storage, is_wanted: Callable[[Version], bool], start: str = 
 
     with suppress(PermissionError):  # The next listing shows what is left.
         remove_versions(storage, versions)
-    left = find_versions()
+    # Leases contain no samples, and each renewal, even of our own lease, adds another version.
+    left = [version for version in find_versions() if not _LEASE.fullmatch(version.path)]
     if left:
         named = ", ".join(f"{path} (version {id_})" for path, id_, _ in left[:NUM_NAMED])
         raise StorageError(
