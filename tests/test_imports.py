@@ -58,6 +58,7 @@ def tree(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
+@cache
 def imported(path: Path) -> set[str]:
     """Return all modules that a file imports, at the top or in functions."""
     names = set()
@@ -217,6 +218,7 @@ LAYERS = [
 ]
 
 
+@cache
 def imports_of(package: str) -> dict[str, set[str]]:
     """Return the modules of the same package that each module imports."""
     paths = {

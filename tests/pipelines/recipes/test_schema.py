@@ -15,9 +15,12 @@ RECIPES = sorted(FOLDER.rglob("*.yaml"))
 
 @pytest.fixture(scope="module")
 def validator():
-    schema = recipe_schema()
-    jsonschema.Draft202012Validator.check_schema(schema)
-    return jsonschema.Draft202012Validator(schema)
+    return jsonschema.Draft202012Validator(recipe_schema())
+
+
+@pytest.mark.nightly  # The schema repeats all operators in many places, so this takes 20 s.
+def test_the_schema_follows_the_json_schema_standard(validator):
+    jsonschema.Draft202012Validator.check_schema(validator.schema)
 
 
 def read(path: Path):
