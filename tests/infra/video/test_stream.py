@@ -56,10 +56,9 @@ def test_rotated_and_mirrored_frames_are_upright(tmp_path: Path) -> None:
     for rotation in (0, 90, 180, 270):
         for mirrored in (False, True):
             name = f"{rotation}{mirrored}.mp4"
-            write_clip(tmp_path / name, [0, 40, 80], rotation=rotation, mirrored=mirrored)
             write_clip(
                 tmp_path / name,
-                [0, 40, 80],
+                times_ms=[0, 40, 80],
                 rotation=rotation,
                 mirrored=mirrored,
                 first_number=5,

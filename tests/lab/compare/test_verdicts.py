@@ -49,9 +49,10 @@ def test_the_verdict_is_reversed_if_lower_values_are_better():
     assert judge_difference(lower, higher, 1, is_lower_better=True).verdict == "better"
 
 
-def test_equal_results_are_undecided_with_any_number_of_seeds():
+def test_equal_results_are_undecided_and_no_number_of_seeds_would_help():
     # The fields are the verdict, the mean, the difference, its bounds, and the seeds needed.
-    assert judge_difference([1.0, 2.0], [1.0, 2.0], 1) == ("undecided", 1.5, 0, 0, 0, None)
+    verdict = judge_difference([1.0, 2.0], [1.0, 2.0], num_comparisons=1)
+    assert verdict == ("undecided", 1.5, 0, 0, 0, None)
 
 
 def test_the_estimated_number_of_seeds_detects_the_effect_in_80_percent_of_cases():

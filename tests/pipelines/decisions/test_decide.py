@@ -338,7 +338,7 @@ def test_a_rule_that_cannot_be_evaluated_for_a_row_rejects_it_as_missing(tmp_pat
         Rule(name="range", keep="topic::integer BETWEEN 3 AND 9"),
         Rule(name="best", top=0.5, by="width * 100000000"),
     )
-    decisions = decided(tmp_path, rows, Decide(rules=rules), 7)
+    decisions = decided(tmp_path, rows, Decide(rules=rules), per_part=7)
     failed_rules = {name for row in decisions for name in row["failed_rules"]}
     assert {"area:missing", "number:missing", "best:missing"} <= failed_rules
     assert {row["status"] for row in decisions} == {"rejected", "failed"}
