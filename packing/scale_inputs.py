@@ -9,7 +9,7 @@ Accumulated inputs are the sum of all earlier scales, each of which is upsampled
 """
 
 from functools import lru_cache
-from typing import Any
+from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
@@ -17,6 +17,9 @@ from numpy.typing import NDArray
 from nextscale.infra.sequence.layout import Sequence
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Role
+
+ImageInputs = Literal["previous_scale", "accumulated"]
+"""Whether an image's cells read only the previous scale (paper, 2.2), or all earlier ones."""
 
 NUM_TAPS = 16
 _A = -0.75  # The cubic convolution coefficient that PyTorch and OpenCV use.

@@ -7,7 +7,7 @@ processes each kind with a single operation.
 from collections import abc
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import torch
@@ -20,15 +20,13 @@ from nextscale.infra.sequence.schedules import Grid, Schedule
 from nextscale.infra.tables.traces import TracedDocument
 from nextscale.packing.packs import Pack
 from nextscale.packing.positions import positions_3d
-from nextscale.packing.scale_inputs import sequence_taps
+from nextscale.packing.scale_inputs import ImageInputs, sequence_taps
 
 if TYPE_CHECKING:  # This module needs safetensors, which other tokenizers' packs do not.
     from nextscale.infra.networks.latent_codebook import LatentCodebook
 
 Label = tuple[str, str]
 """Task and source of a document. The log reports a loss for each."""
-ImageInputs = Literal["previous_scale", "accumulated"]
-"""Whether an image's cells read only the previous scale (paper, 2.2), or all earlier ones."""
 
 
 @dataclass(frozen=True, eq=False)

@@ -13,6 +13,7 @@ from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.store.providers import provider_of
 from nextscale.packing.cost import ModelShape
+from nextscale.packing.scale_inputs import ImageInputs
 
 
 @dataclass(frozen=True)
@@ -40,7 +41,7 @@ class ModelConfig:
     # the previous scale (paper, section 2.2). "accumulated" is the sum of all earlier scales,
     # similar to VAR, from which small models learn much faster. With the tokenizer `latent`, the
     # input is always the exact sum, and the code embeddings are not trained.
-    image_inputs: Literal["previous_scale", "accumulated"] = "previous_scale"
+    image_inputs: ImageInputs = "previous_scale"
     # How the model predicts image codes. "shared" uses one softmax over all text ids and codes
     # (paper, section 2.2). "codebook" predicts a vector, whose dot products with the fixed codebook
     # are the logits. Similar codes then get similar logits, which small models would otherwise have
