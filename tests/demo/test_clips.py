@@ -47,7 +47,7 @@ def contents(folder: Path) -> dict[str, str]:
     return {path.name: hashlib.sha256(path.read_bytes()).hexdigest() for path in folder.iterdir()}
 
 
-def told(folder: Path, name: str) -> Any:
+def read_sidecar(folder: Path, name: str) -> Any:
     """Return the metadata in the JSON file next to a clip."""
     return json.loads((folder / name).with_suffix(".json").read_bytes())
 
@@ -74,17 +74,16 @@ def test_every_clip_is_described_and_credited(folder: Path) -> None:
             kinds["without"] += 1
             continue
 
-        # `told` reads the JSON file next to the clip.
-        facts = told(folder, path.name)
+        facts = read_sidecar(folder, path.name)
         assert set(facts) == {"caption", "attribution", "licence", "kind", "motion"}
         assert all(facts[name] for name in facts if name != "motion"), path
         kinds[facts["kind"]] += 1
 
     # The kind "made" is a generated clip, and "without" counts the clips without a JSON file.
     assert kinds == {"film": 1, "made": 9, "truncated": 1, "without": 4}
-    bunny = told(folder, "bigbuckbunny.mp4")
+    bunny = read_sidecar(folder, "bigbuckbunny.mp4")
     assert (bunny["licence"], "Blender Foundation" in bunny["attribution"]) == ("CC-BY-3.0", True)
-    gravel = told(folder, "cup_over_gravel.mp4")
+    gravel = read_sidecar(folder, "cup_over_gravel.mp4")
     # This clip is made of two photographs, and credits both.
     assert gravel["attribution"].count(";") == 1
 
