@@ -45,7 +45,7 @@ def test_a_missing_package_is_reported_for_every_extra_that_needs_it(monkeypatch
     # The report is "<installed extras>. For the others: <install command>".
     installed, _, advice = doctor.check_extras().partition(". ")
     assert installed.startswith("query, curate, train")
-    assert advice.endswith(install_command("models", "tokenize"))
+    assert advice.endswith(install_command("models", "tokenize", "lab", "diffusion"))
 
 
 def test_a_gpu_that_pytorch_cannot_use_is_reported(tmp_path, monkeypatch):
