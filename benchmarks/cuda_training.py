@@ -80,9 +80,7 @@ def measure_memory(
     gc.collect()
     torch.cuda.empty_cache()
     assert torch.cuda.memory_allocated() < 3e8, "an earlier model is still on the device"
-    pack = sequence_tensors(
-        full_pack(256, max_tokens), config.scale_alpha, config.model.image_inputs
-    ).to(CUDA)
+    pack = sequence_tensors(full_pack(256, max_tokens), config.scale_alpha).to(CUDA)
     model = create_model(config)
     with (
         fake_ranks(num_ranks),
@@ -120,7 +118,7 @@ def count_graphs_and_waits() -> tuple[int, int]:
     num_waits = []
     for length in lengths:
         sequence = layout([[Text(np.zeros(length, np.int64))]], VOCABULARY)
-        pack = sequence_tensors(sequence, config.scale_alpha, config.model.image_inputs).to(CUDA)
+        pack = sequence_tensors(sequence, config.scale_alpha).to(CUDA)
         with torch._dynamo.config.patch(fail_on_recompile_limit_hit=True), record_waits() as waits:
             model(pack).loss.backward()
             with torch.no_grad():

@@ -23,6 +23,7 @@ from nextscale.examples.demo import shapes
 from nextscale.infra.sequence.layout import Image, Text
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.lab.sampling.trained_model import TrainedModel
+from nextscale.packing import rope
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.packs import CODEBOOK, PackMetadata
@@ -34,7 +35,7 @@ from nextscale.tokenize_offline import checkpoint, codes, text
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from nextscale.trainer import model, rope
+from nextscale.trainer import model
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.export import export
 from nextscale.trainer.train import train

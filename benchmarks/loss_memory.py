@@ -16,7 +16,7 @@ import torch
 from torch.nn import functional as F
 
 from nextscale.infra.sequence.layout import Vocabulary
-from nextscale.trainer.loss import fused_linear_cross_entropy
+from nextscale.packing.loss import fused_linear_cross_entropy
 
 VOCABULARY = Vocabulary(16_384).size
 GIB = 2**30

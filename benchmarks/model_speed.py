@@ -25,9 +25,9 @@ from nextscale.infra.sequence.layout import Image, Segment, Text, layout
 from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing import attention
 from nextscale.packing.cost import cost, flop_coefficients
+from nextscale.packing.loss import fused_linear_cross_entropy
 from nextscale.packing.tensors import PackTensors, sequence_tensors
 from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.loss import fused_linear_cross_entropy
 from nextscale.trainer.model import Decoder
 from tests.schedules import first_scales
 
@@ -44,13 +44,13 @@ def main(runs: int = 5, peak_tflops: float = 0.0) -> None:
         torch.set_num_threads(1)
     torch.manual_seed(0)
     sequence = layout(documents(NUM_TOKENS), VOCABULARY)
-    pack = sequence_tensors(sequence, 0.9, SHAPE.image_inputs).to(torch.device(DEVICE))
+    pack = sequence_tensors(sequence, 0.9).to(torch.device(DEVICE))
     model = Decoder(SHAPE, VOCABULARY, 40).to(DEVICE, DTYPE)
     compiled = Decoder(SHAPE, VOCABULARY, 40).to(DEVICE, DTYPE)
     compiled.compile_layers()
     pairs = int((pack.key_end - pack.key_start).sum())
-    coefficients = flop_coefficients(SHAPE.shape(VOCABULARY))
-    work = float(cost(pack.num_tokens, len(pack.targets), pairs, coefficients))
+    coefficients = flop_coefficients(model.cost_shape)
+    work = float(cost(pack.counts, coefficients))
     print(
         f"{DEVICE}, {DTYPE}: {sum(p.numel() for p in model.parameters()) / 1e6:,.0f} million "
         f"parameters, {pack.num_tokens:,} tokens, {len(pack.targets):,} targets of "

@@ -26,14 +26,14 @@ Ints = NDArray[np.int64]
 
 
 def image_counts(role: str) -> NDArray[np.int64]:
-    """Return tokens, loss and pairs [schedules, 3] of an image that follows other tokens."""
+    """Return the counts [schedules, 5] of an image that follows other tokens."""
     found = []
     for number in range(len(ROWS)):
         schedule = first_scales(number, NUM_SCALES)
         codes = np.zeros(schedule.num_codes, np.int32)
         counts = count([Image(schedule, codes, codes, role)])  # type: ignore[arg-type]
         first = role == "target"  # alone, nothing predicts its first token
-        found.append((counts.num_tokens, counts.num_loss + first, counts.num_pairs))
+        found.append(counts._replace(num_loss=counts.num_loss + first))
     return np.array(found)
 
 
@@ -50,7 +50,7 @@ def mixture(n: int, seed: int) -> Lengths:
 def lengths_of(kind: Ints, draw: np.random.Generator) -> Lengths:
     """Lengths of documents of these `KINDS`."""
     n = len(kind)
-    totals = np.zeros((3, n), np.int64)
+    totals = np.zeros((5, n), np.int64)
     target, condition = image_counts("target"), image_counts("condition")
 
     def text(rows: Ints, median: float, sigma: float, low: int, high: int) -> None:
@@ -61,7 +61,9 @@ def lengths_of(kind: Ints, draw: np.random.Generator) -> Lengths:
         totals[0, rows] += length
 
     def add_image(rows: Ints, counts: NDArray[np.int64], schedule: Ints) -> None:
-        tokens, loss, pairs = counts[schedule].T
+        tokens, loss, pairs, cells, code_targets = counts[schedule].T
+        totals[3, rows] += cells
+        totals[4, rows] += code_targets
         totals[2, rows] += pairs + totals[0, rows] * tokens
         totals[1, rows] += loss
         totals[0, rows] += tokens
@@ -78,7 +80,7 @@ def lengths_of(kind: Ints, draw: np.random.Generator) -> Lengths:
         rows = np.flatnonzero((kind == 3) & (frame < frames))
         text(rows, 90.0, 0.45, 8, 400)
         add_image(rows, target, schedule[rows])
-    return Lengths(totals[0], totals[1], totals[2])
+    return Lengths(*totals)
 
 
 def pack(lengths: Lengths, of: Coefficients, how: Packing) -> PackStatistics:

@@ -33,8 +33,9 @@ from nextscale.packing.cost import Coefficients, cost, flop_coefficients, qwen2_
 from nextscale.packing.lower_bound import LowerBound
 from nextscale.packing.plan import MANIFEST, plan_windows
 from nextscale.packing.simulate import Lengths, pack_lengths
-from nextscale.packing.strategies import Packing, default_budget
+from nextscale.packing.strategies import Packing
 from nextscale.packing.summary import PlanSummary
+from tests.packing.manifests import default_budget
 
 MIB = 1024
 PEER_DOCUMENTS = 1_000_000
@@ -121,7 +122,7 @@ class Stream:
         for start in range(0, self.n, BATCH):
             draw = np.random.default_rng([self.seed, self.kind, start])
             lengths = lengths_of(np.full(min(BATCH, self.n - start), self.kind), draw)
-            yield lengths, cost(lengths.num_tokens, lengths.num_loss, lengths.num_pairs, self.of)
+            yield lengths, cost(lengths.counts, self.of)
 
     def tables(self, packing: Packing, budget: float) -> Iterator[pa.Table]:
         batches = self.counts()
@@ -153,7 +154,7 @@ def streamed(way: str, n: int, seed: int, of: Coefficients) -> dict[str, float]:
     """Blend and pack streams of `KINDS` in this process, nothing but sums of which is kept."""
     packing = STREAMED[way]
     sample = mixture(1_000_000, seed)
-    costs = cost(sample.num_tokens, sample.num_loss, sample.num_pairs, of)
+    costs = cost(sample.counts, of)
     budget = default_budget(sample.num_tokens, costs, packing)
     del sample, costs
     streams = [Stream(k, round(n * SAMPLES[k]), seed, of) for k in range(len(KINDS))]

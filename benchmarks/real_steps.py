@@ -73,7 +73,7 @@ def work(rank: int, folder: str, runs: int, number: int, seed: int) -> None:
     documents = mixture(number, seed)
     root = Path(folder)
     if rank == 0:
-        theory = flop_coefficients(MODEL.shape(FACTS_OF.vocabulary))
+        theory = flop_coefficients(MODEL.shape(FACTS_OF.vocabulary, config.code_dim))
         write_packs(root / "any", documents, Packing("fixed_length", TOKENS_PER_PACK), theory)
     distributed.barrier()
     packs = open_packs(root / "any")

@@ -128,7 +128,7 @@ def pretrain(root: Path, tokenizer) -> None:
 def drift(model, start, images) -> np.ndarray:
     """Return the KL divergence [N] in nats at each position, as a mean over the images."""
     sequence = image_documents([[]] * len(images), SCHEDULE, images, model.vocabulary)
-    pack = sequence_tensors(sequence, 0.0, model.config.image_inputs)
+    pack = sequence_tensors(sequence, 0.0)
     first_code = model.vocabulary.first_code
     ours, theirs = (
         m.logits(pack)[pack.loss_index, first_code:].log_softmax(-1) for m in (model, start)

@@ -147,7 +147,7 @@ def measure_recording(folder: str, num_documents: int, num_steps: int = 2000) ->
     vocabulary = Vocabulary(1024, 1024)
     model = Decoder(shape, vocabulary, 32)
     texts = [[Text(np.arange(2816 // num_documents))]] * num_documents
-    plain = sequence_tensors(layout(texts, vocabulary), 0.9, shape.image_inputs)
+    plain = sequence_tensors(layout(texts, vocabulary), 0.9)
     passes_ms = cpu_ms(lambda: model(plain).loss.backward(), repeats=3)
     result = model(plain)
     ranks = Ranks(0, 1, torch.device("cpu"))

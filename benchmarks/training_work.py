@@ -29,12 +29,12 @@ from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing import attention
+from nextscale.packing.loss import TokenLoss, fused_linear_cross_entropy
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.pipelines.recipes import built_in
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.engine import prepare_model
 from nextscale.trainer.log import StepTotals
-from nextscale.trainer.loss import TokenLoss, fused_linear_cross_entropy
 from nextscale.trainer.memory import plan_memory
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.pretrained import text_weights
@@ -82,8 +82,8 @@ def count_loss(size: str) -> Work:
 
 def count_step(config: TrainConfig, num_ranks: int, level: int = 256) -> Step:
     """Prepare the model as a run of ZeRO-2 does, and count both passes of a full pack."""
-    sequence, shape = full_pack(level), config.model.shape(VOCABULARY)
-    pack = sequence_tensors(sequence, config.scale_alpha, config.model.image_inputs).to(META)
+    sequence, shape = full_pack(level), config.model.shape(VOCABULARY, config.code_dim)
+    pack = sequence_tensors(sequence, config.scale_alpha).to(META)
     of_attention = shape.layer_flops_per_pair * sequence.counts.num_pairs
     with torch.device(META):
         model = Decoder(config.model, VOCABULARY, config.code_dim)
@@ -104,8 +104,8 @@ def count_step(config: TrainConfig, num_ranks: int, level: int = 256) -> Step:
         work.num_operations, work.device_s = 0, 0.0
         model(pack).loss.backward()
     useful = shape.num_layers * (shape.layer_flops_per_token * pack.num_tokens + of_attention)
-    useful += shape.head_flops_per_loss * len(pack.targets)
-    return Step(3 * useful / PEAK_FLOPS / work.seconds, model.num_recomputed, work.peak_bytes)
+    useful = 3 * useful + shape.text_head_flops * len(pack.targets)
+    return Step(useful / PEAK_FLOPS / work.seconds, model.num_recomputed, work.peak_bytes)
 
 
 def write_language_model(folder: Path, config: ModelConfig) -> None:

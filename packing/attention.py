@@ -14,6 +14,8 @@ import torch
 from torch import Tensor
 from torch.nn import functional as F
 
+from nextscale.packing.tensors import PackTensors
+
 Mask = Any  # A FlexAttention BlockMask, or a list with the `Rows` of each document.
 
 _QUERIES_PER_BLOCK = 256  # Smaller blocks waste less work on masked pairs.
@@ -29,6 +31,37 @@ class Rows(NamedTuple):
     num_keys: int
     bias: Tensor | None  # Additive fp32 mask [queries, num_keys], or None if none is needed.
     causal: bool = False  # Whether every query attends to itself and the keys before it.
+
+
+def attention_mask(
+    pack: PackTensors, implementation: str, dtype: torch.dtype = torch.float32
+) -> Mask:
+    """Return a pack's mask for an ``attn_implementation`` of transformers, on the pack's device.
+
+    Args:
+        pack: The tensors of a pack with T positions.
+        implementation: "flex_attention" gives a BlockMask, which skips the masked pairs. "sdpa"
+            gives booleans [1, 1, T, T] that are true for attended pairs. "eager" gives floats of
+            that shape, which are added to the scores. Dense masks only suit short packs.
+        dtype: The dtype of the scores, for "eager".
+
+    Raises:
+        ValueError: The implementation is another one, such as FlashAttention.
+    """
+    if implementation == "flex_attention":
+        return build_block_mask(pack.key_start, pack.key_end)
+    if implementation not in ("sdpa", "eager"):
+        raise ValueError(
+            f"attention is {implementation!r}, which cannot attend to later cells of a scale: use "
+            "'flex_attention', 'sdpa' or 'eager'"
+        )
+
+    keys = torch.arange(pack.num_tokens, device=pack.key_start.device)
+    is_attended = (keys >= pack.key_start[:, None]) & (keys < pack.key_end[:, None])
+    if implementation == "sdpa":
+        return is_attended[None, None]
+    bias = torch.zeros_like(is_attended, dtype=dtype).masked_fill_(~is_attended, -torch.inf)
+    return bias[None, None]
 
 
 def count_padding(length: int, device: torch.device) -> int:
@@ -51,9 +84,8 @@ def build_mask(key_start: Tensor, key_end: Tensor) -> Mask:
     length = len(key_start)
     device = key_start.device
     if device.type == "cuda":
-        # Each position of the padding attends only to itself.
-        padding = torch.arange(length, length + count_padding(length, device), device=device)
-        return build_block_mask(torch.cat([key_start, padding]), torch.cat([key_end, padding + 1]))
+        padded = _pad_intervals(key_start, key_end, count_padding(length, device))
+        return build_block_mask(*padded)
 
     # All queries of a document have the same first key, so a change starts a new document.
     document_starts = (key_start[1:] != key_start[:-1]).nonzero().flatten() + 1
@@ -61,13 +93,22 @@ def build_mask(key_start: Tensor, key_end: Tensor) -> Mask:
     return [_split_queries(key_end[start:stop] - start) for start, stop in pairwise(bounds)]
 
 
+def _pad_intervals(key_start: Tensor, key_end: Tensor, count: int) -> tuple[Tensor, Tensor]:
+    """Append the intervals of ``count`` positions, each of which attends only to itself."""
+    length = len(key_start)
+    padding = torch.arange(length, length + count, device=key_start.device)
+    return torch.cat([key_start, padding]), torch.cat([key_end, padding + 1])
+
+
 def build_block_mask(key_start: Tensor, key_end: Tensor) -> Mask:
-    """Return FlexAttention's mask for intervals [T], where T is a multiple of its block size.
+    """Return FlexAttention's mask for the key intervals [T] of a pack.
 
     PyTorch's `create_block_mask` tests all T x T pairs, and must be compiled to fit into memory.
     """
     from torch.nn.attention.flex_attention import BlockMask  # This import is slow.
 
+    length = len(key_start)
+    key_start, key_end = _pad_intervals(key_start, key_end, -length % _FLEX_BLOCK)
     min_start, max_start = key_start.view(-1, _FLEX_BLOCK).aminmax(dim=1, keepdim=True)
     min_end, max_end = key_end.view(-1, _FLEX_BLOCK).aminmax(dim=1, keepdim=True)
     block_start = torch.arange(0, len(key_start), _FLEX_BLOCK, device=key_start.device)
@@ -80,6 +121,7 @@ def build_block_mask(key_start: Tensor, key_end: Tensor) -> Mask:
         *_list_blocks(is_full),
         BLOCK_SIZE=_FLEX_BLOCK,
         mask_mod=interval_rule(key_start, key_end),
+        seq_lengths=(length, length),
     )
 
 

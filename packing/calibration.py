@@ -1,14 +1,17 @@
 """Fit cost coefficients in seconds to measured step times, so that packs balance real time.
 
-    fitted = fit_coefficients(num_tokens, num_loss, num_pairs, step_s)
+    fitted = fit_coefficients(counts, step_s, shape)
     write_calibration("workspace/calibration.json", Calibration(fitted, shape, "cpu", ...))
 
-A step's time is modelled as ``a * tokens + b * pairs + c * targets + d``, with a, b, c, d >= 0.
+A step's time is modelled as ``a * layers + b * pairs + c * heads + d``, with a, b, c, d >= 0.
+`layers` counts the tokens, and `heads` the text targets. Image cells and code targets are added in
+proportion to their FLOPs, because a dataset's packs rarely vary enough to fit them separately.
 """
 
 import json
 import math
 import os
+from collections.abc import Iterable
 from dataclasses import dataclass
 from itertools import combinations
 from typing import Any
@@ -19,9 +22,10 @@ from numpy.typing import ArrayLike, NDArray
 from nextscale.infra.config import as_dict, build
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage, client_errors
-from nextscale.packing.cost import Coefficients, ModelShape
+from nextscale.packing.cost import Coefficients, ModelShape, cost_terms, flop_coefficients
 
-FORMAT = "nextscale calibration 1"
+FORMAT = "nextscale calibration 2"
+_FORMAT_WITHOUT_CODES = "nextscale calibration 1"
 UNIT = "s"
 # At this limit, a time that is 1% off may change a coefficient by a factor of 3.
 MAX_CONDITION = 300.0
@@ -38,7 +42,7 @@ class FittedCoefficients:
 
     def __post_init__(self) -> None:
         fitted = self.coefficients
-        values = (fitted.per_token, fitted.per_pair, fitted.per_loss, fitted.per_pack)
+        values = (*fitted.per_term.values(), fitted.per_pack)
         if fitted.unit != UNIT or not all(0 <= value < math.inf for value in values):
             raise ValueError(f"coefficients are {values} {fitted.unit}: use 0 or more seconds")
         if not fitted.per_token + fitted.per_pair > 0:
@@ -60,34 +64,41 @@ class Calibration:
 
 
 def fit_coefficients(
-    num_tokens: ArrayLike, num_loss: ArrayLike, num_pairs: ArrayLike, step_s: ArrayLike
+    counts: Iterable[ArrayLike], step_s: ArrayLike, shape: ModelShape
 ) -> FittedCoefficients:
     """Return the non-negative coefficients with the least sum of squared relative errors.
 
     Errors are relative, so that short and long packs have the same weight.
 
     Args:
-        num_tokens: The number of positions in each measured pack.
-        num_loss: The number of positions with a target in each pack.
-        num_pairs: The number of attended query-key pairs in each pack.
+        counts: For each field of `Counts`, an array with a value per measured pack.
         step_s: The measured time of each pack, in seconds.
+        shape: The measured model.
 
     Raises:
         ValueError: A number is impossible, or the packs are too few or too similar to separate the
             coefficients.
     """
-    columns = [np.asarray(column, np.float64) for column in (num_tokens, num_pairs, num_loss)]
+    terms = cost_terms(counts)
     time_s = np.asarray(step_s, np.float64)
-    counts = np.stack([*columns, np.ones(len(time_s))], axis=1)
-    if not ((counts >= 0).all() and (time_s > 0).all() and np.isfinite(time_s).all()):
+    has_valid_counts = all((values >= 0).all() for values in terms.values())
+    if not (has_valid_counts and (time_s > 0).all() and np.isfinite(time_s).all()):
         raise ValueError("counts must be 0 or more, and times positive")
 
+    flops = flop_coefficients(shape)
+    tokens_per_cell = flops.per_cell / flops.per_token
+    text_targets_per_code = flops.per_code_target / flops.per_loss
+    layers = terms["token"] + tokens_per_cell * terms["image cell"]
+    heads = terms["text target"] + text_targets_per_code * terms["code target"]
+    work = np.stack([layers, terms["pair"], heads, np.ones(len(time_s))], axis=1)
+
     # After dividing each row by its time, a perfect fit predicts 1 for every pack.
-    weighted = counts / time_s[:, None]
+    weighted = work / time_s[:, None]
     norms = np.sqrt((weighted**2).sum(axis=0))
     if not norms.all() or len(time_s) < len(norms):
+        num_targets = int((terms["text target"] + terms["code target"]).sum())
         raise ValueError(
-            f"{len(time_s)} packs with {int(counts[:, 2].sum())} targets are too few: measure at "
+            f"{len(time_s)} packs with {num_targets} targets are too few: measure at "
             "least 4 packs, some with targets"
         )
 
@@ -102,7 +113,15 @@ def fit_coefficients(
     values = _solve_non_negative(normalized) / norms
     residual = float(np.median(np.abs(weighted @ values - 1)))
     per_token, per_pair, per_loss, per_pack = values.tolist()
-    coefficients = Coefficients(per_token, per_pair, per_loss, per_pack, UNIT)
+    coefficients = Coefficients(
+        per_token,
+        per_pair,
+        per_loss,
+        per_pack,
+        UNIT,
+        per_cell=tokens_per_cell * per_token,
+        per_code_target=text_targets_per_code * per_loss,
+    )
     return FittedCoefficients(coefficients, len(time_s), residual, condition)
 
 
@@ -152,6 +171,11 @@ def read_calibration(path: str) -> Coefficients:
         reason = " ".join(str(error).split())
         raise ConfigError(f"calibration {path} is not readable: {reason}") from None
 
+    if isinstance(tree, dict) and tree.get("format") == _FORMAT_WITHOUT_CODES:
+        raise ConfigError(
+            f"calibration {path} charges image codes like text: run `nextscale packs calibrate` "
+            "again"
+        )
     if not isinstance(tree, dict) or tree.pop("format", None) != FORMAT:
         raise ConfigError(
             f"{path} is not a calibration file: use a file written by `nextscale packs calibrate`"

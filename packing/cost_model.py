@@ -6,6 +6,7 @@ workspace/calibration.json  seconds, measured by `nextscale packs calibrate`
 """
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing.calibration import read_calibration
 from nextscale.packing.cost import PRESETS, Coefficients, ModelShape, flop_coefficients, qwen2_5
 
@@ -25,13 +26,13 @@ def check_cost_model(name: str) -> None:
 
 
 def cost_coefficients(
-    name: str, num_codes: int, checkpointing: bool, trained: ModelShape | None = None
+    name: str, vocabulary: Vocabulary, checkpointing: bool, trained: ModelShape | None = None
 ) -> Coefficients:
     """Return the coefficients of a ``cost_model``.
 
     Args:
         name: A preset, `TRAINED`, or the path of a calibration file.
-        num_codes: The number of rows that visual codes add to a preset's output head.
+        vocabulary: The vocabulary of the tokens, whose codes determine a preset's output heads.
         checkpointing: Whether training uses activation checkpointing. A calibration ignores this,
             because its measured times already include the effect.
         trained: The shape of the recipe's own model.
@@ -41,7 +42,7 @@ def cost_coefficients(
     """
     check_cost_model(name)
     if name in PRESETS:
-        return flop_coefficients(qwen2_5(PRESETS[name], num_codes), checkpointing=checkpointing)
+        return flop_coefficients(qwen2_5(PRESETS[name], vocabulary), checkpointing=checkpointing)
     if name != TRAINED:
         return read_calibration(name)
     if trained is None:

@@ -59,14 +59,12 @@ def bit_logits(parameters: Tensor, vectors: Tensor, bits: Tensor) -> Tensor:
     return offsets - slopes * explained
 
 
-def target_bit_logits(
-    latents: "LatentCodebook", outputs: Tensor, pack: PackTensors, code_index: Tensor
-) -> Tensor:
+def target_bit_logits(latents: "LatentCodebook", outputs: Tensor, pack: PackTensors) -> Tensor:
     """Return the logits [n, bits] for the bits of a pack's target codes, with teacher forcing.
 
-    ``outputs`` are the code head's outputs for the tokenizer `latent`. ``code_index`` [n] selects
-    the codes among the pack's targets.
+    ``outputs`` [n, D + bits] are the code head's outputs for these codes.
     """
+    code_index = pack.code_target_index
     # The bit vectors depend on the code's scale, and on the number of scales in its image.
     # Spread this number (`pack.length`) over all positions. `key_end` only provides the shape [T].
     num_scales = torch.zeros_like(pack.key_end).index_copy(0, pack.length_index, pack.length)

@@ -3,7 +3,7 @@
 The counts come from prefix sums over the segments, so slicing can try many ranges cheaply.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import get_args
 
@@ -13,12 +13,15 @@ import pyarrow.compute as pc
 from numpy.typing import NDArray
 
 from nextscale.infra.sequence.schedules import parse_schedule
-from nextscale.infra.sequence.segments import Role, count_image
+from nextscale.infra.sequence.segments import STORED_COUNTS, Counts, Role, count_image
 from nextscale.packing.strategies import Int64
 
 _ROLES = get_args(Role)
-_NAMES = ("kind", "role", "loss", "text_ids", "schedule")
-SEGMENT_COLUMNS = [f"segments.list.element.{name}" for name in _NAMES]
+COUNTS = Counts._fields
+_IMAGE_COLUMNS = [f"segments.list.element.{name}" for name in ("kind", "role", "loss", "schedule")]
+COUNT_COLUMNS = [*STORED_COUNTS, *_IMAGE_COLUMNS]
+"""The Parquet columns of a tokens table that `count_rows` needs. They exclude ids and codes."""
+SEGMENT_COLUMNS = [*_IMAGE_COLUMNS, "segments.list.element.text_ids"]
 """The Parquet columns of a tokens table that `measure_rows` needs.
 
 They exclude the codes, which are nearly all bytes. Text ids are read only to count them.
@@ -32,6 +35,8 @@ class Measures:
     num_tokens: Int64
     num_loss: Int64  # Positions that predict the segment, assuming that other tokens precede it.
     num_pairs: Int64  # Attended query-key pairs within the segment.
+    num_cells: Int64
+    num_code_targets: Int64
     is_image: NDArray[np.bool_]
 
     def __len__(self) -> int:
@@ -48,8 +53,8 @@ class Measures:
         Images, and texts that have a loss, are never emptied.
         """
         is_kept = self.is_image | (self.num_loss > 0) | ~is_removed
-        return Measures(
-            self.num_tokens * is_kept, self.num_loss, self.num_pairs * is_kept, self.is_image
+        return replace(
+            self, num_tokens=self.num_tokens * is_kept, num_pairs=self.num_pairs * is_kept
         )
 
     @cached_property
@@ -58,13 +63,10 @@ class Measures:
         return _sum_before(self.num_tokens)
 
     @cached_property
-    def _prefix_sums(self) -> tuple[Int64, Int64, Int64]:
-        """The prefix sums of the segments' targets, pairs and squared lengths."""
-        return (
-            _sum_before(self.num_loss),
-            _sum_before(self.num_pairs),
-            _sum_before(self.num_tokens**2),
-        )
+    def _prefix_sums(self) -> list[Int64]:
+        """The prefix sums of the targets, pairs, cells, code targets and squared lengths."""
+        counts = (self.num_loss, self.num_pairs, self.num_cells, self.num_code_targets)
+        return [_sum_before(values) for values in (*counts, self.num_tokens**2)]
 
     @cached_property
     def _unpredicted(self) -> tuple[Int64, Int64]:
@@ -80,14 +82,12 @@ class Measures:
         return first_non_empty, has_targets.astype(np.int64)[first_non_empty]
 
     def count(self, start: Int64, stop: Int64) -> Int64:
-        """Count the tokens, targets and attended pairs of n documents, as an array [n, 3].
+        """Return the `COUNTS` of n documents, as an array [n, 5].
 
         Document i consists of the segments from ``start[i]`` up to, but excluding, ``stop[i]``.
         """
-        targets_before, pairs_before, squares_before = self._prefix_sums
-        targets = targets_before[stop] - targets_before[start]
-        pairs = pairs_before[stop] - pairs_before[start]
-        squares = squares_before[stop] - squares_before[start]
+        sums = (before[stop] - before[start] for before in self._prefix_sums)
+        targets, pairs, cells, code_targets, squares = sums
         tokens = self.tokens_before[stop] - self.tokens_before[start]
 
         # Every position also attends to all earlier segments. This adds the product of the lengths
@@ -98,7 +98,24 @@ class Measures:
         # target.
         first_non_empty, num_unpredicted = self._unpredicted
         targets = targets - np.where(first_non_empty[start] < stop, num_unpredicted[start], 0)
-        return np.stack([tokens, targets, pairs], axis=-1)
+        return np.stack([tokens, targets, pairs, cells, code_targets], axis=-1)
+
+
+def count_rows(tokens: pa.Table) -> Int64:
+    """Return the `COUNTS` [rows, 5] of the documents in a tokens table with `COUNT_COLUMNS`.
+
+    Failed rows count 0. Raises ValueError if an image has an invalid role or schedule.
+    """
+    segments = tokens["segments"].combine_chunks()
+    image_counts, _ = _count_image_segments(segments.flatten())
+    starts = _first_segments(segments)
+    columns = []
+    for name, values in zip(COUNTS, image_counts.T, strict=True):
+        if name in STORED_COUNTS:
+            columns.append(pc.fill_null(tokens[name], 0).to_numpy().astype(np.int64))
+        else:
+            columns.append(np.diff(_sum_before(values)[starts]))
+    return np.stack(columns, axis=1)
 
 
 def measure_rows(segments: pa.ListArray) -> tuple[Measures, Int64]:
@@ -110,30 +127,42 @@ def measure_rows(segments: pa.ListArray) -> tuple[Measures, Int64]:
     Raises:
         ValueError: An image has an invalid role or schedule.
     """
-    lengths = pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64)
     flat = segments.flatten()  # Unlike `values`, this respects offsets and nulls.
-    names = [field.name for field in flat.type]
-    columns = dict(zip(names, flat.flatten(), strict=True))
-    is_image = _to_mask(pc.equal(columns["kind"], "image"))
+    counts, is_image = _count_image_segments(flat)
+    tokens, targets, pairs, cells, code_targets = np.ascontiguousarray(counts.T)
 
-    # Count every segment as causal text first, and then overwrite the rows of images.
-    counts = np.zeros((len(flat), 3), np.int64)  # The columns are tokens, targets and pairs.
-    num_ids = pc.fill_null(pc.list_value_length(columns["text_ids"]), 0).to_numpy()
-    num_ids = num_ids.astype(np.int64)
-    loss = _to_mask(columns["loss"])
-    counts[:, 0] = num_ids
-    counts[:, 1] = np.where(loss, num_ids, 0)
-    counts[:, 2] = num_ids * (num_ids + 1) // 2
+    # All other segments are causal text.
+    num_ids = pc.fill_null(pc.list_value_length(pc.struct_field(flat, "text_ids")), 0).to_numpy()
+    num_ids = np.where(is_image, 0, num_ids).astype(np.int64)
+    tokens += num_ids
+    targets += num_ids * _to_mask(pc.struct_field(flat, "loss"))
+    pairs += num_ids * (num_ids + 1) // 2
+    measures = Measures(tokens, targets, pairs, cells, code_targets, is_image)
+    return measures, _first_segments(segments)
 
+
+def _first_segments(segments: pa.ListArray) -> Int64:
+    """Return the offsets [rows + 1] at which the rows start in the flattened segments."""
+    return _sum_before(pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64))
+
+
+def _count_image_segments(flat: pa.StructArray) -> tuple[Int64, NDArray[np.bool_]]:
+    """Return the `COUNTS` [segments, 5], which are 0 for texts, and a mask of the images."""
+    is_image = _to_mask(pc.equal(pc.struct_field(flat, "kind"), "image"))
     images = np.flatnonzero(is_image)
-    counts[images] = _count_images(columns["role"].take(images), columns["schedule"].take(images))
-    counts[images, 1] *= loss[images]
-    num_tokens, num_loss, num_pairs = np.ascontiguousarray(counts.T)
-    return Measures(num_tokens, num_loss, num_pairs, is_image), _sum_before(lengths)
+    roles = pc.struct_field(flat, "role").take(images)
+    schedules = pc.struct_field(flat, "schedule").take(images)
+
+    counts = np.zeros((len(flat), len(COUNTS)), np.int64)
+    counts[images] = _count_images(roles, schedules)
+    has_loss = _to_mask(pc.struct_field(flat, "loss"))
+    for name in ("num_loss", "num_code_targets"):
+        counts[:, COUNTS.index(name)] *= has_loss
+    return counts, is_image
 
 
 def _count_images(roles: pa.Array, schedules: pa.Array) -> Int64:
-    """Return the tokens, targets and attended pairs [images, 3] of images.
+    """Return the `COUNTS` [images, 5] of images.
 
     Every target image is assumed to have a loss. Raises ValueError for an invalid role or schedule.
     """
@@ -147,7 +176,7 @@ def _count_images(roles: pa.Array, schedules: pa.Array) -> Int64:
         raise ValueError(f"invalid image ({error}): tokenize the documents again") from None
 
     # There are few distinct schedules, so count each once per role and look the images up.
-    table = np.zeros((len(distinct), len(_ROLES), 3), np.int64)
+    table = np.zeros((len(distinct), len(_ROLES), len(COUNTS)), np.int64)
     for number, parsed in enumerate(distinct):
         table[number] = [count_image(parsed, name) for name in _ROLES]
     return table[schedule.indices.to_numpy(), role.to_numpy()]

@@ -43,7 +43,7 @@ TEXT_DTYPE = np.dtype("<i4")
 CODE_DTYPES = [np.dtype(name) for name in ("<u2", "<u4", "<u8")]
 SMALL_CODES = 65_536  # The largest codebook whose codes are stored as uint16.
 
-VERSION = 10  # Increase this when the same documents give different packs, to rewrite them.
+VERSION = 11  # Increase this when the same documents give different packs, to rewrite them.
 
 _TEXT_DTYPES = {TEXT_DTYPE.str.encode(): TEXT_DTYPE}
 _CODE_DTYPES = {dtype.str.encode(): dtype for dtype in CODE_DTYPES}

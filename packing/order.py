@@ -1,7 +1,7 @@
 """Shuffle documents by a seeded hash of their ids, which does not depend on the input order.
 
-Repeats and pieces of a document are ordered independently. The caller sorts by key and, among equal
-keys, by id, repeat and piece.
+The repeats of a document, and the components that contain it, are ordered independently. The caller
+sorts by key and, among equal keys, by id, repeat and piece.
 """
 
 from collections import abc
@@ -13,14 +13,14 @@ from nextscale.infra.arithmetic import ceil_div
 
 _REPEAT_FACTOR = np.uint64(0x9E3779B97F4A7C15)
 # This factor is odd, and not a small multiple of the other one.
-_PIECE_FACTOR = np.uint64(0xD1B54A32D192ED03)
+_COMPONENT_FACTOR = np.uint64(0xD1B54A32D192ED03)
 _BATCH_SIZE = 1 << 16  # Ids are hashed in batches, because each takes about 128 bytes in NumPy.
 
 UInt64 = NDArray[np.uint64]
 
 
 def order_keys(
-    doc_ids: abc.Sequence[str], repeats: ArrayLike, pieces: ArrayLike, seed: int
+    doc_ids: abc.Sequence[str], repeats: ArrayLike, components: ArrayLike, seed: int
 ) -> UInt64:
     """Return a 64-bit sort key for each row, which depends only on the row and the seed.
 
@@ -29,13 +29,13 @@ def order_keys(
     Args:
         doc_ids: The document id of each row. This may be an Arrow array.
         repeats: The repeat number of each row, or one number for all rows.
-        pieces: The piece number of each row within a cut document, or one number for all rows.
+        components: The mixture component of each row, or one number for all rows.
         seed: The seed of the order.
     """
     hashes = _hash_ids(doc_ids, seed)
     repeat = np.atleast_1d(np.asarray(repeats, np.uint64))
-    piece = np.atleast_1d(np.asarray(pieces, np.uint64))
-    return mix_bits(hashes + repeat * _REPEAT_FACTOR + piece * _PIECE_FACTOR)
+    component = np.atleast_1d(np.asarray(components, np.uint64))
+    return mix_bits(hashes + repeat * _REPEAT_FACTOR + component * _COMPONENT_FACTOR)
 
 
 def _hash_ids(doc_ids: abc.Sequence[str], seed: int) -> UInt64:

@@ -48,6 +48,7 @@ from nextscale.packing.shards import (
 from nextscale.packing.strategies import Strategy
 
 METADATA = "packs.json"
+FORMAT_VERSION = 1  # docs/reference/pack-format.md specifies this version.
 # This file is missing if the tokenizer was not available when packing.
 CODEBOOK = "codebook.safetensors"
 MAX_SHARD_BYTES = 1 << 43  # This exceeds the maximum size of an S3 object.
@@ -70,15 +71,17 @@ class PackMetadata:
     vocabulary_id: str  # Hash of the text vocabulary.
     num_codes: int
     text_vocab_size: int
-    level: int
+    level: int  # In a mixture of several levels, this is the highest one.
     strategy: Strategy
     token_cap: int  # Maximum number of tokens in a pack.
     seed: int
-    budget: float | None = None  # Maximum cost of a pack in `cost_unit`, or None for no limit.
+    # Maximum cost of a pack with several documents, in `cost_unit`. None means no limit.
+    budget: float | None = None
     cost_unit: str = "FLOP"
     bitwise: bool = False  # Whether the codes consist of bits. Then `num_codes` is 2 ** bits.
     schedules: tuple[str, ...] = ()  # All schedules that the tokenizer has at this level.
     chat: bool = False  # Whether the prompts of images are ChatML messages.
+    format_version: int = FORMAT_VERSION
 
     def __post_init__(self) -> None:
         _ = self.vocabulary  # Creating the vocabulary validates its sizes.
@@ -299,6 +302,9 @@ def open_packs(path: str | Path) -> Packs:
                 folders = [""]
             metadata_json = _read(storage, f"{folders[-1]}{METADATA}")
         metadata_fields = json.loads(metadata_json)
+        check_format_version(metadata_fields)  # Another version may have another index.
+        for folder in folders[:-1]:
+            check_format_version(json.loads(_read(storage, f"{folder}{METADATA}")))
         index_by_folder = _read_folders(storage, folders)
     except FileNotFoundError:
         raise PackError(
@@ -312,6 +318,18 @@ def open_packs(path: str | Path) -> Packs:
 
     metadata = build(PackMetadata, metadata_fields, METADATA)
     return Packs(storage, metadata, index_by_folder, codebook=f"{folders[0]}{CODEBOOK}")
+
+
+def check_format_version(metadata: Any) -> None:
+    """Raise PackError if the parsed ``packs.json`` has a version that this code cannot read."""
+    if not isinstance(metadata, dict):
+        return  # Building the `PackMetadata` reports this.
+    version = metadata.get("format_version", 1)
+    if version != FORMAT_VERSION:
+        raise PackError(
+            f"{METADATA} has format_version {version!r}, but this nextscale reads only "
+            f"{FORMAT_VERSION}: upgrade nextscale, or pack again"
+        )
 
 
 def read_pack(packs: Packs, i: int) -> Pack:

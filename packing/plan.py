@@ -33,6 +33,8 @@ _COLUMNS = [
     column("num_tokens", pa.int64(), "positions", "Total length of the packed segments."),
     column("num_loss", pa.int64(), "positions", "Number of positions with a target."),
     column("num_pairs", pa.int64(), "count", "Number of attended query-key pairs."),
+    column("num_cells", pa.int64(), "positions", "Number of positions that are image cells."),
+    column("num_code_targets", pa.int64(), "positions", "Number of targets that are image codes."),
     column("cost", pa.float64(), "FLOP or s", "Cost of the packed segments, by the cost model."),
     column(
         "reason",
@@ -65,20 +67,20 @@ def plan_windows(
     Args:
         batches: Rows of a `MANIFEST`. The result does not depend on how they are batched.
         packing: The strategy and its limits.
-        budget: The maximum cost of a pack.
+        budget: The maximum cost of a pack. A document that costs more gets a pack of its own.
 
     Yields:
         The rows in pack order, with all their columns and the new columns ``pack`` and
         ``position``. No pack is split between two tables.
 
     Raises:
-        ValueError: A row does not fit into a pack by itself, or has an invalid cost.
+        ValueError: A row has too many tokens for a pack, or has an invalid cost.
     """
     packer = _WindowPacker(packing, budget)
     pending: list[pa.Table] = []
     num_pending = 0
     for batch in batches:
-        _check_sizes(batch, packing, budget)
+        _check_sizes(batch, packing)
         pending.append(batch)
         num_pending += len(batch)
         # Some rows always stay pending, because the last window is packed differently.
@@ -123,16 +125,16 @@ class _WindowPacker:
             self._num_packs += int(packs.max()) + 1
 
 
-def _check_sizes(rows: pa.Table, packing: Packing, budget: float) -> None:
-    """Raise ValueError if a document is empty, or does not fit into a pack by itself."""
+def _check_sizes(rows: pa.Table, packing: Packing) -> None:
+    """Raise ValueError if a document is empty, is too long for a pack, or has an invalid cost."""
     tokens = rows["num_tokens"].to_numpy()
     costs = rows["cost"].to_numpy()
-    fits = (tokens > 0) & (tokens <= packing.token_cap) & (costs > 0) & (costs <= budget)
+    fits = (tokens > 0) & (tokens <= packing.token_cap) & (costs > 0) & np.isfinite(costs)
     if not fits.all():
         i = int(np.argmin(fits))
         raise ValueError(
             f"document {rows['doc_id'][i]} has {tokens[i]} tokens and cost {costs[i]}: use more "
-            f"than 0, and at most {packing.token_cap} tokens and cost {budget}"
+            f"than 0, and at most {packing.token_cap} tokens and a finite cost"
         )
 
 

@@ -22,6 +22,7 @@ from nextscale.infra.sequence.segments import Role
 # This is C in equation 1, for which the paper gives no value. Neighbouring cells of the 64 x 64
 # grid (level 1024) then differ by 1, like the patches of Qwen2.5-VL.
 SPATIAL_RANGE = 64.0
+NUM_CELL_FEATURES = 32  # The input embedding encodes a cell's absolute place in this many numbers.
 
 
 def positions_3d(sequence: Sequence) -> NDArray[np.float32]:

@@ -8,13 +8,14 @@ position. The result equals ``F.interpolate(mode="bicubic", align_corners=False)
 Accumulated inputs are the sum of all earlier scales, each of which is upsampled in this way.
 """
 
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any, Literal
 
 import numpy as np
 from numpy.typing import NDArray
 
-from nextscale.infra.sequence.layout import Sequence
+from nextscale.infra.sequence.layout import ImageSpan
 from nextscale.infra.sequence.schedules import Schedule
 from nextscale.infra.sequence.segments import Role
 
@@ -26,7 +27,7 @@ _A = -0.75  # The cubic convolution coefficient that PyTorch and OpenCV use.
 
 
 def sequence_taps(
-    sequence: Sequence, accumulated: bool = False
+    images: Sequence[ImageSpan], accumulated: bool = False
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
     """Return which codes each image cell of a pack interpolates its input from, and their weights.
 
@@ -39,21 +40,21 @@ def sequence_taps(
     coarser scale adds 16 more taps.
     """
     if not accumulated:
-        return _sequence_taps(sequence, scales_back=0)
+        return _sequence_taps(images, scales_back=0)
 
     # Go back one scale at a time. Taps beyond an image's coarsest scale have the weight 0.
-    num_scales = max((image.schedule.num_scales for image in sequence.images), default=1)
+    num_scales = max((image.schedule.num_scales for image in images), default=1)
     index = []
     weights = []
     for scales_back in range(num_scales):
-        scale_index, scale_weights = _sequence_taps(sequence, scales_back)
+        scale_index, scale_weights = _sequence_taps(images, scales_back)
         index.append(scale_index)
         weights.append(scale_weights)
     return np.concatenate(index, axis=1), np.concatenate(weights, axis=1)
 
 
 def _sequence_taps(
-    sequence: Sequence, scales_back: int
+    images: Sequence[ImageSpan], scales_back: int
 ) -> tuple[NDArray[np.int64], NDArray[np.float32]]:
     """Return the indices and weights [cells, 16] with which a pack's cells interpolate one scale.
 
@@ -62,7 +63,7 @@ def _sequence_taps(
     """
     index = [np.zeros((0, NUM_TAPS), np.int64)]
     weights = [np.zeros((0, NUM_TAPS), np.float32)]
-    for image in sequence.images:
+    for image in images:
         cells, weight = _image_taps(image.schedule, image.role, scales_back)
         index.append(cells + image.first_code)
         weights.append(weight)

@@ -10,12 +10,11 @@ import tarfile
 from collections.abc import Iterable, Sequence
 from typing import BinaryIO
 
-import numpy as np
 import pyarrow as pa
 import xxhash
 
 from nextscale.infra.schema import column, make_schema
-from nextscale.infra.sequence.layout import count
+from nextscale.infra.sequence.segments import add_counts, count
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import MEMBERS, SMALL_CODES, Bytes, Document, encode_documents
 
@@ -85,9 +84,8 @@ def write_shard(
             raise ValueError(f"pack {pack} takes {len(data)} bytes: lower tokens_per_pack")
         file.write(data)
 
-        counts = np.array([count(document.segments) for document in documents]).reshape(-1, 3)
-        num_tokens, num_loss, num_pairs = (int(total) for total in counts.sum(axis=0))
-        pack_cost = float(cost(num_tokens, num_loss, num_pairs, coefficients))
+        counts = add_counts(count(document.segments) for document in documents)
+        pack_cost = float(cost(counts, coefficients))
         rows.append(
             {
                 "pack": pack,
@@ -95,9 +93,9 @@ def write_shard(
                 "offset": offset,
                 "length": len(data),
                 "checksum": create_checksum(data),
-                "num_tokens": num_tokens,
-                "num_loss": num_loss,
-                "num_pairs": num_pairs,
+                "num_tokens": counts.num_tokens,
+                "num_loss": counts.num_loss,
+                "num_pairs": counts.num_pairs,
                 "cost": pack_cost + coefficients.per_pack,
                 "num_documents": len(documents),
             }

@@ -7,7 +7,7 @@ The simulation uses the cost model only, without kernels, communication and data
 """
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Literal
 
 import numpy as np
@@ -18,10 +18,12 @@ from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.plan import plan_windows
 from nextscale.packing.strategies import (
     REASONS,
+    CostRange,
     Float64,
     Int64,
     Packing,
-    default_budget,
+    budget_range,
+    choose_budget,
     padded_tokens,
     rejection_codes,
 )
@@ -32,18 +34,31 @@ Barrier = Literal["step", "micro_step"]
 
 @dataclass(frozen=True, eq=False)
 class Lengths:
-    """The tokens, targets and attended pairs of documents, with one value per document."""
+    """The `infra.sequence.segments.Counts` of documents, with one value per document."""
 
     num_tokens: Int64
     num_loss: Int64
     num_pairs: Int64
+    num_cells: Int64
+    num_code_targets: Int64
+
+    @classmethod
+    def without_images(cls, num_tokens: Int64, num_loss: Int64, num_pairs: Int64) -> "Lengths":
+        """Return the counts of documents that have only text."""
+        zeros = np.zeros_like(num_tokens)
+        return cls(num_tokens, num_loss, num_pairs, num_cells=zeros, num_code_targets=zeros)
 
     def __len__(self) -> int:
         return len(self.num_tokens)
 
+    @property
+    def counts(self) -> list[Int64]:
+        """The five arrays, as `packing.cost.cost` takes them."""
+        return list(vars(self).values())
+
     def take(self, rows: Int64) -> "Lengths":
         """Return the counts of the documents at the indices ``rows``."""
-        return Lengths(self.num_tokens[rows], self.num_loss[rows], self.num_pairs[rows])
+        return Lengths(*(values[rows] for values in self.counts))
 
 
 @dataclass(frozen=True, eq=False)
@@ -138,9 +153,14 @@ def find_rejected(
 ) -> NDArray[np.bool_]:
     """Return a mask of the documents that are too long or too expensive for a pack."""
     tokens = lengths.num_tokens
-    costs = cost(tokens, lengths.num_loss, lengths.num_pairs, coefficients)
-    budget = default_budget(tokens, costs, packing)
-    return rejection_codes(tokens, costs, packing.token_cap, budget) > 0
+    costs = cost(lengths.counts, coefficients)
+    limits = _budget_range(tokens, costs, packing)
+    return rejection_codes(tokens, costs, packing.token_cap, limits.highest) > 0
+
+
+def _budget_range(tokens: Int64, costs: Float64, packing: Packing) -> CostRange:
+    """Return the range of the budget, given all documents' tokens and costs in any order."""
+    return budget_range(math.fsum(costs) / max(int(tokens.sum()), 1), packing)
 
 
 def plan_lengths(
@@ -165,8 +185,8 @@ def plan_lengths(
     """
     order = np.random.default_rng(packing.seed).permutation(len(lengths))
     tokens = lengths.num_tokens[order]
-    costs = cost(tokens, lengths.num_loss[order], lengths.num_pairs[order], coefficients)
-    budget = default_budget(tokens, costs, packing)
+    costs = cost(lengths.counts, coefficients)[order]
+    limits = _budget_range(tokens, costs, packing)
     rows = pa.table(
         {
             "doc_id": order,
@@ -177,15 +197,17 @@ def plan_lengths(
     )
 
     # Each document gets an index into `REASONS`, or 0 if it fits into a pack.
-    reason_codes = rejection_codes(tokens, costs, packing.token_cap, budget)
+    reason_codes = rejection_codes(tokens, costs, packing.token_cap, limits.highest)
+    is_packed = reason_codes == 0
+    if excluded is not None:
+        is_packed &= ~excluded[order]
+
+    budget = choose_budget(tokens[is_packed], costs[is_packed], packing, limits)
     summary = PlanSummary(packing, budget)
     reasons, counts = np.unique(reason_codes[reason_codes > 0], return_counts=True)
     summary.rejected = {
         REASONS[code]: int(count) for code, count in zip(reasons, counts, strict=True)
     }
-    is_packed = reason_codes == 0
-    if excluded is not None:
-        is_packed &= ~excluded[order]
 
     packs = []
     documents = []
@@ -226,18 +248,17 @@ def sum_packs(
         return np.bincount(pack, weights=counts).astype(np.int64)  # Sums below 2^53 are exact.
 
     num_documents = np.bincount(pack)
-    tokens = sum_by_pack(lengths.num_tokens)
-    loss = sum_by_pack(lengths.num_loss)
-    pairs = sum_by_pack(lengths.num_pairs)
+    totals = Lengths(*map(sum_by_pack, lengths.counts))
+    tokens = totals.num_tokens
 
     longest = np.zeros(len(num_documents), np.int64)
     np.maximum.at(longest, pack, lengths.num_tokens)
     padded = padded_tokens(packing, num_documents, tokens, longest)
-    executed_pairs = pairs
+    executed = replace(totals, num_tokens=padded)
     if packing.strategy == "batch_padding":
-        executed_pairs = num_documents * (longest * (longest + 1) // 2)
+        executed = replace(executed, num_pairs=num_documents * (longest * (longest + 1) // 2))
 
-    costs = cost(lengths.num_tokens, lengths.num_loss, lengths.num_pairs, coefficients)
+    costs = cost(lengths.counts, coefficients)
     max_document_cost = np.zeros(len(num_documents))
     np.maximum.at(max_document_cost, pack, costs)
     return PackStatistics(
@@ -247,9 +268,9 @@ def sum_packs(
         num_documents=num_documents,
         num_tokens=tokens,
         padded_tokens=padded,
-        document_cost=cost(tokens, loss, pairs, coefficients),
+        document_cost=cost(totals.counts, coefficients),
         max_document_cost=max_document_cost,
-        cost=cost(padded, loss, executed_pairs, coefficients) + coefficients.per_pack,
+        cost=cost(executed.counts, coefficients) + coefficients.per_pack,
     )
 
 

@@ -10,6 +10,7 @@ cut, because their targets would lose their inputs.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import numpy as np
 import pyarrow as pa
@@ -18,11 +19,11 @@ from numpy.typing import ArrayLike, NDArray
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import make_schema, uniform
-from nextscale.infra.sequence.segments import Counts
+from nextscale.infra.sequence.segments import STORED_COUNTS
 from nextscale.packing.choices import CHOICE_COLUMN, choose_texts, has_choices
 from nextscale.packing.cost import Coefficients, cost
-from nextscale.packing.measures import SEGMENT_COLUMNS, Measures, measure_rows
-from nextscale.packing.strategies import REASONS, Int64, rejection_codes
+from nextscale.packing.measures import COUNTS, SEGMENT_COLUMNS, Measures, count_rows, measure_rows
+from nextscale.packing.strategies import REASONS, CostRange, Int64, rejection_codes
 
 EDITS = ("edit", "subject")
 """Tasks whose instructions follow the images to which they refer."""
@@ -31,8 +32,7 @@ CANNOT_BE_CUT = "cannot_be_cut"
 """The rejection reason for an oversized document with images that needs all its segments."""
 _CANNOT_BE_CUT_CODE = len(REASONS)  # This follows the codes that `rejection_codes` returns.
 
-COUNTS = Counts._fields
-COLUMNS = ["doc_id", "task", *COUNTS, *SEGMENT_COLUMNS, CHOICE_COLUMN]
+COLUMNS = ["doc_id", "task", *STORED_COUNTS, *SEGMENT_COLUMNS, CHOICE_COLUMN]
 """The Parquet columns of a tokens table that `slice_documents` needs. They exclude the codes."""
 
 SLICES = make_schema(
@@ -69,7 +69,7 @@ def slice_documents(
     repeats: ArrayLike,
     slicing: Slicing,
     token_cap: int,
-    budget: float,
+    limits: CostRange,
     coefficients: Coefficients,
     *,
     first_repeat: ArrayLike = 0,
@@ -84,7 +84,7 @@ def slice_documents(
         repeats: How often each row is used, or one number for all. It must be 0 for failed rows.
         slicing: The settings for dropping prompts and cutting documents.
         token_cap: The maximum number of tokens in a pack.
-        budget: The maximum cost of a pack.
+        limits: The costs above which a document is cut, and above which it is rejected.
         coefficients: The cost model.
         first_repeat: The number of each row's first repeat, or one number for all.
 
@@ -109,22 +109,25 @@ def slice_documents(
     if has_choices(tokens):
         chosen = _with_counts(choose_texts(tokens.take(pa.array(row)), repeat))
         slices = slice_documents(
-            chosen, 1, slicing, token_cap, budget, coefficients, first_repeat=repeat
+            chosen, 1, slicing, token_cap, limits, coefficients, first_repeat=repeat
         )
         return slices.set_column(0, "row", pa.array(row[slices["row"].to_numpy()]))
 
-    row_counts = np.stack(
-        [pc.fill_null(tokens[name], 0).to_numpy().astype(np.int64) for name in COUNTS], axis=1
-    )
+    row_counts = count_rows(tokens)
     counts = row_counts[row]
     # A repeat uses the segments `first:stop` of its document.
     first = np.zeros(len(row), np.int64)
     stop = pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64)[row]
 
-    rejections = _rejections(counts, token_cap, budget, coefficients)  # 0 means that it fits.
+    # The rejection code 0 means that the repeat fits.
+    rejections = _rejections(counts, token_cap, limits.highest, coefficients)
+    is_interleaved = _is_task(tokens, ("interleaved",))[row]
+    # Pieces that cost more than an average pack would force a higher budget on all packs.
+    is_expensive = is_interleaved & (cost(counts.T, coefficients) > limits.lowest)
+    needs_cut = (is_expensive | (rejections > 0)) & slicing.split_at_images
     # Oversized documents keep their prompt. Otherwise, some would only ever be trained without it.
     drops_prompt = _sample_caption_drops(tokens, row, repeat, slicing) & (rejections == 0)
-    is_inspected = drops_prompt | (rejections > 0)
+    is_inspected = drops_prompt | (rejections > 0) | needs_cut
     drops_edit_text = drops_prompt & _is_task(tokens, EDITS)[row]
 
     # Count the segments once per form of a document. The key `2 * row` is the complete form, and
@@ -156,25 +159,26 @@ def slice_documents(
     # Cut oversized documents after images. This is only possible for interleaved documents in which
     # every segment is predicted, because targets must not be separated from their inputs.
     cuts: dict[int, Int64] = {}
-    if slicing.split_at_images:
-        bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # Repeats reuse the same cuts.
-        is_interleaved = _is_task(tokens, ("interleaved",))[row]
-        for i in np.flatnonzero(rejections).tolist():
-            begin = int(offset[i])
-            end = int(offset[i] + stop[i])
-            if not segment_counts.is_image[begin:end].any():
-                continue
-            if not is_interleaved[i] or segment_counts.is_input[begin:end].any():
+    bounds_by_range: dict[tuple[int, int], Int64 | None] = {}  # Repeats reuse the same cuts.
+    for i in np.flatnonzero(needs_cut).tolist():
+        begin = int(offset[i])
+        end = int(offset[i] + stop[i])
+        if not segment_counts.is_image[begin:end].any():
+            continue
+        if not is_interleaved[i] or segment_counts.is_input[begin:end].any():
+            if rejections[i]:
                 rejections[i] = _CANNOT_BE_CUT_CODE
-                continue
-            if (begin, end) not in bounds_by_range:
-                bounds_by_range[begin, end] = _cut(
-                    segment_counts, begin, end, token_cap, budget, coefficients
-                )
-            bounds = bounds_by_range[begin, end]
-            if bounds is not None:
-                cuts[i] = bounds
-                rejections[i] = 0
+            continue
+        if (begin, end) not in bounds_by_range:
+            cut = partial(_cut, segment_counts, begin, end, token_cap, coefficients=coefficients)
+            cheap_bounds = cut(limits.lowest)
+            bounds_by_range[begin, end] = (
+                cut(limits.highest) if cheap_bounds is None else cheap_bounds
+            )
+        bounds = bounds_by_range[begin, end]
+        if bounds is not None:
+            cuts[i] = bounds
+            rejections[i] = 0
 
     # Expand the arrays to one element per piece. `parent` leads back to the repeat.
     num_pieces = np.ones(len(row), np.int64)
@@ -199,9 +203,7 @@ def slice_documents(
         "first_segment": first,
         "num_segments": stop - first,
         "without_text": drops_edit_text[parent],
-        "num_tokens": counts[:, 0],
-        "num_loss": counts[:, 1],
-        "num_pairs": counts[:, 2],
+        **dict(zip(COUNTS, counts.T, strict=True)),
         "reason": reason_by_code.take(pa.array(rejections[parent])),
     }
     return pa.table(columns).cast(SLICES)
@@ -210,8 +212,9 @@ def slice_documents(
 def _with_counts(tokens: pa.Table) -> pa.Table:
     """Recompute the columns ``num_tokens``, ``num_loss`` and ``num_pairs`` from the segments."""
     measures, starts = measure_rows(tokens["segments"].combine_chunks())
-    for name, counts in zip(COUNTS, measures.count(starts[:-1], starts[1:]).T, strict=True):
-        tokens = tokens.set_column(tokens.column_names.index(name), name, pa.array(counts))
+    counts = dict(zip(COUNTS, measures.count(starts[:-1], starts[1:]).T, strict=True))
+    for name in STORED_COUNTS:
+        tokens = tokens.set_column(tokens.column_names.index(name), name, pa.array(counts[name]))
     return tokens
 
 
@@ -283,8 +286,7 @@ def _cut(
         ends = np.arange(i + 1, first_too_far)
         counts = measures.count(np.full(len(ends), bounds[i]), bounds[ends])
         fits = _rejections(counts, token_cap, budget, coefficients) == 0
-        # The columns of `counts` are tokens, targets and attended pairs.
-        has_targets = counts[:, 1] > 0
+        has_targets = counts[:, COUNTS.index("num_loss")] > 0
         ends = ends[fits & has_targets][::-1]  # In this order, the longest slice wins a tie.
         if len(ends):
             next_cut[i] = ends[np.argmin(num_slices[ends])]
@@ -304,9 +306,9 @@ def _rejections(
 ) -> NDArray[np.int8]:
     """Return why each document does not fit into a pack, as an index into `REASONS` (0: it fits).
 
-    ``counts`` [n, 3] contains the documents' tokens, targets and attended pairs.
+    ``counts`` [n, 5] contains the documents' `COUNTS`, which start with their tokens.
     """
-    costs = cost(counts[:, 0], counts[:, 1], counts[:, 2], coefficients)
+    costs = cost(counts.T, coefficients)
     return rejection_codes(counts[:, 0], costs, token_cap, budget)
 
 
@@ -315,7 +317,9 @@ def _check_counts(doc_ids: pa.ChunkedArray, rows: Int64, expected: Int64, measur
     differing = np.flatnonzero((expected != measured).any(axis=1))
     if len(differing):
         i = int(differing[0])
+        stored = slice(len(STORED_COUNTS))
         raise ConfigError(
-            f"document {doc_ids[int(rows[i])]}: its segments have {measured[i].tolist()} tokens, "
-            f"targets and pairs, but its row has {expected[i].tolist()}: tokenize it again"
+            f"document {doc_ids[int(rows[i])]}: its segments have {measured[i, stored].tolist()} "
+            f"tokens, targets and pairs, but its row has {expected[i, stored].tolist()}: "
+            "tokenize it again"
         )

@@ -7,13 +7,13 @@
 
 import math
 from dataclasses import dataclass
-from typing import Literal
+from typing import Literal, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from nextscale.infra.errors import ConfigError
-from nextscale.packing.best_fit import pack_window
+from nextscale.packing.best_fit import best_fit, pack_window
 
 Int64 = NDArray[np.int64]
 Float64 = NDArray[np.float64]
@@ -22,6 +22,12 @@ MAX_PACK_TOKENS = (1 << 31) - 1  # The square of this token count still fits int
 MAX_WINDOW = 1 << 22  # A window's documents are in memory, at about 100 bytes each.
 _CAPACITY_BITS = 40  # Sizes are scaled to integers of about this many bits for bin packing.
 Strategy = Literal["fixed_compute", "fixed_length", "batch_padding"]
+
+TRIAL_DOCUMENTS = 32_768  # `choose_budget` packs this many documents with each candidate.
+_NUM_CANDIDATES = 11
+_MIN_TRIAL_PACKS = 128  # Fewer packs cannot show how well a budget balances them.
+_TRIAL_RANKS = 64
+_NEGLIGIBLE_WAITING = 0.002  # A higher budget must save more than this fraction of the time.
 
 REASONS = ("", "over_token_cap", "over_budget")
 """Reasons for rejecting a document; index 0 means that it fits into a pack."""
@@ -35,8 +41,8 @@ class Packing:
     # "fixed_length" fills them up to a number of tokens, and "batch_padding" pads a batch of
     # documents to the longest one.
     strategy: Strategy = "fixed_compute"
-    # Number of tokens in a pack: the average for fixed_compute, and the maximum for the other
-    # strategies.
+    # Number of tokens in a pack. For fixed_compute, this is the average, which rises by up to
+    # `token_slack` if large documents then combine more evenly. Otherwise, it is the maximum.
     tokens_per_pack: int = 20_480
     # With fixed_compute, the factor by which a pack may exceed `tokens_per_pack`.
     token_slack: float = 1.25
@@ -44,7 +50,7 @@ class Packing:
     # Number of documents that are assigned to packs at a time. Larger windows fill the packs
     # slightly better.
     window: int = 32_768
-    seed: int = 0  # Seed for shuffling the documents before they are packed.
+    seed: int = 0  # Seed for shuffling the documents. With 0, a mixture derives it from its name.
 
     def __post_init__(self) -> None:
         if self.tokens_per_pack < 1 or self.batch_size < 1:
@@ -77,30 +83,61 @@ class Packing:
         return self.tokens_per_pack * slack
 
 
-def pack_budget(cost_per_token: float, max_cost: float, packing: Packing) -> float:
-    """Return the maximum cost of a pack; inf for strategies without a cost limit.
+class CostRange(NamedTuple):
+    """The range in which `choose_budget` looks for the budget of a pack."""
 
-    The budget is the cost of ``tokens_per_pack`` tokens at the mean ``cost_per_token``. It is
-    raised to ``max_cost``, the highest cost of a document within the token cap, but at most by a
-    factor of ``token_slack``.
-    """
+    lowest: float  # Documents that cost more are cut, if that is allowed and possible.
+    highest: float  # Documents that still cost more are rejected.
+
+
+def budget_range(cost_per_token: float, packing: Packing) -> CostRange:
+    """Return the costs of an average and of a longest pack; inf for strategies without a budget."""
     if packing.strategy != "fixed_compute":
-        return math.inf
+        return CostRange(math.inf, math.inf)
     mean = packing.tokens_per_pack * cost_per_token
-    return min(max(mean, max_cost), mean * packing.token_slack)
+    return CostRange(mean, mean * packing.token_slack)
 
 
-def default_budget(tokens: Int64, costs: Float64, packing: Packing) -> float:
-    """Return the maximum cost of a pack, given all documents' tokens and costs in any order."""
-    if packing.strategy != "fixed_compute":
-        return math.inf
-    max_cost = float(costs[tokens <= packing.token_cap].max(initial=0.0))
-    cost_per_token = math.fsum(costs) / max(int(tokens.sum()), 1)
-    return pack_budget(cost_per_token, max_cost, packing)
+def choose_budget(tokens: Int64, costs: Float64, packing: Packing, limits: CostRange) -> float:
+    """Return the budget with which ranks wait least for each other, by packing a sample.
+
+    A fixed rule fails if a pack holds only a few documents: a budget of 3.7 images leaves gaps that
+    the short texts cannot fill. A budget that covers the most expensive document fails, too,
+    because cheap packs reach the token cap first. A document above the budget gets its own pack,
+    which only costs much time if such documents are frequent.
+
+    Args:
+        tokens: The token counts of documents in random order. Only `TRIAL_DOCUMENTS` are used.
+        costs: The costs of the same documents.
+        packing: The settings with the token cap, which no document may exceed.
+        limits: The range of the result.
+    """
+    tokens = tokens[:TRIAL_DOCUMENTS]
+    costs = costs[:TRIAL_DOCUMENTS]
+    if math.fsum(costs) <= _MIN_TRIAL_PACKS * limits.lowest:
+        return float(np.clip(costs.max(initial=0.0), limits.lowest, limits.highest))
+
+    candidates = np.linspace(limits.lowest, limits.highest, _NUM_CANDIDATES).tolist()
+    waiting = []
+    for budget in candidates:
+        packs = best_fit(*scale_sizes(tokens, costs, packing, budget))
+        pack_costs = np.bincount(packs, weights=costs).astype(np.float64)
+        waiting.append(expected_waiting(pack_costs, _TRIAL_RANKS))
+    is_good = np.array(waiting) <= min(waiting) + _NEGLIGIBLE_WAITING
+    return float(candidates[np.argmax(is_good)])
+
+
+def expected_waiting(pack_costs: Float64, num_ranks: int) -> float:
+    """Return the fraction by which the costliest of ``num_ranks`` random packs exceeds the mean."""
+    ascending = np.sort(pack_costs)
+    # All drawn packs are among the i cheapest of n with the probability (i / n) ** num_ranks.
+    cumulative = np.linspace(0, 1, len(ascending) + 1) ** num_ranks
+    expected_maximum = math.fsum(np.diff(cumulative) * ascending)
+    return expected_maximum * len(ascending) / math.fsum(ascending) - 1
 
 
 def rejection_codes(
-    tokens: Int64, costs: Float64, token_cap: int, budget: float
+    tokens: Int64, costs: Float64, token_cap: int, max_cost: float
 ) -> NDArray[np.int8]:
     """Return why each document does not fit into a pack, as an index into `REASONS` (0: it fits).
 
@@ -108,10 +145,10 @@ def rejection_codes(
         tokens: The token count of each document.
         costs: The cost of each document.
         token_cap: The maximum number of tokens in a pack. This reason takes precedence.
-        budget: The maximum cost of a pack.
+        max_cost: The maximum cost of a document.
     """
     codes = np.zeros(len(tokens), np.int8)
-    codes[costs > budget] = REASONS.index("over_budget")
+    codes[costs > max_cost] = REASONS.index("over_budget")
     codes[tokens > token_cap] = REASONS.index("over_token_cap")
     return codes
 
@@ -130,7 +167,8 @@ def assign_window(
         tokens: The token count of each document, which must fit into a pack by itself.
         costs: The cost of each document.
         packing: The strategy and its limits.
-        budget: The maximum cost of a pack. Rounding may exceed it by one part in 10^8.
+        budget: The maximum cost of a pack with several documents. Rounding may exceed it by one
+            part in 10^8.
         num_carries: How often each document has already moved to a later window.
         is_last: Whether this is the last window, in which all documents must be placed.
     """
@@ -154,14 +192,14 @@ def scale_sizes(
         tokens: The token count of each document, which is scaled exactly.
         costs: The cost of each document, which is rounded down to one part in 10^12 of the budget.
         packing: The settings with the token cap.
-        budget: The maximum cost of a pack.
+        budget: The cost that fills a pack. A document that costs more also just fills it.
 
     Returns:
         The scaled costs, the scaled tokens, and the capacity, which is about 2^40.
     """
     shift = max(0, _CAPACITY_BITS - packing.token_cap.bit_length())
     capacity = packing.token_cap << shift
-    scaled_costs = np.floor(costs / budget * capacity).astype(np.int64)
+    scaled_costs = np.floor(np.minimum(costs / budget, 1) * capacity).astype(np.int64)
     return scaled_costs, tokens << shift, capacity
 
 

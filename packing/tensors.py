@@ -7,23 +7,26 @@ processes each kind with a single operation.
 from collections import abc
 from dataclasses import dataclass, replace
 from functools import lru_cache
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor
-from torch.nn import functional as F
 
-from nextscale.infra.sequence.layout import NO_TARGET, ImageSpan, Sequence, Text, Vocabulary, layout
+from nextscale.infra.sequence.layout import (
+    NO_TARGET,
+    Counts,
+    ImageSpan,
+    Sequence,
+    Text,
+    Vocabulary,
+    layout,
+)
 from nextscale.infra.sequence.schedules import Grid, Schedule
 from nextscale.infra.tables.traces import TracedDocument
 from nextscale.packing.packs import Pack
 from nextscale.packing.positions import positions_3d
-from nextscale.packing.scale_inputs import ImageInputs, sequence_taps
-
-if TYPE_CHECKING:  # This module needs safetensors, which other tokenizers' packs do not.
-    from nextscale.infra.networks.latent_codebook import LatentCodebook
 
 Label = tuple[str, str]
 """Task and source of a document. The log reports a loss for each."""
@@ -40,8 +43,6 @@ class PackTensors:
     text_ids: Tensor  # [T_t] Vocabulary ids at the text positions.
     vision_index: Tensor  # [T_v] Positions of image cells.
     input_codes: Tensor  # The input codes of all images, without the vocabulary offset.
-    tap_index: Tensor  # [T_v, taps] The input codes that each cell reads (`scale_inputs`).
-    tap_weights: Tensor  # [T_v, taps] Interpolation weights for `tap_index`, in fp32.
     cell_centres: Tensor  # [T_v, 2] The y and x of each cell as fractions of the image, in fp32.
     scale: Tensor  # [T_v] The scale of each cell's grid, from 1.
     length_index: Tensor  # Positions with a scale-length embedding: <boi> and image cells.
@@ -50,12 +51,15 @@ class PackTensors:
     key_start: Tensor  # [T] The first key that each position attends to.
     key_end: Tensor  # [T] The key after the last one that each position attends to.
     loss_index: Tensor  # [T_l] Positions with a target.
-    targets: Tensor  # [T_l] Vocabulary ids of the targets.
-    target_codes: Tensor  # The targets that are codes, without the vocabulary offset.
+    text_target_index: Tensor  # The indices into `loss_index` whose targets are text or <boi>.
+    text_targets: Tensor  # The vocabulary ids of these targets.
+    code_target_index: Tensor  # The indices into `loss_index` whose targets are codes.
+    target_codes: Tensor  # These codes, without the vocabulary offset.
     weights: Tensor  # [T_l] Loss weights in fp32 (see `loss_weights`).
     target_scale: Tensor  # [T_l] The scale of each target code, or 0 for text.
     loss_document: Tensor  # [T_l] Index of each target's document in the pack.
     images: tuple[ImageSpan, ...]
+    vocabulary: Vocabulary
     labels: tuple[Label, ...] = ()  # The task and source of each document. This may be empty.
     number: int = 0  # The pack's number, for the trace.
     documents: tuple[TracedDocument, ...] = ()  # Only the trace needs them.
@@ -63,6 +67,44 @@ class PackTensors:
     @property
     def num_tokens(self) -> int:
         return len(self.positions)
+
+    @property
+    def counts(self) -> Counts:
+        """The counts that determine the pack's cost. On a GPU, this waits for the device."""
+        return Counts(
+            num_tokens=self.num_tokens,
+            num_loss=len(self.loss_index),
+            num_pairs=int((self.key_end - self.key_start).sum()),
+            num_cells=len(self.vision_index),
+            num_code_targets=len(self.target_codes),
+        )
+
+    @property
+    def targets(self) -> Tensor:
+        """The vocabulary ids [T_l] of all targets. Raises AttributeError for bitwise codes."""
+        if self.vocabulary.bitwise:
+            raise AttributeError(
+                "these packs have no `targets`, because bitwise codes have no vocabulary ids: use "
+                "`nextscale.pack_loss`, or `text_targets` and `target_codes`"
+            )
+        code_ids = self.target_codes + self.vocabulary.first_code
+        targets = torch.empty_like(self.loss_index)
+        targets.index_copy_(0, self.text_target_index, self.text_targets)
+        return targets.index_copy_(0, self.code_target_index, code_ids)
+
+    def without_text_targets(self) -> "PackTensors":
+        """Return a copy in which only the codes are targets."""
+        codes = self.code_target_index
+        return replace(
+            self,
+            loss_index=self.loss_index[codes],
+            weights=self.weights[codes],
+            target_scale=self.target_scale[codes],
+            loss_document=self.loss_document[codes],
+            text_target_index=codes[:0],
+            text_targets=codes[:0],
+            code_target_index=torch.arange(len(codes), device=codes.device),
+        )
 
     def to(self, device: torch.device) -> "PackTensors":
         """Return a copy on ``device``. The transfer to a GPU does not block the host."""
@@ -73,31 +115,12 @@ class PackTensors:
         }
         return replace(self, **tensors)
 
-    def upsample_embeddings(self, embeddings: Tensor) -> Tensor:
-        """Return each image cell's input [T_v, D], given the fp32 embeddings of `input_codes`."""
-        # Each cell is a weighted sum over its taps, the source cells of the interpolation.
-        return F.embedding_bag(
-            self.tap_index, embeddings, mode="sum", per_sample_weights=self.tap_weights
-        )
-
-    def upsample_latents(self, latents: "LatentCodebook") -> Tensor:
-        """Return each image cell's input [T_v, D] for the tokenizer `latent`, on its device."""
-        inputs = [latents.vectors[:0]]  # `cat` needs a tensor, even in a pack without images.
-        for image in self.images:
-            code_end = image.first_code + image.schedule.num_codes
-            codes = self.input_codes[image.first_code : code_end]
-            # An image with only its first scales, as in sampling, needs the complete image's grids.
-            grids = (image.whole_schedule or image.schedule).grids
-            is_target = image.role == "target"
-            inputs.append(latents.model_inputs(codes, grids, is_target))
-        return torch.cat(inputs)
-
 
 def pack_tensors(
     pack: Pack,
     vocabulary: Vocabulary,
     scale_alpha: float,
-    image_inputs: ImageInputs = "previous_scale",
+    *,
     answer_weight: float = 1.0,
 ) -> PackTensors:
     """Lay out a pack's documents as one sequence, and return its tensors on the CPU.
@@ -106,14 +129,13 @@ def pack_tensors(
         pack: A pack from `open_packs` or `PackStream`.
         vocabulary: The vocabulary of the packs, which is ``packs.metadata.vocabulary``.
         scale_alpha: The exponent of the loss weights by scale (paper, equation 2).
-        image_inputs: Which earlier scales the cells of an image read.
         answer_weight: The loss weight of text after a condition image.
     """
     # A takedown may have removed all documents, but a model needs at least one position.
     placeholder = (Text(np.zeros(1, np.int32), loss=False),)
     sequence = layout(pack.segments or [placeholder], vocabulary)
     labels = ((record.task, record.source) for record in pack.records)
-    tensors = sequence_tensors(sequence, scale_alpha, image_inputs, labels, answer_weight)
+    tensors = sequence_tensors(sequence, scale_alpha, labels=labels, answer_weight=answer_weight)
     documents = tuple(
         TracedDocument(record.doc_id, record.repeat, without_text=bool(record.dropped))
         for record in pack.records
@@ -124,7 +146,7 @@ def pack_tensors(
 def sequence_tensors(
     sequence: Sequence,
     scale_alpha: float,
-    image_inputs: ImageInputs = "previous_scale",
+    *,
     labels: abc.Iterable[Label] = (),
     answer_weight: float = 1.0,
 ) -> PackTensors:
@@ -133,13 +155,12 @@ def sequence_tensors(
     ``labels`` has the task and source of each document. `pack_tensors` explains the other
     arguments.
     """
-    # An image cell's input is interpolated from several input codes, which are called its taps.
-    tap_index, tap_weights = sequence_taps(sequence, accumulated=image_inputs == "accumulated")
     is_vision = sequence.scale > 0
     # "Length" is an image's number of scales, which is embedded at its <boi> and at its cells.
     has_length = sequence.num_scales > 0
     has_target = sequence.targets != NO_TARGET
     is_text = ~is_vision
+    target_scale = sequence.target_scale[has_target]  # Text and <boi> have the scale 0.
 
     cells = sequence.cells.T[is_vision].astype(np.float32)
     row_and_column = cells[:, :2]
@@ -158,8 +179,6 @@ def sequence_tensors(
         text_ids=integers(sequence.token_ids[is_text]),
         vision_index=integers(np.flatnonzero(is_vision)),
         input_codes=integers(sequence.input_codes),
-        tap_index=torch.from_numpy(tap_index),
-        tap_weights=torch.from_numpy(tap_weights),
         cell_centres=torch.from_numpy(cell_centres),
         scale=integers(sequence.scale[is_vision]),
         length_index=integers(np.flatnonzero(has_length)),
@@ -168,12 +187,15 @@ def sequence_tensors(
         key_start=integers(sequence.key_start),
         key_end=integers(sequence.key_end),
         loss_index=integers(np.flatnonzero(has_target)),
-        targets=integers(sequence.targets[has_target]),
+        text_target_index=integers(np.flatnonzero(target_scale == 0)),
+        text_targets=integers(sequence.targets[sequence.target_scale == 0]),
+        code_target_index=integers(np.flatnonzero(target_scale > 0)),
         target_codes=integers(sequence.target_codes[code_has_loss]),
         weights=torch.from_numpy(loss_weights(sequence, scale_alpha, answer_weight)[has_target]),
-        target_scale=integers(sequence.target_scale[has_target]),
+        target_scale=integers(target_scale),
         loss_document=integers(sequence.document[has_target]),
         images=sequence.images,
+        vocabulary=sequence.vocabulary,
         labels=tuple(labels),
     )
 

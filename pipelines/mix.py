@@ -6,9 +6,10 @@ The recipe is a `pipelines.recipes.mixture.Mixture`. The mixtures of the paper (
 recipes/built_in/mixture_*.yaml.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from itertools import combinations
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -37,6 +38,7 @@ from nextscale.pipelines.phases.pack.mixture import (
 from nextscale.pipelines.phases.pack.noise_variants import IMAGE_METADATA, SHARED
 from nextscale.pipelines.phases.pack.removals import count_removals, format_removals
 from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.used_documents import resolve_exclusions
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.phases.summary.rejections import count_documents
 from nextscale.pipelines.phases.tokenize import chat_phases, chat_recipe, note_demonstration_codes
@@ -80,9 +82,7 @@ def mix(
     storage = mixture.storage
     with explain_errors():
         recipes, later_recipes = check_mixture(mixture, path.parent, yes)
-        # Several components may use the same dataset, which is updated only once.
-        recipes_by_dataset = {recipe.dataset: recipe for recipe in recipes.values()}
-        datasets = list(recipes_by_dataset.values())
+        datasets = _distinct(recipes)
 
         # The runs get `yes=True`, because `check_mixture` has already required any confirmation.
         with open_session([*datasets, *later_recipes], ray_address, num_cpus):
@@ -106,10 +106,17 @@ def mix(
     return result
 
 
+def _distinct(recipes: Mapping[str, Recipe]) -> list[Recipe]:
+    """Return a recipe for each dataset and level, because components may share their tokens."""
+    return list({recipe.tokens_name: recipe for recipe in recipes.values()}.values())
+
+
 def _calibrate_on_all(datasets: Sequence[Recipe]) -> None:
     """Calibrate the shared tokenizer on the images of all datasets, if it needs a calibration."""
     with_images = [recipe for recipe in datasets if recipe.has_images]
-    recipes = [recipe for recipe in with_images if needs_calibration(recipe)]
+    # A dataset with several levels contributes the images of one level.
+    by_dataset = {recipe.dataset: recipe for recipe in with_images if needs_calibration(recipe)}
+    recipes = list(by_dataset.values())
     if not recipes:
         return
     for recipe in recipes:
@@ -156,12 +163,13 @@ def check_mixture(
             load_dataset_recipe(mixture, recipe_path(name, folder))
             for name in mixture.later_recipes
         ]
-    check_names(mixture, _dataset_names(mixture, recipes))
+    check_names(mixture, _tokens_names(mixture, recipes))
     _check_compatible(recipes)
+    _check_shared_datasets(mixture, recipes)
+    resolve_exclusions(mixture.storage, mixture.exclude)
 
     outdated = []
-    recipes_by_dataset = {recipe.dataset: recipe for recipe in recipes.values()}
-    for recipe in (*recipes_by_dataset.values(), *later_recipes):
+    for recipe in (*_distinct(recipes), *later_recipes):
         with _prefix_errors(f"dataset {recipe.dataset}"):
             outdated += check(recipe, with_tokens=recipe not in later_recipes).outdated
     if not yes:
@@ -180,7 +188,6 @@ def _prefix_errors(prefix: str) -> Iterator[None]:
 
 def _check_compatible(recipes: Mapping[str, Recipe]) -> None:
     """Raise ConfigError if the tokens of these components cannot be packed together."""
-    component_by_dataset: dict[str, str] = {}  # The first component that writes each dataset.
     settings: dict[str, tuple[str, Any]] = {}  # The first component with a setting, and its value.
     for name, recipe in recipes.items():
         assert recipe.tokenize is not None
@@ -193,15 +200,41 @@ def _check_compatible(recipes: Mapping[str, Recipe]) -> None:
             if value != metadata[key]:
                 raise ConfigError(
                     f"component {name} has {key} {metadata[key]}, but {first} has {value}: give "
-                    "all the same `level`, `tokenizer` and `tokenize.operator.vocabulary`"
+                    "all the same `tokenizer` and `tokenize.operator.vocabulary`"
                 )
 
-        first = component_by_dataset.setdefault(recipe.dataset, name)
-        if recipes[first] != recipe:
+
+def _check_shared_datasets(mixture: Mixture, recipes: Mapping[str, Recipe]) -> None:
+    """Raise ConfigError if two components would write one dataset with different settings."""
+    for first, second in combinations(mixture.components, 2):
+        if first.name not in recipes or second.name not in recipes:
+            continue
+        first_recipe = recipes[first.name]
+        second_recipe = recipes[second.name]
+        # One recipe may be used at several levels, each of which has its own tokens.
+        is_other_level = first.recipe == second.recipe and first_recipe.level != second_recipe.level
+        is_same_dataset = first_recipe.dataset == second_recipe.dataset
+        if is_same_dataset and first_recipe != second_recipe and not is_other_level:
             raise ConfigError(
-                f"components {first} and {name} both write the dataset {recipe.dataset}: give "
-                "them the same `recipe` and `noise_variants`, or rename one dataset"
+                f"components {first.name} and {second.name} both write the dataset "
+                f"{first_recipe.dataset}: give them the same `recipe` and `noise_variants`, or "
+                "rename one dataset"
             )
+
+
+def _tokens_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
+    """Map the name of each mixture component to its dataset and level, as in ``photos-256``."""
+    names = {}
+    for component in mixture.components:
+        if component.tokens:
+            dataset = dataset_of(mixture.storage, component.tokens)
+            level = load_existing(mixture.storage, Tables.TOKENS.of(component.tokens)).metadata[
+                "level"
+            ]
+            names[component.name] = f"{dataset}-{level}"
+        else:
+            names[component.name] = recipes[component.name].tokens_name
+    return names
 
 
 def _dataset_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
@@ -220,10 +253,12 @@ def _write_packs(
 ) -> MixResult:
     """Write the training and the validation packs from tokens that are up to date."""
     storage = mixture.storage
-    components = [
-        _prepare_component(mixture, component, recipes.get(component.name))
-        for component in mixture.components
-    ]
+    components = []
+    for component in mixture.components:
+        recipe = recipes.get(component.name)
+        if recipe and _has_other_level(recipe, recipes.values()):
+            _select_documents(recipe)
+        components.append(_prepare_component(mixture, component, recipe))
 
     # A sample that any dataset holds out must stay out of the training packs of all components.
     datasets = list(_dataset_names(mixture, recipes).values())
@@ -248,10 +283,23 @@ def _write_packs(
         hide_table(storage, f"{table.table}-validation")
 
     removals = {
-        component.name: count_removals(storage, component, index, packs)
+        component.name: count_removals(storage, component, index, packs, table.exclude)
         for index, component in enumerate(components)
     }
     return MixResult(mixture.workspace, table, packs, validation, removals)
+
+
+def _has_other_level(recipe: Recipe, others: Iterable[Recipe]) -> bool:
+    """Return whether any of ``others`` writes the documents of this dataset at another level."""
+    return any(other.dataset == recipe.dataset and other.level != recipe.level for other in others)
+
+
+def _select_documents(recipe: Recipe) -> None:
+    """Point ``documents/<dataset>`` to the recipe's level, if these documents are up to date."""
+    # Without tokens, the documents are the last table of the pipeline.
+    documents = compare_recipe(recipe, with_tokens=False)[-1]
+    if documents.record is not None and not documents.is_outdated:
+        save_record(recipe.storage, documents.record)
 
 
 def _prepare_component(
@@ -302,12 +350,8 @@ def _restore_default_documents(
         if component.recipe is None:
             continue
         original_recipe = load_dataset_recipe(mixture, recipe_path(component.recipe, folder))
-        if original_recipe.level == recipes[component.name].level:
-            continue
-        # Without tokens, the documents are the last table of the pipeline.
-        documents = compare_recipe(original_recipe, with_tokens=False)[-1]
-        if documents.record is not None and not documents.is_outdated:
-            save_record(mixture.storage, documents.record)
+        if _has_other_level(original_recipe, recipes.values()):
+            _select_documents(original_recipe)
 
 
 def result_lines(result: MixResult) -> Iterator[str]:

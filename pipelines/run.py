@@ -26,6 +26,7 @@ from nextscale.infra.tables.accounting import Account, charge_to
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord, hide_table, load_record
 from nextscale.infra.user_errors import explain_errors
+from nextscale.packing.cost import ModelShape
 from nextscale.packing.cost_model import TRAINED, cost_coefficients
 from nextscale.pipelines.engine.phase_spec import check_weights
 from nextscale.pipelines.engine.session import WAIT_S, count_workers, lazy_session
@@ -43,7 +44,7 @@ from nextscale.pipelines.phases.curate.flow import Pipeline
 from nextscale.pipelines.phases.pack.held_out import held_out_table, validation_packs
 from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
 from nextscale.pipelines.phases.pack.spec import PackComponent, count_text_ids
-from nextscale.pipelines.phases.pack.write_packs import PackTable
+from nextscale.pipelines.phases.pack.write_packs import PackTable, codebook_of
 from nextscale.pipelines.phases.summary.funnel import funnel
 from nextscale.pipelines.phases.summary.rejections import loss_lines
 from nextscale.pipelines.phases.summary.result import RunResult
@@ -53,6 +54,7 @@ from nextscale.pipelines.phases.train.train import train_config, train_packs
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.recipes.recipe import Recipe
 from nextscale.pipelines.sources.index import Listings, list_sources
+from nextscale.tokenize_offline.tokenizers.latent import Latent
 
 logger = logging.getLogger(__name__)
 
@@ -350,25 +352,30 @@ def require_pools(
     prepare_models(outdated)
 
 
+def _trained_shape(recipe: Recipe, tokens: TableRecord) -> ModelShape:
+    """Return the shape of the model that the recipe's ``train`` section trains on these tokens."""
+    # These modules import PyTorch.
+    from nextscale.packing.embedding import initial_vectors
+    from nextscale.trainer.pretrained import with_initial_shape
+
+    settings = train_config(recipe)
+    assert settings is not None  # The recipe has been validated.
+    vocabulary = vocabulary_of(tokens)
+    if settings.restrict_text_vocabulary:
+        vocabulary = replace(vocabulary, text_size=count_text_ids(recipe.storage, tokens))
+    code_dim = initial_vectors(codebook_of(recipe.tokenizer)).shape[1]
+    is_latent = isinstance(recipe.tokenizer, Latent)
+    return with_initial_shape(settings).model.shape(vocabulary, code_dim, is_latent)
+
+
 def pack_table(recipe: Recipe, tokens: TableRecord, *noise_variants: TableRecord) -> PackTable:
     """Describe a dataset's packs, balanced by the recipe's cost model, without writing them."""
     pack = recipe.pack
     assert pack is not None
 
-    vocabulary = vocabulary_of(tokens)
-    shape = None
-    if pack.cost_model == TRAINED:  # Costs follow the shape of the model in the `train` section.
-        settings = train_config(recipe)
-        assert settings is not None  # The recipe has been validated.
-        if settings.initialise_from is not None:
-            from nextscale.trainer.pretrained import with_initial_shape  # This imports torch.
-
-            settings = with_initial_shape(settings)
-        if settings.restrict_text_vocabulary:
-            vocabulary = replace(vocabulary, text_size=count_text_ids(recipe.storage, tokens))
-        shape = settings.model.shape(vocabulary)
+    shape = _trained_shape(recipe, tokens) if pack.cost_model == TRAINED else None
     coefficients = cost_coefficients(
-        pack.cost_model, vocabulary.code_rows, pack.checkpointing, shape
+        pack.cost_model, vocabulary_of(tokens), pack.checkpointing, shape
     )
 
     # The decisions and the held-out samples determine which documents are packed, and how often.

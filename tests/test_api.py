@@ -89,15 +89,13 @@ def run_example(monkeypatch, capsys):
     return run
 
 
-def test_the_examples_pack_a_folder_and_train_on_the_packs(run_example, photos, tmp_path):
+def test_the_example_packs_a_folder(run_example, photos, tmp_path):
     output = run_example("folder_to_packs", photos, tmp_path)
     assert "rejected aesthetic" in output
 
     # The output has the line "packs   <folder>".
     [packs] = [line.split()[1] for line in output.splitlines() if line.startswith("packs   ")]
-    # The training loop prints "epoch <number>: loss <value>" after each epoch.
-    losses = [float(line.split()[-1]) for line in run_example("training_loop", packs).splitlines()]
-    assert losses[-1] < losses[0] - 1
+    assert len(nextscale.open_packs(packs)[0].documents) > 0
 
 
 @pytest.mark.integration

@@ -34,6 +34,7 @@ from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.video import transnet
 from nextscale.operators.video.flow.optical_flow import Flow
 from nextscale.operators.vlm.caption import Caption
+from nextscale.packing.loss import fused_linear_cross_entropy
 from nextscale.packing.packs import open_packs
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline import checkpoint, codes
@@ -42,7 +43,6 @@ from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.trainer.config import ModelConfig
 from nextscale.trainer.export import export, load_model
 from nextscale.trainer.log import StepTotals
-from nextscale.trainer.loss import fused_linear_cross_entropy
 from nextscale.trainer.memory import layer_bytes
 from nextscale.trainer.model import Decoder
 from nextscale.trainer.train import train
@@ -269,7 +269,6 @@ def small_pack(model):
     return sequence_tensors(
         layout(documents, model.vocabulary),
         0.9,
-        model.config.image_inputs,
         labels=[("t2i", "a")] * 2,
     )
 
@@ -391,7 +390,7 @@ def test_a_run_of_deepspeed_starts_from_a_model_and_resumes(
     sequence = layout(
         [d for pack in open_packs(first_run.packs) for d in pack.segments], model.vocabulary
     )
-    pack = sequence_tensors(sequence, first_run.scale_alpha, model.config.image_inputs)
+    pack = sequence_tensors(sequence, first_run.scale_alpha)
     with torch.no_grad():
         expected = float(model(pack).loss / pack.weights.sum())
     assert losses[0][0] == pytest.approx(expected, rel=0.005)
@@ -405,7 +404,7 @@ def test_the_estimate_of_recompute_auto_covers_the_activations_of_a_layer():
     )
     model.compile_layers()
     sequence = full_pack(256, max_tokens=8192)  # This also fits into 15 GB in fp32.
-    pack = sequence_tensors(sequence, 0.9, model.config.image_inputs).to(torch.device("cuda"))
+    pack = sequence_tensors(sequence, 0.9).to(torch.device("cuda"))
     allocated = {}
     # The loop recomputes all four layers, and then none.
     for model.num_recomputed in (4, 4, 0):  # The first pass compiles.

@@ -23,6 +23,7 @@ from nextscale.infra.recipe_paths import PathOrName
 from nextscale.infra.schema import CHOICES, TOKENS, digest
 from nextscale.infra.sequence import layout
 from nextscale.infra.sequence.schedules import Schedule, parse_schedule
+from nextscale.infra.sequence.segments import STORED_COUNTS
 from nextscale.tokenize_offline import chats, text
 from nextscale.tokenize_offline.correction import Correction
 from nextscale.tokenize_offline.protocol import NamedTokenizer, check_attributes, tokenizer_id
@@ -308,7 +309,7 @@ class ExtractCodes:
             for segments in documents
         ]
         columns: dict[str, list[Any]] = {"segments": documents}
-        for name in layout.Counts._fields:
+        for name in STORED_COUNTS:
             columns[name] = [None if count is None else getattr(count, name) for count in counts]
         return columns
 

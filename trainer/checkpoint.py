@@ -128,15 +128,21 @@ def store_and_check_schedule(config: LoopConfig, steps: int, state: dict[str, An
     if stored != schedule and config.reschedule_at != state["step"]:
         name = next(name for name in schedule if schedule[name] != stored.get(name))
         change = f"{name} is {schedule[name]} instead of {stored[name]}"
-        remedy = f"set {name} to {stored[name]}"
+        remedy = f"set {name} to {stored[name]} to keep them, or"
         # The run's length is not just a setting, because too few epochs also shorten it.
         if name == "steps":
-            change = f"the decay ends at step {steps} instead of {stored[name]}"
-            if steps <= stored[name]:
-                remedy += " with enough epochs"
+            end = stored[name]
+            change = f"the decay ends at step {schedule[name]} instead of {end}"
+            if end <= state["step"]:  # The stored schedule has no rates for further steps.
+                remedy = "set"
+            elif config.decay_steps or config.steps < end:
+                limit = f" and steps to at most {end}" if config.steps > end else ""
+                remedy = f"set decay_steps to {end}{limit} to keep them, or"
+            elif steps <= end:
+                remedy = f"set steps to {end} with enough epochs to keep them, or"
         raise ConfigError(
             f"the run in {config.output} would resume with other learning rates, because {change}: "
-            f"{remedy} to keep them, or reschedule_at to {state['step']} to change them"
+            f"{remedy} reschedule_at to {state['step']} to change them"
         )
     state["rate_schedule"] = schedule
 

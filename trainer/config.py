@@ -12,7 +12,7 @@ from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.sequence.layout import Vocabulary
 from nextscale.infra.store.providers import provider_of
-from nextscale.packing.cost import ModelShape
+from nextscale.packing.cost import Head, ModelShape
 from nextscale.packing.scale_inputs import ImageInputs
 
 
@@ -47,7 +47,7 @@ class ModelConfig:
     # are the logits. Similar codes then get similar logits, which small models would otherwise have
     # to learn. With a bitwise tokenizer, there is always one logit per bit, and "codebook" only
     # freezes the code embeddings.
-    head: Literal["shared", "codebook"] = "shared"
+    head: Head = "shared"
     init_std: float = 0.02  # Standard deviation of randomly initialised weights.
 
     def __post_init__(self) -> None:
@@ -67,8 +67,8 @@ class ModelConfig:
             )
         check_positive(self, "rope_theta", "init_std", "rms_norm_eps")
 
-    def shape(self, vocabulary: Vocabulary) -> ModelShape:
-        """Return the shape for the cost model (`packing.cost`)."""
+    def shape(self, vocabulary: Vocabulary, code_dim: int, is_latent: bool = False) -> ModelShape:
+        """Return the shape for the cost model. `packing.cost.ModelShape` explains the arguments."""
         return ModelShape(
             hidden=self.hidden_size,
             num_layers=self.num_layers,
@@ -76,7 +76,10 @@ class ModelConfig:
             num_kv_heads=self.num_kv_heads,
             head_dim=self.head_dim,
             intermediate=self.intermediate_size,
-            vocabulary=vocabulary.size,
+            vocabulary=vocabulary,
+            code_dim=code_dim,
+            head=self.head,
+            is_latent=is_latent,
         )
 
 
@@ -94,6 +97,9 @@ class LoopConfig:
     warmup_steps: int = 0  # Number of steps over which the learning rate rises linearly.
     # Learning-rate schedule after the warm-up: "constant", or a "cosine" decay to 0.
     decay: Literal["constant", "cosine"] = "constant"
+    # Step at which the cosine decay reaches 0. Null is the run's last step. Runs that continue
+    # each other need the same value, so that they follow one schedule.
+    decay_steps: int | None = None
     # To resume a run with a different learning-rate schedule, set this to the step from which it
     # resumes. Otherwise, a changed schedule is an error.
     reschedule_at: int | None = None
@@ -143,6 +149,10 @@ class LoopConfig:
             raise ValueError(
                 f"warmup_steps is {self.warmup_steps}: use less than the steps, {self.steps}"
             )
+        if self.decay_steps is not None and self.decay_steps < self.steps:
+            raise ValueError(
+                f"decay_steps is {self.decay_steps}: use at least the steps, {self.steps}"
+            )
         if "://" in self.output and not provider_of(self.output):
             raise ValueError(
                 f"output is {self.output}: use a local (or mounted) folder, s3://, gs:// or az://"
@@ -158,7 +168,7 @@ class LoopConfig:
             "decay": self.decay,
         }
         if self.decay != "constant":
-            schedule["steps"] = steps
+            schedule["steps"] = self.decay_steps or steps
         return schedule
 
     def learning_rate_at(self, step: int, steps: int) -> float:
@@ -170,7 +180,8 @@ class LoopConfig:
             return self.learning_rate * step / self.warmup_steps
         if self.decay == "constant":
             return self.learning_rate
-        progress = (step - self.warmup_steps) / max(1, steps - self.warmup_steps + 1)
+        end = self.decay_steps or steps
+        progress = (step - self.warmup_steps) / max(1, end - self.warmup_steps + 1)
         return self.learning_rate * (1 + math.cos(math.pi * progress)) / 2
 
 
@@ -194,6 +205,9 @@ class TrainConfig(LoopConfig):
     # Model to take the initial weights from: an exported nextscale model, or a Llama, Qwen2 or
     # Qwen3 model (Hugging Face id or folder). Null starts from random weights.
     initialise_from: PathOrName | None = None
+    # Checkpoint of another run, which this run continues on its own packs, with the same weights,
+    # optimizer state and learning-rate schedule. `steps` includes the steps of that checkpoint.
+    continue_from: FilePath | None = None
     # Whether to skip the check that the language model in `initialise_from` has the same text
     # vocabulary as the packs.
     same_vocabulary: bool = False
@@ -232,8 +246,6 @@ class TrainConfig(LoopConfig):
                 "restrict_text_vocabulary is true: remove it, because the run would lose the "
                 "other text ids of initialise_from"
             )
-        if self.peak_tflops and self.model.head != "shared":
-            raise ValueError("peak_tflops is set: remove it, because MFU needs model.head `shared`")
         if self.compile is True and self.zero_stage == 3:
             raise ValueError("compile is true: use it with zero_stage 0 to 2, or remove it")
 

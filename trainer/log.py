@@ -16,8 +16,8 @@ from torch.nn import functional as F
 from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.infra.training.distributed import Ranks
 from nextscale.infra.training.log import Curves
+from nextscale.packing.loss import TokenLoss
 from nextscale.packing.tensors import Label, PackTensors
-from nextscale.trainer.loss import TokenLoss
 
 _BINS = MAX_SCALES + 1  # One column for text, followed by one for each scale.
 

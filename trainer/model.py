@@ -15,16 +15,15 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint, create_selective_checkpoint_contexts
 
-from nextscale.infra.networks.codebook import embed_codes
 from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Vocabulary
-from nextscale.infra.sequence.schedules import MAX_SCALES
 from nextscale.packing import attention
-from nextscale.packing.latent_head import target_bit_logits
+from nextscale.packing.embedding import InputEmbedding, standardise
+from nextscale.packing.heads import CodeHead, VocabularyHead, pack_loss
+from nextscale.packing.loss import TokenLoss
+from nextscale.packing.rope import RotaryEmbedding, rotate
 from nextscale.packing.tensors import PackTensors
 from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.loss import TokenLoss, bit_cross_entropy, fused_linear_cross_entropy
-from nextscale.trainer.rope import NUM_CELL_FEATURES, cell_features, rotary, rotate, sinusoid
 
 NEW_PARTS = ("vision.", "length_gain", "code_head.")
 """Prefixes of the parameters that a language model does not have."""
@@ -130,72 +129,6 @@ class DecoderLayer(nn.Module):
             setattr(self, part.__name__, torch.compile(part, dynamic=True, options=options))
 
 
-class VisionInputs(nn.Module):
-    """Embeds image cells: their upsampled codes, their position in the image and their scale."""
-
-    def __init__(
-        self,
-        config: ModelConfig,
-        vocabulary: Vocabulary,
-        code_dim: int,
-        latents: LatentCodebook | None,
-    ) -> None:
-        super().__init__()
-        self.latents = latents  # If given, the latents replace the embeddings in `codebook`.
-        self.bitwise = vocabulary.bitwise
-        codebook = torch.empty(vocabulary.code_rows, code_dim)
-        is_fixed = config.head == "codebook" or latents is not None
-        self.codebook = nn.Buffer(codebook) if is_fixed else nn.Parameter(codebook)
-        self.connector = nn.Sequential(
-            nn.Linear(code_dim, config.hidden_size),
-            nn.GELU(),
-            nn.Linear(config.hidden_size, config.hidden_size),
-        )
-        self.scale_embedding = nn.Embedding(MAX_SCALES, config.hidden_size)
-        self.position_embedding = nn.Linear(NUM_CELL_FEATURES, config.hidden_size, bias=False)
-
-    def forward(self, pack: PackTensors) -> Tensor:
-        """Return the input embedding [T_v, hidden] of each image cell in a pack."""
-        vision = self.connector(self.upsample(pack).to(self.scale_embedding.weight.dtype))
-        position = self.position_embedding(cell_features(pack.cell_centres).to(vision.dtype))
-        return vision + position + self.scale_embedding(pack.scale - 1)
-
-    def upsample(self, pack: PackTensors) -> Tensor:
-        """Return the code vectors that each cell reads, interpolated to the cell's grid in fp32.
-
-        The result is [T_v, code_dim]. With the tokenizer `latent`, the vectors are the latents that
-        the codes describe. Otherwise, they are embeddings.
-        """
-        if self.latents is None:
-            vectors = embed_codes(pack.input_codes, self.codebook.float(), self.bitwise)
-            return pack.upsample_embeddings(vectors)
-
-        if self.latents.device != pack.input_codes.device:
-            self.latents = self.latents.to(pack.input_codes.device)
-        return pack.upsample_latents(self.latents)
-
-
-class Head(nn.Linear):
-    """The output head, which returns the loss instead of logits.
-
-    The loss is computed inside ``forward``, because ZeRO-3 only gathers the weight during a call.
-    """
-
-    def forward(  # type: ignore[override]
-        self, hidden: Tensor, targets: Tensor, weights: Tensor, first_id: int = 0
-    ) -> TokenLoss:
-        """Return the weighted cross-entropy of N positions.
-
-        Args:
-            hidden: [N, hidden], the final hidden states.
-            targets: [N], the target row for each position.
-            weights: [N], the loss weights.
-            first_id: Rows before this one are left out of the softmax.
-        """
-        head = self.weight[first_id:]
-        return fused_linear_cross_entropy(hidden, head, targets - first_id, weights)
-
-
 class Decoder(nn.Module):
     """The whole model. Calling it returns the loss of a pack.
 
@@ -227,26 +160,34 @@ class Decoder(nn.Module):
         if text_ids is not None:
             self.rows = replace(vocabulary, text_size=len(text_ids) + 1)
         self.row_of_id = nn.Buffer(_rows_of_ids(vocabulary, text_ids), persistent=False)
+        self.cost_shape = config.shape(self.rows, code_dim, is_latent=latents is not None)
         self.num_recomputed = 0  # Number of leading layers that use activation checkpointing.
         self.is_compiled = False
 
         # Either `lm_head` predicts both text and codes, or the codes have their own `code_head`.
-        is_shared = config.head == "shared" and not vocabulary.bitwise
+        is_shared = self.cost_shape.shares_head
         num_rows = self.rows.size if is_shared else self.rows.first_code
-        code_head_width = vocabulary.code_rows if vocabulary.bitwise else code_dim
-        if latents is not None:
-            code_head_width += code_dim  # The head also predicts the residual (see `latent_head`).
 
         width = config.hidden_size
         with torch.device("meta"):
             # The codebook embeds the codes, so this table ends with <boi> and <eoi>.
             self.embed_tokens = nn.Embedding(self.rows.first_code, width)
-            self.vision = VisionInputs(config, vocabulary, code_dim, latents)
+            self.vision = InputEmbedding(
+                vocabulary,
+                width,
+                code_dim,
+                latents=latents,
+                image_inputs=config.image_inputs,
+                freeze_codebook=config.head == "codebook",
+            )
             self.length_gain = nn.Parameter(torch.empty(1))
+            self.rotary_emb = RotaryEmbedding(
+                config.head_dim, config.rope_theta, config.rope_divisors
+            )
             self.layers = nn.ModuleList(DecoderLayer(config) for _ in range(config.num_layers))
             self.norm = nn.RMSNorm(width, config.rms_norm_eps)
-            self.lm_head = Head(width, num_rows, bias=False)
-            self.code_head = None if is_shared else nn.Linear(width, code_head_width, bias=False)
+            self.lm_head = VocabularyHead(width, num_rows)
+            self.code_head = None if is_shared else CodeHead(self.vision)
         if torch.get_default_device().type != "meta":
             self.materialize({}, torch.get_default_device())
 
@@ -313,29 +254,13 @@ class Decoder(nn.Module):
         self.is_compiled = True
 
     def codebook_weights(self, codebook: Tensor) -> Weights:
-        """Return the initial visual embeddings for a codebook [code_rows, code_dim].
-
-        They are scaled to mean 0 and variance 1, so that one learning rate suits all tokenizers.
-        """
-        if self.vocabulary.bitwise:
-            # A code is the sum of all bit vectors with varying signs, so its mean is already 0 and
-            # its variance is the sum of their squares.
-            return {"vision.codebook": lambda: codebook / codebook.square().sum(0).mean().sqrt()}
-        centred = codebook - codebook.mean(dim=0)
-        return {"vision.codebook": lambda: centred / centred.std()}
+        """Return the initial visual embeddings for a codebook [code_rows, code_dim]."""
+        return {"vision.codebook": partial(standardise, codebook, self.vocabulary.bitwise)}
 
     def embed(self, pack: PackTensors) -> Tensor:
         """Embed a pack's text and images, and return the first layer's input [T, hidden]."""
         text = self.embed_tokens(self.row_of_id[pack.text_ids])
-        # This also runs without images, because ZeRO needs the same set of gradients on all ranks.
-        vision = self.vision(pack)
-        x = text.new_zeros(pack.num_tokens, text.shape[1])
-        x = x.index_copy(0, pack.text_index, text)
-        x = x.index_copy(0, pack.vision_index, vision.to(x.dtype))
-
-        # The scale-length embedding encodes how many scales the image will have.
-        length = self.length_gain * sinusoid(pack.length, x.shape[1])
-        return x.index_add(0, pack.length_index, length.to(x.dtype))
+        return self.vision(pack, text, self.length_gain)
 
     def hidden(self, pack: PackTensors) -> Tensor:
         """Run the transformer on a pack, and return the final hidden states [T, hidden]."""
@@ -354,7 +279,7 @@ class Decoder(nn.Module):
             positions: [T, 3], the rotary coordinates.
             attends: The attention function for each layer, which holds a mask or a KV cache.
         """
-        rotation = rotary(positions, self.config)
+        rotation = self.rotary_emb.angles(positions)
         for number, (layer, attend) in enumerate(zip(self.layers, attends, strict=True)):
             if number < self.num_recomputed and torch.is_grad_enabled():
                 x = _checkpoint(layer, x, rotation, attend)
@@ -374,10 +299,7 @@ class Decoder(nn.Module):
         # Without a separate code head, the codes are the last rows of the shared head.
         if self.code_head is None:
             return F.linear(hidden, self.lm_head.weight[self.rows.first_code :])
-        if self.vocabulary.bitwise:
-            return self.code_head(hidden)
-        # The head predicts a vector, whose dot products with the codebook are the logits.
-        return F.linear(self.code_head(hidden), self.vision.codebook.to(hidden.dtype))
+        return self.code_head.logits(hidden)
 
     def logits(self, pack: PackTensors) -> Tensor:
         """Return all logits [T, rows.size] of a pack. Training avoids this, to save memory."""
@@ -389,37 +311,13 @@ class Decoder(nn.Module):
 
         If all targets are codes, ``only_codes`` leaves text out of the softmax, as sampling does.
         """
-        hidden = self.hidden(pack)[pack.loss_index]
-        first_code = self.rows.first_code
-        targets = self.row_of_id[pack.targets]
-        weights = pack.weights
-        if self.code_head is None:
-            return self.lm_head(hidden, targets, weights, first_code if only_codes else 0)
-
-        # Text and codes have separate heads. Sorting separates their targets without waiting for
-        # the device, which indexing with a boolean mask would do.
-        by_kind = (targets >= first_code).argsort(stable=True)
-        num_text_targets = len(targets) - len(pack.target_codes)
-        text_index, code_index = by_kind.tensor_split([num_text_targets])
-        text_loss = self.lm_head(hidden[text_index], targets[text_index], weights[text_index])
-
-        predicted = self.code_head(hidden[code_index])
-        if self.vision.latents is not None:
-            predicted = target_bit_logits(self.vision.latents, predicted, pack, code_index)
-        if self.vocabulary.bitwise:
-            code_loss = bit_cross_entropy(predicted, pack.target_codes, weights[code_index])
-        else:
-            table = self.vision.codebook.to(hidden.dtype)  # DeepSpeed does not cast buffers.
-            code_loss = fused_linear_cross_entropy(
-                predicted, table, pack.target_codes, weights[code_index]
-            )
-
-        original_order = by_kind.argsort()
-        return TokenLoss(
-            text_loss.loss + code_loss.loss,
-            torch.cat([text_loss.cross_entropy, code_loss.cross_entropy])[original_order],
-            torch.cat([text_loss.correct, code_loss.correct])[original_order],
-        )
+        hidden = self.hidden(pack)
+        # With a restricted vocabulary, the rows of the head differ from the packs' ids.
+        pack = replace(pack, text_targets=self.row_of_id[pack.text_targets], vocabulary=self.rows)
+        if only_codes and self.code_head is None:
+            predictors = hidden[pack.loss_index]
+            return self.lm_head(predictors, pack.targets, pack.weights, self.rows.first_code)
+        return pack_loss(hidden, pack, self.lm_head, self.code_head)
 
 
 def _rows_of_ids(vocabulary: Vocabulary, text_ids: Sequence[int] | None) -> Tensor:

@@ -79,10 +79,8 @@ def list_origins(state: Mapping[str, Any]) -> list[Origin]:
     ]
 
 
-def write_model_card(folder: Path, state: Mapping[str, Any]) -> None:
-    """Write README.md and provenance.json, given the state of a checkpoint."""
-    if "training" not in state:  # An older version has written the checkpoint.
-        return
+def list_trainings(state: Mapping[str, Any]) -> list[Training]:
+    """Return all trainings of a checkpoint's weights, oldest first, given its state."""
     progress = {"run id": state["training"].get("run_id", "unknown"), "steps": state["step"]}
     num_skipped = sum(step <= state["step"] for step in state.get("skipped_steps", ()))
     if num_skipped:
@@ -90,7 +88,14 @@ def write_model_card(folder: Path, state: Mapping[str, Any]) -> None:
     if "packs_consumed" in state:
         progress["packs read, over all epochs"] = state["packs_consumed"]
     current = state["training"] | {"settings": progress | state["training"]["settings"]}
-    trainings = [*state.get("earlier_trainings", ()), current]
+    return [*state.get("earlier_trainings", ()), current]
+
+
+def write_model_card(folder: Path, state: Mapping[str, Any]) -> None:
+    """Write README.md and provenance.json, given the state of a checkpoint."""
+    if "training" not in state:  # An older version has written the checkpoint.
+        return
+    trainings = list_trainings(state)
     provenance = json.dumps({"trainings": trainings}, indent=1)
     (folder / PROVENANCE).write_text(f"{provenance}\n", encoding="utf-8")
 

@@ -1,6 +1,6 @@
 """Check the settings of a training run, and set up its model, engine and state."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
@@ -11,10 +11,12 @@ from nextscale.infra.cards import public_name
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.networks.codebook import Codebook
 from nextscale.infra.networks.latent_codebook import LatentCodebook
+from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.infra.store.folders import Location, locate
 from nextscale.infra.training.checkpoint import checkpoint_name, read_state
 from nextscale.infra.training.distributed import Ranks
 from nextscale.packing.codebook import find_codebook, load_codebook
+from nextscale.packing.embedding import initial_vectors
 from nextscale.packing.packs import PackMetadata, Packs, open_packs, read_pack
 from nextscale.packing.tensors import PackTensors, pack_tensors
 from nextscale.trainer.checkpoint import (
@@ -22,6 +24,11 @@ from nextscale.trainer.checkpoint import (
     store_and_check_schedule,
 )
 from nextscale.trainer.config import TrainConfig
+from nextscale.trainer.continuation import (
+    continued_state,
+    find_earlier_checkpoint,
+    require_other_output,
+)
 from nextscale.trainer.engine import (
     for_device,
     prepare_model,
@@ -30,7 +37,7 @@ from nextscale.trainer.export import INHERITED_METADATA
 from nextscale.trainer.intact import check_packs, check_shards, find_text_ids, identify_shards
 from nextscale.trainer.loader import open_stream
 from nextscale.trainer.memory import explain_out_of_memory, plan_memory
-from nextscale.trainer.model import Decoder
+from nextscale.trainer.model import Decoder, Weights
 from nextscale.trainer.model_card import record_training
 from nextscale.trainer.pinned_packs import (
     choose_validation_packs,
@@ -54,7 +61,7 @@ class TrainingRun:
     engine: Any  # The DeepSpeed engine that wraps the decoder.
     to_tensors: Callable[[Any], PackTensors]  # Converts a `Pack` to the model's inputs.
     steps: int  # Number of steps in the whole run.
-    # The progress and settings that a checkpoint stores (see `_load_state` and
+    # The progress and settings that a checkpoint stores (see `_start_state` and
     # `store_and_check_schedule`).
     state: dict[str, Any]
 
@@ -77,6 +84,25 @@ def open_codebook(config: TrainConfig, packs: Packs) -> Codebook | None:
     if config.model.head == "codebook":
         raise ConfigError(f"model.head is `codebook`, but {config.packs} has none: set `codebook`")
     return None
+
+
+def find_code_dim(config: TrainConfig, codebook: Codebook | None) -> int:
+    """Return the width of the visual embeddings, which a codebook determines if there is one."""
+    return config.code_dim if codebook is None else initial_vectors(codebook).shape[1]
+
+
+def create_decoder(
+    config: TrainConfig,
+    vocabulary: Vocabulary,
+    codebook: Codebook | None,
+    text_ids: Sequence[int] | None,
+) -> tuple[Decoder, Weights]:
+    """Return the decoder on the device `meta`, and the initial weights that the codebook gives."""
+    latents = codebook if isinstance(codebook, LatentCodebook) else None
+    code_dim = find_code_dim(config, codebook)
+    with torch.device("meta"):
+        model = Decoder(config.model, vocabulary, code_dim, text_ids, latents)
+    return model, {} if codebook is None else model.codebook_weights(initial_vectors(codebook))
 
 
 def prepare_run(
@@ -105,21 +131,21 @@ def prepare_run(
     validation_packs = _open_validation_packs(config, metadata)
     if validation_packs:
         check_shards(validation_packs, ranks)
-    checkpoint = choose_checkpoint(config)
+    require_other_output(config)
+    own_checkpoint = choose_checkpoint(config)
+    checkpoint = own_checkpoint or find_earlier_checkpoint(config)
     config = for_device(with_initial_shape(config, checkpoint), ranks.device)
 
-    # The visual embeddings start from these vectors. A codebook may have separate ones for this.
-    vectors = None
-    if codebook is not None:
-        vectors = codebook.vectors if codebook.embeddings is None else codebook.embeddings
-    code_dim = config.code_dim if vectors is None else vectors.shape[1]
-
-    state = _load_state(config, packs, ranks, checkpoint, code_dim)
+    settings = _settings(config, packs, find_code_dim(config, codebook))
+    if own_checkpoint:
+        state = _resume_state(config, packs, ranks, own_checkpoint, settings)
+    else:
+        state = _start_state(config, packs, ranks, checkpoint, settings)
     steps = _num_steps(config, packs, ranks, state)
     packs_per_step = ranks.size * config.micro_batches
     with ranks.raise_on_all_ranks():
         if ranks.is_first:  # The log of a long run is too large for all ranks to read.
-            check_skipped_steps(config, checkpoint, state, steps, packs_per_step)
+            check_skipped_steps(config, own_checkpoint, state, steps, packs_per_step)
     store_rewind(config, state)
     store_and_check_schedule(config, steps, state)
     if ranks.is_first and print_line:
@@ -130,10 +156,7 @@ def prepare_run(
     state["packs_per_step"] = packs_per_step
 
     torch.manual_seed(config.seed)
-    latents = codebook if isinstance(codebook, LatentCodebook) else None
-    with torch.device("meta"):
-        model = Decoder(config.model, metadata.vocabulary, code_dim, state["text_ids"], latents)
-    weights = {} if vectors is None else dict(model.codebook_weights(vectors))
+    model, weights = create_decoder(config, metadata.vocabulary, codebook, state["text_ids"])
     if checkpoint:
         # Start from zeros, which the checkpoint overwrites. Random values can take minutes to draw.
         weights = {
@@ -141,14 +164,18 @@ def prepare_run(
             for name, tensor in model.state_dict().items()
         }
     elif config.initialise_from is not None:
-        weights |= initial_weights(model, config, metadata)
+        weights = {**weights, **initial_weights(model, config, metadata)}
         state["earlier_trainings"] = initial_trainings(config.initialise_from)
-    details = {"initial weights": public_name(config.initialise_from or "random")}
+    details = {
+        "initial weights": public_name(config.continue_from or config.initialise_from or "random")
+    }
+    if config.continue_from:
+        details["continues"] = "the previous training, whose steps and packs read are included"
     record_training(state, "Training on packs", config, details, packs.read_provenance())
 
     # This may take hours for large packs, so it comes after all fast checks.
-    if config.verify_packs and not checkpoint:
-        check_packs(open_stream(config, packs, ranks, state), ranks, steps)
+    if config.verify_packs and not own_checkpoint:
+        check_packs(open_stream(config, packs, ranks, state), ranks, steps - state["step"])
         if validation_packs:
             find_text_ids(validation_packs, ranks)  # This reads and checks every pack.
 
@@ -156,7 +183,6 @@ def prepare_run(
         pack_tensors,
         vocabulary=metadata.vocabulary,
         scale_alpha=config.scale_alpha,
-        image_inputs=config.model.image_inputs,
         answer_weight=config.answer_weight,
     )
     _, max_tokens = packs.longest()
@@ -169,56 +195,75 @@ def prepare_run(
     return run
 
 
-def _load_state(
-    config: TrainConfig, packs: Packs, ranks: Ranks, checkpoint: Location | None, code_dim: int
+def _start_state(
+    config: TrainConfig,
+    packs: Packs,
+    ranks: Ranks,
+    earlier: Location | None,
+    settings: dict[str, Any],
 ) -> dict[str, Any]:
-    """Return the state of a checkpoint, or of a new run.
+    """Return the state of a new run, which may continue from an ``earlier`` run's checkpoint.
 
-    Raises ConfigError if the checkpoint belongs to other packs or settings.
+    Raises ConfigError if that checkpoint has other settings, or does not suit the packs.
     """
-    settings = _settings(config, packs, code_dim)
-    shards = identify_shards(packs)
-    pack_state = {
-        "shards": shards,
-        "num_packs": packs.num_packs,
-        "pack_versions": list_versions(packs),
-    }
-    if checkpoint is None:
-        text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
-        inherited = {name: getattr(packs.metadata, name) for name in INHERITED_METADATA}
-        return {
+    state: dict[str, Any]
+    if earlier is None:
+        state = {
             "step": 0,
             "packs_consumed": 0,
             "packs_per_step": 0,
             "epoch": 0,
             "epoch_start": 0,
-            "epoch_size": packs.num_packs,
             "settings": settings,
-            "text_ids": text_ids,
-            **pack_state,
-            **inherited,
+            "text_ids": find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None,
         }
+    else:
+        state = continued_state(config, read_state(earlier, settings, "remove continue_from"))
+        _check_text_ids(packs, ranks, earlier, state["text_ids"], first_pack=0)
+    inherited = {name: getattr(packs.metadata, name) for name in INHERITED_METADATA}
+    return state | inherited | _identify_packs(packs) | {"epoch_size": packs.num_packs}
 
+
+def _resume_state(
+    config: TrainConfig, packs: Packs, ranks: Ranks, checkpoint: Location, settings: dict[str, Any]
+) -> dict[str, Any]:
+    """Return the state of the run's own checkpoint.
+
+    Raises ConfigError if the checkpoint belongs to other packs or settings.
+    """
+    pack_state = _identify_packs(packs)
+    shards = pack_state["shards"]
     refuse_replaced_packs(packs, shards, checkpoint)
     state = read_state(checkpoint, settings)
     # A shard from which documents were removed has the hash "", and is accepted.
     if any(shards.get(name) not in (old_hash, "") for name, old_hash in state["shards"].items()):
         raise ConfigError(
             f"checkpoint {checkpoint} was trained on other packs than {config.packs}: restore "
-            "them, or choose another output"
+            "them, or choose another output, and set continue_from to this checkpoint"
         )
-
-    # A model with a restricted vocabulary has no rows for new text ids in appended packs.
-    known_ids = state["text_ids"]
-    has_grown = len(shards) > len(state["shards"])
-    if known_ids and has_grown:
-        appended_ids = find_text_ids(packs, ranks, first=state["num_packs"])
-        if not set(appended_ids).issubset(known_ids):
-            raise ConfigError(
-                f"the new packs contain text ids that checkpoint {checkpoint} does not have: "
-                "set restrict_text_vocabulary to false, and train again"
-            )
+    if len(shards) > len(state["shards"]):
+        _check_text_ids(packs, ranks, checkpoint, state["text_ids"], state["num_packs"])
     return state | pack_state
+
+
+def _identify_packs(packs: Packs) -> dict[str, Any]:
+    """Return the entries of a run's state with which it recognises its packs."""
+    return {
+        "shards": identify_shards(packs),
+        "num_packs": packs.num_packs,
+        "pack_versions": list_versions(packs),
+    }
+
+
+def _check_text_ids(
+    packs: Packs, ranks: Ranks, checkpoint: Location, known_ids: list[int] | None, first_pack: int
+) -> None:
+    """Raise ConfigError if a restricted vocabulary lacks ids of the packs from ``first_pack``."""
+    if known_ids and not set(find_text_ids(packs, ranks, first_pack)).issubset(known_ids):
+        raise ConfigError(
+            f"the new packs contain text ids that checkpoint {checkpoint} does not have: "
+            "set restrict_text_vocabulary to false, and train again from step 1 in another output"
+        )
 
 
 def _open_validation_packs(config: TrainConfig, expected: PackMetadata) -> Packs | None:
@@ -298,23 +343,28 @@ def _notes(
             f"rewind_to: the run has already gone back to step {config.rewind_to}, and resumes "
             f"from step {state['step']}. To go back again, delete the later checkpoints"
         )
-    # A resumed run only reports a changed step size. The later notes are for new runs.
-    if state["step"]:
-        if state["packs_per_step"] != per_step:
-            yield (
-                f"micro_batches: from step {state['step'] + 1} on, the number of packs per step is "
-                f"{per_step:,} instead of {state['packs_per_step']:,}"
-            )
+    if state["step"] and state["packs_per_step"] != per_step:
+        yield (
+            f"micro_batches: from step {state['step'] + 1} on, the number of packs per step is "
+            f"{per_step:,} instead of {state['packs_per_step']:,}"
+        )
+    # The later notes are for runs that have not read their packs yet.
+    if state["packs_consumed"] > state["epoch_start"]:
         return
 
     num_dropped = packs.num_packs % per_step
-    is_single_epoch = steps * per_step <= packs.num_packs
+    is_single_epoch = (steps - state["step"]) * per_step <= packs.num_packs
     if num_dropped > packs.num_packs / 100 and is_single_epoch:
         yield (
             f"micro_batches: the last {num_dropped:,} of {packs.num_packs:,} packs do not fill a "
             f"step of {per_step:,}, and are never read"
         )
-    if steps < config.steps:
+    if steps < config.steps and config.continue_from:
+        yield (
+            f"epochs: {config.epochs} of these packs end the run at step {steps:,}, before the "
+            f"{config.steps:,} of `steps`"
+        )
+    elif steps < config.steps:
         yield (
             f"epochs: {config.epochs} of these packs are {steps:,} steps, fewer than the "
             f"{config.steps:,} of `steps`"

@@ -347,16 +347,12 @@ class Trainer:
         if self.config.peak_tflops is None or self.config.trainable != "all":
             return 0.0  # Frozen layers skip a part of the work, so the count would be wrong.
 
-        num_tokens = [pack.num_tokens for pack in packs]
-        num_targets = [len(pack.targets) for pack in packs]
-        num_pairs = [int((pack.key_end - pack.key_start).sum()) for pack in packs]
-
         # Unlike the cost model, MFU excludes the scores that attention's backward pass recomputes.
-        shape = self.config.model.shape(self.run.engine.module.rows)
+        shape = self.run.engine.module.cost_shape
         # The factor 3 is the forward pass plus a backward pass of twice its cost.
         per_pair = 3.0 * shape.num_layers * shape.layer_flops_per_pair
         coefficients = replace(flop_coefficients(shape), per_pair=per_pair)
-        return float(cost(num_tokens, num_targets, num_pairs, coefficients).sum())
+        return sum(float(cost(pack.counts, coefficients)) for pack in packs)
 
 
 def _require_finite(entry: StepLog) -> None:

@@ -155,7 +155,10 @@ API = {  # the public names by heading; all others are sections of recipes
     "Datasets": "open init Dataset Samples RunResult",
     "Workspaces and experiments": "run connect compare",
     "Scores in your Ray pipeline": "score_images score_texts",
-    "Packs and models": "open_packs PackStream layout load_codebook TrainedModel",
+    "Packs and models": "open_packs Packs PackStream decode_documents layout load_codebook "
+    "TrainedModel",
+    "Parts for your own trainer": "pack_tensors sequence_tensors PackTensors InputEmbedding "
+    "RotaryEmbedding attention_mask VocabularyHead CodeHead pack_loss",
     "Your own operators and tokenizers": "Operator images_of Codebook Schedules parse_schedule",
     "Errors": " ".join(["NextscaleError", *(n for n in dir(nextscale) if n.endswith("Error"))]),
 }

@@ -47,6 +47,8 @@ __all__ = ["Counts", "Image", "Segment", "Text", "Vocabulary", "count"]
 Int8 = NDArray[np.int8]
 
 NO_TARGET = -100
+BITWISE_TARGET = -1
+"""The target id of a bitwise code, which has none. PyTorch's cross-entropy rejects this value."""
 
 # The rows of `image_template`.
 _CELL_ROWS = slice(0, 4)
@@ -77,7 +79,7 @@ class Sequence:
     """
 
     token_ids: Int32  # The text id, <boi> or <eoi>. Vision positions have -1.
-    # The vocabulary id to predict, or NO_TARGET. All bitwise codes have `Vocabulary.first_code`.
+    # The vocabulary id to predict, or NO_TARGET, or BITWISE_TARGET for a bitwise code.
     targets: Int32
     target_scale: Int8  # The scale of a target code, from 1. Text and <boi> have 0, no target -1.
     document: Int32  # The index of the position's document.
@@ -93,6 +95,7 @@ class Sequence:
     input_codes: Codes  # The codes of all images, concatenated, without the vocabulary's offset.
     target_codes: Codes
     images: tuple[ImageSpan, ...]
+    vocabulary: Vocabulary
 
     @property
     def num_tokens(self) -> int:
@@ -112,7 +115,13 @@ class Sequence:
         """The pack's numbers of positions, of targets, and of query-key pairs in attention."""
         pairs = (self.key_end.astype(np.int64) - self.key_start).sum()
         num_targets = (self.targets != NO_TARGET).sum()
-        return Counts(self.num_tokens, int(num_targets), int(pairs))
+        return Counts(
+            num_tokens=self.num_tokens,
+            num_loss=int(num_targets),
+            num_pairs=int(pairs),
+            num_cells=int((self.scale > 0).sum()),
+            num_code_targets=int((self.target_scale > 0).sum()),
+        )
 
     def dense_mask(self) -> NDArray[np.bool_]:
         """Return the attention mask [T, T], with a row per query. Use it only for small packs."""
@@ -145,10 +154,9 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
 
     input_codes = pack.input_codes.astype(np.int64)
     target_codes = pack.target_codes.astype(np.int64)
-    # A code's target id is its row in the vocabulary. Bitwise codes have no rows of their own, so
-    # they all get the same placeholder id.
+    # A code's target id is its row in the vocabulary. Bitwise codes have no rows of their own.
     if vocabulary.bitwise:
-        code_ids = np.full_like(target_codes, vocabulary.first_code)
+        code_ids = np.full_like(target_codes, BITWISE_TARGET)
     else:
         code_ids = target_codes + vocabulary.first_code
 
@@ -202,6 +210,7 @@ def layout(documents: abc.Sequence[abc.Sequence[Segment]], vocabulary: Vocabular
         input_codes=input_codes,
         target_codes=target_codes,
         images=tuple(images),
+        vocabulary=vocabulary,
     )
 
 

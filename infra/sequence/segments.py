@@ -215,6 +215,12 @@ class Counts(NamedTuple):
     num_tokens: int  # The number of positions in the sequence.
     num_loss: int  # The number of positions that have a target.
     num_pairs: int  # The number of query-key pairs in attention.
+    num_cells: int = 0  # The positions among `num_tokens` whose input is a cell of an image.
+    num_code_targets: int = 0  # The targets among `num_loss` that are image codes.
+
+
+STORED_COUNTS = ("num_tokens", "num_loss", "num_pairs")
+"""The counts that tokens tables and pack indexes store. The others follow from the schedules."""
 
 
 def count(segments: abc.Iterable[Segment]) -> Counts:
@@ -222,15 +228,25 @@ def count(segments: abc.Iterable[Segment]) -> Counts:
     num_tokens = 0
     num_loss = 0
     num_pairs = 0
+    num_cells = 0
+    num_code_targets = 0
     for segment in segments:
-        length, num_predicted, inner_pairs = count_alone(segment)
-        if num_tokens == 0 and num_predicted:
-            num_predicted -= 1  # No position predicts the first token of a document.
+        alone = count_alone(segment)
+        num_loss += alone.num_loss
+        if num_tokens == 0 and alone.num_loss:
+            num_loss -= 1  # No position predicts the first token of a document.
         # Every position also attends to all earlier segments.
-        num_pairs += inner_pairs + num_tokens * length
-        num_loss += num_predicted
-        num_tokens += length
-    return Counts(num_tokens, num_loss, num_pairs)
+        num_pairs += alone.num_pairs + num_tokens * alone.num_tokens
+        num_tokens += alone.num_tokens
+        num_cells += alone.num_cells
+        num_code_targets += alone.num_code_targets
+    return Counts(num_tokens, num_loss, num_pairs, num_cells, num_code_targets)
+
+
+def add_counts(counts: abc.Iterable[Counts]) -> Counts:
+    """Add up the counts of documents, which do not attend to each other."""
+    by_field = zip(Counts(0, 0, 0), *counts, strict=True)
+    return Counts(*map(sum, by_field))
 
 
 def count_alone(segment: Segment) -> Counts:
@@ -243,7 +259,7 @@ def count_alone(segment: Segment) -> Counts:
         causal_pairs = length * (length + 1) // 2
         return Counts(length, length if segment.loss else 0, causal_pairs)
     counts = count_image(segment.schedule, segment.role)
-    return counts if segment.has_loss else counts._replace(num_loss=0)
+    return counts if segment.has_loss else counts._replace(num_loss=0, num_code_targets=0)
 
 
 def count_image(schedule: Schedule, role: Role) -> Counts:
@@ -255,8 +271,10 @@ def count_image(schedule: Schedule, role: Role) -> Counts:
     num_codes = schedule.num_codes
     pairs = _count_image_pairs(schedule, role)
     if role == "target":
-        return Counts(num_codes + 1, num_codes + 1, pairs)
-    return Counts(num_codes + 2, 0, pairs)
+        return Counts(
+            num_codes + 1, num_codes + 1, pairs, num_cells=num_codes - 1, num_code_targets=num_codes
+        )
+    return Counts(num_codes + 2, 0, pairs, num_cells=num_codes)
 
 
 @lru_cache(maxsize=256)

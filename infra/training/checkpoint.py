@@ -199,10 +199,15 @@ def remove_checkpoint(checkpoint: Location) -> None:
     storage.remove(name)
 
 
-def read_state(checkpoint: Location, settings: Mapping[str, Any] | None = None) -> dict[str, Any]:
+def read_state(
+    checkpoint: Location,
+    settings: Mapping[str, Any] | None = None,
+    remedy: str = "choose another output",
+) -> dict[str, Any]:
     """Return the contents of ``state.json``.
 
-    Raises ConfigError if the file is damaged, or if its settings differ from ``settings``.
+    Raises ConfigError if the file is damaged, or if its settings differ from ``settings``. The
+    message then offers ``remedy`` as the way to keep the new settings.
     """
     # An outage of an object store must not be reported as a damaged checkpoint.
     unreadable = FileNotFoundError if is_url(checkpoint) else OSError
@@ -221,7 +226,7 @@ def read_state(checkpoint: Location, settings: Mapping[str, Any] | None = None) 
             if stored.get(name) != current.get(name):
                 raise ConfigError(
                     f"checkpoint {checkpoint} has {name} {stored.get(name)}, this run has "
-                    f"{current.get(name)}: restore the old setting, or choose another output"
+                    f"{current.get(name)}: restore the old setting, or {remedy}"
                 )
     return state
 

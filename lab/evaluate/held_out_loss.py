@@ -96,10 +96,6 @@ def _cross_entropy(
     model: Decoder, segments: Sequence[Segment]
 ) -> tuple[NDArray[np.float32], NDArray[np.int64]]:
     """Return the loss and the scale of each target in a document. Text has the scale 0."""
-    pack = sequence_tensors(
-        layout([segments], model.vocabulary),
-        scale_alpha=0.0,
-        image_inputs=model.config.image_inputs,
-    )
+    pack = sequence_tensors(layout([segments], model.vocabulary), scale_alpha=0.0)
     result = model(pack.to(model.lm_head.weight.device))
     return result.cross_entropy.cpu().numpy(), pack.target_scale.numpy()

@@ -517,12 +517,9 @@ def _trained_codes(run: _ReinforceRun, group: ImageGroup) -> PackTensors:
         group.codes[:, :num_trained_codes],
         model.vocabulary,
     )
-    pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
-
-    is_code = pack.target_scale > 0  # This excludes <boi>, which the prompt's last token predicts.
-    target_fields = ("loss_index", "targets", "weights", "target_scale", "loss_document")
-    code_targets = {name: getattr(pack, name)[is_code] for name in target_fields}
-    return replace(pack, **code_targets).to(run.ranks.device)
+    pack = sequence_tensors(sequence, config.scale_alpha)
+    # The prompt and <boi> are not trained.
+    return pack.without_text_targets().to(run.ranks.device)
 
 
 def _sum_and_count(values: Iterable[Any]) -> tuple[float, int]:

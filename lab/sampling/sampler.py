@@ -365,7 +365,7 @@ class _Cache:
         self.padding = to_device(torch.from_numpy(padding), self.device)
         rows = to_device(torch.from_numpy(index), self.device)
         ends = to_device(torch.from_numpy(key_end), self.device)
-        pack = sequence_tensors(documents, scale_alpha=0.0, image_inputs=config.image_inputs)
+        pack = sequence_tensors(documents, scale_alpha=0.0)
         pack = pack.to(self.device)
         x = self.model.embed(pack)[rows]
         if self.memory is None:

@@ -1,14 +1,14 @@
 """The recipe of a mixture, which packs several datasets together, weighted by tokens."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from nextscale.infra import config
 from nextscale.infra.config import check_positive, check_range
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.recipe_paths import FilePath
-from nextscale.infra.schema import TASKS
+from nextscale.infra.recipe_paths import FilePath, PathOrName
+from nextscale.infra.schema import TASKS, digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import MIXTURE_PREFIX, Tables
 from nextscale.packing.cost_model import TRAINED
@@ -37,7 +37,7 @@ class MixtureComponent:
     tokens: str | None = None
     # Weight of this component. Its fraction of the tokens is the weight over the sum of weights.
     share: float
-    # Image resolution, such as 512. With null, the recipe's level is used.
+    # Image resolution, such as 512. With null, the recipe's level is used. Levels may differ.
     level: int | None = None
     # SQL condition that selects samples, over the columns that the recipe's rules can use. With
     # null, all kept samples are included.
@@ -67,6 +67,24 @@ class MixtureComponent:
 
 
 @dataclass(frozen=True, kw_only=True)
+class Exclusion:
+    """Earlier packs or a training run, whose documents a mixture leaves out."""
+
+    packs: str | None = None  # Name of packs in the workspace, such as an earlier mixture.
+    # A run of `nextscale train`: its output folder, or its name in the view `training_runs`. Only
+    # the documents that the run or its earlier stages have read are left out.
+    run: PathOrName | None = None
+    until_step: int | None = None  # The last step of `run` that counts.
+
+    def __post_init__(self) -> None:
+        if (self.packs is None) == (self.run is None):
+            raise ConfigError("an entry needs either `packs` or `run`: set one")
+        if self.packs and self.until_step is not None:
+            raise ConfigError("`until_step` needs a `run`: name it instead of `packs`")
+        check_range(self, ("until_step",), 1)
+
+
+@dataclass(frozen=True, kw_only=True)
 class Mixture(PackOptions):
     """The recipe of ``packs/<name>``, a mixture of the datasets of one workspace."""
 
@@ -76,6 +94,8 @@ class Mixture(PackOptions):
     # Total number of tokens to pack. With null, it is the most that the components' `share` and
     # `max_epochs` allow.
     num_tokens: int | None = None
+    # Earlier packs or training runs. Their documents are not packed again, at any level.
+    exclude: tuple[Exclusion, ...] = ()
     # Recipes of datasets that only later training stages use. The mixture curates them, too, and
     # excludes the files of their held-out samples from its training packs.
     later_recipes: tuple[str, ...] = ()
@@ -91,6 +111,14 @@ class Mixture(PackOptions):
         check_range(self, ("num_tokens",), 1)
         if self.cost_model == TRAINED:
             raise ConfigError("cost_model is `trained`, but a mixture has no model: name a preset")
+        if any(Tables.PACKS.name_in(entry.packs or "") == self.name for entry in self.exclude):
+            raise ConfigError(
+                f"exclude names {self.name}, which this mixture replaces: choose another `name`"
+            )
+        if self.packing.seed == 0:
+            # With one seed, all stages of a training would start with the same documents.
+            seed = int(digest(self.name)[:8], 16)
+            object.__setattr__(self, "packing", replace(self.packing, seed=seed))
         if self.tokenizer is not None:
             object.__setattr__(self, "tokenizer", in_workspace(self.tokenizer, self.storage.root))
 

@@ -1,5 +1,6 @@
 """Manifests and plans of documents that are given as numbers."""
 
+import math
 from typing import Any
 
 import numpy as np
@@ -7,7 +8,16 @@ import pyarrow as pa
 from numpy.typing import ArrayLike
 
 from nextscale.packing.plan import MANIFEST, PLAN, plan_windows
-from nextscale.packing.strategies import REASONS, Packing, rejection_codes
+from nextscale.packing.strategies import (
+    REASONS,
+    CostRange,
+    Float64,
+    Int64,
+    Packing,
+    budget_range,
+    choose_budget,
+    rejection_codes,
+)
 
 
 def manifest(num_tokens: ArrayLike, cost: ArrayLike, **columns: Any) -> pa.Table:
@@ -26,11 +36,28 @@ def manifest(num_tokens: ArrayLike, cost: ArrayLike, **columns: Any) -> pa.Table
     return pa.Table.from_arrays(arrays, schema=MANIFEST)
 
 
+def default_limits(tokens: Int64, costs: Float64, packing: Packing) -> CostRange:
+    """Return the range of the budget, given the tokens and costs of all documents."""
+    cost_per_token = math.fsum(costs) / max(int(tokens.sum()), 1)
+    return budget_range(cost_per_token, packing)
+
+
+def default_budget(tokens: Int64, costs: Float64, packing: Packing) -> float:
+    """Return the budget that `choose_budget` finds for the documents that are not rejected."""
+    limits = default_limits(tokens, costs, packing)
+    fits = rejection_codes(tokens, costs, packing.token_cap, limits.highest) == 0
+    return choose_budget(tokens[fits], costs[fits], packing, limits)
+
+
 def make_plan(rows: pa.Table, packing: Packing, budget: float) -> pa.Table:
-    """The `PLAN` of a manifest: rows by pack and position, rejected rows last."""
+    """The `PLAN` of a manifest: rows by pack and position, rejected rows last.
+
+    Rows are rejected above the highest cost of `default_limits`, not above the budget.
+    """
     tokens = rows["num_tokens"].to_numpy()
     costs = rows["cost"].to_numpy()
-    codes = rejection_codes(tokens, costs, packing.token_cap, budget)
+    limits = default_limits(tokens, costs, packing)
+    codes = rejection_codes(tokens, costs, packing.token_cap, limits.highest)
     rejected = rows.filter(pa.array(codes > 0))
     reasons = pa.array([REASONS[code] for code in codes if code], pa.string())
     rejected = rejected.set_column(rows.schema.get_field_index("reason"), "reason", reasons)

@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.segments import Counts, Vocabulary
 from nextscale.packing.calibration import (
     Calibration,
     FittedCoefficients,
@@ -17,26 +18,49 @@ from nextscale.packing.calibration import (
     write_calibration,
 )
 from nextscale.packing.cost import Coefficients, ModelShape, cost, flop_coefficients, qwen2_5
-from nextscale.packing.strategies import Packing, default_budget
-from tests.packing.manifests import make_plan, manifest
+from nextscale.packing.strategies import Packing
+from tests.packing.manifests import default_budget, make_plan, manifest
 
-OF = Coefficients(3e-5, 2e-8, 1e-5, 0.04, "s")
-SHAPE = ModelShape(8, 1, 1, 1, 8, 8, 8)
+SHAPE = ModelShape(8, 1, 1, 1, 8, 8, Vocabulary(16, text_size=30, bitwise=True), code_dim=4)
+# A token takes 3 x 896 FLOPs. A cell adds 6 x 4 x 8 + 6 x 8 x 8 + 4 x 32 x 8 for its embedding.
+TOKENS_PER_CELL = 1_600 / 2_688
+# The head has 4 outputs for the bits of a code, and 32 for text ids, <boi> and <eoi>.
+TEXT_TARGETS_PER_CODE = 4 / 32
+
+
+def seconds(per_token, per_pair, per_loss, per_pack):
+    """Return coefficients whose cells and code targets take time in proportion to their FLOPs."""
+    return Coefficients(
+        per_token,
+        per_pair,
+        per_loss,
+        per_pack,
+        "s",
+        per_cell=TOKENS_PER_CELL * per_token,
+        per_code_target=TEXT_TARGETS_PER_CODE * per_loss,
+    )
+
+
+OF = seconds(3e-5, 2e-8, 1e-5, 0.04)
 
 
 def counts(number=40, seed=0):
-    """Tokens, targets and pairs of packs that differ in all three."""
+    """Return the `Counts` [5, number] of packs that differ in all five."""
     draw = np.random.default_rng(seed)
     tokens = np.exp(draw.uniform(4, 9, number)).astype(np.int64)
-    return (
-        tokens,
-        (tokens * draw.uniform(0, 1, number)).astype(np.int64),
-        (tokens * tokens * draw.uniform(0.1, 0.9, number)).astype(np.int64),
-    )
+    targets = (tokens * draw.uniform(0, 1, number)).astype(np.int64)
+    pairs = (tokens * tokens * draw.uniform(0.1, 0.9, number)).astype(np.int64)
+    cells = (tokens * draw.uniform(0, 1, number)).astype(np.int64)
+    code_targets = (np.minimum(targets, cells) * draw.uniform(0, 1, number)).astype(np.int64)
+    return np.stack([tokens, targets, pairs, cells, code_targets])
 
 
 def numbers(of):
     return [of.per_token, of.per_pair, of.per_loss, of.per_pack]
+
+
+def all_numbers(coefficients):
+    return [*numbers(coefficients), coefficients.per_cell, coefficients.per_code_target]
 
 
 @settings(max_examples=50, deadline=None)
@@ -44,15 +68,16 @@ def numbers(of):
 def test_exact_times_recover_the_coefficients_including_zeros(factors, seed):
     # Each coefficient of the example `OF` is scaled by a factor, or set to zero.
     values = [f * n if f > 0.01 else 0.0 for f, n in zip(factors, numbers(OF), strict=True)]
-    coefficients = Coefficients(*values, "s")
+    coefficients = seconds(*values)
     packs = counts(seed=seed)
-    time_s = cost(*packs, coefficients) + coefficients.per_pack
+    time_s = cost(packs, coefficients) + coefficients.per_pack
 
     # A fit in which neither tokens nor pairs cost time is refused by design.
     if not coefficients.per_token + coefficients.per_pair > 0:
         return
-    fitted = fit_coefficients(*packs, time_s)
-    assert numbers(fitted.coefficients) == pytest.approx(values, rel=1e-6, abs=1e-15)
+    fitted = fit_coefficients(packs, time_s, SHAPE)
+    expected = all_numbers(coefficients)
+    assert all_numbers(fitted.coefficients) == pytest.approx(expected, rel=1e-6, abs=1e-15)
     assert fitted.residual < 1e-9
 
 
@@ -64,17 +89,18 @@ def test_the_fit_is_the_best_non_negative_one(seed):
     packs = counts(20, seed)
     time_s = np.exp(rng.normal(-3, 1.5, 20))  # The times are unrelated to the counts.
     try:
-        fitted = fit_coefficients(*packs, time_s)
+        fitted = fit_coefficients(packs, time_s, SHAPE)
     except ValueError:  # The best fit uses neither tokens nor pairs.
         return
 
     # The fit minimises |columns @ solution - 1|, with each column scaled to unit length.
-    tokens, loss, pairs = packs
-    columns = np.stack([tokens, pairs, loss, np.ones(20)], axis=1) / time_s[:, None]
-    columns /= np.linalg.norm(columns, axis=0)
-    solution = numbers(fitted.coefficients) * np.linalg.norm(
-        np.stack([tokens, pairs, loss, np.ones(20)], axis=1) / time_s[:, None], axis=0
-    )
+    tokens, targets, pairs, cells, code_targets = packs
+    layers = tokens + TOKENS_PER_CELL * cells
+    heads = targets - code_targets + TEXT_TARGETS_PER_CODE * code_targets
+    columns = np.stack([layers, pairs, heads, np.ones(20)], axis=1) / time_s[:, None]
+    norms = np.linalg.norm(columns, axis=0)
+    columns /= norms
+    solution = numbers(fitted.coefficients) * norms
     gradient = columns.T @ (columns @ solution - 1)
 
     # No gradient is negative, and it is zero wherever a coefficient is positive.
@@ -86,13 +112,13 @@ def test_the_fit_is_the_best_non_negative_one(seed):
 def test_noisy_times_are_fitted_accurately_for_short_packs_too():
     # The times of 200 packs follow the true coefficients `OF`, with 5% Gaussian noise.
     packs = counts(200)
-    exact = cost(*packs, OF) + OF.per_pack
+    exact = cost(packs, OF) + OF.per_pack
     noise = np.random.default_rng(1).normal(1, 0.05, 200)
-    fitted = fit_coefficients(*packs, exact * noise)
-    assert numbers(fitted.coefficients) == pytest.approx(numbers(OF), rel=0.25)
+    fitted = fit_coefficients(packs, exact * noise, SHAPE)
+    assert all_numbers(fitted.coefficients) == pytest.approx(all_numbers(OF), rel=0.25)
 
     # Even for the fastest tenth of the packs, the mean error is below the noise.
-    predicted = cost(*packs, fitted.coefficients) + fitted.coefficients.per_pack
+    predicted = cost(packs, fitted.coefficients) + fitted.coefficients.per_pack
     is_short = exact < np.quantile(exact, 0.1)
     assert np.abs(predicted / exact - 1)[is_short].mean() < 0.05
 
@@ -101,36 +127,40 @@ def test_noisy_times_are_fitted_accurately_for_short_packs_too():
 
 
 def test_measurements_that_cannot_determine_the_coefficients_are_refused():
-    """The arguments are the tokens, targets, attention pairs and seconds of each pack."""
+    def fit_texts(tokens, targets, pairs):
+        zeros = np.zeros_like(tokens)
+        fit_coefficients((tokens, targets, pairs, zeros, zeros), tokens * 1e-4, SHAPE)
+
     tokens = np.arange(100, 2000, 100)
     with pytest.raises(ValueError, match="nearly proportional"):
-        fit_coefficients(tokens, tokens - 1, tokens * 50, tokens * 1e-4)
+        fit_texts(tokens, tokens - 1, tokens * 50)
     with pytest.raises(ValueError, match="some with targets"):
-        fit_coefficients(tokens, tokens * 0, tokens**2, tokens * 1e-4)
+        fit_texts(tokens, tokens * 0, tokens**2)
     with pytest.raises(ValueError, match="at least 4"):
-        fit_coefficients(tokens[:3], tokens[:3], tokens[:3] ** 2, tokens[:3] * 1e-4)
+        fit_texts(tokens[:3], tokens[:3], tokens[:3] ** 2)
     with pytest.raises(ValueError, match="positive"):
-        fit_coefficients(*counts(), np.zeros(40))
+        fit_coefficients(counts(), np.zeros(40), SHAPE)
 
 
 def test_packs_planned_with_the_calibration_balance_the_calibrated_time():
     """If attention is slower than its FLOPs suggest, only calibrated costs balance the time."""
     # These are the true seconds per token, per pair, per target and per pack.
-    machine = Coefficients(1e-5, 4e-8, 1e-6, 0.02, "s")
+    machine = seconds(1e-5, 4e-8, 1e-6, 0.02)
     packs = counts(60)
-    measured = fit_coefficients(*packs, cost(*packs, machine) + machine.per_pack).coefficients
-    tokens, loss, pairs = counts(4_000, seed=2)
-    tokens, loss, pairs = (column[tokens < 5_000] for column in (tokens, loss, pairs))
+    measured = fit_coefficients(packs, cost(packs, machine) + machine.per_pack, SHAPE).coefficients
+    documents = counts(4_000, seed=2)
+    documents = documents[:, documents[0] < 5_000]
+    tokens = documents[0]
 
     # Plan packs with these coefficients, and divide the slowest pack's true time by the mean.
     def imbalance(coefficients):
         packing = Packing(token_slack=2.0)
-        costs = cost(tokens, loss, pairs, coefficients)
-        rows = manifest(tokens, costs, num_loss=loss, num_pairs=pairs)
+        costs = cost(documents, coefficients)
+        rows = manifest(cost=costs, **Counts(*documents)._asdict())
         plan = make_plan(rows, packing, default_budget(tokens, costs, packing))
         plan = plan.filter(plan["pack"].is_valid())
-        counts = (plan[name].to_numpy() for name in ("num_tokens", "num_loss", "num_pairs"))
-        per_pack = np.bincount(plan["pack"].to_numpy(), cost(*counts, machine))
+        counts = (plan[name].to_numpy() for name in Counts._fields)
+        per_pack = np.bincount(plan["pack"].to_numpy(), cost(counts, machine))
         return per_pack.max() / per_pack.mean()
 
     theory = flop_coefficients(qwen2_5("7b"))
@@ -169,6 +199,8 @@ def test_a_file_reads_back_and_has_the_same_bytes_each_time(tmp_path):
         lambda tree: with_coefficient(tree, "per_pair", -1.0),
         lambda tree: with_coefficient(tree, "per_pair", float("nan")),
         lambda tree: with_coefficient(tree, "per_loss", float("inf")),
+        lambda tree: with_coefficient(tree, "per_cell", -1.0),
+        lambda tree: with_coefficient(tree, "per_code_target", float("nan")),
         lambda tree: with_coefficient(tree, "unit", "FLOP"),
         lambda tree: tree | {"model": tree["model"] | {"hidden": 0}},
     ],
@@ -188,6 +220,16 @@ def test_a_foreign_or_damaged_file_is_refused_with_its_name(tmp_path, damage):
 def with_coefficient(tree, name, value):
     fitted = tree["fitted"]
     return tree | {"fitted": fitted | {"coefficients": fitted["coefficients"] | {name: value}}}
+
+
+def test_a_calibration_of_format_1_is_refused(tmp_path):
+    path = tmp_path / "calibration.json"
+    write_calibration(str(path), CALIBRATION)
+    tree = json.loads(path.read_bytes())
+    assert tree["format"] == "nextscale calibration 2"
+    path.write_text(json.dumps(tree | {"format": "nextscale calibration 1"}))
+    with pytest.raises(ConfigError, match="charges image codes like text: run `nextscale packs"):
+        read_calibration(str(path))
 
 
 def test_the_error_for_a_missing_file_names_the_calibrate_command(tmp_path):

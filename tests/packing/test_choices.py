@@ -14,7 +14,7 @@ from nextscale.packing.choices import choice_of, choose_texts
 from nextscale.packing.members import documents_from_tokens
 from nextscale.packing.slices import COLUMNS, COUNTS, Slicing, slice_documents
 from tests.packing.test_measures import make_image
-from tests.packing.test_slices import COST, NONE, light, table, words
+from tests.packing.test_slices import COST, NONE, UNLIMITED, light, table, words
 
 LENGTHS = 2, 9, 5
 
@@ -52,7 +52,9 @@ def test_slices_have_the_token_counts_of_their_chosen_captions(tokens):
     slicing = Slicing(drop_captions=0.4)
 
     # The rows are used 2, 0 and 12 times. The token cap of 100 and the budget do not bind.
-    slices = slice_documents(light(tokens), [2, 0, 12], slicing, 100, 1e9, COST, first_repeat=3)
+    slices = slice_documents(
+        light(tokens), [2, 0, 12], slicing, 100, UNLIMITED, COST, first_repeat=3
+    )
     chosen = choose_texts(tokens.take(slices["row"]), slices["repeat"].to_numpy())
     documents = documents_from_tokens(chosen)
     # The keys are caption lengths. The first document's caption of 4 tokens appears twice, and
@@ -72,7 +74,7 @@ def test_only_the_repeats_with_a_too_long_caption_are_rejected(tokens):
     cap = tokens["num_tokens"][2].as_py() - 1
 
     # Only the third row is used, once for each of its three captions.
-    slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, 1e9, COST)
+    slices = slice_documents(light(tokens), [0, 0, 3], NONE, cap, UNLIMITED, COST)
     assert Counter(slices["reason"].to_pylist()) == {None: 2, "over_token_cap": 1}
 
 
@@ -86,5 +88,7 @@ def test_files_without_the_choices_field_give_the_same_slices(tokens):
     old_table = pq.ParquetFile(file).read(columns=COLUMNS)
 
     # The row is used three times, with a token cap of 100 and no dropped captions.
-    slices = [slice_documents(t, 3, NONE, 100, 1e9, COST) for t in (old_table, light(tokens[:1]))]
+    slices = [
+        slice_documents(t, 3, NONE, 100, UNLIMITED, COST) for t in (old_table, light(tokens[:1]))
+    ]
     assert slices[0] == slices[1]

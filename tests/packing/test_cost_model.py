@@ -4,20 +4,22 @@ import pytest
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing.calibration import Calibration, FittedCoefficients, write_calibration
 from nextscale.packing.cost import PRESETS, Coefficients, ModelShape, flop_coefficients, qwen2_5
 from nextscale.packing.cost_model import check_cost_model, cost_coefficients
 from nextscale.pipelines.recipes.recipe import Pack
 
-SHAPE = ModelShape(64, 2, 4, 2, 16, 128, 300)
-MEASURED = Coefficients(1e-6, 2e-9, 3e-7, 0.01, "s")
+VOCABULARY = Vocabulary(num_codes=64, text_size=234)
+SHAPE = ModelShape(64, 2, 4, 2, 16, 128, VOCABULARY)
+MEASURED = Coefficients(1e-6, 2e-9, 3e-7, 0.01, "s", per_cell=4e-8, per_code_target=5e-9)
 
 
 @pytest.mark.parametrize("name", PRESETS)
 def test_presets_are_shapes_with_the_tokenizers_codes(name):
     # The tokenizer has 64 codes, which enlarge the preset's output head.
-    coefficients = cost_coefficients(name, 64, checkpointing=True)
-    assert coefficients == flop_coefficients(qwen2_5(PRESETS[name], 64), checkpointing=True)
+    coefficients = cost_coefficients(name, VOCABULARY, checkpointing=True)
+    assert coefficients == flop_coefficients(qwen2_5(PRESETS[name], VOCABULARY), checkpointing=True)
     assert build(Pack, {"cost_model": name}).cost_model == name
 
 
@@ -31,15 +33,15 @@ def test_a_calibration_is_taken_as_it_was_measured(tmp_path):
     write_calibration(path, measured)
 
     # Neither the 64 codes nor checkpointing change measured coefficients.
-    assert cost_coefficients(path, 64, checkpointing=True) == MEASURED
+    assert cost_coefficients(path, VOCABULARY, checkpointing=True) == MEASURED
     assert build(Pack, {"cost_model": path}).cost_model == path
 
 
 def test_the_trained_model_must_be_given():
     """The cost model "trained" needs the shape of the recipe's model as its last argument."""
-    assert cost_coefficients("trained", 64, False, SHAPE) == flop_coefficients(SHAPE)
+    assert cost_coefficients("trained", VOCABULARY, False, SHAPE) == flop_coefficients(SHAPE)
     with pytest.raises(ValueError, match="use a preset"):
-        cost_coefficients("trained", 64, False)
+        cost_coefficients("trained", VOCABULARY, False)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ import pytest
     ("modules", "missing"),
     [
         ("packs reader positions scale_inputs", "torch"),
-        ("tensors attention latent_head", "safetensors deepspeed duckdb ray"),
+        ("tensors attention embedding heads rope", "safetensors deepspeed duckdb ray"),
     ],
 )
 def test_modules_are_imported_without_the_missing_packages(modules: str, missing: str) -> None:

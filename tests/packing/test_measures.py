@@ -1,7 +1,10 @@
 """The counts of a range of segments equal those of its own layout."""
 
+import io
+
 import numpy as np
 import pyarrow as pa
+import pyarrow.parquet as pq
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -10,7 +13,8 @@ from nextscale.infra.schema import TOKENS
 from nextscale.infra.sequence.layout import Image, Segment, Text, Vocabulary, count, layout
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.infra.sequence.schedules import MAX_SCALES
-from nextscale.packing.measures import measure_rows
+from nextscale.infra.sequence.segments import STORED_COUNTS, Counts
+from nextscale.packing.measures import COUNT_COLUMNS, count_rows, measure_rows
 from tests.schedules import first_scales
 
 VOCABULARY = Vocabulary(num_codes=64, text_size=100)
@@ -63,7 +67,7 @@ def test_every_range_of_segments_has_the_counts_of_its_own_layout(document: list
     for start in range(len(document)):
         for stop in range(start + 1, len(document) + 1):
             part = document[start:stop]
-            # The counts are the numbers of tokens, targets and attended pairs.
+            # The counts are the numbers of tokens, targets, pairs, cells and code targets.
             counts = measures.count(np.array([start]), np.array([stop]))[0].tolist()
             assert counts == list(count(part))
             if counts[0]:  # A pack never contains a document without tokens.
@@ -85,7 +89,37 @@ def test_measures_do_not_depend_on_how_segments_are_divided_into_rows(
         row_measures, row_starts = measure_rows(segments)
         assert np.array_equal(row_measures.num_tokens, measures.num_tokens)
         assert np.array_equal(row_measures.num_pairs, measures.num_pairs)
+        assert np.array_equal(row_measures.num_cells, measures.num_cells)
+        assert np.array_equal(row_measures.num_code_targets, measures.num_code_targets)
         assert row_starts.tolist() == np.cumsum([0, *(len(row or []) for row in rows)]).tolist()
+
+
+@settings(max_examples=40, deadline=None)
+@given(st.lists(st.none() | documents.filter(lambda d: count(d).num_tokens > 0), max_size=5))
+def test_each_row_has_the_counts_of_its_layout_and_a_failed_row_counts_0(
+    rows: list[list[Segment] | None],
+) -> None:
+    expected = [
+        Counts(0, 0, 0) if row is None else layout([row], VOCABULARY).counts for row in rows
+    ]
+    columns = {"segments": column(rows)}
+    has_failed = np.array([row is None for row in rows], bool)
+    for name in STORED_COUNTS:
+        values = [getattr(counts, name) for counts in expected]
+        columns[name] = pa.array(values, TOKENS.field(name).type, mask=has_failed)
+    tokens = pa.table(columns)
+
+    # Small row groups give the columns several chunks.
+    file = io.BytesIO()
+    pq.write_table(tokens, file, row_group_size=2)
+    without_ids_and_codes = pq.ParquetFile(file).read(columns=COUNT_COLUMNS)
+    fields = without_ids_and_codes["segments"].type.value_type
+    assert {field.name for field in fields} == {"kind", "role", "loss", "schedule"}
+
+    for table in (tokens, without_ids_and_codes):
+        for start in range(len(rows) + 1):
+            counts = count_rows(table.slice(start, 3))
+            assert [tuple(row) for row in counts] == expected[start : start + 3]
 
 
 def test_images_of_all_schedules_and_numbers_of_scales_are_measured() -> None:
@@ -110,6 +144,8 @@ def test_images_of_all_schedules_and_numbers_of_scales_are_measured() -> None:
             with_text.num_loss,
             with_text.num_pairs - with_text.num_tokens,
         )
+        assert measures.num_cells[i] == with_text.num_cells
+        assert measures.num_code_targets[i] == with_text.num_code_targets
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The shuffled order is uniform, and depends only on ids, repeats, pieces and the seed."""
+"""The shuffled order is uniform, and depends only on ids, repeats, components and the seed."""
 
 import random
 
@@ -27,14 +27,14 @@ rows = st.lists(
 def test_the_key_of_a_row_does_not_depend_on_other_rows(
     given_: list[tuple[str, int, int]], seed: int, draw: random.Random
 ) -> None:
-    """Each row is (id, repeat, piece). It keeps its key when it is shuffled or alone."""
+    """Each row is (id, repeat, component). It keeps its key when it is shuffled or alone."""
 
     def keys(key_rows: list[tuple[str, int, int]]) -> dict[tuple[str, int, int], int]:
-        names, repeats, pieces = ([row[i] for row in key_rows] for i in range(3))
-        row_keys = order_keys(names, repeats, pieces, seed)
+        names, repeats, components = ([row[i] for row in key_rows] for i in range(3))
+        row_keys = order_keys(names, repeats, components, seed)
         assert row_keys.dtype == np.uint64
         assert np.array_equal(
-            order_keys(pa.array(names, pa.string()), repeats, pieces, seed), row_keys
+            order_keys(pa.array(names, pa.string()), repeats, components, seed), row_keys
         )
         return dict(zip(key_rows, row_keys.tolist(), strict=True))
 
@@ -47,7 +47,7 @@ def test_the_key_of_a_row_does_not_depend_on_other_rows(
 
 def test_keys_do_not_depend_on_batch_size_or_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     names = ["a" * (i % 23) + str(i) for i in range(100)]
-    # The arguments after the ids are the repeat, the piece and the seed.
+    # The arguments after the ids are the repeat, the component and the seed.
     expected = order_keys(names, 0, 0, 5)
     chunked = pa.chunked_array([names[:13], names[13:]], pa.string())
     monkeypatch.setattr(order, "_BATCH_SIZE", 7)
@@ -56,20 +56,20 @@ def test_keys_do_not_depend_on_batch_size_or_chunks(monkeypatch: pytest.MonkeyPa
 
 
 def test_keys_are_stable_across_versions() -> None:
-    # The arguments are the ids, repeats, pieces and seed. The expected keys are fixed values.
+    # The arguments are the ids, repeats, components and seed. The expected keys are fixed values.
     # If these keys change, existing packs are no longer up to date.
     keys = order_keys(["a", "b" * 32, "ü"], [0, 1, 2], [0, 0, 0], 3)
     assert keys.tolist() == [11365220231941867557, 7077944468533136616, 3706132556164941060]
 
 
-def test_repeats_and_pieces_of_a_document_are_shuffled_independently() -> None:
-    # One document has 200 repeats of 200 pieces each.
-    repeats, pieces = (grid.ravel() for grid in np.meshgrid(np.arange(200), np.arange(200)))
-    keys = order_keys(["x"] * len(repeats), repeats, pieces, 0)
+def test_repeats_and_components_of_a_document_are_shuffled_independently() -> None:
+    # One document has 200 repeats in each of 200 components.
+    repeats, components = (grid.ravel() for grid in np.meshgrid(np.arange(200), np.arange(200)))
+    keys = order_keys(["x"] * len(repeats), repeats, components, 0)
     assert len(np.unique(keys)) == len(keys)
     # Sorting twice gives the position of each row in the shuffled order.
     positions = np.argsort(np.argsort(keys))
-    for numbers in (repeats, pieces):
+    for numbers in (repeats, components):
         # The limit is four standard deviations of the correlation in a random order.
         assert abs(np.corrcoef(positions, numbers)[0, 1]) < 4 / np.sqrt(len(keys))
 

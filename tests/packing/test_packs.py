@@ -241,6 +241,32 @@ def test_opening_a_folder_with_invalid_metadata_or_index_reports_the_cause(folde
         open_packs(folder / "nowhere")
 
 
+def test_an_unknown_format_version_is_refused_before_the_index_is_read(folder: Path) -> None:
+    metadata = json.loads((folder / METADATA).read_bytes())
+    (folder / METADATA).write_text(json.dumps(metadata | {"format_version": 2, "new_field": 1}))
+    message = r"packs\.json has format_version 2, but this nextscale reads only 1"
+    with pytest.raises(PackError, match=message):
+        open_packs(folder)
+
+    # Another version may have an index with other columns, or in another file.
+    pq.write_table(pa.table({"new_column": [1]}), folder / INDEX)
+    with pytest.raises(PackError, match=message):
+        open_packs(folder)
+    (folder / INDEX).unlink()
+    with pytest.raises(PackError, match=message):
+        open_packs(folder)
+
+
+def test_packs_without_a_format_version_have_version_1(folder: Path) -> None:
+    metadata = json.loads((folder / METADATA).read_bytes())
+    assert metadata["format_version"] == 1
+    del metadata["format_version"]
+    (folder / METADATA).write_text(json.dumps(metadata))
+    packs = open_packs(folder)
+    assert packs.metadata.format_version == 1
+    assert read_pack(packs, 5).documents[0].doc_id == "d5"
+
+
 def test_packs_are_read_without_torch_ray_duckdb_or_open_clip(folder: Path) -> None:
     program = (
         "import sys; from nextscale.packing.packs import open_packs, read_pack;"

@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from nextscale.packing.blend import blend
 from nextscale.packing.plan import MANIFEST, plan_windows
-from nextscale.packing.strategies import Packing, Strategy, default_budget
+from nextscale.packing.strategies import Packing, Strategy
 from nextscale.packing.summary import PlanSummary
-from tests.packing.manifests import make_plan, manifest
+from tests.packing.manifests import default_budget, make_plan, manifest
 
 STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
 Row = tuple[int, float, int]  # tokens, cost per token, component
@@ -61,7 +61,7 @@ def planned(batches: list[pa.Table], packing: Packing, budget: float) -> pa.Tabl
 
 
 @settings(max_examples=100, deadline=None)
-@given(documents, packings, st.lists(st.integers(0, 60), max_size=8), st.floats(150, 300))
+@given(documents, packings, st.lists(st.integers(0, 60), max_size=8), st.floats(50, 300))
 def test_each_row_is_in_one_pack_for_any_split_into_batches(
     rows: list[Row], packing: Packing, ends: list[int], budget: float
 ) -> None:
@@ -85,7 +85,8 @@ def test_each_row_is_in_one_pack_for_any_split_into_batches(
         assert position[pack_rows].tolist() == list(range(len(pack_rows))) != []
         padded = tokens.max() * len(tokens) if packing.strategy == "batch_padding" else tokens.sum()
         assert padded <= packing.token_cap
-        assert cost.sum() <= budget * (1 + 1e-8)
+        # Only a document that has its own pack may exceed the budget.
+        assert cost.sum() <= budget * (1 + 1e-8) or len(pack_rows) == 1
     assert (np.diff(pack) >= 0).all()
 
 
@@ -246,14 +247,23 @@ def test_an_empty_input_yields_no_tables() -> None:
     assert list(plan_windows([table_of([])], Packing(), 1.0)) == []
 
 
-def test_a_document_without_cost_or_above_a_limit_raises_an_error() -> None:
-    # A pack holds 100 tokens, and the budget below is 400.
+def test_a_document_above_the_budget_gets_its_own_pack() -> None:
+    # Document 1 costs 450. The tokens of all three documents would fit into one pack.
+    table = table_of([(5, 1.0, 0), (50, 9.0, 0), (5, 1.0, 0)])
+    packed = planned([table], Packing(tokens_per_pack=100), budget=400.0)
+    pack = packed.sort_by("extra")["pack"].to_pylist()
+    assert pack[0] == pack[2] != pack[1]
+
+
+def test_a_document_with_an_invalid_cost_or_too_many_tokens_raises_an_error() -> None:
+    # A pack holds 100 tokens.
     packing = Packing("fixed_length", 100)
     # Each row is (tokens, cost per token, component).
     for row, message in (
         ((5, 0.0, 0), "document d1 has 5 tokens and cost 0"),
         ((101, 1.0, 0), "document d1 has 101 tokens"),
-        ((50, 9.0, 0), "document d1 has 50 tokens and cost 450"),
+        ((50, np.inf, 0), "document d1 has 50 tokens and cost inf"),
+        ((50, np.nan, 0), "document d1 has 50 tokens and cost nan"),
     ):
         with pytest.raises(ValueError, match=message):
             list(plan_windows([table_of([(5, 1.0, 0), row])], packing, 400.0))

@@ -26,7 +26,7 @@ def test_taps_equal_bicubic_interpolation_between_all_scales(row):
     schedule = row.at(1024)
     codes = np.arange(schedule.num_codes)  # Each cell has its own code.
     sequence = layout([[Image(schedule, codes, codes)]], Vocabulary(len(codes), 10))
-    index, weight = map(torch.from_numpy, sequence_taps(sequence))
+    index, weight = map(torch.from_numpy, sequence_taps(sequence.images))
     # In float32, the rounding errors of interpolate itself can exceed the tolerance.
     cells = torch.randn(len(codes), 3, dtype=torch.float64)
     upsampled = (cells[index] * weight[..., None]).sum(1)
@@ -49,7 +49,7 @@ def test_target_images_read_the_previous_scale_and_condition_images_their_own_co
     sequence = layout([[target], [condition, other]], Vocabulary(50, 10))
 
     # Each input is a weighted sum of the embeddings of its taps.
-    index, weights = sequence_taps(sequence)
+    index, weights = sequence_taps(sequence.images)
     codes = sequence.input_codes[index]
     embeddings = torch.randn(50, 4)
     inputs = (embeddings[torch.from_numpy(codes)] * torch.from_numpy(weights)[..., None]).sum(1)
@@ -68,7 +68,7 @@ def test_target_images_read_the_previous_scale_and_condition_images_their_own_co
 
 
 def test_a_pack_without_images_has_no_taps():
-    index, weights = sequence_taps(layout([[Text(np.arange(5))]], Vocabulary(50, 10)))
+    index, weights = sequence_taps(layout([[Text(np.arange(5))]], Vocabulary(50, 10)).images)
     # Bicubic interpolation reads 4 x 4 cells for each position.
     assert index.shape == weights.shape == (0, 16)
 
@@ -77,7 +77,7 @@ def test_accumulated_inputs_are_the_sum_of_all_scales_that_a_position_may_read()
     # The arguments are the row of the schedule table, the number of scales and the role.
     images = [_image(3, 6, "target"), _image(20, 4, "condition")]
     sequence = layout([images], Vocabulary(50, 10))
-    index, weights = sequence_taps(sequence, accumulated=True)
+    index, weights = sequence_taps(sequence.images, accumulated=True)
     codes = sequence.input_codes[index]
     embeddings = torch.randn(50, 4)
 

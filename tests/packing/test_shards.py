@@ -20,7 +20,9 @@ from nextscale.packing.members import MEMBERS, Document, decode_documents, encod
 from nextscale.packing.shards import PACK_INDEX, shard_name, split_members, write_shard
 from tests.schedules import first_scales
 
-COST = Coefficients(per_token=2.0, per_pair=0.5, per_loss=10.0, per_pack=7.0)
+COST = Coefficients(
+    per_token=2.0, per_pair=0.5, per_loss=10.0, per_pack=7.0, per_cell=0.25, per_code_target=3.0
+)
 
 
 def make_packs(num_packs: int = 3) -> list[tuple[int, list[Document]]]:
@@ -53,10 +55,12 @@ def test_the_index_has_the_location_and_counts_of_each_pack() -> None:
         assert row["checksum"] == f"xxh3_128:{xxhash.xxh3_128_hexdigest(pack_bytes)}"
         decoded = decode_documents(split_members(pack_bytes, pack))
         assert [d.doc_id for d in decoded] == [d.doc_id for d in documents]
-        tokens, loss, pairs = layout([d.segments for d in decoded], Vocabulary(64, 100)).counts
+        sequence = layout([d.segments for d in decoded], Vocabulary(64, 100))
+        tokens, loss, pairs, cells, codes = sequence.counts
         assert (row["num_tokens"], row["num_loss"], row["num_pairs"]) == (tokens, loss, pairs)
         # The factors are the coefficients of `COST`.
-        assert row["cost"] == 2.0 * tokens + 0.5 * pairs + 10.0 * loss + 7.0
+        head_cost = 10.0 * (loss - codes) + 3.0 * codes
+        assert row["cost"] == 2.0 * tokens + 0.5 * pairs + 0.25 * cells + head_cost + 7.0
         assert row["num_documents"] == len(documents)
 
 

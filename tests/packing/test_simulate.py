@@ -1,6 +1,7 @@
 """The step simulator is compared with plain loops, bounds and worked examples."""
 
 import math
+from dataclasses import replace
 
 import numpy as np
 import pytest
@@ -18,7 +19,7 @@ STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
 def lengths(num_tokens: list[int]) -> Lengths:
     """Return the counts of causal texts that have a loss on all tokens but the first."""
     tokens = np.array(num_tokens, np.int64)
-    return Lengths(tokens, tokens - 1, tokens * (tokens + 1) // 2)
+    return Lengths.without_images(tokens, tokens - 1, tokens * (tokens + 1) // 2)
 
 
 def packs(costs: list[float]) -> PackStatistics:
@@ -80,29 +81,40 @@ def test_the_cost_of_a_pack_includes_the_padding_of_its_strategy() -> None:
     tokens = np.array([10, 4, 6, 4])
     loss = np.array([5, 2, 3, 2])
     pairs = tokens * (tokens + 1) // 2
-    documents = Lengths(tokens, loss, pairs)
-    coefficients = Coefficients(per_token=1.0, per_pair=100.0, per_loss=10_000.0, per_pack=7.0)
+    cells = np.array([4, 0, 1, 0])
+    code_targets = np.array([4, 0, 2, 0])
+    documents = Lengths(tokens, loss, pairs, cells, code_targets)
+    coefficients = Coefficients(
+        per_token=1.0,
+        per_pair=100.0,
+        per_loss=10_000.0,
+        per_pack=7.0,
+        per_cell=0.25,
+        per_code_target=3_000.0,
+    )
 
     # `total` returns the cost of the pack and its number of tokens with padding.
     def total(packing: Packing) -> tuple[float, int]:
         # All 4 documents are in pack 0. The returned cost excludes `per_pack`.
         packed = sum_packs(np.zeros(4, np.int64), documents, packing, coefficients, 1, {})
-        document_costs = cost(tokens, loss, pairs, coefficients)
+        document_costs = cost((tokens, loss, pairs, cells, code_targets), coefficients)
         assert packed.document_cost.tolist() == [document_costs.sum()]
         assert packed.max_document_cost.tolist() == [document_costs.max()]
         return packed.cost.sum() - 7.0, int(packed.padded_tokens.sum())
 
-    loss_cost = 10_000 * int(loss.sum())
+    # Padding adds neither targets nor cells.
+    text_targets = loss - code_targets
+    unpadded_cost = 10_000 * text_targets.sum() + 3_000 * code_targets.sum() + 0.25 * cells.sum()
     attention_cost = 100 * int(pairs.sum())
 
     # The documents have 24 tokens, and `fixed_compute` adds no padding.
-    assert total(Packing(tokens_per_pack=24)) == (24 + attention_cost + loss_cost, 24)
+    assert total(Packing(tokens_per_pack=24)) == (24 + attention_cost + unpadded_cost, 24)
     # With `fixed_length`, the 6 padding tokens cost only `per_token`.
     fixed = Packing("fixed_length", tokens_per_pack=30)
-    assert total(fixed) == (30 + attention_cost + loss_cost, 30)
+    assert total(fixed) == (30 + attention_cost + unpadded_cost, 30)
     padded = Packing("batch_padding", tokens_per_pack=40, batch_size=4)
     # All 4 documents are padded to 10 tokens, which have 10 * 11 / 2 = 55 causal pairs.
-    assert total(padded) == (40 + 100 * 4 * 55 + loss_cost, 40)
+    assert total(padded) == (40 + 100 * 4 * 55 + unpadded_cost, 40)
 
 
 def test_equal_packs_keep_every_rank_busy() -> None:
@@ -128,8 +140,13 @@ def test_equal_packs_keep_every_rank_busy() -> None:
 def test_packing_lengths_is_deterministic_and_preserves_the_totals(
     num_tokens: list[int], packing: Packing
 ) -> None:
-    coefficients = Coefficients(per_token=5.0, per_pair=1.0, per_loss=2.0)
-    documents = lengths(num_tokens)
+    coefficients = Coefficients(
+        per_token=5.0, per_pair=1.0, per_loss=2.0, per_cell=3.0, per_code_target=0.5
+    )
+    texts = lengths(num_tokens)
+    documents = replace(
+        texts, num_cells=texts.num_tokens // 2, num_code_targets=texts.num_loss // 3
+    )
     packed = pack_lengths(documents, packing, coefficients)
     num_left_out = sum(packed.left_out.values())
     assert packed.num_documents.sum() == len(num_tokens) - num_left_out
@@ -139,9 +156,7 @@ def test_packing_lengths_is_deterministic_and_preserves_the_totals(
     assert (packed.max_document_cost <= packed.document_cost + 1e-6).all()
     if not num_left_out:
         assert packed.num_tokens.sum() == sum(num_tokens)
-        document_costs = cost(
-            documents.num_tokens, documents.num_loss, documents.num_pairs, coefficients
-        )
+        document_costs = cost(documents.counts, coefficients)
         assert packed.document_cost.sum() == pytest.approx(math.fsum(document_costs))
     repacked = pack_lengths(documents, packing, coefficients)
     assert np.array_equal(packed.cost, repacked.cost)
@@ -154,13 +169,16 @@ def test_documents_over_a_limit_are_left_out_and_counted() -> None:
     assert packed.num_documents.sum() == 40
 
     # All 41 documents have 50 tokens, but the last has a million attended pairs.
-    costly = Lengths(np.full(41, 50), np.zeros(41, np.int64), np.array([1] * 40 + [10**6]))
+    pairs = np.array([1] * 40 + [10**6])
+    costly = Lengths.without_images(np.full(41, 50), np.zeros(41, np.int64), pairs)
     packed = pack_lengths(costly, Packing(tokens_per_pack=100), Coefficients(1.0, 1.0, 0.0))
     assert packed.left_out == {"over_budget": 1}
 
     # It is an error if all documents are left out.
     with pytest.raises(ValueError, match="no document fits into a pack of 10 tokens"):
         pack_lengths(lengths([50]), Packing("fixed_length", tokens_per_pack=10), TOKENS)
+    with pytest.raises(ValueError, match="no document fits into a pack"):
+        pack_lengths(lengths([]), Packing(), TOKENS)
 
 
 def test_the_statistics_of_a_pack_are_the_sums_over_its_documents() -> None:

@@ -3,7 +3,7 @@
 import io
 from collections import Counter
 from dataclasses import replace
-from itertools import combinations
+from itertools import combinations, combinations_with_replacement
 from typing import NamedTuple
 
 import numpy as np
@@ -25,9 +25,13 @@ from nextscale.packing.slices import (
     Slicing,
     slice_documents,
 )
+from nextscale.packing.strategies import CostRange
 from tests.packing.test_measures import VOCABULARY, as_row, documents, make_image
 
-COST = Coefficients(per_token=1.0, per_pair=0.25, per_loss=0.5)
+COST = Coefficients(
+    per_token=1.0, per_pair=0.25, per_loss=0.5, per_cell=0.125, per_code_target=0.375
+)
+UNLIMITED = CostRange(np.inf, np.inf)
 NONE = Slicing(drop_captions=0.0)
 ALL = Slicing(drop_captions=1.0)
 SPLIT = Slicing(drop_captions=0.0, split_at_images=True)
@@ -64,10 +68,10 @@ class Slice(NamedTuple):
 
 
 def slices_alone(
-    task: str, document: list[Segment], slicing: Slicing, cap: int, budget: float
+    task: str, document: list[Segment], slicing: Slicing, cap: int, costs: CostRange
 ) -> list[Slice] | None:
     """Return the slices of a single document, or None if it does not fit into a pack."""
-    slices = slice_documents(light(table([(task, document)])), 1, slicing, cap, budget, COST)
+    slices = slice_documents(light(table([(task, document)])), 1, slicing, cap, costs, COST)
     if slices["reason"].null_count < len(slices):
         return None
     return [
@@ -76,18 +80,21 @@ def slices_alone(
     ]
 
 
-def cut(document: list[Segment], cap: int, budget: float) -> list[Slice] | None:
-    return slices_alone("interleaved", document, SPLIT, cap, budget)
+def cut(document: list[Segment], cap: int, costs: CostRange) -> list[Slice] | None:
+    return slices_alone("interleaved", document, SPLIT, cap, costs)
 
 
 def without_caption(document: list[Segment]) -> Slice:
-    [document_slice] = slices_alone("t2i", document, ALL, 10**6, np.inf) or []
+    [document_slice] = slices_alone("t2i", document, ALL, 10**6, UNLIMITED) or []
     return document_slice
 
 
+def cost_of(part: list[Segment]) -> float:
+    return float(cost(count(part), COST))
+
+
 def fits(part: list[Segment], cap: int, budget: float) -> bool:
-    counts = count(part)
-    return counts.num_tokens <= cap and float(cost(*counts, COST)) <= budget
+    return count(part).num_tokens <= cap and cost_of(part) <= budget
 
 
 def ways(document: list[Segment]) -> list[list[list[Segment]]]:
@@ -113,22 +120,30 @@ def predicted(document: list[Segment]) -> list[Segment]:
 
 
 pages = documents.map(predicted).filter(lambda d: count(d).num_loss > 0)
-limits = st.tuples(st.integers(5, 120), st.sampled_from([30.0, 200.0, 1e9]))
+cost_ranges = st.sampled_from(
+    [CostRange(*pair) for pair in combinations_with_replacement([30.0, 200.0, 1e9], 2)]
+)
+limits = st.tuples(st.integers(5, 120), cost_ranges)
 
 
 @pytest.mark.integration
 @settings(max_examples=150, deadline=None)
 @given(pages, limits)
 def test_a_document_is_cut_into_the_fewest_possible_pieces(
-    document: list[Segment], limit: tuple[int, float]
+    document: list[Segment], limit: tuple[int, CostRange]
 ) -> None:
-    """`limit` is the token cap and the cost budget of a pack."""
+    """`limit` is the token cap and the range of a pack's budget."""
+    cap, costs = limit
+
     # Try every way to cut after images. Each piece must fit, and must have a target.
-    valid_cuts = [
-        way
-        for way in ways(document)
-        if all(fits(part, *limit) and count(part).num_loss for part in way)
-    ]
+    def find_cuts(budget: float) -> list[list[list[Segment]]]:
+        return [
+            way
+            for way in ways(document)
+            if all(fits(part, cap, budget) and count(part).num_loss for part in way)
+        ]
+
+    valid_cuts = find_cuts(costs.lowest) or find_cuts(costs.highest)
     slices = cut(document, *limit)
     if not valid_cuts:
         assert slices is None
@@ -147,12 +162,12 @@ def test_the_end_of_text_token_never_becomes_its_own_piece() -> None:
     end_of_text = words(1, loss=True)
     document: list[Segment] = [image, image, end_of_text]
     cap = count([image, image]).num_tokens
-    slices = cut(document, cap, np.inf)
+    slices = cut(document, cap, UNLIMITED)
     assert slices is not None
     # Both images would fit into one piece, but the second stays with the end-of-text token.
     assert [s.num_segments for s in slices] == [1, 2]
     # If the token does not fit beside its image, the document is rejected.
-    assert cut([image, end_of_text], count([image]).num_tokens, np.inf) is None
+    assert cut([image, end_of_text], count([image]).num_tokens, UNLIMITED) is None
 
 
 INPUT, OUTPUT = (make_image(20, 3, role, role == "target") for role in ("condition", "target"))
@@ -179,16 +194,47 @@ def test_documents_with_inputs_are_whole_or_rejected(share: float) -> None:
         size = count(document).num_tokens
 
         # With a cap of one token too few, the document is rejected.
-        [row] = slice_documents(light(tokens), 1, slicing, size - 1, np.inf, COST).to_pylist()
+        [row] = slice_documents(light(tokens), 1, slicing, size - 1, UNLIMITED, COST).to_pylist()
         assert row["reason"] == "cannot_be_cut"
 
         # If it fits exactly, it keeps all of its images.
-        [row] = slice_documents(light(tokens), 1, slicing, size, np.inf, COST).to_pylist()
+        [row] = slice_documents(light(tokens), 1, slicing, size, UNLIMITED, COST).to_pylist()
         assert row["reason"] is None
         [whole] = documents_from_tokens(tokens)
         packed = whole.slice(row["first_segment"], row["num_segments"], row["without_text"])
         images = [as_row(s) for s in packed.segments if isinstance(s, Image)]
         assert images == [as_row(s) for s in document if isinstance(s, Image)]
+
+
+CLIP: list[Segment] = [OUTPUT] * 4
+
+
+def test_a_clip_between_the_lowest_and_highest_cost_is_cut_only_with_split_at_images() -> None:
+    costs = CostRange(lowest=cost_of(CLIP[:2]), highest=cost_of(CLIP))
+    half = count(CLIP[:2])
+    assert cut(CLIP, 10**6, costs) == [Slice(0, 2, half), Slice(2, 2, half)]
+    whole = [Slice(0, 4, count(CLIP))]
+    assert slices_alone("interleaved", CLIP, NONE, 10**6, costs) == whole
+    # A clip that costs exactly the lowest budget stays whole.
+    assert cut(CLIP, 10**6, CostRange(cost_of(CLIP), np.inf)) == whole
+
+
+def test_a_clip_is_cut_at_the_highest_cost_if_a_single_image_exceeds_the_lowest() -> None:
+    lowest = cost_of([OUTPUT]) - 1
+    assert cut(CLIP, 10**6, CostRange(lowest, cost_of(CLIP))) == [Slice(0, 4, count(CLIP))]
+    pieces = [Slice(0, 3, count(CLIP[:3])), Slice(3, 1, count([OUTPUT]))]
+    assert cut(CLIP, 10**6, CostRange(lowest, cost_of(CLIP[:3]))) == pieces
+    assert cut(CLIP, 10**6, CostRange(lowest, lowest)) is None
+
+
+@pytest.mark.parametrize(("task", "document"), WITH_INPUTS)
+def test_a_document_with_inputs_stays_whole_up_to_the_highest_cost(
+    task: str, document: list[Segment]
+) -> None:
+    highest = cost_of(document)
+    slices = slices_alone(task, document, SPLIT, 10**6, CostRange(highest - 2, highest))
+    assert slices == [Slice(0, len(document), count(document))]
+    assert slices_alone(task, document, SPLIT, 10**6, CostRange(highest - 2, highest - 1)) is None
 
 
 @settings(max_examples=80, deadline=None)
@@ -214,7 +260,7 @@ def test_the_first_token_of_a_slice_is_not_a_target() -> None:
     image = make_image(20, 2, "target", True)
     document: list[Segment] = [words(2, loss=True), image, words(3, loss=True), image]
     # The token cap only fits the second text and its image.
-    slices = cut(document, count(document[2:]).num_tokens, np.inf)
+    slices = cut(document, count(document[2:]).num_tokens, UNLIMITED)
     assert slices is not None
     # The second slice starts at segment 2, and has 2 segments.
     assert slices[1] == Slice(2, 2, count(document[2:]))
@@ -241,10 +287,11 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
     rows: list[tuple[str, list[Segment], int]],
     share: float,
     split: bool,
-    limit: tuple[int, float],
+    limit: tuple[int, CostRange],
     first: int,
 ) -> None:
-    """Each row is (task, segments, repeats), and `limit` is (token cap, cost budget)."""
+    """Each row is (task, segments, repeats), and `limit` is (token cap, cost range)."""
+    cap, costs = limit
     slicing = Slicing(drop_captions=share, split_at_images=split, seed=3)
     tokens = table([(task, document) for task, document, _ in rows])
     repeats = [n for _, _, n in rows]
@@ -259,7 +306,7 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
             id_ = f"{i:032x}" + (f"/{repeat}" if repeat else "")
             # First decide whether this repeat loses its caption or instruction.
             loses_caption = task != "interleaved" and uniform(id_, 3) < share
-            loses_caption &= fits(document, *limit)
+            loses_caption &= fits(document, cap, costs.highest)
             loses_text = task == "edit" and loses_caption
             if task == "t2i" and loses_caption:
                 whole = without_caption(document)
@@ -271,15 +318,17 @@ def test_slicing_a_table_equals_slicing_each_document_alone(
                 whole = Slice(0, len(rest), count(rest))
 
             # A document that does not fit is cut if possible, and rejected otherwise.
-            if not fits(rest, *limit):
-                over_cap = whole.counts.num_tokens > limit[0]
+            may_be_cut = split and any(isinstance(s, Image) for s in rest)
+            inputs = [s for s in rest if not has_loss(s) and count([s]).num_tokens]
+            is_page = task == "interleaved" and not inputs
+            if not fits(rest, cap, costs.highest):
+                over_cap = whole.counts.num_tokens > cap
                 reason = "over_token_cap" if over_cap else "over_budget"
-                if split and any(isinstance(s, Image) for s in rest):
-                    inputs = [s for s in rest if not has_loss(s) and count([s]).num_tokens]
-                    if task == "interleaved" and not inputs:
-                        pieces = cut(rest, *limit)
-                    else:
-                        reason = "cannot_be_cut"
+                if may_be_cut and not is_page:
+                    reason = "cannot_be_cut"
+            # A page is also cut if it only exceeds the lowest budget.
+            if may_be_cut and is_page and not fits(rest, cap, costs.lowest):
+                pieces = cut(rest, cap, costs)
             document_slices = (
                 [(whole, reason)]
                 if pieces is None
@@ -304,7 +353,7 @@ def test_a_slice_has_the_codes_and_text_ids_of_its_row(rows: list[list[Segment]]
     )
     slicing = Slicing(drop_captions=0.5, split_at_images=True)
     # Each row has 2 repeats. The token cap is 60, and the cost is not limited.
-    slices = slice_documents(light(tokens), 2, slicing, 60, np.inf, COST)
+    slices = slice_documents(light(tokens), 2, slicing, 60, UNLIMITED, COST)
     token_rows = tokens.take(slices["row"])
     whole_documents = documents_from_tokens(token_rows, slices["repeat"].to_pylist())
     for document, row in zip(whole_documents, slices.to_pylist(), strict=True):
@@ -322,7 +371,7 @@ def test_captions_are_dropped_independently_for_each_repeat() -> None:
     document: list[Segment] = [words(4), make_image(20, 2, "target", True), words(1, True)]
     tokens = light(table([("t2i", document)] * 200))
     # Each of the 200 documents has 10 repeats. A slice without caption starts after segment 0.
-    slices = slice_documents(tokens, 10, Slicing(seed=7), 10**6, np.inf, COST)
+    slices = slice_documents(tokens, 10, Slicing(seed=7), 10**6, UNLIMITED, COST)
     num_dropped = Counter(row["row"] for row in slices.to_pylist() if row["first_segment"])
     # By default, 10% of the 2,000 repeats lose their caption: 200, with a standard deviation of 13.
     assert 130 < num_dropped.total() < 270
@@ -330,9 +379,11 @@ def test_captions_are_dropped_independently_for_each_repeat() -> None:
     assert max(num_dropped.values()) < 10
 
     # Repeats 6 to 9 are the same if they are computed alone, but depend on the seed.
-    later_repeats = slice_documents(tokens, 4, Slicing(seed=7), 10**6, np.inf, COST, first_repeat=6)
+    later_repeats = slice_documents(
+        tokens, 4, Slicing(seed=7), 10**6, UNLIMITED, COST, first_repeat=6
+    )
     assert later_repeats.to_pylist() == [row for row in slices.to_pylist() if row["repeat"] >= 6]
-    other_seed = slice_documents(tokens, 10, Slicing(seed=8), 10**6, np.inf, COST)
+    other_seed = slice_documents(tokens, 10, Slicing(seed=8), 10**6, UNLIMITED, COST)
     assert not other_seed.equals(slices)
 
 
@@ -346,29 +397,29 @@ def test_segments_are_only_validated_for_rows_that_do_not_stay_whole() -> None:
     )
 
     # `NONE` drops no captions, so both rows stay whole.
-    slices = slice_documents(wrong_counts, 1, NONE, 10**6, np.inf, COST)
+    slices = slice_documents(wrong_counts, 1, NONE, 10**6, UNLIMITED, COST)
     assert slices["num_segments"].to_pylist() == [2, 1]
 
     # `ALL` drops every caption. The message names the id of row 0.
     with pytest.raises(
         ValueError, match=rf"{0:032x}: its segments have \[.*\] tokens.*its row has"
     ):
-        slice_documents(wrong_counts, 1, ALL, 10**6, np.inf, COST)
+        slice_documents(wrong_counts, 1, ALL, 10**6, UNLIMITED, COST)
     # Only the text is used here, and its 9 tokens exceed the cap of 8.
     with pytest.raises(ValueError, match="its segments have"):
-        slice_documents(wrong_counts, [0, 1], ALL, 8, np.inf, COST)
+        slice_documents(wrong_counts, [0, 1], ALL, 8, UNLIMITED, COST)
 
 
 def test_a_failed_row_is_only_accepted_without_repeats_and_a_table_may_be_empty() -> None:
     # Row 0 has failed, so it has no segments.
     tokens = light(table([("t2i", None), ("text", [words(3)])]))
     # Row 0 has no repeats, and row 1 has two.
-    assert slice_documents(tokens, [0, 2], ALL, 10, np.inf, COST)["row"].to_pylist() == [1, 1]
+    assert slice_documents(tokens, [0, 2], ALL, 10, UNLIMITED, COST)["row"].to_pylist() == [1, 1]
     with pytest.raises(ValueError, match="has no segments"):
-        slice_documents(tokens, 1, ALL, 10, np.inf, COST)
+        slice_documents(tokens, 1, ALL, 10, UNLIMITED, COST)
 
     # An empty table gives no slices.
-    empty = slice_documents(tokens.slice(0, 0), 1, ALL, 10, np.inf, COST)
+    empty = slice_documents(tokens.slice(0, 0), 1, ALL, 10, UNLIMITED, COST)
     assert (len(empty), empty.schema) == (0, SLICES)
 
 
@@ -376,8 +427,8 @@ def test_slices_do_not_depend_on_the_chunks_of_the_table() -> None:
     document: list[Segment] = [words(4, True), OUTPUT, words(2, True)] * 3
     tokens = light(table([("t2i", document), ("text", [words(5)]), ("interleaved", document)]))
     chunks = pa.concat_tables([tokens.slice(0, 1), tokens.slice(1)])
-    # The arguments are the repeats, slicing, token cap, budget and cost model.
-    arguments = 2, Slicing(drop_captions=0.5, split_at_images=True), 60, np.inf, COST
+    # The arguments are the repeats, slicing, token cap, cost range and cost model.
+    arguments = 2, Slicing(drop_captions=0.5, split_at_images=True), 60, UNLIMITED, COST
     assert slice_documents(chunks, *arguments).equals(slice_documents(tokens, *arguments))
 
 

@@ -8,9 +8,9 @@ from hypothesis import strategies as st
 
 from nextscale.packing import summary
 from nextscale.packing.plan import PLAN, plan_windows
-from nextscale.packing.strategies import Packing, Strategy, default_budget
+from nextscale.packing.strategies import Packing, Strategy
 from nextscale.packing.summary import PlanSummary
-from tests.packing.manifests import make_plan, manifest
+from tests.packing.manifests import default_budget, make_plan, manifest
 
 STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
 

@@ -3,8 +3,16 @@
 import numpy as np
 import pytest
 import torch
+import torch.nn.functional as F
 
-from nextscale.infra.sequence.layout import NO_TARGET, Image, Text, Vocabulary, layout
+from nextscale.infra.sequence.layout import (
+    BITWISE_TARGET,
+    NO_TARGET,
+    Image,
+    Text,
+    Vocabulary,
+    layout,
+)
 from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.tensors import scale_weights, sequence_tensors
 from tests.schedules import first_scales
@@ -41,6 +49,24 @@ def test_the_targets_equal_the_targets_of_the_layout():
     has_target = sequence.targets != NO_TARGET
     assert tensors.loss_index.tolist() == np.flatnonzero(has_target).tolist()
     assert tensors.targets.tolist() == sequence.targets[has_target].tolist()
+    assert tensors.counts == sequence.counts
+
+
+def test_bitwise_codes_have_no_target_ids_that_a_cross_entropy_would_accept():
+    vocabulary = Vocabulary(num_codes=64, text_size=30, bitwise=True)
+    image = _image()
+    sequence = layout([[Text(np.arange(3)), image]], vocabulary)
+    assert set(sequence.targets[sequence.target_scale > 0].tolist()) == {BITWISE_TARGET}
+    logits = torch.zeros(sequence.num_tokens, vocabulary.size)
+    with pytest.raises(IndexError, match="out of bounds"):
+        F.cross_entropy(logits, torch.from_numpy(sequence.targets).long())
+
+    # The tensors have the targets of text and of codes only separately.
+    tensors = sequence_tensors(sequence, 0.9)
+    with pytest.raises(AttributeError, match=r"no `targets`.*pack_loss"):
+        _ = tensors.targets
+    assert tensors.text_targets.tolist() == [1, 2, vocabulary.boi]
+    assert tensors.target_codes.tolist() == image.target_codes.tolist()
 
 
 @pytest.mark.parametrize("alpha", [0.0, 0.9])

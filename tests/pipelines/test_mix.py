@@ -21,6 +21,7 @@ from PIL import Image
 import nextscale
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS
+from nextscale.infra.sequence.segments import count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import versions
 from nextscale.infra.tables.records import load_record
@@ -227,11 +228,11 @@ def encoded(monkeypatch):
     counts = Counter()
     encode = codes.encode_features
 
-    def count(network, images, *arguments):
+    def count_images(network, images, *arguments):
         counts.update(len(image) for image in images)
         return encode(network, images, *arguments)
 
-    monkeypatch.setattr(codes, "encode_features", count)
+    monkeypatch.setattr(codes, "encode_features", count_images)
     return counts
 
 
@@ -335,6 +336,109 @@ def test_a_later_stage_neither_shrinks_an_earlier_one_nor_tokenizes_again(encode
     assert storage.names("runs") == runs
     assert encoded == {64: 8, 128: 5}
     assert query("SELECT DISTINCT status FROM results") == [("kept",)]
+
+
+def packed_images(name):
+    """Return the number of codes and the picture of each image in packs, including repeats."""
+    packs = nextscale.open_packs(f"workspace/packs/{name}")
+    segments = (s for i in range(len(packs)) for d in packs[i].documents for s in d.segments)
+    return [(len(s.input_codes), describe(s)[1]) for s in segments if s.kind == "image"]
+
+
+def pictures_by_size(name):
+    """Return the set of packed pictures for each image size, from small to large."""
+    images = packed_images(name)
+    return [{n for size, n in images if size == wanted} for wanted in sorted(dict(images))]
+
+
+@pytest.mark.integration
+def test_datasets_of_different_levels_are_mixed_by_their_shares():
+    write_photos(range(4), side=128)
+    write_edits([(10, 11), (12, 13)])
+    write_recipe("photos")
+    write_recipe("edits")
+    photos = {"name": "photos", "level": 128, "share": 3}
+    mix(write_mixture("all", "edits", photos, num_tokens=4_000))
+    assert pictures_by_size("all") == [{10, 11, 12, 13}, {0, 1, 2, 3}]
+    assert main(["packs", "verify", "all", "-w", "workspace"]) == 0
+
+    # The metadata describes the largest images, although they are not the first component.
+    packs = nextscale.open_packs("workspace/packs/all")
+    schedules = load_record(Storage("workspace"), "tokens/photos-128").metadata["schedules"]
+    assert (packs.metadata.level, list(packs.metadata.schedules)) == (128, schedules)
+
+    # Each component ends with the document that reaches its share of the tokens.
+    documents = [d for i in range(len(packs)) for d in packs[i].documents]
+    for source, quota in ("edits", 1_000), ("photos", 3_000):
+        lengths = [count(d.segments).num_tokens for d in documents if d.source == source]
+        assert quota <= sum(lengths) < quota + max(lengths)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("order", [("small", "large"), ("large", "small")], ids="-".join)
+def test_a_recipe_is_mixed_at_two_levels(encoded, order):
+    """Photos 0 and 1 are too small for level 128, and `where` removes photo 5 from this level."""
+    write_photos(range(2))
+    write_photos(range(2, 6), side=128)
+    write_recipe("photos")
+    settings = {"small": {"chat": True}, "large": {"level": 128, "where": "key < '5'"}}
+    components = [{"name": name, "recipe": "photos.yaml"} | settings[name] for name in order]
+    mixture = write_mixture("all", *components)
+    result = mix(mixture)
+    assert pictures_by_size("all") == [{0, 1, 2, 3, 4, 5}, {2, 3, 4}]
+    assert result.removals == {
+        "small": {"packed": 6},
+        "large": {"too_small_for_level": 2, "where": 1, "packed": 3},
+    }
+    assert nextscale.open_packs("workspace/packs/all").metadata.level == 128
+    assert main(["packs", "verify", mixture]) == 0
+
+    # Only the small photos are chats. Both levels have half of the 1,200 tokens.
+    packs = nextscale.open_packs("workspace/packs/all")
+    documents = [d for i in range(len(packs)) for d in packs[i].documents]
+    sizes = sorted(dict(packed_images("all")))
+    for size, is_chat in zip(sizes, (True, False), strict=True):
+        selected = [d.segments for d in documents if len(d.segments[1].input_codes) == size]
+        assert {describe(segments[0])[0].startswith(USER) for segments in selected} == {is_chat}
+        lengths = [count(segments).num_tokens for segments in selected]
+        assert 600 <= sum(lengths) < 600 + max(lengths)
+
+    # A second run computes nothing, and the recipe's own documents include all six photos.
+    storage = Storage("workspace")
+    runs = storage.names("runs")
+    assert mix(mixture).packs == result.packs
+    assert storage.names("runs") == runs
+    assert encoded == {64: 6, 128: 4}
+    assert len(open_documents(["workspace/documents/photos"]).names) == 6
+
+    # A forgotten photo leaves both levels, and does not return with the next mix.
+    assert main(["forget", "photos.yaml", "--where", "key = '3.png'", "--verify"]) == 0
+    assert pictures_by_size("all") == [{0, 1, 2, 4, 5}, {2, 4}]
+    mix(mixture)
+    assert pictures_by_size("all") == [{0, 1, 2, 4, 5}, {2, 4}]
+
+
+@pytest.mark.integration
+def test_a_photo_is_held_out_at_all_levels():
+    write_photos(range(10), side=128)
+    write_recipe("photos", hold_out=0.4)
+    large = {"name": "large", "recipe": "photos.yaml", "level": 128}
+    mix(write_mixture("all", "photos", large, size=1_500))
+    small_held_out, large_held_out = pictures_by_size("all-validation")
+    assert small_held_out == large_held_out
+    assert pictures_by_size("all") == [{*range(10)} - small_held_out] * 2
+    assert main(["packs", "verify", "all-validation", "-w", "workspace"]) == 0
+
+
+@pytest.mark.integration
+def test_photos_of_earlier_packs_are_excluded_at_another_level_and_as_chats():
+    write_photos(range(6), side=128)
+    write_recipe("photos")
+    mix(write_mixture("first", {"name": "photos", "where": "key < '2'"}))
+    for name, settings in ("large", {"level": 128}), ("sft", {"chat": True}):
+        component = {"name": "photos", "max_epochs": 1} | settings
+        mix(write_mixture(name, component, num_tokens=None, exclude=[{"packs": "first"}]))
+        assert pictures_by_size(name) == [{2, 3, 4, 5}]
 
 
 @pytest.mark.integration
@@ -525,8 +629,11 @@ def test_a_logo_does_not_take_all_pages_from_training(monkeypatch):
         ([{"name": "photos", "tasks": ["ti2"]}], "tasks contains `ti2`"),
         (["photos", {"name": "texts", "level": 64}], "has only texts"),
         (["photos", {"name": "texts", "chat": True}], "`chat` is for images and pairs"),
-        (["photos", {"name": "edits", "level": 128}], "edits has level 128, but photos has 64"),
         (["photos", {"name": "again", "recipe": "photos.yaml"}], "both contain documents of"),
+        (
+            ["photos", {"name": "again", "recipe": "photos.yaml", "level": 64}],
+            "both contain documents of photos-64",
+        ),
         (["photos", "talks"], "dataset talks: "),
     ],
 )

@@ -126,7 +126,7 @@ def test_only_the_answers_of_the_assistant_have_a_loss(
     sequence = layout.layout([segments], layout.Vocabulary(operator.metadata["num_codes"]))
     targets = sequence.targets[sequence.targets != layout.NO_TARGET]
     assert targets.tolist() == [id_ for ids in ids_with_loss for id_ in ids]
-    assert sequence.counts == (row["num_tokens"], row["num_loss"], row["num_pairs"])
+    assert sequence.counts[:3] == (row["num_tokens"], row["num_loss"], row["num_pairs"])
 
 
 def test_loss_on_all_messages_leaves_out_the_headers(

@@ -87,7 +87,7 @@ def test_documents_become_token_rows(
             for s in row["segments"]
         ]
         counts = layout.layout([segments], vocabulary).counts
-        assert counts == (row["num_tokens"], row["num_loss"], row["num_pairs"])
+        assert counts[:3] == (row["num_tokens"], row["num_loss"], row["num_pairs"])
 
     first, second, third = (row["segments"] for row in rows)
     # After an image or text without loss, the end of text is a segment of its own.

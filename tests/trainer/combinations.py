@@ -172,10 +172,7 @@ def _in_precision(model: Decoder, row: Row) -> Decoder:
 def _read_packs(folder: Path, model: Decoder) -> list[PackTensors]:
     packs = open_packs(folder)
     sequences = [layout(packs[i].segments, model.vocabulary) for i in range(len(packs))]
-    return [
-        sequence_tensors(sequence, scale_alpha=0.9, image_inputs=model.config.image_inputs)
-        for sequence in sequences
-    ]
+    return [sequence_tensors(sequence, scale_alpha=0.9) for sequence in sequences]
 
 
 def _plain_loop(folder: Path, row: Row, model: Decoder) -> list[float]:

@@ -14,12 +14,16 @@ import torch
 import yaml
 
 from nextscale.infra import config as recipes
+from nextscale.infra.networks.calibration import read_calibration
+from nextscale.infra.networks.latent_codebook import LatentCodebook
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary
 from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.packing import codebook
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
-from nextscale.packing.packs import PackMetadata
+from nextscale.packing.packs import CODEBOOK, PackMetadata
 from nextscale.packing.shards import shard_name, write_shard
+from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
 from nextscale.trainer import checkpoint
 from nextscale.trainer.config import ModelConfig, TrainConfig
 from nextscale.trainer.export import export, load_model
@@ -67,6 +71,15 @@ def _write_packs(folder: Path, num_packs: int = 6, seed: int = 0, bitwise: bool 
         metadata = replace(metadata, num_codes=16, bitwise=True)
     (folder / "packs.json").write_bytes(metadata.to_json())
     return folder
+
+
+def write_latent_codebook(folder: Path, tokenizer_id: str) -> LatentCodebook:
+    """Add a codebook of the tokenizer `latent` to packs whose codes have 4 bits."""
+    calibration = read_calibration(bundled_calibration(32))
+    four_bits = {count: vectors[:, :4].copy() for count, vectors in calibration.vectors.items()}
+    latents = LatentCodebook.from_calibration(replace(calibration, vectors=four_bits))
+    codebook.write(folder / CODEBOOK, latents, tokenizer_id)
+    return latents
 
 
 @pytest.fixture

@@ -31,6 +31,7 @@ def test_a_recipe_section_becomes_a_config():
         ({"learning_rate": float("nan")}, "learning_rate` is nan: use a number"),
         ({"weight_decay": float("inf")}, "weight_decay is inf"),
         ({"warmup_steps": 3}, "warmup_steps is 3: use less than the steps, 3"),
+        ({"decay_steps": 2}, "decay_steps is 2: use at least the steps, 3"),
         ({"zero_stage": 4}, "zero_stage` is 4: choose one of 0, 1, 2, 3"),
         ({"compile": True, "zero_stage": 3}, "compile is true: use it with zero_stage 0 to 2"),
         ({"recompute": "maybe"}, "choose one of true, false, auto"),

@@ -36,7 +36,7 @@ def test_the_loaded_model_gives_the_loss_of_the_next_step(config, tmp_path, zero
     packs = open_packs(config.packs)
     # Each step reads one pack, so the third step reads pack 2.
     sequence = layout(read_pack(packs, 2).segments, packs.metadata.vocabulary)
-    pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
+    pack = sequence_tensors(sequence, config.scale_alpha)
     with torch.inference_mode():
         loss = float(model(pack).loss / pack.weights.sum())
     third_step = train(replace(config, steps=3)).last
@@ -176,7 +176,7 @@ def test_a_restricted_text_vocabulary_is_exported_and_resumed(config, tmp_path):
     totals = torch.zeros(2)
     for number in (0, 1):
         sequence = layout(read_pack(packs, number).segments, packs.metadata.vocabulary)
-        pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
+        pack = sequence_tensors(sequence, config.scale_alpha)
         with torch.inference_mode():
             logits = model.logits(pack)[pack.loss_index]
             losses = F.cross_entropy(logits, model.row_of_id[pack.targets], reduction="none")
@@ -210,7 +210,7 @@ def test_a_run_starts_from_an_exported_model_with_the_same_shape_and_tokenizer(
     totals = []
     for number in (0, 1):
         sequence = layout(read_pack(packs, number).segments, packs.metadata.vocabulary)
-        pack = sequence_tensors(sequence, config.scale_alpha, model.config.image_inputs)
+        pack = sequence_tensors(sequence, config.scale_alpha)
         with torch.inference_mode():
             totals.append((float(model(pack).loss), float(pack.weights.sum())))
     loss, weight = (sum(column) for column in zip(*totals, strict=True))

@@ -43,9 +43,7 @@ def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_pa
         export(checkpoint, folder, torch.float32)
         assert read_calibration(folder / CODEBOOK).identity == calibration.identity
         model = load_model(folder)
-        pack = sequence_tensors(
-            layout(opened_packs[0].segments, model.vocabulary), 0.0, model.config.image_inputs
-        )
+        pack = sequence_tensors(layout(opened_packs[0].segments, model.vocabulary), 0.0)
         with torch.no_grad():
             losses.append(float(model(pack).loss))
     # The exports of all four stages have the same loss.

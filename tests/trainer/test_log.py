@@ -12,9 +12,9 @@ from torch import distributed
 from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.tables.traces import TracedDocument
 from nextscale.infra.training.distributed import Ranks, join_ranks
+from nextscale.packing.loss import TokenLoss
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.trainer import log
-from nextscale.trainer.loss import TokenLoss
 from tests.processes import run_code
 from tests.schedules import first_scales
 from tests.simulated_gpu import simulate_gpu

@@ -42,7 +42,7 @@ def _documents():
 
 
 def _tensors(model, documents):
-    return sequence_tensors(layout(documents, VOCABULARY), 0.9, model.config.image_inputs)
+    return sequence_tensors(layout(documents, VOCABULARY), 0.9)
 
 
 def _logits(model, documents):

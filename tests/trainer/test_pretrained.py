@@ -83,9 +83,7 @@ def test_hidden_states_and_logits_equal_those_of_transformers(tmp_path, kind):
     initial_state = {name: value.clone() for name, value in decoder.state_dict().items()}
     torch.manual_seed(4)
     decoder.materialize(text_weights(decoder, tmp_path), CPU)
-    pack = sequence_tensors(
-        layout([[Text(np.array(IDS))]], vocabulary), 0.0, decoder.config.image_inputs
-    )
+    pack = sequence_tensors(layout([[Text(np.array(IDS))]], vocabulary), 0.0)
     with torch.inference_mode():
         expected = reference(input_ids=torch.tensor([IDS]), output_hidden_states=True)
         hidden = decoder.hidden(pack)
@@ -153,9 +151,7 @@ def test_smollm2_keeps_its_logits_and_alignment_trains_only_the_new_parts(
     reference = transformers.AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
     with torch.inference_mode():
         logits = decoder.logits(
-            sequence_tensors(
-                layout([[Text(np.array(ids))]], decoder.vocabulary), 0, decoder.config.image_inputs
-            )
+            sequence_tensors(layout([[Text(np.array(ids))]], decoder.vocabulary), 0)
         )
         expected = reference(torch.tensor([ids])).logits[0]
     torch.testing.assert_close(logits[:, :49_152], expected, atol=1e-3, rtol=1e-4)

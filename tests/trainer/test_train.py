@@ -12,6 +12,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import torch
+from torch.utils.flop_counter import FlopCounterMode
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.networks.codebook import Codebook
@@ -26,7 +27,8 @@ from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.engine import process_group
 from nextscale.trainer.export import export
 from nextscale.trainer.model import Decoder
-from nextscale.trainer.train import train
+from nextscale.trainer.train import Trainer, train
+from tests.trainer.conftest import write_latent_codebook
 
 NO_COST = Coefficients(1.0, 0.0, 0.0)
 # `write_packs` uses these sizes.
@@ -78,30 +80,58 @@ def test_every_epoch_drops_its_last_incomplete_step(config, log_of):
     assert train(one_epoch).steps == 3
 
 
-def test_the_log_contains_tasks_sources_and_the_mfu(config, log_of):
-    train(replace(config, steps=4, micro_batches=4, peak_tflops=1e-3))
-    entries = log_of(config)
-    packs = open_packs(config.packs)
-    shape = config.model.shape(packs.metadata.vocabulary)
-    # A step reads 4 of the 6 packs, so each step is an epoch of its own.
-    for epoch, entry in enumerate(entries):
+def test_the_log_contains_tasks_and_sources(trained, log_of):
+    for entry in log_of(trained):
         # All documents have the task "t2i" and the source "made-up".
         assert entry["tasks"]["t2i"] == entry["sources"]["made-up"]
         assert entry["tasks"]["t2i"]["loss"] == pytest.approx(entry["loss"])
         assert entry["data_s"] < entry["duration_s"]
 
-        # The logged MFU must match the FLOPs that follow from the counts of this step's packs.
+
+@pytest.mark.parametrize("kind", ["shared", "codebook", "bitwise", "latent"])
+def test_the_mfu_counts_the_matrix_products_that_pytorch_runs(
+    config, write_packs, tmp_path, monkeypatch, kind
+):
+    folder = write_packs(tmp_path / kind, bitwise=kind in ("bitwise", "latent"))
+    if kind == "codebook":
+        codebook.write(folder / CODEBOOK, Codebook(torch.randn(NUM_CODES, 6)), "tokenizer-a")
+        config = replace(config, model=replace(config.model, head="codebook"))
+    if kind == "latent":
+        write_latent_codebook(folder, "tokenizer-a")
+    # A step reads 4 of the 6 packs, so each step is an epoch of its own.
+    config = replace(config, packs=str(folder), steps=2, micro_batches=4, peak_tflops=1e-3)
+
+    # The counter does not know the in-place product of the loss.
+    in_place = {torch.ops.aten.addmm_: lambda _, a, b, **__: 2 * a[0] * a[1] * b[1]}
+    counter = FlopCounterMode(display=False, custom_mapping=in_place)
+    update_weights = Trainer._update_weights
+    linear_flops = []
+
+    def count_linear_layers(*arguments):
+        with counter:
+            result = update_weights(*arguments)
+        flops = counter.get_flop_counts()["Global"]
+        products = (torch.ops.aten.mm, torch.ops.aten.addmm, torch.ops.aten.addmm_)
+        linear_flops.append(sum(flops[product] for product in products))
+        return result
+
+    monkeypatch.setattr(Trainer, "_update_weights", count_linear_layers)
+    entries = []
+    train(config, lambda entry, _: entries.append(entry))
+
+    packs = open_packs(folder)
+    model = config.model
+    # MFU leaves out the small products that compute the input vectors from the bits of codes.
+    tolerance = 0.003 if packs.metadata.bitwise else 1e-6
+    for epoch, entry in enumerate(entries):
+        # Attention's kernels also compute masked pairs, which MFU does not count. A pair needs two
+        # dot products per head, and the backward pass costs twice as much as the forward pass.
         index = packs.index.take([p.index for p in PackStream(packs, micro_steps=4, epoch=epoch)])
-        counts = (index[name].to_numpy() for name in ("num_tokens", "num_loss", "num_pairs"))
+        num_pairs = sum(index["num_pairs"].to_pylist())
+        attention_flops = 3 * 4 * model.num_layers * model.num_heads * model.head_dim * num_pairs
         # The peak of 1e-3 TFLOPS is 1e9 FLOPs per second.
-        logged_flops = entry["mfu"] * 1e9 * entry["duration_s"]
-        num_tokens, num_loss, num_pairs = (int(count.sum()) for count in counts)
-        per_layer = (
-            shape.layer_flops_per_token * num_tokens + shape.layer_flops_per_pair * num_pairs
-        )
-        forward_flops = shape.num_layers * per_layer + shape.head_flops_per_loss * num_loss
-        # The backward pass costs twice as much as the forward pass.
-        assert logged_flops == pytest.approx(3 * forward_flops)
+        logged_flops = entry.mfu * 1e9 * entry.duration_s
+        assert logged_flops == pytest.approx(linear_flops[epoch] + attention_flops, rel=tolerance)
 
 
 def test_validation_losses_are_those_of_a_step_on_the_same_packs(config, log_of):

@@ -26,6 +26,8 @@ from nextscale.tokenize_offline.protocol import Network, VisualTokenizer
 if TYPE_CHECKING:
     import torch
 
+    from nextscale.infra.networks.latent_codebook import LatentCodebook
+
 DEFAULT_MODEL = "stabilityai/sd-vae-ft-mse"
 DEFAULT_COMMIT = "31f26fdeee1355a5c34592e401dd41e45d25a493"  # The bundled calibrations need it.
 CPU_SECONDS_PER_IMAGE = 2.3  # Measured for one image at level 256 (BENCHMARKS.md).
@@ -137,11 +139,16 @@ class Latent:
                 "new ones into a folder with another name and leave `calibration` out"
             )
 
-    def load(self, device: "torch.device") -> Network:
+    def load_codebook(self) -> "LatentCodebook":
+        """Return the codebook on the CPU, without loading the autoencoder."""
         from nextscale.infra.networks.latent_codebook import LatentCodebook
+
+        return LatentCodebook.from_calibration(self._calibration)
+
+    def load(self, device: "torch.device") -> Network:
         from nextscale.tokenize_offline.latent.network import AutoencoderNetwork, LatentNetwork
 
-        codebook = LatentCodebook.from_calibration(self._calibration).to(device)
+        codebook = self.load_codebook().to(device)
         self.prepare()  # Download the weights, and check that they match the calibration.
         return LatentNetwork(AutoencoderNetwork(self.files, device), codebook)
 

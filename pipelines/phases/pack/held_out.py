@@ -332,5 +332,6 @@ def validation_packs(name: str, training: PackTable) -> PackTable:
         components=components,
         slicing=replace(training.slicing, drop_captions=0.0),
         num_tokens=None,
+        exclude=(),
         append=False,
     )

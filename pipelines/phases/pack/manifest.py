@@ -19,10 +19,11 @@ from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
+from nextscale.packing.measures import COUNTS
 from nextscale.packing.order import order_keys
 from nextscale.packing.plan import MANIFEST
 from nextscale.packing.slices import COLUMNS, Slicing, slice_documents
-from nextscale.packing.strategies import Packing
+from nextscale.packing.strategies import CostRange, Packing
 from nextscale.pipelines.engine.exchange import Section, gather_groups, group_by_size, write_run
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -41,7 +42,7 @@ class Limits:
     slicing: Slicing
     packing: Packing
     coefficients: Coefficients
-    budget: float  # Maximum cost of a pack.
+    costs: CostRange
 
 
 @dataclass(frozen=True)
@@ -236,19 +237,16 @@ def _slice_part(
         repeats,
         limits.slicing,
         limits.packing.token_cap,
-        limits.budget,
+        limits.costs,
         limits.coefficients,
         first_repeat=first_repeat,
     )
 
     num_rows = len(slices)
     doc_ids = tokens["doc_id"].combine_chunks().take(slices["row"].combine_chunks())
-    num_tokens = slices["num_tokens"].to_numpy()
-    num_loss = slices["num_loss"].to_numpy()
-    num_pairs = slices["num_pairs"].to_numpy()
-    # A long document is cut into several rows. With `pieces=0`, the rows of one use of the document
-    # get the same sort key, so that they stay adjacent.
-    keys = order_keys(doc_ids, slices["repeat"].to_numpy(), pieces=0, seed=limits.packing.seed)
+    counts = (slices[name].to_numpy() for name in COUNTS)
+    # The pieces of a cut document get the same sort key, so that they stay adjacent.
+    keys = order_keys(doc_ids, slices["repeat"].to_numpy(), manifest.component, limits.packing.seed)
     columns: dict[str, Any] = {name: slices[name] for name in slices.column_names}
     columns |= {
         "component": np.full(num_rows, manifest.component),
@@ -257,6 +255,6 @@ def _slice_part(
         "doc_id": doc_ids,
         "part": np.full(num_rows, part),
         "token_row": slices["row"],
-        "cost": cost(num_tokens, num_loss, num_pairs, limits.coefficients),
+        "cost": cost(counts, limits.coefficients),
     }
     return pa.table({name: columns[name] for name in MANIFEST.names}).cast(_SCHEMA)

@@ -20,16 +20,17 @@ from nextscale.pipelines.phases.pack.noise_variants import (
 )
 from nextscale.pipelines.phases.pack.selection import has_documents
 from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.used_documents import resolve_exclusions
 from nextscale.pipelines.phases.pack.write_packs import PackTable
 from nextscale.pipelines.recipes.mixture import Mixture, MixtureComponent
 from nextscale.tokenize_offline.protocol import VisualTokenizer
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 
 
-def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
+def check_names(mixture: Mixture, tokens: Mapping[str, str]) -> None:
     """Raise ConfigError if the mixture would overwrite other packs, or its components overlap.
 
-    ``datasets`` maps each component's name to the name of its dataset.
+    ``tokens`` maps each component's name to its dataset and level, as in ``photos-256``.
     """
     if load_record(mixture.storage, Tables.TOKENS.of(mixture.name)) is not None:
         raise ConfigError(
@@ -44,10 +45,10 @@ def check_names(mixture: Mixture, datasets: Mapping[str, str]) -> None:
     for first, second in combinations(mixture.components, 2):
         takes_all_tasks = not first.tasks or not second.tasks
         has_common_task = takes_all_tasks or bool(set(first.tasks) & set(second.tasks))
-        if datasets[first.name] == datasets[second.name] and has_common_task:
+        if tokens[first.name] == tokens[second.name] and has_common_task:
             raise ConfigError(
                 f"components {first.name} and {second.name} both contain documents of "
-                f"{datasets[first.name]}: set `tasks` so that they do not have a task in common"
+                f"{tokens[first.name]}: set `tasks` so that they do not have a task in common"
             )
 
 
@@ -141,23 +142,24 @@ def mixture_table(
             mixture's own ``tokenizer`` takes precedence.
 
     Raises:
-        ConfigError: The components have different tokenizers, vocabularies or levels.
+        ConfigError: The components have different tokenizers or vocabularies.
     """
     storage = mixture.storage
     tables = [component.tokens for component in components]
     # The leading component determines the visual tokenizer and the level of the packs.
-    leading = _first_with_images(storage, components) or 0
+    leading = _leading_component(storage, components) or 0
     for table in tables:
         check_metadata(storage, table, tables[leading])
 
-    code_rows = vocabulary_of(tables[leading]).code_rows
+    vocabulary = vocabulary_of(tables[leading])
     return PackTable(
         name=mixture.name,
         components=tuple(components),
         packing=mixture.packing,
-        coefficients=cost_coefficients(mixture.cost_model, code_rows, mixture.checkpointing),
+        coefficients=cost_coefficients(mixture.cost_model, vocabulary, mixture.checkpointing),
         slicing=mixture.slicing,
         num_tokens=mixture.num_tokens,
+        exclude=resolve_exclusions(storage, mixture.exclude),
         leading=leading,
         tokenizer=mixture.tokenizer or tokenizer or Nextscale(),
     )
@@ -175,18 +177,20 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
         if component.held_out and has_documents(storage, component, packs.packing.token_cap)
     )
 
-    # The first component with images determines the visual tokenizer. None means only texts.
-    leading = _first_with_images(storage, components)
+    # The leading component determines the visual tokenizer. None means only texts.
+    leading = _leading_component(storage, components)
     # A text-only table may name a different visual tokenizer, which the trainer would reject.
-    lacks_images = leading is None and _first_with_images(storage, packs.components) is not None
+    lacks_images = leading is None and _leading_component(storage, packs.components) is not None
     if not components or lacks_images:
         return None
     return replace(packs, components=components, leading=leading or 0)
 
 
-def _first_with_images(storage: Storage, components: Sequence[PackComponent]) -> int | None:
-    """Return the index of the first component that has images, or None if all are text-only."""
-    for index, component in enumerate(components):
-        if has_images(storage, component.tokens):
-            return index
-    return None
+def _leading_component(storage: Storage, components: Sequence[PackComponent]) -> int | None:
+    """Return the index of the component with the largest images, or None if all are text-only."""
+    levels = {
+        index: component.tokens.metadata["level"]
+        for index, component in enumerate(components)
+        if has_images(storage, component.tokens)
+    }
+    return max(levels, key=levels.__getitem__, default=None)

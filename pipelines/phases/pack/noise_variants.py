@@ -12,19 +12,18 @@ import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sequence.segments import Vocabulary
+from nextscale.infra.sequence.segments import STORED_COUNTS, Vocabulary
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
-from nextscale.packing.slices import COUNTS
 
-SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size", "level")
+SHARED = ("tokenizer_id", "vocabulary_id", "num_codes", "text_vocab_size")
 """Metadata that must be equal in all tokens tables of a set of packs."""
 
-TOKENIZER_METADATA = ("bitwise", "schedules")
-"""Metadata that `tokenizer_id` and `level` determine."""
+TOKENIZER_METADATA = ("bitwise", "level", "schedules")
+"""Metadata that packs take from their component with the highest level."""
 
-IMAGE_METADATA = ("tokenizer_id", "num_codes", "level")
+IMAGE_METADATA = ("tokenizer_id", "num_codes")
 """Metadata that may differ in tables without images."""
 
 
@@ -46,7 +45,7 @@ def find_differences(
 ) -> list[str]:
     """Return the metadata keys in which a tokens table is incompatible with ``expected``.
 
-    The visual tokenizer and the level do not matter for a table without images.
+    The visual tokenizer does not matter for a table without images.
     """
     names = [name for name in SHARED if tokens.metadata[name] != expected[name]]
     if names and not has_images(storage, tokens):
@@ -106,6 +105,6 @@ def find_mismatch(
 
 def _read_lengths(storage: Storage, path: str) -> pa.Table:
     """Read the ids and counts of a part's documents, with ``error`` reduced to a success flag."""
-    rows = storage.read_table(path, ["doc_id", *COUNTS, "error"])
+    rows = storage.read_table(path, ["doc_id", *STORED_COUNTS, "error"])
     index = rows.schema.get_field_index("error")
     return rows.set_column(index, "error", rows["error"].is_null()).combine_chunks()

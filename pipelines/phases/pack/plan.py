@@ -24,6 +24,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.blend import blend, quotas
 from nextscale.packing.plan import PLAN, plan_windows
+from nextscale.packing.strategies import TRIAL_DOCUMENTS, CostRange, Packing, choose_budget
 from nextscale.packing.summary import PlanSummary
 from nextscale.pipelines.engine.progress import Progress
 from nextscale.pipelines.engine.tasks import parallel_map
@@ -33,6 +34,7 @@ from nextscale.pipelines.phases.pack.manifest import Epoch, Limits, Manifest, ta
 from nextscale.pipelines.phases.pack.noise_variants import check_metadata
 from nextscale.pipelines.phases.pack.packed_versions import find_new
 from nextscale.pipelines.phases.pack.spec import PackPhase
+from nextscale.pipelines.phases.pack.used_documents import find_unused
 
 PLAN_PART_ROWS = 1 << 18  # A plan file ends at a pack boundary after at least this many rows.
 
@@ -77,23 +79,28 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         candidates: selection.Candidates = ((block, None) for block in split_blocks(component))
         if earlier is not None:
             candidates = find_new(storage, earlier, component)
-        blocks = selection.select_documents(
-            storage, selected_folder(phase, number), candidates, packing, phase.coefficients
-        )
+        elif phase.exclude:
+            candidates = find_unused(storage, phase.exclude, component)
+        blocks = selection.select_documents(storage, selected_folder(phase, number), candidates)
         selected.append(
             [(block, total.num_repeats) for block, total in blocks if total.num_repeats]
         )
         if earlier is not None and not selected[-1]:
             return {"plan": [], "num_packs": 0}
-        totals.append(selection.add_up(component, [total for _, total in blocks]))
+        block_totals = [total for _, total in blocks]
+        totals.append(selection.add_up(component, block_totals, has_exclude=bool(phase.exclude)))
 
     if earlier is None:  # Otherwise, the earlier packs have passed this check.
         _check_repeats(phase, totals)
-    budget = selection.mixture_budget(components, totals, packing, phase.coefficients)
+    budgets = selection.mixture_budget_range(components, totals, packing, phase.coefficients)
+    document_costs = budgets
     if earlier is not None and earlier.metadata["budget"] is not None:
-        # Keep the earlier packs' budget, but raise it if a new document costs more.
-        budget = max(earlier.metadata["budget"], *(total.max_cost for total in totals))
-    limits = Limits(phase.slicing, packing, phase.coefficients, budget)
+        # New packs keep the earlier budget if it suits them. A few new documents have no reliable
+        # mean, so none of them is rejected for its cost.
+        lowest = earlier.metadata["budget"]
+        budgets = CostRange(lowest, max(lowest, budgets.highest))
+        document_costs = CostRange(lowest, math.inf)
+    limits = Limits(phase.slicing, packing, phase.coefficients, document_costs)
 
     def write_epoch(number: int, epoch: int) -> Epoch:
         folder = selected_folder(phase, number)
@@ -118,11 +125,15 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     available = [sum(epoch.num_tokens for epoch in component_epochs) for component_epochs in epochs]
     num_tokens = _count_tokens(phase, available)
     fractions = [count / sum(num_tokens) for count in num_tokens]
-    streams = [
-        take_tokens(_read_epochs(storage, component_epochs), count)
-        for component_epochs, count in zip(epochs, num_tokens, strict=True)
-    ]
 
+    def blend_components() -> Iterator[pa.Table]:
+        streams = [
+            take_tokens(_read_epochs(storage, component_epochs), count)
+            for component_epochs, count in zip(epochs, num_tokens, strict=True)
+        ]
+        return blend(streams, fractions)
+
+    budget = _try_budgets(blend_components(), packing, budgets)
     writer = _PlanWriter(f"{phase.folder}/plan", PlanSummary(packing, budget, fractions))
     if earlier is not None:
         writer.first_pack = earlier.metadata["num_packs"]
@@ -134,7 +145,7 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
     progress = Progress(f"plan of {phase.table}", expected_rows, "documents")
 
     # Blend the components, assign their rows to packs, and write the plan as it streams.
-    packed = plan_windows(blend(streams, fractions), packing, budget)
+    packed = plan_windows(blend_components(), packing, budget)
     rejected = _read_rejected(storage, chain.from_iterable(epochs))
     parts = writer.split_parts(chain(packed, rejected))
     tasks = ((storage, path, rows) for path, rows in parts)
@@ -142,6 +153,19 @@ def _write_plan(storage: Storage, phase: PackPhase) -> dict[str, Any]:
         progress.add(count)
     progress.close()
     return _metadata(phase, writer, first_epochs, fractions)
+
+
+def _try_budgets(manifest: Iterable[pa.Table], packing: Packing, budgets: CostRange) -> float:
+    """Return the budget of a pack that balances the first documents of a manifest best."""
+    tables = []
+    for table in manifest:
+        tables.append(table.select(["num_tokens", "cost"]))
+        if sum(map(len, tables)) >= TRIAL_DOCUMENTS:
+            break
+    sample = pa.concat_tables(tables)
+    return choose_budget(
+        sample["num_tokens"].to_numpy(), sample["cost"].to_numpy(), packing, budgets
+    )
 
 
 def _read_epochs(storage: Storage, epochs: Iterable[Epoch]) -> Iterator[pa.Table]:

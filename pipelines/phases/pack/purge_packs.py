@@ -7,6 +7,7 @@ import io
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict, replace
 from itertools import product
+from typing import Any
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -25,7 +26,7 @@ from nextscale.infra.tables.records import (
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.index import replace_shards
 from nextscale.packing.members import Document, decode_documents
-from nextscale.packing.packs import METADATA
+from nextscale.packing.packs import METADATA, check_format_version
 from nextscale.packing.shards import shard_name, split_members, split_shard_name, write_shard
 from nextscale.pipelines.engine.id_search import Ids, find_rows, read_matches
 from nextscale.pipelines.engine.table import build_described, load_run
@@ -159,6 +160,13 @@ def _save_outdated(storage: Storage, folder: str, listing: str, documents: First
         storage.write_rows(target, rows)
 
 
+def coefficients_of(run: Mapping[str, Any]) -> Coefficients:
+    """Return the cost model of packs, given the record of the run that has written them."""
+    stored = run["config"]["coefficients"]
+    # Older versions have charged codes like text.
+    return build_described(Coefficients, {"per_code_target": stored["per_loss"]} | stored)
+
+
 def _remove_repeats(
     storage: Storage, table: str, folders: Iterable[str], documents: FirstRepeats
 ) -> None:
@@ -175,7 +183,7 @@ def _remove_repeats(
             run = run_of(storage, _records_by_folder(storage, table)[folder])
             if not run:  # That run's record was removed, so use the current version's run.
                 _, run = load_run(storage, table)
-            coefficients = build_described(Coefficients, run["config"]["coefficients"])
+            coefficients = coefficients_of(run)
             _rewrite_shards(storage, folder, packs, documents, coefficients)
         # The listings change last, because a retry needs them to find the documents.
         for listing in _LISTINGS:
@@ -196,7 +204,9 @@ def _rewrite_shards(
     coefficients: Coefficients,
 ) -> None:
     """Rewrite the shards that contain ``packs`` without the documents, and delete the old files."""
-    num_codes = storage.read_json(f"{folder}/{METADATA}")["num_codes"]
+    metadata = storage.read_json(f"{folder}/{METADATA}")
+    check_format_version(metadata)
+    num_codes = metadata["num_codes"]
 
     def rewrite(rows: pa.Table) -> pa.Table:
         """Write a new version of one shard, given its index rows, and return its new index rows."""

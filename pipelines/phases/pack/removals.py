@@ -1,18 +1,23 @@
 """Explain how many documents each component of a mixture loses, and at which step."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from nextscale.infra.sql import catalog
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
-from nextscale.pipelines.phases.pack.spec import PackComponent
+from nextscale.pipelines.phases.pack.spec import PackComponent, UsedDocuments
+from nextscale.pipelines.phases.pack.used_documents import used_ids_sql
 
 PACKED = "packed"
 
 
 def count_removals(
-    storage: Storage, component: PackComponent, number: int, packs: TableRecord
+    storage: Storage,
+    component: PackComponent,
+    number: int,
+    packs: TableRecord,
+    exclude: Sequence[UsedDocuments] = (),
 ) -> dict[str, int]:
     """Count a component's documents by the first step that removes them.
 
@@ -23,6 +28,7 @@ def count_removals(
         component: The component whose tokens are counted.
         number: The index of the component in the mixture.
         packs: The record of the mixture's packs.
+        exclude: The documents that the mixture leaves out, because they were used before.
 
     Returns:
         The nonzero counts by step name, in the order of the steps. The last key is `PACKED`.
@@ -45,6 +51,8 @@ def count_removals(
     for record in component.held_out:
         steps.append((has_sample(record, "role = 'related'"), "'related to held out'"))
     steps += [(has_sample(record, "true"), "'held out'") for record in component.held_out]
+    if exclude:
+        steps.append((f"doc_id IN ({used_ids_sql(storage, exclude)})", "'used before'"))
     steps += [
         # `is_packed` is false if the plan rejects a document, and null if it does not list it.
         ("NOT is_packed", "reason"),
@@ -56,7 +64,8 @@ def count_removals(
         f"WHEN {condition} THEN {{'place': {place}, 'name': {name}}}"
         for place, (condition, name) in enumerate(steps)
     )
-    with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+    limits = catalog.machine_limits()
+    with catalog.connect(storage, *limits, views=bool(exclude), query=cases) as con:
         rows = con.sql(f"""
             SELECT CASE {cases} END AS step, count(*)
             FROM {tokens} AS tokens LEFT JOIN (

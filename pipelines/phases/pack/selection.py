@@ -1,7 +1,7 @@
 """Select the documents to pack, and add up their repeats and their cost.
 
-Each task reads one block of the tokens, without the large column ``segments``. All sums are
-integers, so that the cost budget does not depend on the blocks or on the order of rows.
+Each task reads one block of the tokens, without their ids and codes. All sums are integers,
+so that the cost budget does not depend on the blocks or on the order of rows.
 """
 
 import math
@@ -16,11 +16,12 @@ import pyarrow.compute as pc
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform
+from nextscale.infra.sequence.segments import Counts, add_counts
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.packing.cost import Coefficients, cost
-from nextscale.packing.slices import COUNTS
-from nextscale.packing.strategies import Packing, pack_budget
+from nextscale.packing.measures import COUNT_COLUMNS, count_rows
+from nextscale.packing.strategies import CostRange, Packing, budget_range
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.blocks import (
     Block,
@@ -42,18 +43,11 @@ class Totals:
     num_documents: int  # This includes documents with 0 repeats.
     num_repeats: int
     max_repeats: int  # The most repeats that any document has.
-    num_tokens: int
-    num_loss: int
-    num_pairs: int
-    max_cost: float  # The highest cost of a document within the token cap, or 0 if there is none.
+    counts: Counts
 
 
 def select_documents(
-    storage: Storage,
-    folder: str,
-    candidates: Candidates,
-    packing: Packing,
-    coefficients: Coefficients,
+    storage: Storage, folder: str, candidates: Candidates
 ) -> list[tuple[Block, Totals]]:
     """Write the documents to pack to ``<folder>/<block>.parquet``, and return the blocks' totals.
 
@@ -65,33 +59,27 @@ def select_documents(
         storage: The workspace.
         folder: The folder to write to.
         candidates: The blocks, each with its new documents, or with None to consider all.
-        packing: The settings with the token cap.
-        coefficients: The cost model.
     """
-    tasks = ((storage, folder, block, rows, packing, coefficients) for block, rows in candidates)
+    tasks = ((storage, folder, block, rows) for block, rows in candidates)
     return list(parallel_map(_select, tasks))
 
 
 def _select(
-    storage: Storage,
-    folder: str,
-    block: Block,
-    candidates: pa.Table | None,
-    packing: Packing,
-    coefficients: Coefficients,
+    storage: Storage, folder: str, block: Block, candidates: pa.Table | None
 ) -> tuple[Block, Totals]:
     """Write the list of one block's documents to pack, and return the block with their totals.
 
-    When appending to existing packs, ``candidates`` has the ``row`` of each document to add, and
-    the number of its uses that are already packed (``first_repeat``). None selects all documents.
+    ``candidates`` has the ``row`` of each document that may be added, and the number of its uses
+    that are already packed (``first_repeat``). None selects all documents.
     """
-    rows = read_repeats(storage, block, ["doc_id", *COUNTS])
+    rows = read_repeats(storage, block, ["doc_id"])
     num_documents = len(rows)
     rows = rows.filter(pc.field("repeats") > 0)
     first_repeat = np.zeros(len(rows), np.int64)
     if candidates is not None:
-        rows = rows.take(pc.index_in(candidates["row"], rows["row"].combine_chunks()))
-        first_repeat = candidates["first_repeat"].to_numpy()
+        candidate = pc.index_in(rows["row"], candidates["row"].combine_chunks())
+        rows = rows.filter(candidate.is_valid())
+        first_repeat = candidates["first_repeat"].take(candidate.drop_null()).to_numpy()
     repeats = rows["repeats"].to_numpy() * block.component.repeats - first_repeat
 
     if len(rows):
@@ -100,10 +88,7 @@ def _select(
         selected = selected.append_column("repeats", pa.array(repeats))
         storage.write_rows(f"{folder}/{block.name}.parquet", selected)
 
-    tokens = rows["num_tokens"].to_numpy()
-    loss = rows["num_loss"].to_numpy()
-    pairs = rows["num_pairs"].to_numpy()
-    costs = cost(tokens, loss, pairs, coefficients)
+    counts = count_rows(block.read(storage, COUNT_COLUMNS))[rows["row"].to_numpy()]
     repeat_counts = repeats.tolist()
 
     def sum_over_repeats(counts: np.ndarray) -> int:
@@ -114,10 +99,7 @@ def _select(
         num_documents=num_documents,
         num_repeats=sum(repeat_counts),
         max_repeats=max(repeat_counts, default=0),
-        num_tokens=sum_over_repeats(tokens),
-        num_loss=sum_over_repeats(loss),
-        num_pairs=sum_over_repeats(pairs),
-        max_cost=float(costs[tokens <= packing.token_cap].max(initial=0)),
+        counts=Counts(*map(sum_over_repeats, counts.T)),
     )
 
 
@@ -205,7 +187,7 @@ def has_documents(storage: Storage, component: PackComponent, token_cap: int) ->
     return any(len(rows.filter(fits)) for rows in tables)
 
 
-def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
+def add_up(component: PackComponent, blocks: Sequence[Totals], has_exclude: bool = False) -> Totals:
     """Add up the totals of a component's blocks.
 
     Raises ConfigError if the component has no documents, or all of them have 0 repeats.
@@ -214,10 +196,7 @@ def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
         num_documents=sum(block.num_documents for block in blocks),
         num_repeats=sum(block.num_repeats for block in blocks),
         max_repeats=max((block.max_repeats for block in blocks), default=0),
-        num_tokens=sum(block.num_tokens for block in blocks),
-        num_loss=sum(block.num_loss for block in blocks),
-        num_pairs=sum(block.num_pairs for block in blocks),
-        max_cost=max((block.max_cost for block in blocks), default=0),
+        counts=add_counts(block.counts for block in blocks),
     )
 
     if not totals.num_documents:
@@ -227,6 +206,11 @@ def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
         )
     if not totals.num_repeats and component.is_validation:
         raise ConfigError(f"{component.name}: `hold_out` selects none of its documents: raise it")
+    if not totals.num_repeats and has_exclude:
+        raise ConfigError(
+            f"component {component.name}: no selected document remains after `exclude`: add "
+            "documents, or remove the component"
+        )
     if not totals.num_repeats and component.where:
         raise ConfigError(f"component {component.name}: `where` leaves no document: relax it")
     if not totals.num_repeats:
@@ -236,13 +220,13 @@ def add_up(component: PackComponent, blocks: Sequence[Totals]) -> Totals:
     return totals
 
 
-def mixture_budget(
+def mixture_budget_range(
     components: Sequence[PackComponent],
     totals: Sequence[Totals],
     packing: Packing,
     coefficients: Coefficients,
-) -> float:
-    """Return the maximum cost of a pack, based on the mixture's mean cost per token.
+) -> CostRange:
+    """Return the range of a pack's budget, based on the mixture's mean cost per token.
 
     Args:
         components: The components, whose ``share`` weights the mean.
@@ -252,13 +236,11 @@ def mixture_budget(
     """
     weighted_costs = []
     for component, total in zip(components, totals, strict=True):
-        total_cost = float(cost(total.num_tokens, total.num_loss, total.num_pairs, coefficients))
-        weighted_costs.append(component.share * total_cost / total.num_tokens)
+        total_cost = float(cost(total.counts, coefficients))
+        weighted_costs.append(component.share * total_cost / total.counts.num_tokens)
     total_weight = math.fsum(component.share for component in components)
     cost_per_token = math.fsum(weighted_costs) / total_weight
-
-    max_cost = max(total.max_cost for total in totals)
-    return pack_budget(cost_per_token, max_cost, packing)
+    return budget_range(cost_per_token, packing)
 
 
 def scan_documents(storage: Storage, component: PackComponent, columns: str) -> str:

@@ -28,6 +28,14 @@ class Subset(NamedTuple):
     limit: float
 
 
+class UsedDocuments(NamedTuple):
+    """The documents of earlier packs, or of the first steps of a training run."""
+
+    name: str  # The table of the packs, or the name of the run.
+    version: str  # The version of the packs, or the id of the run.
+    until_step: int | None = None  # The run's last step that counts, or None for packs.
+
+
 @dataclass(frozen=True)
 class PackComponent:
     """The documents that one dataset contributes to a set of packs."""
@@ -102,6 +110,7 @@ class PackPhase:
     slicing: Slicing = field(default_factory=Slicing)
     # Total tokens to pack. None packs as many as the weights and `max_epochs` allow.
     num_tokens: int | None = None
+    exclude: tuple[UsedDocuments, ...] = ()  # These documents are not packed again.
     leading: int = 0  # Index of the component that determines the packs' tokenizer and level.
     # The visual tokenizer, whose codebook is stored with the packs.
     tokenizer: VisualTokenizer = field(default_factory=Nextscale)
@@ -124,6 +133,7 @@ class PackPhase:
             "coefficients": self.coefficients,
             "slicing": self.slicing,
             "num_tokens": self.num_tokens,
+            "exclude": self.exclude,
             "components": [component.spec for component in self.components],
         }
 

@@ -13,7 +13,7 @@ import logging
 import time
 from collections import Counter
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.config import as_dict
@@ -38,6 +38,10 @@ from nextscale.pipelines.phases.pack.provenance import write_provenance
 from nextscale.pipelines.phases.pack.purge_packs import remove_outdated
 from nextscale.pipelines.phases.pack.spec import PackPhase
 from nextscale.tokenize_offline.protocol import VisualTokenizer, tokenizer_id
+from nextscale.tokenize_offline.tokenizers.latent import Latent
+
+if TYPE_CHECKING:
+    from nextscale.infra.networks.codebook import Codebook
 
 logger = logging.getLogger(__name__)
 
@@ -239,9 +243,15 @@ def _add_up(earlier: dict[str, Any], new: dict[str, Any]) -> dict[str, Any]:
 
 def write_codebook(path: str, tokenizer: VisualTokenizer) -> None:
     """Write the codebook of a tokenizer, from which a trainer computes its inputs."""
-    import torch
-
     from nextscale.packing import codebook
 
-    loaded = tokenizer.load(torch.device("cpu")).codebook
-    codebook.write(path, loaded, tokenizer_id(tokenizer))
+    codebook.write(path, codebook_of(tokenizer), tokenizer_id(tokenizer))
+
+
+def codebook_of(tokenizer: VisualTokenizer) -> "Codebook":
+    """Load a tokenizer's codebook on the CPU."""
+    import torch
+
+    if isinstance(tokenizer, Latent):  # This needs neither the autoencoder nor its download.
+        return tokenizer.load_codebook()
+    return tokenizer.load(torch.device("cpu")).codebook

@@ -22,10 +22,11 @@ from numpy.typing import NDArray
 from nextscale.infra.config import build, load
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.sequence.layout import layout
-from nextscale.infra.sequence.segments import Segment, count
+from nextscale.infra.sequence.segments import Segment, add_counts, count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.packing.calibration import Calibration, fit_coefficients, write_calibration
+from nextscale.packing.cost import cost_terms
 from nextscale.packing.packs import Packs, open_packs, read_pack
 from nextscale.pipelines.recipes.built_in import recipe_path
 from nextscale.pipelines.recipes.kinds import check_kind
@@ -38,6 +39,7 @@ if TYPE_CHECKING:  # PyTorch takes seconds to import.
     from nextscale.packing.tensors import PackTensors
 
 _MAX_INDEX_FILES = 256
+_DESCRIBED_PACKS = 64
 WARM_UP_ROUNDS = 2  # The first rounds over all pieces are not counted.
 _PIECE_KINDS = ("whole", "fewer_targets", "prefix", "joined_prefix")
 Piece = tuple[tuple[Segment, ...], ...]
@@ -141,30 +143,27 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
     )
     from nextscale.trainer.intact import find_text_ids
     from nextscale.trainer.memory import explain_out_of_memory, plan_memory
-    from nextscale.trainer.model import Decoder
+    from nextscale.trainer.prepare import create_decoder, open_codebook
     from nextscale.trainer.pretrained import with_initial_shape
 
     config = with_initial_shape(config)
+    codebook = open_codebook(config, packs)
     vocabulary = packs.metadata.vocabulary
     try:
         sequences = [layout(piece, vocabulary) for piece in cut_pieces(packs, num_pieces)]
     except PackError as error:
         raise ConfigError(f"{packs.storage.root}: {error}") from None
-    tensors = [
-        sequence_tensors(sequence, config.scale_alpha, config.model.image_inputs)
-        for sequence in sequences
-    ]
+    tensors = [sequence_tensors(sequence, config.scale_alpha) for sequence in sequences]
 
     if config.num_threads:
         torch.set_num_threads(config.num_threads)
     with process_group() as ranks:
         device = ranks.device
         text_ids = find_text_ids(packs, ranks) if config.restrict_text_vocabulary else None
-        with torch.device("meta"):
-            model = Decoder(config.model, vocabulary, config.code_dim, text_ids)
+        model, weights = create_decoder(config, vocabulary, codebook, text_ids)
         longest = max(tensors, key=lambda pack: pack.num_tokens)
         with explain_out_of_memory(model, config, ranks, longest.num_tokens):
-            prepare_model(model, weights={}, config=config, device=device)  # Initialises randomly.
+            prepare_model(model, weights, config, device)
             engine = build_engine(model, replace(config, micro_batches=1), device)
 
             # Use activation checkpointing in as many layers as the longest sequence needs.
@@ -176,18 +175,18 @@ def calibrate(packs: Packs, config: TrainConfig, num_pieces: int, repeats: int) 
             passes_s, update_s = _time_steps(engine, tensors, repeats, device)
         engine.destroy()
 
-    tokens, targets, pairs = np.array([sequence.counts for sequence in sequences]).T
+    counts = np.array([sequence.counts for sequence in sequences]).T
     # In training, all micro-batches of a step share one optimizer update.
     seconds = passes_s + update_s / config.micro_batches
     try:
-        fitted = fit_coefficients(tokens, targets, pairs, seconds)
+        fitted = fit_coefficients(counts, seconds, model.cost_shape)
     except ValueError as error:
         raise ConfigError(f"{packs.storage.root}: {error}") from None
 
     is_cuda = device.type == "cuda"
     return Calibration(
         fitted=fitted,
-        model=config.model.shape(model.rows),
+        model=model.cost_shape,
         device=torch.cuda.get_device_name(device) if is_cuda else "cpu",
         dtype="bfloat16" if for_device(config, device).precision == "bf16" else "float32",
         num_threads=torch.get_num_threads(),
@@ -301,13 +300,12 @@ def describe_calibration(calibration: Calibration, packs: Packs) -> Iterator[str
         f"condition {fitted.condition:.0f}"
     )
 
-    rows = (
-        ("token", costs.per_token, packs.total("num_tokens")),
-        ("pair", costs.per_pair, packs.total("num_pairs")),
-        ("target", costs.per_loss, packs.total("num_loss")),
-        ("pack", costs.per_pack, packs.num_packs),
-    )
-    total_s = sum(seconds * number for _, seconds, number in rows)
-    yield f"\nper          seconds   fraction of the time of {packs.num_packs:,} packs"
-    for name, seconds, number in rows:
-        yield f"{name:<8} {seconds:>11.3g} {seconds * number / total_s:>8.1%}"
+    # The packs are in random order, so the first ones stand for all.
+    num_packs = min(packs.num_packs, _DESCRIBED_PACKS)
+    documents = chain.from_iterable(packs[number].segments for number in range(num_packs))
+    totals = {**cost_terms(add_counts(map(count, documents))), "pack": np.array(num_packs)}
+    seconds = costs.per_term | {"pack": costs.per_pack}
+    total_s = sum(seconds[name] * totals[name] for name in seconds)
+    yield f"\nper             seconds   fraction of the time of {num_packs:,} packs"
+    for name, each_s in seconds.items():
+        yield f"{name:<11} {each_s:>11.3g} {each_s * totals[name] / total_s:>8.1%}"

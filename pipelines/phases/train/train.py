@@ -246,8 +246,12 @@ def train_state(recipe: "Recipe", packs: TableRecord) -> State:
     packs_per_step = (
         steps[0]["packs_consumed"] // steps[0]["step"] if steps else config.micro_batches
     )
+    earlier_steps = 0
+    if config.continue_from and steps:
+        packs_per_step = steps[0]["packs_per_step"]
+        earlier_steps = steps[0]["step"] - 1
     steps_per_epoch = packs.num_rows // packs_per_step
-    total = min(config.steps, config.epochs * steps_per_epoch)
+    total = min(config.steps, earlier_steps + config.epochs * steps_per_epoch)
     progress = f"{last_step:,} of {total:,} steps"
     return State(name, "done" if last_step >= total else "partial", progress)
 

@@ -24,7 +24,6 @@ later_recipes: [conversations.yaml, web_documents.yaml, edits.yaml, subjects.yam
 num_tokens: 9_600_000_000      # Takes a random subset of the pre-training data.
 packing:
   tokens_per_pack: 20480
-  seed: 0                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
 drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.

@@ -28,8 +28,7 @@ components:
 
 num_tokens: 177_400_000_000    # Takes a random subset of the selected documents.
 packing:
-  tokens_per_pack: 32768       # An edit with three input images fits into one pack.
-  seed: 3                      # Each stage has its own seed, so that it selects other documents.
+  tokens_per_pack: 32768       # An edit with two input images fits. Below 7B, use 40960.
 cost_model: qwen2.5-7b
 checkpointing: true
 drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.

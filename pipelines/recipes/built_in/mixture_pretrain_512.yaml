@@ -29,7 +29,6 @@ components:
 num_tokens: null               # Packs as many tokens as possible without repeating a document.
 packing:
   tokens_per_pack: 20480
-  seed: 2                      # Each stage has its own seed, so that it selects other documents.
 cost_model: qwen2.5-7b
 checkpointing: true
 drop_captions: 0.1             # Drops this fraction of the prompts, for classifier-free guidance.

@@ -21,10 +21,10 @@ from nextscale.infra.tables.records import TableRecord, run_of
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.members import Document
 from nextscale.packing.packs import Packs, open_packs, read_pack
-from nextscale.pipelines.engine.table import build_described
 from nextscale.pipelines.pages import html
 from nextscale.pipelines.pages.templates import TEMPLATES
 from nextscale.pipelines.phases.pack.pack_tokenizer import calibrated_tokenizer
+from nextscale.pipelines.phases.pack.purge_packs import coefficients_of
 from nextscale.pipelines.reports.contact_sheets import image_uri, shrink
 from nextscale.pipelines.reports.inspect import pack_drawing
 from nextscale.tokenize_offline import codes, text
@@ -128,7 +128,7 @@ def inspect_pack(
     if run is None:
         notes.append("the cost model is unknown because the run's record is missing")
     else:
-        coefficients = build_described(Coefficients, run["config"]["coefficients"])
+        coefficients = coefficients_of(run)
 
     members = _describe_documents(
         pack.documents, coefficients, image_tokenizer, text_tokenizer, notes
@@ -276,7 +276,7 @@ def _describe_documents(
     """
     counts = [count(document.segments) for document in documents]
     if coefficients:
-        costs = [float(cost(*counted, coefficients)) for counted in counts]
+        costs = [float(cost(counted, coefficients)) for counted in counts]
     else:
         costs = [float(counted.num_tokens) for counted in counts]
 

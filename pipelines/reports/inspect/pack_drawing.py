@@ -12,7 +12,7 @@ from PIL import Image
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.sequence.layout import NO_TARGET, Counts, Sequence
-from nextscale.packing.cost import Coefficients
+from nextscale.packing.cost import Coefficients, cost_terms
 
 SIDE = 640.0  # Side length of the drawn mask, in view box units.
 MAX_CELLS = 480  # The mask's image has at most this many rows and columns.
@@ -128,10 +128,12 @@ def position_bars(sequence: Sequence) -> list[DividedBar]:
 
 def cost_bar(counts: Counts, coefficients: Coefficients) -> DividedBar:
     """Return a stacked bar that splits a pack's compute cost into the terms of the cost model."""
+    terms = cost_terms(counts)
+    costs = {name: float(factor * terms[name]) for name, factor in coefficients.per_term.items()}
     amounts = [
-        ("linear layers", counts.num_tokens * coefficients.per_token, "text"),
-        ("attention", counts.num_pairs * coefficients.per_pair, "target"),
-        ("output head", counts.num_loss * coefficients.per_loss, "condition"),
+        ("linear layers", costs["token"] + costs["image cell"], "text"),
+        ("attention", costs["pair"], "target"),
+        ("output head", costs["text target"] + costs["code target"], "condition"),
         ("constant per pack", coefficients.per_pack, "special"),
     ]
     return _bar("Cost", amounts, coefficients.unit)

@@ -9,10 +9,12 @@ import pyarrow.csv
 import pyarrow.parquet as pq
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.segments import STORED_COUNTS, Vocabulary
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
+from nextscale.packing.measures import COUNTS
+from nextscale.packing.members import VERSION
 from nextscale.packing.simulate import Lengths
-from nextscale.packing.slices import COUNTS
 from nextscale.packing.strategies import Int64, Packing
 from nextscale.pipelines.engine.table import build_described, load_run
 from nextscale.pipelines.phases.pack.noise_variants import vocabulary_of
@@ -29,7 +31,7 @@ class ExistingPacks:
     packing: Packing
     lower_bound: int  # A lower bound on the number of packs, under their own cost model.
     rejected: dict[str, int]  # The number of rejected documents for each reason.
-    code_rows: int  # The number of rows for image codes in the model's output head.
+    vocabulary: Vocabulary  # Its codes determine the cost of the model's output heads.
 
 
 @dataclass(frozen=True, eq=False)
@@ -47,6 +49,7 @@ def read_table(path: str) -> Documents:
 
     The columns ``num_loss`` (tokens with a loss) and ``num_pairs`` (attending query-key pairs) are
     optional. Without them, documents are causal text with a loss on all tokens except the first.
+    ``num_cells`` and ``num_code_targets`` count the images' positions and targets, or are 0.
 
     Raises:
         ConfigError: If the file is unreadable, or contains impossible lengths.
@@ -74,20 +77,24 @@ def read_table(path: str) -> Documents:
     tokens = counts["num_tokens"]
     loss = counts.get("num_loss", tokens - 1)
     pairs = counts.get("num_pairs", tokens * (tokens + 1) // 2)
+    cells = counts.get("num_cells", np.zeros_like(tokens))
+    code_targets = counts.get("num_code_targets", np.zeros_like(tokens))
 
     is_valid = (tokens > 0) & (tokens < 2**31) & (loss >= 0) & (loss <= tokens)
     is_valid &= (pairs >= tokens) & (pairs <= tokens.astype(np.float64) ** 2)
+    is_valid &= (cells >= 0) & (cells <= tokens) & (code_targets >= 0) & (code_targets <= loss)
     if not is_valid.all():
         row = int(np.argmin(is_valid))
         raise ConfigError(
             f"table {path}, row {row}: invalid lengths with {tokens[row]} tokens, "
             f"{loss[row]} with loss and {pairs[row]} pairs. "
-            "Use at most one loss per token and tokens² pairs"
+            "Use at most one loss per token and tokens² pairs, one cell per token, and one code "
+            "target per loss"
         )
 
-    missing = " and ".join(name for name in COUNTS if name not in counts)
+    missing = " and ".join(name for name in STORED_COUNTS if name not in counts)
     assumption = f"no {missing}: documents are simulated as causal text" if missing else ""
-    return Documents(path, Lengths(tokens, loss, pairs), assumption=assumption)
+    return Documents(path, Lengths(tokens, loss, pairs, cells, code_targets), assumption=assumption)
 
 
 def read_packs(storage: Storage, name: str) -> Documents:
@@ -96,6 +103,10 @@ def read_packs(storage: Storage, name: str) -> Documents:
     Raises ConfigError if the packs or the record of their run do not exist.
     """
     record, run = load_run(storage, Tables.PACKS.of(name))
+    if run["config"]["members_version"] != VERSION:
+        raise ConfigError(
+            f"an older version has written {record.table}: run `nextscale pack` again"
+        )
     metadata = record.metadata
     parts = [storage.read_table(file, ["pack", *COUNTS]) for file in metadata["plan"]]
     rows = pa.concat_tables(parts)
@@ -106,9 +117,7 @@ def read_packs(storage: Storage, name: str) -> Documents:
         packing=build_described(Packing, run["config"]["packing"]),
         lower_bound=metadata["lower_bound"],
         rejected=metadata["rejected"],
-        code_rows=vocabulary_of(record).code_rows,
+        vocabulary=vocabulary_of(record),
     )
-    lengths = Lengths(
-        rows["num_tokens"].to_numpy(), rows["num_loss"].to_numpy(), rows["num_pairs"].to_numpy()
-    )
+    lengths = Lengths(*(rows[name].to_numpy() for name in COUNTS))
     return Documents(storage.path(record.table), lengths, existing)

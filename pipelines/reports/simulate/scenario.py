@@ -6,7 +6,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from nextscale.infra.errors import ConfigError
-from nextscale.packing.cost import PRESETS, flop_coefficients, qwen2_5
+from nextscale.packing.cost import PAPER_VOCABULARY, PRESETS, flop_coefficients, qwen2_5
 from nextscale.packing.simulate import (
     Barrier,
     PackStatistics,
@@ -21,7 +21,6 @@ from nextscale.pipelines.reports.simulate.lengths import Documents
 
 # The paper's pack size, inferred from the memory savings that it reports for packing (section 4).
 TOKENS_PER_PACK = 20_480
-_DEFAULT_CODE_ROWS = 16_384  # The codebook size that is assumed for a plain table of lengths.
 BASELINE = "fixed_length"
 
 
@@ -105,8 +104,8 @@ def simulate_strategies(documents: Documents, scenario: Scenario) -> SimulationR
         ConfigError: If the settings are invalid, or no strategy has enough packs for one step.
     """
     existing = documents.existing  # The workspace's real packs of these documents, if any.
-    code_rows = existing.code_rows if existing else _DEFAULT_CODE_ROWS
-    model_shape = qwen2_5(PRESETS[scenario.preset], code_rows)
+    vocabulary = existing.vocabulary if existing else PAPER_VOCABULARY
+    model_shape = qwen2_5(PRESETS[scenario.preset], vocabulary)
     coefficients = flop_coefficients(model_shape, checkpointing=scenario.checkpointing)
     tokens = scenario.tokens_per_pack
     if tokens is None:

@@ -21,7 +21,12 @@ from nextscale.infra.tables.names import Tables
 from nextscale.packing.choices import choose_texts
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.index import split_by_shard
-from nextscale.packing.members import decode_documents, documents_from_tokens, encode_documents
+from nextscale.packing.members import (
+    VERSION,
+    decode_documents,
+    documents_from_tokens,
+    encode_documents,
+)
 from nextscale.packing.packs import PackMetadata, Packs, open_packs
 from nextscale.packing.shards import SHARD_NAME, create_checksum, split_members
 from nextscale.packing.slices import Slicing
@@ -32,7 +37,7 @@ from nextscale.pipelines.engine.table import build_described, load_existing, loa
 from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.phases.pack.noise_variants import find_differences
 from nextscale.pipelines.phases.pack.selection import create_repeats_table, scan_documents
-from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase
+from nextscale.pipelines.phases.pack.spec import PackComponent, PackPhase, UsedDocuments
 
 MAX_ERRORS_SHOWN = 20
 SAMPLE_SIZE = 1_000  # This many documents are compared with their tokens in full.
@@ -181,9 +186,21 @@ def load_phase(storage: Storage, name: str) -> PackPhase:
         build_described(Coefficients, config["coefficients"]),
         build_described(Slicing, config["slicing"]),
         config["num_tokens"],
+        tuple(UsedDocuments(*used) for used in config.get("exclude", ())),
     )
     # Packs from which documents were purged, as by a takedown, need not match their inputs.
-    if phase.fingerprint != record.fingerprint and not record.metadata.get("purged"):
+    if record.metadata.get("purged"):
+        return phase
+    if config["members_version"] != VERSION:
+        raise ConfigError(f"an older version has written {table}: run `nextscale pack` again")
+    for used in phase.exclude:
+        earlier = records.load_record(storage, used.name) if used.until_step is None else None
+        if earlier is not None and earlier.version != used.version:
+            raise ConfigError(
+                f"{table} is out of date: it excludes {used.name}, which has changed. Run "
+                "`nextscale pack`"
+            )
+    if phase.fingerprint != record.fingerprint:
         inputs = ", ".join(sorted({record.table for record in phase.inputs}))
         raise ConfigError(
             f"{table} is out of date: at least one of its inputs has changed ({inputs}). Run "
@@ -234,7 +251,7 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
 
 
 def check_tokenizer(storage: Storage, metadata: PackMetadata, phase: PackPhase) -> Iterator[str]:
-    """Yield an error if a token table's tokenizer, vocabulary or level differs from the packs'."""
+    """Yield an error if a token table's tokenizer or vocabulary differs from the packs'."""
     for component in phase.components:
         for table in component.tables:
             for name in find_differences(storage, table, vars(metadata)):
@@ -360,8 +377,8 @@ def compare_plan(
     ``is_appended`` means that the packs were written from several versions of the tokens. They may
     then contain documents that no longer exist, so only missing repeats are errors.
     """
-    # A mixture or a token budget may leave out repeats, so missing ones are then allowed.
-    has_quota = len(phase.components) > 1 or phase.num_tokens is not None
+    # A mixture, a token budget or `exclude` may leave out repeats, so missing ones are allowed.
+    has_quota = len(phase.components) > 1 or phase.num_tokens is not None or bool(phase.exclude)
     compare_with_tokens = FIND_UNPACKED if is_appended else COMPARE_WITH_TOKENS
     for query, parameters in (
         (COMPARE_WITH_INDEX, {}),

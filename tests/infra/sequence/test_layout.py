@@ -17,6 +17,7 @@ from nextscale.infra.sequence.layout import (
     count,
     layout,
 )
+from nextscale.infra.sequence.segments import add_counts
 from tests.schedules import SQUARE_ROW, first_scales
 
 VOCABULARY = Vocabulary(num_codes=50, text_size=100)
@@ -125,12 +126,16 @@ def test_the_layout_matches_the_reference_implementation(pack: list[list[Segment
     mask = read_mask_slowly(reference)
     assert np.array_equal(sequence.dense_mask(), mask)
 
-    # The counts are the positions, the positions with a target, and the attention pairs.
     expected = Counts(
-        len(reference), sum(p.target != NO_TARGET for p in reference), int(mask.sum())
+        num_tokens=len(reference),
+        num_loss=sum(p.target != NO_TARGET for p in reference),
+        num_pairs=int(mask.sum()),
+        num_cells=sum(p.block is not None for p in reference),
+        num_code_targets=sum(p.target >= CODE for p in reference),
     )
     summed_counts = np.sum([count(segments) for segments in pack], axis=0)
     assert sequence.counts == expected == tuple(summed_counts)
+    assert add_counts(map(count, pack)) == expected
 
 
 @settings(max_examples=30, deadline=None)
@@ -195,8 +200,7 @@ def test_the_last_code_of_the_largest_codebook_is_the_last_int32() -> None:
 
 
 def test_an_empty_pack_is_an_empty_sequence() -> None:
-    # The counts are the positions, the positions with a target, and the attention pairs.
-    assert layout([], VOCABULARY).counts == (0, 0, 0)
+    assert layout([], VOCABULARY).counts == add_counts([]) == (0, 0, 0, 0, 0)
 
 
 def test_invalid_ids_and_empty_documents_are_named_in_the_error() -> None:

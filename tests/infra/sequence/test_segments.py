@@ -16,8 +16,9 @@ def test_a_square_image_has_the_known_numbers_of_tokens_and_attention_pairs(
 ) -> None:
     codes = np.zeros(first_scales(SQUARE_ROW, num_scales).num_codes, np.int32)
     image = Image(first_scales(SQUARE_ROW, num_scales), codes, codes)
-    # The counts are the positions, the positions with a target, and the attention pairs.
-    assert count([image]) == (num_tokens, len(codes), num_pairs)
+    # The counts are the positions, targets, attention pairs, cells and code targets. All positions
+    # except <boi> and <eoi> are cells.
+    assert count([image]) == (num_tokens, len(codes), num_pairs, num_tokens - 2, len(codes))
 
 
 def test_a_caption_of_100_tokens_adds_to_the_counts_of_its_image() -> None:
@@ -28,7 +29,9 @@ def test_a_caption_of_100_tokens_adds_to_the_counts_of_its_image() -> None:
     ]
     # The image alone has 3,685 tokens, 3,684 targets and 7,938,847 pairs. The caption adds <boi> as
     # a target, 100 * 101 / 2 pairs of its own, and 100 * 3,685 pairs with the image.
-    assert count(document) == (3_785, 3_685, 8_312_397)
+    assert count(document)[:3] == (3_785, 3_685, 8_312_397)
+    # The caption adds neither cells nor code targets.
+    assert count(document)[3:] == (3_683, 3_684)
 
 
 @pytest.mark.parametrize("schedule", range(41))
@@ -39,6 +42,8 @@ def test_a_condition_has_one_more_position_than_a_target_and_no_loss(schedule: i
     condition = Image(first_scales(schedule, 12), codes, codes, role="condition")
     # The first two counts are the positions and the positions with a target.
     assert count([condition])[:2] == (len(codes) + 2, 0)
+    assert count([condition]).num_cells == len(codes)
+    assert count([condition]).num_code_targets == 0
 
 
 def test_the_vocabulary_is_text_then_boi_eoi_and_codes() -> None:
@@ -64,7 +69,7 @@ def test_the_first_token_of_a_document_is_not_predicted() -> None:
     assert count([image]).num_loss == 5
     # After a text, <boi> is predicted in addition to the 5 codes.
     assert count([text_without_loss, image]).num_loss == 6
-    assert count([]) == (0, 0, 0)
+    assert count([]) == (0, 0, 0, 0, 0)
 
 
 def test_invalid_segments_and_vocabularies_are_explained_in_the_error() -> None:

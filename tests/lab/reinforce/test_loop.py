@@ -249,9 +249,7 @@ def test_edits_are_sampled_and_trained_with_their_input_images(config, model, ca
             sequence = layout(
                 [[*prompt.segments, Image(schedule, codes, codes)]], initial_model.vocabulary
             )
-            logits = initial_model.logits(
-                sequence_tensors(sequence, 0.0, initial_model.config.image_inputs)
-            )
+            logits = initial_model.logits(sequence_tensors(sequence, 0.0))
             logits = logits[sequence.images[-1].start :][
                 :end, initial_model.vocabulary.first_code :
             ]

@@ -24,7 +24,7 @@ def whole_log_probabilities(model, codes):
     """[N] of the image's codes, in a forward pass over all of its scales."""
     sequence = layout([[*PROMPT, Image(SCHEDULE, codes, codes)]], model.vocabulary)
     start = sequence.images[0].start
-    logits = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))
+    logits = model.logits(sequence_tensors(sequence, 0.9))
     logits = logits[start : start + len(codes), model.vocabulary.first_code :]
     return logits.log_softmax(-1).gather(1, torch.tensor(codes, dtype=torch.int64)[:, None])[:, 0]
 
@@ -72,10 +72,7 @@ def test_the_loss_and_its_gradient_match_a_reference_with_loops(model):
     # Compute the same objective as weights of the cross-entropy, on the trained scales only.
     vocabulary = model.vocabulary
     sequence = image_documents([PROMPT] * 4, SCHEDULE, images[:, :end], vocabulary)
-    pack = sequence_tensors(sequence, 0.9, model.config.image_inputs)
-    is_code = pack.target_scale > 0
-    code_fields = {n: getattr(pack, n)[is_code] for n in ("loss_index", "targets", "weights")}
-    pack = replace(pack, **code_fields)
+    pack = sequence_tensors(sequence, 0.9).without_text_targets()
     with torch.no_grad():
         current = -model(pack, vocabulary.first_code).cross_entropy.view(4, end)
     torch.testing.assert_close(current, log_probabilities[:, :end], atol=1e-5, rtol=1e-5)

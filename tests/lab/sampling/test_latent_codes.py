@@ -14,9 +14,9 @@ from nextscale.infra.sequence.layout import Image, Text, Vocabulary, layout
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.lab.sampling.sampler import Sampling, draw_successive_bits, sample_images
 from nextscale.packing.latent_head import bit_logits, bit_parameters
+from nextscale.packing.loss import bit_cross_entropy
 from nextscale.packing.tensors import sequence_tensors
 from nextscale.tokenize_offline.tokenizers.latent import bundled_calibration
-from nextscale.trainer.loss import bit_cross_entropy
 from nextscale.trainer.model import Decoder
 from tests.trainer.conftest import TINY
 
@@ -41,9 +41,7 @@ def test_sampling_and_training_give_codes_the_same_probabilities(cached_logits):
     # Sample an image, and compute the training loss of its codes.
     [codes] = sample_images(model, [prompt], schedule, Sampling(guidance=1))
     sequence = layout([[*prompt, Image(schedule, codes, codes)]], vocabulary)
-    expected = model(sequence_tensors(sequence, 0.0, model.config.image_inputs)).cross_entropy[
-        -len(codes) :
-    ]
+    expected = model(sequence_tensors(sequence, 0.0)).cross_entropy[-len(codes) :]
     # Each scale is sampled in 32 draws, one for each bit of its codes.
     by_scale = [torch.stack(cached_logits[n : n + 32], 1) for n in range(0, len(cached_logits), 32)]
     bits = to_bits(torch.from_numpy(codes), 32).long()

@@ -36,7 +36,7 @@ def whole_logits(model, prompt, schedule, codes):
     image = Image(schedule, codes, codes)
     sequence = layout([[*prompt, image]], model.vocabulary)
     with torch.inference_mode():
-        logits = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))
+        logits = model.logits(sequence_tensors(sequence, 0.9))
     start = sequence.images[-1].start
     return logits[start : start + len(codes), model.vocabulary.first_code :]
 
@@ -89,9 +89,7 @@ def test_texts_between_images_have_the_logits_of_a_whole_forward_pass(model, cac
         sequence = layout([[*prompt, Text(np.array(ids))]], model.vocabulary)
         with torch.inference_mode():
             # The five positions before the last one predict the five sampled tokens.
-            expected = model.logits(sequence_tensors(sequence, 0.9, model.config.image_inputs))[
-                -6:-1, :boi
-            ]
+            expected = model.logits(sequence_tensors(sequence, 0.9))[-6:-1, :boi]
         # The recorded logits alternate between the three prompts.
         actual = torch.cat(cached_logits[number::3])
         torch.testing.assert_close(actual, expected, atol=2e-4, rtol=1e-4)

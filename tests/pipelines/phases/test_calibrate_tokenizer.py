@@ -1,7 +1,6 @@
 """The tokenizer `latent` with a user's autoencoder, together with the other features."""
 
 import json
-import runpy
 import shutil
 from pathlib import Path
 
@@ -153,18 +152,6 @@ def test_a_mixture_calibrates_on_all_components(capsys):
 def test_packs_of_the_bundled_tokenizer_come_with_a_note(capsys):
     assert main(["pack", data.write_recipe("photos")]) == 0
     assert capsys.readouterr().err.count("only for demonstrations") == 1
-
-
-@pytest.mark.integration
-def test_the_example_training_loop_learns_the_codes_of_the_latent_tokenizer(
-    monkeypatch, capsys, only_level_64
-):
-    packs = nextscale.run(data.write_recipe("photos", tokenizer=TOKENIZER)).packs
-    monkeypatch.setattr("sys.argv", ["training_loop.py", packs])
-    runpy.run_module("nextscale.examples.training_loop")
-    # The last lines have the form "epoch N: loss X". The loss must fall by more than 1.
-    losses = [float(line.split()[-1]) for line in capsys.readouterr().out.splitlines()[-5:]]
-    assert losses[-1] < losses[0] - 1
 
 
 @pytest.mark.integration

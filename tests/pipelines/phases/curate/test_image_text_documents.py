@@ -147,7 +147,7 @@ def test_captioning_documents_have_loss_on_their_text_alone(
         sequence = layout.layout([segments], vocabulary)
         losses = [isinstance(segment, layout.Text) and segment.loss for segment in segments]
         counts = (row["num_tokens"], row["num_loss"], row["num_pairs"])
-        assert counts == tuple(layout.count(segments))
+        assert counts == layout.count(segments)[:3]
         # A negative target marks a position without loss.
         assert row["num_loss"] == int((sequence.targets >= 0).sum())
         if row["task"] == "i2t":

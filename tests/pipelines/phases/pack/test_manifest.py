@@ -12,7 +12,7 @@ from nextscale.packing.cost import Coefficients
 from nextscale.packing.order import order_keys
 from nextscale.packing.plan import MANIFEST
 from nextscale.packing.slices import Slicing
-from nextscale.packing.strategies import Packing
+from nextscale.packing.strategies import CostRange, Packing
 from nextscale.pipelines.engine import exchange
 from nextscale.pipelines.phases.pack import manifest as module
 from nextscale.pipelines.phases.pack.blocks import split_blocks
@@ -44,8 +44,9 @@ def tokens(storage, token_table, lengths):
 def write_epoch(storage, tokens):
     """Writes 90 texts with 2 repeats each; texts above 50 tokens do not fit into a pack."""
     blocks = [(block, None) for block in split_blocks(PackComponent("texts", tokens, repeats=2))]
-    limits = Limits(Slicing(drop_captions=0.0), PACKING, Coefficients(1.0, 0.01, 0.5), math.inf)
-    totals = select_documents(storage, "selected", blocks, PACKING, limits.coefficients)
+    costs = CostRange(math.inf, math.inf)
+    limits = Limits(Slicing(drop_captions=0.0), PACKING, Coefficients(1.0, 0.01, 0.5), costs)
+    totals = select_documents(storage, "selected", blocks)
     manifest = Manifest(storage, "manifest", "selected", 0, limits)
     return lambda epoch: manifest.write_epoch(
         epoch, [(block, t.num_repeats) for block, t in totals]

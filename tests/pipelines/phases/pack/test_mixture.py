@@ -237,7 +237,6 @@ def test_prompts_are_dropped_and_long_documents_are_split(workspace):
 @pytest.mark.parametrize(
     ("metadata", "message"),
     [
-        ({"level": 512}, "tokens/other-256 has level 512, but tokens/photos-256 has 256"),
         ({"tokenizer_id": "u"}, "has tokenizer_id u, but tokens/photos-256 has t"),
         ({"num_codes": 128}, "has num_codes 128, but tokens/photos-256 has 64"),
         ({"vocabulary_id": "w"}, "has vocabulary_id w, but tokens/photos-256 has v"),

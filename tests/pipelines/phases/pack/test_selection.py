@@ -9,22 +9,24 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
+from nextscale.infra.sequence.segments import Counts
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.packing.cost import Coefficients, cost
-from nextscale.packing.slices import COUNTS
-from nextscale.packing.strategies import Packing, default_budget
+from nextscale.packing.strategies import Packing
 from nextscale.pipelines.phases.pack.blocks import split_blocks
 from nextscale.pipelines.phases.pack.selection import (
     add_up,
     create_repeats_table,
-    mixture_budget,
+    mixture_budget_range,
     select_documents,
 )
 from nextscale.pipelines.phases.pack.spec import PackComponent
+from tests.schedules import first_scales
 
-COST = Coefficients(0.1234567890123456, 3e-5, 1.7)
+COST = Coefficients(0.1234567890123456, 3e-5, 1.7, per_cell=0.3, per_code_target=0.01)
+SCHEDULE = first_scales(0, 3)
 
 
 def write(storage, table, rows, schema, key, per_part=17):
@@ -53,12 +55,19 @@ def tokens_of(storage, rng, name="photos-256", size=60, samples=()):
         }
         for i in range(size)
     ]
+    image = {"kind": "image", "role": "target", "loss": True, "schedule": str(SCHEDULE)}
+    for row in rows:
+        # The table does not store these two counts. The first scale of an image has no input cell.
+        num_images = int(rng.integers(3))
+        row["segments"] = [image] * num_images
+        row["num_cells"] = num_images * (SCHEDULE.num_codes - 1)
+        row["num_code_targets"] = num_images * SCHEDULE.num_codes
     return rows, write(storage, f"tokens/{name}", rows, TOKENS, "doc_id")
 
 
-def _totals(storage, component, packing):
+def _totals(storage, component):
     blocks = [(block, None) for block in split_blocks(component)]
-    selected = select_documents(storage, "selected", blocks, packing, COST)
+    selected = select_documents(storage, "selected", blocks)
     return add_up(component, [totals for _, totals in selected])
 
 
@@ -105,23 +114,20 @@ def test_repeats_and_totals_equal_a_computation_in_python(tmp_path, num_stages):
         ]
 
         # The totals and the budget count each document once per repeat.
-        totals = _totals(storage, component, packing)
+        totals = _totals(storage, component)
         chosen_rows = [
             (row, n)
             for row, n, is_usable in zip(rows, expected_repeats, usable, strict=True)
             if is_usable
         ]
         assert totals.max_repeats == max(n for _, n in chosen_rows)
-        for name in COUNTS:
-            assert getattr(totals, name) == sum(row[name] * n for row, n in chosen_rows)
         repeated_rows = [row for row, n in chosen_rows for _ in range(n)]
-        counts = [np.array([r[name] for r in repeated_rows]) for name in COUNTS]
-        costs = cost(*counts, COST)
+        counts = [[row[name] for row in repeated_rows] for name in Counts._fields]
+        assert totals.counts == tuple(map(sum, counts))
         # `counts[0]` is the number of tokens of each document.
-        fitting_costs = costs[counts[0] <= packing.token_cap]
-        assert totals.max_cost == fitting_costs.max()
-        budget = mixture_budget([component], [totals], packing, COST)
-        assert math.isclose(budget, default_budget(counts[0], costs, packing), rel_tol=1e-12)
+        mean_cost = 300 * math.fsum(cost(counts, COST)) / sum(counts[0])
+        budgets = mixture_budget_range([component], [totals], packing, COST)
+        assert budgets == pytest.approx((mean_cost, 1.1 * mean_cost), rel=1e-12)
 
 
 def test_the_budget_of_a_mixture_weights_its_components_by_their_shares(tmp_path):
@@ -132,21 +138,16 @@ def test_the_budget_of_a_mixture_weights_its_components_by_their_shares(tmp_path
         for name, size, share in (("a-256", 50, 3.0), ("b-256", 20, 1.0))
     ]
     packing = Packing(tokens_per_pack=5_000, token_slack=1.5)
-    totals_a, totals_b = (_totals(storage, component, packing) for component in components)
-    costs_per_token = [
-        float(cost(t.num_tokens, t.num_loss, t.num_pairs, COST)) / t.num_tokens
-        for t in (totals_a, totals_b)
-    ]
+    totals = [_totals(storage, component) for component in components]
+    costs_per_token = [float(cost(t.counts, COST)) / t.counts.num_tokens for t in totals]
     # The shares 3 and 1 are 75% and 25% of a pack's 5,000 tokens.
     expected_budget = 5_000 * (0.75 * costs_per_token[0] + 0.25 * costs_per_token[1])
-    assert math.isclose(
-        mixture_budget(components, [totals_a, totals_b], packing, COST), expected_budget
-    )
+    budgets = mixture_budget_range(components, totals, packing, COST)
+    assert budgets == pytest.approx((expected_budget, 1.5 * expected_budget), rel=1e-9)
 
     # The strategy `fixed_length` does not limit the cost of a pack.
-    assert (
-        mixture_budget(components, [totals_a, totals_b], Packing("fixed_length"), COST) == math.inf
-    )
+    budgets = mixture_budget_range(components, totals, Packing("fixed_length"), COST)
+    assert budgets == (math.inf, math.inf)
 
 
 def test_missing_documents_are_reported_with_the_task(tmp_path):
@@ -156,4 +157,4 @@ def test_missing_documents_are_reported_with_the_task(tmp_path):
     _, tokens = tokens_of(storage, rng)
     component = PackComponent("p", tokens, tasks=("edit", "i2t"))
     with pytest.raises(ConfigError, match=r"has no documents of task edit or i2t to pack"):
-        _totals(storage, component, Packing(tokens_per_pack=9))
+        _totals(storage, component)

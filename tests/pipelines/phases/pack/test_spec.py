@@ -14,6 +14,7 @@ from nextscale.packing.strategies import Packing
 from nextscale.pipelines.phases.pack.spec import (
     PackComponent,
     PackPhase,
+    UsedDocuments,
     count_text_ids,
 )
 from tests.schedules import first_scales
@@ -31,6 +32,7 @@ PHASE = PackPhase("p", (COMPONENT,), Packing(), Coefficients(1.0, 1.0, 1.0))
         {"slicing": Slicing(drop_captions=0.2)},
         {"slicing": Slicing(split_at_images=True)},
         {"num_tokens": 100},
+        {"exclude": (UsedDocuments("packs/first", "v"),)},
         *(
             {"components": (dataclasses.replace(COMPONENT, **setting),)}
             for setting in (

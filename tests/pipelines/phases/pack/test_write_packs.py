@@ -13,7 +13,7 @@ import torch
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
 from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.infra.sequence.segments import Image, Segment, Text, count
+from nextscale.infra.sequence.segments import Image, Segment, Text, Vocabulary, count
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -22,13 +22,13 @@ from nextscale.packing.cost import cost, flop_coefficients, qwen2_5
 from nextscale.packing.order import order_keys
 from nextscale.packing.packs import CODEBOOK, Document, open_packs, read_pack
 from nextscale.packing.slices import Slicing
-from nextscale.packing.strategies import Packing, default_budget
+from nextscale.packing.strategies import Packing
 from nextscale.pipelines.phases.pack.spec import PackComponent
 from nextscale.pipelines.phases.pack.write_packs import PackTable, write_codebook
 from nextscale.tokenize_offline import checkpoint
 from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
-from tests.packing.manifests import make_plan, manifest
+from tests.packing.manifests import default_budget, make_plan, manifest
 from tests.schedules import first_scales
 
 NUM_SCALES = 4
@@ -79,7 +79,7 @@ def pack_table(
 ) -> PackTable:
     component = PackComponent("photos-256", tokens, noise_variants, decisions, repeats)
     settings = Packing(**({"tokens_per_pack": 200} | packing))  # type: ignore[arg-type]
-    coefficients = flop_coefficients(qwen2_5("7b", 64))
+    coefficients = flop_coefficients(qwen2_5("7b", Vocabulary(num_codes=64)))
     slicing = Slicing(drop_captions=0.0)
     return PackTable("photos-256", (component,), settings, coefficients, slicing)
 
@@ -173,9 +173,9 @@ def test_the_stored_plan_equals_a_plan_that_is_computed_in_memory(
     doc_ids = doc_ids[order]
     repeats = repeats[order]
 
-    # The columns of `counts` are tokens, targets and attention pairs.
+    # The first column of `counts` is the number of tokens.
     counts = np.array([count(segments[doc_id]) for doc_id in doc_ids])
-    costs = cost(*counts.T, packs.coefficients)
+    costs = cost(counts.T, packs.coefficients)
     budget = default_budget(counts[:, 0], costs, packs.packing)
     assert math.isclose(metadata["budget"], budget, rel_tol=1e-12)
     documents = manifest(counts[:, 0], costs, doc_id=doc_ids, repeat=repeats)

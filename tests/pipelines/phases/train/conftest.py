@@ -33,7 +33,7 @@ def write_packs(folder: Path, metadata: PackMetadata) -> Path:
     schedule = first_scales(7, 6)
 
     def document(name: str) -> Document:
-        codes = rng.integers(0, 40, schedule.num_codes)
+        codes = rng.integers(0, min(40, metadata.num_codes), schedule.num_codes)
         segments = Text(rng.integers(0, 30, 20)), Image(schedule, codes, codes)
         return Document(name, 0, "t2i", "random", segments)
 

@@ -1,15 +1,21 @@
 """A calibration of a tiny model, and the pieces of packs that it measures."""
 
+from dataclasses import replace
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
+import torch
 
 from nextscale.infra.sequence.segments import count
 from nextscale.packing.calibration import read_calibration
-from nextscale.packing.packs import open_packs
+from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.phases.train.calibrate import calibrate, cut_pieces, read_config
+from nextscale.trainer.model import Decoder
+from tests.pipelines.phases.train.conftest import write_packs
+from tests.trainer.conftest import write_latent_codebook
 
 
 def test_the_timed_pieces_vary_tokens_pairs_and_targets_independently(workspace: Path) -> None:
@@ -17,6 +23,7 @@ def test_the_timed_pieces_vary_tokens_pairs_and_targets_independently(workspace:
     pieces = cut_pieces(packs, 32)
     counts = np.array([np.sum([count(document) for document in p], axis=0) for p in pieces])
     assert len(counts) == 32
+    counts = counts[:, :3]  # The fit has no separate coefficients for cells and code targets.
     # A low condition number means that a fit can tell the cost coefficients apart.
     # The column of ones represents the cost per pack, and each row is scaled by its length.
     scaled = np.column_stack([counts, np.ones(32)]) / (counts[:, :1] + 50)
@@ -45,10 +52,28 @@ def test_a_restricted_vocabulary_is_measured_as_it_is_trained(workspace: Path) -
     """The rows of the head decide the cost of a target. These packs have 30 of 152,064 text ids."""
     packs = open_packs(workspace / "packs/full")
     config = read_config("p", str(workspace / "train.yaml"), ["restrict_text_vocabulary=true"])
-    num_head_rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary
+    num_head_rows = calibrate(packs, config, num_pieces=16, repeats=1).model.vocabulary.size
     assert (
         num_head_rows == packs.metadata.vocabulary.size - 152_064 + 30 + 1
     )  # Unused ids share one row.
+
+
+def test_latent_codes_are_measured_with_their_own_head(workspace: Path, tmp_path: Path) -> None:
+    metadata = PackMetadata("latent-a", "text", 16, 20_000, 256, "fixed_length", 4096, 0)
+    folder = write_packs(tmp_path / "packs", replace(metadata, bitwise=True))
+    latents = write_latent_codebook(folder, "latent-a")
+    output = tmp_path / "calibration.json"
+    arguments = ["--recipe", str(workspace / "train.yaml"), "restrict_text_vocabulary=false"]
+    arguments += ["--output", str(output), "--pieces", "16", "--repeats", "3"]
+    with patch.object(Decoder, "forward", autospec=True, side_effect=Decoder.forward) as forward:
+        assert main(["packs", "calibrate", str(folder), "-w", str(tmp_path), *arguments]) == 0
+
+    # The code head predicts a latent vector and 4 bits, and the text head has 20,000 text ids.
+    model, _ = forward.call_args.args
+    assert torch.equal(model.vision.latents.table, latents.table)
+    assert len(model.code_head.weight) == latents.table.shape[-1] + 4
+    costs = read_calibration(str(output))
+    assert 0 < costs.per_code_target < costs.per_loss / 100
 
 
 def test_the_model_comes_from_any_recipe(workspace: Path) -> None:

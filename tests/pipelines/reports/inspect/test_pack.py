@@ -24,7 +24,7 @@ from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
 from tests.schedules import first_scales
 
 EVIL = "</div><script>alert(1)</script>"
-OF = Coefficients(2.0, 0.25, 8.0, unit="s")
+OF = Coefficients(2.0, 0.25, 8.0, unit="s", per_cell=0.5, per_code_target=1.0)
 FOLDER = "packs/photos-256/v-1"
 
 
@@ -100,11 +100,11 @@ def test_the_page_shows_the_content_of_the_pack(
     # Each document is listed with its id, attention pairs and share of the pack's cost.
     counts = [count(document.segments) for document in documents[0]]
     # `OF` has the cost coefficients with which the packs were written.
-    total_cost = sum(float(cost(*document_counts, OF)) for document_counts in counts)
+    total_cost = sum(float(cost(document_counts, OF)) for document_counts in counts)
     for document, document_counts in zip(documents[0], counts, strict=True):
         assert page.count(document.doc_id) >= 2
         assert f"{document_counts.num_pairs:,}" in page
-        assert f"{float(cost(*document_counts, OF)) / total_cost:.1%}" in page
+        assert f"{float(cost(document_counts, OF)) / total_cost:.1%}" in page
 
     # The page also has the pack's checksum and its number of tokens.
     checksum = packs.read_table(f"{FOLDER}/index.parquet")["checksum"][0].as_py()

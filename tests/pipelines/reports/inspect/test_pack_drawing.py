@@ -64,12 +64,13 @@ def test_bars_count_every_position_once(sequence):
         assert sum(piece.fraction for piece in bar.pieces) == pytest.approx(1)
 
 
-def test_the_cost_bar_has_a_piece_for_each_coefficient(sequence):
-    # The first three coefficients are the costs per token, per pair and per target.
-    coefficients = Coefficients(2.0, 0.5, 3.0, per_pack=10.0, unit="s")
+def test_the_cost_bar_has_pieces_for_layers_attention_heads_and_the_pack(sequence):
+    # The first three coefficients are the costs per token, per pair and per text target.
+    coefficients = Coefficients(2.0, 0.5, 3.0, 10.0, "s", per_cell=0.25, per_code_target=7.0)
     bar = cost_bar(sequence.counts, coefficients)
-    tokens, loss, pairs = sequence.counts
-    costs = [2.0 * tokens, 0.5 * pairs, 3.0 * loss, 10.0]
+    tokens, loss, pairs, cells, codes = sequence.counts
+    assert 0 < codes < loss
+    costs = [2.0 * tokens + 0.25 * cells, 0.5 * pairs, 3.0 * (loss - codes) + 7.0 * codes, 10.0]
     assert [piece.fraction for piece in bar.pieces] == pytest.approx(np.divide(costs, sum(costs)))
     assert all(piece.amount.endswith(" s") for piece in bar.pieces)
     # Without a cost per pack, the fourth piece is left out.

@@ -14,10 +14,11 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
+from nextscale.packing.members import VERSION
 from nextscale.packing.plan import PLAN
-from nextscale.packing.strategies import Packing, default_budget
+from nextscale.packing.strategies import Packing
 from nextscale.pipelines.reports.simulate.lengths import read_packs, read_table
-from tests.packing.manifests import make_plan, manifest
+from tests.packing.manifests import default_budget, make_plan, manifest
 
 PACKING = Packing("fixed_compute", 1_000, 1.2, window=64, seed=3)
 
@@ -34,6 +35,7 @@ def write(path: Path, **columns: list) -> str:
 @pytest.mark.parametrize("suffix", [".csv", ".parquet"])
 def test_counts_are_read_by_name(tmp_path: Path, suffix: str) -> None:
     counts = {"num_pairs": [55, 20], "num_tokens": [10, 5], "num_loss": [3, 5]}
+    counts |= {"num_code_targets": [2, 0], "num_cells": [7, 0]}
     path = write(tmp_path / f"l{suffix}", name=["a", "b"], **counts)
     documents = read_table(path)
     assert {name: values.tolist() for name, values in vars(documents.lengths).items()} == counts
@@ -45,6 +47,8 @@ def test_missing_counts_are_computed_as_for_causal_text(tmp_path: Path) -> None:
     # A causal text of n tokens has n - 1 targets and n * (n + 1) / 2 attention pairs.
     assert documents.lengths.num_loss.tolist() == [0, 3]
     assert documents.lengths.num_pairs.tolist() == [1, 10]
+    assert documents.lengths.num_cells.tolist() == [0, 0]
+    assert documents.lengths.num_code_targets.tolist() == [0, 0]
     assert documents.assumption == (
         "no num_loss and num_pairs: documents are simulated as causal text"
     )
@@ -60,6 +64,8 @@ def test_missing_counts_are_computed_as_for_causal_text(tmp_path: Path) -> None:
         ({"num_tokens": [3, 0]}, "row 1: .* 0 tokens"),
         ({"num_tokens": [3], "num_loss": [4]}, "row 0: .* 3 tokens, 4 with loss"),
         ({"num_tokens": [3], "num_pairs": [10]}, "and 10 pairs"),
+        ({"num_tokens": [3], "num_cells": [4]}, "row 0: .* one cell per token"),
+        ({"num_tokens": [3], "num_code_targets": [3]}, "row 0: .* one code target per loss"),
         ({"num_tokens": [2**40]}, "row 0"),
     ],
 )
@@ -90,7 +96,7 @@ def test_existing_packs_give_the_length_and_the_pack_of_every_repeat(tmp_path: P
     # Document n has n % 3 repeats, so the long document 7 is rejected once.
     document = np.repeat(np.arange(40), np.arange(40) % 3)
     tokens = tokens[document]
-    counts = {"num_loss": tokens - 1, "num_pairs": tokens**2}
+    counts = {"num_loss": tokens - 1, "num_pairs": tokens**2, "num_cells": tokens // 2}
     # Each document costs twice its tokens. The plan is stored in two files.
     rows = manifest(tokens, tokens * 2.0, doc_id=[f"{i:032x}" for i in document], **counts)
     plan = make_plan(rows, PACKING, default_budget(tokens, tokens * 2.0, PACKING))
@@ -109,7 +115,9 @@ def test_existing_packs_give_the_length_and_the_pack_of_every_repeat(tmp_path: P
     records.save_record(storage, record)
     with pytest.raises(ConfigError, match="has no record of the run that wrote packs/t-256"):
         read_packs(storage, "t-256")
-    records.finish(storage, record, {"packing": PACKING}, (), time.time())
+    records.finish(
+        storage, record, {"packing": PACKING, "members_version": VERSION}, (), time.time()
+    )
 
     documents = read_packs(storage, "t-256")
     existing = documents.existing
@@ -118,4 +126,6 @@ def test_existing_packs_give_the_length_and_the_pack_of_every_repeat(tmp_path: P
     assert existing.pack.tolist() == plan["pack"].fill_null(-1).to_pylist()
     assert documents.lengths.num_tokens.tolist() == plan["num_tokens"].to_pylist()
     assert documents.lengths.num_pairs.tolist() == plan["num_pairs"].to_pylist()
-    assert (existing.packing, existing.rejected, existing.code_rows) == (PACKING, rejected, 64)
+    assert documents.lengths.num_cells.tolist() == plan["num_cells"].to_pylist()
+    assert (existing.packing, existing.rejected) == (PACKING, rejected)
+    assert existing.vocabulary.code_rows == 64

@@ -10,6 +10,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.sequence.segments import Vocabulary
 from nextscale.packing.simulate import Lengths
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.commands.cli import main
@@ -19,13 +20,14 @@ from nextscale.pipelines.reports.simulate.scenario import Scenario, simulate_str
 from nextscale.pipelines.reports.simulate.simulate import format_result
 
 SCRIPT = "<script>alert(1)</script>"
+VOCABULARY = Vocabulary(num_codes=64)
 SMALL = Scenario(ranks=(4, 2, 500), tokens_per_pack=8_000, token_cap_ratios=(1.0, 1.25))
 
 
 def documents(n: int = 600, name: str = "lengths") -> Documents:
     rng = np.random.default_rng(0)
     tokens = np.where(rng.random(n) < 0.1, 3_700, rng.integers(20, 500, n))
-    return Documents(name, Lengths(tokens, tokens - 1, tokens * (tokens + 1) // 2))
+    return Documents(name, Lengths.without_images(tokens, tokens - 1, tokens * (tokens + 1) // 2))
 
 
 def test_all_strategies_are_simulated_on_all_numbers_of_ranks() -> None:
@@ -53,7 +55,7 @@ def test_all_strategies_pack_the_same_documents() -> None:
     """A third of these documents costs too much for packs without slack."""
     tokens = np.tile([400, 500, 7_900], 200)
     pairs = np.where(tokens == 7_900, tokens**2, tokens)
-    mixed_documents = Documents("mixed", Lengths(tokens, tokens - 1, pairs))
+    mixed_documents = Documents("mixed", Lengths.without_images(tokens, tokens - 1, pairs))
     scenario = dataclasses.replace(SMALL, token_cap_ratios=(1.0, 1.1, 2.0))
     result = simulate_strategies(mixed_documents, scenario)
     rejected = [sum(outcome.packs.left_out.values()) for outcome in result.outcomes]
@@ -70,7 +72,7 @@ def test_all_strategies_pack_the_same_documents() -> None:
 
     # Existing packs still contain the excluded documents, so they cannot be compared.
     # Each pack has 3 documents. The lower bound of 9 packs and the 64 codes are arbitrary.
-    existing = ExistingPacks("packs/a", np.arange(600) // 3, Packing(), 9, {}, 64)
+    existing = ExistingPacks("packs/a", np.arange(600) // 3, Packing(), 9, {}, VOCABULARY)
     result = simulate_strategies(dataclasses.replace(mixed_documents, existing=existing), SMALL)
     assert result.relative_throughput(result.outcomes[0], 2) is None
 
@@ -99,7 +101,7 @@ def test_existing_packs_are_simulated_as_packed() -> None:
     pack[0] = -1
     packing = Packing("fixed_length", 20_000)
     # The lower bound of 9 packs and the 64 codes are arbitrary.
-    existing = ExistingPacks("packs/a-256", pack, packing, 9, {"over_token_cap": 1}, 64)
+    existing = ExistingPacks("packs/a-256", pack, packing, 9, {"over_token_cap": 1}, VOCABULARY)
     result = simulate_strategies(
         dataclasses.replace(documents(60), existing=existing), Scenario(ranks=(4,))
     )

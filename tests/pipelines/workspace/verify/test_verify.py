@@ -16,7 +16,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS
 from nextscale.infra.sequence.paper_schedules import ROWS
-from nextscale.infra.sequence.segments import Image, Segment, Text
+from nextscale.infra.sequence.segments import Image, Segment, Text, Vocabulary
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -82,7 +82,7 @@ def pack(storage: Storage, token_table: Callable[..., TableRecord], mixed: bool)
         "all",
         tuple(components),
         Packing("fixed_compute", 220, 1.2),
-        flop_coefficients(qwen2_5("7b", 64)),
+        flop_coefficients(qwen2_5("7b", Vocabulary(num_codes=64))),
         Slicing(drop_captions=0.4, split_at_images=True, seed=3),
         num_tokens=9_000 if mixed else None,
     )

@@ -8,8 +8,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils.flop_counter import FlopCounterMode
 
 from nextscale.infra.sequence.paper_schedules import NUM_SCALES, ROWS
+from nextscale.packing.loss import fused_linear_cross_entropy
 from nextscale.packing.tensors import scale_weights
-from nextscale.trainer.loss import fused_linear_cross_entropy
 from tests.simulated_gpu import simulate_gpu
 
 SQUARE = next(s for s in ROWS if s.ratio == 1)

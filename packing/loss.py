@@ -62,6 +62,15 @@ def fused_linear_cross_entropy(
         hidden = hidden.detach()
         head = head.detach()
 
+    # The chunks are computed in place, so they need one dtype, which autocast must not change.
+    device_type = hidden.device.type
+    if torch.amp.is_autocast_available(device_type) and torch.is_autocast_enabled(device_type):
+        dtype = torch.get_autocast_dtype(device_type)
+        with torch.autocast(device_type, enabled=False):
+            return fused_linear_cross_entropy(
+                hidden.to(dtype), head.to(dtype), targets, weights, chunk_rows
+            )
+
     num_ids = len(head)
     logits_per_chunk = _CPU_CHUNK_LOGITS
     if not hidden.is_cpu:

@@ -2,8 +2,10 @@
 
 import torch
 
-from nextscale.trainer.config import ModelConfig
-from nextscale.trainer.rope import rotary, rotate, sinusoid
+from nextscale.packing.embedding import sinusoid
+from nextscale.packing.rope import RotaryEmbedding, rotate
+
+ROTARY = RotaryEmbedding(head_dim=32, theta=1e3)
 
 
 def test_the_axes_take_the_frequencies_in_turn():
@@ -11,7 +13,7 @@ def test_the_axes_take_the_frequencies_in_turn():
     for axis, frequencies in enumerate([range(0, 16, 3), range(1, 16, 3), range(2, 16, 3)]):
         position = torch.zeros(1, 3)
         position[0, axis] = 1.0
-        cos, sin = rotary(position, ModelConfig())
+        cos, sin = ROTARY.angles(position)
         # The channels i and i + 16 share a frequency. A channel is rotated if its sine is not 0.
         rotated_frequencies = {i % 16 for i in torch.nonzero(sin[0]).flatten().tolist()}
         assert rotated_frequencies == set(frequencies)
@@ -23,7 +25,7 @@ def test_attention_scores_depend_only_on_relative_positions():
 
     def score(at_query: float, at_key: float) -> float:
         positions = torch.tensor([[at_query] * 3, [at_key] * 3])
-        cos, sin = rotary(positions, ModelConfig())
+        cos, sin = ROTARY.angles(positions)
         rotated = [rotate(x, (cos[i], sin[i])) for i, x in enumerate((query, key))]
         return float((rotated[0] * rotated[1]).sum())
 
@@ -33,7 +35,7 @@ def test_attention_scores_depend_only_on_relative_positions():
 
 def test_angles_stay_in_float32_and_rotated_values_keep_bf16():
     # bf16 cannot represent the position 4097 exactly.
-    rotation = rotary(torch.full((1, 3), 4097.0), ModelConfig())
+    rotation = ROTARY.angles(torch.full((1, 3), 4097.0))
     assert rotation[0].dtype == torch.float32
     assert rotate(torch.ones(1, 32, dtype=torch.bfloat16), rotation).dtype == torch.bfloat16
 
