@@ -42,12 +42,6 @@ class Lengths:
     num_cells: Int64
     num_code_targets: Int64
 
-    @classmethod
-    def without_images(cls, num_tokens: Int64, num_loss: Int64, num_pairs: Int64) -> "Lengths":
-        """Return the counts of documents that have only text."""
-        zeros = np.zeros_like(num_tokens)
-        return cls(num_tokens, num_loss, num_pairs, num_cells=zeros, num_code_targets=zeros)
-
     def __len__(self) -> int:
         return len(self.num_tokens)
 

@@ -119,11 +119,11 @@ def slice_documents(
     first = np.zeros(len(row), np.int64)
     stop = pc.fill_null(pc.list_value_length(segments), 0).to_numpy().astype(np.int64)[row]
 
-    # The rejection code 0 means that the repeat fits.
-    rejections = _rejections(counts, token_cap, limits.highest, coefficients)
+    costs = cost(counts.T, coefficients)
+    rejections = rejection_codes(counts[:, 0], costs, token_cap, limits.highest)  # 0: it fits.
     is_interleaved = _is_task(tokens, ("interleaved",))[row]
     # Pieces that cost more than an average pack would force a higher budget on all packs.
-    is_expensive = is_interleaved & (cost(counts.T, coefficients) > limits.lowest)
+    is_expensive = is_interleaved & (costs > limits.lowest)
     needs_cut = (is_expensive | (rejections > 0)) & slicing.split_at_images
     # Oversized documents keep their prompt. Otherwise, some would only ever be trained without it.
     drops_prompt = _sample_caption_drops(tokens, row, repeat, slicing) & (rejections == 0)
@@ -285,7 +285,8 @@ def _cut(
         first_too_far = int(np.searchsorted(tokens, tokens[i] + token_cap, side="right"))
         ends = np.arange(i + 1, first_too_far)
         counts = measures.count(np.full(len(ends), bounds[i]), bounds[ends])
-        fits = _rejections(counts, token_cap, budget, coefficients) == 0
+        costs = cost(counts.T, coefficients)
+        fits = rejection_codes(counts[:, 0], costs, token_cap, budget) == 0
         has_targets = counts[:, COUNTS.index("num_loss")] > 0
         ends = ends[fits & has_targets][::-1]  # In this order, the longest slice wins a tie.
         if len(ends):
@@ -299,17 +300,6 @@ def _cut(
         path.append(int(next_cut[path[-1]]))
     cuts: Int64 = bounds[path]
     return cuts
-
-
-def _rejections(
-    counts: Int64, token_cap: int, budget: float, coefficients: Coefficients
-) -> NDArray[np.int8]:
-    """Return why each document does not fit into a pack, as an index into `REASONS` (0: it fits).
-
-    ``counts`` [n, 5] contains the documents' `COUNTS`, which start with their tokens.
-    """
-    costs = cost(counts.T, coefficients)
-    return rejection_codes(counts[:, 0], costs, token_cap, budget)
 
 
 def _check_counts(doc_ids: pa.ChunkedArray, rows: Int64, expected: Int64, measured: Int64) -> None:

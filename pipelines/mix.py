@@ -224,16 +224,12 @@ def _check_shared_datasets(mixture: Mixture, recipes: Mapping[str, Recipe]) -> N
 
 def _tokens_names(mixture: Mixture, recipes: Mapping[str, Recipe]) -> dict[str, str]:
     """Map the name of each mixture component to its dataset and level, as in ``photos-256``."""
-    names = {}
+    names = {name: recipe.tokens_name for name, recipe in recipes.items()}
+    datasets = _dataset_names(mixture, recipes)
     for component in mixture.components:
         if component.tokens:
-            dataset = dataset_of(mixture.storage, component.tokens)
-            level = load_existing(mixture.storage, Tables.TOKENS.of(component.tokens)).metadata[
-                "level"
-            ]
-            names[component.name] = f"{dataset}-{level}"
-        else:
-            names[component.name] = recipes[component.name].tokens_name
+            tokens = load_existing(mixture.storage, Tables.TOKENS.of(component.tokens))
+            names[component.name] = f"{datasets[component.name]}-{tokens.metadata['level']}"
     return names
 
 

@@ -8,6 +8,7 @@ import pyarrow as pa
 from numpy.typing import ArrayLike
 
 from nextscale.packing.plan import MANIFEST, PLAN, plan_windows
+from nextscale.packing.simulate import Lengths
 from nextscale.packing.strategies import (
     REASONS,
     CostRange,
@@ -66,3 +67,9 @@ def make_plan(rows: pa.Table, packing: Packing, budget: float) -> pa.Table:
     packed = plan_windows([rows.filter(pa.array(codes == 0))], packing, budget)
     planned = pa.concat_tables([*packed, rejected])
     return planned.add_column(0, "row", pa.array(np.arange(len(planned)))).select(PLAN.names)
+
+
+def text_lengths(num_tokens: Int64, num_loss: Int64, num_pairs: Int64) -> Lengths:
+    """Return the counts of documents that have only text."""
+    zeros = np.zeros_like(num_tokens)
+    return Lengths(num_tokens, num_loss, num_pairs, num_cells=zeros, num_code_targets=zeros)

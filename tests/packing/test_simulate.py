@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from nextscale.packing.cost import Coefficients, cost
 from nextscale.packing.simulate import Lengths, PackStatistics, pack_lengths, simulate, sum_packs
 from nextscale.packing.strategies import Packing, Strategy
+from tests.packing.manifests import text_lengths
 
 TOKENS = Coefficients(per_token=1.0, per_pair=0.0, per_loss=0.0)
 STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
@@ -19,7 +20,7 @@ STRATEGIES: list[Strategy] = ["fixed_compute", "fixed_length", "batch_padding"]
 def lengths(num_tokens: list[int]) -> Lengths:
     """Return the counts of causal texts that have a loss on all tokens but the first."""
     tokens = np.array(num_tokens, np.int64)
-    return Lengths.without_images(tokens, tokens - 1, tokens * (tokens + 1) // 2)
+    return text_lengths(tokens, tokens - 1, tokens * (tokens + 1) // 2)
 
 
 def packs(costs: list[float]) -> PackStatistics:
@@ -170,7 +171,7 @@ def test_documents_over_a_limit_are_left_out_and_counted() -> None:
 
     # All 41 documents have 50 tokens, but the last has a million attended pairs.
     pairs = np.array([1] * 40 + [10**6])
-    costly = Lengths.without_images(np.full(41, 50), np.zeros(41, np.int64), pairs)
+    costly = text_lengths(np.full(41, 50), np.zeros(41, np.int64), pairs)
     packed = pack_lengths(costly, Packing(tokens_per_pack=100), Coefficients(1.0, 1.0, 0.0))
     assert packed.left_out == {"over_budget": 1}
 

@@ -188,9 +188,9 @@ def validation_table(storage: Storage, training: PackTable) -> PackTable | None:
 
 def _leading_component(storage: Storage, components: Sequence[PackComponent]) -> int | None:
     """Return the index of the component with the largest images, or None if all are text-only."""
-    levels = {
-        index: component.tokens.metadata["level"]
-        for index, component in enumerate(components)
-        if has_images(storage, component.tokens)
-    }
-    return max(levels, key=levels.__getitem__, default=None)
+    levels = [component.tokens.metadata["level"] for component in components]
+    # `has_images` reads all parts of a table of texts, so the search stops at the first match.
+    for index in sorted(range(len(components)), key=levels.__getitem__, reverse=True):
+        if has_images(storage, components[index].tokens):
+            return index
+    return None

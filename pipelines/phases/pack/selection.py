@@ -1,7 +1,7 @@
 """Select the documents to pack, and add up their repeats and their cost.
 
 Each task reads one block of the tokens, without their ids and codes. All sums are integers,
-so that the cost budget does not depend on the blocks or on the order of rows.
+so that the budget's range does not depend on the blocks or on the order of rows.
 """
 
 import math

@@ -11,13 +11,13 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sequence.segments import Vocabulary
-from nextscale.packing.simulate import Lengths
 from nextscale.packing.strategies import Packing
 from nextscale.pipelines.commands.cli import main
 from nextscale.pipelines.reports.simulate.lengths import Documents, ExistingPacks
 from nextscale.pipelines.reports.simulate.page import write_simulation
 from nextscale.pipelines.reports.simulate.scenario import Scenario, simulate_strategies
 from nextscale.pipelines.reports.simulate.simulate import format_result
+from tests.packing.manifests import text_lengths
 
 SCRIPT = "<script>alert(1)</script>"
 VOCABULARY = Vocabulary(num_codes=64)
@@ -27,7 +27,7 @@ SMALL = Scenario(ranks=(4, 2, 500), tokens_per_pack=8_000, token_cap_ratios=(1.0
 def documents(n: int = 600, name: str = "lengths") -> Documents:
     rng = np.random.default_rng(0)
     tokens = np.where(rng.random(n) < 0.1, 3_700, rng.integers(20, 500, n))
-    return Documents(name, Lengths.without_images(tokens, tokens - 1, tokens * (tokens + 1) // 2))
+    return Documents(name, text_lengths(tokens, tokens - 1, tokens * (tokens + 1) // 2))
 
 
 def test_all_strategies_are_simulated_on_all_numbers_of_ranks() -> None:
@@ -55,7 +55,7 @@ def test_all_strategies_pack_the_same_documents() -> None:
     """A third of these documents costs too much for packs without slack."""
     tokens = np.tile([400, 500, 7_900], 200)
     pairs = np.where(tokens == 7_900, tokens**2, tokens)
-    mixed_documents = Documents("mixed", Lengths.without_images(tokens, tokens - 1, pairs))
+    mixed_documents = Documents("mixed", text_lengths(tokens, tokens - 1, pairs))
     scenario = dataclasses.replace(SMALL, token_cap_ratios=(1.0, 1.1, 2.0))
     result = simulate_strategies(mixed_documents, scenario)
     rejected = [sum(outcome.packs.left_out.values()) for outcome in result.outcomes]
