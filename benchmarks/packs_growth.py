@@ -145,7 +145,7 @@ def run(folder: str, with_shards: bool, pool: ProcessPoolExecutor) -> None:
             totals.update(counts)
             yield result
 
-    vars(tasks).update(uses_ray=lambda: True, _each_on_ray=each_in_pool)
+    vars(tasks).update(uses_ray=lambda: True, _map_on_ray=each_in_pool)
     write_packs.PackTable._write_codebook = lambda *_: None  # type: ignore[method-assign]
     if not with_shards:
         write_shards.write_shards = lambda *_, **__: None
