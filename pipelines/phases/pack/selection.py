@@ -72,7 +72,7 @@ def _select(
     ``candidates`` has the ``row`` of each document that may be added, and the number of its uses
     that are already packed (``first_repeat``). None selects all documents.
     """
-    rows = read_repeats(storage, block, ["doc_id"])
+    rows = read_repeats(storage, block, ["doc_id", *COUNT_COLUMNS])
     num_documents = len(rows)
     rows = rows.filter(pc.field("repeats") > 0)
     first_repeat = np.zeros(len(rows), np.int64)
@@ -88,7 +88,7 @@ def _select(
         selected = selected.append_column("repeats", pa.array(repeats))
         storage.write_rows(f"{folder}/{block.name}.parquet", selected)
 
-    counts = count_rows(block.read(storage, COUNT_COLUMNS))[rows["row"].to_numpy()]
+    counts = count_rows(rows)
     repeat_counts = repeats.tolist()
 
     def sum_over_repeats(counts: np.ndarray) -> int:
@@ -142,7 +142,9 @@ def read_repeats(storage: Storage, block: Block, columns: list[str]) -> pa.Table
     is_included = rows["error"].is_null()
     if component.tasks:
         is_included = pc.and_(is_included, pc.is_in(rows["task"], pa.array(component.tasks)))
-    rows = rows.select([*columns, "sample_ids"])
+    # Nested Parquet columns, such as `segments.list.element.kind`, arrive in their parent column.
+    parents = dict.fromkeys(name.partition(".")[0] for name in columns)
+    rows = rows.select([*parents, "sample_ids"])
     rows = rows.append_column("row", pa.array(np.arange(len(rows))))
     return rows.append_column("repeats", pa.array(repeats)).filter(is_included)
 
