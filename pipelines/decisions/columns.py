@@ -35,6 +35,11 @@ class ScoredPart:
     overrides: TableRecord | None = None  # This table is partitioned like the dataset.
 
     @property
+    def num_rows(self) -> int:
+        """The number of samples in the part, including any that a join leaves out."""
+        return self.place.samples.parts[self.place.part].num_rows
+
+    @property
     def tables(self) -> tuple[TableRecord, ...]:
         """The records of all tables that are joined for this part."""
         optional = filter(None, (self.captions, self.kept, self.overrides))

@@ -16,10 +16,11 @@ import json
 import logging
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from functools import cached_property
+from itertools import chain
 from typing import Any, ClassVar, Literal, TypeVar
 
 import duckdb
@@ -58,6 +59,9 @@ from nextscale.pipelines.engine.whole_table import WholeTable
 logger = logging.getLogger(__name__)
 
 MIN_PARTS_FOR_TASKS = 32  # Fewer parts are decided faster than workers can start.
+# Opening a DuckDB connection takes longer than deciding a small part, so small parts share a task.
+ROWS_PER_TASK = 50_000  # A task gets no further part once it has this many rows.
+MAX_PARTS_PER_TASK = 16  # Many tiny parts still spread over several workers.
 
 T = TypeVar("T")
 Stage = Literal["decisions", "caption_decisions", "component_decisions"]
@@ -208,7 +212,7 @@ def _part_fingerprints(
     # Only the used columns are hashed. New copies change the group sizes in nearly all parts, but
     # rules rarely read the sizes.
     tasks = ((used_duplicate_columns(part),) for part in parts)
-    duplicate_digests = _map_parts(con, storage, _digest_columns, tasks, len(parts))
+    duplicate_digests = _map_parts(con, storage, _digest_columns, tasks, parts)
     return [
         digest(rules_digest, part.place.origin, *part.versions, duplicate_digest)
         for part, duplicate_digest in zip(parts, duplicate_digests, strict=True)
@@ -238,10 +242,7 @@ def _update_parts(
         if fingerprint not in stored_parts
     }
 
-    sample_parts = [part.place for part in outdated.values()]
-    num_rows = sum(
-        sample_part.samples.parts[sample_part.part].num_rows for sample_part in sample_parts
-    )
+    num_rows = sum(part.num_rows for part in outdated.values())
     progress = Progress(decision.table, num_rows)
     writer = WholeTable(storage, decision.table, decision.fingerprint, DECISIONS, "sample_id")
     tasks = (
@@ -253,7 +254,7 @@ def _update_parts(
         for fingerprint, part in outdated.items()
     )
     cut_tables = [name for (name,) in con.execute("SHOW TABLES").fetchall()]
-    for written in _map_parts(con, storage, _write_part, tasks, len(outdated), cut_tables):
+    for written in _map_parts(con, storage, _write_part, tasks, outdated.values(), cut_tables):
         stored_parts[written.fingerprint] = written
         progress.add(written.num_rows)
     progress.close()
@@ -265,28 +266,47 @@ def _map_parts(
     storage: Storage,
     work: Callable[..., T],
     arguments: Iterable[tuple[Any, ...]],
-    num_parts: int,
+    parts: Collection[ScoredPart],
     tables: Iterable[str] = (),
 ) -> Iterator[T]:
-    """Yield ``work(con, storage, *values)`` for each part's ``arguments``.
+    """Yield ``work(con, storage, *values)`` for the ``arguments`` of each of the ``parts``.
 
     Many parts are processed by tasks. Each task has its own DuckDB connection, with a copy of the
     small ``tables`` in ``con``.
     """
-    if num_parts < MIN_PARTS_FOR_TASKS:
+    if len(parts) < MIN_PARTS_FOR_TASKS:
         return (work(con, storage, *values) for values in arguments)
     table_rows = {name: con.table(name).to_arrow_table() for name in tables}
-    return parallel_map(_run_task, ((storage, table_rows, work, values) for values in arguments))
+    tasks = ((storage, table_rows, work, batch) for batch in _batch_arguments(arguments, parts))
+    return chain.from_iterable(parallel_map(_run_task, tasks))
+
+
+def _batch_arguments(arguments: Iterable[T], parts: Iterable[ScoredPart]) -> Iterator[list[T]]:
+    """Yield the parts' ``arguments`` in one batch per task. Small parts share a batch."""
+    batch = []
+    num_rows = 0
+    for values, part in zip(arguments, parts, strict=True):
+        batch.append(values)
+        num_rows += part.num_rows
+        if num_rows >= ROWS_PER_TASK or len(batch) == MAX_PARTS_PER_TASK:
+            yield batch
+            batch = []
+            num_rows = 0
+    if batch:
+        yield batch
 
 
 def _run_task(
-    storage: Storage, tables: dict[str, pa.Table], work: Callable[..., T], values: tuple[Any, ...]
-) -> T:
-    """Call ``work`` with a new single-threaded DuckDB connection that contains the ``tables``."""
+    storage: Storage,
+    tables: dict[str, pa.Table],
+    work: Callable[..., T],
+    batch: list[tuple[Any, ...]],
+) -> list[T]:
+    """Call ``work`` for a batch of parts, with a single-threaded connection that has ``tables``."""
     with catalog.connect(storage, threads=1, views=False) as con:
         for name, rows in tables.items():
             con.register(name, rows)
-        return work(con, storage, *values)
+        return [work(con, storage, *values) for values in batch]
 
 
 def _digest_columns(
@@ -455,7 +475,7 @@ def _collect_cut_inputs(
         (f"SELECT {', '.join(columns)} FROM ({scores_sql(storage, (part,))}) WHERE {passed}",)
         for part in parts
     )
-    for number, rows in enumerate(_map_parts(con, storage, _fetch, queries, len(parts))):
+    for number, rows in enumerate(_map_parts(con, storage, _fetch, queries, parts)):
         into = "INSERT INTO judged" if number else "CREATE OR REPLACE TEMP TABLE judged AS"
         con.register("judged_part", rows)
         con.execute(f"{into} FROM judged_part")

@@ -9,6 +9,7 @@ from collections import Counter
 from fractions import Fraction
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pyarrow as pa
 import pytest
@@ -16,6 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample_id, uniform
+from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.decisions.balance import Balance
@@ -472,6 +474,25 @@ def test_new_rows_recompute_only_the_parts_whose_inputs_have_changed(
     grown = update(tmp_path / "grown", 60)
     assert origins == [f"a/{number:05d}" for number in computed]
     assert grown == update(tmp_path / "fresh", 60)
+
+
+@pytest.mark.parametrize(("rows_per_task", "num_tasks"), [(50_000, 3), (8, 17)])
+def test_small_sources_share_connections(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows_per_task: int, num_tasks: int
+) -> None:
+    """A task has 16 parts, or 2 if these have enough rows. The last task has the 33rd part."""
+    rows = {f"s{number}": make_rows(1, 4, f"s{number}") for number in range(33)}
+    config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),), balance=Balance(cap=5))
+    monkeypatch.setattr("nextscale.pipelines.decisions.decide.ROWS_PER_TASK", rows_per_task)
+    connect = Mock(wraps=catalog.connect)
+    monkeypatch.setattr(catalog, "connect", connect)
+
+    in_tasks = decided(tmp_path / "tasks", rows, config, per_part=4)
+    # The driver has one connection. Cut-offs, fingerprints and decisions each need a pass of tasks.
+    assert connect.call_count == 1 + 3 * num_tasks
+
+    monkeypatch.setattr("nextscale.pipelines.decisions.decide.MIN_PARTS_FOR_TASKS", 100)
+    assert in_tasks == decided(tmp_path / "driver", rows, config, per_part=4)
 
 
 def test_a_cut_off_of_zero_differs_from_none():
