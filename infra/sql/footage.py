@@ -11,7 +11,7 @@ from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import FindTable, input_tables, score_names
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, group_by_source
 
 _SPAN_S = "s.end_s - coalesce(s.start_s, 0)"  # It is null for a whole file.
 
@@ -33,12 +33,13 @@ def footage_sql(
         if not Tables.DECISIONS.includes(decisions.table):
             continue
         dataset = parse_table(decisions.table).name
-        scores = input_tables(decisions, Tables.SCORES, find)
+        scores_by_source = group_by_source(input_tables(decisions, Tables.SCORES, find))
         for samples in input_tables(decisions, Tables.SAMPLES, find):
             videos = input_tables(samples, Tables.VIDEOS, find)
             shots = input_tables(samples, Tables.SHOTS, find)
+            scores = scores_by_source.get(parse_table(samples.table).name, [])
             # A failed video keeps its id as a sample, so it finds its duration in the shots.
-            measured = shots or _scores_with_durations(samples, scores)
+            measured = shots or _scores_with_durations(scores)
             if measured:
                 clips.append(_clips_sql(dataset, rows_of(samples), rows_of(measured[0])))
             if videos and shots:
@@ -54,16 +55,12 @@ def footage_sql(
     return "\nUNION ALL BY NAME\n".join([with_status, *left_out])
 
 
-def _scores_with_durations(
-    samples: TableRecord, scores: Sequence[TableRecord]
-) -> list[TableRecord]:
-    """Return the score tables that contain the video metadata of one source's samples."""
-    source = parse_table(samples.table).name
+def _scores_with_durations(scores: Sequence[TableRecord]) -> list[TableRecord]:
+    """Return the score tables that contain the video metadata."""
     return [
         record
         for record in scores
-        if parse_table(record.table).name == source
-        and {"duration_s", "num_video_streams"}.issubset(score_names(record))
+        if {"duration_s", "num_video_streams"}.issubset(score_names(record))
     ]
 
 

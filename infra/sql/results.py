@@ -19,7 +19,7 @@ from nextscale.infra.schema import (
 from nextscale.infra.sql.queries import literal, quote, scan, scan_files, scan_without_media
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import VALIDATION_SUFFIX, Tables, parse_table
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, group_by_source
 
 KINDS = (
     "samples scores overrides decisions frames captions caption_decisions documents tokens packs"
@@ -98,10 +98,11 @@ def results_sql(
 
         scores = input_tables(decisions, Tables.SCORES, find)
         scores = [record for record in scores if not has_only_embeddings(record)]
-        sources = [
-            _source_sql(storage, samples, scores, absolute)
-            for samples in input_tables(decisions, Tables.SAMPLES, find)
-        ]
+        scores_by_source = group_by_source(scores)
+        sources = []
+        for samples in input_tables(decisions, Tables.SAMPLES, find):
+            score_groups = scores_by_source.get(parse_table(samples.table).name, [])
+            sources.append(_source_sql(storage, samples, score_groups, absolute))
         if sources:
             scored = "\nUNION ALL BY NAME\n".join(sources)
             selects.append(_dataset_sql(storage, decisions, scored, tables, absolute))
@@ -109,16 +110,12 @@ def results_sql(
 
 
 def _source_sql(
-    storage: Storage, samples: TableRecord, tables: Sequence[TableRecord], absolute: bool
+    storage: Storage, samples: TableRecord, score_groups: Sequence[TableRecord], absolute: bool
 ) -> str:
     """Return a query that joins one source's samples with their scores.
 
-    ``tables`` may have the score tables of any sources, and only this source's are joined. The
-    column ``error`` is the sample's own error, or else the first error in its scores.
+    The column ``error`` is the sample's own error, or else the first error in its scores.
     """
-    folder = Tables.SCORES.of(parse_table(samples.table).name) + "/"
-    score_groups = [record for record in tables if record.table.startswith(folder)]
-
     errors = ["s.error"]
     scores: dict[str, str] = {}
     joins = ""

@@ -43,7 +43,7 @@ from nextscale.infra.schema import digest
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
 from nextscale.infra.tables.leases import user_name
-from nextscale.infra.tables.names import PINS, Tables
+from nextscale.infra.tables.names import PINS, Tables, parse_table
 from nextscale.infra.tables.record_format import FORMAT, check_record_format
 
 LIBRARIES = (
@@ -163,6 +163,15 @@ def lineage(inputs: Iterable[TableRecord]) -> dict[str, str]:
         if not Tables.OVERRIDES.includes(record.table):
             settings_by_table[record.table] = record.settings
     return settings_by_table
+
+
+def group_by_source(records: Iterable[TableRecord]) -> dict[str, list[TableRecord]]:
+    """Group tables such as ``scores/<source>/<group>`` by the source's name, in their order."""
+    records_by_source: dict[str, list[TableRecord]] = {}
+    for record in records:
+        source = parse_table(record.table).name
+        records_by_source.setdefault(source, []).append(record)
+    return records_by_source
 
 
 def record_at(

@@ -13,8 +13,8 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import Tables, parse_table
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.names import Tables
+from nextscale.infra.tables.records import TableRecord, group_by_source
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.columns import ScoredPart, scores_sql
 from nextscale.pipelines.decisions.decide import Decide, Decision, Stage, prepare_cuts, restore_cuts
@@ -113,14 +113,8 @@ def decided(
             "of this recipe: run `nextscale curate`"
         )
     samples = tuple(load_input(Tables.SAMPLES.of(source.name)) for source in used_sources)
-    scores_by_source = {}
-    for source in used_sources:
-        score_tables = [
-            table
-            for table in inputs
-            if Tables.SCORES.includes(table) and parse_table(table).name == source.name
-        ]
-        scores_by_source[source.name] = tuple(load_input(table) for table in score_tables)
+    scores = group_by_source(load_input(table) for table in inputs if Tables.SCORES.includes(table))
+    scores_by_source = {source.name: tuple(scores.get(source.name, ())) for source in used_sources}
 
     sample_parts = dataset_parts(used_sources, samples)
     duplicates = tuple(load_input(table) for table in inputs if Tables.DUPLICATES.includes(table))
