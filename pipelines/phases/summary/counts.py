@@ -223,7 +223,9 @@ def count_parts(
         cache = storage.read_json(path)
 
     # The counts of an origin are cached under a hash of its parts in all tables.
-    cache_keys = {origin: version_of(tables) for origin, tables in tables_by_origin.items()}
+    cache_keys = {
+        origin: _version_of_parts(outcomes, tables) for origin, tables in tables_by_origin.items()
+    }
     missing = {
         cache_key: tables_by_origin[origin]
         for origin, cache_key in cache_keys.items()
@@ -240,7 +242,16 @@ def count_parts(
 
 def version_of(tables: Sequence[TableRecord]) -> str:
     """Return a digest of the settings and the content of tables."""
-    versions = (f"{record.table} {record.settings} {record.version}" for record in tables)
+    return _version_of_parts(tables, tables)
+
+
+def _version_of_parts(tables: Sequence[TableRecord], selections: Sequence[TableRecord]) -> str:
+    """Return a digest of the settings of tables, and of a selection of each table's parts."""
+    # `settings` hashes the tables of all sources. The whole record caches it for all selections.
+    versions = (
+        f"{record.table} {record.settings} {selection.version}"
+        for record, selection in zip(tables, selections, strict=True)
+    )
     return digest(_VERSION, *versions)
 
 

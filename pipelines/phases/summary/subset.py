@@ -55,6 +55,7 @@ T = TypeVar("T")
 SUBSET_ROWS = 30_000  # A percentage is then accurate to 0.6 points, with 95% confidence.
 NUM_EXAMPLES = 24  # The examples per reason, and per large group of duplicates.
 _ABOVE_ALL_IDS = "g"  # Ids are hexadecimal, so they all sort before this limit.
+_SAMPLED_KEYS = ("sample_id", "doc_id")  # Tables with other keys are copied completely.
 _WITH_MEDIA = (Tables.FRAMES, Tables.DOCUMENTS)
 
 
@@ -215,9 +216,13 @@ def _write_subset(
     [decisions] = [record for record in tables if Tables.DECISIONS.includes(record.table)]
     # Ids are hashes, so the samples with an id below a limit are a uniform random sample.
     random_id_limit = _limit(decisions)
-    sampled_tables = [record for record in tables if record.key in ("sample_id", "doc_id")]
     example_ids = _choose_examples(storage, tables, counted)
-    tables_by_origin = split_by_origin(sampled_tables)
+    # Each table is split separately, so that no origin lists the tables of all other sources.
+    tables_by_origin = defaultdict(list)
+    for record in tables:
+        if record.key in _SAMPLED_KEYS:
+            for origin, [origin_record] in split_by_origin([record]).items():
+                tables_by_origin[origin].append(origin_record)
 
     # Each task reads the rows from one origin (source part). Examples under "" may be in any part.
     tasks = (
@@ -236,7 +241,7 @@ def _write_subset(
     for name, id_limit in (("random", random_id_limit), ("examples", _ABOVE_ALL_IDS)):
         target = Storage(f"{folder}/{name}")
         for record in tables:
-            if record in sampled_tables:
+            if record.key in _SAMPLED_KEYS:
                 _write_table(target, record, rows[record.table], id_limit)
             else:  # Its rows are neither samples nor documents, so the whole table is copied.
                 for path in record.paths():

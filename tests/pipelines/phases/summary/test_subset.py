@@ -114,6 +114,16 @@ def test_the_subset_has_the_rows_with_low_ids_and_examples_of_all_reasons(large)
         assert [r for r in examples if r[5] == reason] == [r for r in rows if r[5] == reason] != []
 
 
+def test_a_task_gets_no_tables_of_other_sources(large, monkeypatch):
+    [path] = stored_subsets(large.storage)
+    large.storage.remove(path)
+    calls = record_calls(monkeypatch, subset, "_read_origin")
+    save_summary(large.storage, "d")
+    assert len(calls) == 4
+    for _, tables, *_ in calls:
+        assert sum(record.table.startswith("samples/") for record in tables) == 1
+
+
 def test_commands_only_read_the_summary(large, first_run):
     # All Parquet files except the documents are deleted, so the numbers must come from the summary.
     for path, *_ in large.storage.find():
