@@ -9,6 +9,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import cache_models
+from nextscale.operators.models.onnx_weights import zero_denormal_weights
 
 _DETECTOR = "PP-OCRv6_det_small.onnx"
 _RECOGNIZER = "PP-OCRv6_rec_small.onnx"
@@ -53,7 +54,7 @@ def load_ocr(min_score: float, min_box_score: float = 0.5, min_line_width: int =
     from rapidocr import RapidOCR
 
     models = _find_models_folder()
-    return RapidOCR(
+    ocr = RapidOCR(
         params={
             "Global.log_level": "critical",  # Avoid a warning for each image without text.
             "Global.text_score": min_score,
@@ -65,10 +66,26 @@ def load_ocr(min_score: float, min_box_score: float = 0.5, min_line_width: int =
             # None selects the same values as the default lists, which are slow to convert.
             "Det.mean": None,
             "Det.std": None,
-            "Det.model_path": str(models / _DETECTOR),
             "Rec.rec_img_shape": [3, 48, min_line_width],
             "Rec.model_path": str(models / _RECOGNIZER),
             "EngineConfig.onnxruntime.intra_op_num_threads": 1,
             "EngineConfig.onnxruntime.inter_op_num_threads": 1,
         }
     )
+    ocr.text_det = _load_detector(ocr.cfg.Det)
+    return ocr
+
+
+def _load_detector(settings: Any) -> Any:
+    """Return rapidocr's detector without its denormal weights, which would triple its time."""
+    import onnxruntime
+    from omegaconf import DictConfig
+    from rapidocr.ch_ppocr_det import TextDetector
+
+    model = zero_denormal_weights((_find_models_folder() / _DETECTOR).read_bytes())
+    options = onnxruntime.SessionOptions()
+    options.intra_op_num_threads = 1
+    options.enable_cpu_mem_arena = False  # An arena would keep the memory of the largest image.
+    session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
+    config: Any = DictConfig({**settings, "session": session}, flags={"allow_objects": True})
+    return TextDetector(config)
