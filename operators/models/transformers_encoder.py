@@ -6,6 +6,7 @@ the weights.
 
 import json
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -59,9 +60,15 @@ def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
     Most models get resized pixels [3, h, w], which are normalised later on the device. SigLIP 2's
     variable-resolution (NaFlex) models get a sequence of patches instead.
     """
+    processor = _read_processor(folder)
+    if _is_plain_resize(processor):
+        return partial(_resize_pixels, processor)
+
     process = load_processor(folder)
-    if model_type(folder) != "siglip2":
-        return lambda rgb: process(rgb, do_rescale=False, do_normalize=False)["pixel_values"][0]
+
+    def pixels(rgb: Pixels) -> Pixels:
+        inputs = process(rgb, do_rescale=False, do_normalize=False)
+        return np.ascontiguousarray(inputs["pixel_values"][0].numpy())
 
     def patches(rgb: Pixels) -> NDArray[np.float32]:
         """Return NaFlex's patches [n + 1, size]. The extra row starts with the grid's shape."""
@@ -70,7 +77,24 @@ def load_image_input(folder: Path) -> Callable[[Pixels], ArrayLike]:
         values[-1, :2] = inputs["spatial_shapes"][0]
         return values
 
-    return patches
+    return patches if model_type(folder) == "siglip2" else pixels
+
+
+def _is_plain_resize(processor: Any) -> bool:
+    """Return whether a processor only resizes with torchvision, apart from normalising."""
+    # Other classes may add steps of their own.
+    is_siglip = type(processor).__name__ == "SiglipImageProcessor"
+    return is_siglip and processor.do_resize and not (processor.do_center_crop or processor.do_pad)
+
+
+def _resize_pixels(processor: Any, rgb: Pixels) -> Pixels:
+    """Return the same pixels [3, h, w] as a processor that `_is_plain_resize`, in less time.
+
+    Calling the processor would copy the image three times, and reorder its channels twice.
+    """
+    channels_last = torch.tensor(rgb).permute(2, 0, 1)
+    resized = processor.resize(channels_last, processor.size, processor.resample)
+    return np.ascontiguousarray(resized.numpy())
 
 
 def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:

@@ -13,6 +13,7 @@ from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.models.image_features import ImageFeatures, features_of
 from nextscale.operators.models.thresholds import default_threshold
+from nextscale.operators.models.transformers_encoder import load_image_input
 
 SIZES = {"hidden_size": 32, "intermediate_size": 32, "num_hidden_layers": 1}
 SIZES |= {"num_attention_heads": 2}
@@ -64,6 +65,22 @@ def test_each_architecture_gives_the_same_features_as_transformers(
     (tmp_path / "preprocessor_config.json").write_text("{")
     with pytest.raises(ConfigError, match="copy or download it again"):
         encoder.prepare()
+
+
+@pytest.mark.parametrize(
+    "options", [{"resample": 2}, {"resample": 3}, {"do_center_crop": True, "crop_size": 128}]
+)
+def test_the_input_of_siglip_equals_the_pixels_of_its_processor(options, tmp_path):
+    processor = transformers.SiglipImageProcessor(**options)
+    processor.save_pretrained(tmp_path)
+    prepare = load_image_input(tmp_path)
+    rng = np.random.default_rng(0)
+    for size in ((480, 641), (224, 224), (100, 900), (3, 1)):
+        rgb = rng.integers(0, 256, (*size, 3), np.uint8)
+        inputs = processor(Image.fromarray(rgb), do_rescale=False, do_normalize=False)
+        pixels = np.asarray(prepare(rgb))
+        np.testing.assert_array_equal(pixels, np.asarray(inputs["pixel_values"][0]), strict=True)
+        assert pixels.flags.c_contiguous
 
 
 @pytest.mark.integration
