@@ -15,6 +15,11 @@ MAX_PIXELS = 200_000_000
 # When an image is downscaled, its long side is limited to this multiple of `short_side`.
 MAX_ASPECT = 8
 TRANSPOSED_ORIENTATIONS = (5, 6, 7, 8)  # These EXIF orientations swap rows and columns.
+# `resize_by_halving` is fast between these factors. Its interpolation would blur an image that
+# shrinks less, and would make thin lines uneven in an image that shrinks more.
+_MIN_HALVING_FACTOR = 1.25
+MAX_HALVING_FACTOR = 2.5
+_MAX_ROUNDING_DISTORTION = 0.01  # Decoders round the sides, which changes the aspect ratio.
 
 
 class DecodeError(Exception):
@@ -54,7 +59,17 @@ class Unscaled:
         # Halving is several times as fast as resizing by other factors.
         while rgb.shape[0] >= 2 * height and rgb.shape[1] >= 2 * width:
             rgb = halve(rgb)
-        rgb = resize(rgb, height, width)
+        return self._to_upright_srgb(resize(rgb, height, width))
+
+    def downscale_if_distorted(self, short_side: int | None) -> Pixels:
+        """Return upright sRGB pixels [h, w, 3], at the decoder's size if its pixels are square."""
+        width, height = self.size
+        pixel_ratio = (width / self.rgb.shape[1]) / (height / self.rgb.shape[0])
+        if abs(pixel_ratio - 1) > _MAX_ROUNDING_DISTORTION:
+            return self.downscale(short_side)
+        return self._to_upright_srgb(self.rgb)
+
+    def _to_upright_srgb(self, rgb: Pixels) -> Pixels:
         if self.convert_to_srgb is not None:
             rgb = self.convert_to_srgb(rgb)
         return _apply_orientation(rgb, self.orientation)
@@ -114,6 +129,19 @@ def resize(rgb: Pixels, height: int, width: int) -> Pixels:
     is_shrinking = height <= old_height and width <= old_width
     method = cv2.INTER_AREA if is_shrinking else cv2.INTER_CUBIC
     return np.asarray(cv2.resize(rgb, (width, height), interpolation=method), np.uint8)
+
+
+def resize_by_halving(rgb: Pixels, height: int, width: int) -> Pixels:
+    """Resize an image [h, w, 3] nearly as `resize` does, but in half the time for common factors.
+
+    OpenCV's area averaging is slow unless it halves. The image is therefore interpolated to twice
+    the new size and then halved, if this is about as accurate.
+    """
+    factor = max(rgb.shape[0] / height, rgb.shape[1] / width)
+    if not _MIN_HALVING_FACTOR < factor <= MAX_HALVING_FACTOR:
+        return resize(rgb, height, width)
+    doubled = cv2.resize(rgb, (2 * width, 2 * height), interpolation=cv2.INTER_LINEAR)
+    return halve(np.asarray(doubled, np.uint8))
 
 
 def thumbnail(rgb: Pixels, max_side: int = 224) -> Pixels:

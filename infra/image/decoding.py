@@ -59,14 +59,14 @@ _MIN_VISIBLE_CONTRAST = 64  # In levels from 0 to 255.
 
 
 def decode_file(
-    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool
+    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool, exact: bool
 ) -> Decoded:
     """Decode an image as described in `infra.image.pixels.decode`."""
     if not data:
         raise DecodeError("empty", "the file has no bytes")
     try:
         with decoding:  # This applies our Pillow settings, and hides warnings.
-            return _decode_or_repair(data, short_side, max_pixels, full_size=full_size)
+            return _decode_or_repair(data, short_side, max_pixels, full_size=full_size, exact=exact)
     except (DecodeError, MemoryError):
         raise
     except Exception as error:  # Decoders may raise any exception for a damaged file.
@@ -74,18 +74,18 @@ def decode_file(
 
 
 def _decode_or_repair(
-    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool
+    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool, exact: bool
 ) -> Decoded:
     """Decode a file. If that fails, decode a repaired copy, or re-raise if there is no repair."""
     try:
-        return _decode(data, short_side, max_pixels, full_size=full_size)
+        return _decode(data, short_side, max_pixels, full_size=full_size, exact=exact)
     except (OSError, SyntaxError, ValueError):
         repaired = repair(data)
         if repaired is None:
             raise
 
     content, errors = repaired
-    decoded = _decode(content, short_side, max_pixels, full_size=full_size)
+    decoded = _decode(content, short_side, max_pixels, full_size=full_size, exact=exact)
     return replace(decoded, repaired=errors + decoded.repaired)
 
 
@@ -99,9 +99,11 @@ def _repair_sony_colour_range(data: bytes) -> bytes:
     return data.replace(colour_box + b"\0", colour_box + b"\x80")
 
 
-def _decode(data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool) -> Decoded:
+def _decode(
+    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool, exact: bool
+) -> Decoded:
     """Decode a file to upright sRGB, downscaled to ``short_side``. Raises the decoders' errors."""
-    plain = _decode_plain_jpeg(data, short_side, max_pixels, full_size=full_size)
+    plain = _decode_plain_jpeg(data, short_side, max_pixels, full_size=full_size, exact=exact)
     if plain is not None:
         return plain
 
@@ -145,7 +147,7 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int, *, full_size: 
     # PQ and HLG are the HDR transfer functions.
     hdr = colour_codes is not None and colour_codes[1] in (PQ, HLG)
     return Decoded(
-        unscaled.downscale(short_side),
+        unscaled.downscale(short_side) if exact else unscaled.downscale_if_distorted(short_side),
         width,
         height,
         format_,
@@ -158,7 +160,7 @@ def _decode(data: bytes, short_side: int | None, max_pixels: int, *, full_size: 
 
 
 def _decode_plain_jpeg(
-    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool
+    data: bytes, short_side: int | None, max_pixels: int, *, full_size: bool, exact: bool
 ) -> Decoded | None:
     """Decode an intact JPEG without metadata, as img2dataset writes it. Other files give None.
 
@@ -201,7 +203,7 @@ def _decode_plain_jpeg(
     unscaled = Unscaled(rgb, (width, height))
     mode = "RGB" if num_channels == 3 else "L"
     return Decoded(
-        unscaled.downscale(short_side),
+        unscaled.downscale(short_side) if exact else unscaled.downscale_if_distorted(short_side),
         width,
         height,
         "JPEG",

@@ -34,6 +34,7 @@ def decode(
     max_pixels: int = MAX_PIXELS,
     *,
     full_size: bool = False,
+    exact: bool = True,
 ) -> Decoded:
     """Decode an image file to upright sRGB pixels, and optionally downscale it.
 
@@ -47,6 +48,8 @@ def decode(
         max_pixels: Images with more pixels are rejected before decoding.
         full_size: Whether to decode all pixels, and to return them too, as ``unscaled``. This is
             slower for large JPEGs, but faster than decoding them twice.
+        exact: Whether to downscale to exactly ``short_side``. Otherwise, the image is only reduced
+            by whole factors and may stay larger, which suits callers that resize it anyway.
 
     Raises:
         DecodeError: The file is damaged, too large or in an unsupported format.
@@ -55,7 +58,7 @@ def decode(
     # Commands that only read tables import this module, but do not need the decoders.
     from nextscale.infra.image.decoding import decode_file
 
-    return decode_file(data, short_side, max_pixels, full_size=full_size)
+    return decode_file(data, short_side, max_pixels, full_size=full_size, exact=exact)
 
 
 def resize_crop(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
@@ -64,6 +67,12 @@ def resize_crop(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
     Returns the result [height, width, 3], and the fraction of the pixels that was cropped away.
     Downscaling uses area averaging, and upscaling is bicubic.
     """
+    crop, cropped_fraction = crop_to_aspect(rgb, height, width)
+    return resize(crop, height, width), cropped_fraction
+
+
+def crop_to_aspect(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
+    """Return an image's centre in the shape of ``height`` x ``width``, and the lost fraction."""
     old_height, old_width = rgb.shape[:2]
     crop_height, crop_width = old_height, old_width
     if old_width * height >= old_height * width:
@@ -75,7 +84,7 @@ def resize_crop(rgb: Pixels, height: int, width: int) -> tuple[Pixels, float]:
     left = (old_width - crop_width) // 2
     crop = rgb[top : top + crop_height, left : left + crop_width]
     cropped_fraction = 1.0 - crop_height * crop_width / (old_height * old_width)
-    return resize(crop, height, width), cropped_fraction
+    return crop, cropped_fraction
 
 
 def encode_jpeg(rgb: Pixels, quality: int = 95) -> bytes:

@@ -44,7 +44,7 @@ class ImageText:
     """
 
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 7
+    version: ClassVar[int] = 8
 
     level: int = 256  # Resolution level to which images are resized and cropped.
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.

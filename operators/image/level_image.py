@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple
 
 from nextscale.infra.config import check_range
-from nextscale.infra.image.pixels import DecodeError, Pixels, decode, encode_jpeg, resize_crop
+from nextscale.infra.image.arrays import resize_by_halving
+from nextscale.infra.image.pixels import DecodeError, Pixels, crop_to_aspect, decode, encode_jpeg
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size, nearest_size
 from nextscale.operators.image.blurred_boxes import Boxes
@@ -92,7 +93,7 @@ class LevelImage:
         Raises:
             DecodeError: More than ``max_cropped`` would be lost (type ``too_elongated``).
         """
-        crop, cropped = resize_crop(rgb, *target)
+        crop, cropped = crop_to_aspect(rgb, *target)
         if cropped > self.max_cropped:
             raise DecodeError(
                 "too_elongated",
@@ -101,7 +102,7 @@ class LevelImage:
             )
 
         height, width = target
-        data = encode_jpeg(crop, self.jpeg_quality)
+        data = encode_jpeg(resize_by_halving(crop, height, width), self.jpeg_quality)
         return {"image": data, "width": width, "height": height, "cropped": cropped}
 
     def of_file(
@@ -123,7 +124,7 @@ class LevelImage:
         """
         # 1.5 times the target's short side is enough for an accurate reduction, and JPEGs can still
         # be decoded at a reduced scale.
-        decoded = decode(data, self.level * 3 // 2)
+        decoded = decode(data, self.level * 3 // 2, exact=False)
         bars = Bars.parse(crop)
         # `decoded.height` and `decoded.width` are the original size. `decoded.rgb` may be smaller.
         top, left, height, width = bars.box(decoded.height, decoded.width)

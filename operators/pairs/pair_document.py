@@ -42,7 +42,7 @@ class PairDocument:
 
     reads: ClassVar[tuple[str, ...]] = ("doc_id", "source", "task", "turns", "error")
     writes: ClassVar[pa.Schema] = DOCUMENT
-    version: ClassVar[int] = 5
+    version: ClassVar[int] = 6
 
     level: int = 256  # Resolution level to which images are resized and cropped.
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.

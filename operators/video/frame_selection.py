@@ -59,7 +59,7 @@ class FrameSelection:
     writes: ClassVar[pa.Schema] = pa.schema(
         [FRAMES.field(name) for name in ("candidates", "num_candidates", "num_kept")]
     )
-    version: ClassVar[int] = 9
+    version: ClassVar[int] = 10
 
     level: int = 512  # The resolution level of the kept frames, such as 256, 512 or 1024.
     # The maximum number of frames to keep per clip. The default is 5 up to level 512, and 3 above

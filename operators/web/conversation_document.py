@@ -23,7 +23,7 @@ class ConversationDocument(WebDocument):
     """
 
     task: ClassVar[str] = "conversation"
-    version: ClassVar[int] = 3
+    version: ClassVar[int] = 4
 
     # Unit of boxes and points in the texts, if their notation does not define one. Coordinates are
     # adjusted to the cropped image, unless this is `ignore`.

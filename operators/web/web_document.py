@@ -45,7 +45,7 @@ class WebDocument:
     )
     writes: ClassVar[pa.Schema] = DOCUMENT
     task: ClassVar[str] = TASK
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
     level: int = 256  # Resolution level of the images: 64, 128, 256, 512 or 1024.
     jpeg_quality: int = 95  # JPEG quality of the stored images, from 1 to 100.

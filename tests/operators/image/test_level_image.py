@@ -1,12 +1,13 @@
 """Images of any shape are resized and cropped to a level."""
 
 import io
+from pathlib import Path
 
 import numpy as np
 import pytest
 from PIL import Image
 
-from nextscale.infra.image.pixels import DecodeError
+from nextscale.infra.image.pixels import DecodeError, decode
 from nextscale.infra.sequence.paper_schedules import ROWS, nearest_row
 from nextscale.operators.image.level_image import LevelImage
 
@@ -57,3 +58,20 @@ def test_invalid_settings_are_rejected() -> None:
     ):
         with pytest.raises(ValueError, match=message):
             LevelImage(*settings)  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize("format_", ["JPEG", "PNG"])
+def test_a_file_is_resized_only_once(photos: Path, format_: str) -> None:
+    file = io.BytesIO()
+    Image.open(photos / "astronaut.png").save(file, format_)
+    rgb = decode(file.getvalue()).rgb
+    expected = AT_256.cut(rgb, (256, 256), (512, 512))
+    assert AT_256.of_file(file.getvalue())["image"] == expected["image"]
+
+
+def test_pixels_that_are_not_square_are_corrected_before_cropping() -> None:
+    file = io.BytesIO()
+    # These pixels are half as wide as high, so the image is displayed as a square.
+    Image.new("RGB", (1000, 500)).save(file, "JPEG", dpi=(200, 100))
+    result = AT_256.of_file(file.getvalue())
+    assert (result["height"], result["width"], result["cropped"]) == (256, 256, 0.0)
