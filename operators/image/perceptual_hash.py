@@ -13,6 +13,7 @@ and on such templates.
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import pairwise
 from typing import ClassVar
 
 import numpy as np
@@ -53,7 +54,7 @@ class PerceptualHash:
             "tiny_thumbnail", pa.binary(), "", "32 x 32 luma and 8 x 8 chroma; confirms duplicates"
         ),
     )
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         hashes = [None if rgb is None else perceptual_hash(rgb) for rgb in thumbnails_of(batch)]
@@ -66,11 +67,33 @@ class PerceptualHash:
 
 def tiny_thumbnail(rgb: Pixels) -> bytes:
     """Return the luma [32, 32] and then the chroma [8, 8, 2] of an image [h, w, 3], as uint8."""
-    # Sampling instead of exact means is twice as fast, but loses 5% of the resized copies.
-    small = cv2.resize(rgb, (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
-    planes = cv2.cvtColor(small, cv2.COLOR_RGB2YCrCb)
+    # Sampling instead of exact means would lose 5% of the resized copies.
+    small = cv2.resize(_average_rows(rgb), (_SIDE, _SIDE), interpolation=cv2.INTER_AREA)
+    planes = cv2.cvtColor(cv2.convertScaleAbs(small), cv2.COLOR_RGB2YCrCb)
     chroma = cv2.resize(planes[..., 1:], (_SIDE // 4, _SIDE // 4), interpolation=cv2.INTER_AREA)
     return bytes(planes[..., 0].tobytes() + chroma.tobytes())
+
+
+def _average_rows(rgb: Pixels) -> NDArray[np.float32]:
+    """Return the exact means [32, w, 3] of equally high bands of an image [h, w, 3].
+
+    Adding whole rows is faster than OpenCV's area averaging.
+    """
+    height, width = rgb.shape[:2]
+    rows = rgb.reshape(height, -1)
+    border_rows, remainders = np.divmod(np.arange(_SIDE + 1) * height, _SIDE)
+    sums = np.zeros((_SIDE, rows.shape[1]), np.float32)
+    for band, (start, end) in enumerate(pairwise(border_rows.tolist())):
+        if start < end:
+            cv2.reduce(rows[start:end], 0, cv2.REDUCE_SUM, sums[band : band + 1], cv2.CV_32F)
+
+    # A border between two bands lies in a row, whose upper part belongs to the earlier band.
+    upper_parts = rows[border_rows[1:-1]].astype(np.float32)
+    upper_parts *= remainders[1:-1, None].astype(np.float32) / _SIDE
+    sums[:-1] += upper_parts
+    sums[1:] -= upper_parts
+    sums *= _SIDE / height
+    return sums.reshape(_SIDE, width, 3)
 
 
 def local_differences(one: bytes, others: Sequence[bytes]) -> NDArray[np.float32]:

@@ -40,7 +40,7 @@ class PairProbe:
     """
 
     reads: ClassVar[tuple[str, ...]] = ("bytes", "input_bytes", "error")
-    version: ClassVar[int] = 4
+    version: ClassVar[int] = 5
 
     probe: Probe = field(default_factory=Probe)  # Settings for decoding the images.
 

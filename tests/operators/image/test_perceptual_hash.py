@@ -3,6 +3,7 @@
 import pickle
 from pathlib import Path
 
+import cv2
 import numpy as np
 import pyarrow as pa
 import pytest
@@ -10,7 +11,11 @@ from PIL import Image
 
 from nextscale.infra.image.pixels import Pixels, decode, encode_jpeg, resize_crop, to_struct
 from nextscale.infra.schema import ERROR
-from nextscale.operators.image.perceptual_hash import PerceptualHash, perceptual_hash
+from nextscale.operators.image.perceptual_hash import (
+    PerceptualHash,
+    perceptual_hash,
+    tiny_thumbnail,
+)
 
 
 @pytest.fixture(scope="module")
@@ -87,3 +92,12 @@ def test_the_operator_adds_its_column_and_leaves_failed_rows_null(images: list[P
     assert batch.schema.field("phash").equals(PerceptualHash.writes[0], check_metadata=True)
     assert PerceptualHash()(batch.slice(0, 0).drop_columns("phash"))["phash"].to_pylist() == []
     assert pickle.loads(pickle.dumps(PerceptualHash())) == PerceptualHash()
+
+
+@pytest.mark.parametrize("size", [(32, 32), (45, 77), (480, 640), (1001, 333)])
+def test_a_tiny_thumbnail_contains_exact_means(size: tuple[int, int]) -> None:
+    rgb = np.random.default_rng(0).integers(0, 256, (*size, 3), np.uint8)
+    means = cv2.resize(rgb, (32, 32), interpolation=cv2.INTER_AREA)
+    expected = cv2.cvtColor(means, cv2.COLOR_RGB2GRAY).ravel().astype(int)
+    luma = np.frombuffer(tiny_thumbnail(rgb), np.uint8)[: 32 * 32]
+    assert np.abs(luma - expected).max() <= 1
