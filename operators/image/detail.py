@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
 
+from nextscale.infra.image.arrays import MAX_HALVING_FACTOR, resize_by_halving
 from nextscale.infra.image.pixels import Pixels, decode, images_of
 from nextscale.infra.lazy_modules import cv2
 from nextscale.infra.schema import column, make_schema
@@ -20,6 +21,7 @@ from nextscale.operators.columns import append_rows, compute_rows
 
 _LUMA_SIDE = 64
 _CHROMA_SIDE = 16
+_OVERSAMPLING = 3  # Thumbnails are blurred at this multiple of their size.
 _LINES = 128  # About this many rows and columns are measured.
 _NOISE_ENERGY = 9  # Rounding and mild compression cause squared second differences up to this.
 # With 0.5, an ideal enlargement would tie with its original. This value prefers the original.
@@ -48,7 +50,7 @@ class Detail:
             "smooth_thumbnail", pa.binary(), "", "64 x 64 luma and 16 x 16 chroma; confirms crops"
         ),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         errors = batch["error"].to_pylist()
@@ -98,18 +100,20 @@ def _file_sharpness(file: dict[str, Any], rgb: Pixels) -> float:
 def measure_sharpness(rgb: Pixels) -> float:
     """Return the detail per pixel of an image [h, w, 3], about 1 for a sharp photograph."""
     height, width = rgb.shape[:2]
+    grey = np.asarray(cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY), np.uint8)
     # An odd stride visits all rows and columns of the JPEG blocks.
-    rows = rgb[:: (height // _LINES) | 1]
-    columns = rgb.take(np.arange(0, width, (width // _LINES) | 1), axis=1)
+    rows = grey[:: (height // _LINES) | 1]
+    columns = grey[:, :: (width // _LINES) | 1]
     return _sharpness_along(rows, axis=1) * _sharpness_along(columns, axis=0)
 
 
-def _sharpness_along(rgb: Pixels, axis: int) -> float:
-    """Return the detail per pixel along one axis of an image [h, w, 3]."""
-    grey = cv2.cvtColor(rgb, cv2.COLOR_RGB2GRAY)
-    slopes = np.diff(grey.astype(np.float32), axis=axis)
-    curvature_energy = np.maximum(np.diff(slopes, axis=axis) ** 2 - _NOISE_ENERGY, 0).sum()
-    slope_energy = np.square(slopes).sum()
+def _sharpness_along(grey: Pixels, axis: int) -> float:
+    """Return the detail per pixel along one axis of a grey image [h, w]."""
+    slopes = np.diff(grey.astype(np.int16), axis=axis)
+    curvature_energies = np.square(np.diff(slopes, axis=axis), dtype=np.float32)
+    curvature_energies -= _NOISE_ENERGY
+    curvature_energy = curvature_energies.clip(0, np.inf, out=curvature_energies).sum()
+    slope_energy = np.square(slopes, dtype=np.float32).sum()
     # This ratio grows with the squared frequency. It is 1 for a plain image, so its size decides.
     return float(((curvature_energy + 1) / (slope_energy + 1)) ** _SHARPNESS_POWER)
 
@@ -120,13 +124,35 @@ def smooth_thumbnail(rgb: Pixels) -> bytes:
     Unlike `tiny_thumbnail`, it is anti-aliased, so thin lines look the same after a crop has
     shifted them. Otherwise, a chart would differ from its crop as much as from another chart.
     """
-    small = cv2.resize(rgb, (3 * _LUMA_SIDE, 3 * _LUMA_SIDE), interpolation=cv2.INTER_AREA)
+    small_side = _OVERSAMPLING * _LUMA_SIDE
+    reduced = _halve_long_sides(rgb, MAX_HALVING_FACTOR * small_side)
+    small = resize_by_halving(reduced, small_side, small_side)
     planes = cv2.split(cv2.cvtColor(small, cv2.COLOR_RGB2YCrCb))
     data = b""
     for plane, side in zip(planes, (_LUMA_SIDE, _CHROMA_SIDE, _CHROMA_SIDE), strict=True):
-        blurred = cv2.GaussianBlur(plane, (0, 0), 0.4 * len(plane) / side)
+        # The chroma is reduced before the blur, whose time grows with its radius.
+        fine_side = _OVERSAMPLING * side
+        fine = cv2.resize(plane, (fine_side, fine_side), interpolation=cv2.INTER_AREA)
+        blurred = cv2.GaussianBlur(fine, (0, 0), 0.4 * _OVERSAMPLING)
         data += cv2.resize(blurred, (side, side), interpolation=cv2.INTER_AREA).tobytes()
     return data
+
+
+def _halve_long_sides(rgb: Pixels, max_side: float) -> Pixels:
+    """Halve each side of an image [h, w, 3] until it has at most ``max_side`` pixels.
+
+    This drops an odd last row or column, which `crop_differences` treats as a tiny crop.
+    """
+    while max(rgb.shape[:2]) > max_side:
+        row_step = 2 if rgb.shape[0] > max_side else 1
+        column_step = 2 if rgb.shape[1] > max_side else 1
+        height = rgb.shape[0] // row_step
+        width = rgb.shape[1] // column_step
+        even_part = rgb[: height * row_step, : width * column_step]
+        # Bilinear interpolation averages pairs of pixels here, and is fast for a single side too.
+        halved = cv2.resize(even_part, (width, height), interpolation=cv2.INTER_LINEAR)
+        rgb = np.asarray(halved, np.uint8)
+    return rgb
 
 
 def split_thumbnail(data: bytes) -> list[NDArray[np.float32]]:
