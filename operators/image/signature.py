@@ -24,11 +24,13 @@ _PORTRAIT_WIDTH = 496
 _TOP_ROWS = 56  # Text is only detected in two strips with these heights.
 _BOTTOM_ROWS = 88
 _PADDING = 8  # The detector misses text that touches the edge.
+_MIN_HEIGHT = 10  # The text in lower boxes is too small to read.
 _MAX_HEIGHT = 48  # Taller boxes are textures instead of lines of text.
+_MIN_ASPECT = 1.5  # Width divided by height. Narrower boxes contain too few letters.
 _MAX_DEGREES = 3  # Added text is horizontal, which text in the scene rarely is.
 _NEAR_EDGE = 24  # Maximum distance from the top or the bottom.
 _NEAR_SIDE = 48  # Maximum distance from the left or the right.
-_MIN_BOX_SCORE = 0.25  # Half of PaddleOCR's default, because signatures are small or translucent.
+_MIN_BOX_SCORE = 0.4  # PaddleOCR's default of 0.5 misses small or translucent signatures.
 _MIN_LINE_WIDTH = 96  # Padding short words to PaddleOCR's 320 pixels triples their time.
 _MIN_LETTERS = 3
 _SURE_SCORE = 0.95  # After a signature with this confidence, no further lines are read.
@@ -37,9 +39,10 @@ _SURE_SCORE = 0.95  # After a signature with this confidence, no further lines a
 # and on further photographs of ImageNet.
 _WORD_WIDTH = 56
 _LETTER_HEIGHTS = (5, 9, 17)
-_COLUMN_STEP = 4  # Only one of this many columns gets a line contrast.
+_COLUMN_STEP = 4  # This many columns share one line contrast.
 _NOISE_STEP = 2  # Steps of this many levels also occur in plain areas.
 _MIN_LINE_CONTRAST = 0.42
+_MIN_LINE_PLACES = 3  # A region needs this many places with a higher contrast.
 _MARGIN_ROWS = 12  # The margins of a region include the fainter parts of its text.
 _MARGIN_COLUMNS = 64
 _DETECTOR_STRIDE = 32  # The detector resizes images whose sides are not multiples of this.
@@ -88,7 +91,7 @@ class Signature:
         column("signature", pa.float32(), "0..1", "confidence of text that was added at an edge"),
         column("signature_text", pa.string(), "", "text of the signature; null if there is none"),
     )
-    version: ClassVar[int] = 2
+    version: ClassVar[int] = 3
     is_detector: ClassVar[bool] = True
 
     @property
@@ -124,9 +127,10 @@ def read_edges(rgb: Pixels) -> Iterator[Line]:
         right, bottom = box.max(axis=0).astype(int)
         dx, dy = box[1] - box[0]
         is_horizontal = abs(np.degrees(np.arctan2(dy, dx))) <= _MAX_DEGREES
-        is_too_tall = bottom - top > min(_MAX_HEIGHT, right - left)
+        max_height = min(_MAX_HEIGHT, (right - left) / _MIN_ASPECT)
+        has_line_shape = _MIN_HEIGHT <= bottom - top <= max_height
         # Skip boxes before reading, which takes longer than detecting them.
-        if not is_horizontal or is_too_tall:
+        if not is_horizontal or not has_line_shape:
             continue
 
         result = ocr(strips[top:bottom, left:right], use_det=False, use_rec=True)
@@ -147,9 +151,12 @@ def _detect_boxes(ocr: Any, strips: Pixels) -> Iterator[NDArray[np.float32]]:
     contours, _ = cv2.findContours(regions, cv2.RETR_EXTERNAL, cv2.CHAIN_APPROX_SIMPLE)
     for contour in contours:
         left, top, width, height = cv2.boundingRect(contour)
+        if is_line[top : top + height, left : left + width].sum() < _MIN_LINE_PLACES:
+            continue
+
         rows = _widen_to_stride(top, height, strips.shape[0])
         columns = _widen_to_stride(left * _COLUMN_STEP, width * _COLUMN_STEP, strips.shape[1])
-        boxes = ocr(strips[rows, columns], use_det=True, use_rec=False).boxes
+        boxes = ocr.text_det(strips[rows, columns]).boxes
         if boxes is not None:
             yield from boxes + np.array([columns.start, rows.start], np.float32)
 
@@ -168,14 +175,15 @@ def _measure_line_contrast(strips: Pixels) -> NDArray[np.float32]:
     """
     content = strips[_PADDING:-_PADDING, _PADDING:-_PADDING]
     # All channels count, because an orange date stamp may be as bright as its background.
-    channel_steps = cv2.split(cv2.absdiff(content[:, 2:], content[:, :-2]))
-    steps = np.max(channel_steps, axis=0).astype(np.float32)
+    blue, green, red = cv2.split(cv2.absdiff(content[:, 2:], content[:, :-2]))
+    steps = _pad(cv2.max(cv2.max(blue, green), red), rows=0, columns=_PADDING + 1)
     # Because of the roots, many faint strokes count more than a few strong edges.
-    roots = np.pad(np.sqrt(steps), ((0, 0), (_PADDING + 1, _PADDING + 1)))
-    mean_steps = cv2.blur(roots, (_WORD_WIDTH, 1))[:, ::_COLUMN_STEP] ** 2
+    roots = np.sqrt(steps, dtype=np.float32)
+    column_means = cv2.resize(roots, None, fx=1 / _COLUMN_STEP, fy=1, interpolation=cv2.INTER_AREA)
+    mean_steps = cv2.blur(column_means, (_WORD_WIDTH // _COLUMN_STEP, 1)) ** 2
     strokes = np.sqrt(np.sqrt(mean_steps + _NOISE_STEP))
     # The padding has no strokes, so text that touches the edge is only compared with one side.
-    strokes = np.pad(strokes, ((_PADDING, _PADDING), (0, 0)))
+    strokes = _pad(strokes, rows=_PADDING, columns=0)
 
     background = cv2.blur(strokes, (1, 3))
     contrasts = []
@@ -196,6 +204,11 @@ def _join_strips(rgb: Pixels) -> Pixels:
     top_strip = resize(rgb[:top_rows], _TOP_ROWS, new_width)
     bottom_strip = resize(rgb[-bottom_rows:], _BOTTOM_ROWS, new_width)
 
-    strips = np.concatenate([top_strip, bottom_strip])
-    padding = ((_PADDING, _PADDING), (_PADDING, _PADDING), (0, 0))
-    return np.pad(strips[..., ::-1], padding, constant_values=128)
+    strips = cv2.cvtColor(np.concatenate([top_strip, bottom_strip]), cv2.COLOR_RGB2BGR)
+    return _pad(strips, rows=_PADDING, columns=_PADDING, level=128)
+
+
+def _pad(image: NDArray[Any], rows: int, columns: int, level: int = 0) -> NDArray[Any]:
+    """Add rows and columns of one grey level on all sides, several times as fast as `np.pad`."""
+    sides = (rows, rows, columns, columns)
+    return cv2.copyMakeBorder(image, *sides, cv2.BORDER_CONSTANT, value=(level, level, level))

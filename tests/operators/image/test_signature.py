@@ -105,7 +105,7 @@ def test_a_date_as_bright_as_its_background_is_read() -> None:
 
 def test_the_detector_skips_most_of_a_photograph_without_text(photos: Path) -> None:
     images = [read(photos / name) for name in ("chelsea.png", "coffee.png", "retina.jpg")]
-    with patch("rapidocr.RapidOCR.__call__") as ocr:
+    with patch("rapidocr.ch_ppocr_det.TextDetector.__call__") as ocr:
         ocr.return_value.boxes = None
         scores([*images])
     # Count the pixels of all regions that were passed to the mocked detector.
