@@ -39,7 +39,7 @@ EXTRAS = {
     "wandb": "wandb",
     "vlm": "openai",
     "vllm": "vllm",
-    "ocr": "rapidocr onnxruntime",
+    "ocr": "rapidocr onnx onnxruntime",
     "text": "py3langid",
 }
 # Each of these extras also installs the extra that it maps to.

@@ -5,11 +5,12 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.installation import install_command
 from nextscale.infra.networks.hub import hash_file
 from nextscale.infra.networks.memory import cache_models
-from nextscale.operators.models.onnx_weights import zero_denormal_weights
 
 _DETECTOR = "PP-OCRv6_det_small.onnx"
 _RECOGNIZER = "PP-OCRv6_rec_small.onnx"
@@ -28,7 +29,7 @@ def ocr_identity(*, recognize: bool = True) -> str:
 
 def _find_models_folder() -> Path:
     """Return the folder of rapidocr's models. Raises ConfigError if it is not installed."""
-    for package in ("rapidocr", "onnxruntime"):
+    for package in ("rapidocr", "onnx", "onnxruntime"):
         if importlib.util.find_spec(package) is None:
             raise ConfigError(f"{package} is not installed: {install_command('ocr')}")
 
@@ -82,10 +83,27 @@ def _load_detector(settings: Any) -> Any:
     from omegaconf import DictConfig
     from rapidocr.ch_ppocr_det import TextDetector
 
-    model = zero_denormal_weights((_find_models_folder() / _DETECTOR).read_bytes())
+    model = read_without_denormals(_find_models_folder() / _DETECTOR)
     options = onnxruntime.SessionOptions()
     options.intra_op_num_threads = 1
     options.enable_cpu_mem_arena = False  # An arena would keep the memory of the largest image.
     session = onnxruntime.InferenceSession(model, options, providers=["CPUExecutionProvider"])
     config: Any = DictConfig({**settings, "session": session}, flags={"allow_objects": True})
     return TextDetector(config)
+
+
+def read_without_denormals(path: Path) -> bytes:
+    """Return a serialized ONNX model in which all denormal float32 weights are zero.
+
+    Numbers below 1e-38 do not affect the output, but Intel processors multiply them slowly.
+    onnxruntime's option for this would also change all other arithmetic of the calling thread.
+    """
+    import onnx
+
+    model = onnx.load(path)
+    for tensor in model.graph.initializer:
+        if tensor.data_type == onnx.TensorProto.FLOAT:
+            weights = onnx.numpy_helper.to_array(tensor).copy()
+            weights[np.abs(weights) < np.finfo(np.float32).smallest_normal] = 0
+            tensor.CopyFrom(onnx.numpy_helper.from_array(weights, tensor.name))
+    return bytes(model.SerializeToString())
