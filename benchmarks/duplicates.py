@@ -224,7 +224,7 @@ def search(folder: str, total: int = 4_000_000) -> None:
             hashes, started_s = np.unique(every[:count]), time.process_time()
             rows = pa.table({"row": np.arange(len(hashes)), "key": hashes})
             entries = HashSearch(4).create_entries(rows)
-            links = HashSearch(4).link(entries, np.ones(len(entries), np.bool_))
+            links = HashSearch(4).link(entries)
             _, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
             print(
                 f"| {name}, {count / 1e6:g} million | {len(hashes):,} | {len(linked_sets):,} | "

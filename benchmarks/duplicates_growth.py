@@ -3,16 +3,15 @@
     python -m benchmarks.duplicates_growth [ROWS] [KIND ...]
 
 A tenth of the rows are copies of earlier ones. The dataset grows twice: by rows without copies of
-earlier rows, and by rows whose copies touch all parts. Each search runs in a new process, and its
-tasks in another one, so that the driver is measured alone. Requests are the calls of `Storage`,
-without the scores that DuckDB reads.
+earlier rows, and by rows whose copies touch all parts. Each search runs in a new process, in a
+loop instead of on Ray. Requests are the calls of `Storage`, without the scores that DuckDB reads.
 """
 
 import multiprocessing
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -108,12 +107,6 @@ def peak_gb() -> float:
     return int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) / 1e6
 
 
-def run_task(work: Callable[..., Any], values: tuple[Any, ...]) -> tuple[Any, float, int, float]:
-    started_s = time.process_time()
-    requests.clear()
-    return work(*values), time.process_time() - started_s, len(requests), peak_gb()
-
-
 def create_phase(kind: Any, parts: list[list[Part]]) -> DuplicatesPhase:
     samples, scores, embeddings = (
         TableRecord(table, "", "", "sample_id", of_table)
@@ -127,43 +120,23 @@ def create_phase(kind: Any, parts: list[list[Part]]) -> DuplicatesPhase:
 def search(folder: str, kind: str, parts: list[list[Part]]) -> tuple[float, str]:
     """Update the duplicates. Returns the CPU seconds, and the other cells of the row."""
     phase, storage = create_phase(kind, parts), Storage(folder)
-    tasks = [(0.0, 0, 0.0)]
-    with ProcessPoolExecutor(1, SPAWN, count_requests) as worker:
+    with tempfile.TemporaryDirectory() as small:  # Imports are not measured.
+        few_rows = write_part(Storage(small), [kind], 0, 100, 0)
+        create_phase(kind, [few_rows]).materialize(Storage(small))
+    count_requests()
+    started_s = time.process_time()
+    record = phase.materialize(storage)
+    cpu_s = time.process_time() - started_s
 
-        def parallel_map(
-            work: Callable[..., Any], arguments: Iterable[tuple[Any, ...]]
-        ) -> Iterator[Any]:
-            for values in arguments:
-                result, *costs = worker.submit(run_task, work, values).result()
-                tasks.append(tuple(costs))
-                yield result
-
-        for name, module in list(sys.modules.items()):
-            if ".decisions.duplicates." in name and hasattr(module, "parallel_map"):
-                vars(module)["parallel_map"] = parallel_map
-        with tempfile.TemporaryDirectory() as small:  # so that imports are not measured
-            few_rows = write_part(Storage(small), [kind], 0, 100, 0)
-            create_phase(kind, [few_rows]).materialize(Storage(small))
-        del tasks[1:]
-        count_requests()
-        started_s = time.process_time()
-        record = phase.materialize(storage)
-        driver_s = time.process_time() - started_s
-    seconds, counts, peaks = zip(*tasks, strict=True)
+    num_requests = len(requests)
     sizes = {path: size for path, size, _ in storage.find(phase.table)}
-    state_mb = sum(sizes[path] for path in record.metadata.get("files", ())) / 1e6
-    return driver_s + sum(seconds), (
-        f"{driver_s:.2f} | {sum(seconds):.2f} | {peak_gb():.2f} | {max(peaks):.2f} | "
-        f"{len(requests) + sum(counts):,} | {state_mb:,.0f} | {record.metadata['copies']:,} | "
-        f"{record.version[:8]}"
-    )
+    index_mb = sum(sizes[path] for path in record.metadata.get("files", ())) / 1e6
+    cells = f"{cpu_s:.1f} | {peak_gb():.2f} | {num_requests:,} | {index_mb:,.0f}"
+    return cpu_s, f"{cells} | {record.metadata['copies']:,}"
 
 
 def main(num_rows: int, kinds: list[str]) -> None:
-    print(
-        "| kind | run | relative | driver s | tasks s | driver GB | task GB | requests | state MB "
-        f"| copies | result |\n{'|---' * 11}|"
-    )
+    print(f"| kind | run | relative | CPU s | GB | requests | index MB | copies |\n{'|---' * 8}|")
     added, parts, first_s = num_rows // 100, list[list[Part]](), dict[str, float]()
     with tempfile.TemporaryDirectory() as folder:
         for name, first, count, first_original in (

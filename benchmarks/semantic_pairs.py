@@ -10,7 +10,6 @@ search runs on mixtures of these vectors with known copies.
 import io
 import os
 import sys
-import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -26,19 +25,18 @@ from numpy.typing import NDArray
 from PIL import Image, ImageDraw, ImageEnhance, ImageFont, ImageOps
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
-from nextscale.infra.schema import ERROR_TYPE, digest
-from nextscale.infra.store.storage import Storage
+from nextscale.infra.schema import ERROR_TYPE
 from nextscale.operators.image.image_embedding import ImageEmbedding
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.buckets import find_linked_sets
 from nextscale.pipelines.decisions.duplicates.embeddings import (
+    ROWS_PER_CENTROID,
     EmbeddingSearch,
     Semantic,
-    write_centroids,
+    train_centroids,
 )
 
 SAME = {"exif_portrait_8": "exif_portrait_1"}  # the same image with different numbers on it
-PART_ROWS = 16_384
 
 Alter = Callable[[Image.Image], Image.Image]
 Vectors = NDArray[np.float32]
@@ -139,31 +137,19 @@ def copies_table(names: list[str], originals: Vectors, copies: dict[str, Vectors
     )
 
 
-class Dataset:
-    """Embeddings in parts, and the steps of the search that find their pairs."""
-
-    def __init__(self, folder: str, vectors: Vectors) -> None:
-        self.storage, halves = Storage(folder), vectors.astype(np.float16)
-        self.keys = pa.array([vector.tobytes() for vector in halves], pa.large_binary())
-        self.paths = []
-        for part, start in enumerate(range(0, len(vectors), PART_ROWS)):
-            rows = halves[start : start + PART_ROWS]
-            lists = pa.FixedSizeListArray.from_arrays(pa.array(rows.reshape(-1)), rows.shape[1])
-            ids = [digest(str(start + row)) for row in range(len(rows))]
-            columns = {"sample_id": ids, "embedding": lists.cast(pa.list_(pa.float16()))}
-            table = pa.table(columns)
-            self.paths.append(f"embeddings/part-{part:05d}.parquet")
-            self.storage.write_part(self.paths[-1], table, table.schema, "sample_id")
-
-    def find(self, semantic: Semantic, folder: str) -> set[tuple[int, int]]:
-        centroids, count = f"{folder}/centroids.parquet", len(self.keys)
-        write_centroids(self.storage, self.paths, semantic.count_clusters(count), centroids)
-        search = EmbeddingSearch(semantic, self.storage, centroids)
-        entries = search.create_entries(pa.table({"row": range(count), "key": self.keys}))
-        links = search.link(entries, np.ones(len(entries), np.bool_))
-        rows, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
-        pairs = rows[search.find_pairs(self.keys.take(rows), linked_sets)]
-        return {(a, b) for a, b in np.sort(pairs, axis=0).T.tolist()}
+def find_pairs(vectors: Vectors, semantic: Semantic) -> set[tuple[int, int]]:
+    """Return the similar pairs that the steps of the search find."""
+    search = EmbeddingSearch(semantic)
+    keys = pa.chunked_array([[vector.tobytes() for vector in vectors.astype(np.float16)]])
+    num_clusters = semantic.count_clusters(len(keys))
+    sample = np.random.default_rng(0).permutation(len(keys))[: ROWS_PER_CENTROID * num_clusters]
+    clusters = search.find_clusters(keys, train_centroids(keys.take(sample), num_clusters))
+    columns = {"row": range(len(keys)), "key": keys, "clusters": clusters.tolist()}
+    columns |= {"content": range(len(keys)), "is_query": [True] * len(keys)}
+    entries = search.create_entries(pa.table(columns))
+    rows, linked_sets = find_linked_sets(entries["row"].to_numpy()[search.link(entries)])
+    pairs = rows[search.find_pairs(keys.take(rows), linked_sets)]
+    return {(a, b) for a, b in np.sort(pairs, axis=0).T.tolist()}
 
 
 def search_table(vectors: Vectors) -> None:
@@ -172,16 +158,13 @@ def search_table(vectors: Vectors) -> None:
     vectors = np.random.default_rng(0).permutation(vectors)
     print(f"{len(vectors):,} real vectors")
     print("| threshold | probes | pairs | found |\n|---|---|---|---|")
-    with tempfile.TemporaryDirectory() as folder:
-        dataset = Dataset(folder, vectors)
-        for threshold in (0.8, 0.85, 0.9):
-            similar = np.triu(vectors @ vectors.T >= threshold, 1)
-            expected = {(a, b) for a, b in np.argwhere(similar).tolist()}
-            for probes in (2, 4, 8, 16):
-                semantic = Semantic(threshold=threshold, probes=probes)
-                pairs = dataset.find(semantic, f"pairs-{threshold}-{probes}")
-                recall = len(pairs & expected) / len(expected)
-                print(f"| {threshold} | {probes} | {len(expected):,} | {recall:.4f} |")
+    for threshold in (0.8, 0.85, 0.9):
+        similar = np.triu(vectors @ vectors.T >= threshold, 1)
+        expected = {(a, b) for a, b in np.argwhere(similar).tolist()}
+        for probes in (2, 4, 8, 16):
+            pairs = find_pairs(vectors, Semantic(threshold=threshold, probes=probes))
+            recall = len(pairs & expected) / len(expected)
+            print(f"| {threshold} | {probes} | {len(expected):,} | {recall:.4f} |")
 
 
 def large_search(vectors: Vectors, rows: int) -> None:
@@ -201,11 +184,9 @@ def large_search(vectors: Vectors, rows: int) -> None:
     mixtures[rows - num_copies :] = normalize(mixtures[:num_copies] + noise)
     cosines = (mixtures[:num_copies] * mixtures[rows - num_copies :]).sum(1)
     copies = {(row, rows - num_copies + row) for row in np.flatnonzero(cosines >= 0.951).tolist()}
-    with tempfile.TemporaryDirectory() as folder:
-        dataset = Dataset(folder, mixtures)
-        start_s = time.process_time()
-        pairs = dataset.find(Semantic(threshold=0.95), "pairs")
-        search_s = time.process_time() - start_s
+    start_s = time.process_time()
+    pairs = find_pairs(mixtures, Semantic(threshold=0.95))
+    search_s = time.process_time() - start_s
     print(
         f"\n{rows:,} rows of {vectors.shape[1]} numbers, one core: {search_s:.0f} s; "
         f"{len(pairs & copies) / len(copies):.4f} of {len(copies):,} known copies found "

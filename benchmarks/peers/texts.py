@@ -114,13 +114,13 @@ def find_copies(folder: str) -> tuple[int, set[int]]:
     batches = [rows[start : start + BATCH_ROWS] for start in range(0, len(rows), BATCH_ROWS)]
     keys = pa.concat_tables([Minhash()(batch) for batch in batches])["minhash"]
     entries = search.create_entries(pa.table({"row": range(len(rows)), "key": keys}).drop_null())
-    links = search.link(entries, np.ones(len(entries), np.bool_))
+    links = search.link(entries)
     linked, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
     columns = {"key": keys.take(linked), "linked_set": linked_sets, "was_kept": linked < 0}
-    columns |= dict.fromkeys(("row", "sample_id", "caption"), linked)
-    rows = pa.table(columns)
-    groups, _ = form_groups(rows, search)
-    return len(rows), {row["row"] for row in groups.to_pylist() if not row["representative"]}
+    columns |= {"row": linked, "sample_id": linked, "is_cut": linked < 0}
+    columns |= {"count": np.ones(len(linked), np.int64), "captions": [[0]] * len(linked)}
+    groups = form_groups(pa.table(columns), search).to_pylist()
+    return len(rows), {row["row"] for row in groups if row["group"] != row["row"]}
 
 
 def nextscale_duplicates(folder: str) -> Work:

@@ -1,9 +1,8 @@
 """The base of all deduplication methods: rows are only compared if they share a bucket.
 
 Each row has a *key*, such as a file hash, a MinHash signature or an embedding. A `Search` converts
-keys to index *entries*, so that similar keys share a bucket. Buckets are spread over 65,536
-*slots*, by which the work is divided among tasks. Linked sets and parts have slots too, so that
-other tasks can send rows to theirs. A *row number* combines a part and a position (`PART_SHIFT`).
+keys to *entries*, so that similar keys share a bucket. Buckets are spread over 65,536 *slots*, by
+which the work is divided among tasks.
 
 Rows that may be similar are *linked*. A *linked set* is a connected component of the graph of
 links, and is identified by its lowest row number. Duplicates are always in the same linked set, so
@@ -22,35 +21,39 @@ Integers = NDArray[np.int64]
 Mask = NDArray[np.bool_]
 
 NO_PAIRS: Integers = np.empty((2, 0), np.int64)
-_PREFIXES_PER_NEW_ENTRY = 32  # At most 1 in 32 unrelated entries passes the prefix filter.
-GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio, for Knuth's multiplicative hashing.
-PART_SHIFT = 32  # A row's global number is (part number << PART_SHIFT) + position in the part.
+_GOLDEN = np.uint64(0x9E3779B97F4A7C15)  # 2^64 / golden ratio, for Knuth's multiplicative hashing.
 
 
 @dataclass(frozen=True)
 class Search:
     """The search for equal keys. Subclasses also find similar ones."""
 
-    row_bytes: ClassVar[int] = 1 << 10  # An upper bound on the bytes that a step writes per row.
+    row_bytes: ClassVar[int] = 1 << 10  # An upper bound on the bytes that a step sends per row.
+    max_set_rows: ClassVar[int] = 1 << 17  # A larger linked set is cut into pieces.
 
-    def create_entries(self, members: pa.Table) -> pa.Table:
-        """Return the index entries for a table with the columns ``row``, ``key`` and ``key_hash``.
+    def create_entries(self, rows: pa.Table) -> pa.Table:
+        """Return the entries for a table with the columns ``row``, ``key`` and ``content``.
 
-        An entry has its ``row``, the columns that `link` needs, and a ``slot``: a 16-bit hash that
-        assigns it to a task. Similar rows must have entries with the same slot. Subclasses may set
-        ``is_probe`` for entries that only query the index, and are not stored in it.
+        An entry has its ``row``, the columns that `link` needs, and a ``slot``: a 16-bit number
+        that assigns it to a task. Similar rows must have entries with the same slot.
         """
-        buckets = members["key_hash"].to_numpy()
-        return pa.table({"slot": to_slots(buckets), "row": members["row"], "bucket": buckets})
+        buckets = rows["content"].to_numpy()
+        return pa.table({"slot": to_slots(buckets), "row": rows["row"], "bucket": buckets})
 
-    def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        """Return pairs of entry indices [2, links] that connect new entries to all similar ones.
+    def link(self, entries: pa.Table) -> Integers:
+        """Return pairs of entry indices [2, links] that connect all similar entries.
 
         The connection may be indirect. Links between rows that are not similar only cost time,
-        because `find_pairs` makes the final comparison. ``is_new`` has one flag per entry.
+        because `find_pairs` makes the final comparison.
         """
-        rows, sizes = find_shared_buckets(entries["bucket"].to_numpy(), is_new)
-        return link_all(rows, sizes)
+        return link_all(*find_shared_buckets(entries["bucket"].to_numpy()))
+
+    def sort_keys(self, rows: pa.Table) -> Hashes:
+        """Return a number for each row of `create_entries`, which is often close for similar rows.
+
+        A linked set that is too large for a task is sorted by these numbers, and then cut.
+        """
+        return np.asarray(rows["content"].to_numpy())
 
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Return the index pairs [2, pairs] of similar keys. Exact deduplication has none.
@@ -66,12 +69,12 @@ class Search:
 
 def mix(values: NDArray[Any]) -> Hashes:
     """Return a hash of each integer. Different integers have different hashes."""
-    hashes = values.astype(np.uint64) * GOLDEN
-    return (hashes ^ (hashes >> np.uint64(32))) * GOLDEN
+    hashes = values.astype(np.uint64) * _GOLDEN
+    return (hashes ^ (hashes >> np.uint64(32))) * _GOLDEN
 
 
 def to_slots(values: NDArray[Any]) -> NDArray[np.uint16]:
-    """Hash integers to 16-bit slots, which divide rows evenly among tasks (see `sorted_runs`)."""
+    """Hash integers to 16-bit slots, which divide rows evenly among tasks."""
     return (mix(values) >> np.uint64(48)).astype(np.uint16)
 
 
@@ -87,35 +90,28 @@ def count_equal(*columns: NDArray[Any]) -> Integers:
     return np.diff(np.flatnonzero(is_first), append=len(is_first))
 
 
-def find_shared_buckets(buckets: Hashes, is_new: Mask) -> tuple[Integers, Integers]:
-    """Find the buckets that contain several entries, at least one of which is new.
+def ranks_in_runs(values: NDArray[Any]) -> Integers:
+    """Return how many equal values precede each sorted value, such as [0, 1, 0] for [5, 5, 7]."""
+    return np.arange(len(values)) - np.searchsorted(values, values)
 
-    Args:
-        buckets: The bucket hash of each entry [entries]. Its high bits should be uniform.
-        is_new: Whether each entry was added by this update [entries].
+
+def distinct_pairs(first: NDArray[Any], second: NDArray[Any]) -> tuple[NDArray[Any], NDArray[Any]]:
+    """Return two columns without repeated rows, sorted by the first and then by the second."""
+    order = np.lexsort((second, first))
+    run_ends = np.cumsum(count_equal(first[order], second[order]))
+    distinct = order[run_ends - 1]
+    return first[distinct], second[distinct]
+
+
+def find_shared_buckets(buckets: Hashes) -> tuple[Integers, Integers]:
+    """Find the buckets that contain several entries, given the bucket of each entry [entries].
 
     Returns:
         The indices of the entries in such buckets, sorted by bucket, and the size of each bucket.
     """
-    if is_new.all():
-        rows = np.argsort(buckets)
-    else:
-        # A lookup table of hash prefixes excludes most old entries much faster than sorting would.
-        num_new = int(np.count_nonzero(is_new))
-        prefix_bits = (_PREFIXES_PER_NEW_ENTRY * num_new + 1).bit_length()
-        prefixes = (buckets >> np.uint64(64 - prefix_bits)).view(np.int64)
-        is_new_prefix = np.zeros(1 << prefix_bits, np.bool_)
-        is_new_prefix[prefixes[is_new]] = True
-        rows = np.flatnonzero(is_new_prefix.take(prefixes))
-        rows = rows[np.argsort(buckets[rows])]
-
+    rows = np.argsort(buckets)
     sizes = count_equal(buckets[rows])
-    rows = rows[np.repeat(sizes > 1, sizes)]
-    sizes = sizes[sizes > 1]
-
-    starts = np.cumsum(sizes) - sizes
-    has_new = np.logical_or.reduceat(is_new[rows], starts)
-    return rows[np.repeat(has_new, sizes)], sizes[has_new]
+    return rows[np.repeat(sizes > 1, sizes)], sizes[sizes > 1]
 
 
 def link_all(rows: Integers, sizes: Integers) -> Integers:

@@ -7,7 +7,9 @@ or two colours of a product agree nearly everywhere.
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import cache
 from itertools import product
+from typing import ClassVar
 
 import numpy as np
 import pyarrow as pa
@@ -16,11 +18,13 @@ from numpy.typing import NDArray
 from nextscale.infra.config import check_range
 from nextscale.infra.lazy_modules import cv2
 from nextscale.operators.image.detail import split_thumbnail
-from nextscale.pipelines.decisions.duplicates.buckets import NO_PAIRS, Integers
+from nextscale.pipelines.decisions.duplicates.buckets import NO_PAIRS, Integers, Mask, ranks_in_runs
 from nextscale.pipelines.decisions.duplicates.embeddings import (
     EmbeddingSearch,
     Semantic,
+    group_indices,
     index_blocks,
+    normalize,
 )
 
 Floats = NDArray[np.float32]
@@ -44,6 +48,8 @@ _MAX_MOVES = 6  # The fine search moves a window at most this often with each st
 _COARSE_SIDE = 10
 _FINE_SIDE = 20
 _PLANE_SIDES = (36, 8, 8)
+_LUMA_SIDE = 64
+_COARSE_RANK = 32  # The blurred windows of the coarse search span this many dimensions.
 _BLUR = 0.6  # The standard deviation of the resampling filter, in resampled pixels.
 _STORED_VARIANCE = 0.25  # The variance of the filter of `smooth_thumbnail`, in squared pixels.
 _MAX_COARSE_ERROR = 0.35  # Relative to the contrast. Most copies stay below 0.15.
@@ -51,6 +57,7 @@ _MIN_CONTRAST = 15  # This is added to the local contrast, to tolerate noise in 
 _MAX_TONE_SHIFT = 6  # In grey levels. A larger shift may be another colour of a product.
 # An image is compared with at most this many others, so that costs stay linear.
 MAX_CANDIDATES = 4
+CANDIDATE_BYTES = 4700  # The size of a pair of row numbers with one thumbnail.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -73,6 +80,45 @@ class Cropped(Semantic):
 class CandidateSearch(EmbeddingSearch):
     """The search for the few most similar images, which are worth comparing by their pixels."""
 
+    # A task takes up to three minutes for this many copies of one image.
+    max_set_rows: ClassVar[int] = 1 << 15
+
+    def find_candidates(self, entries: pa.Table) -> tuple[Integers, Floats]:
+        """Pair each query with up to `MAX_CANDIDATES` earlier rows in each of its clusters.
+
+        Rows are in the order of their generations and contents. If rows chose among all others, the
+        copies of an image and the copies of its crop could each keep to themselves.
+
+        Returns:
+            The indices [2, pairs] of the queries and of their candidates, and the cosines [pairs].
+        """
+        contents = entries["content"].to_numpy()
+        is_query = entries["is_query"].to_numpy()
+        is_stored = entries["is_stored"].to_numpy()
+        order = np.lexsort((entries["row"].to_numpy(), contents, entries["generation"].to_numpy()))
+
+        pair_blocks = [NO_PAIRS]
+        cosine_blocks = [np.zeros(0, np.float32)]
+        for indices in group_indices(entries["slot"].to_numpy()[order]):
+            rows = order[indices]
+            # Other blocks may have the same content. Such repeats are paired with the first one as
+            # the best possible candidates, and then left out, so that they displace no others.
+            _, firsts, inverse = np.unique(contents[rows], return_index=True, return_inverse=True)
+            repeats = np.stack([rows, rows[firsts[inverse]]])
+            repeats = repeats[:, repeats[0] != repeats[1]]
+            pair_blocks.append(repeats)
+            cosine_blocks.append(np.full(repeats.shape[1], np.inf, np.float32))
+
+            distinct = rows[np.sort(firsts)]
+            if is_query[distinct].any():
+                vectors = normalize(entries["key"].take(distinct))
+                pairs, cosines = self._nearest_earlier(
+                    vectors, is_query[distinct], is_stored[distinct]
+                )
+                pair_blocks.append(distinct[pairs])
+                cosine_blocks.append(cosines)
+        return np.hstack(pair_blocks), np.concatenate(cosine_blocks)
+
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Pair each key with up to `MAX_CANDIDATES` earlier keys of its linked set.
 
@@ -81,23 +127,38 @@ class CandidateSearch(EmbeddingSearch):
         pair_blocks = [NO_PAIRS]
         cosine_blocks = [np.zeros(0, np.float32)]
         for rows, vectors, is_stored in self._clusters_of_sets(keys, linked_sets):
-            stored_rows = rows[is_stored]
-            stored_vectors = vectors[is_stored]
-            for queries in index_blocks(np.arange(len(rows))):
-                cosines = vectors[queries] @ stored_vectors.T
-                cosines[rows[queries, None] <= stored_rows] = -1
-                nearest = np.argsort(-cosines, axis=1, kind="stable")[:, :MAX_CANDIDATES]
-                cosines = np.take_along_axis(cosines, nearest, axis=1)
-                is_similar = cosines >= self.threshold
-                later_rows = np.repeat(rows[queries], is_similar.sum(axis=1))
-                pair_blocks.append(np.stack([later_rows, stored_rows[nearest[is_similar]]]))
-                cosine_blocks.append(cosines[is_similar])
+            pairs, cosines = self._nearest_earlier(vectors, np.ones(len(rows), np.bool_), is_stored)
+            pair_blocks.append(rows[pairs])
+            cosine_blocks.append(cosines)
 
         # A key may have candidates in several clusters.
         pairs = np.hstack(pair_blocks)
         pairs = pairs[:, np.lexsort((-np.concatenate(cosine_blocks), pairs[0]))]
-        ranks = np.arange(pairs.shape[1]) - np.searchsorted(pairs[0], pairs[0])
-        return pairs[:, ranks < MAX_CANDIDATES]
+        return pairs[:, ranks_in_runs(pairs[0]) < MAX_CANDIDATES]
+
+    def _nearest_earlier(
+        self, vectors: Floats, is_query: Mask, is_stored: Mask
+    ) -> tuple[Integers, Floats]:
+        """Pair each query with the `MAX_CANDIDATES` most similar stored vectors before it.
+
+        Both masks select from the unit ``vectors`` [n, dim]. Returns the index pairs [2, pairs]
+        that reach the threshold, and their cosines [pairs].
+        """
+        stored = np.flatnonzero(is_stored)
+        stored_vectors = vectors[stored]
+        pair_blocks = [NO_PAIRS]
+        cosine_blocks = [np.zeros(0, np.float32)]
+        for queries in index_blocks(np.flatnonzero(is_query)):
+            num_earlier = np.searchsorted(stored, queries[-1])
+            cosines = vectors[queries] @ stored_vectors[:num_earlier].T
+            cosines[queries[:, None] <= stored[:num_earlier]] = -1
+            for _ in range(min(MAX_CANDIDATES, num_earlier)):
+                best = np.arange(len(queries)), cosines.argmax(axis=1)
+                is_similar = cosines[best] >= self.threshold
+                pair_blocks.append(np.stack([queries, stored[best[1]]])[:, is_similar])
+                cosine_blocks.append(cosines[best][is_similar])
+                cosines[best] = -1
+        return np.hstack(pair_blocks), np.concatenate(cosine_blocks)
 
 
 def crop_differences(thumbnail: bytes, others: Sequence[bytes]) -> Floats:
@@ -115,11 +176,12 @@ def _compare(first: list[Floats], second: list[Floats]) -> float:
     """Align the planes of two thumbnails, and return their largest relative difference."""
     matches = []
     for whole, crop in ((first, second), (second, first)):
-        views = _resample(whole[0], _WINDOWS, _WINDOWS, _COARSE_SIDE)
-        for planes in (crop, [np.fliplr(plane) for plane in crop]):
-            target = _resample(planes[0], _WHOLE, _WHOLE, _COARSE_SIDE)
-            error, row, column = _best_view(views, target)
-            if error <= _MAX_COARSE_ERROR * (planes[0].std() + 1):
+        max_error = _MAX_COARSE_ERROR * (crop[0].std() + 1)
+        for is_mirrored, errors in enumerate(_coarse_errors(whole[0], crop[0])):
+            row, column = divmod(int(errors.argmin()), len(_WINDOWS))
+            error = errors[row, column]
+            if error <= max_error:
+                planes = [np.fliplr(plane) for plane in crop] if is_mirrored else crop
                 matches.append((error, whole, planes, _WINDOWS[[row]], _WINDOWS[[column]]))
 
     # The coarse search cannot distinguish a nearly symmetric image from its mirror image.
@@ -129,6 +191,39 @@ def _compare(first: list[Floats], second: list[Floats]) -> float:
         windows = _refine_windows(whole[0], crop[0], rows, columns)
         differences.append(_largest_difference(whole, crop, *windows))
     return min(differences)
+
+
+def _coarse_errors(whole: Floats, crop: Floats) -> Floats:
+    """Return the RMS errors [2, windows, windows] of all coarse views against a crop's luma plane.
+
+    The second result is for the mirrored crop. Most candidates end here, so the views are never
+    formed: |view - target|² = |view|² - 2 view·target + |target|², in a basis of few dimensions.
+    """
+    basis, filters, filter_products = _coarse_filters()
+    num_windows = len(filters)
+    mean = whole.mean()  # Smaller values keep the rounding errors of the sum small.
+    unscaled = filters[0] @ basis.T  # The first window is the whole image.
+    target = unscaled @ (crop - mean) @ unscaled.T
+    targets = np.stack([target, np.fliplr(target)])
+
+    # These are the views' rows [windows, side, rank], before their columns are filtered.
+    reduced = basis.T @ (whole - mean) @ basis
+    rows = (filters.reshape(-1, _COARSE_RANK) @ reduced).reshape(filters.shape)
+    row_products = (rows.swapaxes(1, 2).copy() @ rows).reshape(num_windows, -1)
+    view_norms = row_products @ filter_products.T
+    columns = (targets[:, None] @ filters).reshape(2, num_windows, -1)
+    products = rows.reshape(num_windows, -1) @ columns.swapaxes(1, 2)
+    squared_errors = view_norms - 2 * products + np.square(target).sum()
+    return np.asarray(np.sqrt(np.maximum(squared_errors, 0) / target.size), np.float32)
+
+
+@cache
+def _coarse_filters() -> tuple[Floats, Floats, Floats]:
+    """Return a basis [64, rank], the coarse filters [windows, side, rank] in it, and their FᵀF."""
+    filters = _filters(_WINDOWS, _COARSE_SIDE, _LUMA_SIDE)
+    basis = np.linalg.svd(filters, full_matrices=False).Vh[:_COARSE_RANK].T.copy()
+    filters = (filters @ basis).reshape(len(_WINDOWS), _COARSE_SIDE, _COARSE_RANK)
+    return basis, filters, (filters.swapaxes(1, 2) @ filters).reshape(len(_WINDOWS), -1)
 
 
 def _refine_windows(
@@ -141,7 +236,7 @@ def _refine_windows(
             moved_rows = rows + step * _MOVES
             moved_columns = columns + step * _MOVES
             views = _resample(whole, moved_rows, moved_columns, _FINE_SIDE)
-            _, row, column = _best_view(views, target)
+            row, column = _best_view(views, target)
             if row == column == 0:  # The first move leaves a window in place.
                 break
             rows = moved_rows[[row]]
@@ -176,12 +271,11 @@ def _tone_shift(luma: Floats, residuals: Floats) -> Floats:
     return np.asarray(np.clip(shift, -_MAX_TONE_SHIFT, _MAX_TONE_SHIFT), np.float32)
 
 
-def _best_view(views: Floats, target: Floats) -> tuple[float, int, int]:
-    """Return the RMS error and both window indices of the view that is closest to ``target``."""
+def _best_view(views: Floats, target: Floats) -> tuple[int, int]:
+    """Return both window indices of the view that is closest to ``target``."""
     differences = views - target
     errors = np.einsum("rcyx,rcyx->rc", differences, differences)
-    row, column = divmod(int(errors.argmin()), errors.shape[1])
-    return float(np.sqrt(errors[row, column] / target.size)), row, column
+    return divmod(int(errors.argmin()), errors.shape[1])
 
 
 def _resample(plane: Floats, rows: Floats, columns: Floats, side: int) -> Floats:

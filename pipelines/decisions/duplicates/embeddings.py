@@ -1,14 +1,14 @@
 """Semantic deduplication: find pairs of images with similar embeddings, in tables of any size.
 
-The index is an inverted file: k-means clusters a sample of the embeddings, and each row is stored
-in its nearest cluster. A new row is compared with the rows of several near clusters.
+The search uses an inverted file: k-means clusters a sample of the embeddings, and each row is
+stored in its nearest cluster. A query is compared with the rows of several near clusters.
 
-The centroids are kept while a dataset grows, until it needs twice as many. Above `EXACT_ROWS` rows,
-an incremental update can therefore find slightly different pairs than a fresh run.
+The centroids are kept while a dataset grows (see `index`). Above `EXACT_ROWS` rows, an update can
+therefore find slightly different pairs than a fresh run.
 """
 
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, ClassVar
@@ -26,21 +26,23 @@ from nextscale.infra.store.storage import Storage
 from nextscale.operators.vectors import to_matrix
 from nextscale.pipelines.decisions.duplicates.buckets import (
     NO_PAIRS,
+    Hashes,
     Integers,
     Mask,
     Search,
     count_equal,
     find_linked_sets,
+    find_shared_buckets,
+    link_all,
+    ranks_in_runs,
     to_array,
-    to_slots,
 )
 
 EXACT_ROWS = 4096  # Up to this number of rows, all pairs are compared.
 MAX_CLUSTERS = 1 << 16
-SAMPLED_PARTS = 64  # The k-means sample comes from at most this many parts.
-SAMPLED_ROWS = 1 << 18  # The largest k-means sample takes 1.3 GB at 1,280 dimensions.
+REGION_CLUSTERS = 256  # Centroids are trained separately for regions with about this many.
 ROWS_PER_CENTROID = 64  # The k-means sample has this many rows per cluster.
-BLOCK_ROWS = 1024  # Similarities are computed in square blocks of this size.
+MATRIX_ROWS = 1024  # Similarities are computed in square blocks of this size.
 # A row is paired with at most this number of rows of a cluster, so that thousands of similar images
 # cost linear time.
 MAX_PAIRS = 64
@@ -102,8 +104,6 @@ class EmbeddingSearch(Search):
     row_bytes: ClassVar[int] = 1 << 14
 
     semantic: Semantic
-    storage: Storage
-    centroids: str = ""  # The file from `write_centroids`. Without it, there is one cluster.
 
     @property
     def threshold(self) -> float:
@@ -111,33 +111,32 @@ class EmbeddingSearch(Search):
         assert self.semantic.threshold is not None
         return self.semantic.threshold - ROUNDING
 
-    def create_entries(self, members: pa.Table) -> pa.Table:
+    def create_entries(self, rows: pa.Table) -> pa.Table:
         """Return a stored entry for each row's nearest cluster, and probes for the next nearest.
 
-        A probe is an index entry that is compared with a cluster's rows, but is not stored there.
-        Without centroids, all rows are in cluster 0.
+        A probe is compared with a cluster's rows, but others are not compared with it. ``rows``
+        also has the columns of `index.assign_clusters`. An entry's ``slot`` is its cluster.
         """
-        nearest = np.zeros((len(members), 1), np.int64)
-        if self.centroids:
-            centroids = self.storage.read_table(self.centroids)
-            if len(centroids):
-                vectors = _normalize(members["key"])
-                nearest = self._find_clusters(vectors, _normalize(centroids["centroid"]))
+        clusters = pc.list_flatten(rows["clusters"]).to_numpy().reshape(len(rows), -1)
+        indices, ranks = np.nonzero(clusters >= 0)
+        entries = rows.drop_columns("clusters").take(indices)
+        entries = entries.append_column("slot", pa.array(clusters[indices, ranks]))
+        return entries.append_column("is_stored", pa.array(ranks == 0))
 
-        # `nearest` [rows, probes] lists clusters from near to far, with -1 for distant ones.
-        rows, ranks = np.nonzero(nearest >= 0)
-        clusters = nearest[rows, ranks]
-        columns = {"slot": to_slots(clusters), "cluster": clusters, "is_probe": ranks > 0}
-        return pa.table(columns | {name: members[name].take(rows) for name in ("row", "key")})
+    def sort_keys(self, rows: pa.Table) -> Hashes:
+        """Return each row's cluster. The clusters of one region have consecutive numbers."""
+        return np.asarray(pc.list_element(rows["clusters"], 0).to_numpy(), np.uint64)
 
-    def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        """Return index pairs [2, links] that connect new entries to similar ones in a cluster."""
-        keys = entries["key"].combine_chunks()
-        is_stored = ~entries["is_probe"].to_numpy()
-        links = [NO_PAIRS]
-        for rows in _group_indices(entries["cluster"].to_numpy()):
-            if is_new[rows].any():
-                pairs = self._compare(_normalize(keys.take(rows)), is_new[rows], is_stored[rows])
+    def link(self, entries: pa.Table) -> Integers:
+        """Return index pairs [2, links] that connect queries to similar rows of their clusters."""
+        is_query = entries["is_query"].to_numpy()
+        is_stored = entries["is_stored"].to_numpy()
+        # Equal rows in different blocks of a part may both be known, so that neither is a query.
+        links = [link_all(*find_shared_buckets(entries["content"].to_numpy()))]
+        for rows in group_indices(entries["slot"].to_numpy()):
+            if is_query[rows].any():
+                vectors = normalize(entries["key"].take(rows))
+                pairs = self._compare(vectors, is_query[rows], is_stored[rows])
                 # One link per row, to the lowest row of its set, connects as much as all pairs do.
                 links.append(rows[find_linked_sets(pairs)])
         return np.concatenate(links, axis=1)
@@ -158,8 +157,8 @@ class EmbeddingSearch(Search):
         self, keys: pa.Array, linked_sets: Integers
     ) -> Iterator[tuple[Integers, Vectors, Mask]]:
         """Yield each cluster's key indices, their unit vectors, and which of them it stores."""
-        for set_rows in _group_indices(linked_sets):
-            vectors = _normalize(keys.take(set_rows))
+        for set_rows in group_indices(linked_sets):
+            vectors = normalize(keys.take(set_rows))
             nearest = np.zeros((len(set_rows), 1), np.int64)
             num_clusters = self.semantic.count_clusters(len(set_rows))
             if num_clusters > 1:
@@ -168,9 +167,13 @@ class EmbeddingSearch(Search):
             # `nearest` lists each vector's clusters from near to far, with -1 for distant ones. A
             # vector queries all of its near clusters, but is only stored in the nearest (rank 0).
             vector_indices, ranks = np.nonzero(nearest >= 0)
-            for cluster_entries in _group_indices(nearest[vector_indices, ranks]):
+            for cluster_entries in group_indices(nearest[vector_indices, ranks]):
                 members = vector_indices[cluster_entries]
                 yield set_rows[members], vectors[members], ranks[cluster_entries] == 0
+
+    def find_clusters(self, keys: pa.ChunkedArray, centroids: pa.ChunkedArray) -> Integers:
+        """Return `_find_clusters` for embeddings and centroids that are encoded as keys."""
+        return self._find_clusters(normalize(keys), normalize(centroids))
 
     @_one_thread()
     def _find_clusters(self, vectors: Vectors, centroids: Vectors) -> Integers:
@@ -198,7 +201,7 @@ class EmbeddingSearch(Search):
                 block = np.stack([queries[rows], stored[columns]])
                 block = block[:, block[0] != block[1]]
                 # Pairs are sorted by query, so this counts the query's earlier pairs in the block.
-                num_before = np.arange(block.shape[1]) - np.searchsorted(block[0], block[0])
+                num_before = ranks_in_runs(block[0])
                 pairs.append(block[:, counts[block[0]] + num_before < MAX_PAIRS])
                 np.add.at(counts, block[0], 1)
         return np.concatenate(pairs, axis=1)
@@ -206,48 +209,39 @@ class EmbeddingSearch(Search):
 
 def add_embeddings(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
     """Return the rows that have an embedding in a file, with its float16 bytes as ``key``."""
-    table = storage.read_table(path, ["sample_id", "embedding"]).drop_null()
-    positions = pc.index_in(rows["sample_id"], value_set=table["sample_id"].combine_chunks())
-    rows = rows.filter(positions.is_valid()).drop_columns("key")
-    return rows.append_column("key", _to_keys(table["embedding"].take(positions.drop_null())))
+    ids = storage.read_table(path, ["sample_id"])["sample_id"].combine_chunks()
+    positions = pc.index_in(rows["sample_id"], value_set=ids)
+    embeddings = storage.read_rows(path, positions.drop_null().to_numpy(), ["embedding"]).column(0)
+    vectors, has_vector = to_matrix(embeddings)
+    rows = rows.filter(positions.is_valid()).filter(has_vector).drop_columns("key")
+    return rows.append_column("key", _to_keys(vectors))
 
 
-def _to_keys(embeddings: pa.ChunkedArray) -> pa.Array:
-    """Encode each embedding as the bytes of a float16 vector."""
-    vectors = to_matrix(embeddings)[0].astype(np.float16)
-    return pa.array([vector.tobytes() for vector in vectors], pa.large_binary())
+def _to_keys(vectors: Vectors) -> pa.Array:
+    """Encode each vector of [n, dim] as its bytes in float16."""
+    return pa.array([vector.tobytes() for vector in vectors.astype(np.float16)], pa.large_binary())
 
 
-def write_centroids(storage: Storage, parts: Sequence[str], num_clusters: int, path: str) -> None:
-    """Run k-means on a sample of embeddings, and write the centroids to a Parquet file.
+@_one_thread()
+def train_centroids(keys: pa.ChunkedArray, num_clusters: int) -> pa.Array:
+    """Return about ``num_clusters`` k-means centroids as keys, for a sample in random order.
 
-    The file also lists the sampled ids, so that a takedown can find centroids that depend on a
-    removed sample.
-
-    Args:
-        storage: The workspace.
-        parts: The Parquet files with the embeddings.
-        num_clusters: The number of centroids to compute.
-        path: The file to write.
+    The sample is first divided into regions, which get centroids in proportion to their rows. For
+    16,384 clusters, this takes a fiftieth of the time of a single k-means.
     """
-    stride = ceil_div(len(parts), SAMPLED_PARTS)
-    parts = parts[::stride]
-    sample_size = min(SAMPLED_ROWS, ROWS_PER_CENTROID * num_clusters)
-    rows_per_part = ceil_div(sample_size, len(parts))
-    tables = (storage.read_table(part, ["sample_id", "embedding"]).drop_null() for part in parts)
-    # Parts are sorted by id, and ids are hashes, so the first rows are a random sample.
-    sample = pa.concat_tables(
-        table.take(np.arange(min(rows_per_part, len(table)))) for table in tables
-    )
+    faiss = import_faiss()
+    num_regions = ceil_div(num_clusters, REGION_CLUSTERS)
+    centres = _train_kmeans(normalize(keys[: ROWS_PER_CENTROID * num_regions]), num_regions)
+    regions = []
+    for rows in index_blocks(np.arange(len(keys))):
+        _, nearest = faiss.knn(normalize(keys.take(rows)), centres, 1, faiss.METRIC_INNER_PRODUCT)
+        regions.append(nearest[:, 0])
 
-    keys = []
-    if len(sample):
-        centroids = _train_kmeans(_normalize(_to_keys(sample["embedding"])), num_clusters)
-        keys = [centroid.tobytes() for centroid in centroids.astype(np.float16)]
-    # The first centroid's row carries the ids of the whole sample.
-    ids = [sample["sample_id"].to_pylist() if row == 0 else [] for row in range(len(keys))]
-    schema = pa.schema([("centroid", pa.binary()), ("sample_ids", pa.list_(pa.string()))])
-    storage.write_rows(path, pa.table([keys, ids], schema))
+    centroids = []
+    for rows in group_indices(np.concatenate(regions)):
+        region_clusters = ceil_div(num_clusters * len(rows), len(keys))
+        centroids.append(_train_kmeans(normalize(keys.take(rows)), region_clusters))
+    return _to_keys(np.concatenate(centroids))
 
 
 @_one_thread()
@@ -265,14 +259,14 @@ def _train_kmeans(vectors: Vectors, num_clusters: int) -> Vectors:
     return kmeans.centroids
 
 
-def _normalize(keys: pa.Array | pa.ChunkedArray) -> Vectors:
+def normalize(keys: pa.Array | pa.ChunkedArray) -> Vectors:
     """Decode float16 byte strings to float32 vectors [n, dim] of unit length."""
     vectors = to_array(keys, np.float16).astype(np.float32)
     import_faiss().normalize_L2(vectors)
     return vectors
 
 
-def _group_indices(values: Integers) -> list[Integers]:
+def group_indices(values: Integers) -> list[Integers]:
     """Return one array of ascending indices for each distinct value."""
     order = np.argsort(values, kind="stable")
     ends = np.cumsum(count_equal(values[order]))
@@ -280,5 +274,5 @@ def _group_indices(values: Integers) -> list[Integers]:
 
 
 def index_blocks(rows: Integers) -> Iterator[Integers]:
-    """Yield the indices in chunks of `BLOCK_ROWS`, to bound the size of similarity matrices."""
-    return (rows[start : start + BLOCK_ROWS] for start in range(0, len(rows), BLOCK_ROWS))
+    """Yield the indices in chunks of `MATRIX_ROWS`, to bound the size of similarity matrices."""
+    return (rows[start : start + MATRIX_ROWS] for start in range(0, len(rows), MATRIX_ROWS))

@@ -7,15 +7,13 @@ and one row per group as its representative. Rules can reject the other rows by 
 captions of the group.
 """
 
-import json
 import re
 import time
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field, replace
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, Literal
 
-import duckdb
 import pyarrow as pa
 
 from nextscale.infra.config import check_range
@@ -40,9 +38,9 @@ from nextscale.pipelines.decisions.columns import (
     duplicate_columns,
     is_overridden_sql,
     scores_sql,
-    sparse_versions,
 )
 from nextscale.pipelines.decisions.duplicates import embeddings
+from nextscale.pipelines.decisions.duplicates.blocks import Job, PartInput, divide_parts
 from nextscale.pipelines.decisions.duplicates.buckets import Search
 from nextscale.pipelines.decisions.duplicates.crops import (
     CandidateSearch,
@@ -52,15 +50,13 @@ from nextscale.pipelines.decisions.duplicates.crops import (
 from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
 from nextscale.pipelines.decisions.duplicates.groups import PREFERENCE, TIE_BREAKER, ThumbnailCheck
 from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
+from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER, Index, known_path
 from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
-from nextscale.pipelines.decisions.duplicates.state import FOLDER, State, load_state
-from nextscale.pipelines.decisions.duplicates.steps import Job, PartInput
-from nextscale.pipelines.decisions.duplicates.update import update_groups
+from nextscale.pipelines.decisions.duplicates.update import find_duplicates
 from nextscale.pipelines.decisions.rules import Rule, check_rule
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, stored
-from nextscale.pipelines.engine.tasks import parallel_map
 from nextscale.pipelines.engine.whole_table import WholeTable
 
 Kind = Literal["exact", "near_text", "perceptual", "cropped", "semantic"]
@@ -77,7 +73,7 @@ KEYS: dict[Kind, str] = {
     "cropped": "sample_id",
     "semantic": "sample_id",
 }
-VERSION = 6  # Increase it when the algorithm changes, so that tables are recomputed.
+VERSION = 7  # Increase it when the algorithm changes, so that tables are recomputed.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,7 +129,7 @@ class Duplicates:
     # Find images with similar embeddings (SemDeDup), also if they are not copies. Off with null.
     semantic: Semantic | None = None
     # Approximate memory of each deduplication task in GB. It determines how many rows a task reads.
-    memory_gb: float = 4.0
+    memory_gb: float = 2.0
 
     def __post_init__(self) -> None:
         check_range(self, ("memory_gb",), 0.5)
@@ -259,91 +255,73 @@ class DuplicatesPhase(Table):
         return old
 
     def update(self, storage: Storage, retry: Retry | None, costs: RunCosts | None) -> TableRecord:
-        """Update the duplicate groups incrementally, and return the table's new record.
+        """Find the duplicate groups, and return the table's new record.
 
-        The record's metadata contains the counts from `State.summarize`, and ``searched``, the
-        number of rows that were compared with the index.
+        The record's metadata contains the counts of `update.Result`, and the files of the index.
         """
         old_record = stored(storage, self)
         started_s = time.time()
-        state = load_state(storage, old_record)
-        # `state` describes the stored index. Start with an empty index if it cannot be reused.
-        if state is None or state.settings != self._index_settings:
-            state = State(self._index_settings)
-
         # In a tie, the row that was kept before stays, so the result depends on the old version.
         old_versions = [old_record.version] if old_record else []
         version = digest(self.fingerprint, *old_versions)[:12]
-        # This names the update's folders. An interrupted update gets the same name, and resumes.
-        update_name = digest(version, repr(state), str(self.config.memory_gb))[:12]
-        if self._num_clusters > 1 and not state.centroids:
-            state = replace(state, centroids=self._write_centroids(storage, update_name))
+        index = self._load_index(storage, old_record)
+        # An interrupted update gets the same name, and so finds its files.
+        name = digest(version, repr(index))[:12]
 
-        job = self._create_job(storage, update_name, state)
         writer = WholeTable(storage, self.table, version, DUPLICATES, "sample_id")
-        inputs = [self._part_input(storage, part) for part in self.parts]
-        state, parts, num_new = update_groups(job, inputs, state, old_record, writer)
+        parts = tuple(self._part_inputs(storage, old_record, writer))
+        result = find_duplicates(self._create_job(storage, name, parts), index)
 
-        path = f"{job.folder}/state.json"
-        job.write(path, json.dumps(asdict(state)).encode())
-        metadata = {"search": update_name, "searched": num_new, "state": path}
-        metadata |= {"files": [path, *state.files], **state.summarize()}
+        metadata = {"search": name, **result.counts}
+        if result.index is not None and result.index.centroids:
+            known = [known_path(self.table, name, part.origin) for part in parts]
+            metadata["files"] = [result.index.centroids, *known]
+            metadata["index"] = {
+                "settings": self._index_settings,
+                "generation": result.index.generation,
+                "centroids": result.index.centroids,
+            }
         record = TableRecord(
-            self.table, self.fingerprint, self.row_spec, "sample_id", parts, metadata
+            self.table, self.fingerprint, self.row_spec, "sample_id", result.parts, metadata
         )
         record = records.finish(storage, record, self.spec, self.inputs, started_s)
         _remove_temporary_files(storage, record)
         return record
 
+    def _load_index(self, storage: Storage, old: TableRecord | None) -> Index | None:
+        """Return the stored index if it is usable, or else an empty one. Hashes have none."""
+        if self.kind not in self.config.embedding_kinds:
+            return None
+        empty = Index(self._num_clusters)
+        stored_index = old.metadata.get("index", {}) if old else {}
+        if old is None or stored_index.get("settings") != self._index_settings:
+            return empty
+
+        existing = {path for path, *_ in storage.find(f"{self.table}/{INDEX_FOLDER}")}
+        centroids = stored_index["centroids"]
+        if centroids not in existing:  # A takedown has deleted the index.
+            return empty
+        paths = (
+            known_path(self.table, old.metadata["search"], part.place.origin) for part in self.parts
+        )
+        known = tuple(path if path in existing else "" for path in paths)
+        return Index(self._num_clusters, stored_index["generation"] + 1, centroids, known)
+
     @cached_property
     def _index_settings(self) -> str:
-        """A digest of what the stored index depends on. If it changes, the index is rebuilt.
-
-        Besides the search settings, it covers the layout of the parts (changed by `nextscale
-        workspace compact`), the version of DuckDB (which hashes the keys), and the encoder whose
-        embeddings the centroids fit.
-        """
-        # A part's `origin` such as photos/c1-00003 contains its name c1-00003 and its layout c1.
-        part_names = (part.place.origin.split("/")[1] for part in self.parts)
-        layout = max(name.rpartition("-")[0] for name in part_names)
+        """A digest of the search settings and the encoder. If it changes, the index is rebuilt."""
         settings = records.row_spec({"near": getattr(self.config, self.kind), "version": VERSION})
-        encoders = (
-            sorted({record.row_spec for record in self.embeddings})
-            if self._num_clusters > 1
-            else []
-        )
-        return digest(settings, layout, str(self._num_clusters), duckdb.__version__, *encoders)
+        encoders = sorted({record.row_spec for record in self.embeddings})
+        return digest(settings, str(self._num_clusters), *encoders)
 
     @property
     def _num_clusters(self) -> int:
-        """The number of k-means clusters for a search of embeddings, or 1 for other kinds."""
-        settings = self.config.embedding_kinds.get(self.kind)
-        if settings is None:
-            return 1
+        """The number of k-means clusters for a search of embeddings."""
         num_rows = sum(record.num_rows - record.num_failed for record in self.embeddings)
-        return settings.count_clusters(num_rows)
+        return self.config.embedding_kinds[self.kind].count_clusters(num_rows)
 
-    def _write_centroids(self, storage: Storage, name: str) -> str:
-        """Cluster the embeddings for the update ``name``, and return the centroid file's path."""
-        path = f"{self.table}/{FOLDER}/{name}/centroids.parquet"
-        if storage.exists(path):  # An interrupted run has written it.
-            return path
-
-        files = []
-        for record in self.embeddings:
-            for number, part in enumerate(record.parts):
-                if part.num_rows > part.num_failed:
-                    files.append(record.path(number))
-        # On a cluster, this single task runs in a worker instead of the driver.
-        arguments = (storage, files, self._num_clusters, path)
-        list(parallel_map(embeddings.write_centroids, [arguments]))
-        return path
-
-    def _create_job(self, storage: Storage, name: str, state: State) -> Job:
-        """Return the settings that all tasks share. Raises ConfigError if scores are missing.
-
-        ``name`` names this update's folders, and ``state`` describes the stored index.
-        """
+    def _create_job(self, storage: Storage, name: str, parts: tuple[PartInput, ...]) -> Job:
+        """Return what all tasks of the update ``name`` share. Raises ConfigError without scores."""
         config = self.config
         source = self.parts[0].place.source
         key = source.modality.copy_keys().get(self.kind, KEYS[self.kind])
@@ -365,7 +343,7 @@ class DuplicatesPhase(Table):
         # two kinds kept different rows, a rule that uses both would reject the whole group.
         earlier_kinds = (parse_table(record.table).group for record in self.parts[0].duplicates)
         preferences += tuple(f"NOT {kind}_duplicate" for kind in earlier_kinds)
-        # Tasks fetch these columns for candidate duplicates, to rank them and count their captions.
+        # These columns rank the rows of a group, and count its captions.
         details = ["hash(caption) AS caption"]
         for number, preference in enumerate(preferences):
             details.append(f"{value_sql(preference)}::DOUBLE AS {PREFERENCE}{number}")
@@ -377,9 +355,9 @@ class DuplicatesPhase(Table):
         if self.kind == "near_text" and config.near_text:
             search = SignatureSearch(config.near_text)
         elif self.kind == "semantic" and config.semantic:
-            search = EmbeddingSearch(config.semantic, storage, state.centroids)
+            search = EmbeddingSearch(config.semantic)
         elif self.kind == "cropped" and config.cropped:
-            search = CandidateSearch(config.cropped, storage, state.centroids)
+            search = CandidateSearch(config.cropped)
             limit = config.cropped.max_difference
             thumbnail_check = ThumbnailCheck(
                 "smooth_thumbnail", crop_differences, limit, is_expensive=True
@@ -391,9 +369,11 @@ class DuplicatesPhase(Table):
             details.append(thumbnail_check.column)
         return Job(
             storage,
+            self.table,
             search,
-            units=f"{self.table}/_units/{name}",
-            folder=f"{self.table}/{FOLDER}/{name}",
+            parts,
+            divide_parts(parts),
+            name,
             key=key,
             is_member=f"error IS NULL AND {key} IS NOT NULL AND {value_sql(config.gate or 'true')}",
             details=", ".join(details),
@@ -401,37 +381,37 @@ class DuplicatesPhase(Table):
             memory_bytes=int(config.memory_gb * 2**30),
         )
 
-    def _part_input(self, storage: Storage, part: ScoredPart) -> PartInput:
-        """Describe a part for the tasks: where its data is, and a digest to detect changes."""
-        dataset_part = part.place
-        tables = [dataset_part.samples, *part.groups]
-        embeddings_path = ""
+    def _part_inputs(
+        self, storage: Storage, old: TableRecord | None, writer: WholeTable
+    ) -> Iterator[PartInput]:
+        """Describe each part for the tasks: where its data and its previous results are."""
+        # An origin is the stable name of a part, and starts with the name of its source.
+        old_files = {part.origin: f"{self.table}/{part.file}" for part in old.parts} if old else {}
+        # `nextscale workspace compact` moves rows to parts with other origins.
+        removed_by_source: dict[str, list[str]] = {}
+        for origin in sorted(old_files.keys() - {part.place.origin for part in self.parts}):
+            removed_by_source.setdefault(origin.partition("/")[0], []).append(origin)
+        embeddings_by_source = {}
         if self.kind in self.config.embedding_kinds:
-            tables += [
-                record
-                for record in self.embeddings
-                if parse_table(record.table).name == dataset_part.source.name
-            ]
-            embeddings_path = tables[-1].path(dataset_part.part)
+            embeddings_by_source = {
+                parse_table(record.table).name: record for record in self.embeddings
+            }
 
-        # Samples (the first table), scores and embeddings number their parts within the source. The
-        # tables of earlier kinds of duplicates number them within the dataset.
-        input_parts = [table.parts[dataset_part.part] for table in tables]
-        input_parts += [earlier_kind.parts[dataset_part.index] for earlier_kind in part.duplicates]
-        versions = [input_part.version or input_part.file for input_part in input_parts]
-        versions += sparse_versions(part.overrides, dataset_part.index)
-        is_dropped = is_overridden_sql(storage, (part,), "NOT keep")
-        scores = _scores_and_copy_columns_sql(storage, part)
-        return PartInput(
-            origin=dataset_part.origin,
-            inputs=digest(self.row_spec, *versions),
-            num_rows=input_parts[0].num_rows,
-            scores=f"SELECT *, {is_dropped} AS _is_dropped FROM ({scores})",
-            embeddings=embeddings_path,
-            earlier_origins=tuple(
-                earlier_origins(moves_of(dataset_part.samples), dataset_part.origin)
-            ),
-        )
+        for part in self.parts:
+            place = part.place
+            origins = [place.origin, *removed_by_source.get(place.source.name, ())]
+            origins += earlier_origins(moves_of(place.samples), place.origin)
+            embedding_table = embeddings_by_source.get(place.source.name)
+            is_dropped = is_overridden_sql(storage, (part,), "NOT keep")
+            scores = _scores_and_copy_columns_sql(storage, part)
+            yield PartInput(
+                origin=place.origin,
+                num_rows=place.samples.parts[place.part].num_rows,
+                scores=f"SELECT *, {is_dropped} AS _is_dropped FROM ({scores})",
+                embeddings=embedding_table.path(place.part) if embedding_table else "",
+                results=tuple(old_files[origin] for origin in origins if origin in old_files),
+                writer=writer.for_part(place.origin),
+            )
 
 
 def _scores_and_copy_columns_sql(storage: Storage, part: ScoredPart) -> str:
@@ -447,14 +427,5 @@ def _scores_and_copy_columns_sql(storage: Storage, part: ScoredPart) -> str:
 
 
 def _remove_temporary_files(storage: Storage, record: TableRecord) -> None:
-    """Remove the intermediate files of a deduplication, but keep the index for the next update."""
-    name = record.metadata.get("search")  # This names the folders of the last update.
-    temporary_folder = f"{record.table}/_units/{name}"
-    if not storage.exists(temporary_folder):
-        return
-
-    state_files = set(record.metadata.get("files", ()))
-    for path, *_ in storage.find(f"{record.table}/{FOLDER}/{name}"):
-        if path not in state_files:  # This index file was merged into a larger one.
-            storage.remove(path)
-    storage.remove(temporary_folder)
+    """Remove the intermediate files of the update that has written a record."""
+    storage.remove(f"{record.table}/_units/{record.metadata.get('search')}")

@@ -6,16 +6,16 @@ similar to a representative. Each duplicate is therefore similar to its represen
 representatives are similar. The groups of a linked set do not depend on any other row.
 """
 
-from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import islice
 
 import numpy as np
 import pyarrow as pa
+import pyarrow.compute as pc
 from numpy.typing import NDArray
 
-from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, count_equal
+from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, distinct_pairs
 
 BATCH_PAIRS = 1 << 17  # How many pairs are converted to Python lists at once.
 MAX_CHAIN = 4  # Images are compared if a chain of this many similar pairs connects their hashes.
@@ -35,27 +35,17 @@ class ThumbnailCheck:
     # Whether a comparison is so expensive that only the pairs of the search are compared.
     is_expensive: bool = False
 
+    def confirms(self, thumbnail: bytes | None, other: bytes | None) -> bool:
+        """Return whether both thumbnails exist and show copies."""
+        if not thumbnail or not other:
+            return False
+        return thumbnail == other or self.distances(thumbnail, [other])[0] <= self.max_distance
 
-def form_groups(
-    rows: pa.Table, search: Search, check: ThumbnailCheck | None = None
-) -> tuple[pa.Table, Counter[int]]:
-    """Divide rows into duplicate groups, and choose the representative of each group.
 
-    A key is the value that is compared, such as a perceptual hash. A linked set has all rows that
-    are connected by chains of similar keys, and may contain several groups.
+def sort_by_preference(rows: pa.Table) -> pa.Table:
+    """Sort rows from best to worst by their columns ``preference_<n>``, where nulls rank last.
 
-    The row with the highest preferences wins, and nulls rank last. In a tie, a row that was kept
-    before wins, and then the lowest `TIE_BREAKER` and id.
-
-    Args:
-        rows: Complete linked sets, with the columns ``row``, ``linked_set``, ``sample_id``,
-            ``key``, ``caption`` (a hash), ``preference_<n>`` and ``was_kept``.
-        search: Finds the pairs of similar keys.
-        check: If it is set, duplicates must also have similar thumbnails.
-
-    Returns:
-        A table with ``row`` and the columns of `DUPLICATES`, and for each linked set the number of
-        crowded keys, which had too many candidates to compare them all.
+    In a tie, a row that ``was_kept`` before wins, and then the lowest `TIE_BREAKER` and id.
     """
     preferences = [name for name in rows.column_names if name.startswith(PREFERENCE)]
     sort_keys = [(name, "descending") for name in preferences]
@@ -63,14 +53,30 @@ def form_groups(
     if TIE_BREAKER in rows.column_names:
         sort_keys.append((TIE_BREAKER, "ascending"))
     sort_keys.append(("sample_id", "ascending"))
-    rows = rows.sort_by(sort_keys)
+    return rows.sort_by(sort_keys)
 
-    # Only distinct keys are compared. They are numbered in the order of their best rows.
-    keys = rows["key"].combine_chunks().dictionary_encode()
-    key_numbers = keys.indices.to_numpy()
-    first_rows = np.unique(key_numbers, return_index=True)[1]
-    linked_sets = rows["linked_set"].to_numpy()[first_rows]
-    pairs = search.find_pairs(keys.dictionary, linked_sets)
+
+def form_groups(rows: pa.Table, search: Search, check: ThumbnailCheck | None = None) -> pa.Table:
+    """Divide rows into duplicate groups, whose best row is their representative.
+
+    A key is the value that is compared, such as a perceptual hash. A linked set has all rows that
+    are connected by chains of similar keys, and may contain several groups.
+
+    Args:
+        rows: Complete linked sets of distinct rows (see `blocks.write_distinct`), each with its
+            ``linked_set``, and with ``is_cut`` if that is only a piece of a larger one.
+        search: Finds the pairs of similar keys.
+        check: If it is set, duplicates must also have similar thumbnails.
+
+    Returns:
+        For each ``row``, the id of its ``group``, the ``group_size`` and ``group_captions``, and
+        whether it ``is_crowded``: too many rows were similar to compare them all.
+    """
+    rows = sort_by_preference(rows)
+
+    first_rows, key_numbers = _number_keys(rows)
+    keys = rows["key"].take(first_rows).combine_chunks()
+    pairs = search.find_pairs(keys, rows["linked_set"].to_numpy()[first_rows])
 
     # A group is identified by the row index of its representative.
     if check is None:
@@ -84,23 +90,33 @@ def form_groups(
     if check is not None and not check.is_expensive:
         split_by_thumbnails(groups, rows[check.column].combine_chunks(), check)
 
-    # To count each group's distinct captions, select one row per pair of group and caption.
-    captions = rows["caption"].to_numpy()
-    order = np.lexsort((captions, groups))
-    run_ends = np.cumsum(count_equal(groups[order], captions[order]))
-    distinct = order[run_ends - 1]
-
+    captions = rows["captions"].combine_chunks()
+    caption_groups = groups[pc.list_parent_indices(captions).to_numpy()]
+    caption_groups, _ = distinct_pairs(caption_groups, captions.flatten().to_numpy())
+    sizes = np.bincount(groups, weights=rows["count"].to_numpy()).astype(np.int64)
+    # `find_pairs` flags a crowded key by pairing it with itself.
+    is_crowded = rows["is_cut"].to_numpy().copy()
+    is_crowded[first_rows[pairs[0, pairs[0] == pairs[1]]]] = True
     columns = {
         "row": rows["row"],
-        "sample_id": rows["sample_id"],
         "group": rows["sample_id"].take(groups),
-        "representative": groups == np.arange(len(rows)),
-        "group_size": np.bincount(groups)[groups],
-        "group_captions": np.bincount(groups[distinct])[groups],
+        "group_size": sizes[groups],
+        "group_captions": np.bincount(caption_groups)[groups],
+        "is_crowded": is_crowded,
     }
-    # `find_pairs` flags a crowded key by pairing it with itself.
-    crowded_keys = pairs[0, pairs[0] == pairs[1]]
-    return pa.table(columns), Counter(linked_sets[crowded_keys].tolist())
+    return pa.table(columns)
+
+
+def _number_keys(rows: pa.Table) -> tuple[Integers, Integers]:
+    """Number the distinct keys of each linked set in the order of their first rows.
+
+    Returns the first row of each key [keys], and the number of each row's key [rows].
+    """
+    codes = rows["key"].combine_chunks().dictionary_encode().indices.to_numpy()
+    _, sets = np.unique(rows["linked_set"].to_numpy(), return_inverse=True)
+    _, firsts, inverse = np.unique(sets * len(rows) + codes, return_index=True, return_inverse=True)
+    first_rows = np.sort(firsts)
+    return first_rows, np.searchsorted(first_rows, firsts[inverse])
 
 
 def choose_representatives(pairs: Integers, count: int) -> Integers:
@@ -133,8 +149,7 @@ def confirm_pairs(pairs: Integers, thumbnails: pa.ChunkedArray, check: Thumbnail
     for key, candidates in zip(keys, np.split(pairs[1], starts)[1:], strict=True):
         thumbnail = thumbnails[key].as_py()
         for representative in dict.fromkeys(representative_of[candidates]):
-            other = thumbnails[representative].as_py()
-            if thumbnail and other and check.distances(thumbnail, [other])[0] <= check.max_distance:
+            if check.confirms(thumbnail, thumbnails[representative].as_py()):
                 representative_of[key] = representative
                 break
     return representative_of

@@ -4,7 +4,7 @@ If hashes are divided into B bands, two hashes at distance <= r agree on at leas
 choice of B - r bands is a mask, and hashes are compared if they agree on its bits (G. Manku,
 A. Jain, A. Das Sarma, "Detecting near-duplicates for web crawling", WWW 2007).
 
-This is used twice. The index has an entry for each of r + 1 bands, whose value selects the slot.
+This is used twice. A hash has an entry for each of r + 1 bands, whose value selects the slot.
 A task then divides the other bits into as many bands as its number of hashes needs.
 
 If more than `REACH` connected hashes agree on a mask (thousands of nearly blank images), each is
@@ -20,11 +20,9 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.pipelines.decisions.duplicates.buckets import (
-    GOLDEN,
     NO_PAIRS,
     Hashes,
     Integers,
-    Mask,
     Search,
     count_equal,
     find_linked_sets,
@@ -53,13 +51,13 @@ class HashSearch(Search):
         """The number of hash bits outside of the one band by which an entry is indexed."""
         return BITS - BITS // (self.radius + 1)
 
-    def create_entries(self, members: pa.Table) -> pa.Table:
-        """Return ``radius + 1`` index entries per hash, one for each band of its bits.
+    def create_entries(self, rows: pa.Table) -> pa.Table:
+        """Return ``radius + 1`` entries per hash, one for each band of its bits.
 
         A band is a range of consecutive bits. Two hashes within the radius agree on at least one
         band. Their entries for it get the same ``slot``, a 16-bit hash that assigns them to a task.
         """
-        hashes = members["key"].to_numpy().astype(np.uint64)
+        hashes = rows["key"].to_numpy().astype(np.uint64)
         band_bits = BITS - self.other_bits
         tables = []
         for band in range(self.radius + 1):
@@ -69,12 +67,15 @@ class HashSearch(Search):
             band_values = rotated >> np.uint64(self.other_bits)
             slots = to_slots(mix(band_values) + np.uint64(band))
             bands = np.full(len(hashes), band, np.uint8)
-            columns = {"slot": slots, "row": members["row"], "band": bands, "hash": rotated}
+            columns = {"slot": slots, "row": rows["row"], "band": bands, "hash": rotated}
             tables.append(pa.table(columns))
         return pa.concat_tables(tables)
 
-    def link(self, entries: pa.Table, is_new: Mask) -> Integers:
-        """Return index pairs [2, links] that connect new entries to hashes within the radius.
+    def sort_keys(self, rows: pa.Table) -> Hashes:
+        return np.asarray(rows["key"].to_numpy(), np.uint64)
+
+    def link(self, entries: pa.Table) -> Integers:
+        """Return index pairs [2, links] that connect the hashes within the radius.
 
         Each entry's hash is rotated so that one band of its bits is highest. Entries are only
         compared if they agree on this band, and on one of several masks over the other bits.
@@ -82,10 +83,10 @@ class HashSearch(Search):
         hashes = entries["hash"].to_numpy()
         bands = entries["band"].to_numpy()
 
-        # A slot is a hash of the band's value. Estimate how many new entries share an entry's slot:
-        # the more there are, the longer the masks must be to keep the comparisons few.
+        # A slot is a hash of the band's value. Estimate how many entries share an entry's slot: the
+        # more there are, the longer the masks must be to keep the comparisons few.
         slot_sizes = np.bincount(entries["slot"].to_numpy()).astype(np.float64)
-        num_neighbours = (slot_sizes**2).sum() / len(hashes) * is_new.mean()
+        num_neighbours = (slot_sizes**2).sum() / len(hashes)
         band_mask = np.uint64((1 << BITS) - (1 << self.other_bits))
         masks = choose_masks(self.other_bits, self.radius, num_neighbours)
 
@@ -93,25 +94,21 @@ class HashSearch(Search):
         for band in range(self.radius + 1):
             rows = np.flatnonzero(bands == band)
             band_hashes = hashes[rows]
-            band_is_new = is_new[rows]
             for mask in masks:
-                links.append(rows[self._link_by_mask(band_hashes, band_mask | mask, band_is_new)])
+                links.append(rows[self._link_by_mask(band_hashes, band_mask | mask)])
         return np.concatenate(links, axis=1)
 
-    def _link_by_mask(self, hashes: Hashes, mask: np.uint64, is_new: Mask) -> Integers:
+    def _link_by_mask(self, hashes: Hashes, mask: np.uint64) -> Integers:
         """Return links [2, links] between similar hashes that agree on the bits of ``mask``.
 
         In a bucket with more than `REACH` hashes, all are linked without being compared.
         """
-        buckets = hashes & mask
-        buckets *= GOLDEN  # `find_shared_buckets` needs uniform high bits.
-        rows, bucket_sizes = find_shared_buckets(buckets, is_new)
+        rows, bucket_sizes = find_shared_buckets(hashes & mask)
         is_crowded = np.repeat(bucket_sizes > REACH, bucket_sizes)
         crowded_links = link_all(rows[is_crowded], bucket_sizes[bucket_sizes > REACH])
 
         rows = rows[~is_crowded]
         pairs = rows[compare(hashes[rows], bucket_sizes[bucket_sizes <= REACH], self.radius)]
-        pairs = pairs[:, is_new[pairs].any(axis=0)]  # Earlier updates have linked the old pairs.
         # Reduce the links to one per hash: (its index, the lowest index that it is connected to).
         return find_linked_sets(np.hstack([crowded_links, pairs]))
 

@@ -5,7 +5,7 @@ of similarity s is compared with probability 1 - (1 - s^r)^b, for b bands of r v
 A. Rajaraman, J. Ullman, "Mining of Massive Datasets", section 3.4). The threshold determines r: at
 0.8, there are 16 bands of 7 values. FineWeb uses 14 of 8, but does not compare the signatures.
 
-The index only contains a hash of each band. A text is compared with the `LEADERS` preferred texts
+An entry only contains a hash of each band. A text is compared with the `LEADERS` preferred texts
 that agree on the band, so that thousands of copies cost linear time.
 """
 
@@ -71,16 +71,21 @@ class SignatureSearch(Search):
 
     near_text: NearText
 
-    def create_entries(self, members: pa.Table) -> pa.Table:
-        """Return one index entry for each band of each MinHash signature.
+    def create_entries(self, rows: pa.Table) -> pa.Table:
+        """Return one entry for each band of each MinHash signature.
 
-        ``members`` has the signatures in its column ``key``. An entry's ``bucket`` is the band's
+        ``rows`` has the signatures in its column ``key``. An entry's ``bucket`` is the band's
         hash, and its ``slot`` is a shorter hash that assigns the entry to a task.
         """
         return pa.concat_tables(
-            pa.table({"slot": to_slots(buckets), "row": members["row"], "bucket": buckets})
-            for buckets in self._hash_bands(to_array(members["key"], np.uint16))
+            pa.table({"slot": to_slots(buckets), "row": rows["row"], "bucket": buckets})
+            for buckets in self._hash_bands(to_array(rows["key"], np.uint16))
         )
+
+    def sort_keys(self, rows: pa.Table) -> Hashes:
+        """Return the first MinHash values as one number. Similar texts mostly share the first."""
+        signatures = to_array(rows["key"], np.uint16)
+        return signatures[:, :4].copy().view(">u8")[:, 0].astype(np.uint64)
 
     def find_pairs(self, keys: pa.Array, linked_sets: Integers) -> Integers:
         """Return the index pairs [2, pairs] of signatures that share a band and enough values.

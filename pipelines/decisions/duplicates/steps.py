@@ -1,401 +1,310 @@
-"""The tasks of incremental deduplication. `update` describes their order, and `buckets` the terms.
+"""The tasks of deduplication. `update` has their order, and `buckets` and `blocks` the terms.
 
-A task returns JSON values, and writes the same files whenever it runs.
+Each task takes a block's number or the rows of one group. It returns rows whose `GROUP_KEY` names
+the group of the next step. A table of links has the row numbers ``row`` and ``other``.
 """
 
-import hashlib
+import json
 from collections.abc import Sequence
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import asdict
 from typing import Any, NamedTuple
 
-import duckdb
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.schema import DUPLICATES
-from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import scan_files
-from nextscale.infra.store.part_files import encode
-from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.decisions.duplicates import index
+from nextscale.pipelines.decisions.duplicates.blocks import BLOCK_SHIFT, Job, positions_of
 from nextscale.pipelines.decisions.duplicates.buckets import (
-    NO_PAIRS,
-    PART_SHIFT,
     Integers,
     Mask,
-    Search,
+    count_equal,
+    distinct_pairs,
     find_linked_sets,
-    to_slots,
+    mix,
+    ranks_in_runs,
 )
-from nextscale.pipelines.decisions.duplicates.embeddings import add_embeddings
-from nextscale.pipelines.decisions.duplicates.groups import ThumbnailCheck, form_groups
-from nextscale.pipelines.decisions.duplicates.sorted_runs import SlotRange, SortedRun, encode_run
-from nextscale.pipelines.decisions.duplicates.state import MAX_LARGEST, select_parts
-from nextscale.pipelines.engine.whole_table import WholeTable
+from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, CandidateSearch
+from nextscale.pipelines.decisions.duplicates.groups import form_groups
+from nextscale.pipelines.engine.dataflow import GROUP_KEY
 
-# A task needs about this many bytes of memory for each byte that it reads.
-MEMORY_PER_INPUT_BYTE = 16
+MAX_LARGEST = 20  # The table's metadata lists this many of the largest groups.
+_GROUP_COLUMNS = ("group", "group_size", "group_captions")
 
 
-@dataclass(frozen=True)
-class Job:
-    """The settings that all tasks of a deduplication share. They do not grow with the dataset."""
+class Wave(NamedTuple):
+    """One of several shuffles, each of which takes some groups of a step with too many bytes."""
 
-    storage: Storage
-    search: Search
-    units: str  # The folder for temporary files.
-    folder: str  # The folder for state files, which stay for the next update.
-    key: str  # The SQL expression over the scores that gives the value to compare.
-    is_member: str  # The SQL condition that selects the rows to compare.
-    details: str  # The SQL select list for the score columns that `form_groups` needs.
-    thumbnail_check: ThumbnailCheck | None  # With None, the keys alone decide.
-    memory_bytes: int  # The memory of each task.
+    number: int
+    num_waves: int
 
-    @property
-    def task_bytes(self) -> int:
-        """The number of bytes that one task can read within its memory limit."""
-        return self.memory_bytes // MEMORY_PER_INPUT_BYTE
-
-    def connect(self) -> duckdb.DuckDBPyConnection:
-        """Open a single-threaded DuckDB connection that may use half of the task's memory."""
-        memory_mib = self.memory_bytes // 2**20
-        return catalog.connect(self.storage, f"{memory_mib // 2}MiB", threads=1, views=False)
-
-    def write(self, path: str, data: bytes) -> None:
-        """Write a file, unless an interrupted task has written it."""
-        if not self.storage.exists(path):
-            self.storage.write(path, data)
-
-    def write_run(self, path: str, tables: Sequence[pa.Table]) -> SortedRun | None:
-        """Write the tables to one file that is sorted by slot. Returns None if they are empty."""
-        if not sum(map(len, tables)):
-            return None
-        rows = pa.concat_tables(tables)
-        self.write(path, encode_run(rows))
-        # List the parts that the rows come from.
-        parts = np.flatnonzero(np.bincount(rows["row"].to_numpy() >> PART_SHIFT))
-        return SortedRun([path], rows.nbytes, parts.tolist())
+    def contains(self, group_keys: Integers) -> Mask:
+        return np.asarray(group_keys % self.num_waves == self.number)
 
 
-class PartInput(NamedTuple):
-    """A part of the dataset, as a task needs it."""
-
-    origin: str
-    inputs: str  # A digest of the settings and of the versions of its scores.
-    num_rows: int  # This includes the rows that are not compared.
-    scores: str  # An SQL query for the part's samples with their scores.
-    embeddings: str  # The file with the part's embeddings, for semantic deduplication.
-    earlier_origins: tuple[str, ...] = ()  # Some of its rows have moved here from these parts.
-    number: int = 0  # The part's number in the index (see `state`).
-    slot: int = 0  # Other tasks send rows to this part by giving them this slot.
-    rows: str = ""  # A file with the sorted ids of the compared rows, and their groups if known.
-    results: tuple[str, ...] = ()  # The files of the previous table that may contain its rows.
+def _send(rows: pa.Table, group_keys: Integers) -> pa.Table:
+    """Return the rows with the keys of their next groups."""
+    names = [name for name in rows.column_names if name != GROUP_KEY]
+    return rows.select(names).append_column(GROUP_KEY, pa.array(group_keys.astype(np.int64)))
 
 
-def index_parts(
-    job: Job, name: str, parts: Sequence[PartInput], known: Sequence[str]
-) -> dict[str, Any]:
-    """Write the sorted ids of changed parts, and index entries for parts whose keys have changed.
-
-    A key is the value by which rows are compared, such as a hash or an embedding.
-
-    Args:
-        job: The shared settings of the deduplication.
-        name: The task's name, which also names its files.
-        parts: The parts whose inputs have changed.
-        known: Each part's key digest in the stored index, or "" for a new part.
-
-    Returns:
-        Each part's new digest (``keys``), the number of indexed rows (``num_new``), and sorted runs
-        with the ``entries`` to store and the ``probes`` that only query the index.
-    """
-    digests = []
-    entries = []
-    probes = []
-    num_new = 0
-    with job.connect() as con:
-        for part, known_digest in zip(parts, known, strict=True):
-            members = con.sql(
-                f"SELECT sample_id, {job.key} AS key, hash({job.key}) AS key_hash, "
-                f"hash(sample_id) AS id_hash FROM ({part.scores}) WHERE {job.is_member}"
-            ).to_arrow_table()
-            members = _prepare_keys(job, part, members).sort_by("sample_id")
-            job.write(part.rows, encode(members.select(["sample_id"])))
-
-            key_digest = _digest_keys(members, has_embeddings=bool(part.embeddings))
-            digests.append(key_digest)
-            if len(members) and key_digest != known_digest:
-                rows = (part.number << PART_SHIFT) + np.arange(len(members))
-                table = job.search.create_entries(members.append_column("row", pa.array(rows)))
-                if "is_probe" in table.column_names:
-                    probes.append(table.filter(table["is_probe"]))
-                    table = table.filter(pc.invert(table["is_probe"]))
-                entries.append(table)
-                num_new += len(members)
-    return {
-        "keys": digests,
-        "num_new": num_new,
-        "entries": job.write_run(f"{job.folder}/{name}.parquet", entries),
-        "probes": job.write_run(f"{job.units}/{name}.parquet", probes),
-    }
+def _send_to_blocks(rows: pa.Table, column: str = "row") -> pa.Table:
+    """Address each row to the block of the row number in ``column``."""
+    return _send(rows, rows[column].to_numpy() >> BLOCK_SHIFT)
 
 
-def _prepare_keys(job: Job, part: PartInput, rows: pa.Table) -> pa.Table:
-    """Use the part's embeddings as keys if it has any, and cast to types that can exceed 2 GB."""
-    if part.embeddings:
-        rows = add_embeddings(job.storage, part.embeddings, rows)
-    large_types = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
-    fields = [(field.name, large_types.get(field.type, field.type)) for field in rows.schema]
-    return rows.cast(pa.schema(fields))
+def _send_by_hash(rows: pa.Table, column: str, num_groups: int) -> pa.Table:
+    """Address the rows so that equal values of ``column`` meet."""
+    hashes = mix(rows[column].to_numpy()) >> np.uint64(32)
+    return _send(rows, (hashes % np.uint64(num_groups)).astype(np.int64))
 
 
-def _digest_keys(members: pa.Table, *, has_embeddings: bool) -> str:
-    """Return a digest of a part's ids and keys, which shows whether it must be indexed again."""
-    digest = hashlib.blake2b(digest_size=16)
-    for name in ("id_hash", "key_hash"):
-        digest.update(members[name].to_numpy().tobytes())
-    if has_embeddings:  # `key_hash` was computed before the embeddings became the keys.
-        for key in members["key"]:
-            digest.update(key.as_py())
-    return digest.hexdigest()
+def _key_of(group: pa.Table) -> int:
+    return int(group[GROUP_KEY][0].as_py())
 
 
-def merge_slots(job: Job, name: str, slots: SlotRange, is_current: Mask, folder: str) -> list[Any]:
-    """Merge one slot range of several sorted runs into a file, and return its path and row bytes.
-
-    Args:
-        job: The shared settings of the deduplication.
-        name: The task's name, which also names its file.
-        slots: The range to merge, with its input files.
-        is_current: A mask by part number. Rows of other parts are dropped.
-        folder: Where to write the file.
-    """
-    rows = select_parts(slots.read(job.storage), is_current)
-    path = f"{folder}/{name}.parquet"
-    job.write(path, encode_run(rows))
-    return [path, rows.nbytes]
+def _to_links(pairs: Integers) -> pa.Table:
+    """Convert row numbers [2, links] to a table of links."""
+    return pa.table({"row": pairs[0], "other": pairs[1]})
 
 
-def link_slots(job: Job, name: str, slots: SlotRange, is_current: Mask, first_new: int) -> str:
-    """Link new index entries to similar entries, and return the path of a file with the links.
-
-    Args:
-        job: The shared settings of the deduplication.
-        name: The task's name, which also names its file.
-        slots: The range of the index to search.
-        is_current: A mask by part number. Entries of other parts are ignored.
-        first_new: The lowest part number that this update has added.
-    """
-    entries = select_parts(slots.read(job.storage), is_current)
-    rows = entries["row"].to_numpy()
-    # New parts have the highest numbers.
-    is_new = rows >= (first_new << PART_SHIFT)
-    links = job.search.link(entries, is_new) if is_new.any() else NO_PAIRS
-
-    path = f"{job.units}/{name}.parquet"
-    _write_linked_sets(job, path, find_linked_sets(rows[links]))
-    return path
-
-
-def connect_rows(
-    job: Job,
-    name: str,
-    links: Sequence[str],
-    old: str,
-    slots: Sequence[int],
-    is_unchanged: Mask,
-    crowded: Sequence[list[int]],
-) -> dict[str, Any]:
-    """Merge new links into the stored linked sets, and list the rows of the sets that changed.
-
-    This is the only step that runs as a single task. It only reads rows that have been linked.
-
-    Args:
-        job: The shared settings of the deduplication.
-        name: The task's name, which also names its files.
-        links: The files that `link_slots` has written.
-        old: The file with the previous linked sets, or "".
-        slots: The slot for each part number, or -1 if the number is no longer in use.
-        is_unchanged: A mask by part number that selects the parts with unchanged inputs.
-        crowded: ``[set id, number of keys]`` for each stored set that was too dense to compare
-            these keys fully.
-
-    Returns:
-        The file with all ``linked_sets``, a file sorted by slot with the rows of the ``changed``
-        sets, and the ``crowded`` entries of the unchanged sets.
-    """
-    # Arrays of shape [2, n] contain row numbers, and the lowest row of each row's set.
-    new = np.hstack([NO_PAIRS, *(_read_linked_sets(job, path) for path in links)])
-    previous = _read_linked_sets(job, old) if old else NO_PAIRS
-    previous_rows, previous_sets = previous
-    part_slots = np.array(slots)
-
-    # A set changes if one of its rows is in a changed part, or has a new link.
-    is_touched = ~is_unchanged[previous_rows >> PART_SHIFT] | np.isin(previous_rows, new[0])
-    is_changed = np.isin(previous_sets, previous_sets[is_touched])
-
-    # Connect the rows first, and then drop the removed ones. If a-b-c loses b, then a and c stay in
-    # one set. This is harmless, because a later step divides each set into duplicate groups.
-    rows, roots = find_linked_sets(np.hstack([new, previous[:, is_changed]]))
-    is_current = part_slots[rows >> PART_SHIFT] >= 0
-    rows = rows[is_current]
-    roots = roots[is_current]
-
-    # A root may have been removed, so each set is renamed after its lowest remaining row.
-    _, first_indices, set_indices, set_sizes = np.unique(
-        roots, return_index=True, return_inverse=True, return_counts=True
-    )
-    changed = np.stack([rows, rows[first_indices][set_indices]])
-    unchanged = previous[:, ~is_changed]
-    is_still_linked = set_sizes[set_indices] > 1
-    path = f"{job.folder}/{name}.parquet"
-    _write_linked_sets(job, path, np.hstack([unchanged, changed[:, is_still_linked]]))
-
-    row_slots = part_slots[rows >> PART_SHIFT].astype(np.uint16)
-    table = pa.table({"slot": row_slots, "row": rows, "linked_set": changed[1]})
-    is_kept = np.isin([linked_set for linked_set, _ in crowded], unchanged[1])
-    return {
-        "linked_sets": path,
-        "changed": job.write_run(f"{job.units}/{name}.parquet", [table]),
-        "crowded": [counts for counts, keep in zip(crowded, is_kept, strict=True) if keep],
-    }
-
-
-def _write_linked_sets(job: Job, path: str, linked_sets: Integers) -> None:
-    """Write an array [2, rows] with row numbers and the id of each row's linked set."""
-    job.write(path, encode(pa.table({"row": linked_sets[0], "linked_set": linked_sets[1]})))
-
-
-def _read_linked_sets(job: Job, path: str) -> Integers:
-    """Read an array [2, rows] with row numbers and the id of each row's linked set."""
-    return np.stack([column.to_numpy() for column in job.storage.read_table(path).columns])
-
-
-def fetch_details(
-    job: Job, name: str, parts: Sequence[PartInput], slots: SlotRange
-) -> SortedRun | None:
-    """Look up the keys and preferences of the rows whose duplicate groups must be formed again.
-
-    Keys are the compared values, such as hashes. Preferences are the scores by which a group's
-    representative is chosen.
-
-    Args:
-        job: The shared settings of the deduplication.
-        name: The task's name, which also names its file.
-        parts: The parts whose scores this task reads.
-        slots: The parts' rows that belong to changed linked sets.
-
-    Returns:
-        A sorted run in which all rows of a linked set share a slot, so that one task of the next
-        step gets the whole set. That task uses ``part_slot`` to send each row back to its part.
-    """
-    changed = slots.read(job.storage)
-    tables = []
-    with job.connect() as con:
-        for part in parts:
-            rows, positions = _rows_in_part(part, changed)
-            ids = job.storage.read_table(part.rows, ["sample_id"])["sample_id"].take(positions)
-            con.register("ids", pa.table({"sample_id": ids}))
-
-            # Mark the representatives of the previous run (`part.results`), because they win ties.
-            was_kept = "false"
-            if part.results:
-                results = f"{scan_files(job.storage, part.results)} SEMI JOIN ids USING (sample_id)"
-                was_kept = f"sample_id IN (SELECT sample_id FROM {results} WHERE representative)"
-            details = con.sql(
-                f"SELECT sample_id, {job.key} AS key, {job.details}, {was_kept} AS was_kept "
-                f"FROM ({part.scores}) WHERE sample_id IN (FROM ids)"
-            ).to_arrow_table()
-            # This is also the order of `rows`.
-            details = _prepare_keys(job, part, details).sort_by("sample_id")
-
-            columns = {
-                "slot": to_slots(rows["linked_set"].to_numpy()),
-                "part_slot": rows["slot"],
-                "row": rows["row"],
-                "linked_set": rows["linked_set"],
-            }
-            columns |= {column: details[column] for column in details.column_names}
-            tables.append(pa.table(columns))
-    return job.write_run(f"{job.units}/{name}.parquet", tables)
-
-
-def _rows_in_part(part: PartInput, rows: pa.Table) -> tuple[pa.Table, Integers]:
-    """Return the rows that belong to a part, sorted, and their positions within the part."""
-    is_in_part = (rows["row"].to_numpy() >> PART_SHIFT) == part.number
-    rows = rows.filter(is_in_part).sort_by("row")
-    positions = rows["row"].to_numpy() - (part.number << PART_SHIFT)
-    return rows, positions
-
-
-def group_slots(job: Job, name: str, slots: SlotRange) -> dict[str, Any]:
-    """Divide the linked sets in a range of slots into duplicate groups.
-
-    Returns:
-        ``groups``: A file with each row's group and the slot of its part, or None without rows.
-        ``crowded``: ``(set id, number of keys)`` for keys with too many candidates to compare.
-    """
-    rows = slots.read(job.storage)
+def create_entries(job: Job, wave: Wave, block: int) -> pa.Table:
+    """Return the entries of a block's distinct rows, addressed so that similar ones meet."""
+    rows = index.read_keys(job, block)
     if not len(rows):
-        return {"groups": None, "crowded": []}
-    groups, crowded = form_groups(rows, job.search, job.thumbnail_check)
-    # `form_groups` reorders the rows, so both tables are aligned by row number.
-    part_slots = rows["part_slot"].take(pc.sort_indices(rows["row"]))
-    groups = groups.sort_by("row").append_column("slot", part_slots)
-    run = job.write_run(f"{job.units}/{name}.parquet", [groups])
-    return {"groups": run, "crowded": sorted(crowded.items())}
+        return rows
+    entries = job.search.create_entries(rows)
+    group_keys = entries["slot"].to_numpy().astype(np.int64) % job.num_groups
+    return _send(entries, group_keys).filter(wave.contains(group_keys))
 
 
-def write_parts(
-    job: Job, name: str, parts: Sequence[tuple[PartInput, WholeTable]], slots: SlotRange
-) -> list[dict[str, Any]]:
-    """Write parts of the duplicate table with their new groups.
+def link_entries(job: Job, entries: pa.Table) -> pa.Table:
+    """Return the links between the similar entries of a group."""
+    entries = entries.sort_by("row")
+    rows = entries["row"].to_numpy()
+    return _to_links(find_linked_sets(rows[job.search.link(entries)]))
+
+
+def propose_candidates(job: Job, entries: pa.Table) -> pa.Table:
+    """Return links with their ``cosine`` from each query to its nearest rows in some clusters."""
+    assert isinstance(job.search, CandidateSearch)
+    pairs, cosines = job.search.find_candidates(entries)
+    links = _to_links(entries["row"].to_numpy()[pairs])
+    return _send_to_blocks(links.append_column("cosine", pa.array(cosines)))
+
+
+def select_candidates(candidates: pa.Table) -> pa.Table:
+    """Keep the `MAX_CANDIDATES` nearest candidates of each row, among those of all its clusters."""
+    distinct = candidates.group_by(["row", "other"], use_threads=False).aggregate(
+        [("cosine", "max")]
+    )
+    order = [("row", "ascending"), ("cosine_max", "descending"), ("other", "ascending")]
+    links = distinct.sort_by(order).select(["row", "other"])
+    return _send_to_blocks(links.filter(ranks_in_runs(links["row"].to_numpy()) < MAX_CANDIDATES))
+
+
+def select_wave(row_wave: Wave, other_wave: Wave, candidates: pa.Table) -> pa.Table:
+    """Return the candidates whose two blocks belong to the given waves."""
+    has_row = row_wave.contains(candidates["row"].to_numpy() >> BLOCK_SHIFT)
+    has_other = other_wave.contains(candidates["other"].to_numpy() >> BLOCK_SHIFT)
+    return candidates.filter(has_row & has_other)
+
+
+def attach_thumbnails(job: Job, candidates: pa.Table) -> pa.Table:
+    """Add the ``thumbnail`` of ``row`` to a block's candidates, and send them to the other side."""
+    thumbnails = _read_thumbnails(job, _key_of(candidates)).take(positions_of(candidates["row"]))
+    return _send_to_blocks(candidates.append_column("thumbnail", thumbnails), "other")
+
+
+def confirm_candidates(job: Job, candidates: pa.Table) -> pa.Table:
+    """Return the links among the candidates whose thumbnails show the same image."""
+    assert job.thumbnail_check is not None
+    others = _read_thumbnails(job, _key_of(candidates))
+    is_confirmed = [
+        job.thumbnail_check.confirms(thumbnail.as_py(), others[position].as_py())
+        for thumbnail, position in zip(
+            candidates["thumbnail"], positions_of(candidates["other"]), strict=True
+        )
+    ]
+    return candidates.select(["row", "other"]).filter(is_confirmed)
+
+
+def _read_thumbnails(job: Job, block: int) -> pa.ChunkedArray:
+    assert job.thumbnail_check is not None
+    return job.read_distinct(block, [job.thumbnail_check.column]).column(0)
+
+
+def _in_both_directions(links: pa.Table) -> pa.Table:
+    pairs = np.stack([links["row"].to_numpy(), links["other"].to_numpy()])
+    return _to_links(np.hstack([pairs, pairs[::-1]]))
+
+
+def send_to_both_ends(num_groups: int, links: pa.Table) -> pa.Table:
+    """Address each link to both of its rows, so that a group has all links of its own rows."""
+    return _send_by_hash(_in_both_directions(links), "row", num_groups)
+
+
+def contract_links(links: pa.Table) -> pa.Table:
+    """Replace a group's links by links to the lowest row that they connect.
+
+    Repeating this turns each linked set into a star around its lowest row (S. Thota et al.,
+    "Building graphs at a large scale: Union Find Shuffle", 2020). The column ``is_open`` is false
+    if all rows of the group were already the centre or a tip of a star.
+    """
+    rows, others = distinct_pairs(links["row"].to_numpy(), links["other"].to_numpy())
+    num_neighbours = count_equal(rows)
+    has_several_neighbours = np.repeat(num_neighbours > 1, num_neighbours)
+    is_open = bool((has_several_neighbours & (others < rows)).any())
+
+    stars = find_linked_sets(np.stack([rows, others]))
+    stars = stars[:, stars[0] != stars[1]]
+    return _to_links(stars).append_column("is_open", pa.repeat(is_open, stars.shape[1]))
+
+
+def select_open(stars: pa.Table) -> pa.Table:
+    """Return one row if `contract_links` has not finished with any of these links."""
+    return stars.filter(stars["is_open"])[:1]
+
+
+def name_sets(stars: pa.Table) -> pa.Table:
+    """Address each linked ``row`` to its block, with the centre of its star as ``linked_set``."""
+    centres = np.unique(stars["other"].to_numpy())
+    rows = np.concatenate([stars["row"].to_numpy(), centres])
+    linked_sets = np.concatenate([stars["other"].to_numpy(), centres])
+    is_cut = np.zeros(len(rows), np.bool_)
+    return _send_to_blocks(pa.table({"row": rows, "linked_set": linked_sets, "is_cut": is_cut}))
+
+
+def _without_repeats(members: pa.Table) -> pa.Table:
+    """Return each ``row`` once, because several groups of `contract_links` may have listed it."""
+    return members.take(np.unique(members["row"].to_numpy(), return_index=True)[1])
+
+
+def attach_order(job: Job, members: pa.Table) -> pa.Table:
+    """Add the values by which `cut_large_sets` sorts, and address a block's rows to their sets."""
+    members = _without_repeats(members)
+    rows = index.read_keys(job, _key_of(members)).take(positions_of(members["row"]))
+    members = members.append_column("order", pa.array(job.search.sort_keys(rows)))
+    members = members.append_column("content", rows["content"])
+    return _send_by_hash(members, "linked_set", job.num_groups)
+
+
+def cut_large_sets(job: Job, members: pa.Table) -> pa.Table:
+    """Divide the linked sets that are too large for a task, and keep equal contents together."""
+    names = ("linked_set", "order", "content", "row")
+    members = members.sort_by([(name, "ascending") for name in names])
+    linked_sets, _, contents, rows = (members[name].to_numpy() for name in names)
+
+    # Number the distinct contents of each set, and divide these numbers into pieces.
+    content_sizes = count_equal(linked_sets, contents)
+    content_ranks = ranks_in_runs(linked_sets[np.cumsum(content_sizes) - 1])
+    pieces = np.repeat(content_ranks // job.search.max_set_rows, content_sizes)
+
+    # Each piece becomes a linked set, which is named after its first row.
+    piece_sizes = count_equal(linked_sets, pieces)
+    first_rows = rows[np.cumsum(piece_sizes) - piece_sizes]
+    columns = {
+        "row": rows,
+        "linked_set": np.repeat(first_rows, piece_sizes),
+        "is_cut": np.isin(linked_sets, linked_sets[pieces > 0]),
+    }
+    return _send_to_blocks(pa.table(columns))
+
+
+def attach_details(job: Job, members: pa.Table) -> pa.Table:
+    """Return a block's linked rows with all their columns, addressed to their sets."""
+    members = _without_repeats(members)
+    rows = job.read_distinct(_key_of(members)).take(positions_of(members["row"]))
+    for name in ("linked_set", "is_cut"):
+        rows = rows.append_column(name, members[name])
+    return _send_by_hash(rows, "linked_set", job.num_groups)
+
+
+def group_sets(job: Job, rows: pa.Table) -> pa.Table:
+    """Divide linked sets into duplicate groups, and address each row to its part."""
+    groups = form_groups(rows, job.search, job.thumbnail_check)
+    blocks, indices = np.unique(groups["row"].to_numpy() >> BLOCK_SHIFT, return_inverse=True)
+    parts = np.array([job.blocks[block].part for block in blocks])
+    return _send(groups, parts[indices])
+
+
+def write_grouped_part(job: Job, stores_index: bool, groups: pa.Table) -> pa.Table:
+    """Call `write_part` for the part to which the rows of `group_sets` are addressed."""
+    return write_part(job, stores_index, _key_of(groups), groups)
+
+
+def write_part(
+    job: Job, stores_index: bool, number: int, groups: pa.Table | None = None
+) -> pa.Table:
+    """Write a part of the table, and return one row with its ``number`` and a JSON ``summary``.
 
     Args:
         job: The shared settings of the deduplication.
-        name: The task's name, which this step does not need.
-        parts: The parts to write, each with its writer.
-        slots: The parts' rows whose groups were formed again.
-
-    Returns:
-        For each part, its ``record`` and the ``counts`` for its `PartState`.
+        stores_index: Whether to write the part's file of the index, too.
+        number: The part's index in `Job.parts`.
+        groups: The results of `form_groups` for the part's linked rows, if it has any.
     """
-    groups = slots.read(job.storage)
-    written = []
-    for part, writer in parts:
-        rows = _replace_groups(job.storage.read_table(part.rows), part, groups)
-        has_copies = pc.greater(rows["group_size"], 1)
-        representatives = rows.filter(pc.and_(rows["representative"], has_copies))
-        by_size = representatives.sort_by([("group_size", "descending")])
-        largest = by_size[:MAX_LARGEST].to_pylist()
-        counts = {
-            "num_groups": len(representatives),
-            "num_copies": len(rows) - (pc.sum(rows["representative"]).as_py() or 0),
-            "largest": [[row["group"], row["group_size"]] for row in largest],
-        }
-        get_rows = partial(pa.table, rows)
-        record = writer.write(part.origin, get_rows)
-        written.append({"record": vars(record), "counts": counts})
-    return written
+    part = job.parts[number]
+    results = []
+    known = []
+    for block in (block for block, place in enumerate(job.blocks) if place.part == number):
+        distinct, is_linked = _assign_groups(job, block, groups)
+        members = job.storage.read_table(job.path("members", block))
+        rows = distinct.take(members["position"]).append_column("sample_id", members["sample_id"])
+        is_representative = pc.equal(rows["group"], rows["sample_id"])
+        results.append(rows.append_column("representative", is_representative))
+        if stores_index:
+            known.append(index.known_rows(job, block, is_linked))
+
+    if stores_index:
+        job.write(index.known_path(job.table, job.name, part.origin), pa.concat_tables(known))
+    rows = pa.concat_tables(results).select(DUPLICATES.names)
+    record = part.writer.write(part.origin, lambda: rows)
+    summary = _count_groups(rows) | {"record": asdict(record)}
+    summary["crowded"] = 0 if groups is None else pc.sum(groups["is_crowded"]).as_py()
+    return pa.table({"number": [number], "summary": [json.dumps(summary)]})
 
 
-def _replace_groups(rows: pa.Table, part: PartInput, groups: pa.Table) -> pa.Table:
-    """Return all ``rows`` of a part, updated with the newly formed duplicate ``groups``.
+def _assign_groups(job: Job, block: int, groups: pa.Table | None) -> tuple[pa.Table, Mask]:
+    """Return the group of each distinct row of a block, and a mask of the linked ones."""
+    distinct = job.read_distinct(block, ["row", "sample_id", "count", "captions"])
+    # Without links, the equal rows of the block are the whole group.
+    num_captions = pc.list_value_length(distinct["captions"]).cast(pa.int64())
+    columns = [distinct["sample_id"], distinct["count"], num_captions]
+    if groups is None:
+        return pa.table(columns, _GROUP_COLUMNS), np.zeros(len(distinct), np.bool_)
 
-    If ``rows`` only contains ids, each row starts as the sole member of its own group.
+    linked = groups.take(pc.index_in(distinct["row"], groups["row"].combine_chunks()))
+    columns = [
+        pc.coalesce(linked[name], own) for name, own in zip(_GROUP_COLUMNS, columns, strict=True)
+    ]
+    return pa.table(columns, _GROUP_COLUMNS), linked["row"].is_valid().to_numpy()
+
+
+def _count_groups(rows: pa.Table) -> dict[str, Any]:
+    """Return the statistics of `summarize` for the rows of one part."""
+    has_copies = pc.greater(rows["group_size"], 1)
+    representatives = rows.filter(pc.and_(rows["representative"], has_copies))
+    by_size = representatives.sort_by([("group_size", "descending"), ("group", "ascending")])
+    return {
+        "groups": len(representatives),
+        "copies": len(rows) - (pc.sum(rows["representative"]).as_py() or 0),
+        "largest": [[row["group"], row["group_size"]] for row in by_size[:MAX_LARGEST].to_pylist()],
+    }
+
+
+def summarize(summaries: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    """Return statistics of the duplicates, given the summary of each part.
+
+    ``groups`` counts the groups of duplicates, and ``copies`` counts their members except for one
+    per group. ``largest`` lists the largest groups as [id, size]. ``crowded`` counts the keys whose
+    duplicates may have been missed, because too many rows were similar.
     """
-    if "group" not in rows.column_names:
-        ids = rows["sample_id"]
-        ones = np.ones(len(rows), np.int64)
-        is_representative = np.ones(len(rows), np.bool_)
-        rows = pa.table([ids, ids, is_representative, ones, ones], DUPLICATES.names)
-    if not len(groups):
-        return rows
-
-    # Arrow tables are immutable, so append the new rows and select them in place of the old ones.
-    groups, positions = _rows_in_part(part, groups)
-    new_rows = groups.select(DUPLICATES.names).cast(rows.schema)
-    order = np.arange(len(rows))
-    order[positions] = len(rows) + np.arange(len(positions))
-    return pa.concat_tables([rows, new_rows]).take(order)
+    totals = {
+        name: sum(summary[name] for summary in summaries)
+        for name in ("groups", "copies", "crowded")
+    }
+    largest = [group for summary in summaries for group in summary["largest"]]
+    largest.sort(key=lambda group: (-group[1], group[0]))
+    return totals | {"largest": largest[:MAX_LARGEST]}

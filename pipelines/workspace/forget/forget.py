@@ -26,6 +26,7 @@ from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import SUMMARIES, own_files
 from nextscale.infra.tables.records import load_record
 from nextscale.operators.vlm.stored_answers import ANSWERS
+from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER
 from nextscale.pipelines.engine.id_search import Rows, drop_rows
 from nextscale.pipelines.engine.session import lazy_session
 from nextscale.pipelines.export.shards import (
@@ -390,6 +391,8 @@ def _derived_files(storage: Storage) -> Iterator[tuple[str, str]]:
     for table in catalog.table_paths(storage, {Tables.DUPLICATES}):
         for path in own_files(storage, f"{table}/_units"):
             yield path, "unfinished search of a killed run"
+        for path in own_files(storage, f"{table}/{INDEX_FOLDER}"):
+            yield path, "index of embeddings, which the next search writes again"
     for table in catalog.table_paths(storage, {Tables.PACKS}):
         for path in unfinished_files(storage, table):
             yield path, "unfinished packs of a killed run"

@@ -15,7 +15,6 @@ from nextscale.infra.tables.former_samples import save_former_rows
 from nextscale.infra.tables.names import Tables, parse_table
 from nextscale.infra.tables.own_files import own_parquet_files
 from nextscale.infra.tables.records import Part, TableRecord
-from nextscale.pipelines.decisions.duplicates.state import purge_state
 from nextscale.pipelines.engine.id_search import (
     Ids,
     Rows,
@@ -126,8 +125,6 @@ def purge_table(
         if path not in current and files.intersection(affected):
             storage.remove(path)
 
-    if Tables.DUPLICATES.includes(table):
-        purge_state(storage, table, affected)
     # Later takedowns need the other samples' rows in the files that are deleted as a whole.
     save_former_rows(storage, table, affected.keys() - part_changes.keys(), removal.samples)
 

@@ -27,7 +27,7 @@ from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import load_record
 from nextscale.pipelines import run
 from nextscale.pipelines.commands import cli
-from nextscale.pipelines.decisions.duplicates import sorted_runs
+from nextscale.pipelines.decisions.duplicates import blocks
 from nextscale.pipelines.engine import session
 from nextscale.pipelines.phases.curate.overrides import save_overrides
 from nextscale.pipelines.phases.fitted.labels import load_labels, save_labels
@@ -85,7 +85,7 @@ def small_limits() -> Iterator[None]:
     """Give a dozen rows several parts and shards, and skip work that cannot change results."""
     changes = (
         (index, "MIN_PART_ROWS", 3),
-        (sorted_runs, "MAX_RUNS", 2),
+        (blocks, "GROUP_ROWS", 4),
         (write_packs, "PACKS_PER_SHARD", 2),
         (write_shards, "PACKS_PER_SHARD", 2),
         (session, "MIN_SECONDS", float("inf")),

@@ -1,4 +1,4 @@
-"""Shared buckets, linked sets and sorted runs, compared with simple references."""
+"""Shared buckets and linked sets, compared with simple references."""
 
 import numpy as np
 import pyarrow as pa
@@ -6,27 +6,19 @@ import pytest
 from scipy.sparse import coo_array
 from scipy.sparse.csgraph import connected_components
 
-from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.decisions.duplicates import sorted_runs
+from nextscale.pipelines.decisions.duplicates import update
 from nextscale.pipelines.decisions.duplicates.buckets import (
     find_linked_sets,
     find_shared_buckets,
     mix,
 )
-from nextscale.pipelines.decisions.duplicates.sorted_runs import (
-    SLOTS,
-    SortedRun,
-    divide_slots,
-    encode_run,
-)
+from nextscale.pipelines.engine.dataflow import Loop
 
 
-def link_rows(search, keys, is_new=None):
-    """Return the linked set of each row of ``keys``, as the search's index connects them."""
-    entries = search.create_entries(pa.table({"row": np.arange(len(keys)), "key": keys}))
-    rows = entries["row"].to_numpy()
-    is_new = np.ones(len(keys), bool) if is_new is None else is_new
-    linked, roots = find_linked_sets(rows[search.link(entries, is_new[rows])])
+def link_rows(search, keys, **columns):
+    """Return the linked set of each row of ``keys``, as the search's entries connect them."""
+    entries = search.create_entries(pa.table({"row": np.arange(len(keys)), "key": keys} | columns))
+    linked, roots = find_linked_sets(entries["row"].to_numpy()[search.link(entries)])
     linked_sets = np.arange(len(keys))
     linked_sets[linked] = roots
     return linked_sets
@@ -53,36 +45,40 @@ def test_a_long_chain_is_one_linked_set():
     assert not find_linked_sets(np.stack([chain[1:], chain[:-1]]))[1].any()
 
 
-@pytest.mark.parametrize("new_share", [0, 0.05, 1])
-def test_only_buckets_with_a_new_entry_are_returned(new_share):
-    rng = np.random.default_rng(0)
-    values = rng.integers(0, 500, 1000)
-    is_new = rng.random(1000) < new_share
-    # A bucket is a set of rows with equal values. Buckets with a single row are left out.
-    rows, sizes = find_shared_buckets(mix(values), is_new)
-    buckets = [set(np.flatnonzero(values == value)) for value in set(values[is_new])]
+CHAIN = np.random.default_rng(0).permutation(3000)
+GRAPHS = {
+    "small sets": np.random.default_rng(1).integers(0, 10_000, (2, 3000)),
+    "a giant set": np.random.default_rng(2).integers(0, 2000, (2, 3000)),
+    "a chain": np.stack([CHAIN[1:], CHAIN[:-1]]),
+    "a sorted chain": np.stack([np.arange(3000), np.arange(3000) + 1]),
+    "a star around the highest row": np.stack([np.arange(3000), np.full(3000, 3000)]),
+}
+
+
+@pytest.mark.parametrize("graph", GRAPHS)
+def test_links_in_many_groups_are_connected_in_few_rounds(graph, monkeypatch):
+    monkeypatch.setattr(update, "LINKS_PER_GROUP", 100)
+    links = GRAPHS[graph][:, GRAPHS[graph][0] != GRAPHS[graph][1]]
+    shuffled_rows = []
+
+    class CountingLoop(Loop):
+        def map_groups(self, function, rows):
+            shuffled_rows.append(self.count(rows))
+            return super().map_groups(function, rows)
+
+    flow = CountingLoop(task_bytes=1)
+    members = flow.collect(update.connect([pa.table({"row": links[0], "other": links[1]})], flow))
+    expected = set(zip(*find_linked_sets(links).tolist(), strict=True))
+    assert {(member["row"], member["linked_set"]) for member in members} == expected
+    # The rounds grow with the logarithm of a chain's length, which is 12 here.
+    assert 1 < len(shuffled_rows) <= 14
+    assert max(shuffled_rows) <= 2 * 30 * links.shape[1]
+
+
+def test_only_buckets_with_several_entries_are_returned():
+    values = np.random.default_rng(0).integers(0, 500, 1000)
+    rows, sizes = find_shared_buckets(mix(values))
+    # A bucket is a set of rows with equal values.
+    buckets = [set(np.flatnonzero(values == value)) for value in set(values)]
     shared_buckets = {frozenset(bucket) for bucket in np.split(rows, np.cumsum(sizes))[:-1]}
     assert shared_buckets == {frozenset(bucket) for bucket in buckets if len(bucket) > 1}
-
-
-@pytest.mark.parametrize("num_ranges", [1, 2, 7])
-def test_ranges_of_slots_return_each_row_once(tmp_path, monkeypatch, num_ranges):
-    monkeypatch.setattr(sorted_runs, "MIN_ROW_GROUP_BYTES", 1 << 14)
-    storage = Storage(str(tmp_path))
-    runs = []
-    rows = pa.table({"slot": np.arange(SLOTS, dtype=np.uint16)[::-1]})
-    # Write two runs that each contain every slot once, in one file and in three files.
-    for num_files in (1, 3):
-        paths = [f"{num_files}-{number}.parquet" for number in range(num_files)]
-        for path, slots in zip(paths, divide_slots([SortedRun([], num_files, [])], 1), strict=True):
-            storage.write(path, encode_run(rows[SLOTS - slots.stop : SLOTS - slots.start]))
-        runs.append(SortedRun(paths, num_ranges, []))
-
-    # Each run claims `num_ranges` bytes, so a limit of 2 bytes gives `num_ranges` ranges.
-    ranges = divide_slots(runs, 2)
-    assert (len(ranges), ranges[0].start, ranges[-1].stop) == (num_ranges, 0, SLOTS)
-    for slots in ranges:
-        assert slots.read(storage)["slot"].to_pylist() == [*range(slots.start, slots.stop)] * 2
-    # Each range reads one file per run, and a second file only where it crosses one of the two
-    # boundaries between files.
-    assert sum(len(slots.files) for slots in ranges) <= 2 * num_ranges + 2

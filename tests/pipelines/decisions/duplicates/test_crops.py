@@ -1,26 +1,22 @@
-"""Thumbnails confirm crops and mirror images, keep similar images apart, and cost linear time."""
+"""Thumbnails confirm crops and mirror images, and keep similar images apart."""
 
 import numpy as np
-import pyarrow as pa
 import pytest
 from PIL import Image, ImageOps
 
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.store.storage import Storage
-from nextscale.operators.image.detail import smooth_thumbnail
+from nextscale.operators.image.detail import smooth_thumbnail, split_thumbnail
 from nextscale.operators.image.perceptual_hash import (
     DEFAULT_MAX_DIFFERENCE,
     local_differences,
     tiny_thumbnail,
 )
+from nextscale.pipelines.decisions.duplicates import crops
 from nextscale.pipelines.decisions.duplicates.crops import (
-    CandidateSearch,
     Cropped,
     crop_differences,
 )
-from nextscale.pipelines.decisions.duplicates.groups import ThumbnailCheck, form_groups
 from tests.image_copies import SHIRT_COLOURS, draw_chart, draw_shirt, random_crop, to_jpeg
-from tests.pipelines.decisions.duplicates.test_buckets import link_rows
 
 LIMIT = Cropped().max_difference
 
@@ -58,27 +54,15 @@ def test_neither_check_confirms_different_images(originals):
         assert local_differences(tiny[index], tiny[:index]).min() > DEFAULT_MAX_DIFFERENCE
 
 
-def test_ten_thousand_similar_charts_need_at_most_four_comparisons_each(tmp_path):
-    """All pairs are above the threshold. 100 charts have one copy, and one chart has 30."""
-    rng = np.random.default_rng(0)
-    # Each row has the number of its chart, which is also the row of the original.
-    charts = [*range(10_000), *range(50, 10_000, 100), *[7] * 30]
-    # All embeddings are near (1, ..., 1), and copies differ only by a little noise.
-    vectors = rng.normal(1, 0.07, (10_000, 32))[charts] + rng.normal(0, 0.005, (len(charts), 32))
-    keys = pa.array([vector.tobytes() for vector in vectors.astype(np.float16)])
-    search = CandidateSearch(Cropped(threshold=0.85), Storage(str(tmp_path)))
-    columns = dict.fromkeys(("row", "sample_id", "caption"), np.arange(len(charts)))
-    columns["was_kept"] = pa.nulls(len(charts), "string")
-    columns |= {"key": keys, "linked_set": link_rows(search, keys)}
-    columns |= {"thumbnail": [str(chart).encode() for chart in charts]}
-    compared = []
-
-    def compare(thumbnail, others):
-        compared.extend(others)
-        return np.array([thumbnail != other for other in others])
-
-    # `compare` returns the distance 0 for the same chart, and only this distance is accepted.
-    check = ThumbnailCheck("thumbnail", compare, 0, is_expensive=True)
-    groups, _ = form_groups(pa.table(columns), search, check)
-    assert groups["group"].to_pylist() == charts
-    assert len(compared) <= 4 * len(charts)
+def test_the_coarse_errors_equal_those_of_the_resampled_views(originals):
+    whole, crop, *_ = (
+        split_thumbnail(smooth_thumbnail(np.asarray(image)))[0] for image in originals
+    )
+    views = crops._resample(whole, crops._WINDOWS, crops._WINDOWS, crops._COARSE_SIDE)
+    for other in (whole, crop):
+        for errors, plane in zip(
+            crops._coarse_errors(whole, other), (other, np.fliplr(other)), strict=True
+        ):
+            target = crops._resample(plane, crops._WHOLE, crops._WHOLE, crops._COARSE_SIDE)
+            expected = np.sqrt(np.square(views - target).mean(axis=(2, 3)))
+            np.testing.assert_allclose(errors, expected, atol=0.1)  # The unit is a grey level.

@@ -8,14 +8,13 @@ import pytest
 
 from nextscale.infra.config import build
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.duplicates import embeddings
 from nextscale.pipelines.decisions.duplicates.embeddings import (
     MAX_PAIRS,
     EmbeddingSearch,
     Semantic,
     import_faiss,
-    write_centroids,
+    train_centroids,
 )
 from tests.pipelines.decisions.duplicates.test_buckets import link_rows, to_set
 
@@ -33,18 +32,21 @@ def vectors():
     return noisy.astype(np.float16)
 
 
-def find_pairs(folder, vectors, semantic):
-    """Return the pairs of rows that the index connects, and that their linked set confirms."""
-    storage = Storage(str(folder))
-    centroids = ""
-    if (num_clusters := semantic.count_clusters(len(vectors))) > 1:
-        ids = [*map(str, range(len(vectors)))]
-        centroids = "centroids.parquet"
-        storage.write_rows("all.parquet", pa.table({"sample_id": ids, "embedding": [*vectors]}))
-        write_centroids(storage, ["all.parquet"], num_clusters, centroids)
-    search = EmbeddingSearch(semantic, storage, centroids)
-    keys = pa.array([vector.tobytes() for vector in vectors])
-    return to_set(search.find_pairs(keys, link_rows(search, keys)))
+def to_keys(vectors):
+    return pa.chunked_array([[vector.tobytes() for vector in vectors.astype(np.float16)]])
+
+
+def find_pairs(vectors, semantic):
+    """Return the pairs of rows that their clusters connect, and that their linked set confirms."""
+    search = EmbeddingSearch(semantic)
+    keys = to_keys(vectors)
+    clusters = np.zeros((len(keys), 1), np.int64)
+    num_clusters = semantic.count_clusters(len(vectors))
+    if num_clusters > 1:
+        clusters = search.find_clusters(keys, train_centroids(keys, num_clusters))
+    columns = {"clusters": clusters.tolist(), "content": range(len(keys))}
+    linked_sets = link_rows(search, keys, is_query=[True] * len(keys), **columns)
+    return to_set(search.find_pairs(keys, linked_sets))
 
 
 def compare_all(vectors, threshold):
@@ -53,8 +55,8 @@ def compare_all(vectors, threshold):
     return to_set(np.argwhere(units @ units.T >= threshold).T)
 
 
-def test_few_rows_are_compared_exactly(tmp_path, vectors):
-    pairs = find_pairs(tmp_path, vectors, Semantic(threshold=0.9))
+def test_few_rows_are_compared_exactly(vectors):
+    pairs = find_pairs(vectors, Semantic(threshold=0.9))
     # Pairs within `ROUNDING` of the threshold may be found or not.
     assert compare_all(vectors, 0.9 + ROUNDING) <= pairs
     assert pairs <= compare_all(vectors, 0.9 - ROUNDING)
@@ -64,26 +66,27 @@ def test_few_rows_are_compared_exactly(tmp_path, vectors):
 
 @pytest.mark.parametrize("threshold", [0.85, 0.95])
 def test_the_clustered_search_finds_at_least_98_percent_of_the_pairs(
-    tmp_path, vectors, monkeypatch, threshold
+    vectors, monkeypatch, threshold
 ):
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 6)  # Linked sets are then clustered, too.
-    pairs = find_pairs(tmp_path, vectors, Semantic(threshold=threshold))
+    monkeypatch.setattr(embeddings, "REGION_CLUSTERS", 16)  # The 128 clusters have 8 regions.
+    pairs = find_pairs(vectors, Semantic(threshold=threshold))
     assert pairs <= compare_all(vectors, threshold - ROUNDING)
     expected = compare_all(vectors, threshold + ROUNDING)
     assert len(pairs & expected) >= 0.98 * len(expected)
 
     # Searching only the nearest cluster finds fewer pairs.
-    assert len(find_pairs(tmp_path, vectors, Semantic(threshold=threshold, probes=1))) < len(pairs)
+    assert len(find_pairs(vectors, Semantic(threshold=threshold, probes=1))) < len(pairs)
 
 
-def test_a_crowd_of_similar_images_costs_linear_time(tmp_path, monkeypatch):
-    monkeypatch.setattr(embeddings, "BLOCK_ROWS", 100)
+def test_a_crowd_of_similar_images_costs_linear_time(monkeypatch):
+    monkeypatch.setattr(embeddings, "MATRIX_ROWS", 100)
     crowd = (1 + 0.1 * np.random.default_rng(0).normal(size=(2_000, 16))).astype(np.float16)
     # The sizes of the masks that `np.nonzero` receives measure the work of the search.
     nonzero = np.nonzero
     sizes = []
     monkeypatch.setattr(np, "nonzero", lambda mask: sizes.append(mask.size) or nonzero(mask))
-    pairs = find_pairs(tmp_path, crowd, Semantic(threshold=0.9))
+    pairs = find_pairs(crowd, Semantic(threshold=0.9))
     # Comparing all rows with each other would take 2,000 comparisons per row.
     assert sum(sizes) < 250 * len(crowd)
     # All rows are paired with the first, so it remains as the only one.

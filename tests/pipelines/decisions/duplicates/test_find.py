@@ -38,6 +38,7 @@ HEURISTICS = pa.schema(
         ("sha256", pa.string()),
         ("phash", pa.uint64()),
         ("minhash", pa.binary()),
+        ("smooth_thumbnail", pa.binary()),
         ERROR,
     ]
 )

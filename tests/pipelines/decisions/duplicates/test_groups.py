@@ -43,13 +43,14 @@ class ListedPairs(Search):
 def grouped(rows: list[Row], near, tiny_thumbnails=None) -> dict[str, dict]:
     """Return the result of each row. Its caption is its key."""
     ids, keys, preferences = zip(*rows, strict=True)
-    columns = {"sample_id": ids, "key": keys, "caption": keys}
+    columns = {"row": range(len(rows)), "sample_id": ids, "key": keys, "count": [1] * len(rows)}
+    columns |= {"captions": [[key] for key in keys], "is_cut": [False] * len(rows)}
     columns |= {"preference_0": pa.array(preferences, pa.float64())}
-    columns |= dict.fromkeys(("row", "linked_set", "was_kept"), np.zeros(len(rows), np.int64))
+    columns |= dict.fromkeys(("linked_set", "was_kept"), np.zeros(len(rows), np.int64))
     columns |= {"tiny_thumbnail": tiny_thumbnails} if tiny_thumbnails else {}
     check = ThumbnailCheck("tiny_thumbnail", local_differences, 14) if tiny_thumbnails else None
-    table, _ = form_groups(pa.table(columns), ListedPairs(near), check)
-    return {row["sample_id"]: row for row in table.to_pylist()}
+    table = form_groups(pa.table(columns), ListedPairs(near), check)
+    return {ids[row["row"]]: row for row in table.to_pylist()}
 
 
 @given(
@@ -76,7 +77,6 @@ def test_groups_equal_the_result_of_a_plain_loop(count, keys, pairs, seed, batch
         # `grouped` uses the key of a row as its caption.
         captions = [key for other, key, _ in rows if expected[other] == expected[id_]]
         assert row["group"] == expected[id_]
-        assert row["representative"] == (expected[id_] == id_)
         assert (row["group_size"], row["group_captions"]) == (len(captions), len(set(captions)))
 
 
@@ -96,7 +96,7 @@ def test_long_chains_and_large_groups_take_linear_time():
     equal_rows = [(f"e{i}", -1, i) for i in range(count)]
     rows = grouped(chain + equal_rows, [(i, i + 1) for i in range(count - 1)])
     # Every second row of the chain is a representative, and so is one of the equal rows.
-    assert sum(row["representative"] for row in rows.values()) == count // 2 + 1
+    assert len({row["group"] for row in rows.values()}) == count // 2 + 1
     # The last of the equal rows has the highest preference.
     assert rows["e0"]["group"] == f"e{count - 1}"
     # The chain forms pairs with two captions each, and the equal rows share one caption.

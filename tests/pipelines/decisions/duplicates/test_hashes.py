@@ -86,14 +86,6 @@ def test_known_pairs_are_found_with_few_comparisons(comparisons):
     assert linked_sets[75_000:].tolist() == [*range(20_000), *range(95_000, 100_000)]
     assert sum(comparisons) < 5 * len(hashes)
 
-    # New rows are linked with old ones, and other buckets are not compared.
-    comparisons.clear()
-    # Only rows 90,000 to 90,099 are new. They are copies with 4 flipped bits.
-    is_new = np.arange(len(hashes)) // 100 == 900
-    changed = link_rows(HashSearch(4), hashes, is_new) != np.arange(len(hashes))
-    assert np.array_equal(changed, is_new)
-    assert sum(comparisons) < 2_000
-
 
 def test_the_number_of_masks_grows_with_the_number_of_hashes():
     # The arguments are the bits for masks, the radius, and the neighbours of a hash when 2**16 to

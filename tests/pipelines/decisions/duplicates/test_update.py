@@ -1,4 +1,4 @@
-"""Incremental deduplication equals a fresh search, and its work depends on what has changed."""
+"""Deduplication gives the same groups with any tasks, and no task grows with a crowd."""
 
 import random
 import re
@@ -13,14 +13,13 @@ from nextscale.infra.schema import sample_id
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import load_record
 from nextscale.infra.tables.versions import remove_unused
-from nextscale.pipelines.decisions.duplicates import embeddings, sorted_runs, steps, update
-from nextscale.pipelines.decisions.duplicates.buckets import PART_SHIFT
-from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
+from nextscale.pipelines.decisions.duplicates import blocks, embeddings, find, index, update
+from nextscale.pipelines.decisions.duplicates.buckets import Search
+from nextscale.pipelines.decisions.duplicates.crops import MAX_CANDIDATES, Cropped
+from nextscale.pipelines.decisions.duplicates.embeddings import EmbeddingSearch, Semantic
 from nextscale.pipelines.decisions.duplicates.find import Perceptual
 from nextscale.pipelines.decisions.duplicates.signatures import NearText
-from nextscale.pipelines.decisions.duplicates.state import load_state
-from nextscale.pipelines.workspace.forget.purge_tables import affected_files, purge_table
-from nextscale.pipelines.workspace.forget.removal import Removal
+from nextscale.pipelines.engine.dataflow import Loop, RayData
 from tests.pipelines.conftest import this_process
 from tests.pipelines.decisions.duplicates.test_find import (
     CONFIG,
@@ -32,6 +31,7 @@ from tests.pipelines.decisions.duplicates.test_find import (
 )
 
 pytestmark = pytest.mark.integration
+CROPPED = replace(CONFIG, cropped=Cropped(threshold=0.85))
 all_kinds = pytest.mark.parametrize("kind", CONFIG.kinds)
 
 
@@ -45,6 +45,7 @@ def copies_of(images, source="a"):
             "sha256": str(image),
             "phash": int(draw.integers(2**63)),
             "minhash": draw.bytes(224),
+            "smooth_thumbnail": f"{image} {number}".encode(),
         }
         scores = {"width": 1, "height": 1, "aesthetic": int(id_[:4], 16), "failed": ""}
         embedding = draw.choice([-1, 1], 32) / 32**0.5
@@ -62,16 +63,57 @@ def result_of(record):
     return [part.version for part in record.parts], counts
 
 
-def forget(storage, table, id_):
-    removal = Removal(frozenset([id_]), *[frozenset()] * 4)
-    for path in purge_table(storage, table, removal, affected_files(storage, table, removal)):
-        storage.remove(path)
+def use_small_tasks(patch):
+    """Divide parts into several blocks, and steps into several groups, waves and rounds."""
+    patch.setattr(blocks.Job, "task_bytes", 25_000)
+    patch.setattr(blocks, "BLOCK_ROWS", 6)
+    patch.setattr(blocks, "GROUP_ROWS", 8)
+    patch.setattr(update, "LINKS_PER_GROUP", 10)
 
 
-def use_small_tasks(patch, task_bytes=2_000):
-    """Give each part its own task, and merge runs in several passes."""
-    patch.setattr(steps.Job, "task_bytes", task_bytes)
-    patch.setattr(sorted_runs, "MAX_RUNS", 2)
+def same_image(thumbnail, others):
+    """Return the distance 0 for the thumbnails of `copies_of` that have the same image."""
+    return np.array([thumbnail.split()[0] != other.split()[0] for other in others], np.float32)
+
+
+@pytest.fixture
+def comparisons(monkeypatch):
+    """The pairs of thumbnails that the search for crops compares."""
+    pairs = []
+
+    def compare(thumbnail, others):
+        pairs.extend((thumbnail, other) for other in others)
+        return same_image(thumbnail, others)
+
+    monkeypatch.setattr(find, "crop_differences", compare)
+    return pairs
+
+
+@pytest.fixture
+def group_sizes(monkeypatch):
+    """The largest number of rows that a task of each step has received."""
+    sizes = Counter()
+    map_groups = Loop.map_groups
+
+    def measure(self, function, rows):
+        name = getattr(function, "func", function).__name__
+
+        def call(group):
+            sizes[name] = max(sizes[name], len(group))
+            return function(group)
+
+        return map_groups(self, call, rows)
+
+    monkeypatch.setattr(Loop, "map_groups", measure)
+    return sizes
+
+
+def images_by_group(storage, record, rows):
+    """Return the number of groups of each image, and check that no group has two images."""
+    groups = read_groups(storage, record)
+    pairs = {(groups[row["sample_id"]], row["sha256"]) for row in rows}
+    assert len(pairs) == len(set(groups.values()))
+    return Counter(image for _, image in pairs)
 
 
 @all_kinds
@@ -111,68 +153,143 @@ def test_updates_with_small_tasks_equal_a_fresh_search(tmp_path, monkeypatch, ki
             record = search(storage, kind, sources, config=config)
         expected = search(Storage(str(tmp_path / step)), kind, sources, config=config)
         assert result_of(record) == result_of(expected), step
-        # New preferences change the groups without a new search.
-        assert step != "prefer" or record.metadata["searched"] == 0
 
-        # After a cleanup, only the state files that the record lists remain.
-        # The last two arguments let the cleanup remove unused files at once.
-        remove_unused(storage, record.table, 0, 1e12)
-        # `use_small_tasks` limits the number of sorted runs to 2.
-        assert len(load_state(storage, record).runs) <= 2
-        state_files = [path for path, *_ in storage.find(f"{record.table}/_state")]
-        assert state_files == sorted(record.metadata["files"])
+        assert storage.find(f"{record.table}/_state") == []
+
+
+def test_similar_charts_need_few_comparisons_and_form_no_large_set(
+    tmp_path, comparisons, group_sizes
+):
+    """All pairs are above the threshold. 100 charts have one copy, and one chart has 30."""
+    rng = np.random.default_rng(0)
+    charts = [*range(10_000), *range(50, 10_000, 100), *[7] * 30]
+    # All embeddings are near (1, ..., 1), and copies differ only by a little noise.
+    vectors = rng.normal(1, 0.07, (10_000, 32))[charts] + rng.normal(0, 0.005, (len(charts), 32))
+    rows = copies_of(charts)
+    for row, vector in zip(rows, vectors.tolist(), strict=True):
+        row["embedding"] = vector
+
+    storage = Storage(str(tmp_path))
+    record = search(storage, "cropped", {"a": rows}, 4000, CROPPED)
+    assert set(images_by_group(storage, record, rows).values()) == {1}
+    # Each of the 130 copies is compared once more, with the row that is kept.
+    assert len(comparisons) <= MAX_CANDIDATES * len(charts) + 130
+    assert group_sizes["group_sets"] <= 231  # These are all copies with their originals.
+
+
+def test_copies_of_an_image_and_copies_of_its_crop_form_one_group(tmp_path, comparisons):
+    # Each row's 9 nearest neighbours are its own 9 copies.
+    rng = np.random.default_rng(0)
+    rows = copies_of([1] * 20)
+    for number, row in enumerate(rows):
+        row["embedding"] = [1.0, 0.4 * (number % 2), *rng.normal(0, 0.01, 6)]
+    record = search(Storage(str(tmp_path)), "cropped", {"a": rows}, config=CROPPED)
+    assert (record.metadata["groups"], record.metadata["copies"]) == (1, 19)
+
+
+@pytest.mark.parametrize("kind", CROPPED.kinds)
+def test_a_crowd_of_equal_rows_reaches_no_task(
+    tmp_path, monkeypatch, kind, comparisons, group_sizes
+):
+    monkeypatch.setattr(blocks, "BLOCK_ROWS", 500)
+    rows = copies_of([*range(1, 11), *[0] * 2990])
+    for number, row in enumerate(rows[10:]):
+        row |= {"smooth_thumbnail": b"0 placeholder", "caption": f"Product {number % 700}"}
+    storage = Storage(str(tmp_path))
+    record = search(storage, kind, {"a": rows}, 1000, CROPPED)
+
+    best = min(rows[10:], key=lambda row: (-row["aesthetic"], row["sample_id"]))
+    assert record.metadata["largest"] == [[best["sample_id"], 2990]]
+    table = pa.concat_tables(storage.read_table(path) for path in record.paths())
+    assert Counter(table["group_captions"].to_pylist()) == {700: 2990, 1: 10}
+    # The six blocks have one row of the crowd each. A text has 16 entries.
+    assert max(group_sizes.values()) <= 16 * (10 + 6)
+    assert not comparisons
 
 
 @all_kinds
-def test_only_parts_of_changed_groups_are_read_and_written(tmp_path, monkeypatch, kind):
+def test_a_linked_set_that_is_too_large_is_cut_and_reported(
+    tmp_path, monkeypatch, kind, group_sizes
+):
+    monkeypatch.setattr(Search, "max_set_rows", 10)
+    monkeypatch.setattr(blocks, "GROUP_ROWS", 1)
+    # Each of 40 slightly different versions of one image is in two parts. Image 2 has one copy.
+    rows = copies_of([*[1] * 80, 2, 2])
+    for number, row in enumerate(rows[:80]):
+        version = number % 40
+        row["phash"] ^= 1 << version
+        row["minhash"] = row["minhash"][:-1] + bytes([version])
+        row["embedding"][0] += version / 1000
     storage = Storage(str(tmp_path))
-    # The 40 rows are in four parts of 10. The last row is a copy of row 25.
+    record = search(storage, kind, {"a": rows}, 10)
+
+    num_pieces = 1 if kind == "exact" else 4  # Equal contents are never separated.
+    assert images_by_group(storage, record, rows) == {"1": num_pieces, "2": 1}
+    assert record.metadata["crowded"] == (0 if kind == "exact" else 80)
+    assert group_sizes["group_sets"] < 80
+
+
+@pytest.mark.parametrize("kind", ["cropped", "semantic"])
+def test_an_update_only_searches_for_new_and_linked_rows(tmp_path, monkeypatch, kind, comparisons):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)  # The rows then have an index.
+    storage = Storage(str(tmp_path))
     images = [*range(39), 25]
-    old_record = search(storage, kind, {"a": copies_of(images)})
-    # Three rows are added. The last is a copy of row 15, which is in part 1.
+    assert search(storage, kind, {"a": copies_of(images)}, 15, CROPPED).metadata["searched"] == 40
+
+    # The last part gets three rows, of which one is a copy of row 15.
     rows = copies_of([*images, 100, 101, 15])
-    phase = make_phase(write_tables(storage, {"a": rows}, 10), kind)
+    record = search(storage, kind, {"a": rows}, 15, CROPPED)
+    assert record.metadata["searched"] == 3 + 2
+    assert read_groups(storage, record) == group_in_a_loop(rows, "exact")
 
-    # Damage the files that the update must not read, and keep backups of them.
-    untouched_inputs = {
-        f"{table.table}/{table.parts[n].file}" for table in phase.inputs for n in (2, 3)
-    }
-    for path in (*untouched_inputs, old_record.path(0), old_record.path(2), old_record.path(3)):
-        storage.write(f"hidden/{path}", storage.read(path))
-        storage.write(path, b"damaged")
-    record = phase.materialize(storage)
-    assert record.metadata["searched"] == 3
-    # Of the four old parts, only part 1 gets a new file.
-    is_same = [a.file == b.file for a, b in zip(old_record.parts, record.parts, strict=False)]
-    assert is_same == [True, False, True, True]
+    # With reversed preferences, only the two pairs are searched, and their other rows are kept.
+    rows = [row | {"aesthetic": -row["aesthetic"]} for row in rows]
+    record = search(storage, kind, {"a": rows}, 15, CROPPED)
+    assert record.metadata["searched"] == 4
+    assert read_groups(storage, record) == group_in_a_loop(rows, "exact")
 
-    # Restore the files. Images 15 and 25 now have one copy each.
-    for path, *_ in storage.find("hidden"):
-        storage.copy(path, path.removeprefix("hidden/"))
-    assert read_groups(storage, record) == group_in_a_loop(rows, kind)
-    assert (record.metadata["groups"], record.metadata["copies"]) == (2, 2)
+    # The last two arguments let the cleanup remove unused files at once.
+    remove_unused(storage, record.table, 0, 1e12)
+    files = [path for path, *_ in storage.find(f"{record.table}/_state")]
+    assert files == sorted(record.metadata["files"])
+
+    # A takedown deletes the index.
+    storage.remove(f"{record.table}/_state")
+    record = search(storage, kind, {"a": rows[1:]}, 15, CROPPED)
+    assert record.metadata["searched"] == 42
+    assert read_groups(storage, record) == group_in_a_loop(rows[1:], "exact")
 
 
-def test_requests_grow_less_than_quadratically_with_the_rows(tmp_path, monkeypatch):
-    """With a request for each pair of tasks, 4 times the rows would need 16 times as many."""
-    use_small_tasks(monkeypatch, 400)
-    monkeypatch.setattr(sorted_runs, "MAX_RUNS", 4)
-    open_file = Storage.open
-    counts = Counter()
+@pytest.mark.parametrize("kind", ["cropped", "semantic"])
+def test_known_copies_stay_together_when_their_part_gets_more_blocks(tmp_path, monkeypatch, kind):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
+    monkeypatch.setattr(blocks, "BLOCK_ROWS", 40)
+    storage = Storage(str(tmp_path))
+    for images in ([*range(20)] * 2, [*range(20)] * 3):
+        rows = [row | {"smooth_thumbnail": b"equal"} for row in copies_of(images)]
+        record = search(storage, kind, {"a": rows}, 100, CROPPED)
+        assert read_groups(storage, record) == group_in_a_loop(rows, "exact")
+    assert record.metadata["searched"] == 0
 
-    def count(storage, path):
-        counts[storage.root] += 1
-        return open_file(storage, path)
 
-    monkeypatch.setattr(Storage, "open", count)
-    for size in (80, 320):
-        # Each image appears twice.
-        rows = copies_of([*range(size // 2)] * 2)
-        record = search(Storage(str(tmp_path / str(size))), "exact", {"a": rows})
-        assert record.metadata["copies"] == size // 2
-    small_requests, large_requests = counts.values()
-    # The limit lies between linear growth (4 times) and quadratic growth (16 times).
-    assert large_requests < 8 * small_requests
+def test_new_rows_that_would_fill_one_cluster_get_new_centroids(tmp_path, monkeypatch):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
+    monkeypatch.setattr(index, "MAX_CLUSTER_GROWTH", 8)
+    storage = Storage(str(tmp_path))
+    # From 128 to 511 rows have 32 clusters.
+    sources = {"a": copies_of(range(130))}
+    first = search(storage, "semantic", sources, 100)
+    sources["b"] = copies_of(range(200, 300), "b")
+    second = search(storage, "semantic", sources, 100)
+    sources["c"] = copies_of(range(300, 500), "c")
+    for row in sources["c"]:
+        row["embedding"] = [value + 1 for value in row["embedding"]]
+    third = search(storage, "semantic", sources, 100)
+
+    centroids = [record.metadata["files"][0] for record in (first, second, third)]
+    assert centroids[0] == centroids[1] != centroids[2]
+    known = pa.concat_tables(map(storage.read_table, third.metadata["files"][1:]))
+    assert max(Counter(known["cluster"].to_pylist()).values()) < 100
 
 
 class Killed(BaseException):
@@ -183,7 +300,7 @@ class Killed(BaseException):
 def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     tmp_path, kind, monkeypatch
 ):
-    use_small_tasks(monkeypatch, 12_000 if kind == "near_text" else 4_000)
+    monkeypatch.setattr(blocks, "BLOCK_ROWS", 6)
     monkeypatch.setattr(embeddings, "EXACT_ROWS", 15)  # The update then needs centroids.
     sources = {"a": make_rows(2, 20, "a"), "b": make_rows(2, 5, "b")}
     reference = Storage(str(tmp_path / "whole"))
@@ -197,9 +314,12 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     written = []
 
     def write_once(self, relative, data):
+        is_new = not self.exists(relative)
         write(self, relative, data)
         # These files are written again until the table's record exists.
-        if not re.search("/_(versions|settings)/|^runs/", relative):
+        if (is_new or relative.endswith("_table.json")) and not re.search(
+            "/_(versions|settings)/|^runs/", relative
+        ):
             written.append(relative)
             raise Killed
 
@@ -212,8 +332,7 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
         except Killed:
             continue
     assert load_record(storage, record.table) == record
-    assert any("merge-entries" in path for path in written)
-    assert len(written) == len(set(written)), "a finished step was repeated"
+    assert any("/distinct-" in path for path in written)
 
     # The files equal those of the update that was not killed.
     files, expected = (
@@ -226,46 +345,6 @@ def test_an_update_that_is_killed_after_every_write_gives_the_same_files(
     )
     assert files == expected
     assert not any("_units" in path for path in files)
-
-
-@all_kinds
-def test_forget_removes_a_sample_from_the_index(tmp_path, kind):
-    storage = Storage(str(tmp_path / "grown"))
-    # The 30 rows are in three parts. Image 3 appears once in part 0, and twice in part 2.
-    rows = copies_of([*range(28), 3, 3])
-    search(storage, kind, {"a": rows[:20]}, config=replace(CONFIG, prefer=("width",)))
-    old_record = search(storage, kind, {"a": rows})
-    # Forget the representative of image 3.
-    removed_id = read_groups(storage, old_record)[rows[3]["sample_id"]]
-    forget(storage, old_record.table, removed_id)
-    state = load_state(storage, load_record(storage, old_record.table))
-    assert list(state.parts) == ["a/00001"]  # The other parts had rows of its group.
-
-    # No state file contains the id, and the index only has entries of the remaining part.
-    files = {path for path, *_ in storage.find(f"{old_record.table}/_state")}
-    assert files == {old_record.metadata["state"], *state.files}
-    assert not any(removed_id.encode() in storage.read(path) for path in files)
-    entries = pa.concat_tables(storage.read_table(f) for run in state.runs for f in run.files)
-    # The high bits of a row's number are the number of its part.
-    assert set(entries["row"].to_numpy() >> PART_SHIFT) == {state.parts["a/00001"].number}
-
-    # The next update searches the 20 rows of the other two parts, except the removed one.
-    rows = [row | {"height": int(row["sample_id"] != removed_id)} for row in rows]
-    record = search(storage, kind, {"a": rows})
-    assert record.metadata["searched"] == 19
-    fresh = search(Storage(str(tmp_path / "fresh")), kind, {"a": rows})
-    assert result_of(record) == result_of(fresh)
-
-
-def test_forget_removes_centroids_that_depend_on_the_sample(tmp_path, monkeypatch):
-    # With this limit, the 30 rows are clustered, so the state contains centroids.
-    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
-    storage = Storage(str(tmp_path))
-    rows = copies_of([*range(29), 3])
-    record = search(storage, "semantic", {"a": rows})
-    assert read_groups(storage, record) == group_in_a_loop(rows, "semantic")
-    forget(storage, record.table, rows[0]["sample_id"])
-    assert storage.find(f"{record.table}/_state") == []
 
 
 def test_another_encoder_gets_its_own_centroids(tmp_path, monkeypatch):
@@ -295,30 +374,43 @@ def test_a_sample_that_moves_to_another_part_stays_the_representative(tmp_path):
     assert set(groups.values()) == {rows[2]["sample_id"]}
 
 
-def test_ray_workers_write_the_same_files_as_a_single_process(tmp_path, ray_session, monkeypatch):
-    # Each part gets its own task.
-    monkeypatch.setattr(update, "MAX_TASK_PARTS", 1)
+@pytest.mark.parametrize("kind", ["perceptual", "cropped"])
+def test_ray_data_writes_the_same_files_as_a_loop(tmp_path, ray_session, monkeypatch, kind):
+    monkeypatch.setattr(blocks, "BLOCK_ROWS", 20)
+    monkeypatch.setattr(blocks, "GROUP_ROWS", 8)
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
+    monkeypatch.setattr(find, "crop_differences", same_image)
+    # Source "b" has no links, and no row of "closed" passes the gate.
+    images = [*range(30), *range(0, 30, 3), *[4] * 10]
+    sources = {
+        "a": copies_of(images),
+        "b": copies_of([77], "b"),
+        "closed": copies_of([1], "closed"),
+    }
     reference = Storage(str(tmp_path / "alone"))
+    with this_process():
+        expected = search(reference, kind, sources, 30, CROPPED)
+    assert expected.metadata["copies"] == 20
+
+    monkeypatch.setattr(update, "MAX_LOOP_BYTES", 0)
+    monkeypatch.setattr(EmbeddingSearch, "row_bytes", 1 << 20)
+    monkeypatch.setattr(RayData, "shuffle_bytes", 30 << 20)  # The embeddings take two waves.
     storage = Storage(str(tmp_path / "workers"))
-    sources = {"a": make_rows(2, 20, "a")}
-    for kind in CONFIG.kinds:
-        with this_process():
-            expected = search(reference, kind, sources)
-        assert search(storage, kind, sources) == expected
-        assert all(
-            storage.read(path) == reference.read(path) for path in expected.metadata["files"]
-        )
+    assert search(storage, kind, sources, 30, CROPPED) == expected
+    for path in expected.metadata.get("files", ()):
+        assert storage.read(path) == reference.read(path)
 
 
-def test_an_update_on_s3_writes_the_same_files(tmp_path, s3):
+def test_an_update_on_s3_writes_the_same_files(tmp_path, s3, monkeypatch):
+    monkeypatch.setattr(embeddings, "EXACT_ROWS", 10)
     local = Storage(str(tmp_path))
     remote = Storage(f"{s3}/duplicates")
     rows = copies_of([*range(18), 3, 12, 5])
     # Search 20 rows, and then update the result with one more row.
     for count in (20, 21):
-        expected, record = (search(s, "perceptual", {"a": rows[:count]}) for s in (local, remote))
+        expected, record = (search(s, "semantic", {"a": rows[:count]}) for s in (local, remote))
         assert record == expected
-    assert record.metadata["searched"] == 1
+    assert record.metadata["searched"] == 1 + 2  # The two copies of image 3 are in different parts.
     files = [[path for path, *_ in s.find(f"{record.table}/_state")] for s in (local, remote)]
     assert files[0] == files[1]
     assert remote.find(f"{record.table}/_units") == []

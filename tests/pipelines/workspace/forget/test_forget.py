@@ -16,7 +16,6 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import catalog
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten, leases
-from nextscale.infra.tables.records import load_record
 from nextscale.packing.packs import open_packs, read_pack
 from nextscale.packing.reader import PackStream
 from nextscale.pipelines.commands.cli import main
@@ -169,9 +168,6 @@ def test_forgotten_samples_leave_all_tables_and_packs_and_do_not_return(
     assert rows(storage, "SELECT count(*) FROM duplicates_perceptual") == [
         (counts_before["samples"] - 1,)
     ]
-    # The duplicate search covered only the rows of the newest part.
-    duplicates = load_record(storage, "duplicates/photos/perceptual")
-    assert duplicates.metadata["searched"] == duplicates.parts[-1].num_rows < duplicates.num_rows
 
 
 def files_in(folder):

@@ -1,0 +1,171 @@
+"""Divide a dataset into blocks, and read the distinct rows of each.
+
+A *block* is a range of ids within a part, and is small enough for any task. Its rows with the same
+key and thumbnail have the same *content*, and become one *distinct row*. All later steps only see
+distinct rows, so a million equal placeholders cost them as much as one row per block.
+
+A *row number* identifies a distinct row by its block and its position (`BLOCK_SHIFT`).
+"""
+
+import io
+from collections.abc import Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from typing import NamedTuple
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+
+from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.sql import catalog
+from nextscale.infra.sql.queries import scan_files
+from nextscale.infra.store.storage import Storage
+from nextscale.pipelines.decisions.duplicates.buckets import Integers, Search, distinct_pairs
+from nextscale.pipelines.decisions.duplicates.embeddings import add_embeddings
+from nextscale.pipelines.decisions.duplicates.groups import ThumbnailCheck, sort_by_preference
+from nextscale.pipelines.engine.row_inputs import content_digests
+from nextscale.pipelines.engine.whole_table import WholeTable
+
+BLOCK_ROWS = 8192  # With embeddings and thumbnails, the file of a block has 50 MB.
+BLOCK_SHIFT = 32  # A row number is (block number << BLOCK_SHIFT) + position in the block.
+GROUP_ROWS = 2048  # A shuffle by hash has one group for about this many rows of the dataset.
+# A task may get three times the mean input, copies it four times, and also holds its libraries.
+MEMORY_PER_INPUT_BYTE = 32
+_ID_PREFIXES = 1 << 32  # Blocks divide the ids by their first eight hexadecimal digits.
+
+
+class PartInput(NamedTuple):
+    """A part of the dataset, as a task needs it."""
+
+    origin: str
+    num_rows: int  # This includes the rows that are not compared.
+    scores: str  # An SQL query for the part's samples with their scores.
+    embeddings: str  # The file with the part's embeddings, if they are the keys.
+    results: tuple[str, ...]  # The files of the previous table that may contain its rows.
+    writer: WholeTable
+
+
+class Block(NamedTuple):
+    part: int  # The index of its part in `Job.parts`.
+    id_range: str  # The SQL condition that selects its rows.
+
+
+@dataclass(frozen=True)
+class Job:
+    """What all tasks of a deduplication share."""
+
+    storage: Storage
+    table: str
+    search: Search
+    parts: tuple[PartInput, ...]
+    blocks: tuple[Block, ...]
+    name: str  # This names the folders of the update.
+    key: str  # The SQL expression over the scores that gives the value to compare.
+    is_member: str  # The SQL condition that selects the rows to compare.
+    details: str  # The SQL select list for the score columns that `form_groups` needs.
+    thumbnail_check: ThumbnailCheck | None  # With None, the keys alone decide.
+    memory_bytes: int  # The memory of each task.
+
+    @property
+    def num_rows(self) -> int:
+        return sum(part.num_rows for part in self.parts)
+
+    @property
+    def num_groups(self) -> int:
+        """The number of groups into which a shuffle by hash divides its rows."""
+        return ceil_div(max(1, self.num_rows), GROUP_ROWS)
+
+    @property
+    def task_bytes(self) -> int:
+        """The number of bytes that one task can receive within its memory limit."""
+        return self.memory_bytes // MEMORY_PER_INPUT_BYTE
+
+    def path(self, content: str, block: int) -> str:
+        """Return the path of a temporary file of a block, such as its "distinct" rows."""
+        return f"{self.table}/_units/{self.name}/{content}-{block:06d}.parquet"
+
+    def write(self, path: str, rows: pa.Table) -> None:
+        """Write a Parquet file. Hashes and embeddings would not compress."""
+        buffer = io.BytesIO()
+        options = {"compression": "none", "use_dictionary": False, "write_statistics": False}
+        pq.write_table(rows, buffer, **options)
+        self.storage.write(path, buffer.getvalue())
+
+    def read_distinct(self, block: int, columns: list[str] | None = None) -> pa.Table:
+        """Read a block's distinct rows, which `write_distinct` describes."""
+        return self.storage.read_table(self.path("distinct", block), columns)
+
+
+def divide_parts(parts: Sequence[PartInput]) -> tuple[Block, ...]:
+    """Return the blocks of all parts. They have similar sizes, because ids are hashes."""
+    blocks = []
+    for number, part in enumerate(parts):
+        num_blocks = ceil_div(max(1, part.num_rows), BLOCK_ROWS)
+        bounds = [f"{index * _ID_PREFIXES // num_blocks:08x}" for index in range(1, num_blocks)]
+        for first, end in pairwise(["", *bounds, "~"]):
+            blocks.append(Block(number, f"sample_id >= '{first}' AND sample_id < '{end}'"))
+    return tuple(blocks)
+
+
+def positions_of(rows: pa.ChunkedArray) -> Integers:
+    """Return the positions within their block for a column of row numbers."""
+    return np.asarray(rows.to_numpy() % (1 << BLOCK_SHIFT))
+
+
+def write_distinct(job: Job, block: int) -> pa.Table:
+    """Write the distinct rows of a block, unless an interrupted run has done so. Returns no rows.
+
+    The file "distinct" has the ``row`` number and the ``content`` hash, the ``count`` of equal rows
+    and the hashes of their ``captions``, and the id, key and details of the best of them. The file
+    "members" has the ``sample_id`` of every compared row, and the ``position`` of its distinct row.
+    """
+    if job.storage.exists(job.path("distinct", block)):
+        return pa.table({})
+
+    rows = sort_by_preference(_read_members(job, job.blocks[block]))
+    compared = ["key", job.thumbnail_check.column] if job.thumbnail_check else ["key"]
+    contents, best_rows, positions, counts = np.unique(
+        content_digests(rows, compared).to_numpy(),
+        return_index=True,
+        return_inverse=True,
+        return_counts=True,
+    )
+    members = pa.table({"sample_id": rows["sample_id"], "position": positions})
+    job.write(job.path("members", block), members)
+
+    owners, captions = distinct_pairs(positions, rows["caption"].to_numpy())
+    offsets = np.searchsorted(owners, np.arange(len(contents) + 1)).astype(np.int32)
+    columns = {
+        "row": (block << BLOCK_SHIFT) + np.arange(len(contents)),
+        "content": contents,
+        "count": counts,
+        "captions": pa.ListArray.from_arrays(offsets, captions),
+    }
+    best = rows.drop_columns("caption").take(best_rows)
+    columns |= dict(zip(best.column_names, best.columns, strict=True))
+    job.write(job.path("distinct", block), pa.table(columns))
+    return pa.table({})
+
+
+def _read_members(job: Job, block: Block) -> pa.Table:
+    """Return the id, key and details of a block's rows that are compared."""
+    part = job.parts[block.part]
+    was_kept = "false"  # The representatives of the previous run win ties.
+    if part.results:
+        results = f"{scan_files(job.storage, part.results)} WHERE {block.id_range}"
+        was_kept = f"sample_id IN (SELECT sample_id FROM {results} AND representative)"
+
+    memory_limit = f"{job.memory_bytes // 2**21}MiB"  # DuckDB may use half of the task's memory.
+    with catalog.connect(job.storage, memory_limit, threads=1, views=False) as con:
+        rows = con.sql(
+            f"SELECT sample_id, {job.key} AS key, {job.details}, {was_kept} AS was_kept "
+            f"FROM ({part.scores}) WHERE {block.id_range} AND {job.is_member}"
+        ).to_arrow_table()
+    if part.embeddings:
+        rows = add_embeddings(job.storage, part.embeddings, rows)
+
+    # A column of a shuffle may exceed 2 GB.
+    large_types = {pa.string(): pa.large_string(), pa.binary(): pa.large_binary()}
+    fields = [(field.name, large_types.get(field.type, field.type)) for field in rows.schema]
+    return rows.cast(pa.schema(fields))
