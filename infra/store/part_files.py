@@ -42,7 +42,10 @@ def encode_part(
     """
     bare_schema = pa.schema([field.remove_metadata() for field in schema])
     table = table.select(bare_schema.names).cast(bare_schema).replace_schema_metadata(None)
-    table = table.take(pc.sort_indices(table[key])).combine_chunks()
+    order = pc.sort_indices(table[key]).to_numpy()
+    if (order[1:] < order[:-1]).any():  # A sorted part of scores is too large to copy needlessly.
+        table = table.take(order)
+    table = table.combine_chunks()
 
     keys = table[key]
     previous_keys = keys.slice(0, max(len(keys) - 1, 0))

@@ -36,7 +36,7 @@ from nextscale.infra.store.part_files import encode, encode_part, has_media, wit
 from nextscale.infra.store.providers import S3, provider_of
 
 # Each request to an object store is slow, so ranges with small gaps are fetched together.
-MAX_GAP_BYTES = 64 << 10
+MAX_GAP_BYTES = 1 << 20  # S3 sends this much in about the time that it needs to answer a request.
 MAX_FETCH_BYTES = 16 << 20
 MAX_JSON_BYTES = 1 << 40
 TEMPORARY = re.compile(r"\.tmp-[0-9a-f]{32}$")  # The suffix of a file that is being written.

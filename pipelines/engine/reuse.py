@@ -4,8 +4,8 @@ A row is reused if it was computed by the same operators from the same input (se
 Failed rows are reused too, unless they are retried.
 """
 
-from dataclasses import dataclass
-from functools import cached_property
+from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 from typing import NamedTuple
 
 import numpy as np
@@ -13,6 +13,7 @@ import pyarrow as pa
 import pyarrow.compute as pc
 from numpy.typing import NDArray
 
+from nextscale.infra.tables.records import Part
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.row_inputs import (
     FILE_VERSION,
@@ -42,21 +43,66 @@ def split_part(job: Job, number: int) -> Split:
     old = job.old_rows(job.old_parts(number))
     if job.phase.key not in rows.column_names:  # The input lists files, whose samples have no ids.
         return _split_files(job, rows, old)
+    old = _add_moved_rows(job, number, rows, old)
     split = _split_rows(job, rows, old)
     return _set_precomputed_aside(job, number, split)
+
+
+def split_for_writing(job: Job, number: int) -> Split:
+    """Return `split_part` for a part whose units are computed. Its ``rows`` may be left out."""
+    if job.old_parts(number) or job.precomputed_folders(number):
+        return split_part(job, number)
+    # Nothing can be reused, so the inputs need not be read again.
+    return Split(
+        pa.table({}), job.old_rows(()), pa.array([], pa.bool_()), pa.array([], pa.string())
+    )
 
 
 def keeps_file(job: Job, number: int, split: Split) -> bool:
     """Return whether the previous file of a part can be used unchanged.
 
-    This requires a single previous part, no rows to compute, and no previous rows to drop.
+    This requires a single previous part, no rows to compute or to add, and none to drop.
     """
     return (
         len(job.old_parts(number)) == 1
         and not len(split.rows)
         and not split.precomputed
+        and pc.all(pc.equal(split.old["part"], job.old_parts(number)[0]), min_count=0).as_py()
         and bool(pc.all(split.reused).as_py())
     )
+
+
+def _add_moved_rows(job: Job, number: int, rows: pa.Table, old: pa.Table) -> pa.Table:
+    """Add the previous versions of input rows that were in other slices of the part.
+
+    An image changes its slice if its place in the source changes, as in a rewritten tar.
+    """
+    slices = job.old_slices(number)
+    if job.previous is None or set(slices) <= set(job.old_parts(number)):
+        return old
+    key = job.phase.key
+    missing = rows[key].filter(pc.invert(pc.is_in(rows[key], old[key].combine_chunks())))
+    if not len(missing):
+        return old
+    parts = tuple((index, job.previous.parts[index]) for index in slices)
+    all_rows = _read_old_slices(_OldSlices(job.storage.path(job.phase.table), parts, job))
+    moved = all_rows.filter(pc.is_in(all_rows[key], missing.combine_chunks()))
+    return pa.concat_tables([old, moved]).combine_chunks()
+
+
+@dataclass(frozen=True)
+class _OldSlices:
+    """The previous slices of a source part with their numbers, as the key of a cache."""
+
+    table: str
+    parts: tuple[tuple[int, Part], ...]
+    job: Job = field(compare=False)
+
+
+@lru_cache(maxsize=1)
+def _read_old_slices(slices: _OldSlices) -> pa.Table:
+    """Return `Job.old_rows` once for all slices, each of which gains rows if a rule is relaxed."""
+    return slices.job.old_rows(index for index, _ in slices.parts)
 
 
 def _split_rows(job: Job, rows: pa.Table, old: pa.Table) -> Split:

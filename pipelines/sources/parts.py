@@ -1,14 +1,24 @@
 """Divide a dataset into parts by concatenating the parts of its sources in the recipe's order.
 
-Tables that store images divide each part further into slices, by the hash of the sample id. This
-keeps the files small, and a row stays in its file when the rules change.
+Tables that store images divide each part further into slices, by a hash. This keeps the files
+small, and a row stays in its file when the rules change or the source grows.
 """
 
 from dataclasses import dataclass
 
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
 from nextscale.infra.arithmetic import ceil_div
+from nextscale.infra.schema import digest
 from nextscale.infra.tables.records import TableRecord
 from nextscale.pipelines.sources.source import Source
+
+# The images within this many bytes of a tar, or rows of a table, are in the same slice.
+NEIGHBOUR_BYTES = 16 << 20
+NEIGHBOUR_ROWS = 256
 
 
 @dataclass(frozen=True)
@@ -30,13 +40,25 @@ class DatasetPart:
         return f"{part}{slice_}"
 
 
-def slice_of(id_: str, num_slices: int) -> int:
-    """Map a hexadecimal id uniformly to a slice number from 0 to ``num_slices - 1``.
+def slices_of(samples: pa.Table, num_slices: int) -> NDArray[np.int64]:
+    """Map rows of `samples` by a hash to slice numbers from 0 to ``num_slices - 1``.
 
-    For a sample that belongs to a group, pass the group's id, so that the group stays together.
+    Images that are neighbours in a file stay together, so that one request reads many of them. The
+    samples of a group, such as the turns of an editing session, stay together too.
     """
-    first_32_bits = int(id_[:8], 16)
-    return (first_32_bits * num_slices) >> 32
+    is_image = pc.equal(samples["media"], "image")
+    is_inside_file = pc.and_(is_image, pc.greater(samples["offset"], 0)).fill_null(False)
+    # The offset of a row without a length is its row number.
+    span = pc.if_else(samples["length"].is_null(), NEIGHBOUR_ROWS, NEIGHBOUR_BYTES)
+    window = pc.divide(samples["offset"], span).cast(pa.string())
+    places = pc.binary_join_element_wise(samples["uri"], window, ":")
+    own_names = pc.if_else(is_inside_file, places, samples["sample_id"])
+    names = pc.coalesce(samples["group"], own_names).combine_chunks().dictionary_encode()
+
+    # Ids are hexadecimal hashes already, and have no colon.
+    hashes = [digest(name) if ":" in name else name for name in names.dictionary.to_pylist()]
+    first_32_bits = np.array([int(hash_[:8], 16) for hash_ in hashes], np.int64)
+    return np.asarray((first_32_bits * num_slices >> 32)[names.indices.to_numpy()])
 
 
 def dataset_parts(

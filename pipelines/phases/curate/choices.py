@@ -19,7 +19,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.decisions.rules import Rule, check_expression
 from nextscale.pipelines.decisions.values import value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
-from nextscale.pipelines.phases.curate.inputs import KeptInput
+from nextscale.pipelines.phases.curate.inputs import KeptInput, read_for_slice
 from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.parts import DatasetPart
 
@@ -94,8 +94,8 @@ class UsableChoicesInput(_ChoicesInput):
     def _choices(self, storage: Storage, dataset_part: DatasetPart, rows: pa.Table) -> Choices:
         """Return the caption variants that pass all checks, for samples with more than one."""
         assert self.captions is not None
-        captions = storage.read_table(
-            self.captions.path(dataset_part.index), ["sample_id", "variants"]
+        captions = read_for_slice(
+            storage, dataset_part, self.captions, dataset_part.index, "sample_id", "variants"
         )
         is_needed = pc.is_in(captions["sample_id"], rows["sample_id"].combine_chunks())
         # The column `checks` lists the checks that a variant has failed.

@@ -9,6 +9,7 @@ from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
 from nextscale.operators.operator import Operator
 from nextscale.operators.video.frame_selection import FrameSelection
+from nextscale.pipelines.engine.one_pass import share_workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.table import TableAction, materialize
 from nextscale.pipelines.phases.curate import flow, transitions
@@ -51,12 +52,18 @@ def index_clips(
         return flow.index_sources(recipe, run, listings)
 
     listings = listings or list_sources(recipe.sources)
-    samples = []
+    indexed = []
+    cut_phases = []
     for source in recipe.sources:
         table = Tables.VIDEOS.of(source.name)
         videos = run(storage, index_phase(storage, source, listings[source.name], table))
         durations = run(storage, duration_phase(source, videos, shots, recipe.clips.pool))
-        cuts = run(storage, cut_phase(source, videos, durations, shots, recipe.clips.pool))
+        indexed.append((source, videos, durations))
+        cut_phases.append(cut_phase(source, videos, durations, shots, recipe.clips.pool))
+
+    samples = []
+    for (source, videos, durations), phase in zip(indexed, share_workers(cut_phases), strict=True):
+        cuts = run(storage, phase)
         spans = run(storage, shot_phase(source, durations, cuts, shots))
         samples.append(run(storage, clip_phase(source, videos, spans)))
     return tuple(samples)

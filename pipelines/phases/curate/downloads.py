@@ -62,7 +62,7 @@ def download_phase(recipe: Recipe, source: Source, links: TableRecord) -> Phase:
         num_parts=len(links.parts),
         operators=(operator,),
         # Each batch waits for its slowest server, so large batches are faster.
-        pool=replace(section.pool, batch_rows=section.pool.unit_rows),
+        pool=replace(section.pool, batch_rows=section.pool.max_unit_rows),
         inputs=(links,),
         metadata=links.metadata | {"downloads": True},
         reads_previous=True,  # A row that has moved or has new metadata keeps its images.

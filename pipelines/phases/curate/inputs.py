@@ -5,18 +5,18 @@ part depends, ``rows`` cheaply lists the part's rows, and ``load`` adds the larg
 The column FILE_VERSION changes with these data, so unchanged rows are reused without loading them.
 
 The parts of a dataset are the parts of its sources, in the recipe's order. Tables with images split
-each part by a hash of the id (`DatasetPart.slice`). Files stay small, and a row stays in its file
-if the rules change.
+each part into slices (see `sources.parts`).
 """
 
 from dataclasses import dataclass, field
-from functools import cached_property
+from functools import cached_property, lru_cache
 from typing import Any
 
 import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 import pyarrow.parquet as pq
+from numpy.typing import NDArray
 
 from nextscale.infra.schema import (
     CAPTIONS,
@@ -31,14 +31,13 @@ from nextscale.infra.schema import (
 from nextscale.infra.sql.queries import connect_in_memory
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
-from nextscale.infra.tables.names import parse_table
-from nextscale.infra.tables.records import TableRecord
+from nextscale.infra.tables.records import TableRecord, group_by_source
 from nextscale.pipelines.decisions.columns import EMBEDDING, sparse_versions
 from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, row_versions, text_digests
 from nextscale.pipelines.sources.contents import identify_contents
-from nextscale.pipelines.sources.parts import DatasetPart, slice_of
+from nextscale.pipelines.sources.parts import DatasetPart, slices_of
 from nextscale.pipelines.sources.read import load_order, read_media
 from nextscale.pipelines.sources.source import Source
 from nextscale.tokenize_offline.extract_codes import IMAGE_FEATURES, KNOWN_IMAGES
@@ -242,9 +241,53 @@ def read_samples(storage: Storage, samples: TableRecord, part: int) -> pa.Table:
     return rows.append_column(FILE_VERSION, row_versions(storage, samples, part))
 
 
-def _inherit_captions(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
+@dataclass(frozen=True)
+class _StoredPart:
+    """A part of a table, as the key of a cache."""
+
+    storage: Storage
+    path: str
+    version: str
+    record: TableRecord = field(compare=False)
+    number: int = field(compare=False)
+
+    @classmethod
+    def of(cls, storage: Storage, record: TableRecord, number: int) -> "_StoredPart":
+        return cls(storage, record.path(number), record.parts[number].version, record, number)
+
+
+@lru_cache(maxsize=1)
+def _read_sliced_samples(part: _StoredPart, num_slices: int) -> tuple[pa.Table, NDArray[np.int64]]:
+    """Return `read_samples` and the slice of each row, once for all slices of the part."""
+    rows = read_samples(part.storage, part.record, part.number)
+    return rows, slices_of(rows, num_slices)
+
+
+@lru_cache(maxsize=5)  # A slice needs decisions, texts, variants, inherited captions and crops.
+def _read_cached(part: _StoredPart, columns: tuple[str, ...]) -> pa.Table:
+    return part.storage.read_table(part.path, list(columns))
+
+
+def read_for_slice(
+    storage: Storage, dataset_part: DatasetPart, record: TableRecord, number: int, *columns: str
+) -> pa.Table:
+    """Read columns of a table's part ``number``, which all slices of ``dataset_part`` need."""
+    if dataset_part.slices == 1:
+        return storage.read_table(record.path(number), list(columns))
+    return _read_cached(_StoredPart.of(storage, record, number), columns)
+
+
+def _read_slice(storage: Storage, dataset_part: DatasetPart) -> pa.Table:
+    """Return the rows of `read_samples` that belong to a slice."""
+    if dataset_part.slices == 1:
+        return read_samples(storage, dataset_part.samples, dataset_part.part)
+    part = _StoredPart.of(storage, dataset_part.samples, dataset_part.part)
+    rows, slices = _read_sliced_samples(part, dataset_part.slices)
+    return rows.filter(slices == dataset_part.slice)
+
+
+def _inherit_captions(heirs: pa.Table, rows: pa.Table) -> pa.Table:
     """Give samples without a ``caption`` the first one in a part of the inherited captions."""
-    heirs = storage.read_table(path, ["sample_id", "captions"])
     positions = pc.index_in(rows["sample_id"], heirs["sample_id"].combine_chunks())
     inherited = pc.list_element(heirs["captions"], 0).take(positions)
     has_caption = pc.not_equal(pc.utf8_trim_whitespace(rows["caption"]), "").fill_null(False)
@@ -252,9 +295,10 @@ def _inherit_captions(storage: Storage, path: str, rows: pa.Table) -> pa.Table:
     return rows.set_column(rows.column_names.index("caption"), "caption", captions)
 
 
-def read_kept_ids(storage: Storage, decisions: TableRecord, part: int) -> pa.Array:
-    """Return the ids of the samples that one part of a table of decisions keeps."""
-    rows = storage.read_table(decisions.path(part), ["sample_id", "status"])
+def read_kept_ids(storage: Storage, decisions: TableRecord, dataset_part: DatasetPart) -> pa.Array:
+    """Return the ids of the samples that a table of decisions keeps, in all slices of a part."""
+    index = dataset_part.index
+    rows = read_for_slice(storage, dataset_part, decisions, index, "sample_id", "status")
     return rows.filter(pc.equal(rows["status"], "kept"))["sample_id"].combine_chunks()
 
 
@@ -281,9 +325,11 @@ class ScoreColumns:
 
     def of(self, source: Source) -> tuple[TableRecord, ...]:
         """Return the score tables that belong to the given source."""
-        return tuple(
-            record for record in self.groups if parse_table(record.table).name == source.name
-        )
+        return tuple(self._groups_by_source.get(source.name, ()))
+
+    @cached_property
+    def _groups_by_source(self) -> dict[str, list[TableRecord]]:
+        return group_by_source(self.groups)
 
 
 @dataclass(frozen=True)
@@ -343,24 +389,20 @@ class KeptInput:
     def rows(self, storage: Storage, part: int) -> pa.Table:
         """Return a part's kept samples with all columns except their content, in reading order."""
         dataset_part = self.parts[part]
-        rows = read_samples(storage, dataset_part.samples, dataset_part.part)
+        rows = _read_slice(storage, dataset_part)
         # `allowed_folders` decides which files can be read, so changing it must outdate the rows.
         rows = _add_to_versions(rows, "|".join(dataset_part.source.allowed_folders))
 
-        rows = rows.filter(
-            pc.is_in(rows["sample_id"], read_kept_ids(storage, self.decisions, dataset_part.index))
-        )
-        if dataset_part.slices > 1:
-            # A large part is divided into slices by id, and only this slice's rows are returned.
-            # The turns of an editing session use their group's id, so that they stay together.
-            ids = pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
-            in_slice = [slice_of(id_, dataset_part.slices) == dataset_part.slice for id_ in ids]
-            rows = rows.filter(pa.array(in_slice, pa.bool_()))
+        kept_ids = read_kept_ids(storage, self.decisions, dataset_part)
+        rows = rows.filter(pc.is_in(rows["sample_id"], kept_ids))
 
         if self.inherited is not None:
-            rows = _inherit_captions(storage, self.inherited.path(dataset_part.index), rows)
+            heirs = read_for_slice(
+                storage, dataset_part, self.inherited, dataset_part.index, "sample_id", "captions"
+            )
+            rows = _inherit_captions(heirs, rows)
         if self.captions is not None:
-            rows = self._with_captions(storage, dataset_part.index, rows)
+            rows = self._with_captions(storage, dataset_part, rows)
         rows = correct_captions(storage, self.overrides, dataset_part.index, rows)
         for name in self.scores.names:
             values = self._read_score(storage, dataset_part, name, rows["sample_id"])
@@ -373,10 +415,11 @@ class KeptInput:
         rows = rows.append_column("_part", pa.repeat(pa.scalar(part), len(rows)))
         return load_order(rows)
 
-    def _with_captions(self, storage: Storage, index: int, rows: pa.Table) -> pa.Table:
-        """Join samples with the ``text`` and ``error`` from part ``index`` of the captions."""
+    def _with_captions(self, storage: Storage, part: DatasetPart, rows: pa.Table) -> pa.Table:
+        """Join a part's samples with the ``text`` and ``error`` of their captions."""
         assert self.captions is not None
-        captions = storage.read_table(self.captions.path(index), ["sample_id", "text", "error"])
+        columns = ("sample_id", "text", "error")
+        captions = read_for_slice(storage, part, self.captions, part.index, *columns)
         indices = pc.index_in(rows["sample_id"], captions["sample_id"].combine_chunks())
         captions = captions.take(indices)
         rows = rows.append_column(CAPTIONS.field("text").remove_metadata(), captions["text"])
@@ -416,7 +459,9 @@ class KeptInput:
     ) -> pa.ChunkedArray:
         """Read the score ``name`` for the given sample ids as strings or lists, or null."""
         for record in self.scores.of(dataset_part.source):
-            table = storage.read_table(record.path(dataset_part.part), ["sample_id", name])
+            table = read_for_slice(
+                storage, dataset_part, record, dataset_part.part, "sample_id", name
+            )
             if name in table.column_names:
                 positions = pc.index_in(samples, table["sample_id"].combine_chunks())
                 values = table[name].take(positions)

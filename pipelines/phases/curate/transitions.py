@@ -112,7 +112,7 @@ class FramesInput:
         if self.captions is not None:
             rows = _with_captions(rows, storage.read_table(self.captions.path(dataset_part.index)))
         if self.decisions is not None:
-            kept_ids = read_kept_ids(storage, self.decisions, dataset_part.index)
+            kept_ids = read_kept_ids(storage, self.decisions, dataset_part)
             rows = rows.filter(pc.is_in(rows["sample_id"], kept_ids))
         if self.documents_of is not None:
             ids = [doc_id(self.documents_of, TASK, [id_]) for id_ in rows["sample_id"].to_pylist()]

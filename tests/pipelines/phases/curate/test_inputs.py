@@ -50,8 +50,8 @@ def put(
     for number, rows in enumerate(parts):
         file = f"v-1/part-{number:05d}.parquet"
         data = pa.Table.from_pylist(rows, schema=plain)
-        storage.write_part(f"{table}/{file}", data, schema, key)
-        written.append(Part(file, len(rows)))
+        version = storage.write_part(f"{table}/{file}", data, schema, key)
+        written.append(Part(file, len(rows), version=version))
     return TableRecord(table, table, "spec", key, tuple(written))
 
 
