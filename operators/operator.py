@@ -81,6 +81,8 @@ class OptionalAttributes(Operator, Protocol):
     sends_requests: bool
     # GB that the weights take in a CPU worker, which limits the number of workers. Default: 0.
     memory_gb: float
+    # The columns that `preprocess` needs, if it can run before the others exist. Default: `reads`.
+    preprocess_reads: tuple[str, ...]
 
     def preprocess(self, batch: pa.Table) -> Iterable[Any]:
         """Return the model's input for each row, such as resized pixels. Runs on CPU workers."""

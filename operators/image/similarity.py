@@ -1,14 +1,21 @@
 """How well a caption fits its image."""
 
 from dataclasses import dataclass
+from functools import cached_property
 from typing import ClassVar, Literal
 
 import numpy as np
 import pyarrow as pa
 
+from nextscale.infra.networks.memory import drop_outdated
 from nextscale.infra.schema import column
-from nextscale.operators.columns import append_rows
-from nextscale.operators.models.image_features import ImageFeatures, features_of, require_encoder
+from nextscale.operators.models.fixed_batches import Inputs
+from nextscale.operators.models.image_features import (
+    Features,
+    ImageFeatures,
+    features_of,
+    require_encoder,
+)
 
 MAX_CHARACTERS = 4_000  # Only this much of a caption is scored, which is about 20 pieces.
 _GENERAL_CAPTION = "an image"  # This caption is true for every image.
@@ -39,6 +46,10 @@ class CaptionSimilarity:
         return (self.encoder.column if self.encoder else "image", self.of, "error")
 
     @property
+    def preprocess_reads(self) -> tuple[str, ...]:
+        return (self.of, "error")
+
+    @property
     def writes(self) -> pa.Schema:
         meaning = {
             "caption": "cosine of image and given caption",
@@ -55,29 +66,47 @@ class CaptionSimilarity:
 
     def prepare(self) -> None:
         """Raise ConfigError unless there is an encoder for texts."""
-        require_encoder(self.encoder).encode_prompts([_GENERAL_CAPTION])
+        drop_outdated(self, "_general_features", require_encoder(self.encoder).identity)
+        _ = self._general_features
 
     def __call__(self, batch: pa.Table) -> pa.Table:
+        return self.infer(batch, self.preprocess(batch))
+
+    def preprocess(self, batch: pa.Table) -> Inputs:
+        """Return each caption's token ids [pieces, context], or None for a row without one."""
+        rows = zip(batch[self.of].to_pylist(), batch["error"].is_valid().to_pylist(), strict=True)
+        texts = [None if has_failed else text for text, has_failed in rows]
+        usable_texts = [text[:MAX_CHARACTERS] for text in texts if text]
+        ids = iter(require_encoder(self.encoder).tokenize_pieces(usable_texts))
+        return [next(ids) if text else None for text in texts]
+
+    def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         """Append the cosine between each image's features and its caption's features."""
         encoder = require_encoder(self.encoder)
         images = features_of(batch, encoder)
-
-        # Split long captions into pieces that fit into the text encoder's context.
         pieces = []
         piece_rows = []
-        for row, text in enumerate(batch.column(self.of).to_pylist()):
-            if text and images[row] is not None:
-                for piece in encoder.split_text(text[:MAX_CHARACTERS]):
-                    pieces.append(piece)
-                    piece_rows.append(row)
+        for row, (image, ids) in enumerate(zip(images, inputs, strict=True)):
+            if image is not None and ids is not None:
+                pieces += list(ids)
+                piece_rows += [row] * len(ids)
 
         # A long caption gets the scores of its most similar piece.
-        [general] = encoder.encode_prompts([_GENERAL_CAPTION])
         scores: list[list[tuple[float, float]]] = [[] for _ in images]
-        for row, text_features in zip(piece_rows, encoder.encode_texts(pieces), strict=True):
-            similarity = float(np.dot(images[row], text_features))  # type: ignore[arg-type]
-            scores[row].append((similarity, float(general @ text_features)))
+        for row, text_features in zip(piece_rows, encoder.encode_ids(pieces), strict=True):
+            image_features = images[row]
+            assert image_features is not None
+            assert text_features is not None
+            generality = self._general_features @ text_features
+            scores[row].append((float(image_features @ text_features), float(generality)))
 
         best_scores = [max(piece_scores, default=(None, None)) for piece_scores in scores]
-        rows = [dict(zip(self.writes.names, best, strict=True)) for best in best_scores]
-        return append_rows(batch, self.writes, rows)
+        for number, field in enumerate(self.writes):
+            values = [best[number] for best in best_scores]
+            batch = batch.append_column(field, pa.array(values, field.type))
+        return batch
+
+    @cached_property
+    def _general_features(self) -> Features:
+        [features] = require_encoder(self.encoder).encode_prompts([_GENERAL_CAPTION])
+        return np.asarray(features)

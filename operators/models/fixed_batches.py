@@ -83,8 +83,9 @@ def run_fixed(
     @torch.inference_mode()
     def run_batch(start: int) -> "Tensor":
         chunk = valid_rows[start : start + batch_rows]
-        batch = np.zeros((batch_rows, *chunk[0].shape), chunk[0].dtype)
+        batch = np.empty((batch_rows, *chunk[0].shape), chunk[0].dtype)
         np.stack(chunk, out=batch[: len(chunk)])
+        batch[len(chunk) :] = 0
         padded_output = network(to_device(torch.from_numpy(batch), device))
         return padded_output[: len(chunk)]
 

@@ -36,6 +36,7 @@ from nextscale.operators.models.fixed_batches import (
 from nextscale.operators.models.thresholds import SIGLIP2
 
 Features = NDArray[np.float32]
+TokenIds = NDArray[np.int64]
 # CLIP's factor from cosines to logits (A. Radford et al., arXiv:2103.00020). SigLIP's is similar.
 LOGIT_SCALE = 100.0
 _DEFAULT_ROWS = (2, 32)  # Default batch sizes on a CPU and on a GPU.
@@ -124,7 +125,10 @@ class ImageFeatures:
 
     def preprocess(self, batch: pa.Table) -> Inputs:
         """Resize each image to the encoder's input size."""
-        return self._prepare_inputs(images_of(batch), is_text=False)
+        images = images_of(batch)
+        if all(image is None for image in images):  # Nothing has to be loaded.
+            return images
+        return prepare_rows(_load_input(self, is_text=False, _identity=self.identity), images)
 
     def infer(self, batch: pa.Table, inputs: Inputs) -> pa.Table:
         """Encode the preprocessed images, and append the feature column."""
@@ -133,14 +137,31 @@ class ImageFeatures:
 
     def encode_texts(self, texts: Sequence[str | None]) -> list[Features | None]:
         """Return L2-normalised features [d] per text. Long texts are truncated; None stays None."""
-        inputs = self._prepare_inputs(texts, is_text=True)
-        return self._encode(inputs, is_text=True)
+        ids = iter(self._tokenize([text for text in texts if text is not None]))
+        return self.encode_ids([None if text is None else next(ids) for text in texts])
+
+    def encode_ids(self, ids: Inputs) -> list[Features | None]:
+        """Return L2-normalised features [d] for each text's token ids [context]."""
+        return self._encode(ids, is_text=True)
+
+    def tokenize_pieces(self, texts: Sequence[str]) -> list[TokenIds]:
+        """Return the token ids [pieces, context] of each text's pieces from `split_text`."""
+        if not texts:
+            return []
+        empty, *rows = self._tokenize(["", *texts])
+        # A text that ends like the empty one is padded, and so has fitted. The last id is not
+        # enough, because CLIP pads with its end token.
+        return [
+            ids[None]
+            if np.array_equal(ids[-2:], empty[-2:])
+            else self._tokenize(self.split_text(text) or [""])
+            for text, ids in zip(texts, rows, strict=True)
+        ]
 
     def split_text(self, text: str) -> list[str]:
         """Halve a text recursively until each piece fits into the text encoder's context."""
-        tokenize = _load_input(self, is_text=True, _identity=self.identity)
         # The text is truncated exactly if appending a word does not change its tokens.
-        if len(text) < 2 or not np.array_equal(tokenize(text), tokenize(f"{text} end")):
+        if len(text) < 2 or not np.array_equal(*self._tokenize([text, f"{text} end"])):
             return [text]
 
         # Cut near the middle: between sentences if possible, else between words, else anywhere.
@@ -172,7 +193,7 @@ class ImageFeatures:
             return np.load(io.BytesIO(cache.read(file)))
 
         network = self._load_checked(is_text=True)
-        inputs = self._prepare_inputs(prompts, is_text=True)
+        inputs = self._tokenize(prompts)
         rows = run_fixed(inputs, load=lambda _: network, batch_rows=4, is_thread_safe=True)
         features = np.stack([row for row in rows if row is not None])
 
@@ -182,12 +203,12 @@ class ImageFeatures:
             cache.write(file, content.getvalue())
         return features
 
-    def _prepare_inputs(self, rows: Sequence[Any], *, is_text: bool) -> Inputs:
-        """Tokenize texts or resize images. Nothing is loaded if all rows are None."""
-        if all(row is None for row in rows):
-            return [None] * len(rows)
-        convert = _load_input(self, is_text=is_text, _identity=self.identity)
-        return prepare_rows(convert, rows)
+    def _tokenize(self, texts: Sequence[str]) -> TokenIds:
+        """Return the token ids [n, context] of texts. Nothing is loaded if there are none."""
+        if not texts:
+            return np.zeros((0, 0), np.int64)
+        tokenize = _load_input(self, is_text=True, _identity=self.identity)
+        return np.asarray(tokenize(texts), np.int64)
 
     def _encode(self, inputs: Inputs, *, is_text: bool) -> list[Features | None]:
         """Run the text or image tower on prepared inputs, and return each row's features [d]."""

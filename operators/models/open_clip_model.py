@@ -4,7 +4,7 @@ A model is an architecture (``ViT-L-14-quickgelu``) with ``pretrained`` set to a
 (``openai``) or the path of a weights file. Or it is a folder with ``open_clip_config.json``.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -72,12 +72,12 @@ def load_image_input(model: str, pretrained: str) -> Callable[[Pixels], ArrayLik
     return lambda rgb: resize(Image.fromarray(np.asarray(rgb)))
 
 
-def load_text_input(model: str) -> Callable[[str], ArrayLike]:
-    """Return a function that converts a text to the model's token ids."""
+def load_text_input(model: str) -> Callable[[Sequence[str]], ArrayLike]:
+    """Return a function that converts texts to the model's token ids [n, context]."""
     import open_clip
 
     tokenize = open_clip.get_tokenizer(model)
-    return lambda text: tokenize([text])[0]
+    return lambda texts: tokenize(list(texts))
 
 
 def _create_model(model: str, pretrained: str, **options: Any) -> Any:

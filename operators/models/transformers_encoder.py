@@ -5,7 +5,7 @@ the weights.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -128,15 +128,16 @@ def load_image_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network
     return encode_pixels
 
 
-def load_text_input(folder: Path) -> Callable[[str], ArrayLike]:
-    """Return a function that converts a text to token ids, padded or truncated to the context."""
+def load_text_input(folder: Path) -> Callable[[Sequence[str]], ArrayLike]:
+    """Return a function that converts texts to padded or truncated token ids [n, context]."""
     with quiet_transformers():
         context = _tower_config(folder, _TEXT_TOWER).max_position_embeddings
         tokenizer = transformers.AutoTokenizer.from_pretrained(folder, trust_remote_code=False)
     # SigLIP was trained on padded lower-case text without a mask, but transformers 5.27 does not
     # lower the case for SigLIP 2. Neither case nor padding affects CLIP.
     options = {"padding": "max_length", "truncation": True, "max_length": context}
-    return lambda text: np.array(tokenizer(text.lower(), **options)["input_ids"])
+    options["return_attention_mask"] = False
+    return lambda texts: tokenizer([text.lower() for text in texts], **options)["input_ids"]
 
 
 def load_text_encoder(folder: Path, device: str, dtype: torch.dtype) -> Network:

@@ -21,7 +21,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import lru_cache
 from typing import Any
@@ -40,7 +40,7 @@ from nextscale.pipelines.engine.in_process import (
     start_ray_after_crash,
 )
 from nextscale.pipelines.engine.job import Job, is_finished, make_job
-from nextscale.pipelines.engine.one_pass import choose_followers, share_gpu_time
+from nextscale.pipelines.engine.one_pass import choose_followers, join_other_sources, share_gpu_time
 from nextscale.pipelines.engine.phase_spec import PhaseSpec, check_columns
 from nextscale.pipelines.engine.pool import FailureLimit, Retry, RunCosts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
@@ -48,6 +48,7 @@ from nextscale.pipelines.engine.row_inputs import path_of
 from nextscale.pipelines.engine.session import describe_session, start_ray, uses_ray
 from nextscale.pipelines.engine.sizing import SizedPool, size_pool
 from nextscale.pipelines.engine.table import stored
+from nextscale.pipelines.engine.unit_inputs import with_unit_inputs
 from nextscale.pipelines.engine.units import UnitQueue
 from nextscale.pipelines.engine.workers import ADVICE, SIDE_TASKS, FinishedPart, Summary
 
@@ -77,14 +78,15 @@ def run_phase(
     check_columns(phase)
     phase = choose_followers(storage, phase, retry)
     fingerprint = phase.fingerprint  # The phase caches it, so workers need not hash weights.
-    sized = size_pool(f"phase {phase.table}", phase.pool, phase.all_operators)
-    phase = replace(phase, pool=sized.pool)
+    sized = size_pool(f"phase {phase.table}", phase.pool, phase.all_operators, phase.gpu_unit_rows)
+    other_sources = phase.other_sources if sized.pool.num_gpus else ()
+    phase = replace(phase, pool=sized.pool, other_sources=())  # Workers do not need them.
 
     # Costs are saved to a file during the run, so that they count after an interruption.
     started_s = time.time()
     costs = costs or RunCosts()
     units_folder = f"{phase.table}/_units"
-    own_cost_file = f"{units_folder}/{phase.costs_prefix}{started_s:.3f}.json"
+    own_cost_file = _new_cost_file(phase)
     costs.file = (storage, own_cost_file)
 
     try:
@@ -93,7 +95,9 @@ def run_phase(
             costs.add_amounts(take_used())  # Count the resources that `prepare` has used.
             phase = replace(phase, prepare=None)  # Workers do not need it.
         job = make_job(storage, phase, retry)
-        parts = tuple(_update_parts(job, sized, costs))
+        if uses_ray():
+            job = with_unit_inputs(job)
+        parts = tuple(_update_parts(job, sized, costs, other_sources))
     except BaseException:  # This includes Ctrl-C.
         costs.add_amounts(take_used())  # Count what an unfinished `prepare` has used.
         costs.save()
@@ -140,6 +144,11 @@ def run_phase(
     return record
 
 
+def _new_cost_file(phase: PhaseSpec) -> str:
+    """Return a path for the costs of a run, which the table's next record will include."""
+    return f"{phase.table}/_units/{phase.costs_prefix}{time.time():.3f}.json"
+
+
 def _remove_provisional_parts(storage: Storage, record: TableRecord, written: list[str]) -> None:
     """Delete the files that `assign_ids` has rewritten, unless an earlier version uses them.
 
@@ -156,9 +165,10 @@ def _remove_provisional_parts(storage: Storage, record: TableRecord, written: li
         storage.remove(path)
 
 
-def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
+def _update_parts(
+    job: Job, sized: SizedPool, costs: RunCosts, other_sources: Sequence[PhaseSpec]
+) -> list[Part]:
     """Compute the outdated parts, and return all parts of the table in order."""
-    existing_files = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
     side_tasks = SideTasks(job)
     # A part is None if it is missing or its fingerprint has changed.
     parts = {number: job.current(number) for number in range(job.phase.num_parts)}
@@ -168,15 +178,16 @@ def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
         if part is None or (job.retry is not None and part.num_failed)
     ]
 
-    unwritten = [number for number in outdated if not is_finished(job.file(number), existing_files)]
-    row_counts = side_tasks.map(workers.count, unwritten)
+    row_counts = _count_rows(job, side_tasks, outdated)
     to_compute = {}
     for number, num_rows in row_counts.items():
         if num_rows is None:  # The previous file has exactly the right rows.
             parts[number] = job.keep(number)
         else:
             to_compute[number] = num_rows
-    finished = _compute_parts(job, side_tasks, to_compute, sized, costs)
+    queue = UnitQueue(job, to_compute)
+    jobs = _add_other_sources(job, other_sources, queue) if queue.waiting else [job]
+    finished = _compute_parts(jobs, side_tasks, queue, sized, costs)
 
     # An interrupted run has already written the other outdated parts.
     written = [number for number in outdated if number not in row_counts]
@@ -196,19 +207,39 @@ def _update_parts(job: Job, sized: SizedPool, costs: RunCosts) -> list[Part]:
     return [part for part in parts.values() if part is not None]
 
 
+def _count_rows(job: Job, side_tasks: "SideTasks", outdated: list[int]) -> dict[int, int | None]:
+    """Return the result of `workers.count` for each outdated part that is not written yet."""
+    existing_files = set(job.storage.names(f"{job.phase.table}/{PARTS}"))
+    unwritten = [number for number in outdated if not is_finished(job.file(number), existing_files)]
+    return side_tasks.map(workers.count, unwritten)
+
+
+def _add_other_sources(job: Job, phases: Sequence[PhaseSpec], queue: UnitQueue) -> list[Job]:
+    """Add the units of other sources to the queue, and return all jobs, starting with ``job``."""
+    jobs = [job]
+    for other in map(with_unit_inputs, join_other_sources(job, phases)):
+        numbers = range(other.phase.num_parts)
+        outdated = [number for number in numbers if other.current(number) is None]
+        row_counts = _count_rows(other, SideTasks(other), outdated)
+        to_compute = {number: num_rows for number, num_rows in row_counts.items() if num_rows}
+        units = UnitQueue(other, to_compute).waiting
+        if units:
+            queue.add_other_source(len(jobs), units)
+            jobs.append(other)
+    return jobs
+
+
 def _compute_parts(
-    job: Job,
+    jobs: Sequence[Job],
     side_tasks: "SideTasks",
-    row_counts: dict[int, int],
+    queue: UnitQueue,
     sized: SizedPool,
     costs: RunCosts,
 ) -> dict[int, FinishedPart]:
-    """Compute the unfinished units of some parts, and combine each part's units into its file.
+    """Compute the waiting units, and combine the units of each part of the first job.
 
-    ``row_counts`` maps part numbers to the number of rows to compute. Returns the finished parts by
-    number.
+    The further jobs are those of other sources. Returns the finished parts by number.
     """
-    queue = UnitQueue(job, row_counts)
     finished: dict[int, FinishedPart] = {}
     compactions: deque[tuple[int, Any]] = deque()
 
@@ -227,7 +258,7 @@ def _compute_parts(
             start_compaction(part)
 
     if queue.waiting:
-        with closing(_run_with_progress(job, queue, sized, costs)) as summaries:
+        with closing(_run_with_progress(jobs, queue, sized, costs)) as summaries:
             for summary in summaries:
                 part = summary["part"]
                 queue.commit(summary["number"])
@@ -241,26 +272,33 @@ def _compute_parts(
 
 
 def _run_with_progress(
-    job: Job, queue: UnitQueue, sized: SizedPool, costs: RunCosts
+    jobs: Sequence[Job], queue: UnitQueue, sized: SizedPool, costs: RunCosts
 ) -> Generator[Summary, None, None]:
-    """Run the units and yield their summaries, while tracking progress, costs and failures.
+    """Run the units and yield the first job's summaries, while tracking progress and costs.
 
     Raises ConfigError if too many rows fail.
     """
+    job = jobs[0]
     table = job.phase.table
-    for follower in job.followers:
-        logger.info(f"  {follower.phase.table:<28} in one pass with {table}")
+    for other in (*job.followers, *jobs[1:]):
+        logger.info(f"  {other.phase.table:<28} in one pass with {table}")
+    other_costs = [RunCosts() for _ in jobs[1:]]
+    for other, its_costs in zip(jobs[1:], other_costs, strict=True):
+        its_costs.file = (job.storage, _new_cost_file(other.phase))
+    costs_by_source = [costs, *other_costs]
     progress = UnitProgress(table, queue.count_waiting_rows())
     failure_limit = FailureLimit(table, job.phase.pool.max_failed)
     num_failed = 0
     num_left_out = 0  # These rows are valid, but were rejected for their content or repeat a key.
     has_warned = False
 
-    summaries = _summaries(job, queue, sized, progress)
+    summaries = _summaries(jobs, queue, sized, progress)
     # `remind` logs a progress line after a long silence, so that slow work does not look stuck.
-    with repeat(progress.remind, REMIND_S), closing(summaries):
+    with repeat(progress.remind, REMIND_S), closing(summaries), ExitStack() as at_end:
+        for its_costs in other_costs:
+            at_end.callback(its_costs.save)
         for summary in summaries:
-            costs.add(job.phase.pool, summary)
+            costs_by_source[summary["source"]].add(job.phase.pool, summary)
             if summary["used"]["smaller_batches"] and not has_warned:
                 logger.warning(f"  {table:<28} memory ran out: {ADVICE}")
                 has_warned = True
@@ -275,7 +313,8 @@ def _run_with_progress(
             num_failed += len(summary["errors"])
             num_left_out += summary["num_failed"] - len(summary["errors"])
             failure_limit.add(summary)
-            yield summary
+            if jobs[summary["source"]] is job:
+                yield summary
 
     failures = f"{num_failed:,} failed" if num_failed else ""
     left_out = f"{num_left_out:,} left out" if num_left_out else ""
@@ -284,9 +323,10 @@ def _run_with_progress(
 
 
 def _summaries(
-    job: Job, queue: UnitQueue, sized: SizedPool, progress: UnitProgress
+    jobs: Sequence[Job], queue: UnitQueue, sized: SizedPool, progress: UnitProgress
 ) -> Generator[Summary, None, None]:
     """Run the units, first in this process and then on Ray, and yield the summary of each."""
+    job = jobs[0]  # Only GPUs have other jobs, and they always use Ray.
     # If an earlier run died in this phase, start Ray now. There, a crash only fails its row.
     has_crash_marker = start_ray_after_crash(job)
     if not uses_ray():
@@ -296,9 +336,12 @@ def _summaries(
         from nextscale.pipelines.engine.on_ray import run_on_ray  # Ray takes seconds to import.
 
         sized = _resize_for_ray(job, sized)
-        units = queue.take_all(sized.workers if sized.is_adaptive else 1)
+        if sized.cpu_workers:
+            units = queue.take_all(sized.cpu_workers, min_rows=sized.pool.batch_rows)
+        else:
+            units = queue.take_all(sized.workers if sized.is_adaptive else 1)
         progress.expect_loading(min(sized.workers, len(units)))
-        yield from run_on_ray(job, units, sized, progress)
+        yield from run_on_ray(jobs, units, sized, progress)
     if has_crash_marker:
         job.storage.remove(crash_marker(job))
 

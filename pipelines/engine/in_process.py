@@ -78,9 +78,9 @@ def _run_units(
     spare_gb = max(0.0, usable_local_gb() - worker_gb)
     has_large_models = sum_model_gb(job.phase.all_operators) > 0
     max_threads = 1
-    max_rows = pool.unit_rows
+    max_rows = pool.max_unit_rows
     if sized.is_adaptive:
-        max_threads = min(sized.workers, local_cpus(), pool.batch_rows, pool.unit_rows)
+        max_threads = min(sized.workers, local_cpus(), pool.batch_rows, pool.max_unit_rows)
         max_rows = FIRST_UNIT_ROWS
 
     rows_left = queue.count_waiting_rows()

@@ -49,6 +49,8 @@ class Job:
     fences: tuple[Fence, ...] = field(default_factory=current_fences)
     followers: tuple["Job", ...] = ()  # One job for each of `PhaseSpec.followers`.
     unit_folders: frozenset[str] = frozenset()  # The paths in ``_units`` when the run started.
+    # A name for the files of `unit_inputs`, which only this run may read, or "" for none.
+    inputs_name: str = ""
 
     @cached_property
     def _old_parts_by_prefix(self) -> dict[str, list[int]]:
@@ -86,6 +88,11 @@ class Job:
             candidates += by_prefix.get(moved_from, [])
         return candidates
 
+    def old_slices(self, number: int) -> list[int]:
+        """Return the numbers of all previous slices of the source part of part ``number``."""
+        source_part, _, _ = _origin_prefixes(self.phase.input.part(number).origin)
+        return self._old_parts_by_prefix.get(source_part, [])
+
     def current(self, number: int) -> Part | None:
         """Return the stored part ``number`` if it is up to date, and otherwise None."""
         for old in self.old_parts(number):
@@ -121,7 +128,8 @@ class Job:
         Its name covers the previous version and precomputed rows, which determine what is missing.
         """
         previous_parts = self.previous.parts if self.previous else ()
-        old_versions = [previous_parts[old].version for old in self.old_parts(number)]
+        old_parts = dict.fromkeys([*self.old_parts(number), *self.old_slices(number)])
+        old_versions = [previous_parts[old].version for old in old_parts]
         stem = self.file(number).removeprefix(f"{PARTS}/").removesuffix(".parquet")
         available = digest(*old_versions, *self.precomputed_folders(number))
         return f"{self.phase.table}/_units/{stem}-{available[:8]}"

@@ -18,14 +18,14 @@ reference by its value in every call.
 
 import logging
 import math
-import pickle
 import signal
+import sys
 import time
-import warnings
-from collections.abc import Callable, Hashable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
+from itertools import groupby
 from typing import Any
 
 import pyarrow as pa
@@ -33,18 +33,20 @@ import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from nextscale.infra.errors import PluginError, WorkerError
-from nextscale.infra.networks.memory import release_models
+from nextscale.infra.networks.memory import limit_batch_rows, max_batch_rows, release_models
 from nextscale.infra.plugins import code_versions, require_versions
 from nextscale.infra.store.fence import call_fenced, fenced
 from nextscale.operators.operator import code_of
 from nextscale.pipelines.engine import workers
 from nextscale.pipelines.engine.crashes import MAX_CRASHES, Board, Rounds
+from nextscale.pipelines.engine.dataflow import without_deprecation
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.metrics import PhaseMetrics
 from nextscale.pipelines.engine.pool import unit_amounts
 from nextscale.pipelines.engine.progress import UnitProgress, repeat
 from nextscale.pipelines.engine.sizing import SizedPool, sum_model_gb
 from nextscale.pipelines.engine.workers import SIDE_TASKS, Summary, Units, Work
+from nextscale.pipelines.engine.zero_copy import from_column, to_column
 
 logger = logging.getLogger(__name__)
 
@@ -72,18 +74,18 @@ CRASHES = (
 
 
 def run_on_ray(
-    job: Job, units: Units, sized: SizedPool, progress: UnitProgress
+    jobs: Sequence[Job], units: Units, sized: SizedPool, progress: UnitProgress
 ) -> Iterator[Summary]:
     """Run the units on Ray and yield the summary of each, while exporting Prometheus metrics.
 
     Args:
-        job: The phase and its workspace.
-        units: The units to compute.
+        jobs: The phase and its workspace, followed by the same for other sources.
+        units: The units to compute. Their ``source`` is an index into ``jobs``.
         sized: The number of workers and their resources.
         progress: Receives the finished rows that workers report after their batches.
     """
     board = _start_board(*_session_id())  # This actor collects the workers' progress and crashes.
-
+    job = jobs[0]
     phase_id = f"{job.phase.table} {time.time_ns()}"
 
     def read_board() -> None:
@@ -95,7 +97,7 @@ def run_on_ray(
 
     # Workers use these versions to check that they have loaded the same custom code as the driver.
     versions = code_versions(code_of(job.phase.all_operators))
-    reference = ray.put((job, board, phase_id, versions))
+    reference = ray.put((jobs, board, phase_id, versions))
     with PhaseMetrics(progress) as metrics, repeat(read_board, REPORT_INTERVAL_S):
         for summary in _summaries(job, reference, units, sized):
             metrics.add(unit_amounts(sized.pool, summary), summary["errors"])
@@ -110,7 +112,7 @@ def _summaries(
     A unit whose task keeps crashing is *postponed*. It runs again in a *watched* round, which finds
     the crashing rows.
 
-    ``reference`` points to the job in Ray's object store. Raises WorkerError if workers keep dying.
+    ``reference`` points to the jobs in the object store. Raises WorkerError if workers keep dying.
     """
     table = job.phase.table
     pool = job.phase.pool
@@ -237,7 +239,7 @@ def _map_tasks(
 
     Unlike actors, the tasks of all phases share their processes, which import torch only once.
     """
-    with _without_deprecation():
+    with without_deprecation():
         return dataset.map_batches(
             work,
             fn_args=(job,),
@@ -263,7 +265,7 @@ def _map_actors(
     GPU stages need actors, because Ray ends the process of a GPU task after each call, which would
     reload the weights. ``counts`` has the minimum, maximum and initial number of actors.
     """
-    with _without_deprecation():
+    with without_deprecation():
         return dataset.map_batches(
             Actor,
             fn_constructor_args=(work, job),
@@ -273,15 +275,6 @@ def _map_actors(
             batch_format="pyarrow",
             **options,
         )
-
-
-@contextmanager
-def _without_deprecation() -> Iterator[None]:
-    """Hide Ray's deprecation warning about the retry options of ``map_batches``."""
-    with warnings.catch_warnings():
-        # Ray 2.60 deprecates the limits for crashes, but does not have a replacement yet.
-        warnings.filterwarnings("ignore", "`ray_remote_args` is deprecated")
-        yield
 
 
 class Actor:
@@ -310,34 +303,37 @@ def _attempt(worker: workers.UnitWorker, stage: str, unit: dict[str, Any]) -> It
 
 
 def _prepare_units(units: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    """Run the CPU stage before the GPU: load and preprocess units, and return them pickled."""
-    worker = _unit_worker(job[0])
-    unit_list = units.to_pylist()
-    with _attempt(worker, "prepare", unit_list[0]) as keeps_crashing:
-        if keeps_crashing:
-            return _pickle(_postpone(unit) for unit in unit_list)
-        return _pickle(worker.prepare(unit) for unit in unit_list)
+    """Run the CPU stage before the GPU: load and preprocess a unit, and return it pickled."""
+    works = []
+    for unit in units.to_pylist():
+        worker = _unit_worker(job[0], unit["source"])
+        with _attempt(worker, "prepare", unit) as keeps_crashing:
+            works.append(_postpone(unit) if keeps_crashing else worker.prepare(unit))
+    return _pickle(works)
 
 
 def _infer_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
     """Run the GPU stage on a block of pickled units, and return them with the models' results."""
-    worker = _unit_worker(job[0])
-    works = _unpickle(block)
-    with _attempt(worker, "infer", works[0].unit) as keeps_crashing:
-        if keeps_crashing:
-            works = [_postpone(work.unit) for work in works]
-        worker.infer(works)  # This stores the results in `works`.
-        return _pickle(works)
+    results = []
+    for source, source_works in groupby(_unpickle(block), lambda work: work.unit["source"]):
+        worker = _unit_worker(job[0], source)
+        works = list(source_works)
+        with _attempt(worker, "infer", works[0].unit) as keeps_crashing:
+            if keeps_crashing:
+                works = [_postpone(work.unit) for work in works]
+            worker.infer(works)  # This stores the results in `works`.
+        results += works
+    return _pickle(results)
 
 
 def _finish_units(block: pa.Table, job: list[ray.ObjectRef]) -> pa.Table:
-    """Run the stage after the GPU: complete and write pickled units, and return their summaries."""
-    worker = _unit_worker(job[0])
-    works = _unpickle(block)
-    with _attempt(worker, "finish", works[0].unit) as keeps_crashing:
-        if keeps_crashing:
-            works = [_postpone(work.unit) for work in works]
-        return pa.concat_tables(worker.finish(work) for work in works)
+    """Run the stage after the GPU: complete and write a pickled unit, and return its summary."""
+    summaries = []
+    for work in _unpickle(block):
+        worker = _unit_worker(job[0], work.unit["source"])
+        with _attempt(worker, "finish", work.unit) as keeps_crashing:
+            summaries.append(worker.finish(_postpone(work.unit) if keeps_crashing else work))
+    return pa.concat_tables(summaries)
 
 
 def _postpone(unit: dict[str, Any]) -> Work:
@@ -347,37 +343,49 @@ def _postpone(unit: dict[str, Any]) -> Work:
 
 def _pickle(works: Iterable[Work]) -> pa.Table:
     """Convert units in progress to a Ray Data block, with one pickled unit per row."""
-    return pa.table({"work": pa.array(map(pickle.dumps, works), pa.large_binary())})
+    return pa.table({"work": to_column(works)})
 
 
 def _unpickle(block: pa.Table) -> list[Work]:
     """Return the units in a block that `_pickle` has created."""
-    return [pickle.loads(value.as_buffer()) for value in block["work"]]
+    return from_column(block["work"])
 
 
 def _run_units(units: Any, job: list[ray.ObjectRef]) -> Any:
     """Run all stages for a table of units in this worker process, and return their summaries."""
-    worker = _unit_worker(job[0])
-    unit_list = units.to_pylist()
-    with _attempt(worker, "all", unit_list[0]) as keeps_crashing:
-        if keeps_crashing:
-            return pa.concat_tables(worker.finish(_postpone(unit)) for unit in unit_list)
-        return worker.run_units(units)
+    summaries = []
+    for source, source_units in groupby(units.to_pylist(), lambda unit: unit["source"]):
+        worker = _unit_worker(job[0], source)
+        unit_list = list(source_units)
+        with _attempt(worker, "all", unit_list[0]) as keeps_crashing:
+            if keeps_crashing:
+                summaries += [worker.finish(_postpone(unit)) for unit in unit_list]
+            else:
+                summaries.append(worker.run_units(pa.Table.from_pylist(unit_list)))
+    return pa.concat_tables(summaries)
 
 
 @lru_cache(maxsize=1)
-def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
-    """Return this process's worker for a job, connected to the progress and crash `Board`.
+def _start_phase(job: ray.ObjectRef) -> tuple[Sequence[Job], Any, str]:
+    """Prepare this process for a phase, and return its jobs, the `Board` and the phase's id.
 
-    The cache keeps the models loaded between tasks, and releases the worker of the previous phase.
+    The cache keeps the operators with their models between tasks, and releases the previous ones.
     """
     # Our Slurm scripts block this signal on the head, but an operator's subprocesses may need it.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-    fetched_job, board, phase_id, driver_code_versions = ray.get(job)
+    jobs, board, phase_id, driver_code_versions = ray.get(job)
     # The workers of a notebook's session may have imported a module before it was edited.
     require_versions(driver_code_versions)
-    if sum_model_gb(fetched_job.phase.all_operators):
+    if sum_model_gb(jobs[0].phase.all_operators):
         release_models()  # Ray has reserved no memory for the models of earlier phases.
+    limit_batch_rows(sys.maxsize)  # An earlier phase may have lowered the limit.
+    return jobs, board, phase_id
+
+
+@lru_cache(maxsize=1)
+def _unit_worker(job: ray.ObjectRef, source: int) -> workers.UnitWorker:
+    """Return this process's worker for a source, connected to the progress and crash `Board`."""
+    jobs, board, phase_id = _start_phase(job)
     unreported_rows: dict[int, int] = {}
     last_report_s = -math.inf
 
@@ -401,7 +409,10 @@ def _unit_worker(job: ray.ObjectRef) -> workers.UnitWorker:
         yield call_board(board.begin, key) or 0
         call_board(board.end, key)
 
-    return workers.UnitWorker(fetched_job, report, watch)
+    batch_limit = max_batch_rows()  # Memory may have run out for an earlier source.
+    worker = workers.UnitWorker(jobs[source], report, watch)
+    limit_batch_rows(batch_limit)
+    return worker
 
 
 @lru_cache(maxsize=1)

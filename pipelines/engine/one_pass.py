@@ -9,22 +9,29 @@ decide nothing about the content of a table. Retries and units that have crashed
 followers, so that a row only fails in the table whose operator crashes.
 
 The CPU time of the whole pass is recorded with its first phase.
+
+On GPUs, a pass also computes the units of the same phase for *other sources*, so that the models
+are loaded once. Each of these phases then finds its units, as after an interruption.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 import pyarrow as pa
 import pyarrow.compute as pc
 
 from nextscale.infra.store.part_files import encode
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import is_held
 from nextscale.operators.operator import asks_model
-from nextscale.pipelines.engine.job import Job, reusable_record
+from nextscale.pipelines.engine.job import Job, make_job, reusable_record
 from nextscale.pipelines.engine.phase_spec import Follower, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry, RunCosts
 from nextscale.pipelines.engine.row_inputs import CONTENT_DIGEST, content_digests
 from nextscale.pipelines.engine.stages import split_stages
+
+PhaseT = TypeVar("PhaseT", bound=PhaseSpec)
 
 
 def choose_followers(storage: Storage, phase: PhaseSpec, retry: Retry | None = None) -> PhaseSpec:
@@ -48,6 +55,26 @@ def choose_followers(storage: Storage, phase: PhaseSpec, retry: Retry | None = N
     return replace(phase, followers=tuple(chosen), pool=pool)
 
 
+def join_other_sources(job: Job, phases: Sequence[PhaseSpec]) -> Iterator[Job]:
+    """Yield the jobs of those phases for other sources that can use the workers of ``job``."""
+    if job.retry is not None or _needs_own_pass(job.phase):
+        return
+    for phase in phases:
+        if is_held(job.storage, phase.table):  # Another run is computing this table.
+            continue
+        with_followers = choose_followers(job.storage, phase)
+        if with_followers.all_operators == job.phase.all_operators:
+            yield make_job(job.storage, replace(with_followers, pool=job.phase.pool))
+
+
+def share_workers(phases: Sequence[PhaseT]) -> list[PhaseT]:
+    """Return the phases of several sources, each with the later ones as `other_sources`."""
+    return [
+        replace(phase, other_sources=tuple(phases[number + 1 :]))
+        for number, phase in enumerate(phases)
+    ]
+
+
 def _needs_own_pass(phase: PhaseSpec) -> bool:
     """Return whether a phase has stored answers, or a limit on its requests or its failed rows."""
     return phase.pool.max_failed < 1 or any(
@@ -69,7 +96,7 @@ def _share_pool(phases: Sequence[PhaseSpec]) -> Pool | None:
     if len(pools) > 1 and any(pool.memory_gb for pool in pools):
         return None  # A stated amount of memory only covers the models of its own phase.
     batch_rows = min(pool.batch_rows for pool in pools)
-    unit_rows = min(pool.unit_rows for pool in pools)
+    unit_rows = min((pool.unit_rows for pool in pools if pool.unit_rows), default=None)
     distinct = {replace(pool, batch_rows=batch_rows, unit_rows=unit_rows) for pool in pools}
     return distinct.pop() if len(distinct) == 1 else None
 

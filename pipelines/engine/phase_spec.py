@@ -102,6 +102,10 @@ class PhaseSpec:
     reads_previous: bool = False
     # Later phases whose rows may be computed from the same decoded media (see `one_pass`).
     followers: tuple[Follower, ...] = ()
+    # The same phase for later sources, whose units may use the same GPU workers (see `one_pass`).
+    other_sources: tuple["PhaseSpec", ...] = ()
+    # The default size of a unit on GPUs, if the networks' inputs are larger than two small images.
+    gpu_unit_rows: int | None = None
 
     @property
     def all_operators(self) -> tuple[Operator, ...]:

@@ -16,6 +16,7 @@ from nextscale.infra.schema import REJECTIONS, REPEATED_KEY
 from nextscale.infra.store.storage import Storage, client_errors
 from nextscale.infra.tables.accounting import USES, current_account
 
+UNIT_ROWS = 256  # The default of `Pool.unit_rows`, which `sizing` adapts to the operators.
 MIN_ROWS = 100  # `FailureLimit` does not stop a phase before it has computed this many rows.
 SAVE_EVERY_S = 10.0  # Costs are saved regularly, because a run may be killed at any time.
 
@@ -41,8 +42,9 @@ class Pool:
     # null, this is `batch_rows`, or about 1,000 images when tokenizing.
     gpu_batch_rows: int | None = None
     # Maximum number of rows in a unit, which is saved as a whole. An interrupted run recomputes
-    # unfinished units. Unless `workers` is set, few or slow rows get smaller units on CPUs.
-    unit_rows: int = 256
+    # unfinished units. With null, it is 256, 64 for large models on CPUs, and up to 1,024 on GPUs.
+    # Few rows get smaller units, and so do slow rows on CPUs unless `workers` is set.
+    unit_rows: int | None = None
     # The run stops if a larger fraction of the rows has failed, after at least 100 rows.
     max_failed: float = 1.0
 
@@ -51,6 +53,10 @@ class Pool:
         check_range(self, ("batch_rows", "gpu_batch_rows", "unit_rows"), 1)
         check_range(self, ("num_cpus", "num_gpus", "memory_gb"), 0)
         check_range(self, ("max_failed",), 0, 1)
+
+    @property
+    def max_unit_rows(self) -> int:
+        return self.unit_rows or UNIT_ROWS
 
     @property
     def device_rows(self) -> int:

@@ -19,7 +19,7 @@ import xxhash
 
 from nextscale.infra.schema import CHOICES, CORRECTED, DOCUMENTS, digest
 from nextscale.infra.sql.queries import connect_in_memory
-from nextscale.infra.store.storage import Storage, content_digest
+from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 
 FILE_VERSION = "_version"
@@ -59,7 +59,8 @@ def content_digests(rows: pa.Table, columns: Iterable[str]) -> pa.Array:
     for row in zip(*column_values, strict=True):
         for index in reversed(optional_indices):
             row = _without_null(row, index)
-        serialized = json.dumps(row, default=content_digest)  # Bytes are replaced by their digest.
+        # Bytes are replaced by a hash, which only has to detect changes and must be fast.
+        serialized = json.dumps(row, default=xxhash.xxh3_128_hexdigest)
         digests.append(_hash64(serialized.encode()))
     return pa.array(digests, pa.uint64())
 

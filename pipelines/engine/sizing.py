@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 
 from nextscale.infra.networks.memory import local_memory_bytes
 from nextscale.operators.operator import Operator, needs_device
-from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.pool import UNIT_ROWS, Pool
 from nextscale.pipelines.engine.session import (
     count_workers,
     default_gpus,
@@ -23,6 +23,10 @@ from nextscale.pipelines.engine.stages import split_stages
 WORKER_GB = 1.0  # The estimated memory of a worker process with its batches.
 TORCH_GB = 1.0  # The additional memory for PyTorch, a small network and its activations.
 FULL_SIZE_GB = 0.5  # Decoding a photograph of 100 megapixels at its full size needs this much.
+PREPARED_GB = 0.7  # A large unit has 300 MB of inputs for the starter's networks, and one copy.
+# Each unit costs the driver tens of milliseconds, so units that pass through a GPU are large.
+GPU_UNIT_ROWS = 1024
+SLOW_UNIT_ROWS = 64  # A large model needs about a second per row on a CPU.
 USABLE_MEMORY = 0.7  # Workers may use this fraction of a machine's memory, as on Ray.
 
 
@@ -55,11 +59,13 @@ class SizedPool:
         }
 
 
-def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool:
+def size_pool(
+    what: str, pool: Pool, operators: Sequence[Operator], gpu_unit_rows: int | None = None
+) -> SizedPool:
     """Choose the number of workers and their GPUs and memory for running the operators.
 
     This may start Ray and wait for nodes. If no worker fits, it raises a ConfigError whose message
-    starts with ``what``.
+    starts with ``what``. ``gpu_unit_rows`` replaces `GPU_UNIT_ROWS` for rows with large inputs.
     """
     num_gpus = pool.num_gpus
     # Only Ray assigns GPUs, and hides them from workers that have not reserved one.
@@ -72,6 +78,8 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
     sends_requests = any(getattr(operator, "sends_requests", False) for operator in operators)
     default_workers = 1 if sends_requests else None
     pool = replace(pool, num_gpus=num_gpus, workers=pool.workers or default_workers)
+    if pool.unit_rows is None:
+        pool = replace(pool, unit_rows=_choose_unit_rows(operators, num_gpus, gpu_unit_rows))
     if not uses_ray():
         workers = count_workers(what, pool.workers, pool.num_cpus, num_gpus=0)
         return SizedPool(pool, workers, is_on_ray=False)
@@ -87,9 +95,9 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
         if decodes_videos:
             # A unit (a range of rows) is sent between workers as a whole. Decoded videos are large,
             # so limit a unit to one batch.
-            pool = replace(pool, unit_rows=min(pool.unit_rows, pool.batch_rows))
+            pool = replace(pool, unit_rows=min(pool.max_unit_rows, pool.batch_rows))
         # With 0, memory does not limit a number of workers that the user has set.
-        memory = 0 if pool.cpu_workers else _estimate_memory_bytes(pool, stages.before)
+        memory = 0 if pool.cpu_workers else _estimate_memory_bytes(pool, stages.before, PREPARED_GB)
         # GPU workers reserve no CPU, because they mostly wait for their device.
         workers = count_workers(what, pool.workers, num_cpus=0, num_gpus=num_gpus)
         cpu_workers = count_workers(
@@ -103,16 +111,29 @@ def size_pool(what: str, pool: Pool, operators: Sequence[Operator]) -> SizedPool
     return SizedPool(pool, workers, memory_bytes=memory)
 
 
+def _choose_unit_rows(
+    operators: Sequence[Operator], num_gpus: float, gpu_unit_rows: int | None
+) -> int:
+    """Return the default size of a unit."""
+    if not num_gpus:
+        return SLOW_UNIT_ROWS if sum_model_gb(operators) else UNIT_ROWS
+    stages = split_stages(operators)
+    # Without `preprocess`, a unit travels with its decoded images, which are large.
+    has_small_inputs = 0 < len(stages.preprocessed) == len(stages.device)
+    return (gpu_unit_rows or GPU_UNIT_ROWS) if has_small_inputs else UNIT_ROWS
+
+
 def _may_use_gpu(operators: Sequence[Operator]) -> bool:
     """Return whether any operator has a model for a GPU, or does not rule that out."""
     return any(needs_device(operator) is not False for operator in operators)
 
 
-def _estimate_memory_bytes(pool: Pool, operators: Sequence[Operator]) -> int:
+def _estimate_memory_bytes(pool: Pool, operators: Sequence[Operator], unit_gb: float = 0) -> int:
     """Return a worker's memory, capped at the largest node so that one worker always fits."""
     from nextscale.infra.cluster import largest_memory  # This imports Ray.
 
-    return min(int(estimate_worker_gb(pool, operators) * 1e9), largest_memory())
+    needed_gb = pool.memory_gb or estimate_worker_gb(pool, operators) + unit_gb
+    return min(int(needed_gb * 1e9), largest_memory())
 
 
 def estimate_worker_gb(pool: Pool, operators: Sequence[Operator]) -> float:

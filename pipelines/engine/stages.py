@@ -1,15 +1,14 @@
 """Divide the operators of a phase into three stages: before, on and after the GPU.
 
-Operators without a model run in the first stage, unless they read a model's result. An operator
-with a `preprocess` method also converts images to its model's input size there, so that the decoded
-images can be dropped. Other GPU operators, such as RAFT and local captioners, receive the decoded
-images.
+Operators without a model run in the first stage, or in the last if they read a model's result. An
+operator with a `preprocess` method also converts images and texts to its model's input in the first
+stage, so that the GPU's thread only runs networks. Other GPU operators, such as RAFT and local
+captioners, receive the decoded images.
 
 With GPUs, each stage has its own processes. Otherwise, one process runs the operators in the same
 order, so that the bytes of a table do not depend on the stages.
 """
 
-import pickle
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
@@ -24,6 +23,7 @@ from nextscale.operators.operator import (
     preprocess,
 )
 from nextscale.pipelines.engine.phase_spec import TRANSIENT
+from nextscale.pipelines.engine.zero_copy import from_column, to_column
 
 
 @dataclass(frozen=True)
@@ -41,7 +41,7 @@ class Stages:
         return (*self.before, *self.device, *self.after)
 
     def preprocess(self, batch: pa.Table, stored: Iterable[str]) -> pa.Table:
-        """Add the models' pickled inputs to a batch, and drop columns that no later stage needs.
+        """Add the models' serialized inputs to a batch, and drop columns that no later stage needs.
 
         ``stored`` names the columns of the output table, which are always kept.
         """
@@ -52,8 +52,9 @@ class Stages:
             if number not in self.preprocessed:
                 needed.update(operator.reads)
                 continue
-            values = [pickle.dumps(value) for value in preprocess(operator, batch)]
-            batch = batch.append_column(_inputs_column(number), pa.array(values, pa.large_binary()))
+            batch = batch.append_column(
+                _inputs_column(number), to_column(preprocess(operator, batch))
+            )
             needed.update(set(operator.reads) - set(TRANSIENT))
             needed.add(_inputs_column(number))
         return batch.select([name for name in batch.column_names if name in needed])
@@ -63,12 +64,11 @@ class Stages:
         for number, operator in enumerate(self.device):
             inputs = None
             if number in self.preprocessed:
+                # A custom operator may change its inputs in place.
+                values = from_column(batch[_inputs_column(number)], is_writable=is_custom(operator))
                 # An earlier operator of this stage may have failed the row.
-                rows = zip(batch[_inputs_column(number)], batch["error"], strict=True)
-                inputs = [
-                    None if error.is_valid else pickle.loads(pickled.as_buffer())
-                    for pickled, error in rows
-                ]
+                rows = zip(values, batch["error"].is_valid().to_pylist(), strict=True)
+                inputs = [None if has_failed else value for value, has_failed in rows]
                 batch = batch.drop_columns(_inputs_column(number))
             batch = apply(operator, batch, inputs)
 
@@ -85,33 +85,47 @@ def _inputs_column(number: int) -> str:
 def split_stages(operators: Sequence[Operator]) -> Stages:
     """Assign the operators to the stages before, on and after the GPU.
 
-    A CPU operator moves ahead of the GPU operators if it does not depend on their results.
+    A CPU operator moves ahead of the GPU operators if it does not depend on their results, and
+    behind them if they do not depend on its results.
     """
     before: list[Operator] = []
-    later: list[Operator] = []  # These operators run in the GPU stage or after it.
-    preprocessed = []  # These are indices into `later`.
-    num_on_device = 0  # The GPU stage ends with the last operator that may use a GPU.
+    later: list[Operator] = []
     for operator in operators:
-        may_use_gpu = needs_device(operator) is not False  # With None, the pool's settings decide.
-        written_later = {name for other in later for name in other.writes.names}
-        # A custom operator may use columns that it does not declare, so it is never reordered.
-        follows_custom = any(is_custom(other) for other in later)
         keeps_position = bool(later) and is_custom(operator)
-        has_inputs_early = written_later.isdisjoint(operator.reads) and not follows_custom
-
-        if not may_use_gpu and has_inputs_early and not keeps_position:
+        if _may_use_gpu(operator) or keeps_position or _depends_on(operator.reads, later):
+            later.append(operator)
+        else:
             before.append(operator)
-            continue
-        # If the operator has a separate `preprocess` step, that step can still run before the GPU.
-        if may_use_gpu and has_inputs_early and has_two_steps(operator):
-            preprocessed.append(len(later))
-        later.append(operator)
-        if may_use_gpu:
-            num_on_device = len(later)
 
-    return Stages(
-        before=tuple(before),
-        device=tuple(later[:num_on_device]),
-        after=tuple(later[num_on_device:]),
-        preprocessed=tuple(preprocessed),
-    )
+    # Going backwards shows whether a later operator of the device needs an operator's results.
+    device: list[Operator] = []
+    after: list[Operator] = []
+    for operator in reversed(later):
+        is_needed = any(
+            is_custom(other) or _depends_on(other.reads, [operator]) for other in device
+        )
+        # Decoded media are too large to send to a further stage.
+        keeps_media = bool(device) and not set(TRANSIENT).isdisjoint(operator.reads)
+        stage = device if _may_use_gpu(operator) or is_needed or keeps_media else after
+        stage.insert(0, operator)
+
+    preprocessed = []
+    for number, operator in enumerate(device):
+        reads = getattr(operator, "preprocess_reads", operator.reads)
+        has_inputs_early = not _depends_on(reads, device[:number])
+        if _may_use_gpu(operator) and has_two_steps(operator) and has_inputs_early:
+            preprocessed.append(number)
+    return Stages(tuple(before), tuple(device), tuple(after), tuple(preprocessed))
+
+
+def _may_use_gpu(operator: Operator) -> bool:
+    return needs_device(operator) is not False  # With None, the pool's settings decide.
+
+
+def _depends_on(reads: Iterable[str], operators: Sequence[Operator]) -> bool:
+    """Return whether reading some columns must wait for the operators.
+
+    A custom operator may change columns that it does not declare, so nothing moves across it.
+    """
+    written = {name for operator in operators for name in operator.writes.names}
+    return not written.isdisjoint(reads) or any(map(is_custom, operators))

@@ -34,9 +34,10 @@ class UnitQueue:
             self.committed[part], gaps = _find_committed_rows(files, num_rows)
             for gap in gaps:
                 self.rows_left[part] += len(gap)
-                for start in gap[:: pool.unit_rows]:
-                    unit_rows = min(pool.unit_rows, gap.stop - start)
+                for start in gap[:: pool.max_unit_rows]:
+                    unit_rows = min(pool.max_unit_rows, gap.stop - start)
                     unit = {
+                        "source": 0,
                         "part": part,
                         "start": start,
                         "is_only": unit_rows == num_rows,
@@ -47,6 +48,14 @@ class UnitQueue:
                     }
                     self.units.append(unit)
         self.waiting.extend(self.units)
+
+    def add_other_source(self, source: int, units: Iterable[dict[str, Any]]) -> None:
+        """Append the units of another job. They only leave unit files, which its own run merges."""
+        for unit in units:
+            self.units.append(
+                unit | {"source": source, "is_only": False, "number": len(self.units)}
+            )
+            self.waiting.append(self.units[-1])
 
     def count_waiting_rows(self) -> int:
         return sum(unit["num_rows"] for unit in self.waiting)
@@ -66,15 +75,15 @@ class UnitQueue:
             self.waiting.appendleft(rest)
         return unit
 
-    def take_all(self, num_workers: int) -> Units:
-        """Return all waiting units, divided so that they keep the workers busy."""
+    def take_all(self, num_workers: int, min_rows: int = 1) -> Units:
+        """Return all waiting units, divided down to ``min_rows`` so that the workers are busy."""
         max_rows = ceil_div(self.count_waiting_rows(), num_workers)
         if num_workers > 1:
             num_batches = ceil_div(max_rows, UNITS_PER_WORKER * ROWS_MULTIPLE)
             max_rows = min(max_rows, num_batches * ROWS_MULTIPLE)
         units = []
         while self.waiting:
-            units.append(self.take(max_rows))
+            units.append(self.take(max(min_rows, max_rows)))
         return units
 
     def commit(self, number: int) -> None:

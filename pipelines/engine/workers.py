@@ -40,7 +40,14 @@ from nextscale.pipelines.engine.crashes import MAX_ROW_CRASHES, PIECES, check_cr
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.one_pass import FollowerWorker
 from nextscale.pipelines.engine.pool import Retry
-from nextscale.pipelines.engine.reuse import OLD, PreviousRows, Split, keeps_file, split_part
+from nextscale.pipelines.engine.reuse import (
+    OLD,
+    PreviousRows,
+    Split,
+    keeps_file,
+    split_for_writing,
+    split_part,
+)
 from nextscale.pipelines.engine.row_inputs import (
     CONTENT_DIGEST,
     FILE_VERSION,
@@ -54,6 +61,7 @@ from nextscale.pipelines.engine.row_inputs import (
 )
 from nextscale.pipelines.engine.stages import Stages, split_stages
 from nextscale.pipelines.engine.threads import limit_threads
+from nextscale.pipelines.engine.unit_inputs import read_unit_input, write_unit_inputs
 
 # Tasks are kept short, because a lost node repeats its tasks and summaries only arrive at the end.
 MAX_TASK_S = 300.0
@@ -68,6 +76,7 @@ Units = list[dict[str, Any]]
 """Descriptions of units, each with the following keys.
 
 number: The unit's index in this run of the phase.
+source: The index of its job. It is 0, except for the units of `PhaseSpec.other_sources`.
 part: The number of its part.
 start: Its first row, among the part's rows to compute.
 num_rows: The number of its input rows.
@@ -197,7 +206,11 @@ class UnitWorker:
                 work.precomputed[index].append(rows)
             return self.stages.preprocess(batch, self.schema.names)
 
-        return self._process_batches(work, run)
+        self._process_batches(work, run)
+        if work.computed and not self.stages.device:
+            # These rows only pass through the GPU's thread, which takes time for each chunk.
+            work.computed = [pa.concat_tables(work.computed).combine_chunks()]
+        return work
 
     def _run_first_stage(
         self, unit: dict[str, Any], loaded: pa.Table
@@ -246,7 +259,7 @@ class UnitWorker:
     ) -> None:
         """Replace the prepared tables of each unit by the output of the GPU operators, in place."""
         tables = [table for unit_tables in tables_by_unit for table in unit_tables]
-        if not tables:
+        if not tables or not stages.device:
             return
 
         inferred = []
@@ -343,7 +356,7 @@ class UnitWorker:
         job = self.job
         part = unit["part"]
         if unit["is_only"]:
-            split = self._previous_rows(part).split
+            split = split_for_writing(job, part)
             return pickle.dumps(_write_part(job, part, split, [rows]))
 
         schema = pa.schema([*job.phase.schema, *ROW_INPUTS])
@@ -367,11 +380,13 @@ class UnitWorker:
         batch_started_s = time.perf_counter()
         with self._track_usage(work):
             self._select_answer_cache(unit["part"])
-            previous = self._previous_rows(unit["part"])
-            unit_rows = previous.split.rows.slice(unit["start"], unit["num_rows"])
+            unit_rows = read_unit_input(self.job, unit)
+            if unit_rows is None:
+                all_rows = self._previous_rows(unit["part"]).split.rows
+                unit_rows = all_rows.slice(unit["start"], unit["num_rows"])
             for rows, loaded in self._load(unit, unit_rows):
                 loaded_s = time.perf_counter()
-                reused, changed = self._find_changed(previous, rows, loaded)
+                reused, changed = self._find_changed(unit["part"], rows, loaded)
                 work.reused += reused
                 if len(changed):
                     work.computed.append(self._run_within_memory(run, changed))
@@ -388,7 +403,7 @@ class UnitWorker:
         return work
 
     def _find_changed(
-        self, previous: PreviousRows, rows: pa.Table, loaded: pa.Table
+        self, part: int, rows: pa.Table, loaded: pa.Table
     ) -> tuple[list[pa.Table], pa.Table]:
         """Divide a batch into rows whose stored results can be reused, and rows to compute.
 
@@ -405,6 +420,10 @@ class UnitWorker:
         new_digests = content_digests(loaded, self.job.read_columns(loaded))
         loaded = _set_column(loaded, INPUT_DIGEST, rows[INPUT_DIGEST])
         loaded = _set_column(loaded, CONTENT_DIGEST, new_digests)
+        if rows[OLD].null_count == len(rows) and not self.job.phase.reads_previous:
+            return [], loaded  # New rows do not need the whole part.
+
+        previous = self._previous_rows(part)
         old_digests = previous.split.old[CONTENT_DIGEST].take(rows[OLD])
         is_unchanged = pc.fill_null(pc.equal(old_digests, new_digests), False)
         if self.job.phase.reads_previous:
@@ -603,8 +622,12 @@ def with_reproduction(error: PluginError) -> PluginError:
 
 
 def count(job: Job, part: int) -> int | None:
-    """Return how many rows of a part need computing, or None if its previous file can be kept."""
+    """Return how many rows of a part need computing, or None if its previous file can be kept.
+
+    These rows may also be stored for the workers (see `unit_inputs`).
+    """
     split = split_part(job, part)
+    write_unit_inputs(job, part, split.rows)
     return None if keeps_file(job, part, split) else len(split.rows)
 
 
@@ -627,7 +650,7 @@ def compact(job: Job, part: int, unit_rows: list[range]) -> FinishedPart:
         finished = describe_part(job, part)
     else:
         paths = sorted(job.unit_path(part, rows.start, len(rows)) for rows in unit_rows)
-        finished = _write_part(job, part, split_part(job, part), job.read_units(paths))
+        finished = _write_part(job, part, split_for_writing(job, part), job.read_units(paths))
     job.storage.remove(job.units(part))
     return finished
 

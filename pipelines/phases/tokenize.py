@@ -72,6 +72,8 @@ def token_phases(recipe: Recipe, documents: TableRecord) -> list[Phase]:
             pool=pool,
             inputs=(documents,),
             metadata=operator.metadata,
+            # Two units fill a batch better than one, because the last unit of a part is smaller.
+            gpu_unit_rows=max(pool.batch_rows, pool.device_rows // 2),
         )
         phases.append(phase)
     return phases

@@ -139,7 +139,7 @@ class Tokenize:
     # them in turn.
     noise_variants: int = 1
     # The workers that tokenize the documents.
-    pool: Pool = field(default_factory=lambda: Pool(unit_rows=64))
+    pool: Pool = field(default_factory=Pool)
 
     def __post_init__(self) -> None:
         check_range(self, ("noise_variants",), 1)

@@ -64,7 +64,12 @@ def run_unit(storage: Storage, phase: PhaseSpec, part: int, start: int) -> int:
 
     pool = phase.pool
     work = UnitWorker(job).compute(
-        {"part": part, "start": start, "num_rows": pool.unit_rows, "batch_rows": pool.batch_rows}
+        {
+            "part": part,
+            "start": start,
+            "num_rows": pool.max_unit_rows,
+            "batch_rows": pool.batch_rows,
+        }
     )
     tables = [rows for rows in (*work.reused, *work.computed) if "error" in rows.column_names]
     return sum(len(rows) - rows["error"].null_count for rows in tables)

@@ -69,7 +69,7 @@ NEEDS_EXTRA = {
     "ocr": r".*- signature.*\n|.*name: signature,.*\n",
     "semantic": r".*name: crop,.*\n",
 }
-EMPTY_SCORE_GROUP = r"  - name: .*\n    gate: .*\n    operators: +#.*\n    pool: .*\n"
+EMPTY_SCORE_GROUP = r"  - name: .*\n    gate: .*\n    operators: +#.*\n(?!      -)"
 MAX_LEFT_OUT = 0.05  # Up to this fraction, images without a caption are simply left out.
 MAX_WRITTEN = 1_000  # More captions need --captions. This many take about two hours on a CPU core.
 # The number of clips is unknown before the videos are cut, so their size is limited too. At

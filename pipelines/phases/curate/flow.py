@@ -47,6 +47,7 @@ from nextscale.pipelines.decisions.decide import Decide, Decision
 from nextscale.pipelines.decisions.duplicates.find import DuplicatesPhase
 from nextscale.pipelines.decisions.rules import check_expression
 from nextscale.pipelines.decisions.values import VERSION, columns_of
+from nextscale.pipelines.engine.one_pass import share_workers
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import Follower, check_reads, check_weights
 from nextscale.pipelines.engine.pool import Pool
@@ -275,6 +276,7 @@ def score_sources(
             create_input = partial(StoredInput, reads=reads)
         gate = gate_sql(recipe, group)
 
+        phases = []
         for source, record in zip(sources, samples, strict=True):
             earlier = (screens[source.name] if screens else ()) + tables[source.name]
             hashes_contents = group is _hashing_group(recipe)
@@ -291,6 +293,9 @@ def score_sources(
             # Other inputs load columns of earlier tables, and texts are cheap to read again.
             if type(rows) is SampleInput and recipe.has_images:
                 phase = replace(phase, followers=_find_followers(recipe, group, rows))
+            phases.append(phase)
+
+        for source, phase in zip(sources, share_workers(phases), strict=True):
             tables[source.name] += (run(recipe.storage, phase),)
     return tables
 

@@ -48,7 +48,7 @@ from nextscale.pipelines.phases.summary.counts import (
     split_by_origin,
     version_of,
 )
-from nextscale.pipelines.sources.parts import slice_of
+from nextscale.pipelines.sources.parts import slices_of
 
 T = TypeVar("T")
 
@@ -354,25 +354,24 @@ def _read_origin(
     """Read the subset's rows that derive from one source part, as pairs of table name and rows.
 
     A row is chosen if its sample id is less than ``below`` or in ``ids``. Large tables divide a
-    source part into slices by id, and only the slices with chosen samples are read. The table of
+    source part into slices, and only the slices with chosen samples are read. The table of
     samples must therefore come first in ``tables``.
     """
     results = []
-    # The all-zero id selects the first slice, so that every table returns at least its schema.
-    wanted_ids = ["0" * 32]
+    samples: list[pa.Table] = []
     for record in tables:
         kind = parse_table(record.table).kind
         paths = record.paths()
         if len(paths) > 1:
-            slice_numbers = {slice_of(wanted_id, len(paths)) for wanted_id in wanted_ids}
+            # The first slice is always read, so that every table returns at least its schema.
+            slice_numbers = {0}.union(*(slices_of(rows, len(paths)).tolist() for rows in samples))
             paths = [paths[number] for number in sorted(slice_numbers)]
 
         for path in paths:
             rows = _read(storage, without_media(path) if kind in _WITH_MEDIA else path, below, ids)
             results.append((record.table, rows))
-            # A sample's slice is determined by its group's id, or else by its own id.
             if kind == Tables.SAMPLES:
-                wanted_ids += pc.coalesce(rows["group"], rows["sample_id"]).to_pylist()
+                samples.append(rows)
     return results
 
 

@@ -23,7 +23,7 @@ probe:
 scores:                            # Each group has its own table. Adding one recomputes no other.
   - name: heuristics               # This group needs no models, and scores every image.
     operators: [perceptual_hash, detail, clarity, borders, colour]
-  - name: models
+  - name: models                   # Its workers use all GPUs, or else all cores.
     gate: rules                    # Skips the images that `small` and `blurred` reject.
     operators:                     # Add your own: {use: my_module:MyOperator}.
       - aesthetics
@@ -33,7 +33,6 @@ scores:                            # Each group has its own table. Adding one re
       - overlays                   # Detects watermarks, collages and camera shake.
       - similarity                 # Scores how well the caption matches the image.
       - image_embedding            # Enables finding crops, search and learned scores.
-    pool: {unit_rows: 64}          # The workers use all GPUs, or else all cores.
   # - name: safety                 # The rule `unsafe` needs it. A CPU takes seconds per image.
   #   gate: rules
   #   operators:

@@ -29,11 +29,11 @@ class StepCost(NamedTuple):
 
 
 GLOBAL_STEPS = {  # The keys are deduplication methods and kinds of tables.
-    "exact": StepCost(7, 20e6),
-    "perceptual": StepCost(16, 82e6, power=1.3),
-    "near_text": StepCost(20, 260e6),
-    "cropped": StepCost(280, 1600e6, power=1.5),  # This omits the comparisons of thumbnails.
-    "semantic": StepCost(280, 1600e6, power=1.5),  # This assumes embeddings of 768 dimensions.
+    "exact": StepCost(7),
+    "perceptual": StepCost(16, power=1.3),
+    "near_text": StepCost(20),
+    "cropped": StepCost(1700, 17e6, power=1.15),  # Most of this time compares thumbnails.
+    "semantic": StepCost(280, 17e6, power=1.5),  # This assumes embeddings of 768 dimensions.
     Tables.DECISIONS: StepCost(15),  # This includes the counts and the subset for reports.
     Tables.CAPTION_DECISIONS: StepCost(4),
     Tables.PACKS: StepCost(330),  # This covers planning, shuffling and writing the documents.
@@ -83,7 +83,7 @@ def unit_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:
     per_unit = UNIT_REQUESTS
     if parse_table(phase.table).kind in TOKENIZING:
         per_unit += DOCUMENT_UNIT_REQUESTS
-    return per_unit * rows / phase.pool.unit_rows
+    return per_unit * rows / phase.pool.max_unit_rows
 
 
 def media_requests(recipe: Recipe, phase: PhaseSpec, rows: Floats) -> Floats:

@@ -289,7 +289,7 @@ def _run_sample(recipe: Recipe, sample: Sample) -> list[PhaseEstimate]:
         elif any(phase.table in earlier.followers for earlier in phases):
             # An earlier phase has read the media and computed the rows.
             assert isinstance(phase, PhaseSpec)
-            record = run_phase(storage, replace(phase, followers=()))
+            record = run_phase(storage, replace(phase, followers=(), other_sources=()))
             scaled = scale_table(storage, record, sample)
             add_estimate(scaled, at_scale.unit_requests(recipe, phase, scaled.rows))
         elif isinstance(phase, PhaseSpec):
@@ -321,7 +321,7 @@ def _measure_phase(
     """Run a phase's operators on the sample. Return its table and its extrapolated costs."""
     phase = choose_followers(storage, phase)
     # `full_phase` has the workers of a real run. It is only used to extrapolate.
-    sized = size_pool(f"phase {phase.table}", phase.pool, phase.all_operators)
+    sized = size_pool(f"phase {phase.table}", phase.pool, phase.all_operators, phase.gpu_unit_rows)
     num_workers = sized.pool.workers or sized.workers
     full_phase = replace(phase, pool=replace(sized.pool, workers=num_workers))
 
@@ -342,7 +342,8 @@ def _measure_phase(
         replace(follower, phase=replace(follower.phase, pool=sample_pool))
         for follower in phase.followers
     )
-    record = run_phase(storage, replace(phase, pool=sample_pool, followers=followers), costs=costs)
+    sample_phase = replace(phase, pool=sample_pool, followers=followers, other_sources=())
+    record = run_phase(storage, sample_phase, costs=costs)
 
     scaled = scale_table(storage, record, sample)
     requests = at_scale.unit_requests(recipe, full_phase, scaled.rows)

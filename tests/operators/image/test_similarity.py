@@ -2,6 +2,7 @@
 
 import pickle
 from pathlib import Path
+from unittest.mock import Mock
 
 import open_clip
 import pyarrow as pa
@@ -64,6 +65,21 @@ def test_a_long_caption_is_split_into_pieces_that_fit_the_context(model: str) ->
 
     # A text with sentences is split at their ends.
     assert all(p.endswith(".") for p in ImageFeatures(model).split_text(" ".join(sentences)))
+
+
+def test_a_batch_of_short_captions_is_tokenized_in_one_call(
+    model: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    encoder = ImageFeatures(model)
+    # The context has 16 tokens, so these captions are shorter, as long and longer.
+    texts = [" ".join(["cat"] * num_words) for num_words in range(1, 18)]
+    expected = [open_clip.get_tokenizer(model)(encoder.split_text(text)).tolist() for text in texts]
+    assert [ids.tolist() for ids in encoder.tokenize_pieces(texts)] == expected
+
+    tokenize = Mock(wraps=encoder._tokenize)
+    monkeypatch.setattr(ImageFeatures, "_tokenize", tokenize)
+    encoder.tokenize_pieces(texts[:12])
+    assert tokenize.call_count == 1
 
 
 def test_a_row_does_not_depend_on_its_batch(model: str, images: list[Pixels | None]) -> None:

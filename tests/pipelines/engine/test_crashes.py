@@ -131,13 +131,14 @@ def test_a_row_that_crashes_leaves_the_other_rows_in_full_batches(
 ):
     """The process exits at `bad_inputs` in preprocessing, and at `bad` in the model."""
     operator = Twice(str(tmp_path / "log"), bad_inputs, bad)
-    rows = run(tmp_path / "ws", 10_000, operator, workers=1, cpu_workers=1, num_gpus=num_gpus)
+    pool = {"workers": 1, "cpu_workers": 1, "num_gpus": num_gpus, "unit_rows": 256}
+    rows = run(tmp_path / "ws", 10_000, operator, **pool)
     check_rows(rows, {*bad_inputs, *bad})
     with this_process():
         undisturbed = run(tmp_path / "other", 10_000, Twice(str(tmp_path / "other.log")))
     assert all(row["error"] or row == other for row, other in zip(rows, undisturbed, strict=True))
 
-    # Each batch is (stages, first row, size). By default, a unit has 256 rows.
+    # Each batch is (stages, first row, size).
     batches = read_batches(operator)
     # Few rows are in batches below the default size of 64, even if repeated batches are counted.
     assert sum(size for _, _, size in batches if size < 64) <= 500
@@ -174,9 +175,10 @@ def counts(monkeypatch):
         size = len(units) // on_ray._count_tasks(sized, units)
         return SimpleNamespace(iter_rows=lambda: run_tasks(job, units, size))
 
-    def summaries(job, queue, sized, _):
+    def summaries(jobs, queue, sized, _):
+        [job] = jobs
         worker = UnitWorker(job, watch=watch)
-        monkeypatch.setattr(on_ray, "_unit_worker", lambda _: worker)
+        monkeypatch.setattr(on_ray, "_unit_worker", lambda *_: worker)
         with worker.settings:
             yield from on_ray._summaries(job, job, queue.take_all(1), sized)
 

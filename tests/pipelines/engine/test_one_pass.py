@@ -21,6 +21,7 @@ from nextscale.infra.tables.records import run_of
 from nextscale.operators.image import signature
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.models.image_features import ImageFeatures
+from nextscale.pipelines.engine import on_ray
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
@@ -362,3 +363,29 @@ def test_stricter_rules_and_other_datasets_lose_no_scores(curate_here):
         first_recipe, "SELECT dataset, min(width) FROM results WHERE mean IS NOT NULL GROUP BY 1"
     )
     assert dict(min_scored_widths) == {"a": 81, "b": 82}
+
+
+@pytest.mark.integration
+@pytest.mark.usefixtures("ray_session")
+def test_gpu_workers_start_once_for_all_sources(monkeypatch):
+    folder = os.path.abspath("data")
+    sources = [{"name": name, "kind": "folder", "path": folder, "part_rows": 6} for name in "abc"]
+
+    def score_all(workspace, **pool):
+        recipe = make_recipe(model(**pool), workspace=workspace, sources=sources)
+        samples = flow.index_sources(recipe, materialize, None)
+        tables = flow.score_sources(recipe, recipe.sources, samples)
+        records = [record for records in tables.values() for record in records]
+        assert not any(recipe.storage.names(f"{record.table}/_units") for record in records)
+        rows_computed = [run_of(recipe.storage, record)["rows_computed"] for record in records]
+        return rows_computed, [recipe.storage.read(p) for record in records for p in record.paths()]
+
+    with this_process():
+        expected = score_all("alone")
+    assert take_inferred() == sorted([*WIDE] * 3)
+
+    staged_dataset = Mock(wraps=on_ray._staged_dataset)
+    monkeypatch.setattr(on_ray, "_staged_dataset", staged_dataset)
+    assert score_all("staged", num_gpus=1, workers=1, unit_rows=4) == expected
+    assert take_inferred() == sorted([*WIDE] * 3)
+    assert staged_dataset.call_count == 1

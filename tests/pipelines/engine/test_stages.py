@@ -15,7 +15,9 @@ from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.tables.records import run_of
 from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.operators.image.clarity import Clarity
+from nextscale.operators.image.image_type import ImageType
 from nextscale.operators.image.probe import Probe
+from nextscale.operators.image.similarity import CaptionSimilarity
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models.image_features import ImageFeatures
 from nextscale.operators.operator import FunctionOperator, with_encoders
@@ -101,6 +103,20 @@ def test_only_operators_with_a_model_are_in_the_stage_of_the_device():
     assert names(stages.device) == ["ImageFeatures", "Aesthetics"]
     # `preprocessed` has the indices of the device operators that prepare their inputs on the CPU.
     assert (stages.after, stages.preprocessed) == ((topics,), (0, 1))
+
+
+def test_captions_are_tokenized_before_the_device_and_zero_shot_scores_follow_it():
+    encoder = ImageFeatures("a/b")
+    zero_shot = (Topics(encoder), ImageType(encoder))
+    stages = split_stages((Probe(), *with_encoders([*zero_shot, CaptionSimilarity(encoder)])))
+    assert names(stages.device) == ["ImageFeatures", "CaptionSimilarity"]
+    assert (stages.after, stages.preprocessed) == (zero_shot, (0, 1))
+
+
+def test_an_operator_stays_between_two_models_if_the_second_may_need_it():
+    encoder = ImageFeatures("a/b")
+    operators = (encoder, Topics(encoder), FunctionOperator("math:sin", {"a": "int8"}))
+    assert split_stages((Probe(), *operators)).device == operators
 
 
 def test_operators_after_a_custom_operator_stay_in_its_stage_and_order():
@@ -208,6 +224,11 @@ def test_pools_are_sized_from_the_session_unless_their_sizes_are_set(monkeypatch
     # With an endpoint, `workers` limits the CPU workers, which send the requests.
     client = Caption(engine="openai", base_url="http://localhost:1/v1", model="a")
     assert size_pool("phase", Pool(workers=3), (client, Aesthetics())).cpu_workers == 3
+    # Units are large if the GPU receives small inputs, and not decoded images.
+    assert size_pool("phase", Pool(), (Probe(), Aesthetics())).pool.unit_rows == 1024
+    assert size_pool("phase", Pool(unit_rows=9), (Probe(), Aesthetics())).pool.unit_rows == 9
+    custom = FunctionOperator("math:sin", {"a": "int8"})
+    assert size_pool("phase", Pool(num_gpus=1), (Probe(), custom)).pool.unit_rows == 256
     # A unit of clips is a single batch.
     assert size_pool("phase", Pool(batch_rows=4), (ClipProbe(), Aesthetics())).pool.unit_rows == 4
     # A custom function gets no GPU by default, and a client of an endpoint gets one worker.

@@ -1,0 +1,49 @@
+"""A worker reads the stored rows of its unit, instead of finding all rows of the part again."""
+
+from dataclasses import replace
+
+import pyarrow as pa
+
+from nextscale.pipelines.engine import unit_inputs, workers
+from nextscale.pipelines.engine.job import make_job
+from nextscale.pipelines.engine.pool import Pool
+from nextscale.pipelines.engine.table import materialize
+from nextscale.pipelines.engine.units import UnitQueue
+from nextscale.pipelines.phases.curate import flow
+from nextscale.pipelines.phases.curate.inputs import SampleInput
+
+
+def test_only_the_count_reads_the_whole_part(recipe, tmp_path, monkeypatch):
+    monkeypatch.setattr(unit_inputs, "FILE_ROWS", 3)  # The second unit then spans two files.
+    [samples] = flow.index_sources(recipe, materialize, None)
+    phases = []
+    flow.score(recipe, recipe.sources[0], samples, lambda _, phase: phases.append(phase) or samples)
+    plain_job = make_job(recipe.storage, replace(phases[0], pool=Pool(unit_rows=2)))
+    job = unit_inputs.with_unit_inputs(plain_job)
+
+    listed_parts = []
+    list_rows = SampleInput.rows
+
+    def count_listings(self, storage, part):
+        listed_parts.append(part)
+        return list_rows(self, storage, part)
+
+    monkeypatch.setattr(SampleInput, "rows", count_listings)
+    queue = UnitQueue(job, {0: workers.count(job, 0)})
+    # Another run must not read these files, whose numbers of parts may be outdated.
+    assert unit_inputs.read_unit_input(job, queue.units[0])
+    other_run = unit_inputs.with_unit_inputs(plain_job)
+    assert unit_inputs.read_unit_input(other_run, queue.units[0]) is None
+    for unit in queue.take_all(1):
+        worker = workers.UnitWorker(job)  # Each unit has its own worker, as in a cluster.
+        with worker.settings:
+            worker.run_unit(pa.Table.from_pylist([unit]))
+        queue.commit(unit["number"])
+    assert len(queue.committed[0]) > 2
+    finished = workers.compact(job, 0, queue.committed[0])
+    assert listed_parts == [0]
+    assert recipe.storage.find(f"{job.phase.table}/_units") == []
+
+    other = replace(recipe, workspace=str(tmp_path / "other"))
+    [expected] = flow.score(other, other.sources[0], *flow.index_sources(other, materialize, None))
+    assert finished.part.version == expected.parts[0].version
