@@ -55,7 +55,6 @@ KINDS = {
 }
 TABLE_KINDS = ("parquet", "jsonl", "csv", "list")
 
-DEFAULT_FILES_PER_PART = 16  # Applies to tars and tables.
 
 Row = dict[str, Any]  # One row of the table `samples`.
 Errors = list[dict[str, str] | None]  # For each row, its error (see `failure`) or None.
@@ -264,7 +263,7 @@ class Source(TableOptions):
     # `samples`.
     part_rows: int = 100_000
     # The number of tars, tables or JSONL pieces that form one part (one Parquet file) of the table
-    # `samples`. The default is 16, or more if the files are small.
+    # `samples`. The default is 4 for images and otherwise 16, or more if the files are small.
     part_files: int | None = None
 
     def __post_init__(self) -> None:
@@ -477,7 +476,7 @@ class Source(TableOptions):
         """The target number of input files for one part of the table `samples`."""
         if self.kind == "folder":
             return self.part_rows
-        return self.part_files or DEFAULT_FILES_PER_PART
+        return self.part_files or self.modality.files_per_part
 
 
 class Modality(ABC):
@@ -503,6 +502,7 @@ class Modality(ABC):
     columns_line = "messages_column: COLUMN  # Or set prompt_column and response_column."
     without_captions = ""  # Advice for the user on how to run a recipe without given captions.
     with_captioner = ""  # Advice for the user on how to let a model write the missing texts.
+    files_per_part = 16  # The default number of tars or tables that form one part.
     max_parquet_bytes = math.inf  # The maximum total size of the Parquet files that form one part.
 
     # The next attributes concern folders and tars, which have one file per sample.

@@ -66,6 +66,8 @@ class Images(Modality):
     recipe = "nextscale.pipelines.recipes.images:ImageRecipe"
     pipeline = "nextscale.pipelines.phases.curate.images:PIPELINE"
     example = "image"
+    # The scores of an image take 6 kB, and one task merges a part. A tar often has 10,000 images.
+    files_per_part = 4
     kinds = ("folder", "webdataset", *TABLE_KINDS)
     custom_type = bytes
     columns_line = "image_column: COLUMN"

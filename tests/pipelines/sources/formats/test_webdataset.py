@@ -39,11 +39,11 @@ def test_small_tars_share_a_part():
         assert [entry for part in parts for entry in part] == entries
         return [len(part) for part in parts]
 
-    # By default, a part is full once it has at least 16 files and at least 256 MiB.
+    # By default, a part of images is full once it has at least 4 files and at least 256 MiB.
     assert part_sizes(200_000) == [374]
     # 64 tars of 4 MiB reach 256 MiB. With tars of 400 MiB, the number of files decides.
     assert part_sizes(4 << 20) == [64] * 5 + [54]
-    assert part_sizes(400 << 20) == [16] * 23 + [6]
+    assert part_sizes(400 << 20) == [4] * 93 + [2]
     assert part_sizes(200_000, part_files=100) == [100, 100, 100, 74]
 
 
