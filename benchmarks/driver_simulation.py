@@ -2,13 +2,15 @@
 
     python -m benchmarks.driver_simulation [million rows ...]
     python -m benchmarks.driver_simulation ray [million rows ...]
+    python -m benchmarks.driver_simulation gpu [million rows ...]
     python -m benchmarks.driver_simulation files [million files ...]
 
 The engine, the records and the sizes of parts and units are those of a run. The driver only
 receives a summary of each unit, so that the rows do not need to exist. By default, Ray does not run
 either: the time is that of our own code, with the conversion of the summaries from Arrow. With
 ``ray``, real workers return them, and the time includes that of Ray's threads in the driver. With
-``files``, the driver divides the files of a folder into parts, after it has listed them.
+``gpu``, the units also pass through the three stages of a phase with GPUs. With ``files``, the
+driver divides the files of a folder into parts, after it has listed them.
 
 Each size runs in its own process. Times are CPU times, and memory is the growth of its peak.
 """
@@ -32,12 +34,12 @@ from ray.data.block import BlockAccessor
 from nextscale.infra.cluster import session
 from nextscale.infra.schema import ERROR, column
 from nextscale.infra.store.storage import Storage
+from nextscale.operators.image.aesthetics import Aesthetics
 from nextscale.pipelines.engine import execution, on_ray, workers
 from nextscale.pipelines.engine.job import Job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool
-from nextscale.pipelines.engine.reuse import PreviousRows, Split
 from nextscale.pipelines.engine.sizing import SizedPool
 from nextscale.pipelines.sources.index import index_phase
 from nextscale.pipelines.sources.source import Source, SourceEntry
@@ -45,29 +47,29 @@ from nextscale.pipelines.sources.source import Source, SourceEntry
 PART_ROWS = 100_000  # as in a folder
 WORKERS = 2
 SCHEMA = pa.schema([column("sample_id", pa.string(), "", ""), ERROR])
-NO_ROWS = pa.schema([field.remove_metadata() for field in SCHEMA]).empty_table()
 
 
 @dataclass(frozen=True)
 class Parts:
     """Parts of a source whose rows are never read."""
 
-    columns: ClassVar[tuple[str, ...]] = tuple(SCHEMA.names)
+    columns: ClassVar[tuple[str, ...]] = (*SCHEMA.names, "image")
     is_remote: ClassVar[bool] = False
 
     def part(self, number: int) -> InputPart:
         return InputPart(f"simulated/{number:05d}", (f"version {number}",))
 
 
-def make_phase(num_parts: int, unit_rows: int = 256) -> Phase:
-    pool = Pool(workers=WORKERS, unit_rows=unit_rows)
+def make_phase(num_parts: int, kind: str, unit_rows: int | None = None) -> Phase:
+    num_gpus = 1 if kind == "gpu" else 0
+    pool = Pool(workers=num_gpus or WORKERS, num_gpus=num_gpus, unit_rows=unit_rows)
     return Phase(
         table="scores/simulated/empty",
         key="sample_id",
         schema=SCHEMA,
         input=Parts(),  # type: ignore[arg-type]
         num_parts=num_parts,
-        operators=(),
+        operators=(Aesthetics(),) if num_gpus else (),
         pool=pool,
         inputs=(),
     )
@@ -75,11 +77,9 @@ def make_phase(num_parts: int, unit_rows: int = 256) -> Phase:
 
 def skip_rows() -> None:
     """Replace the work on rows in this process."""
-    split = Split(pa.table({"row": range(PART_ROWS)}), NO_ROWS, pa.array([]), pa.array([]))
     counts = dict.fromkeys(("num_failed", "num_retried", "num_recovered"), "0")
 
     def compute(worker: workers.UnitWorker, unit: dict[str, Any]) -> workers.Work:
-        worker.previous = (unit["part"], PreviousRows(worker.job, split))
         worker.answers = (unit["part"], None)
         num_rows = unit["num_rows"]
         return workers.Work(unit, num_rows, batches=[[num_rows, 0.0, 0.0]])
@@ -88,8 +88,9 @@ def skip_rows() -> None:
         return workers._describe(job, part, PART_ROWS, {"version": f"{part:032}"} | counts)
 
     workers.UnitWorker.compute = compute  # type: ignore[method-assign]
+    workers.UnitWorker.prepare = compute  # type: ignore[method-assign]
     workers.compact = compact
-    workers.count = lambda job, part: PART_ROWS
+    workers.count = lambda job, part, **_: PART_ROWS
     Storage.write_part = lambda *_: ""  # type: ignore[method-assign]
 
 
@@ -116,10 +117,10 @@ class Summaries:
 def skip_ray() -> None:
     """Call functions in this process instead of sending them to Ray."""
     on_ray._dataset = Summaries  # type: ignore[assignment]
-    on_ray.run_on_ray = lambda job, *arguments: on_ray._summaries(job, job, *arguments[:-1])
+    on_ray.run_on_ray = lambda jobs, *values: on_ray._summaries(jobs[0], jobs[0], *values[:-1])
     on_ray.side_workers = lambda job: [partial(run_now, job)]
     execution.uses_ray = lambda: True
-    execution.size_pool = lambda _, pool, __: SizedPool(pool, WORKERS)
+    execution.size_pool = lambda _, pool, *__: SizedPool(pool, WORKERS)
 
 
 def run_now(job: Any, work: Any, *values: Any) -> "Future[Any]":
@@ -132,6 +133,7 @@ def start_ray() -> None:
     ray.init(
         address="local",
         num_cpus=WORKERS,
+        num_gpus=1,
         include_dashboard=False,
         log_to_driver=False,
         object_store_memory=512 * 2**20,
@@ -157,9 +159,9 @@ def index_files(storage: Storage, num_files: int) -> int:
     return num_files
 
 
-def simulate(num_parts: int, kind: str) -> None:
-    """Run a phase with this number of parts, and print what it costs the driver."""
-    with_ray = kind == "ray"
+def simulate(num_parts: int, kind: str) -> float:
+    """Run a phase with this many parts, print the driver's costs, and return its CPU s per row."""
+    with_ray = kind in ("ray", "gpu")
     if with_ray:
         start_ray()
     if kind != "files":
@@ -168,12 +170,12 @@ def simulate(num_parts: int, kind: str) -> None:
         skip_ray()
     with tempfile.TemporaryDirectory() as folder, session() if with_ray else nullcontext():
         if kind != "files":
-            execution.run_phase(Storage(f"{folder}/first"), make_phase(1, PART_ROWS // 2))
+            execution.run_phase(Storage(f"{folder}/first"), make_phase(1, kind, PART_ROWS // 2))
         before_s, before_mib = time.process_time() - Summaries.excluded_s, peak_mib()
         if kind == "files":
             num_rows = index_files(Storage(folder), num_parts * PART_ROWS)
         else:
-            num_rows = execution.run_phase(Storage(folder), make_phase(num_parts)).num_rows
+            num_rows = execution.run_phase(Storage(folder), make_phase(num_parts, kind)).num_rows
         cpu_s = time.process_time() - Summaries.excluded_s - before_s
         memory_mib = peak_mib() - before_mib
     million = num_rows / 1e6
@@ -181,6 +183,7 @@ def simulate(num_parts: int, kind: str) -> None:
         f"{million:>7,.1f} million: {cpu_s:7.1f} s, {memory_mib:6.0f} MiB; per million: "
         f"{cpu_s / million:6.3f} s, {memory_mib / million:5.1f} MiB"
     )
+    return cpu_s / num_rows
 
 
 def main(kind: str = "rows", *sizes: str) -> None:
