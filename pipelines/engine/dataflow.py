@@ -160,7 +160,7 @@ def _without_empty_blocks(dataset: Any) -> Rows:
     """
     import ray
 
-    blocks = []
+    blocks: list[tuple[Any, Any]] = []
     for bundle in dataset.iter_internal_ref_bundles():
         blocks += zip(bundle.block_refs, bundle.metadata, strict=True)
     references = [reference for reference, metadata in blocks if metadata.num_rows]
