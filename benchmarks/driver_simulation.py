@@ -159,8 +159,8 @@ def index_files(storage: Storage, num_files: int) -> int:
     return num_files
 
 
-def simulate(num_parts: int, kind: str) -> float:
-    """Run a phase with this many parts, print the driver's costs, and return its CPU s per row."""
+def simulate(num_parts: int, kind: str) -> None:
+    """Run a phase with this many parts, and print the driver's costs."""
     with_ray = kind in ("ray", "gpu")
     if with_ray:
         start_ray()
@@ -183,7 +183,6 @@ def simulate(num_parts: int, kind: str) -> float:
         f"{million:>7,.1f} million: {cpu_s:7.1f} s, {memory_mib:6.0f} MiB; per million: "
         f"{cpu_s / million:6.3f} s, {memory_mib / million:5.1f} MiB"
     )
-    return cpu_s / num_rows
 
 
 def main(kind: str = "rows", *sizes: str) -> None:

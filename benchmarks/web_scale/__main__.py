@@ -15,12 +15,14 @@ import argparse
 import json
 import subprocess
 import sys
-from concurrent.futures import ProcessPoolExecutor
-from multiprocessing import get_context
+import time
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from benchmarks import driver_simulation
+import faiss
+import numpy as np
+
+from nextscale.pipelines.decisions.duplicates.embeddings import Semantic
 
 IMAGES = 1e9
 KEPT_FRACTION = 0.7
@@ -30,9 +32,10 @@ GPU_COUNTS = (8, 64)
 GPU_SECONDS = {"scores": 1 / 5000, "tokens": 1.3e-3}
 PHASES = ("samples", "scores", "captions", "documents", "tokens")
 KEPT_STEPS = ("captions", "caption_decisions", "documents", "tokens", "packs")
-# The time per row of a search grows with this power of the rows (see BENCHMARKS.md). For crops,
-# this overstates the time, because the number of comparisons per row is bounded.
-GROWTH = {"perceptual": 0.3, "cropped": 0.5}
+# How often the measured time per row is needed for all images. The perceptual search grows with the
+# power 1.3 (see BENCHMARKS.md). A row compares at most 4 thumbnails, and about 2 in these runs.
+GROWTH = {"perceptual": 20, "cropped": 2}
+DIMENSIONS = 768
 Run = dict[str, Any]
 
 
@@ -71,8 +74,9 @@ def measure_driver(work: Path) -> dict[str, float]:
     if not path.exists():
         seconds = {}
         for kind in ("ray", "gpu"):
-            with ProcessPoolExecutor(1, get_context("spawn")) as process:
-                seconds[kind] = process.submit(driver_simulation.simulate, 5, kind).result()
+            command = [sys.executable, "-m", "benchmarks.driver_simulation", kind, "0.5"]
+            output = subprocess.check_output(command, text=True)
+            seconds[kind] = float(output.partition("per million:")[2].split()[0]) / 1e6
         path.write_text(json.dumps(seconds), encoding="utf-8")
     return json.loads(path.read_text(encoding="utf-8"))
 
@@ -85,17 +89,30 @@ def per_row(small: Run, large: Run, step: str, amount: str) -> float:
     return max(0.0, difference / num_rows)
 
 
+def time_search() -> float:
+    """Return the CPU seconds to compare an embedding with all centroids and its clusters' rows."""
+    search = Semantic(threshold=0.9)
+    num_clusters = search.count_clusters(int(IMAGES))
+    num_products = num_clusters + search.probes * IMAGES / num_clusters
+    vectors = np.random.default_rng(0).random((8192, DIMENSIONS), np.float32)
+    started_s = time.process_time()
+    faiss.knn(vectors[:4096], vectors, search.probes, faiss.METRIC_INNER_PRODUCT)
+    return (time.process_time() - started_s) / (4096 * len(vectors)) * num_products
+
+
 def plan_step(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, float]) -> Step:
     """Extrapolate a step to `IMAGES`."""
     num_rows = IMAGES * (KEPT_FRACTION if name in KEPT_STEPS else 1)
-    runs = web if name in ("samples", "scores", "documents", "tokens") else tiny
-    growth = (IMAGES / tiny[-1]["rows"]) ** GROWTH.get(name, 0)
+    runs = web if name in ("scores", "documents", "tokens") else tiny
+    row_cpu_s = GROWTH.get(name, 1) * per_row(*runs, name, "cpu_s")
+    if name == "cropped":
+        row_cpu_s += time_search()
     row_driver_s = per_row(*tiny, name, "driver_s")
     if name in PHASES:
         row_driver_s = driver_s["gpu" if name in GPU_SECONDS else "ray"]
     row_requests = per_row(*tiny, name, "requests") + per_row(*web, name, "source_requests")
     return Step(
-        cpu_s=num_rows * growth * per_row(*runs, name, "cpu_s"),
+        cpu_s=num_rows * row_cpu_s,
         driver_s=num_rows * row_driver_s,
         feeding_s=num_rows * per_row(*web, name, "device_s"),
         gpu_s=num_rows * GPU_SECONDS.get(name, 0),
@@ -105,15 +122,13 @@ def plan_step(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, fl
 
 
 def print_growth(tiny: list[Run]) -> None:
-    print(
-        "| tiny images | ms per row | largest task | crops found | wrong groups | largest group |"
-    )
+    print("| images | CPU ms per row | largest task | crops found | wrong groups | largest group |")
     print("|---" * 6 + "|")
     for run in tiny:
         planted = run["planted"]
         task_gb = max(step["task_gb"] for step in run["steps"].values())
         print(
-            f"| {run['rows']:,} | {1000 * run['total']['wall_s'] / run['rows']:.1f} | "
+            f"| {run['rows']:,} | {1000 * run['total']['cpu_s'] / run['rows']:.1f} | "
             f"{task_gb:.1f} GB | {planted['found']:,} of {planted['crops']:,} | "
             f"{planted['wrong']} | {planted['largest_group']:,} |"
         )

@@ -29,10 +29,10 @@ class StepCost(NamedTuple):
 
 
 GLOBAL_STEPS = {  # The keys are deduplication methods and kinds of tables.
-    "exact": StepCost(7),
-    "perceptual": StepCost(16, power=1.3),
-    "near_text": StepCost(20),
-    "cropped": StepCost(1700, 17e6, power=1.15),  # Most of this time compares thumbnails.
+    "exact": StepCost(40),
+    "perceptual": StepCost(70, power=1.3),
+    "near_text": StepCost(65),
+    "cropped": StepCost(9000, 17e6, power=1.15),  # Most of this time compares thumbnails.
     "semantic": StepCost(280, 17e6, power=1.5),  # This assumes embeddings of 768 dimensions.
     Tables.DECISIONS: StepCost(15),  # This includes the counts and the subset for reports.
     Tables.CAPTION_DECISIONS: StepCost(4),
