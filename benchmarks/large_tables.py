@@ -1,4 +1,4 @@
-"""The time of `init` for a small and a large table, and the memory of a join.
+"""The time of `init` for a small and a large table.
 
 python -m benchmarks.large_tables
 """
@@ -13,9 +13,6 @@ from pathlib import Path
 import pyarrow as pa
 import pyarrow.csv
 import pyarrow.parquet as pq
-
-from nextscale.pipelines.sources.index import files_table, index_files, list_source
-from nextscale.pipelines.sources.source import Annotations, Source
 
 SIZES = (1_000, 1_000_000)
 NUM_FILES = 100  # The other rows name files that have not been downloaded.
@@ -35,17 +32,6 @@ def write_table(path: Path, num_rows: int) -> None:
     else:
         write = pq.write_table if path.suffix == ".parquet" else pyarrow.csv.write_csv
         write(pa.Table.from_pylist(rows), path)
-
-
-def join(folder: str) -> None:
-    """Join a JSON array to a list of as many images, and check every caption."""
-    Path(folder, "images.txt").write_text("".join(f"{n}.jpg\n" for n in reversed(range(SIZES[-1]))))
-    annotations = (Annotations(path="table.json"),)
-    source = Source(
-        name="s", kind="list", path=folder, column_names=("image",), annotations=annotations
-    )
-    for row in index_files(source, files_table(list_source(source))):
-        assert row["caption"] == f"{CAPTION} {row['key'].removesuffix('jpg')}"
 
 
 def measure(*arguments: object) -> tuple[float, float]:
@@ -71,16 +57,12 @@ def main(root: Path) -> None:
         print(
             f"init, {suffix}: {times[0]:.1f} and {times[1]:.1f} s, ratio {times[1] / times[0]:.2f}"
         )
-    seconds, peak_mb = measure(__spec__.name, "join", folder)
-    print(f"join of {SIZES[-1]:,} rows: {seconds:.0f} s, {peak_mb:.0f} MB")
 
 
 if __name__ == "__main__":
     match sys.argv[1:]:
         case ["write", path, size]:
             write_table(Path(path), int(size))
-        case ["join", path]:
-            join(path)
         case _:
             with tempfile.TemporaryDirectory() as temporary:
                 main(Path(temporary))

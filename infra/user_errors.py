@@ -33,6 +33,8 @@ EXTRAS = {
     "video": "av",
     "download": "aiohttp protego cachetools",
     "pdq": "pdqhash",
+    "delta": "deltalake",
+    "lance": "lance",
     "s3": "s3fs",
     "gcs": "gcsfs",
     "azure": "adlfs",

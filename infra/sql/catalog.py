@@ -28,7 +28,7 @@ from nextscale.infra.tables.records import TableRecord, load_record, record_at, 
 from nextscale.infra.tables.traces import list_runs
 
 # These tables have the path <kind>/<name>/<group>, and each group gets its own view.
-_BY_GROUP = ("filters", "scores", "duplicates")
+_BY_GROUP = ("joined", "filters", "scores", "duplicates")
 _FOOTAGE_KINDS = (*KINDS, "videos", "shots")
 # The kinds of tables that each derived view reads.
 _KINDS_BY_VIEW = {

@@ -14,6 +14,7 @@ class Tables(StrEnum):
     """
 
     ARCHIVES = auto()  # <source>
+    JOINED = auto()  # <source>/<number of joined annotations>
     LINKS = auto()  # <source>
     VIDEOS = auto()  # <source>
     DURATIONS = auto()  # <source>
@@ -69,7 +70,7 @@ class TableName(NamedTuple):
 
     kind: str  # A value of `Tables`.
     name: str = ""  # The name of the source, dataset, model or experiment.
-    group: str = ""  # Only filters, scores and duplicates have a group.
+    group: str = ""  # Only joins, filters, scores and duplicates have a group.
 
 
 def parse_table(table: str) -> TableName:

@@ -69,7 +69,7 @@ class Caption(RequestParameters):
     writes: ClassVar[pa.Schema] = pa.schema(
         [CAPTIONS.field(name) for name in CAPTIONS.names if name not in ("sample_id", "error")]
     )
-    version: ClassVar[int] = 7
+    version: ClassVar[int] = 8
     not_in_output: ClassVar[tuple[str, ...]] = (*RequestParameters.not_in_output, "engine_kwargs")
 
     # Where captions come from. `given` uses the caption that came with the sample. `openai` asks an

@@ -11,6 +11,7 @@ repeated    fewer than half of the word triples are distinct (from 12 words on),
 markup      HTML tags, Markdown fences or headings, or control characters
 file_name   is a URL, or ends like the name of an image file
 encoded     is encoded like a URL: `Our+cat+at+the+caf%C3%A9`
+structured  is a given list or JSON object that was stored as a text: `["a cat", "a pet"]`
 camera      is the default text or file name of a camera, such as `OLYMPUS DIGITAL CAMERA`
 echo        repeats eight consecutive words of the prompt
 paraphrase  takes at least 85% of its content words, and at least three, from the prompt
@@ -67,6 +68,9 @@ _CAMERA = re.compile(
     r"|(_?dsc[nf]?|_?img|_mg|imgp|cimg|pict|gopr|dji|pxl|p)[_ -]?\d{3,}[\d_ -]*(\(\w+\)|\w+)?",
     re.IGNORECASE,
 )
+_STRUCTURED = re.compile(
+    r"""\[\s*(["'].*["']|[{[].*[]}])\s*\]|\{\s*["'].*["']\s*:.*\}""", re.DOTALL
+)
 _CONTROL = r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]"
 _MARKUP = re.compile(
     rf"</?[a-z][a-z0-9]*(\s[^<>]*)?/?>|```|^#{{1,6}} |{_CONTROL}", re.IGNORECASE | re.MULTILINE
@@ -120,6 +124,8 @@ def failed_checks(
         "markup": markup_pattern.search(text) is not None,
         "file_name": _FILE_NAME.fullmatch(text) is not None,
         "encoded": _ENCODED.match(text) is not None,
+        "structured": is_given
+        and _STRUCTURED.fullmatch(text[:_MAX_COMPARED_CHARACTERS]) is not None,
         "camera": _CAMERA.fullmatch(text) is not None,
         "echo": bool(prompt) and bool(_word_runs(prompt) & _word_runs(text)),
         "paraphrase": _is_paraphrase(text, prompt),

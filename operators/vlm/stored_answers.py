@@ -94,6 +94,15 @@ class StoredAnswers:
         if "_known" in vars(self):  # Only update the cached property if it is already loaded.
             self._known.append(table)
 
+    def remove(self, ids: pa.ChunkedArray) -> None:
+        """Delete the answers with these values of ``id`` from the folder."""
+        names, _ = self.read()
+        for path in (f"{self.folder}/{name}" for name in names):
+            rows = self.storage.read_table(path, STORED.names)
+            kept = rows.filter(pc.invert(pc.is_in(rows["id"], ids.combine_chunks())))
+            if len(kept) < len(rows):
+                self.storage.write_part(path, kept, STORED, "id")
+
     def read(self) -> tuple[list[str], pa.Table]:
         """Return the names of the folder's answer files, and all their rows as one table."""
         while True:

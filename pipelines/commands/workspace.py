@@ -108,7 +108,7 @@ def retry(
     num_cpus: NumCpus = None,
     allow_empty: AllowEmpty = False,
 ) -> int:
-    """Recompute failed rows, and update the tables that depend on them."""
+    """Recompute failed rows and answers that fail a check, and update the later tables."""
     from nextscale.pipelines.engine.pool import Retry
     from nextscale.pipelines.workspace.retry import retry_failed
 

@@ -36,6 +36,9 @@ MAX_EXPRESSION_CHARACTERS = 2_000
 _MISSPELLED_OPERATORS = {"=>": ">=", "=<": "<="}
 _QUOTED = re.compile(r'"([^"]*)"')
 
+REFERENCE_RULE = "reference_source"
+"""The rule with which a recipe rejects the sources that only serve as a `Source.reference`."""
+
 
 @dataclass(frozen=True, kw_only=True)
 class Rule:

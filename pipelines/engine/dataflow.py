@@ -28,6 +28,8 @@ MAX_SHUFFLE_TASKS = 1024
 
 Rows = list[Any]
 TableFunction = Callable[[pa.Table], pa.Table]
+# A function that only reads may yield several tables, so that a task never holds all its rows.
+NumberFunction = Callable[[int], pa.Table | Iterator[pa.Table]]
 
 
 @dataclass(frozen=True)
@@ -41,7 +43,7 @@ class Loop:
         """The size of the rows that one call of `map_groups` should receive at most."""
         return LOOP_TASKS * self.task_bytes
 
-    def map_numbers(self, function: Callable[[int], pa.Table], numbers: Sequence[int]) -> Rows:
+    def map_numbers(self, function: NumberFunction, numbers: Sequence[int]) -> Rows:
         """Return the rows of ``function(number)`` for all numbers."""
         return _with_rows(map(function, numbers))
 
@@ -79,7 +81,7 @@ class RayData:
     def shuffle_bytes(self) -> int:
         return min(TASKS_PER_CPU * _count_cpus(), MAX_SHUFFLE_TASKS) * self.task_bytes
 
-    def map_numbers(self, function: Callable[[int], pa.Table], numbers: Sequence[int]) -> Rows:
+    def map_numbers(self, function: NumberFunction, numbers: Sequence[int]) -> Rows:
         import ray
 
         if not numbers:
@@ -126,7 +128,7 @@ class RayData:
         """Return a fenced function for Ray Data, whose dashboard shows the name of ``named``."""
 
         def task(table: pa.Table) -> Iterator[pa.Table]:
-            yield from _with_rows([call_fenced(self.fences, function, table)])
+            yield from _iterate_tables([call_fenced(self.fences, function, table)])
 
         task.__name__ = getattr(named, "func", named).__name__
         return task
@@ -135,9 +137,14 @@ class RayData:
 Dataflow = Loop | RayData
 
 
-def _with_rows(tables: Iterable[pa.Table]) -> Rows:
-    """Return the tables that have rows. The others may lack the columns."""
-    return [table for table in tables if len(table)]
+def _with_rows(results: Iterable[pa.Table | Iterator[pa.Table]]) -> Rows:
+    return list(_iterate_tables(results))
+
+
+def _iterate_tables(results: Iterable[pa.Table | Iterator[pa.Table]]) -> Iterator[pa.Table]:
+    """Yield the tables that have rows. The others may lack the columns."""
+    for result in results:
+        yield from filter(len, [result] if isinstance(result, pa.Table) else result)
 
 
 def _count_cpus() -> int:

@@ -29,6 +29,7 @@ from nextscale.infra.recipe_paths import FilePath, PathOrName
 from nextscale.infra.schema import SAMPLES
 from nextscale.infra.sequence.paper_schedules import PAPER
 from nextscale.infra.sequence.schedules import Size
+from nextscale.infra.sql.queries import literal
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import Prices
 from nextscale.infra.tables.names import VALIDATION_SUFFIX
@@ -65,7 +66,7 @@ from nextscale.packing.strategies import Packing
 from nextscale.pipelines.decisions.columns import rule_columns, score_schema
 from nextscale.pipelines.decisions.decide import Decide
 from nextscale.pipelines.decisions.duplicates.find import Duplicates
-from nextscale.pipelines.decisions.rules import Rule, check_expression
+from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_expression
 from nextscale.pipelines.decisions.values import columns_of
 from nextscale.pipelines.engine.pool import Pool
 from nextscale.pipelines.sources.source import Modality, Source, check_name, find_modality
@@ -311,6 +312,8 @@ class Recipe:
                 )
 
         self._configure_media_phase()
+        self._use_given_embeddings()
+        self._reject_references()
         self._use_encoder()
         self._use_tokenizer()
 
@@ -368,6 +371,34 @@ class Recipe:
 
         sources = tuple(replace(source, **changes) for source in self.sources)
         object.__setattr__(self, "sources", sources)
+
+    def _use_given_embeddings(self) -> None:
+        """Tell the sources which published embeddings to keep, because they drop all others."""
+        operators = [operator for group in self.scores for operator in group.operators]
+        names = tuple(
+            operator.given
+            for operator in operators
+            if isinstance(operator, ImageEmbedding) and operator.given
+        )
+        for operator in operators if names else ():
+            if isinstance(operator, ReferenceImages) and "embedding" in operator.by:
+                raise ConfigError(
+                    f"reference images do not have the given `{names[0]}`: set `by: [file, hash]`"
+                )
+        sources = tuple(replace(source, vector_columns=names) for source in self.sources)
+        object.__setattr__(self, "sources", sources)
+
+    def _reject_references(self) -> None:
+        """Add a first rule that rejects the samples of all sources with ``reference``."""
+        rules = tuple(rule for rule in self.decide.rules if rule.name != REFERENCE_RULE)
+        names = [literal(source.name) for source in self.sources if source.reference]
+        if names and (self.duplicates is None or len(names) == len(self.sources)):
+            raise ConfigError(
+                f"source {names[0]} is a `reference`: add `duplicates` and a source with new data"
+            )
+        if names:
+            rules = (Rule(name=REFERENCE_RULE, keep=f"source NOT IN ({', '.join(names)})"), *rules)
+        object.__setattr__(self, "decide", replace(self.decide, rules=rules))
 
     def _use_encoder(self) -> None:
         """Pass the recipe's encoder to the operators, and fill in model-specific thresholds."""
@@ -454,7 +485,9 @@ class Recipe:
                 encoder = encoder_of(operator)
                 if encoder is not None:
                     return encoder.model
-                return "" if isinstance(operator, ImageEmbedding) else name_of(operator)
+                if isinstance(operator, ImageEmbedding):
+                    return operator.given and f"the given {operator.given}"
+                return name_of(operator)
         return ""
 
     @property
@@ -729,6 +762,8 @@ def gate_sql(recipe: Recipe, group: ScoreGroup) -> str | None:
     available = {name.lower() for name in rule_columns(*earlier_schemas).names}
     conditions = []
     for rule in recipe.decide.rules:
+        if rule.name == REFERENCE_RULE:  # References need their hashes and embeddings.
+            continue
         if rule.keep is None or not columns_of(rule.keep) <= available:
             break
         conditions.append(f"({rule.keep}\n)")  # The newline ends any SQL comment in the rule.

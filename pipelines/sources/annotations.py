@@ -1,148 +1,241 @@
-"""Join tables of captions and metadata to the samples of any source, by name, id or line.
+"""Find and read the tables of a source's ``annotations``, which `sources.join` adds to its samples.
 
-Each process copies such a table into a temporary SQLite database once. Its memory therefore does
-not depend on the table's size, and a lookup takes microseconds.
+Their rows become *notes*: a key, a caption and metadata, as a sidecar file would give them.
 """
 
 import itertools
 import json
 import posixpath
-import sqlite3
 import unicodedata
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, lru_cache, partial
+from typing import Any, NamedTuple
+
+import pyarrow as pa
 
 from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import clean_name, file_name
-from nextscale.pipelines.sources.formats.file_types import split_name, table_kind
-from nextscale.pipelines.sources.formats.metadata import Note, combine, given_choices, read_sidecar
+from nextscale.pipelines.sources.formats import numpy_arrays
+from nextscale.pipelines.sources.formats.file_types import split_name, table_kind, table_suffix
+from nextscale.pipelines.sources.formats.metadata import (
+    Note,
+    caption_column,
+    given_choices,
+    split_caption,
+    to_json,
+)
 from nextscale.pipelines.sources.formats.tables import find_file, read_table, table_reader
 from nextscale.pipelines.sources.formats.text_encoding import AUTO
 from nextscale.pipelines.sources.keys import parse_key
 from nextscale.pipelines.sources.media_files import MISSING
+from nextscale.pipelines.sources.selection import select_files, warn_once
 from nextscale.pipelines.sources.source import (
+    TABLE_KINDS,
     Annotations,
     File,
     Record,
-    Row,
     Source,
     SourceEntry,
-    failure,
 )
 
 CHECKED_ROWS = 100
+PAIRED_FILES = 16  # A star stands for a tar or table if one of this many has its own file.
+BATCH_ROWS = 16_384
+NOTES = pa.schema(
+    [
+        ("key", pa.string()),  # It is null if the row is unreadable.
+        ("line", pa.int64()),  # The 1-based number of the row in its table.
+        ("caption", pa.large_string()),
+        ("metadata", pa.large_string()),
+        ("problem", pa.string()),
+    ]
+)
 
 
-class AnnotationTable:
-    """The rows of a table of annotations, indexed by their name, id or line."""
+class AnnotationTable(NamedTuple):
+    """One file of annotations."""
 
-    def __init__(self, source: Source, settings: Annotations, file: File | None) -> None:
-        self.source = source
-        self.settings = settings
-        self.reader = _reader(source, settings)
-        self.num_lines = 0
-        self.problem = None if file else f"{settings.path} is missing"  # Only the first is kept.
-
-        # An empty name creates a file that SQLite deletes with the connection.
-        self.database = sqlite3.connect("", check_same_thread=False)
-        self.database.execute("CREATE TABLE annotations (key TEXT, fields TEXT)")
-        rows = self._read_rows(file) if file else ()
-        self.database.executemany("INSERT INTO annotations VALUES (?, ?)", rows)
-        self.database.execute("CREATE INDEX keys ON annotations (key)")
-
-    def _read_rows(self, file: File) -> Iterator[tuple[str, str]]:
-        """Yield the key and the other fields of each usable row as JSON, and note any problem."""
-        try:
-            for number, record in enumerate(read_table(self.reader, file)):
-                self.num_lines = _line_of(record, number) + 1
-                fields = dict(record.values)
-                column, value = find_value(fields, self.settings.column)
-                key = parse_key(self.num_lines if self.settings.by == "line" else file_name(value))
-                if record.error or key is None:
-                    self.problem = self.problem or _explain(self.settings, record, number)
-                    continue
-                fields.pop(column, None)
-                yield self._encode(key), json.dumps(fields, default=str)
-        except (ValueError, *MISSING) as error:  # The earlier rows remain valid.
-            self.problem = self.problem or str(error)
-
-    def _encode(self, key: str) -> str:
-        """Return a key in ASCII. Names are normalised, because macOS decomposes their accents."""
-        if self.settings.by == "name":
-            name = clean_name(key).removeprefix(self.source.remove_prefix)
-            stem, suffix = split_name(name)
-            if self.source.kind == "webdataset" and suffix in self.source.modality.suffixes:
-                name = stem  # The key of a sample in a tar has no extension.
-            key = unicodedata.normalize("NFC", posixpath.normpath(name))
-        return ascii(key)
-
-    def look_up(self, keys: Iterable[str]) -> Note:
-        """Return the caption and metadata for the first of the keys that has rows.
-
-        If it has several rows, the last one provides the metadata, and an image keeps all captions.
-        """
-        query = "SELECT fields FROM annotations WHERE key = ? ORDER BY rowid"
-        for key in keys:
-            rows = self.database.execute(query, [self._encode(key)]).fetchall()
-            # Each row is parsed like a JSON file beside the sample, which the suffix selects.
-            name = f"{self.settings.path} ({key}).json"
-            notes = [read_sidecar(self.reader, name, fields.encode()) for (fields,) in rows]
-            if not notes:
-                continue
-            choices = given_choices(self.reader, ((note.caption, note.metadata) for note in notes))
-            has_choices = len(notes) > 1 or len(choices) > 1
-            if has_choices and self.source.modality.is_image:
-                return notes[-1]._replace(several=tuple(choices))
-            return notes[-1]
-        # If the table is damaged, the sample's row may be among the unreadable ones.
-        return Note(problem=self.problem)
+    reader: Source  # It has the folder and the options with which the file is read.
+    uri: str
+    file: File | None  # It is None if the file is missing.
+    scope: str = ""  # The only tar or table to whose samples the rows may refer, if any.
 
 
-_cached_table = lru_cache(maxsize=4)(AnnotationTable)
+def find_tables(
+    source: Source, settings: Annotations, entries: Sequence[SourceEntry]
+) -> tuple[AnnotationTable, ...]:
+    """Return the files that ``settings.path`` names. Raises ValueError if there is none.
 
-
-def open_annotations(source: Source, settings: Annotations) -> AnnotationTable:
-    """Return the current version of a table. It is only read if this process has not read it."""
-    return _cached_table(source, settings, find_file(source, settings.path))
-
-
-def annotate(source: Source, rows: Iterable[Row], uri: str = "") -> Iterator[Row]:
-    """Yield rows of `samples` with the captions and metadata of the source's ``annotations``.
-
-    ``uri`` is the tar or table that contains the rows, and is empty for a folder.
+    ``entries`` are the source's own files, of which each may have its own table.
     """
-    tables = [open_annotations(source, settings.for_file(uri)) for settings in source.annotations]
-    has_lines = any(settings.by == "line" for settings in source.annotations)
-    num_lines = _count_lines(source, uri) if has_lines else 0
-    for row in rows:
-        for table in tables:
-            if table.settings.by == "line" and not row.get("error"):
-                row["error"] = _compare_lengths(uri, num_lines, table)
-            if not row.get("error"):
-                own = Note(row.get("caption"), row.get("metadata"))
-                row.update(combine([own, table.look_up(_keys_of(row, table.settings))]))
-        yield row
+    reader = _reader(source, settings, source.storage.root)
+    is_folder = source.storage.fs.isdir(_absolute_path(source, settings.path))  # As in a.lance/.
+    if "*" not in settings.path and _is_table(settings.path) and not is_folder:
+        table = open_table(source, settings)
+        if table.file:
+            return (table,)
+
+    if "*" in settings.path and source.kind != "folder":
+        scopes = list(dict.fromkeys(entry.uri for entry in entries))
+        uris = [settings.path.replace("*", posixpath.splitext(scope)[0]) for scope in scopes]
+        if any(_is_table(uri) and find_file(reader, uri) for uri in uris[:PAIRED_FILES]):
+            files = (find_file(reader, uri) for uri in uris)
+            return tuple(map(AnnotationTable, itertools.repeat(reader), uris, files, scopes))
+
+    reader = _reader(source, settings, _absolute_path(source, settings.path))
+    if all(reader.storage.exists(place.folder) for place in reader.places):
+        # Notes and statistics often lie beside the tables, so only the best format is read.
+        listed, _ = select_files(reader)
+        for kind in TABLE_KINDS:
+            tables = [file for file in listed if table_kind(file.uri) == kind]
+            others = [file for file in listed if table_kind(file.uri) not in (kind, None)]
+            if tables and others:
+                warn_once(
+                    f"  {settings.path}: only its {kind} files are joined, and not {others[0].uri}"
+                )
+            if tables:
+                return tuple(AnnotationTable(reader, file.uri, file) for file in tables)
+    raise ValueError(
+        f"{settings.path} is not a table there: set `annotations.path` to a JSON, CSV, Parquet, "
+        "NumPy or text file, or to a folder or pattern of tables, relative to this folder"
+    )
 
 
-def _keys_of(row: Row, settings: Annotations) -> list[str]:
-    """Return the keys by which a table may refer to a sample, with the most specific first."""
-    if settings.by == "line":
-        _, _, number = row["table_row"].rpartition("#")
-        return [str(int(number) + 1)]
-    if settings.by == "id":
-        _, value = find_value(json.loads(row.get("metadata") or "{}"), settings.id_column)
-        key = parse_key(value)
-        return [] if key is None else [key]
+def open_table(source: Source, settings: Annotations) -> AnnotationTable:
+    """Return the current version of the single file that ``settings.path`` names."""
+    reader = _reader(source, settings, source.storage.root)
+    return AnnotationTable(reader, settings.path, find_file(reader, settings.path))
 
-    # The key of a sample in a folder or tar is its path. An edit has the names of all its images.
-    paths = [row["uri"] if row.get("table_row") else row["key"]]
-    paths += [file["uri"] for file in reversed(row.get("files") or ()) if file["uri"]]
-    keys = []
-    for path in paths:
-        for name in path_endings(path):
-            keys += [name, split_name(name)[0]]
-    return keys
+
+def _is_table(uri: str) -> bool:
+    return table_kind(uri) is not None or table_suffix(uri) == "npy"
+
+
+def _absolute_path(source: Source, path: str) -> str:
+    """Resolve a path from the source's folder. Object stores do not know ``..``."""
+    scheme, separator, root = source.storage.root.rpartition("://")
+    return scheme + separator + posixpath.normpath(posixpath.join(root, path))
+
+
+def _reader(source: Source, settings: Annotations, path: str) -> Source:
+    """Return the source that reads tables of annotations below a path."""
+    if settings.encoding == AUTO:
+        settings = replace(settings, encoding=source.encoding)
+    return table_reader(
+        source,
+        settings,
+        path=path,
+        split="all",
+        caption_column=settings.caption_column or Source.caption_column,
+        key_column=settings.column,
+        vector_columns=source.vector_columns,
+    )
+
+
+def check_annotations(source: Source, entries: Sequence[SourceEntry]) -> None:
+    """Raise ValueError if the first table of any of the ``annotations`` cannot be joined."""
+    for settings in source.annotations:
+        table = next(table for table in find_tables(source, settings, entries) if table.file)
+        if settings.by == "line" and source.kind not in ("list", "csv", "parquet"):
+            raise ValueError(f"kind `{source.kind}` has no numbered lines: join by name or id")
+        has_several_tables = len({entry.uri for entry in entries}) > 1 and not table.scope
+        if settings.by == "line" and (source.query or has_several_tables):
+            raise ValueError(
+                f"the lines of {settings.path} only fit one table without a `query`: set `tables` "
+                "to that table, or join by name or id"
+            )
+
+        options = [] if settings.by == "line" else ["column"]
+        if settings.caption_column:
+            options.append("caption_column")
+        records = list(itertools.islice(_read_records(settings, table), CHECKED_ROWS))
+        for option in options if records else ():
+            values = [find_value(record.values, getattr(settings, option))[1] for record in records]
+            if all(value is None for value in values):
+                raise ValueError(_explain(settings, records[0], 0, option))
+
+
+def read_notes(source: Source, settings: Annotations, table: AnnotationTable) -> Iterator[pa.Table]:
+    """Yield all rows of a table in batches of `NOTES`. Damage gives a row without a key."""
+    notes = _parse_rows(source, settings, table)
+    while batch := list(itertools.islice(notes, BATCH_ROWS)):
+        yield pa.table(list(zip(*batch, strict=True)), NOTES)
+
+
+def _parse_rows(
+    source: Source, settings: Annotations, table: AnnotationTable
+) -> Iterator[tuple[Any, ...]]:
+    """Yield the values of `NOTES` for each row of a table."""
+    line = 0
+    try:
+        for number, record in enumerate(_read_records(settings, table)):
+            line = line_of(record, number)
+            fields = dict(record.values)
+            column, value = find_value(fields, settings.column)
+            key = parse_key(line if settings.by == "line" else file_name(value))
+            if record.error or key is None:
+                yield None, line, None, None, _explain(settings, record, number)
+                continue
+            fields.pop(column, None)
+            key = normalize_name(source, key) if settings.by == "name" else storable(key)
+            yield key, line, *_parse_fields(table, key, fields)
+    except (ValueError, *MISSING) as error:  # The earlier rows remain valid.
+        yield None, line, None, None, storable(str(error))
+
+
+def _parse_fields(
+    table: AnnotationTable, key: str, fields: Mapping[str, Any]
+) -> tuple[str | None, str | None, str | None]:
+    """Return the caption, the metadata and the problem of a row."""
+    try:
+        caption, others = split_caption(caption_column(table.reader, fields), fields)
+        return caption, to_json(others), None
+    except ValueError as error:
+        return None, None, storable(f"{table.uri} ({key}): {error}")
+
+
+def _read_records(settings: Annotations, table: AnnotationTable) -> Iterator[Record]:
+    """Yield the records of a table. Raises ValueError if it is missing or has another layout."""
+    if table.file is None:
+        raise ValueError(f"{table.uri} is missing")
+    if table_suffix(table.uri) == "npy":
+        return numpy_arrays.read_ids(table.reader, table.uri, settings.column)
+    return read_table(table.reader, table.file)
+
+
+def line_of(record: Record, number: int) -> int:
+    """Return the 1-based line of a table's record ``number``. Only lists count blank lines."""
+    is_numbered = isinstance(record.position, int) and table_kind(record.table) == "list"
+    return 1 + (int(record.position) if is_numbered else number)
+
+
+def normalize_name(source: Source, name: str) -> str:
+    """Return the form in which names are compared. macOS, for example, decomposes accents."""
+    name = clean_name(name).removeprefix(source.remove_prefix)
+    if source.kind == "webdataset":  # The key of a sample in a tar has no extension.
+        stem, suffix = split_name(name)
+        name = stem if suffix in source.modality.suffixes else name
+    return unicodedata.normalize("NFC", storable(posixpath.normpath(name)))
+
+
+def storable(text: str) -> str:
+    """Escape the unpaired surrogates of a text, which Arrow cannot store."""
+    return text if text.isascii() else text.encode(errors="backslashreplace").decode()
+
+
+def merge_rows(source: Source, settings: Annotations, notes: Sequence[Note]) -> Note:
+    """Merge a sample's rows. Each field has its last value, but an image keeps all captions."""
+    last = notes[-1]
+    if len(notes) > 1:
+        fields = {k: v for note in notes for k, v in json.loads(note.metadata or "{}").items()}
+        caption = next((note.caption for note in reversed(notes) if note.caption), None)
+        last = last._replace(caption=caption, metadata=to_json(fields))
+    may_have_list = "[" in (last.metadata or "")
+    if not source.modality.is_image or not (len(notes) > 1 or may_have_list):
+        return last
+    rows = ((note.caption, note.metadata) for note in notes)
+    choices = given_choices(settings.caption_column, rows)
+    return last._replace(several=tuple(choices)) if len(notes) > 1 or len(choices) > 1 else last
 
 
 def path_endings(path: str) -> list[str]:
@@ -151,97 +244,11 @@ def path_endings(path: str) -> list[str]:
     return ["/".join(names[start:]) for start in range(len(names))]
 
 
-def _compare_lengths(uri: str, num_lines: int, table: AnnotationTable) -> dict[str, str] | None:
-    """Return a row error if parallel lists differ in length, because captions would be shifted."""
-    if num_lines == table.num_lines:
-        return None
-    counts = f"{uri} has {num_lines:,} lines, but {table.settings.path} has {table.num_lines:,}"
-    return failure("index", "bad_sidecar", f"{counts}: give each sample one line in both")
-
-
-def _count_lines(source: Source, uri: str) -> int:
-    """Return the number of rows in one of a source's own tables, up to the last with content."""
-    file = find_file(source, uri)
-    records = read_table(source, file) if file else ()
-    return max((_line_of(record, number) + 1 for number, record in enumerate(records)), default=0)
-
-
-def _line_of(record: Record, number: int) -> int:
-    """Return the 0-based line of a table's record ``number``. Only lists count blank lines."""
-    is_numbered = table_kind(record.table) == "list" and isinstance(record.position, int)
-    return int(record.position) if is_numbered else number
-
-
-def with_annotation_versions(source: Source, entries: list[SourceEntry]) -> list[SourceEntry]:
-    """Return entries whose versions also change with their ``annotations``.
-
-    Raises ValueError if the annotations of the first entry are missing or cannot be joined.
-    """
-    find = cache(partial(find_file, source))
-    for settings in source.annotations if entries else ():
-        records = _check(source, settings.for_file(entries[0].uri))
-        if source.kind == "folder" and settings.by == "name":
-            _require_unique_names(settings, records, entries)
-        versioned = []
-        for entry in entries:
-            file = find(settings.for_file(entry.uri).path)
-            versioned.append(entry._replace(version=f"{entry.version}|{file and file.version}"))
-        entries = versioned
-    return entries
-
-
-def _check(source: Source, settings: Annotations) -> list[Record]:
-    """Return a table's first rows. Raises ValueError if it is missing or cannot be joined."""
-    file = find_file(source, settings.path)
-    if file is None or table_kind(file.uri) is None:
-        raise ValueError(
-            f"{settings.path} is not a table there: set `annotations.path` to a JSON, CSV, "
-            "Parquet or text file, relative to this folder"
-        )
-    if settings.by == "line" and source.kind not in ("list", "csv", "parquet"):
-        raise ValueError(f"kind `{source.kind}` has no numbered lines: join by name or id")
-
-    options = [] if settings.by == "line" else ["column"]
-    if settings.caption_column != Annotations.caption_column:
-        options.append("caption_column")
-    records = list(itertools.islice(read_table(_reader(source, settings), file), CHECKED_ROWS))
-    for option in options if records else ():
-        values = [find_value(record.values, getattr(settings, option))[1] for record in records]
-        if all(value is None for value in values):
-            raise ValueError(_explain(settings, records[0], 0, option))
-    return records
-
-
-def _require_unique_names(
-    settings: Annotations, records: list[Record], entries: list[SourceEntry]
-) -> None:
-    """Raise ValueError if one of these rows would be joined to files in several folders."""
-    names = {str(find_value(record.values, settings.column)[1]) for record in records}
-    stem_by_name: dict[str, str] = {}
-    for entry in entries:
-        stem, _ = split_name(entry.uri)
-        for name in names & {posixpath.basename(entry.uri), posixpath.basename(stem)}:
-            if stem_by_name.setdefault(name, stem) != stem:
-                raise ValueError(
-                    f"{name} in {settings.path} may be {stem_by_name[name]} or {stem}: add the "
-                    "folders to the table's names, or `exclude` one of them"
-                )
-
-
-def _reader(source: Source, settings: Annotations) -> Source:
-    """Return the source that reads a table of annotations."""
-    if settings.encoding == AUTO:
-        settings = replace(settings, encoding=source.encoding)
-    return table_reader(
-        source, settings, caption_column=settings.caption_column, key_column=settings.column
-    )
-
-
 def _explain(settings: Annotations, record: Record, number: int, option: str = "column") -> str:
     """Return why a table's record ``number`` has no value for the column of an ``option``."""
-    place = f"{settings.path}: row {number}"
+    place = f"{record.table}: row {number}"
     if record.error:
         return f"{place} is damaged ({record.error['message']})"
     column, _, _ = getattr(settings, option).partition("|")
-    names = ", ".join(record.values)[:200]
+    names = storable(", ".join(record.values)[:200])
     return f"{place} has no valid `{column}`: set `{option}` in `annotations` to one of {names}"

@@ -99,7 +99,8 @@ def check_samples(
         warn_once(f"  source `{source.name}`: the faces in `{FACES}` stay visible: {fix}")
 
     valid_samples = [sample for sample in samples if not sample.get("error")]
-    if needs_captions and valid_samples:
+    # Annotations may give captions, but are only read once, by the run.
+    if needs_captions and valid_samples and not source.annotations:
         _require_caption(source, valid_samples)
 
 

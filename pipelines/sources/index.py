@@ -30,9 +30,16 @@ from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart, PhaseSpec
 from nextscale.pipelines.engine.pool import Pool, Retry
 from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, text_digests
-from nextscale.pipelines.sources.annotations import annotate, with_annotation_versions
+from nextscale.pipelines.sources.annotations import check_annotations
 from nextscale.pipelines.sources.archives import contains_images, index_images, list_archives
-from nextscale.pipelines.sources.formats import custom, folder, parallel_folders, tables, webdataset
+from nextscale.pipelines.sources.formats import (
+    custom,
+    folder,
+    parallel_folders,
+    tables,
+    tar_documents,
+    webdataset,
+)
 from nextscale.pipelines.sources.formats.file_types import (
     IMAGES,
     VIDEOS,
@@ -87,7 +94,7 @@ def format_of(source: Source) -> Format:
     if source.kind == "folder":
         return parallel_folders if source.has_pairs else folder
     if source.kind == "webdataset" and not source.has_pairs:
-        return webdataset
+        return tar_documents if source.names_images else webdataset
     return tables
 
 
@@ -285,7 +292,7 @@ def _read_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
         yield from custom.index(source, entries)
         return
     if source.kind == "folder":  # One call for all files batches the reads of their sidecars.
-        yield from annotate(source, format_of(source).index(source, source.storage, entries))
+        yield from format_of(source).index(source, source.storage, entries)
         return
 
     for number, uri in enumerate(entries["uri"].to_pylist()):
@@ -299,7 +306,7 @@ def _read_files(source: Source, entries: pa.Table) -> Iterator[dict[str, Any]]:
             yield sample_row(source, f"{uri}#broken", uri, error=zip_problem(source, uri))
         else:
             file = entries.slice(number, 1)
-            for row in annotate(source, format_of(source).index(source, source.storage, file), uri):
+            for row in format_of(source).index(source, source.storage, file):
                 if source.key_column:
                     identify_by_column(source, row)
                 yield row
@@ -330,6 +337,7 @@ def index_phase(
     entries: list[SourceEntry],
     table: str | None = None,
     archives: TableRecord | None = None,
+    grouped_as: str = "",
 ) -> Phase:
     """Return the phase that creates the samples of a source from its files.
 
@@ -341,12 +349,14 @@ def index_phase(
             `clip_samples` cuts the videos afterwards, ``links/<source>`` if `downloads` fetches
             the images afterwards, and ``archives/<source>`` for image archives.
         archives: The index of the archived images to which the samples may refer.
+        grouped_as: A later table with the same parts, in which the files keep their part. Adding
+            ``annotations`` to a source therefore moves no sample.
     """
     table = table or Tables.SAMPLES.of(source.name)
     if source.kind == "folder" and forgotten.exist(storage):
         entries = _hide_forgotten_files(storage, source, entries)
 
-    previous = stored_index(storage, source, table)
+    previous = stored_index(storage, source, grouped_as or table)
     if previous is not None and previous.metadata["kind"] != source.kind:
         previous = None
     # `layout` counts how often `nextscale workspace compact` has regrouped the files into parts.
@@ -482,7 +492,8 @@ def list_source(source: Source) -> list[SourceEntry]:
     try:
         entries = format_of(source).list_entries(source, sorted(files + auxiliary))
         entries = [entry for entry in entries if entry.uri in selected]
-        entries = with_annotation_versions(source, entries)
+        if entries:
+            check_annotations(source, entries)
     except ValueError as error:
         raise ConfigError(f"{message_prefix}: {error}") from None
 
@@ -511,10 +522,11 @@ def _warn_about_ignored_files(
     """Warn about the ``files`` that no entry uses, with advice if they hold most of the bytes."""
     used_uris = {source.preset.table_list} if source.preset else set()
     for entry in entries:
-        used_uris.update(settings.for_file(entry.uri).path for settings in source.annotations)
         used_uris.add(entry.uri)
         used_uris.update(entry.sidecars or ())
     ignored = [file for file in files if file.uri not in used_uris]
+    for settings in source.annotations:
+        ignored = [file for file in ignored if not settings.covers(file.uri)]
     if not source.lists_media:
         # The source consists of tables, whose rows may use any image or video. Do not report these.
         media_suffixes = IMAGES | VIDEOS

@@ -18,6 +18,14 @@ from nextscale.pipelines.sources.fields import find_value, root_columns
 _NOT_INSTRUCTION = re.compile(r"\s*\[[\d., -]+\]$")
 
 
+class Step(NamedTuple):
+    """The two images of one edit in a list with all versions of an image, from first to last."""
+
+    versions: Any
+    turn: int  # The 1-based number of the edit.
+    num_turns: int
+
+
 class EditTurn(NamedTuple):
     """The unvalidated values of one edit in a record. ``score`` is divided by the best rating."""
 
@@ -35,6 +43,7 @@ class PairColumns:
     A column can be an expression such as ``data.0.prompt|text`` (see `sources.fields`), in which:
 
     - ``{turn}`` counts 1, 2, … and ``{previous}`` counts 0, 1, … in records with several turns.
+      If only the instruction counts, a list of images has the original and each turn's result.
     - ``_file`` is the name of the table's file, without its extension.
     """
 
@@ -91,15 +100,18 @@ class PairColumns:
         The first turn is yielded even if it is incomplete, so that the caller can report it.
         """
         previous_output_path = None
+        num_steps = self._count_steps(record)
         for turn in itertools.count(1):
             # The last image column is the output. Its path within the record stays the same if it
             # does not depend on the turn, which ends the loop.
             output_path, output = _find_value(record, self.images[-1], turn)
-            if turn > 1 and (output_path == previous_output_path or output is None):
+            if turn > max(num_steps, 1) and (output_path == previous_output_path or output is None):
                 return
             previous_output_path = output_path
 
             images = [_find_value(record, column, turn)[1] for column in self.images]
+            if num_steps > 1:
+                images = [Step(output, turn, num_steps)]
             _, instruction = _find_value(record, self.instruction, turn)
             _, edit_type = _find_value(record, self.edit_type, turn)
             _, mask = _find_value(record, self.mask, turn)
@@ -109,6 +121,22 @@ class PairColumns:
                 instruction = _NOT_INSTRUCTION.sub("", instruction).strip()
             rating = score / self.max_score if isinstance(score, int | float) else None
             yield EditTurn(images, mask, instruction, edit_type, rating)
+
+    def _count_steps(self, record: Mapping[str, Any]) -> int:
+        """Return the number of instructions for a single list of images, or else 0."""
+        if len(self.images) > 1 or "{" in self.images[0] or "{" not in self.instruction:
+            return 0
+        paths: set[str] = set()
+        while True:
+            path, instruction = _find_value(record, self.instruction, len(paths) + 1)
+            if instruction is None or path in paths:
+                return len(paths)
+            paths.add(path)
+
+    def is_metadata(self, column: str, value: Any) -> bool:
+        """Return whether a cell is kept. A list or object has more than the chosen instruction."""
+        has_images = column in root_columns("|".join((*self.images, self.mask)))
+        return not self.is_content(column) or (isinstance(value, list | dict) and not has_images)
 
 
 def _find_value(record: Mapping[str, Any], column: str, turn: int) -> tuple[str, Any]:
@@ -208,8 +236,8 @@ PRESETS: Mapping[str, Preset] = {
     "omnigen2": Preset(images=("input_images", "output_image"), edit_type="task_type"),
     # bytedance-research/UNO-1M
     "uno": Preset(images=("image_paths|image_path", "image_tgt_path"), instruction="prompt"),
-    # Yejy53/Echo-4o-Image, converted for BAGEL
-    "echo4o": Preset(images=("image_list",), instruction="instruction_list.0.0"),
+    # The tables of ByteDance-Seed/Bagel, such as Yejy53/Echo-4o-Image. Each turn has some wordings.
+    "echo4o": Preset(images=("image_list",), instruction="instruction_list.{previous}.0"),
     # modelscope/DiffSynth-Studio, whose `edit_image` is the image to edit
     "diffsynth": Preset(images=("edit_image|kontext_images", "image"), instruction="prompt"),
     # Our own exports

@@ -14,7 +14,6 @@ from contextlib import suppress
 from typing import Any, BinaryIO, NamedTuple
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
@@ -211,11 +210,10 @@ def _read_rows(file: ReferenceFile) -> Iterator[tuple[str, Any]]:
 def _parse_rows(stream: BinaryIO, uri: str) -> Iterator[Any]:
     """Parse a file according to its extension, and yield its rows. An unreadable row is None."""
     suffix = table_suffix(uri)
-    if suffix == "arrow":
-        yield from parquet_rows.arrow_rows(stream, parquet_rows.open_arrow(stream).schema.names)
-    elif suffix in TABLES["parquet"]:
-        table = pq.ParquetFile(stream)
-        yield from parquet_rows.iterate_rows(table, table.schema_arrow.names)
+    if suffix in TABLES["parquet"]:
+        open_table = parquet_rows.ArrowGroups if suffix == "arrow" else parquet_rows.ParquetGroups
+        table = open_table(stream)
+        yield from parquet_rows.iterate_rows(table, table.schema.names)
     elif suffix in TABLES["csv"]:
         yield from _parse_csv_rows(stream, uri)
     elif suffix in TABLES["jsonl"]:

@@ -11,6 +11,7 @@ from nextscale.infra.recipe_paths import suggest_similar_path
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.sources.compressed import ArchiveError
 from nextscale.pipelines.sources.formats.file_types import is_hidden, is_table, table_suffix
+from nextscale.pipelines.sources.formats.table_formats import current_files
 from nextscale.pipelines.sources.paths import Place, matcher
 from nextscale.pipelines.sources.source import File, Source
 
@@ -102,7 +103,7 @@ def _contains_samples(source: Source, uri: str) -> bool:
 
 
 def _find_files(source: Source) -> list[File]:
-    """List all files in the source's folders, except for hidden files and the workspace."""
+    """List all files in the source's folders, except for hidden, outdated and workspace files."""
     storage = source.storage
     storage.check()
     # This path is relative if the workspace lies below the source, and absolute otherwise.
@@ -117,11 +118,8 @@ def _find_files(source: Source) -> list[File]:
     listed: set[tuple[str, int, str]] = set()
     for folder, is_deep in set(_folders_to_search(source)):
         listed.update(storage.find(folder, is_deep=is_deep))
-    return [
-        File(uri, size_bytes, version)
-        for uri, size_bytes, version in sorted(listed)
-        if not is_hidden(uri) and not uri.startswith(f"{workspace}/")
-    ]
+    files = [File(*file) for file in sorted(listed) if not file[0].startswith(f"{workspace}/")]
+    return [file for file in current_files(storage, files) if not is_hidden(file.uri)]
 
 
 def _folders_to_search(source: Source) -> Iterator[tuple[str, bool]]:

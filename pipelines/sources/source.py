@@ -13,8 +13,9 @@ import pkgutil
 import posixpath
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, fields, replace
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from fnmatch import fnmatchcase
 from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar, Literal, NamedTuple
@@ -26,6 +27,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.recipe_paths import FilePath, as_written
 from nextscale.infra.schema import Content, digest, sample_id
+from nextscale.infra.sql.queries import check_query
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.video.process import VideoProcess
 from nextscale.pipelines.sources.compressed import MAX_EXPANSION, SourceStorage
@@ -128,14 +130,18 @@ class TableOptions:
     # What separates the `column_names`, without any quoting. The last column gets the rest of the
     # line. By default, a list is split at white space, and the delimiter of CSV is detected.
     delimiter: str = ""
+    # A SELECT statement in DuckDB's SQL that reshapes each table, which it knows as `rows`. The
+    # other settings then name the columns of its result. It cannot read any other file.
+    query: str = ""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Annotations(TableOptions):
-    """A further table whose rows add captions and metadata to the samples of a source."""
+    """Further tables whose rows add captions and metadata to the samples of a source."""
 
-    # The table's file, relative to the source's `path`. Its extension selects the container. If
-    # each tar or table has its own file, a star is its path without the extension, as in *.csv.
+    # A table, or a folder or pattern of tables, relative to the source's `path`. The extension
+    # selects the container. If each tar or table has its own file, a star is its path without the
+    # extension, as in *.csv. A .npy file is a list of ids.
     path: str
     # How a row finds its sample: by the `name` of the sample's file, with or without folders and
     # extension; by an `id`; or by having the same `line` as the sample in its list or CSV file.
@@ -144,13 +150,16 @@ class Annotations(TableOptions):
     column: str = "file_name"
     # For `by: id`, the field of the sample's metadata that has the id.
     id_column: str = "id"
-    # The table's column with the caption or instruction. By default, the usual names are tried.
-    caption_column: str = "caption"
+    # The table's column with the caption or instruction. It replaces a sample's own caption, which
+    # becomes the metadata field `alt_text`. By default, the usual names are tried, and only samples
+    # without a caption get the table's.
+    caption_column: str = ""
+    # Whether to leave out the samples that have no row, before any of their media is read.
+    subset: bool = False
 
-    def for_file(self, uri: str) -> "Annotations":
-        """Return the settings for the samples of one tar or table."""
-        stem, _ = posixpath.splitext(uri)
-        return replace(self, path=self.path.replace("*", stem))
+    def covers(self, uri: str) -> bool:
+        """Return whether ``path`` names a file of the source."""
+        return fnmatchcase(uri, self.path) or uri.startswith(f"{self.path.rstrip('/')}/")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -210,7 +219,8 @@ class Source(TableOptions):
     # For `kind: folder`, where the caption files are if they are not beside their media, such as
     # captions/* or */prompt. The star is the name of the sample, and the extension is left out.
     caption_files: str = ""
-    # Further tables with captions and metadata. What a sample already has takes precedence.
+    # Further tables with captions and metadata, which are joined in this order. A sample keeps the
+    # metadata fields that it already has.
     annotations: tuple[Annotations, ...] = ()
     # How to read an image's text file if it has several lines. `separate` treats each line as a
     # caption, and `together` treats the file as one caption. `auto` separates the lines unless
@@ -259,6 +269,11 @@ class Source(TableOptions):
     # Set automatically to the recipe's workspace, which stores downloaded images. If the workspace
     # lies inside `path`, its files are not listed as samples.
     workspace: str = ""
+    # Set automatically to the embeddings that the recipe takes from the data (`given`).
+    vector_columns: tuple[str, ...] = ()
+    # Whether the source is only compared with. Its samples are never kept, but their duplicates in
+    # other sources are flagged.
+    reference: bool = False
     # For `kind: folder`, the maximum number of files in one part (one Parquet file) of the table
     # `samples`.
     part_rows: int = 100_000
@@ -275,6 +290,13 @@ class Source(TableOptions):
         check_name("source name", self.name)
         for options in (self, *self.annotations):
             check_encoding(options.encoding)
+            if options.query:
+                check_query(options.query)
+        if self.query and (self.is_custom or self.lists_media):
+            raise ConfigError(
+                f"source `{self.name}`: kind `{self.kind}` has no table for `query`: move it to "
+                "one of the `annotations`"
+            )
         if self.video_stream < 0:
             raise ConfigError(f"video_stream is {self.video_stream}: the first stream is 0")
         if self.part_rows < 1 or (self.part_files is not None and self.part_files < 1):
@@ -389,7 +411,7 @@ class Source(TableOptions):
         if self.is_custom:
             return {name: getattr(self, name) for name in ("name", "kind", "media", "options")}
         names = [option.name for option in fields(TableOptions)]
-        names += ["key_column", "annotations", "caption_files"]
+        names += ["key_column", "caption_files", "vector_columns"]
         settings = {name: getattr(self, name) for name in names}
         if self.modality.image_names_in != "bytes":  # Documents resolve their paths on loading.
             settings["paths"] = (self.image_folder, self.remove_prefix, self.add_suffix)
@@ -399,6 +421,11 @@ class Source(TableOptions):
     def lists_media(self) -> bool:
         """Whether media files are found by listing folders or tars, rather than through a table."""
         return self.kind in ("folder", "webdataset")
+
+    @property
+    def is_columnar(self) -> bool:
+        """Whether rows are read by number and by column, as those of Parquet files are."""
+        return self.kind == "parquet" or bool(self.query)
 
     @property
     def may_repeat_keys(self) -> bool:
@@ -557,6 +584,11 @@ class Modality(ABC):
     @abstractmethod
     def columns(self, source: Source) -> tuple[str, ...]:
         """Return the table columns that may hold a sample's content. All others are metadata."""
+
+    def content_columns(self, source: Source, names: Collection[str]) -> list[str]:
+        """Return which of a record's column ``names`` hold the content."""
+        wanted = self.columns(source)
+        return [name for name in names if name in wanted]
 
     @abstractmethod
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> Sequence[Sequence[Any]]:

@@ -10,6 +10,7 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import has_faces
 from nextscale.pipelines.sources.formats.metadata import SEVERAL
 from nextscale.pipelines.sources.index import files_table, index_files, list_source
+from nextscale.pipelines.sources.join import annotate
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
 MAX_SAMPLES = 5_000  # At most this many samples are examined.
@@ -49,6 +50,7 @@ def count_captions(source: Source) -> CaptionCount:
     # A large file may have several entries.
     file_sizes = {entry.uri: entry.size_bytes for entry in entries}
     samples, is_complete = _draw_samples(source, entries)
+    samples = annotate(source, entries, samples)
     errors = [sample["error"]["message"] for sample in samples if sample.get("error")]
     samples = [sample for sample in samples if not sample.get("error")]
     texts = [(sample.get("caption") or "").strip() for sample in samples]

@@ -4,21 +4,28 @@
 
 A retry runs the recipe, and every table also recomputes its failed rows. All other rows are
 reused, and parts without a failed row keep their files. An interrupted retry leaves each table
-either unchanged or complete, and the same command resumes it.
+either unchanged or complete, and the same command resumes it. Captions and transitions whose
+answers fail a check count as failed rows of the type ``bad_answer`` (see `bad_answers`).
 """
 
 import logging
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import TypeGuard
+
+import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
+from nextscale.infra.schema import ERROR_TYPE
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.leases import hold
 from nextscale.infra.tables.names import TOKENIZING, Tables, parse_table
 from nextscale.infra.tables.records import TableRecord, load_record
+from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import PhaseSpec
 from nextscale.pipelines.engine.pool import Retry, RunCosts
-from nextscale.pipelines.engine.table import Table, materialize
+from nextscale.pipelines.engine.table import Table, materialize, stored
 from nextscale.pipelines.phases.calibrate_tokenizer import calibrate_tokenizer
 from nextscale.pipelines.phases.curate.blocked import require_no_blocked_data
 from nextscale.pipelines.phases.tokenize import update_tokens
@@ -32,6 +39,11 @@ from nextscale.pipelines.run import (
     require_pools,
     update_held_out,
     update_packs,
+)
+from nextscale.pipelines.workspace.bad_answers import (
+    BAD_ANSWER,
+    discard_bad_answers,
+    has_bad_answers,
 )
 
 logger = logging.getLogger(__name__)
@@ -89,6 +101,12 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
 
     def run(storage: Storage, table: Table) -> TableRecord:
         """Update one table, and append its counts to ``outcomes``."""
+        if _may_ask_again(table, choice):
+            with hold(storage, table.table, table.row_spec, lambda lease: None):
+                old = stored(storage, table)
+                if old is not None:
+                    discard_bad_answers(storage, table, old)
+
         costs = RunCosts()
         record = materialize(storage, table, choice, costs)
         tried = int(costs.amounts["rows_retried"])
@@ -109,12 +127,20 @@ def retry(recipe: Recipe, choice: Retry) -> list[RetryCounts]:
     return outcomes
 
 
+def _may_ask_again(table: Table, choice: Retry) -> TypeGuard[Phase]:
+    """Return whether a table has texts of a model, and ``choice`` selects their bad answers."""
+    is_chosen = choice.mask(pa.chunked_array([[BAD_ANSWER]], ERROR_TYPE))[0].as_py()
+    is_captions = isinstance(table, Phase) and Tables.CAPTIONS.includes(table.table)
+    return bool(is_chosen and is_captions)
+
+
 def check_choice(recipe: Recipe, choice: Retry) -> None:
     """Raise ConfigError unless all tables are complete and some failed row matches ``choice``.
 
     A retry computes failed rows only. `nextscale curate` computes missing and outdated tables.
     """
     tables: list[TableRecord] = []
+    captions: list[Phase] = []
     has_tokens = _stored(recipe, Tables.TOKENS) is not None
     for comparison in compare_recipe(recipe, with_tokens=has_tokens):
         table = comparison.table
@@ -130,6 +156,8 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
             )
         if isinstance(table, PhaseSpec):
             tables.append(record)
+        if _may_ask_again(table, choice):
+            captions.append(table)
 
     failed = failed_rows(recipe.storage, tables)
     for stage, error_type in failed:
@@ -138,6 +166,8 @@ def check_choice(recipe: Recipe, choice: Retry) -> None:
     # No row matches, but an interrupted retry may have fixed the rows without updating the later
     # tables. A retry may therefore run if it has no filters, or if it has run before.
     if choice == Retry() or _was_tried(recipe.storage, choice):
+        return
+    if any(has_bad_answers(recipe.storage, phase) for phase in captions):
         return
 
     failures = [

@@ -53,8 +53,8 @@ from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 from nextscale.pipelines.decisions.duplicates.index import INDEX_FOLDER, Index, known_path
 from nextscale.pipelines.decisions.duplicates.signatures import NearText, SignatureSearch
 from nextscale.pipelines.decisions.duplicates.update import find_duplicates
-from nextscale.pipelines.decisions.rules import Rule, check_rule
-from nextscale.pipelines.decisions.values import value_sql
+from nextscale.pipelines.decisions.rules import REFERENCE_RULE, Rule, check_rule
+from nextscale.pipelines.decisions.values import columns_of, value_sql
 from nextscale.pipelines.engine.pool import Retry, RunCosts
 from nextscale.pipelines.engine.table import Table, stored
 from nextscale.pipelines.engine.whole_table import WholeTable
@@ -175,13 +175,18 @@ class Duplicates:
         """Return SQL expressions that rank a group's rows by how well they meet the other rules.
 
         They take priority over ``prefer``. Otherwise, a rule could reject the representative, and
-        the whole group would be lost although another row passes.
+        the whole group would be lost although another row passes. But that loss is intended for
+        the copies of a reference, and of a source that ``prefer`` names.
         """
+        preferences = [f"NOT ({rule.keep})" for rule in rules if rule.name == REFERENCE_RULE]
         if not any(self.is_used_by(rule) for rule in rules):
-            return ()
+            return tuple(preferences)
 
         other_rules = [rule for rule in rules if not self.is_used_by(rule)]
-        preferences = []
+        if any("source" in columns_of(expression) for expression in self.prefer):
+            other_rules = [
+                rule for rule in other_rules if columns_of(rule.expression) != {"source"}
+            ]
         # The newline ends any SQL comment in the rule.
         conditions = " AND ".join(f"({rule.keep}\n)" for rule in other_rules if rule.keep)
         if conditions:

@@ -72,7 +72,7 @@ class GivenChoicesInput(_ChoicesInput):
             caption_rows += [
                 (text, None) for text in inherited.get(id_, ()) if text != row["caption"]
             ]
-            given = given_choices(dataset_part.source, caption_rows)
+            given = given_choices(dataset_part.source.caption_column, caption_rows)
             texts = [choice["text"] for choice in given]
             own_caption = (row["caption"] or "").strip()
             if texts and texts != [own_caption]:

@@ -17,7 +17,8 @@ from nextscale.pipelines.phases.curate.clip_samples import clip_phase
 from nextscale.pipelines.phases.curate.inputs import KeptInput
 from nextscale.pipelines.phases.curate.shots import cut_phase, duration_phase, shot_phase
 from nextscale.pipelines.recipes.videos import VideoRecipe
-from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
+from nextscale.pipelines.sources.index import Listings, list_sources
+from nextscale.pipelines.sources.joined_tables import index_and_join
 from nextscale.pipelines.sources.parts import DatasetPart, dataset_parts
 
 
@@ -56,7 +57,7 @@ def index_clips(
     cut_phases = []
     for source in recipe.sources:
         table = Tables.VIDEOS.of(source.name)
-        videos = run(storage, index_phase(storage, source, listings[source.name], table))
+        videos = index_and_join(storage, source, listings[source.name], run, table)
         durations = run(storage, duration_phase(source, videos, shots, recipe.clips.pool))
         indexed.append((source, videos, durations))
         cut_phases.append(cut_phase(source, videos, durations, shots, recipe.clips.pool))

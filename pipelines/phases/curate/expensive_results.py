@@ -51,7 +51,7 @@ def protect_results(storage: Storage, outdated: Sequence[Comparison]) -> None:
             )
             # The cost is estimated from all earlier runs with the stored table's settings.
             runs = (run for _, run in runs_of(storage, table.table))
-            gpu_s += sum(run["gpu_s"] for run in runs if run["row_spec"] == record.row_spec)
+            gpu_s += sum(run.get("gpu_s", 0) for run in runs if run["row_spec"] == record.row_spec)
 
     if gpu_s > MAX_GPU_S:
         repeated_work.append(f"up to {clock(gpu_s)} hours of GPU time")

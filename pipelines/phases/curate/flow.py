@@ -80,6 +80,7 @@ from nextscale.pipelines.sources import contents
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import check_samples
 from nextscale.pipelines.sources.index import Listings, index_phase, list_sources
+from nextscale.pipelines.sources.joined_tables import index_and_join
 from nextscale.pipelines.sources.parts import dataset_parts
 from nextscale.pipelines.sources.source import Source, find_modality
 
@@ -144,8 +145,7 @@ def index_sources(
         # If images are downloaded or generated (`media_phase`), the index is the intermediate table
         # of links, and `download_phase` writes the samples.
         table = (Tables.LINKS if recipe.media_phase else Tables.SAMPLES).of(source.name)
-        phase = index_phase(recipe.storage, source, entries, table, archive_index)
-        record = run(recipe.storage, phase)
+        record = index_and_join(recipe.storage, source, entries, run, table, archive_index)
         if recipe.media_phase:
             record = run(recipe.storage, download_phase(recipe, source, record))
         samples.append(record)
@@ -547,7 +547,7 @@ def check_workspace(
             recipe.storage,
             source,
             listings[source.name],
-            needs_captions=needs_captions,
+            needs_captions=needs_captions and not source.reference,
             shows_faces=shows_faces,
         )
     check_downloads(recipe, listings)

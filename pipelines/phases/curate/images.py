@@ -86,7 +86,8 @@ def _check_metadata_fields(recipe: ImageRecipe, listings: Listings) -> None:
     required = {name.split(".")[1] for name in recipe.documents.operator.text_fields if "." in name}
     if boxes:
         required.add(boxes)
-    if not required:
+    # Only the run reads annotations, which may be large. They can add any field.
+    if not required or any(source.annotations for source in recipe.sources):
         return
 
     fields_by_source = {

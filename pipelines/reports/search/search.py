@@ -75,6 +75,7 @@ class Searcher:
         encoder = writer.model if isinstance(writer, InnerEmbeddings) else writer.encoder
         # With a batch size of 1, the single query is not padded to a full batch.
         self._encoder = replace(encoder, batch_rows=1) if encoder else None
+        self._given = getattr(writer, "given", "")
 
         operators = [
             with_stored_texts(self._storage, recipe.dataset, operator)
@@ -103,6 +104,8 @@ class Searcher:
         Raises:
             ConfigError: If the image is unreadable, or the model cannot encode text.
         """
+        if self._given:
+            raise ConfigError(f"the model of `{self._given}` is unknown: search by a sample's id")
         if isinstance(query, str):
             if self._encoder is None:
                 raise ConfigError(

@@ -9,7 +9,7 @@ from nextscale.pipelines.sources.compressed import compression_of, is_packed
 from nextscale.pipelines.sources.source import File, Modality, Source, SourceEntry
 
 # Matches names that start with a dot (but not ``./a.jpg``), and the helper folders of macOS,
-# Synology, Windows, Spark and Delta Lake.
+# Synology, Windows, Spark and Delta Lake (see `table_formats`).
 _HIDDEN = re.compile(
     r"(^|/)(\.(?!\.?/)|(__MACOSX|@eaDir|#recycle|\$RECYCLE\.BIN|_temporary|_delta_log)/)"
 )
@@ -30,7 +30,7 @@ VIDEOS = frozenset(
 # The file extensions for each kind of source, without any compression extension.
 TABLES = {
     "webdataset": ("tar",),
-    "parquet": ("parquet", "pq", "arrow"),
+    "parquet": ("parquet", "pq", "arrow", "lance"),
     "jsonl": ("jsonl", "ndjson", "json"),
     "csv": ("csv", "tsv"),
     "list": ("txt", "lst", "list", "token"),
@@ -83,7 +83,7 @@ def is_table(source: Source, uri: str) -> bool:
     if patterns and not any(uri == pattern or fnmatchcase(uri, pattern) for pattern in patterns):
         return False
     # One JSON object may hold both the samples and their annotations, as in COCO.
-    if not source.records and any(fnmatchcase(uri, joined.path) for joined in source.annotations):
+    if not source.records and any(joined.covers(uri) for joined in source.annotations):
         return False
     if source.kind != "pairs":
         return table_kind(uri) == source.kind

@@ -6,18 +6,28 @@ files below its folder, as in Hugging Face's layout `imagefolder`.
 """
 
 import posixpath
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from functools import lru_cache, partial
+from functools import lru_cache
 from typing import Any
 
 import pyarrow as pa
+import pyarrow.compute as pc
 
 from nextscale.infra.store.storage import Storage
-from nextscale.pipelines.sources.annotations import AnnotationTable, open_annotations
+from nextscale.pipelines.sources.annotations import (
+    NOTES,
+    AnnotationTable,
+    merge_rows,
+    normalize_name,
+    open_table,
+    read_notes,
+)
 from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.formats.metadata import (
     MAX_SIDECAR_BYTES,
     SIDECARS,
+    Note,
     combine,
     read_sidecar,
 )
@@ -64,7 +74,7 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
             without_extension.append(file)
         else:
             folder, _, name = file.uri.rpartition("/")
-            is_joined = any(file.uri == settings.path for settings in source.annotations)
+            is_joined = any(settings.covers(file.uri) for settings in source.annotations)
             if name in METADATA_TABLES and not is_joined:
                 tables_by_folder.setdefault(folder, file)
 
@@ -178,16 +188,21 @@ def read_sidecars(storage: Storage, entries: pa.Table) -> dict[str, bytes | Base
 def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[str, Any]]:
     """Yield one row of `samples` per image or video, with the caption and metadata beside it."""
     contents = read_sidecars(storage, entries)
-    open_table = lru_cache(maxsize=1)(partial(_open_metadata_table, source))
-    for entry in entries.to_pylist():
+    files = entries.to_pylist()
+    uris_by_table = defaultdict(list)
+    for entry in files:
+        for table in set(entry["sidecars"] or ()) - contents.keys():
+            uris_by_table[table].append(entry["uri"])
+    notes = {table: _look_up(source, table, uris) for table, uris in uris_by_table.items()}
+
+    for entry in files:
         uri = entry["uri"]
         parsed_sidecars = []
         for sidecar in entry["sidecars"] or ():
             if sidecar in contents:
                 parsed_sidecars.append(read_sidecar(source, sidecar, contents[sidecar]))
             else:  # It is a table that describes the whole folder.
-                name = posixpath.relpath(uri, posixpath.dirname(sidecar) or ".")
-                parsed_sidecars.append(open_table(sidecar).look_up([name]))
+                parsed_sidecars.append(notes[sidecar][uri])
 
         values = {"offset": 0, "length": entry["size_bytes"]} | combine(parsed_sidecars)
         if split_name(uri)[1] == "zip":  # An archive is only an entry if listing its files failed.
@@ -198,12 +213,30 @@ def index(source: Source, storage: Storage, entries: pa.Table) -> Iterator[dict[
         yield sample_row(source, clip_key(uri, source.video_stream), uri, **values)
 
 
-def _open_metadata_table(source: Source, uri: str) -> AnnotationTable:
-    """Open one of the `METADATA_TABLES`, which needs no entry in the source's ``annotations``."""
+def _look_up(source: Source, table: str, uris: list[str]) -> dict[str, Note]:
+    """Return the note for each file from one of the `METADATA_TABLES`, which has its exact path."""
     own_column = getattr(source, source.modality.file_option)
     settings = Annotations(
-        path=uri,
+        path=table,
         column=f"file_name|{source.media}_file_name|{own_column}",
         caption_column=source.caption_column,
     )
-    return open_annotations(source, settings)
+    notes = _read_whole_table(source, settings, open_table(source, settings))
+    folder = posixpath.dirname(table) or "."
+    keys = {uri: normalize_name(source, posixpath.relpath(uri, folder)) for uri in uris}
+    rows = defaultdict(list)
+    for row in notes.filter(pc.is_in(notes["key"], pa.array(keys.values()))).to_pylist():
+        rows[row["key"]].append(Note(row["caption"], row["metadata"], row["problem"]))
+
+    # If the table is damaged, a file's row may be among the unreadable ones.
+    problems = notes["problem"].filter(notes["key"].is_null())[:1].to_pylist()
+    missing = Note(problem=next(iter(problems), None))
+    return {
+        uri: merge_rows(source, settings, rows[key]) if key in rows else missing
+        for uri, key in keys.items()
+    }
+
+
+@lru_cache(maxsize=1)
+def _read_whole_table(source: Source, settings: Annotations, table: AnnotationTable) -> pa.Table:
+    return pa.concat_tables([NOTES.empty_table(), *read_notes(source, settings, table)])

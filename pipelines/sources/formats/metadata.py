@@ -105,7 +105,7 @@ def clean_sample(source: Source, row: Row) -> Row:
 
 
 def given_choices(
-    source: Source, rows: Iterable[tuple[str | None, str | None]]
+    column: str, rows: Iterable[tuple[str | None, str | None]]
 ) -> list[dict[str, Any]]:
     """Collect the distinct captions that a source gives for one image, as {text, weight}.
 
@@ -113,14 +113,14 @@ def given_choices(
     default. Captions with weight 0 are dropped, and the weights of equal captions are added.
 
     Args:
-        source: The image's source.
+        column: The name of the caption column, if it is not a usual one.
         rows: The (caption, metadata as JSON) of each row that has this image. If the metadata has
             a caption list that starts with the row's caption, the whole list is used.
     """
     weights: dict[str, float] = {}
     for caption, metadata in rows:
         values = json.loads(metadata or "{}")
-        items = _find_caption_list(source, caption, values)
+        items = _find_caption_list(column, caption, values)
         if items is None:
             items = [{"text": caption, "weight": values.get("weight")}]
         listed_weights = values.get(WEIGHTS)
@@ -137,10 +137,10 @@ def given_choices(
 
 
 def _find_caption_list(
-    source: Source, caption: str | None, metadata: Mapping[str, Any]
+    column: str, caption: str | None, metadata: Mapping[str, Any]
 ) -> list[Any] | None:
     """Return the non-blank items of the metadata's caption list that starts with ``caption``."""
-    caption_fields = {*CAPTION_COLUMNS, SEVERAL, source.caption_column.lower()}
+    caption_fields = {*CAPTION_COLUMNS, SEVERAL, column.lower()}
     for name, value in metadata.items():
         if name.lower() in caption_fields and isinstance(value, list):
             items = [item for item in value if _caption_text(item).strip()]

@@ -1,4 +1,4 @@
-"""Index and read Parquet and Arrow files with images, texts, chats, web documents or video paths.
+"""Index and read columnar tables: Parquet, Arrow, Lance, and the result of any table's ``query``.
 
 If a sample's content is in the table, its ``offset`` is the row number. An image cell holds encoded
 bytes, base64, a struct with ``bytes``, or the path or URL of a file.
@@ -9,27 +9,35 @@ import json
 import re
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import replace
 from functools import lru_cache, partial
 from typing import Any
+from urllib.parse import unquote
 
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.text.text_probe import TextError
 from nextscale.pipelines.sources.compressed import compression_of
 from nextscale.pipelines.sources.file_paths import candidate_paths
-from nextscale.pipelines.sources.formats.file_types import TABLES, find_tables, table_suffix
+from nextscale.pipelines.sources.formats import csv, jsonl
+from nextscale.pipelines.sources.formats.file_types import find_tables, table_kind, table_suffix
 from nextscale.pipelines.sources.formats.parquet_rows import (
     UNREADABLE,
+    ArrowGroups,
     GroupReader,
-    arrow_batches,
-    arrow_rows,
-    iterate_batches,
+    ParquetGroups,
+    RowGroups,
     iterate_rows,
-    open_arrow,
 )
-from nextscale.pipelines.sources.formats.parquet_schema import WrongSchemaError, source_columns
+from nextscale.pipelines.sources.formats.parquet_schema import (
+    WrongSchemaError,
+    all_columns,
+    source_columns,
+)
+from nextscale.pipelines.sources.formats.query import QueryGroups
+from nextscale.pipelines.sources.formats.table_formats import LanceGroups, lance_version
 from nextscale.pipelines.sources.keys import identify_by_content
 from nextscale.pipelines.sources.media_files import MISSING, explain_missing, read_files
 from nextscale.pipelines.sources.source import (
@@ -57,6 +65,7 @@ _FROM_URL_SAFE = str.maketrans("-_", "+/")  # TensorFlow writes the URL-safe var
 _BASE64_HEAD_BYTES = 200  # This is enough for `BASE64` to match.
 
 _CACHE = re.compile(r"(^|/)cache-\w+\.arrow$")  # `Dataset.map` leaves these copies behind.
+_NULL_FOLDER = "__HIVE_DEFAULT_PARTITION__"
 _BUFFER_BYTES = 32 << 20  # The size of one read request. Larger Parquet pages are read at once.
 _CONTENT_ROWS = 64  # `iterate_contents` holds the content of this many rows in memory.
 _MAX_DAMAGED = 100  # A source is rejected if it starts with this many damaged files.
@@ -66,17 +75,17 @@ _MAX_CHECKED_FOLDERS = 100  # With more subfolders, no advice on excluding some 
 def list_entries(
     source: Source, files: list[File], find_columns: ColumnFinder
 ) -> list[SourceEntry]:
-    """List the Parquet and Arrow files of a source. Large tables of URLs are divided into pieces.
+    """List the tables among the files. Large tables of URLs are divided into pieces.
 
     Raises:
         ValueError: If a Parquet file is compressed as a whole, if no file is readable, or if the
             first readable file has the wrong columns.
     """
-    tables = find_tables(source, files, *TABLES["parquet"])
+    tables = find_tables(source, files, *{table_suffix(file.uri) for file in files})
     # Skip the `cache-*.arrow` copies that Hugging Face's `Dataset.map` leaves behind.
     tables = [table for table in tables if not _CACHE.search(table.uri)]
     for table in tables:
-        if compression_of(table.uri) and not _is_arrow(table.uri):
+        if compression_of(table.uri) and _is_parquet(table.uri):
             raise ValueError(f"{table.uri} is compressed and cannot be read by range: unpack it")
     if not tables:
         return []
@@ -89,7 +98,7 @@ def list_entries(
 
     pieces = []
     for table in tables:
-        if columns.has_uris and not _is_arrow(table.uri):
+        if _has_pieces(source, table.uri, columns):
             starts = range(0, max(table.size_bytes, 1), PIECE_BYTES)
             pieces += [table._replace(start=start) for start in starts]
         else:
@@ -97,8 +106,39 @@ def list_entries(
     return pieces
 
 
-def _is_arrow(uri: str) -> bool:
-    return table_suffix(uri) == "arrow"
+def _is_parquet(uri: str) -> bool:
+    return table_suffix(uri) in ("parquet", "pq")
+
+
+def _has_pieces(source: Source, uri: str, columns: Columns) -> bool:
+    """Return whether a table is indexed in pieces, for which its number of rows must be known."""
+    return columns.has_uris and _is_parquet(uri) and not source.query
+
+
+def _open_table(source: Source, uri: str, files: ExitStack, buffer_bytes: int = 0) -> RowGroups:
+    """Open a table of any format, and apply the source's ``query``. ``files`` closes its file."""
+    if table_kind(uri) != "parquet":
+        return QueryGroups(source.query, uri, _read_lines(replace(source, query=""), uri))
+    table: RowGroups
+    if table_suffix(uri) == "lance":
+        table = LanceGroups(source.storage.path(uri))
+    elif table_suffix(uri) == "arrow":
+        table = ArrowGroups(files.enter_context(source.storage.open(uri, buffer_bytes)))
+    else:
+        table = ParquetGroups(files.enter_context(source.storage.open(uri)), buffer_bytes)
+    return QueryGroups(source.query, uri, table, _partition_values(uri)) if source.query else table
+
+
+def _read_lines(source: Source, uri: str) -> Iterator[Record]:
+    """Yield all records of a JSON, CSV or text file."""
+    container = jsonl if table_kind(uri) == "jsonl" else csv
+    file = File(uri, source.storage.stored_size(uri), version="")
+    try:
+        entries = container.list_entries(source, [file], all_columns)
+    except ValueError as error:
+        raise WrongSchemaError(str(error)) from None
+    for entry in entries:
+        yield from container.read_records(source, entry, all_columns)
 
 
 def _advise_folders(source: Source, tables: list[SourceEntry]) -> str | None:
@@ -131,12 +171,12 @@ def _first_schema(source: Source, tables: list[SourceEntry]) -> tuple[str, pa.Sc
     problem = None
     for table in tables[:_MAX_DAMAGED]:
         try:
-            with source.storage.open(table.uri) as file:
-                schema = open_arrow(file).schema if _is_arrow(table.uri) else pq.read_schema(file)
-                return table.uri, schema
+            with ExitStack() as files:
+                return table.uri, _open_table(source, table.uri, files).schema
         except UNREADABLE as error:
             message = explain(error, "index", table.uri)["message"]
-            kind = "an Arrow" if _is_arrow(table.uri) else "a Parquet"
+            kind = "a Parquet" if _is_parquet(table.uri) else "a readable"
+            kind = "an Arrow" if table_suffix(table.uri) == "arrow" else kind
             problem = problem or f"{table.uri} is not {kind} file ({message})"
     raise ValueError(problem)
 
@@ -144,29 +184,34 @@ def _first_schema(source: Source, tables: list[SourceEntry]) -> tuple[str, pa.Sc
 def read_records(
     source: Source, entry: SourceEntry, find_columns: ColumnFinder
 ) -> Iterator[Record]:
-    """Yield the rows in a piece of a Parquet or Arrow file. Damage gives a failed record."""
+    """Yield the rows in a piece of a table. Damage gives a failed record."""
     uri = entry.uri
+    partition = _partition_values(uri)
     try:
-        with source.storage.open(uri) as file:
-            first_row = 0
-            if _is_arrow(uri):
-                schema = open_arrow(file).schema
-                columns = find_columns(uri, schema)
-                rows = arrow_rows(file, _columns_to_index(source, columns, schema))
-            else:
-                table = pq.ParquetFile(file)
-                columns = find_columns(uri, table.schema_arrow)
-                names = _columns_to_index(source, columns, table.schema_arrow)
-                first_row, stop_row = _rows_of_piece(entry, columns, table.metadata.num_rows)
-                rows = iterate_rows(table, names, first_row, stop_row)
+        with ExitStack() as files:
+            table = _open_table(source, uri, files)
+            yield from table.failures if isinstance(table, QueryGroups) else ()
+            columns = find_columns(uri, table.schema)
+            names = _columns_to_index(source, columns, table.schema)
+            first_row, stop_row = 0, sys.maxsize
+            if _has_pieces(source, uri, columns):
+                first_row, stop_row = _rows_of_piece(entry, sum(table.sizes))
 
+            rows = iterate_rows(table, names, first_row, stop_row)
             for number, values in enumerate(rows, start=first_row):
                 if values is None:
                     yield failed_record(uri, number, "bad_utf8", f"row {number} is not UTF-8")
                 else:
-                    yield Record(uri, number, values, columns=columns)
+                    yield Record(uri, number, partition | values, columns=columns)
     except (WrongSchemaError, *UNREADABLE) as error:
         yield Record(uri, f"broken{entry.start or ''}", error=explain(error, "index", uri))
+
+
+def _partition_values(uri: str) -> dict[str, str | None]:
+    """Return the columns that Delta and Hive only store in folder names, such as ``lang=en``."""
+    folders = (folder.partition("=") for folder in uri.split("/")[:-1])
+    values = {name: unquote(value) for name, is_column, value in folders if is_column}
+    return {name: None if value == _NULL_FOLDER else value for name, value in values.items()}
 
 
 def _columns_to_index(source: Source, columns: Columns, schema: pa.Schema) -> list[str]:
@@ -177,10 +222,8 @@ def _columns_to_index(source: Source, columns: Columns, schema: pa.Schema) -> li
     return [name for name in names if {name, name.removesuffix(".path")} & set(schema.names)]
 
 
-def _rows_of_piece(entry: SourceEntry, columns: Columns, num_rows: int) -> tuple[int, int]:
+def _rows_of_piece(entry: SourceEntry, num_rows: int) -> tuple[int, int]:
     """Return the first row of a Parquet file's piece, and the first row after it."""
-    if not columns.has_uris:
-        return 0, num_rows
     # A piece covers the same fraction of the rows as of the file's bytes.
     size = max(entry.size_bytes, 1)
     first_row = num_rows * min(entry.start, size) // size
@@ -191,7 +234,7 @@ def _rows_of_piece(entry: SourceEntry, columns: Columns, num_rows: int) -> tuple
 def identify_rows(source: Source, rows: Sequence[Row]) -> None:
     """Read the content of samples stored in Parquet cells, and derive their keys from it."""
     # `columns` names the table columns that may hold content, such as the image column.
-    if source.kind != "parquet" or not source.modality.columns(source):
+    if not source.is_columnar or not source.modality.columns(source):
         return
     # `offset` is the Parquet row number. A sample that only refers to a file has none.
     with_cells = [row for row in rows if row.get("table_row") and row.get("offset") is not None]
@@ -223,7 +266,7 @@ def read_rows(
     data: list[Any],
     errors: list[dict[str, str] | None],
 ) -> None:
-    """Read the content of Parquet or Arrow rows. If a cell holds a path, that file is read.
+    """Read the content of rows. If a cell holds a path, that file is read.
 
     Args:
         source: The source, whose modality extracts the content.
@@ -269,22 +312,22 @@ def _read_cells(
 
     for uri, rows in by_file.items():
         try:
-            version = source.storage.version(uri)
+            is_lance = table_suffix(uri) == "lance"  # Deleting its rows changes no data file.
+            version = lance_version(storage.path(uri)) if is_lance else source.storage.version(uri)
             start = 0
-            for group, num_rows in enumerate(_row_group_sizes(storage, uri, version)):
+            for group, num_rows in enumerate(_loaded_table(source, uri, version).sizes):
                 stop = start + num_rows
                 in_group = [(number - start, i) for number, i in rows if start <= number < stop]
                 if in_group:
-                    _read_group(source, storage, (uri, version, group), in_group, data, errors)
+                    _read_group(source, (uri, version, group), in_group, data, errors)
                 start = stop
-        except UNREADABLE as error:
+        except (WrongSchemaError, *UNREADABLE) as error:
             for _, i in rows:
                 errors[i] = explain(error, "load", uri)
 
 
 def _read_group(
     source: Source,
-    storage: Storage,
     group: tuple[str, str, int],
     wanted: list[tuple[int, int]],
     data: list[Any],
@@ -300,7 +343,7 @@ def _read_group(
     for row, i in rows_in_order:
         location = f"{uri} row {row} of row group {number}"
         try:
-            batch, row_in_batch = _reader(source, storage, uri, version, number).find(row)
+            batch, row_in_batch = _reader(source, uri, version, number).find(row)
         except (WrongSchemaError, *UNREADABLE) as error:
             # Only the rest of this group fails, so that results do not depend on the batching.
             for other_row, other_index in rows_in_order:
@@ -348,35 +391,18 @@ def image_of(value: Any) -> bytes | str:
     return value
 
 
-@lru_cache(maxsize=4)
-def _row_group_sizes(storage: Storage, uri: str, version: str) -> list[int]:
-    """Return the number of rows in each row group. An Arrow file counts as one unbounded group.
-
-    ``version`` invalidates the cache when the file changes.
-    """
-    if _is_arrow(uri):
-        return [sys.maxsize]
-    with storage.open(uri) as file:
-        metadata = pq.ParquetFile(file).metadata
-        return [metadata.row_group(group).num_rows for group in range(metadata.num_row_groups)]
+@lru_cache(maxsize=1)
+def _loaded_table(source: Source, uri: str, version: str) -> RowGroups:
+    """Open a table for reading its content. ``version`` invalidates the cache when it changes."""
+    return _open_table(source, uri, ExitStack(), _BUFFER_BYTES)
 
 
 @lru_cache(maxsize=1)
-def _reader(source: Source, storage: Storage, uri: str, version: str, group: int) -> GroupReader:
-    """Open a reader for the content columns of a row group.
-
-    It is cached, so that the next batch continues where the last one stopped. ``version``
-    invalidates the cache when the file changes.
-    """
-    if _is_arrow(uri):
-        stream = storage.open(uri, _BUFFER_BYTES)
-        columns = source_columns(source, uri, open_arrow(stream).schema).media
-        return GroupReader(partial(arrow_batches, stream, columns))
-
-    # By default, pyarrow reads all columns of a row group completely, and ignores `buffer_size`.
-    file = pq.ParquetFile(storage.open(uri), buffer_size=_BUFFER_BYTES, pre_buffer=False)
-    columns = source_columns(source, uri, file.schema_arrow).media
-    return GroupReader(partial(iterate_batches, file, group, columns))
+def _reader(source: Source, uri: str, version: str, group: int) -> GroupReader:
+    """Open the content columns of a row group. The next batch continues where the last stopped."""
+    table = _loaded_table(source, uri, version)
+    columns = source_columns(source, uri, table.schema).media
+    return GroupReader(partial(table.read_group, group, columns))
 
 
 def explain(

@@ -1,4 +1,4 @@
-"""Read the rows of Parquet and Arrow files in chunks of limited size.
+"""Read the rows of columnar tables in chunks of limited size.
 
 pandas and pyarrow write up to a million rows into a row group, which can exceed the memory. pyarrow
 cannot read a group with more than 2 GiB of nested bytes at once (apache/arrow#32723).
@@ -7,12 +7,13 @@ cannot read a group with more than 2 GiB of nested bytes at once (apache/arrow#3
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from typing import Any, BinaryIO
+from typing import Any, BinaryIO, Protocol
 
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 UNREADABLE = (pa.ArrowInvalid, pa.ArrowNotImplementedError, UnicodeDecodeError, OSError)
+UNKNOWN_ROWS = sys.maxsize  # A stream is a single group that ends with its last batch.
 
 _CHUNK_BYTES = 64 << 20
 _NO_ROWS = pa.record_batch([], names=[])
@@ -20,24 +21,85 @@ _NO_ROWS = pa.record_batch([], names=[])
 _CHUNK_ROWS = 4_096
 
 
+class RowGroups(Protocol):
+    """An open table whose rows are divided into groups, each of which is read from its start."""
+
+    schema: pa.Schema
+    sizes: list[int]  # The number of rows in each group, or `UNKNOWN_ROWS`.
+
+    def read_group(self, group: int, columns: list[str]) -> Iterator[pa.RecordBatch]:
+        """Yield some columns of a group in batches. Raises one of `UNREADABLE`."""
+
+
+class ParquetGroups:
+    """The `RowGroups` of a Parquet file. With ``buffer_bytes``, pages are only read when needed."""
+
+    def __init__(self, file: BinaryIO, buffer_bytes: int = 0) -> None:
+        # By default, pyarrow reads all columns of a group completely, and ignores `buffer_size`.
+        self.file = pq.ParquetFile(file, buffer_size=buffer_bytes, pre_buffer=not buffer_bytes)
+        self.schema = self.file.schema_arrow
+        groups = map(self.file.metadata.row_group, range(self.file.num_row_groups))
+        self.sizes = [group.num_rows for group in groups]
+
+    def read_group(self, group: int, columns: list[str]) -> Iterator[pa.RecordBatch]:
+        metadata = self.file.metadata.row_group(group)
+        total_bytes = 0
+        for i in range(metadata.num_columns):
+            column = metadata.column(i)
+            if column.path_in_schema.split(".")[0] in columns:
+                total_bytes += column.total_uncompressed_size
+
+        rows_that_fit = metadata.num_rows * _CHUNK_BYTES // max(total_bytes, 1)
+        batch_size = max(1, min(rows_that_fit, _CHUNK_ROWS))
+        yield from self.file.iter_batches(batch_size, row_groups=[group], columns=columns)
+
+
+class ArrowGroups:
+    """An Arrow stream, as Hugging Face's `datasets` writes it, or a Feather file, as one group."""
+
+    def __init__(self, file: BinaryIO) -> None:
+        self.file = file
+        self.schema = self._open().schema
+        self.sizes = [UNKNOWN_ROWS]
+
+    def _open(self) -> pa.RecordBatchReader:
+        self.file.seek(0)
+        is_feather = self.file.read(6) == b"ARROW1"
+        self.file.seek(0)
+        if not is_feather:
+            return pa.ipc.open_stream(self.file)
+        reader = pa.ipc.open_file(self.file)
+        batches = (reader.get_batch(i) for i in range(reader.num_record_batches))
+        return pa.RecordBatchReader.from_batches(reader.schema, batches)
+
+    def read_group(self, group: int, columns: list[str]) -> Iterator[pa.RecordBatch]:
+        for batch in self._open():
+            batch.validate(full=True)  # Unlike Parquet, Arrow data are not checked on reading.
+            yield batch.select(whole_columns(columns))
+
+
+def whole_columns(columns: list[str]) -> list[str]:
+    """Replace a nested field such as ``video.path``, which only Parquet reads alone."""
+    return list(dict.fromkeys(column.removesuffix(".path") for column in columns))
+
+
 def iterate_rows(
-    file: "pq.ParquetFile", columns: list[str], first: int = 0, stop: int = sys.maxsize
+    table: RowGroups, columns: list[str], first: int = 0, stop: int = sys.maxsize
 ) -> Iterator[dict[str, Any] | None]:
-    """Yield a range of Parquet rows as dicts. A row with invalid UTF-8 is yielded as None.
+    """Yield a range of rows as dicts. A row with invalid UTF-8 is yielded as None.
 
     Args:
-        file: The open file.
+        table: The open table.
         columns: The columns to read.
         first: The 0-based number of the first row.
         stop: The number of the first row that is no longer read.
     """
     position = 0
-    for group in range(file.num_row_groups):
-        num_rows = file.metadata.row_group(group).num_rows
+    for group, num_rows in enumerate(table.sizes):
         if position + num_rows <= first:
             position += num_rows
             continue
-        for batch in iterate_batches(file, group, columns):
+        for batch in table.read_group(group, columns):
             if position >= stop:
                 return
             num_skipped = max(first - position, 0)
@@ -69,35 +131,8 @@ def _to_rows(batch: pa.RecordBatch) -> list[dict[str, Any] | None]:
         return [row]
 
 
-def open_arrow(file: BinaryIO) -> pa.RecordBatchReader:
-    """Open an Arrow file: a stream, as Hugging Face's `datasets` writes it, or a Feather file."""
-    is_feather = file.read(6) == b"ARROW1"
-    file.seek(0)
-    if not is_feather:
-        return pa.ipc.open_stream(file)
-    reader = pa.ipc.open_file(file)
-    batches = (reader.get_batch(i) for i in range(reader.num_record_batches))
-    return pa.RecordBatchReader.from_batches(reader.schema, batches)
-
-
-def arrow_batches(file: BinaryIO, columns: list[str]) -> Iterator[pa.RecordBatch]:
-    """Yield the given columns of an Arrow file in batches, starting from its beginning."""
-    file.seek(0)
-    # A nested field such as `video.path` cannot be selected, so its whole column is used.
-    names = list(dict.fromkeys(column.removesuffix(".path") for column in columns))
-    for batch in open_arrow(file):
-        batch.validate(full=True)  # Unlike Parquet, Arrow data are not checked on reading.
-        yield batch.select(names)
-
-
-def arrow_rows(file: BinaryIO, columns: list[str]) -> Iterator[dict[str, Any] | None]:
-    """Yield all rows of an Arrow file as dicts. A row with invalid UTF-8 is yielded as None."""
-    for batch in arrow_batches(file, columns):
-        yield from _to_rows(batch)
-
-
 class GroupReader:
-    """Gives access by row number to a row group or Arrow file, with only one chunk in memory.
+    """Gives access by row number to one of the `RowGroups`, with only one chunk in memory.
 
     Rows should be requested in ascending order, because going back restarts ``read_chunks``.
     """
@@ -131,19 +166,3 @@ class GroupReader:
         self.first = 0
         self.chunk = _NO_ROWS
         self.chunks = self.read_chunks()
-
-
-def iterate_batches(
-    file: "pq.ParquetFile", group: int, columns: list[str]
-) -> Iterator[pa.RecordBatch]:
-    """Yield the given columns of a Parquet row group, in batches of up to about `_CHUNK_BYTES`."""
-    metadata = file.metadata.row_group(group)
-    total_bytes = 0
-    for i in range(metadata.num_columns):
-        column = metadata.column(i)
-        if column.path_in_schema.split(".")[0] in columns:
-            total_bytes += column.total_uncompressed_size
-
-    rows_that_fit = metadata.num_rows * _CHUNK_BYTES // max(total_bytes, 1)
-    batch_size = max(1, min(rows_that_fit, _CHUNK_ROWS))
-    yield from file.iter_batches(batch_size, row_groups=[group], columns=columns)

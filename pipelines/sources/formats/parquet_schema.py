@@ -21,7 +21,9 @@ def source_columns(source: Source, uri: str, schema: pa.Schema) -> Columns:
     for expression in source.expressions:
         if expression not in schema.names and set(root_columns(expression)) & set(schema.names):
             schema = schema.append(pa.field(expression, pa.string()))
-    return source.modality.find_columns(source, uri, schema)
+    columns = source.modality.find_columns(source, uri, schema)
+    vectors = [name for name in source.vector_columns if name in schema.names]
+    return columns._replace(metadata=list(dict.fromkeys(columns.metadata + vectors)))
 
 
 def all_columns(uri: str, schema: pa.Schema) -> Columns:

@@ -16,6 +16,7 @@ from nextscale.pipelines.sources.fields import find_value
 from nextscale.pipelines.sources.file_paths import FileFinder, path_key
 from nextscale.pipelines.sources.formats import csv, jsonl, parquet, tar_records
 from nextscale.pipelines.sources.formats.file_types import is_table, table_kind
+from nextscale.pipelines.sources.formats.numpy_arrays import arrays_version, with_vectors
 from nextscale.pipelines.sources.formats.parquet_schema import all_columns, source_columns
 from nextscale.pipelines.sources.keys import identify_by_content, table_sample
 from nextscale.pipelines.sources.media_files import MISSING
@@ -53,6 +54,11 @@ CONTAINERS: Mapping[str | None, Container] = {
 }
 
 
+def _container(source: Source, kind: str | None) -> Container:
+    """Return the reader for a kind of table. The result of a query is always columnar."""
+    return parquet if source.query and kind != "webdataset" else CONTAINERS[kind]
+
+
 def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     """List the pieces of a source's tables. Raises ValueError if none has a readable layout."""
     folders = _read_table_list(source)
@@ -60,14 +66,15 @@ def list_entries(source: Source, files: list[File]) -> list[SourceEntry]:
     for file in files:
         if is_table(source, file.uri) and (not folders or file.uri in folders):
             # A table is indexed again if its version changes, which therefore includes its folder.
-            table = file._replace(version=file.version + folders.get(file.uri, ""))
+            version = file.version + folders.get(file.uri, "") + arrays_version(source, file.uri)
+            table = file._replace(version=version)
             tables_by_kind.setdefault(table_kind(file.uri), []).append(table)
 
     entries = []
     problems = []
     for kind, tables in tables_by_kind.items():
         try:
-            entries += CONTAINERS[kind].list_entries(
+            entries += _container(source, kind).list_entries(
                 source, tables, partial(source_columns, source)
             )
         except ValueError as error:
@@ -143,9 +150,8 @@ def table_reader(source: Source, options: TableOptions, **settings: Any) -> Sour
     return Source(
         name=source.name,
         kind="parquet",  # `read_table` chooses the container by the table's extension.
-        path=source.storage.root,
         max_expansion=source.max_expansion,
-        **settings,
+        **{"path": source.storage.root} | settings,
     )
 
 
@@ -154,7 +160,7 @@ def read_table(source: Source, file: File) -> Iterator[Record]:
 
     Raises ValueError if the table's layout contradicts the `TableOptions` of the source.
     """
-    for entry in CONTAINERS[table_kind(file.uri)].list_entries(source, [file], all_columns):
+    for entry in _container(source, table_kind(file.uri)).list_entries(source, [file], all_columns):
         yield from _read_records(source, entry, all_columns)
 
 
@@ -162,7 +168,11 @@ def _read_records(
     source: Source, entry: SourceEntry, find_columns: ColumnFinder
 ) -> Iterator[Record]:
     """Yield the records of a piece, with a further column for each of the source's expressions."""
-    for record in CONTAINERS[table_kind(entry.uri)].read_records(source, entry, find_columns):
+    container = _container(source, table_kind(entry.uri))
+    records = container.read_records(source, entry, find_columns)
+    if source.vector_columns:
+        records = with_vectors(source, entry.uri, records)
+    for record in records:
         if source.expressions:
             selected = {name: find_value(record.values, name)[1] for name in source.expressions}
             record = record._replace(values={**selected, **record.values})

@@ -43,7 +43,7 @@ def read_records(
         yield Record(entry.uri, "broken", error=explain(error, "index", entry.uri, "broken_tar"))
 
 
-def _keyed_members(file: BinaryIO) -> Iterator[tuple[str, str, tarfile.TarFile, tarfile.TarInfo]]:
+def keyed_members(file: BinaryIO) -> Iterator[tuple[str, str, tarfile.TarFile, tarfile.TarInfo]]:
     """Yield (key, field, archive, member) for each file in a tar, named ``key.field``."""
     for archive_start, tar, member in iterate_members(file):
         folder, file_name = posixpath.split(member.name)
@@ -59,7 +59,7 @@ def _tar_records(source: Source, uri: str) -> Iterator[Record]:
     JSON and text members are read, while images are only located.
     """
     with source.storage.open(uri) as file:
-        members = _keyed_members(header_file(source.storage, file))
+        members = keyed_members(header_file(source.storage, file))
         for key, group in itertools.groupby(members, key=lambda item: item[0]):
             record: dict[str, Any] = {}
             for _, field, tar, member in group:

@@ -2,7 +2,7 @@
 
 import json
 from abc import abstractmethod
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import pyarrow as pa
@@ -31,11 +31,6 @@ class JsonRows(Modality):
     def parse_row(self, source: Source, values: Mapping[str, Any]) -> dict[str, Any]:
         """Convert a table row to the layout that operators expect. Raises TextError if invalid."""
 
-    def content_columns(self, source: Source, names: Collection[str]) -> list[str]:
-        """Return which of the column ``names`` hold the content. All others are metadata."""
-        wanted = self.columns(source)
-        return [name for name in names if name in wanted]
-
     def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
         return [read_bytes(source, rows, errors)]
 
@@ -46,7 +41,7 @@ class JsonRows(Modality):
         metadata = record.values
         try:
             # The record of a Parquet file only has metadata. `identify` reads its content later.
-            if source.kind != "parquet":
+            if not source.is_columnar:
                 identify_by_content(source, row, self.content(source, record.values))
                 content = self.content_columns(source, record.values)
                 metadata = {name: metadata[name] for name in metadata if name not in content}

@@ -13,6 +13,7 @@ from nextscale.infra.schema import Content, hash_file
 from nextscale.infra.video.process import VideoProcess
 from nextscale.operators.text.text_probe import TextError
 from nextscale.operators.web import web_page
+from nextscale.pipelines.sources.formats import tar_documents
 from nextscale.pipelines.sources.formats.messages import MessageImage, read_messages
 from nextscale.pipelines.sources.formats.metadata import parse_json
 from nextscale.pipelines.sources.formats.parquet_schema import (
@@ -26,7 +27,7 @@ from nextscale.pipelines.sources.formats.parquet_schema import (
 from nextscale.pipelines.sources.modalities.json_rows import JsonRows
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
-from nextscale.pipelines.sources.source import Columns, Glimpse, Row, Source
+from nextscale.pipelines.sources.source import Columns, Errors, Glimpse, Row, Source, failure
 
 # If a document's images are timestamps in a video, one of these columns may name the video.
 VIDEO_IDS = ("video_id", "id")
@@ -36,8 +37,20 @@ _TIME = re.compile(r"\d+(\.\d+)?")
 class Interleaved(JsonRows):
     """A modality whose samples interleave texts with references to images."""
 
+    kinds = (*JsonRows.kinds, "webdataset")
     image_names_in = "bytes"
     files_sql = "list_filter([image.sha256 FOR image IN images], lambda file: file IS NOT NULL)"
+
+    def read(self, source: Source, rows: pa.Table, errors: Errors) -> list[list[Any]]:
+        """Read each document as JSON. One from a tar gets the images that lie beside it."""
+        [documents] = super().read(source, rows, errors)
+        for i, members in enumerate(documents if source.kind == "webdataset" else ()):
+            try:
+                documents[i] = members and tar_documents.unpack(source, members)
+            except TextError as error:
+                documents[i] = None
+                errors[i] = failure("load", error.type, f"{rows['key'][i]}: {error}")
+        return [documents]
 
     def hash_contents(self, source: Source, rows: pa.Table) -> list[list[Content]]:
         """Hash each document and all its images. Those that ``page_images`` lacks are read."""

@@ -2,6 +2,7 @@
 
 import io
 import posixpath
+import re
 from collections.abc import Sequence
 from typing import Any
 
@@ -15,9 +16,12 @@ from nextscale.pipelines.sources.archives import find_members
 from nextscale.pipelines.sources.file_paths import FileFinder, candidate_paths
 from nextscale.pipelines.sources.formats import parquet
 from nextscale.pipelines.sources.media_files import read_files
+from nextscale.pipelines.sources.pair_columns import Step
 from nextscale.pipelines.sources.source import Errors, Source, failure
 
 MAX_BORDER_STD = 16  # The grey levels of a plain border vary this much after JPEG compression.
+# A column such as images[1/2] stands for a `Step` in the list that its cell holds.
+_STEP = re.compile(r"(?P<column>.+)\[(?P<turn>\d+)/(?P<num_turns>\d+)\]")
 Place = dict[str, Any]  # The location of an image, with the fields of `schema.PAIR_FILE`.
 
 
@@ -142,7 +146,10 @@ def extract_images(source: Source, places: Sequence[Place], cells: Any) -> list[
         if cells is None or place["column"] is None:
             images.append(place if place["uri"] else b"")
             continue
-        cell = cells[place["column"]]
+        step = _STEP.fullmatch(place["column"])
+        cell = cells[step["column"] if step else place["column"]]
+        if step:
+            cell = images_of_step(Step(cell, int(step["turn"]), int(step["num_turns"])))
         if cell is None and place["column"] == source.pair_columns.mask:
             cell = b""
         values = cell if isinstance(cell, list) else [cell]
@@ -155,6 +162,15 @@ def extract_images(source: Source, places: Sequence[Place], cells: Any) -> list[
             else:
                 images.append(image)
     return images
+
+
+def images_of_step(step: Step) -> list[Any]:
+    """Return the input and the output of a step. Raises TextError if the list does not fit."""
+    num_images = len(step.versions) if isinstance(step.versions, list) else 1
+    if num_images != step.num_turns + 1:
+        counts = f"{step.num_turns} instructions need {step.num_turns + 1} images"
+        raise TextError("no_pair", f"{counts}, but there are {num_images}")
+    return list(step.versions[step.turn - 1 : step.turn + 1])
 
 
 def _split_halves(data: bytes) -> list[bytes]:

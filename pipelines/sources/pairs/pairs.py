@@ -14,7 +14,8 @@ from nextscale.pipelines.sources.formats.file_types import split_name
 from nextscale.pipelines.sources.formats.metadata import sanitize_text, to_json
 from nextscale.pipelines.sources.formats.tar_records import PairImage
 from nextscale.pipelines.sources.keys import set_key, table_sample
-from nextscale.pipelines.sources.pair_columns import EditTurn
+from nextscale.pipelines.sources.pair_columns import EditTurn, Step
+from nextscale.pipelines.sources.pairs.pair_images import images_of_step
 from nextscale.pipelines.sources.source import (
     Record,
     Source,
@@ -38,7 +39,7 @@ def pair_rows(source: Source, record: Record) -> Iterator[dict[str, Any]]:
     metadata = {
         name: value
         for name, value in values.items()
-        if not columns.is_content(name) and not isinstance(value, PairImage)
+        if columns.is_metadata(name, value) and not isinstance(value, PairImage)
     }
 
     # Successive edits (turns) of one image form a session, which `group` identifies. Without a
@@ -98,6 +99,8 @@ def _image_locations(images: Iterable[Any], root: str) -> list[dict[str, Any]]:
     """
     files = []
     for value in images:
+        if isinstance(value, Step):
+            value = _select_step(value)
         items = value if isinstance(value, list) else [value]
         for image in items:
             if isinstance(image, str) and image:
@@ -106,3 +109,11 @@ def _image_locations(images: Iterable[Any], root: str) -> list[dict[str, Any]]:
                 raise TextError("no_pair", f"an image is {image!r:.100}")
             files.append(image._asdict())
     return files
+
+
+def _select_step(step: Step) -> Any:
+    """Return the two images of a step. For a Parquet cell, they are selected when it is read."""
+    if isinstance(step.versions, PairImage):
+        column = f"{step.versions.column}[{step.turn}/{step.num_turns}]"
+        return step.versions._replace(column=column)
+    return images_of_step(step)

@@ -19,6 +19,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
+from nextscale.pipelines.sources.join import annotate_tables
 from nextscale.pipelines.sources.occurrences import number_in_order
 from nextscale.pipelines.sources.source import Source, SourceEntry
 
@@ -142,6 +143,10 @@ def _index(source: Source, num_rows: int, seed: int, workspace: Storage) -> _Ind
         # If all files were read, a single table tells `_sample_rows` that the count is exact.
         if len(tables) == len(entries):
             tables = [pa.concat_tables(tables)]
+
+    num_indexed = sum(map(len, tables))
+    tables = annotate_tables(source, entries, tables)
+    total_rows *= sum(map(len, tables)) / max(num_indexed, 1)  # A subset leaves out samples.
     return _Indexed(tables, sizes[: len(tables)], sizes.sum(), total_rows)
 
 

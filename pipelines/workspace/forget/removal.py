@@ -37,7 +37,7 @@ from nextscale.pipelines.workspace.forget.documents import (
 from nextscale.pipelines.workspace.forget.footage import find_removed_videos
 from nextscale.pipelines.workspace.forget.stored import Stored, open_stored
 
-SAMPLE_TABLES = frozenset({Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES})
+SAMPLE_TABLES = frozenset({Tables.JOINED, Tables.LINKS, Tables.VIDEOS, Tables.SAMPLES})
 """The kinds of tables that list the samples of a source."""
 # A key such as 17 or "cat" is too common in other files for `--verify` to search for it.
 _COMMON_KEY = re.compile(r"[\w -]{1,15}|[\d.]+")

@@ -117,6 +117,11 @@ def _create_samples_view(stored: Stored) -> None:
         if Tables.SAMPLES.includes(files.paths[0]):
             rows = scan_files(stored.storage, files.paths)
             selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")
+    # A sample that a subset leaves out is only stored in the tables before that join.
+    for table in catalog.table_paths(stored.storage, {Tables.JOINED}):
+        for files in list_stored_files(stored.storage, table):
+            rows = f"{scan_files(stored.storage, files.paths)} ANTI JOIN samples USING (sample_id)"
+            selects.append(f"SELECT {columns}, false AS _is_current FROM {rows}")
     stored.con.execute(f"""
         CREATE VIEW stored_samples AS FROM ({" UNION ALL BY NAME ".join(selects)})
         WHERE NOT starts_with(key, {literal(forgotten.TOMBSTONE)})

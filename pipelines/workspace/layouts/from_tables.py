@@ -19,6 +19,7 @@ from nextscale.pipelines.sources.source import Modality, Source, all_modalities
 from nextscale.pipelines.workspace.layouts.media_folder import Located, locate_files
 from nextscale.pipelines.workspace.layouts.names import (
     DERIVED_WORDS,
+    FILE_WORDS,
     MEDIA_WORDS,
     NOT_TEXT_WORDS,
     TEXT_WORDS,
@@ -36,6 +37,7 @@ from nextscale.pipelines.workspace.layouts.survey import (
     Settings,
     Survey,
     TableHead,
+    shard_pattern,
 )
 
 # The names of the columns with the start and the end of a clip. Panda-70M has both in one column.
@@ -51,7 +53,6 @@ SPAN_COLUMNS = (
 PROMPT_COLUMNS = ("question", "query", "prompt", "instruction", "problem", "input", "q")
 RESPONSE_COLUMNS = ("answer", "response", "output", "completion", "solution", "label", "a")
 EMBEDDED_ROWS = 32  # Fewer rows are examined if they contain their images.
-_FILE_WORDS = (*MEDIA_WORDS, "file", "filename", "path", "name", "id", "videoid", "key", "url")
 
 
 class Guess(NamedTuple):
@@ -106,11 +107,11 @@ def file_fields(survey: Survey, table: TableHead) -> list[str]:
         has_extension = any(split_name(clean_name(value))[1] in survey.suffixes for value in local)
         if (exists and has_extension) or BASE64.match(values[0]):
             evidence[field] = 4
-        elif exists and has_word(field, _FILE_WORDS) and not _is_row_id(table, field):
+        elif exists and has_word(field, FILE_WORDS) and not _is_row_id(table, field):
             evidence[field] = 3
         elif has_extension and not all(map(is_sentence, local)):
             evidence[field] = 2
-        elif not local and has_word(field, _FILE_WORDS):
+        elif not local and has_word(field, FILE_WORDS):
             evidence[field] = 1
         elif field in ("videoID", "video_id") and survey.modality.is_streamed:
             evidence[field] = 2  # The id of a clip may extend the name of its video.
@@ -198,7 +199,9 @@ def _guess_captioned(survey: Survey, table: TableHead) -> Guess | None:
     if survey.has_own_media and located.num_found and not (spans or table.embedded):
         if (table.is_folder_metadata and not (located.settings or joined)) or table.is_own_listing:
             settings = {"kind": "folder"} | texts
-        elif located.is_scattered and not any(join["by"] == "line" for join in joined):
+        elif (located.is_scattered or table.is_partial) and not any(
+            join["by"] == "line" for join in joined
+        ):
             settings = {"kind": "folder", "annotations": [join_by_name(survey, table), *joined]}
     layout = Layout(survey.modality.name, settings)
     return Guess(table, layout, located.num_found, has_texts, frozenset(_strings(table, field)))
@@ -234,7 +237,9 @@ def _span_settings(table: TableHead) -> Settings:
 
 def join_by_name(survey: Survey, table: TableHead) -> Settings:
     """Return the `Annotations` for a table that names media files."""
-    settings = {"path": table.uri} | table.options | {"column": file_fields(survey, table)[0]}
+    # The rows for a part of a dataset may be in any shard of its table.
+    path = shard_pattern(table.uri) if table.is_partial and survey.has_shards(table) else table.uri
+    settings = {"path": path} | table.options | {"column": file_fields(survey, table)[0]}
     return settings | _caption_settings(survey, table, text_field(survey, table))
 
 
@@ -284,9 +289,7 @@ def _guess_edits(survey: Survey, table: TableHead) -> Guess | None:
             return None
         instruction = text_field(survey, table) or ""
         if isinstance(find_value(table.records[0].values, instruction)[1], list):
-            instruction = (
-                instruction.replace("*", "0") if "*" in instruction else f"{instruction}.0"
-            )
+            instruction = _select_instruction(table, instruction, images)
         settings["columns"] = {"images": images, "instruction": instruction}
         for field in filter(is_mask, files):
             settings["columns"]["mask"] = field
@@ -295,6 +298,19 @@ def _guess_edits(survey: Survey, table: TableHead) -> Guess | None:
     if not knows_folders(survey, preset):
         settings |= located.settings
     return Guess(table, Layout(survey.modality.name, settings), located.num_found)
+
+
+def _select_instruction(table: TableHead, field: str, images: Sequence[str]) -> str:
+    """Return the expression for a list of instructions, which has either turns or wordings."""
+    lists = [find_value(record.values, field)[1] or [] for record in table.records]
+    files = [find_value(record.values, images[0])[1] or [] for record in table.records]
+    is_nested = isinstance(next(iter(lists[0]), None), list)
+    has_image_per_turn = all(
+        len(texts) + 1 == len(names) for texts, names in zip(lists, files, strict=True)
+    )
+    index = "{previous}" if len(images) == 1 and (is_nested or has_image_per_turn) else "0"
+    expression = field.replace("*", index) if "*" in field else f"{field}.{index}"
+    return f"{expression}.0" if is_nested else expression
 
 
 def knows_folders(survey: Survey, name: str | None) -> bool:

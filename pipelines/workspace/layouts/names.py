@@ -26,6 +26,7 @@ NOT_TEXT_WORDS = frozenset(
     "credit attribution photographer owner".split()
 )
 MEDIA_WORDS = ("image", "img", "jpg", "photo", "frame", "video", "clip")
+FILE_WORDS = (*MEDIA_WORDS, "file", "filename", "path", "name", "id", "videoid", "key", "url")
 
 
 def words(name: str) -> list[str]:

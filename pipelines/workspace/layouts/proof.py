@@ -16,6 +16,7 @@ from nextscale.pipelines.sources.archives import split_archives
 from nextscale.pipelines.sources.first_samples import samples_to_check
 from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.index import BARE_SAMPLES, list_source
+from nextscale.pipelines.sources.join import annotate
 from nextscale.pipelines.sources.media_files import path_of
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.pairs.pair_images import locate_images
@@ -47,6 +48,7 @@ def read_first_samples(source: Source) -> list[Row]:
     entries = list_source(source)
     _, archives = split_archives(source, entries)
     samples = list(itertools.islice(samples_to_check(source, entries), READ_SAMPLES))
+    samples = annotate(source, entries, samples)
     if source.has_pairs:
         locate_images(source.storage, source, None, samples)
 
@@ -71,7 +73,7 @@ def _describe(source: Source, row: Row) -> Row:
         if row["files"] and source.pair_columns.mask:
             files = files[:-1]
         names = [file["column"] or file["uri"] for file in files]
-        captions = given_choices(source, [(row["caption"], row["metadata"])])
+        captions = given_choices(source.caption_column, [(row["caption"], row["metadata"])])
         captions = captions if source.modality.example == "image" else captions[:1]
         is_member = source.kind == "webdataset"
         return {

@@ -6,7 +6,7 @@ import itertools
 import posixpath
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cached_property
@@ -30,13 +30,16 @@ from nextscale.pipelines.sources.formats.tar_records import PairImage
 from nextscale.pipelines.sources.selection import select_files
 from nextscale.pipelines.sources.source import File, Modality, Record, Source, TableOptions
 from nextscale.pipelines.workspace.layouts.names import (
+    FILE_WORDS,
     base_name,
+    has_word,
     is_documentation,
     is_sentence,
     split_rank,
 )
 
 MAX_ROWS = 500  # This many rows of each table are examined.
+MAX_SEARCHED_ROWS = 20_000_000  # This takes a few minutes, and covers WebVid and OpenVid.
 MAX_TABLES = 40
 MAX_SHARDS = 3  # This many tables are examined among those whose paths only differ in numbers.
 MAX_MEMBERS = 8  # This many members of a JSON object are searched for rows.
@@ -69,6 +72,8 @@ class TableHead:
     uri: str
     options: Settings  # The `TableOptions` that the table needs.
     records: list[Record]
+    # Whether the first rows name absent files, so that `records` are later rows with present ones.
+    is_partial: bool = False
 
     @cached_property
     def fields(self) -> dict[str, list[Any]]:
@@ -215,12 +220,53 @@ class Survey:
         for file in self._candidates:
             with suppress(OSError, ValueError):  # The run reports a damaged file if it needs it.
                 tables += self._read_heads(file)
-        return [table for table in tables if table.records]
+        tables = [table for table in tables if table.records]
+        is_flat = self.has_own_media and self.modality.has_captions and not self.has_pairs
+        if is_flat and not any(map(self._names_present_files, tables)):
+            return self._search_later_rows(tables)
+        return tables
+
+    def _names_present_files(self, table: TableHead) -> bool:
+        return any(self._has_present_file(record, table.names) for record in table.records)
+
+    def _has_present_file(self, record: Record, columns: Sequence[str]) -> bool:
+        names = (record.values.get(column) for column in columns)
+        return any(type(name) in (str, int) and self.find_media(str(name)) for name in names)
+
+    def _search_later_rows(self, tables: list[TableHead]) -> list[TableHead]:
+        """Replace the first table that names some present files by these rows.
+
+        Someone who has downloaded a part of a dataset still has the tables of the whole.
+        """
+        for number, table in enumerate(tables):
+            columns = [name for name in table.names if has_word(name, FILE_WORDS)]
+            rows = itertools.islice(self._read_shards(table), MAX_SEARCHED_ROWS if columns else 0)
+            found = (record for record in rows if self._has_present_file(record, columns))
+            records = list(itertools.islice(found, min(MAX_ROWS, len(self.media))))
+            if records:
+                tables[number] = replace(table, records=records, is_partial=True)
+                break
+        return tables
+
+    def _shards(self, table: TableHead) -> list[File]:
+        return [file for file in self.files if shard_pattern(file.uri) == shard_pattern(table.uri)]
+
+    def has_shards(self, table: TableHead) -> bool:
+        """Return whether other files differ from a table only in the numbers in their paths."""
+        return len(self._shards(table)) > 1
+
+    def _read_shards(self, table: TableHead) -> Iterator[Record]:
+        for file in self._shards(table):
+            with suppress(OSError, ValueError):
+                yield from read_table(self._reader(table.options), file)
+
+    def _reader(self, options: Settings) -> Source:
+        # Any encoding reveals the structure. The proof reports if the texts need a setting.
+        return table_reader(self.source, build(TableOptions, options | {"encoding": "latin-1"}))
 
     def _read(self, file: File, **options: Any) -> TableHead:
         """Read the first rows of a table. There are none if the options do not fit."""
-        # Any encoding reveals the structure. The proof reports if the texts need a setting.
-        reader = table_reader(self.source, build(TableOptions, options | {"encoding": "latin-1"}))
+        reader = self._reader(options)
         records = []
         with suppress(ValueError):
             records = list(itertools.islice(read_table(reader, file), MAX_ROWS))

@@ -11,7 +11,8 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.sources.formats import json_records
-from nextscale.pipelines.sources.index import index_phase, list_source
+from nextscale.pipelines.sources.index import list_source
+from nextscale.pipelines.sources.joined_tables import index_and_join
 from nextscale.pipelines.sources.source import Annotations, Source
 from tests.pipelines.sources.test_pair_formats import lines, parquet, tar
 
@@ -39,7 +40,7 @@ def test_an_edited_table_reaches_the_samples_of_any_container(put, workspace, ki
     source = Source(name="s", kind=kind, media="image", path=root, annotations=joins)
     for caption in ("A cat.", "A corrected cat."):
         source.storage.write("notes.csv", f"file_name,text,owner\nb.jpg,{caption},7".encode())
-        record = materialize(storage, index_phase(storage, source, list_source(source)))
+        record = index_and_join(storage, source, list_source(source), materialize, "samples/s")
         # The first sample is a.jpg, which has no annotation. The second is b.jpg.
         first, second = storage.read_table(record.path(0)).sort_by("key").to_pylist()
         assert (first["caption"], first["error"], second["caption"]) == (None, None, caption)

@@ -133,6 +133,7 @@ def test_large_row_groups_are_read_in_chunks(put, workspace, jpegs, index, monke
     source = Source(name="s", kind="parquet", path=put({"a.parquet": data}))
     samples = index(workspace, source)
     parquet_source._reader.cache_clear()  # Indexing has opened the file, too.
+    parquet_source._loaded_table.cache_clear()
 
     # Record the opened files, and limit a chunk to the size of three images.
     opened_files = []

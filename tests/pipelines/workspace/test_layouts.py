@@ -12,6 +12,7 @@ from nextscale.infra.store.storage import Storage
 from nextscale.pipelines.recipes.load import load_recipe
 from nextscale.pipelines.sources.formats.metadata import given_choices
 from nextscale.pipelines.sources.index import IndexInput, files_table, list_source
+from nextscale.pipelines.sources.join import annotate_tables
 from nextscale.pipelines.sources.page_images import read_page_images, wanted_names
 from nextscale.pipelines.sources.read import read_media
 from nextscale.pipelines.workspace.init import create_recipe
@@ -243,12 +244,13 @@ def read_samples(recipe):
     """Return the contents of the files and the text for each readable sample."""
     [source] = load_recipe(str(recipe)).sources
     rows = IndexInput(source).load(Storage(str(recipe.parent)), files_table(list_source(source)))
+    [rows] = annotate_tables(source, list_source(source), [rows])
     assert len(set(rows["sample_id"].to_pylist())) == len(rows)
     samples = []
     for row in read_media(source, rows).to_pylist():
         if row["error"]:
             continue
-        captions = given_choices(source, [(row["caption"], row["metadata"])])
+        captions = given_choices(source.caption_column, [(row["caption"], row["metadata"])])
         text = " ".join(caption["text"] for caption in captions)
         if source.media == "video":
             files = [Path(row["file"]["root"], row["file"]["uri"]).read_bytes()]

@@ -56,5 +56,5 @@ def test_all_captions_of_an_image_are_cleaned(put, workspace, index, jpegs):
     source = Source(name="s", kind="folder", path=put({"a.jpg": jpegs[0], "a.json": captions}))
     [row] = index(workspace, source).to_pylist()
     assert row["caption"] == "A cat."
-    choices = given_choices(source, [(row["caption"], row["metadata"])])
+    choices = given_choices(source.caption_column, [(row["caption"], row["metadata"])])
     assert [choice["text"] for choice in choices] == ["A cat.", "A café."]
