@@ -47,7 +47,7 @@ def signal_the_head_first(hosts):
         process
         for process in psutil.process_iter(["name", "cmdline"])
         if process.info["name"] == "raylet"
-        and "--head" in process.info["cmdline"]
+        and "--head" in (process.info["cmdline"] or ())  # An ended process has none.
         and str(hosts.folder) in " ".join(process.info["cmdline"])
     ]
     raylet.terminate()
