@@ -20,6 +20,7 @@ from nextscale.tokenize_offline.model.settings import TokenizerSettings
 if TYPE_CHECKING:
     import torch
 
+    from nextscale.infra.networks.codebook import Codebook
     from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
 
@@ -67,27 +68,44 @@ def load(path: str | Path = "", device: "str | torch.device" = "cpu") -> "Tokeni
         ConfigError: If the weights or the settings are missing or damaged.
     """
     import torch
-    from safetensors import SafetensorError
-    from safetensors.torch import load_file
 
     from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
-    path = _resolve_checkpoint(path)
     with torch.device("meta"):  # This allocates no memory for the initial weights.
         tokenizer = Tokenizer(read_settings(path))
-
-    try:
-        weights = load_file(path)
-        tokenizer.load_state_dict(
-            {name: value.float() for name, value in weights.items()}, assign=True
-        )
-    except (SafetensorError, RuntimeError) as error:
-        reason = " ".join(str(error).split())[:500]
-        raise ConfigError(f"tokenizer {path} cannot be loaded: {reason}") from None
+    _load_weights(tokenizer, path)
 
     # Convolutions are fastest with channels last.
     tokenizer = tokenizer.to(device, memory_format=torch.channels_last)  # type: ignore[call-overload]
     return tokenizer.eval().requires_grad_(False)
+
+
+def load_codebook(path: str | Path = "") -> "Codebook":
+    """Load only the codebook of the tokenizer at ``path``, on the CPU. Raises ConfigError."""
+    import torch
+
+    from nextscale.tokenize_offline.model.tokenizer import create_quantizer
+
+    with torch.device("meta"):
+        quantizer = create_quantizer(read_settings(path))
+    _load_weights(quantizer, path, prefix="quantizer.")
+    return quantizer.requires_grad_(False).embedded_codebook
+
+
+def _load_weights(module: "torch.nn.Module", path: str | Path, prefix: str = "") -> None:
+    """Give a module the stored tensors whose names start with ``prefix``, in float32."""
+    from safetensors import SafetensorError, safe_open
+
+    path = _resolve_checkpoint(path)
+    try:
+        with safe_open(path, "pt") as file:
+            stored_names = file.keys()
+            names = [name for name in stored_names if name.startswith(prefix)]
+            weights = {name.removeprefix(prefix): file.get_tensor(name).float() for name in names}
+        module.load_state_dict(weights, assign=True)
+    except (SafetensorError, RuntimeError) as error:
+        reason = " ".join(str(error).split())[:500]
+        raise ConfigError(f"tokenizer {path} cannot be loaded: {reason}") from None
 
 
 def read_settings(path: str | Path = "") -> TokenizerSettings:

@@ -192,3 +192,10 @@ def test_a_failed_save_keeps_the_previous_weights_and_settings(tmp_path: Path) -
         checkpoint.save(other_tokenizer, path)
     assert checkpoint.identity(path) == identity_before
     checkpoint.load(path)
+
+
+def test_the_codebook_alone_equals_that_of_the_whole_tokenizer() -> None:
+    alone = checkpoint.load_codebook()
+    whole = checkpoint.load().codebook
+    for name in ("vectors", "gains", "embeddings"):
+        assert torch.equal(getattr(alone, name), getattr(whole, name))

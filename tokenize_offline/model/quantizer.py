@@ -17,6 +17,7 @@ is the case for fewer than one token in a thousand.
 """
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import NamedTuple
 
 import torch
@@ -77,6 +78,17 @@ class Quantizer(nn.Module):
         dims = to_device(torch.tensor(self.dims), self.semantic.device)
         gains = self.log_magnitude.exp().repeat_interleave(dims, dim=1, output_size=sum(self.dims))
         return Codebook(torch.cat([self.semantic, self.pixel], dim=1), gains=gains)
+
+    @property
+    def embedded_codebook(self) -> Codebook:
+        """The `codebook`, with initial code embeddings for a trainer.
+
+        An embedding concatenates the code's vector and its search key, because a model's inputs
+        are linear in the vector, and its logits are linear in the key.
+        """
+        codebook = self.codebook
+        embeddings = torch.cat([codebook.vectors, self.search_keys().T], dim=1)
+        return replace(codebook, embeddings=embeddings)
 
     @torch.no_grad()
     def search_keys(self) -> Tensor:

@@ -33,9 +33,7 @@ class Tokenizer(nn.Module):
         self.settings = settings
         self.pixel_encoder = _pixel_encoder(settings)
         self.semantic_encoder = _semantic_encoder(settings)
-        self.quantizer = Quantizer(
-            settings.num_codes, settings.semantic_dim, settings.pixel_dim, settings.pixel_weight
-        )
+        self.quantizer = create_quantizer(settings)
         self.pixel_decoder = _pixel_decoder(settings)
         self.semantic_decoder = _semantic_decoder(settings)
 
@@ -56,14 +54,8 @@ class Tokenizer(nn.Module):
 
     @property
     def codebook(self) -> Codebook:
-        """The codebook, with initial code embeddings for a trainer.
-
-        An embedding concatenates the code's vector and its search key, because a model's inputs
-        are linear in the vector, and its logits are linear in the key.
-        """
-        codebook = self.quantizer.codebook
-        embeddings = torch.cat([codebook.vectors, self.quantizer.search_keys().T], dim=1)
-        return dataclasses.replace(codebook, embeddings=embeddings)
+        """The codebook, with initial code embeddings for a trainer."""
+        return self.quantizer.embedded_codebook
 
     def nearest(self, rows: Tensor, scale: int, k: int) -> tuple[Tensor, Tensor]:
         """Return the indices and squared distances of the k codes nearest to ``rows`` [B, n, D]."""
@@ -118,6 +110,13 @@ def _group_layers(layers: nn.Sequential) -> list[list[nn.Module]]:
     """Split layers into alternating groups of consecutive residual blocks and of other layers."""
     groups = groupby(layers, key=lambda layer: isinstance(layer, ResidualBlock))
     return [list(group) for _, group in groups]
+
+
+def create_quantizer(settings: TokenizerSettings) -> Quantizer:
+    """Return the quantizer of a tokenizer, with random weights."""
+    return Quantizer(
+        settings.num_codes, settings.semantic_dim, settings.pixel_dim, settings.pixel_weight
+    )
 
 
 def _pixel_encoder(settings: TokenizerSettings) -> nn.Sequential:

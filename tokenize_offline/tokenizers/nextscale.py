@@ -11,6 +11,7 @@ from nextscale.tokenize_offline import checkpoint
 if TYPE_CHECKING:
     import torch
 
+    from nextscale.infra.networks.codebook import Codebook
     from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
 
@@ -40,6 +41,10 @@ class Nextscale:
     @property
     def identity(self) -> str:
         return checkpoint.identity(self.weights)
+
+    def load_codebook(self) -> "Codebook":
+        """Return the codebook on the CPU, without loading the encoders and decoders."""
+        return checkpoint.load_codebook(self.weights)
 
     def load(self, device: "str | torch.device") -> "Tokenizer":
         return checkpoint.load(self.weights, device)

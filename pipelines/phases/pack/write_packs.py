@@ -263,6 +263,6 @@ def codebook_of(tokenizer: VisualTokenizer) -> "Codebook":
     """Load a tokenizer's codebook on the CPU."""
     import torch
 
-    if isinstance(tokenizer, Latent):  # This needs neither the autoencoder nor its download.
+    if isinstance(tokenizer, Latent | Nextscale):  # These need not load their networks.
         return tokenizer.load_codebook()
     return tokenizer.load(torch.device("cpu")).codebook
