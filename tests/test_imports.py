@@ -7,7 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
@@ -101,9 +101,9 @@ def has_operator(path: Path) -> bool:
     return False
 
 
-def loaded_packages(code: str, *arguments: str) -> set[str]:
+def loaded_packages(code: str, *arguments: str, among: Iterable[str] = HEAVY) -> set[str]:
     """Run code in another process and return the heavy packages that it imported."""
-    code = f"import sys\n{code}\nprint('LOADED', *({set(HEAVY)} & sys.modules.keys()))"
+    code = f"import sys\n{code}\nprint('LOADED', *({set(among)} & sys.modules.keys()))"
     process = subprocess.run(
         [sys.executable, "-c", code, *arguments], cwd=ROOT, capture_output=True, text=True
     )
@@ -196,6 +196,19 @@ def test_commands_on_an_up_to_date_workspace_import_neither_torch_nor_ray(
     for command in ("curate", "pack", "run", "status", "stats", "export"):
         lines.append(f"assert main(['{command}', sys.argv[1]]) == 0")
     assert loaded_packages("\n".join(lines), str(path)) <= {"duckdb", "PIL", "cv2"}
+
+
+def test_status_of_the_starter_imports_neither_pandas_nor_the_client_of_the_hub(
+    siglip2: str, photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    assert main(["init", "images", str(photos), "--no-captions"]) == 0
+    assert siglip2 in Path("images.yaml").read_text()
+
+    code = "from nextscale.pipelines.commands.cli import main\n"
+    code += "assert main(['status', sys.argv[1]]) == 0"
+    slow_modules = ("duckdb", "pandas", "huggingface_hub.hf_api", "torch")
+    assert loaded_packages(code, str(tmp_path / "images.yaml"), among=slow_modules) == {"duckdb"}
 
 
 # The folders and modules of pipelines/, from the lowest layer to the highest.

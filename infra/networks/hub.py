@@ -104,15 +104,32 @@ def find_checkpoint(name: str, revision: str | None = None) -> Checkpoint:
     revision = revision_in_name or revision
     if revision is not None and _COMMIT_HASH.fullmatch(revision):
         return Checkpoint(hub_id, revision)
+    return Checkpoint(hub_id, _cached_commit(hub_id, revision) or _request_commit(hub_id, revision))
 
-    from huggingface_hub import errors, resolve_revision
+
+def _cached_commit(hub_id: str, revision: str | None) -> str:
+    """Return the commit that the hub's cache has for a branch or tag, or "" if it has none.
+
+    The hub's client would take a quarter of a second to import. The cache's layout is public:
+    https://huggingface.co/docs/huggingface_hub/guides/manage-cache#refs
+    """
+    from huggingface_hub import constants
+
+    model_folder = f"models--{hub_id.replace('/', '--')}"
+    reference = Path(constants.HF_HUB_CACHE, model_folder, "refs", revision or "main")
+    try:
+        commit = reference.expanduser().read_text(encoding="ascii").strip()
+    except (OSError, UnicodeDecodeError):
+        return ""
+    return commit if _COMMIT_HASH.fullmatch(commit) else ""
+
+
+def _request_commit(hub_id: str, revision: str | None) -> str:
+    """Ask the hub for the commit of a branch or tag, and cache it. Raises ConfigError."""
+    from huggingface_hub import resolve_revision
 
     with explain_download(f"{hub_id}@{revision}" if revision else hub_id):
-        try:
-            resolution = resolve_revision(hub_id, revision=revision, local_files_only=True)
-        except errors.RevisionResolutionError:
-            resolution = resolve_revision(hub_id, revision=revision)
-    return Checkpoint(hub_id, resolution.resolved)
+        return resolve_revision(hub_id, revision=revision).resolved
 
 
 def without_revision(name: str) -> str:

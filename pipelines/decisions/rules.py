@@ -218,7 +218,9 @@ def _infer_type(
 ) -> str:
     """Return the SQL type of an expression over ``columns``. Raises ConfigError for type errors."""
     # Evaluating one row of nulls also finds constants that do not fit the type of their column.
-    con.register("typed", pa.Table.from_pylist([{}], schema=columns))
+    # Arrow would import pandas to convert Python values.
+    nulls = pa.table([pa.nulls(1, field.type) for field in columns], schema=columns)
+    con.register("typed", nulls)
     try:
         con.execute(f"SELECT ({expression}\n) AS value FROM typed").fetchall()
     except duckdb.Error as error:

@@ -22,7 +22,9 @@ def load_labels(storage: Storage, dataset: str, name: str) -> dict[str, bool]:
 
 def read_labels(storage: Storage, dataset: str, name: str) -> pa.Table:
     """Return the rows of the label ``name``."""
-    return _read_label_table(storage, dataset).filter(pc.field("name") == name)
+    labels = _read_label_table(storage, dataset)
+    # Arrow imports pandas for a filter, which would be a fifth of the time of `status`.
+    return labels.filter(pc.field("name") == name) if labels.num_rows else labels
 
 
 def save_labels(
@@ -60,4 +62,6 @@ def save_labels(
 def _read_label_table(storage: Storage, dataset: str) -> pa.Table:
     """Return all labels of a dataset, or an empty table if nothing has been labelled."""
     record = load_record(storage, Tables.LABELS.of(dataset))
-    return LABELS.empty_table() if record is None else storage.read_table(record.path(0))
+    if record is None:
+        return pa.Table.from_batches([], LABELS)  # `empty_table` would import pandas.
+    return storage.read_table(record.path(0))
