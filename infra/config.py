@@ -17,6 +17,7 @@ import re
 import types
 import typing
 from collections.abc import Mapping, Sequence
+from functools import lru_cache
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -105,6 +106,12 @@ def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     return tree
 
 
+@lru_cache(maxsize=512)  # Each section of each recipe needs them.
+def field_types(cls: type, *, with_annotations: bool = True) -> Mapping[str, Any]:
+    """Return the type of each field of a dataclass, by default with its `Annotated` extras."""
+    return typing.get_type_hints(cls, include_extras=with_annotations)
+
+
 def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     """Create a dataclass from parsed YAML, and check all keys and types.
 
@@ -117,7 +124,7 @@ def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:
     Raises:
         ConfigError: A key is unknown or missing, or a value is invalid.
     """
-    hints = typing.get_type_hints(cls, include_extras=True)
+    hints = field_types(cls)
     fields = {field.name: field for field in dataclasses.fields(cls) if field.init}  # type: ignore[arg-type]
     for key in tree:
         if key not in fields:
@@ -153,7 +160,7 @@ def _suggest_key(cls: type, key: str, place: str) -> str:
     if key in SETTING_BY_TERM and cls.__module__.startswith("nextscale."):
         return f"did you mean `{SETTING_BY_TERM[key]}`?"
 
-    hints = typing.get_type_hints(cls)
+    hints = field_types(cls, with_annotations=False)
     names = [field.name for field in dataclasses.fields(cls) if field.init]
     similar_keys = difflib.get_close_matches(key, names, n=1)
     if similar_keys:
@@ -342,7 +349,7 @@ def _check_choices(section: Any, where: str) -> None:
     if not type(section).__module__.startswith("nextscale."):
         return
 
-    hints = typing.get_type_hints(type(section))
+    hints = field_types(type(section), with_annotations=False)
     for field in dataclasses.fields(section):
         value = getattr(section, field.name)
         place = _dotted_key(where, field.name)

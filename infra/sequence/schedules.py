@@ -45,6 +45,11 @@ class Schedule:
             raise ValueError(f"schedule `{self}`: use sides of 1 to {MAX_SIDE} cells")
 
     def __str__(self) -> str:
+        return self._text
+
+    @cached_property
+    def _text(self) -> str:
+        """The grids as text, which each fingerprint of a tokenizer needs for all schedules."""
         return " ".join(f"{height}x{width}" for height, width in self.grids)
 
     @property

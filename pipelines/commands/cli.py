@@ -3,6 +3,8 @@
 Commands import the library when they run, so that ``--help`` is fast and does not need any extra.
 """
 
+import atexit
+import gc
 import logging
 import os
 import pkgutil
@@ -13,6 +15,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from difflib import get_close_matches
+from functools import cache
 from itertools import takewhile
 from typing import Annotated, Any, cast
 
@@ -35,6 +38,8 @@ SECTIONS: dict[str, Commands] = {
 GROUPS = {"workspace": workspace, "packs": packs, "model": model, "edits": edits}
 # This maps the name of a section or group to its further commands.
 LAB_COMMANDS = "nextscale.lab.commands:COMMANDS"
+# The garbage collector runs after this many new objects. Python's default is 700 to 2,000.
+GC_ALLOCATIONS = 50_000
 # Suggestions for command names that users may guess. Subcommands are suggested without an entry.
 OTHER_NAMES = {
     "schema": "init --schema",
@@ -52,6 +57,8 @@ OTHER_NAMES = {
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run a command, and return its exit status. A user's mistake prints one line and gives 2."""
+    if argv is None:  # The process exists only for this command.
+        _collect_garbage_rarely()
     arguments = list(sys.argv[1:] if argv is None else argv)
     root = create_commands()
     # Error messages start with the command's name, which has up to two words.
@@ -81,6 +88,13 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 130
 
 
+def _collect_garbage_rarely() -> None:
+    """Keep the garbage collector from scanning all modules while they load, and at the exit."""
+    gc.set_threshold(GC_ALLOCATIONS)
+    atexit.register(gc.freeze)
+
+
+@cache
 def create_commands() -> TyperGroup:
     """Return the tree of all commands."""
     app = typer.Typer(

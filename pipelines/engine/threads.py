@@ -6,9 +6,10 @@ The number of threads also changes the last bits of sums.
 import os
 import sys
 from contextlib import ExitStack
+from functools import lru_cache
 
 import pyarrow as pa
-from threadpoolctl import threadpool_limits
+from threadpoolctl import ThreadpoolController
 
 from nextscale.pipelines.engine.session import local_cpus
 
@@ -32,8 +33,15 @@ def limit_threads(threads: int) -> ExitStack:
             previous_threads = getattr(sys.modules[name], getter)()
         restore.callback(_set_threads, name, previous_threads, env_value)
         _set_threads(name, threads, str(threads))
-    restore.callback(threadpool_limits(threads, "blas").restore_original_limits)
+    blas_limit = _thread_pools(len(sys.modules)).limit(limits=threads, user_api="blas")
+    restore.callback(blas_limit.restore_original_limits)
     return restore
+
+
+@lru_cache(maxsize=1)
+def _thread_pools(_num_modules: int) -> ThreadpoolController:
+    """Search the loaded libraries for thread pools. Only an import can add one."""
+    return ThreadpoolController()
 
 
 def _set_threads(name: str, threads: int, env_value: str) -> None:

@@ -18,11 +18,11 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace
 from functools import cached_property
 from types import ModuleType
-from typing import Any, ClassVar, Literal, get_type_hints
+from typing import Any, ClassVar, Literal
 
 import pyarrow as pa
 
-from nextscale.infra.config import check_range, convert
+from nextscale.infra.config import check_range, convert, field_types
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.plugins import is_built_in, load, top_module
 from nextscale.infra.recipe_paths import FilePath, PathOrName
@@ -345,7 +345,7 @@ class Recipe:
         """Convert each field to its declared type, because callers may pass dicts as in YAML."""
         if type(self) is Recipe:
             raise ConfigError("Recipe is a base class: use ImageRecipe, TextRecipe or another one")
-        hints = get_type_hints(type(self), include_extras=True)
+        hints = field_types(type(self))
         for section in fields(self):
             name = section.name
             value = getattr(self, name)
