@@ -20,7 +20,7 @@ import pyarrow as pa
 from nextscale.infra.config import Overrides
 from nextscale.infra.errors import ConfigError, NextscaleError
 from nextscale.infra.global_settings import SharedSettings
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal
 from nextscale.infra.user_errors import explain_errors
 from nextscale.pipelines.decisions import snapshot
@@ -296,7 +296,7 @@ class Dataset:
             )
             if decisions.stale:
                 logger.warning(STALE)
-            limits = catalog.machine_limits()
+            limits = databases.machine_limits()
             with catalog.connect(storage, *limits, query=query, dataset=recipe.dataset) as con:
                 try:
                     yield con

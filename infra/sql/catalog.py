@@ -4,11 +4,8 @@ There is one view per kind of table, plus joined views such as `scores` and `res
 the files of complete tables instead of using globs, so they never contain partial tables.
 """
 
-import os
 import re
-import tempfile
 from collections.abc import Iterable, Set
-from contextlib import suppress
 from datetime import datetime
 from functools import cache
 
@@ -17,9 +14,9 @@ import duckdb
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.sql import training
 from nextscale.infra.sql.contents import contents_sql
+from nextscale.infra.sql.databases import open_database
 from nextscale.infra.sql.footage import footage_sql
 from nextscale.infra.sql.queries import (
-    KEEP_TRY,
     NO_HIVE,
     View,
     file_pattern,
@@ -70,77 +67,42 @@ def connect(
     storage: Storage,
     memory_limit: str = "2GB",
     threads: int = 2,
-    views: bool = True,
     database: str = ":memory:",
     query: str = "",
     at_s: float | None = None,
     dataset: str = "",
 ) -> duckdb.DuckDBPyConnection:
-    """Open a new DuckDB database whose file access is limited to the workspace.
+    """Open a new DuckDB database with the workspace's views. It cannot access other files.
+
+    A step that needs no views uses `databases.borrow`, which is faster.
 
     Args:
         storage: The workspace.
         memory_limit: Data above this size is spilled to temporary files.
         threads: The number of DuckDB threads.
-        views: Whether to create the views of the workspace's tables.
         database: A database file, or ":memory:".
         query: If given, views that this query does not need may be skipped.
         at_s: Show the tables as they were at this Unix time. None shows the current versions.
         dataset: If recipes with different settings share a table, show this dataset's version.
     """
-    folder = tempfile.gettempdir() if database == ":memory:" else os.path.dirname(database)
-    spill_folder = f"{folder}/nextscale-{os.getpid()}"
-    connection = duckdb.connect(
-        database,
-        config={
-            "memory_limit": memory_limit,
-            "threads": threads,
-            "temp_directory": spill_folder,
-            **KEEP_TRY,
-        },
-    )
-
+    client = None
+    statements = []
     if storage.root.startswith("s3://"):
         from nextscale.infra.sql.s3_client import ListedS3
 
         # DuckDB 2.0 prefetches 1 MB for each list column in a row group. In tables with images, the
         # other columns are far smaller than that, so use a short read-ahead instead.
-        has_media = views and re.search("documents|frames|candidates", query.lower()) is not None
+        has_media = re.search("documents|frames|candidates", query.lower()) is not None
         client = ListedS3(ahead_bytes=8 << 10 if has_media else 0)
-        connection.register_filesystem(client)
-        connection.execute(f"SET disable_parquet_prefetching = {has_media}")
-        if views:
-            # The client keeps this listing, so that the views need no request per folder.
-            client.list_below(storage.root)
-            storage = storage.with_client(client)
-    elif not storage.is_local:
-        connection.register_filesystem(storage.fs)
+        statements.append(f"SET disable_parquet_prefetching = {has_media}")
+        # The client keeps this listing, so that the views need no request per folder.
+        client.list_below(storage.root)
+        storage = storage.with_client(client)
 
-    # This fails in a notebook without ipywidgets, which shows no progress bar anyway.
-    with suppress(duckdb.InvalidInputException):
-        connection.execute("SET enable_progress_bar = false")
-    # DuckDB checks both a pattern and the files that it matches.
-    folders = [file_pattern(storage), storage.path() + "/"]
-    connection.execute("SET allowed_directories = ?", [folders])
-    connection.execute("SET enable_external_access = false")
-    connection.execute("SET lock_configuration = true")
-
-    if views:
-        for view in make_views(storage, query=query, at_s=at_s, dataset=dataset):
-            connection.execute(view.statement)
+    connection = open_database(storage, memory_limit, threads, database, client, statements)
+    for view in make_views(storage, query=query, at_s=at_s, dataset=dataset):
+        connection.execute(view.statement)
     return connection
-
-
-@cache  # Opening a database takes longer than many small steps.
-def machine_limits() -> tuple[str, int]:
-    """Return ``memory_limit`` and ``threads`` for `connect`, for a step that may use all cores."""
-    with duckdb.connect() as connection:  # DuckDB's defaults respect a container's limits.
-        [(memory, threads)] = connection.execute(
-            "SELECT current_setting('memory_limit'), current_setting('threads')"
-        ).fetchall()
-    size, unit = memory.split()
-    # Use a quarter of the default memory, because Ray's workers keep their models loaded.
-    return f"{float(size) / 4} {unit}", int(threads)
 
 
 def records(

@@ -6,13 +6,17 @@ through one macro, so the views can be saved in a database file, next to those o
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import duckdb
+import pyarrow as pa
+import pyarrow.parquet as pq
 
-from nextscale.infra.sql import catalog
+from nextscale.infra.schema import digest
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import View, file_pattern, literal, quote
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.current_files import link_current_parts
@@ -23,7 +27,11 @@ CATALOG = "catalog.sql"
 DESCRIPTIONS = Path(__file__).with_name("descriptions.json")
 """The texts of the reference of tables, from which `docs.tools.reference_docs` writes this file."""
 _STRING_LITERAL = re.compile(r"'(?:[^']|'')*'")
-_COMMENTS_HEADING = "\n-- The descriptions of the views and their columns\n"
+_PATH = r"(?:[^']|'')*"
+_FILE_LIST = re.compile(
+    rf"\[workspace_path\('(?P<first>{_PATH})'\)(?:, workspace_path\('{_PATH}'\))*\]"
+)
+_COMMENTS_HEADING = "\n-- The descriptions of the views and their columns, whose hash is"
 
 
 def write_catalog(storage: Storage) -> str:
@@ -35,15 +43,38 @@ def write_catalog(storage: Storage) -> str:
         link_current_parts(storage, table, load_record(storage, table))
 
     views = catalog.make_views(storage)
-    script = _define_views(storage, views) + _COMMENTS_HEADING
-    # The comments need the footers of files, so they are only written again if a view has changed.
+    definitions = _define_views(storage, views)
+    previous = ""
     with suppress(FileNotFoundError):
-        if storage.read(CATALOG).startswith(script.encode()):
-            return storage.path(CATALOG)
+        previous = storage.read(CATALOG).decode(errors="replace")
+    if previous.startswith(definitions + _COMMENTS_HEADING):
+        return storage.path(CATALOG)
 
-    script += "".join(_comment_statements(storage, views))
-    storage.write(CATALOG, script.encode())
+    # Finding the columns for the comments means creating all views, so the comments are reused.
+    scores = _describe_scores(storage)
+    heading = f"{_COMMENTS_HEADING} {_hash_columns(storage, definitions, scores)}\n"
+    _, has_same_columns, comments = previous.partition(heading)
+    if not has_same_columns:
+        comments = "".join(_comment_statements(storage, views, scores))
+    storage.write(CATALOG, (definitions + heading + comments).encode())
     return storage.path(CATALOG)
+
+
+def _hash_columns(storage: Storage, definitions: str, scores: Mapping[str, str]) -> str:
+    """Return a hash of all that decides the views' columns and their descriptions."""
+
+    @cache
+    def read_columns(path: str) -> str:
+        try:
+            with storage.open(path.replace("''", "'")) as file:
+                schema = pq.read_schema(file)
+            return json.dumps([(field.name, str(field.type)) for field in schema])
+        except (FileNotFoundError, pa.ArrowException):
+            return path  # It is a glob, or a damaged file.
+
+    # DuckDB takes the columns of a list of files from the first one.
+    without_files = _FILE_LIST.sub(lambda match: read_columns(match["first"]), definitions)
+    return digest(without_files, json.dumps(scores), DESCRIPTIONS.read_text(encoding="utf-8"))
 
 
 def _define_views(storage: Storage, views: Sequence[View]) -> str:
@@ -65,10 +96,14 @@ def _define_views(storage: Storage, views: Sequence[View]) -> str:
     return "\n".join(lines)
 
 
-def _comment_statements(storage: Storage, views: Sequence[View]) -> Iterator[str]:
-    """Yield a COMMENT statement for each view and column that has a description."""
+def _comment_statements(
+    storage: Storage, views: Sequence[View], scores: dict[str, str]
+) -> Iterator[str]:
+    """Yield a COMMENT statement for each view and column that has a description.
+
+    ``scores`` has the descriptions of the operators' columns.
+    """
     descriptions = json.loads(DESCRIPTIONS.read_text(encoding="utf-8"))
-    scores = _describe_scores(storage)
     for view, columns in _list_columns(storage, views).items():
         # A view such as `scores_models` has the description of its kind.
         described = descriptions["views"].get(view) or descriptions["views"].get(view.split("_")[0])
@@ -85,7 +120,7 @@ def _comment_statements(storage: Storage, views: Sequence[View]) -> Iterator[str
 
 def _list_columns(storage: Storage, views: Sequence[View]) -> dict[str, list[str]]:
     """Return the column names of each view. A comment on any other name would be an error."""
-    with catalog.connect(storage, views=False, threads=1) as connection:
+    with databases.borrow(storage, threads=1) as connection:
         for view in views:
             # A damaged file only costs the comments of its views. `workspace verify` reports it.
             with suppress(duckdb.Error):

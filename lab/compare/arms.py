@@ -11,7 +11,7 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
 from nextscale.lab.compare.experiment import Experiment
@@ -57,7 +57,7 @@ def make_arms(experiment: Experiment, selections: Sequence[VariantDocuments]) ->
     arms: list[Arm] = []
     controls: dict[int, Arm] = {}  # Variants with equal document counts share a control.
     storage = baseline.variant.recipe.storage
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         for number, selection in enumerate(selections):
             name = selection.variant.name
             table = create_selection_table(con, storage, selection, number)

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import duckdb
 
 from nextscale.infra.image.pixels import decode
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.lab.compare.arms import Arm, create_selection_table
 from nextscale.lab.compare.results import ExperimentResults, format_verdict
 from nextscale.lab.compare.trainings import NUM_SHOWN
@@ -102,7 +102,7 @@ def _differences(comparison: ExperimentResults) -> dict[str, dict[str, list[Docu
     baseline = comparison.arms[0]
     storage = comparison.held_out.recipe.storage
     differences = {}
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         base_table = create_selection_table(con, storage, baseline.selection, 0)
         for number, arm in enumerate(comparison.arms):
             # Skip the baseline and the random controls, which have nothing to be compared with.

@@ -11,7 +11,7 @@ from functools import cached_property, partial
 import pyarrow as pa
 
 from nextscale.infra.schema import DECISIONS
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -87,7 +87,7 @@ class UnionDecision(DriverTable):
             validation = f"SELECT sample_id FROM {scan(storage, record)} WHERE role = 'validation'"
             is_held_out = f"sample_id IN ({validation})"
 
-        with catalog.connect(storage, views=False) as con:
+        with databases.borrow(storage) as con:
             return con.sql(f"""
                 SELECT sample_id, if(is_kept, 'kept', status) AS status,
                     if(is_kept, NULL, reason) AS reason, []::VARCHAR[] AS failed_rules, topic,

@@ -16,7 +16,7 @@ from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.image.pixels import Pixels
 from nextscale.infra.intervals import Estimate, estimate_mean, estimate_mmd
 from nextscale.infra.schema import EVALUATIONS, digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.catalog_file import write_catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.tables import leases
@@ -179,7 +179,7 @@ def _measure_losses(
 
     stored = scan(storage, load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset)))
     decisions = scan(storage, load_existing(storage, Tables.DECISIONS.of(recipe.dataset)))
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         topics = con.execute(
             f"SELECT doc_id, topic FROM {stored} AS d JOIN {decisions} AS s "
             "ON sample_ids[1] = sample_id WHERE doc_id IN (SELECT unnest(?))",

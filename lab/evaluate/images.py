@@ -14,7 +14,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import Pixels, encode_jpeg, to_struct
 from nextscale.infra.plugins import load, wrap_error
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.part_files import without_media
 from nextscale.infra.store.storage import Storage
@@ -152,7 +152,7 @@ def read_examples(
     documents = load_input(storage, packs, Tables.DOCUMENTS.of(recipe.dataset))
     plan = scan_files(storage, packs.metadata["plan"])
     condition = "task = 't2i'" if needs_prompt else "task <> 'text'"
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         ids = con.sql(f"""
             SELECT doc_id FROM {scan(storage, documents)} AS documents
             SEMI JOIN {plan} AS plan USING (doc_id)

@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from nextscale.infra.config import check_positive
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.recipe_paths import FilePath
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage, has_wildcards
 from nextscale.lab.tokenizer_training.image_sources import table_files
 
@@ -59,7 +60,6 @@ def _matching_images(names: pa.ChunkedArray, entry: Oversample) -> NDArray[np.in
     # Training a tokenizer requires DuckDB only for oversampling.
     import duckdb
 
-    from nextscale.infra.sql.catalog import connect
     from nextscale.infra.sql.queries import describe_error, quote, scan_files
 
     prefix = f"oversample: {entry.table}"
@@ -67,7 +67,7 @@ def _matching_images(names: pa.ChunkedArray, entry: Oversample) -> NDArray[np.in
     rows = scan_files(storage, files, by_name=True)
     images = pa.table({"name": names, "number": np.arange(len(names))})
 
-    with connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         try:
             columns = con.sql(f"SELECT column_name, column_type FROM (DESCRIBE FROM {rows})")
             types = dict(columns.fetchall())

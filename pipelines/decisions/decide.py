@@ -29,7 +29,7 @@ import xxhash
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, FORGOTTEN, NO_CLIP, OVERRIDE, digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import (
@@ -160,25 +160,28 @@ def decide(storage: Storage, decision: Decision) -> TableRecord:
     previous_cuts = old.metadata["cuts"] if old and old.row_spec == decision.row_spec else None
     started_s = time.time()
     parts = tuple(_without_unused_duplicates(part, config) for part in decision.parts)
+    decision_of_parts = replace(decision, parts=parts)
 
-    con = catalog.connect(storage, *catalog.machine_limits(), views=False)
-    # This also stores the new cut-offs in temporary tables of `con`, which `read_cuts` reads.
-    rejection_sqls = prepare_cuts(con, storage, parts, config)
-    cuts = read_cuts(con, config)
-    if config.hold_cuts and previous_cuts is not None:
-        for name, change in changed_cuts(previous_cuts, cuts).items():
-            logger.warning(f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows")
-        restore_cuts(con, config, previous_cuts)
-        cuts = read_cuts(con, config) | {"held": True}
-    if config.balance:
-        for topic in absent_topics(con, config.balance):
-            logger.warning(
-                f"  note: decide.balance names the topic `{topic}`, which no kept row of "
-                f"{table} has"
-            )
+    with databases.borrow(storage, *databases.machine_limits()) as con:
+        # This also stores the new cut-offs in temporary tables of `con`, which `read_cuts` reads.
+        rejection_sqls = prepare_cuts(con, storage, parts, config)
+        cuts = read_cuts(con, config)
+        if config.hold_cuts and previous_cuts is not None:
+            for name, change in changed_cuts(previous_cuts, cuts).items():
+                logger.warning(
+                    f"  note: {table} keeps the cut-off of `{name}`: {change} from all rows"
+                )
+            restore_cuts(con, config, previous_cuts)
+            cuts = read_cuts(con, config) | {"held": True}
+        if config.balance:
+            for topic in absent_topics(con, config.balance):
+                logger.warning(
+                    f"  note: decide.balance names the topic `{topic}`, which no kept row of "
+                    f"{table} has"
+                )
 
-    written = _update_parts(con, storage, replace(decision, parts=parts), rejection_sqls, cuts, old)
-    con.close()
+        written = _update_parts(con, storage, decision_of_parts, rejection_sqls, cuts, old)
+
     metadata = {"cuts": cuts}
     record = TableRecord(
         table, decision.fingerprint, decision.row_spec, "sample_id", written, metadata
@@ -303,7 +306,7 @@ def _run_task(
     batch: list[tuple[Any, ...]],
 ) -> list[T]:
     """Call ``work`` for a batch of parts, with a single-threaded connection that has ``tables``."""
-    with catalog.connect(storage, threads=1, views=False) as con:
+    with databases.borrow(storage, threads=1) as con:
         for name, rows in tables.items():
             con.register(name, rows)
         return [work(con, storage, *values) for values in batch]

@@ -8,7 +8,7 @@ import pyarrow as pa
 import yaml
 
 from nextscale.infra.cards import CARD, join_sections, markdown_table, public_name
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -76,7 +76,7 @@ def write_card(
     steps.append(("exported for training, with repeats", num_train))
     steps.append(("for validation", num_validation))
 
-    with catalog.connect(recipe.storage, views=False) as con:
+    with databases.borrow(recipe.storage) as con:
         _create_exported(con, recipe, export)
         licences = _count_licences(con)
         texts = _count_text_authors(con, recipe)

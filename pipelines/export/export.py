@@ -17,7 +17,7 @@ import pyarrow as pa
 from nextscale.infra.config import convert
 from nextscale.infra.errors import ConfigError, ConfirmationError
 from nextscale.infra.schema import digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.sql.results import is_loss
 from nextscale.infra.store.fence import fenced_too
@@ -203,7 +203,7 @@ def _count_left_out(storage: Storage, settings: Settings) -> int:
         return 0
     is_left_out = "error IS NOT NULL" if settings.images == "level" else is_loss("error")
     samples = f"SELECT unnest(sample_ids) FROM {scan(storage, documents)} WHERE {is_left_out}"
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         [(count,)] = con.execute(f"SELECT count(*) FROM ({samples})").fetchall()
     return int(count)
 
@@ -324,7 +324,7 @@ def _check_fields(storage: Storage, samples: Sequence[TableRecord], settings: Se
         f"SELECT DISTINCT lower(unnest(json_keys(metadata))) FROM {scan(storage, record)}"
         for record in samples
     )
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         known = sorted(key for (key,) in con.execute(query).fetchall())
     for field in settings.fields:
         if field not in known:

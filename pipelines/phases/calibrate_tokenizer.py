@@ -9,7 +9,7 @@ from nextscale.infra.image.pixels import decode
 from nextscale.infra.networks.calibration import read_calibration
 from nextscale.infra.networks.devices import choose_device
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -116,7 +116,7 @@ def _sample_images(storage: Storage, documents: TableRecord) -> list[bytes]:
     """
     table = scan(storage, documents)
     order = f"{uniform_sql('doc_id', 0)}, doc_id"
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         ids = con.sql(
             f"SELECT doc_id FROM {table} WHERE error IS NULL AND task <> 'text' "
             f"ORDER BY {order} LIMIT {2 * NUM_IMAGES}"

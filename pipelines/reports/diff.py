@@ -6,7 +6,7 @@ from pathlib import Path
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
@@ -41,7 +41,7 @@ def diff(storage: Storage, since_s: float, output: str | None = None) -> Iterato
     earlier = {record.table: record for record in catalog.records(storage, set(VALUES), since_s)}
     current = catalog.records(storage, set(VALUES))
 
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         con.execute(_CHANGES)
         for new in current:
             old = earlier.get(new.table)

@@ -21,7 +21,7 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError, MissingExtraError
 from nextscale.infra.schema import FORGOTTEN
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import is_rejection
 from nextscale.infra.store.storage import Storage
@@ -269,7 +269,7 @@ def _with_exact_token_counts(
 
 def _pack_sections(storage: Storage, dataset: str) -> list[sections.PackSection]:
     """Return a report section for each of the dataset's pack tables."""
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         return [
             sections.pack_section(con, storage, record)
             for record in funnel.packs_of(storage, dataset)

@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.pipelines.decisions import snapshot
 from nextscale.pipelines.pages.charts import number
 from nextscale.pipelines.pages.html import format_duration
@@ -62,7 +62,7 @@ def stats_lines(recipe: Recipe, exact: bool = False) -> Iterator[str]:
 
     with (
         open_subset(storage, recipe.dataset, exact=exact) as subset,
-        catalog.connect(subset.storage, views=False) as con,
+        databases.borrow(subset.storage) as con,
     ):
         yield from funnel_lines(funnel(storage, recipe.dataset, con))
         footage = sum_footage(recipe, subset)

@@ -19,7 +19,7 @@ from dataclasses import dataclass, field, replace
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.pipelines.decisions.balance import Balance, quotas
 from nextscale.pipelines.decisions.decide import Decide, decisions_sql, prepare_cuts
 from nextscale.pipelines.decisions.rules import Rule
@@ -191,7 +191,7 @@ def what_if_lines(recipe: Recipe, changes: Sequence[str], exact: bool = False) -
     proposed = change_rules(current.config, changes)
     with (
         open_subset(recipe.storage, recipe.dataset, exact=exact) as subset,
-        catalog.connect(subset.storage, views=False) as con,
+        databases.borrow(subset.storage) as con,
     ):
         subset_scores = subset.restrict(current)
         columns = subset_scores.columns(con)

@@ -21,7 +21,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.schema import REPEATED_KEY, SAMPLES, digest, sample_id
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.part_files import part_file
 from nextscale.infra.store.storage import Storage
@@ -123,7 +123,7 @@ def assign_ids(
     """
     if not record.parts:
         return record
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         _create_views(con, storage, record, previous)
         # Rows with equal keys get distinct ids from their occurrence numbers. Only the parts in
         # which such a number changes are rewritten.

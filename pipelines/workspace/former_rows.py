@@ -2,7 +2,7 @@
 
 import duckdb
 
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.former_samples import FORMER, KINDS, select_former, write_former_rows
@@ -29,7 +29,7 @@ def remove_former_rows(storage: Storage) -> None:
     if not all_former:
         return
 
-    with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+    with databases.borrow(storage, *databases.machine_limits()) as con:
         _collect_unused_ids(con, storage, all_former)
         for table, paths in former_by_table.items():
             record = load_record(storage, table)

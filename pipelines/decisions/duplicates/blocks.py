@@ -18,7 +18,7 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 
 from nextscale.infra.arithmetic import ceil_div
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.part_files import SUFFIX
 from nextscale.infra.store.storage import Storage
@@ -158,7 +158,7 @@ def _read_members(job: Job, block: Block) -> pa.Table:
         was_kept = f"sample_id IN (SELECT sample_id FROM {results} AND representative)"
 
     memory_limit = f"{job.memory_bytes // 2**21}MiB"  # DuckDB may use half of the task's memory.
-    with catalog.connect(job.storage, memory_limit, threads=1, views=False) as con:
+    with databases.borrow(job.storage, memory_limit, threads=1) as con:
         rows = con.sql(
             f"SELECT sample_id, {job.key} AS key, {job.details}, {was_kept} AS was_kept "
             f"FROM ({part.scores}) WHERE {block.id_range} AND {job.is_member}"

@@ -19,7 +19,7 @@ import pyarrow as pa
 from nextscale.infra.config import check_range
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DUPLICATES, digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -331,7 +331,7 @@ class DuplicatesPhase(Table):
         source = self.parts[0].place.source
         key = source.modality.copy_keys().get(self.kind, KEYS[self.kind])
         copy_columns = source.modality.copy_columns(source)
-        with catalog.connect(storage, views=False) as con:
+        with databases.borrow(storage) as con:
             scores = f"SELECT * EXCLUDE (error) FROM ({scores_sql(storage, self.parts[:1])})"
             columns = con.sql(f"{scores} LIMIT 0").to_arrow_table().schema
         config.check(columns)

@@ -14,7 +14,7 @@ from functools import cached_property
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
@@ -113,7 +113,7 @@ def require_no_blocked_data(recipe: Recipe, name: str = "") -> None:
     if not stored_sql:
         return
 
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         sql = f"SELECT count(*) FROM ({blocked_sql}) SEMI JOIN ({stored_sql}) USING (sample_id)"
         [(count,)] = con.execute(sql).fetchall()
     if count:

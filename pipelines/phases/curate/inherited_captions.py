@@ -16,7 +16,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.schema import INHERITED_CAPTIONS
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables, parse_table
@@ -83,7 +83,7 @@ class InheritedCaptions(DriverTable):
     def write(self, storage: Storage) -> TableRecord:
         """Find the donors of all images, and write each part of the table."""
         writer = WholeTable(storage, self.table, self.fingerprint, INHERITED_CAPTIONS, "sample_id")
-        with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+        with databases.borrow(storage, *databases.machine_limits()) as con:
             self._find_donors(con, storage)
             con.execute(_CHOOSE_DONORS)
             parts = tuple(

@@ -20,7 +20,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import OVERRIDE, OVERRIDES, digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import leases, records
@@ -262,7 +262,7 @@ def _find_samples(
         return matches
 
     samples = scan_files(storage, [part.samples.path(part.part) for part in parts])
-    with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+    with databases.borrow(storage, *databases.machine_limits()) as con:
         con.register("wanted", pa.table({"name": list(names)}))
         rows = con.execute(_FIND_SAMPLES.format(samples=samples)).fetchall()
     for sample_id, key, captioned_key, file_index, has_repeated_key in rows:

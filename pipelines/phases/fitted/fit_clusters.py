@@ -20,7 +20,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.schema import CLUSTERS
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -191,7 +191,7 @@ def _read_captions(
     rows = [
         f"SELECT sample_id, caption FROM {scan(storage, table)}" for table in samples if table.parts
     ]
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         con.register("chosen", pa.table({"sample_id": ids}))
         result = con.execute(
             f"SELECT sample_id, left(caption, 1000) FROM ({' UNION ALL '.join(rows)}) "

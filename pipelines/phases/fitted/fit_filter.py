@@ -16,7 +16,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.schema import FILTERS, digest, uniform_sql
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
@@ -127,7 +127,7 @@ def _read_sql_labels(
     if not (operator.labels and parts):
         return labels
 
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         for value in (False, True):
             rows = con.execute(
                 f"SELECT sample_id FROM ({scores_sql(storage, parts)}) "

@@ -10,7 +10,7 @@ import pyarrow.parquet as pq
 from numpy.typing import NDArray
 
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -72,7 +72,7 @@ def choose_ids(storage: Storage, tables: Sequence[TableRecord], limit: int, seed
     if not rows:
         return []
 
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         chosen = con.execute(
             f"SELECT sample_id FROM ({' UNION ALL '.join(rows)}) WHERE error IS NULL "
             f"ORDER BY {uniform_sql('sample_id', seed)}, sample_id LIMIT {limit}"

@@ -23,7 +23,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import HELD_OUT, digest, uniform_sql
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.part_files import SUFFIX, encode
 from nextscale.infra.store.storage import Storage, content_digest
@@ -108,7 +108,7 @@ class HeldOutTable(DriverTable):
         Raises:
             ConfigError: A custom split key is null for all samples.
         """
-        with catalog.connect(storage, *catalog.machine_limits(), views=False) as con:
+        with databases.borrow(storage, *databases.machine_limits()) as con:
             # This creates the SQL table `links` in `con`, which `_select_roles` reads.
             _create_links(con, storage, self.splits)
             _choose_samples(con, storage, self.table)

@@ -22,7 +22,7 @@ import pyarrow as pa
 from numpy.typing import NDArray
 
 from nextscale.infra.schema import digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -148,7 +148,7 @@ def _compare(
             pending.append((number, block_hash))
             tasks.append((storage, block, list(files)))
 
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         columns = "doc_id VARCHAR, repeat BIGINT, version UBIGINT"
         con.execute(f"CREATE TEMP TABLE only_packed ({columns})")
         con.execute(f"CREATE TEMP TABLE only_tokens ({columns}, row BIGINT, block BIGINT)")

@@ -12,7 +12,7 @@ from typing import Any
 
 from nextscale import __version__
 from nextscale.infra.cards import public_name
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.accounting import current_account
@@ -208,7 +208,7 @@ def _count_licences(storage: Storage, folder: str, sample_files: Sequence[str]) 
     versions = scan_files(storage, own_parquet_files(storage, f"{folder}/{VERSIONS}"))
     plan = scan_files(storage, own_parquet_files(storage, f"{folder}/plan"))
     samples = scan_files(storage, sample_files, by_name=True)
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         # Only a document's first repeat counts, because later ones may be appended to the packs.
         rows = con.execute(f"""
             WITH packed AS (

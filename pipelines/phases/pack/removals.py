@@ -1,8 +1,9 @@
 """Explain how many documents each component of a mixture loses, and at which step."""
 
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -64,8 +65,10 @@ def count_removals(
         f"WHEN {condition} THEN {{'place': {place}, 'name': {name}}}"
         for place, (condition, name) in enumerate(steps)
     )
-    limits = catalog.machine_limits()
-    with catalog.connect(storage, *limits, views=bool(exclude), query=cases) as con:
+    limits = databases.machine_limits()
+    # Only `exclude` reads views.
+    connect = partial(catalog.connect, query=cases) if exclude else databases.borrow
+    with connect(storage, *limits) as con:
         rows = con.sql(f"""
             SELECT CASE {cases} END AS step, count(*)
             FROM {tokens} AS tokens LEFT JOIN (

@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import literal, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import traces
@@ -104,7 +104,7 @@ def find_unused(
         ANTI JOIN ({used_ids_sql(storage, used)}) USING (doc_id)
         ORDER BY part
     """
-    with catalog.connect(storage, *catalog.machine_limits(), query=query) as con:
+    with catalog.connect(storage, *databases.machine_limits(), query=query) as con:
         con.execute(f"CREATE TEMP TABLE unused AS {query}")
         for block in split_blocks(component):
             last_part = block.first_part + len(block.component.tokens.parts) - 1

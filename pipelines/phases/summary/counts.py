@@ -13,7 +13,7 @@ from typing import NamedTuple
 import duckdb
 
 from nextscale.infra.schema import digest
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.sql.results import ERROR_REASON, is_loss, is_rejection
 from nextscale.infra.store.storage import Storage
@@ -257,5 +257,5 @@ def _version_of_parts(tables: Sequence[TableRecord], selections: Sequence[TableR
 
 def _count_in_task(storage: Storage, outcomes: Sequence[TableRecord]) -> Counts:
     """Run `count_rows` with a single-threaded connection, as one of many parallel tasks."""
-    with catalog.connect(storage, threads=1, views=False) as con:
+    with databases.borrow(storage, threads=1) as con:
         return count_rows(con, storage, outcomes)

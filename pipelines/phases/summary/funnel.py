@@ -12,7 +12,7 @@ import duckdb
 import pyarrow as pa
 
 from nextscale.infra.schema import FORGOTTEN, NO_CLIP, OVERRIDE
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import quote, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -87,7 +87,7 @@ def funnel(
     if is_large(tables[0]):
         parts = [part.counts for part in count_parts(storage, tables)]
     else:
-        with nullcontext(con) if con else catalog.connect(storage, views=False) as con:
+        with nullcontext(con) if con else databases.borrow(storage) as con:
             parts = [count_rows(con, storage, tables)]
 
     decisions: Counter[tuple[str, str | None]] = Counter()

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from nextscale.infra.schema import PACK_LIMITS
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan, scan_without_media
 from nextscale.infra.sql.results import ERROR_REASON
 from nextscale.infra.store.storage import Storage
@@ -239,7 +239,7 @@ def _missing_texts(recipe: Recipe, subset: Subset) -> Iterator[str]:
     storage = subset.storage
     captions = load_existing(storage, Tables.CAPTIONS.of(recipe.dataset))
     documents = load_existing(storage, Tables.DOCUMENTS.of(recipe.dataset))
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         [(count,)] = con.execute(
             f"SELECT count(*) FROM {scan_without_media(storage, documents)} WHERE error IS NULL "
             f"AND sample_ids[1] IN (SELECT sample_id FROM {scan(storage, captions)} "

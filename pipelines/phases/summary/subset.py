@@ -25,7 +25,7 @@ import pyarrow.parquet as pq
 
 from nextscale.infra.arithmetic import ceil_div
 from nextscale.infra.schema import FRAMES, SIGNATURES
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.sql.results import has_only_embeddings, input_tables
 from nextscale.infra.store.part_files import part_file, without_media
@@ -343,7 +343,7 @@ def _steps_sql(storage: Storage, outcomes: Sequence[TableRecord]) -> str:
 
 def _lowest_ids(storage: Storage, rows: str) -> list[tuple[str, list[str]]]:
     """Return each category in the SQL query ``rows`` with its `NUM_EXAMPLES` lowest sample ids."""
-    with catalog.connect(storage, threads=1, views=False) as con:
+    with databases.borrow(storage, threads=1) as con:
         query = f"SELECT category, min(sample_id, {NUM_EXAMPLES}) FROM ({rows}) GROUP BY category"
         return con.execute(query).fetchall()
 

@@ -12,7 +12,7 @@ from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels
 from nextscale.infra.schema import uniform_sql
 from nextscale.infra.sequence.schedules import Schedule, Schedules, parse_schedule
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import literal, scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import TableRecord
@@ -108,7 +108,7 @@ def find_images(
         parts = tuple(part for part in documents.parts if part.origin in part_names)
         documents = replace(documents, parts=parts or documents.parts)
 
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         table_scan = scan(storage, tokens)
         doc_ids = _choose_documents(con, table_scan, tokens, ids, num_documents, seed)
 

@@ -18,7 +18,7 @@ import pyarrow.compute as pc
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.image.pixels import DecodeError, Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR_TYPE
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.tables import records
 from nextscale.infra.tables.names import Tables
 from nextscale.infra.tables.records import TableRecord
@@ -285,7 +285,7 @@ def search(
 
     searcher = Searcher(recipe)
     decided = snapshot.decided(recipe.storage, recipe.dataset, recipe.sources)
-    with catalog.connect(recipe.storage, *catalog.machine_limits()) as con:
+    with catalog.connect(recipe.storage, *databases.machine_limits()) as con:
         rows = samples_sql(con, decided)
         allowed = None
         if where:

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 
 from nextscale.infra.schema import WORKSPACE
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.names import Tables
@@ -27,7 +27,7 @@ def affected_downloads(storage: Storage, removal: Removal) -> dict[str, Ranges]:
     with_gaps: dict[str, Ranges] = {}
     if files:
         samples = scan_files(storage, files, by_name=True)
-        with catalog.connect(storage, views=False) as con:
+        with databases.borrow(storage) as con:
             sql = f"""
                 SELECT uri, list(DISTINCT ["offset", length]) FROM (
                     SELECT unnest(downloads, recursive := true) FROM {samples}

@@ -17,7 +17,7 @@ import pyarrow as pa
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import SAMPLES
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.contents import current_content_files, select_contents
 from nextscale.infra.sql.queries import literal, quote, scan_files
 from nextscale.infra.sql.results import score_names
@@ -70,7 +70,7 @@ def open_stored(storage: Storage, query: str = "", dataset: str = "") -> Iterato
         ConfigError: The workspace has no samples.
     """
     query = f"samples videos duplicates {query}"
-    with catalog.connect(storage, *catalog.machine_limits(), query=query, dataset=dataset) as con:
+    with catalog.connect(storage, *databases.machine_limits(), query=query, dataset=dataset) as con:
         files = []
         for table in catalog.table_paths(storage, _KINDS):
             files += list_stored_files(storage, table)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import duckdb
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import quote, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -101,8 +101,8 @@ def compare_rows(label: str, left: StoredTable, right: StoredTable) -> list[str]
     ``label`` is what the lines call the rows. The list is empty if the tables are equal.
     """
     with (
-        catalog.connect(left.storage, views=False) as con,
-        catalog.connect(right.storage, views=False) as right_con,
+        databases.borrow(left.storage) as con,
+        databases.borrow(right.storage) as right_con,
     ):
         left_columns = con.sql(f"FROM {left.scan} LIMIT 0").columns
         right_columns = right_con.sql(f"FROM {right.scan} LIMIT 0").columns

@@ -13,7 +13,7 @@ import duckdb
 
 from nextscale.infra.errors import ConfigError, PackError
 from nextscale.infra.schema import uniform_sql
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan, scan_files
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -229,7 +229,7 @@ def find_errors(storage: Storage, phase: PackPhase, checked: Counter[str]) -> It
         yield message
 
     try:
-        with catalog.connect(storage, views=False) as con:
+        with databases.borrow(storage) as con:
             has_mixed_versions = create_views(con, storage, phase)
             for message in compare_plan(con, phase, is_appended=has_mixed_versions):
                 is_intact = False

@@ -1,16 +1,18 @@
 """Views contain complete tables only, and the connection can only read the workspace."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import duckdb
 import pyarrow as pa
 import pytest
 
 from nextscale.infra.schema import ERROR, FRAMES, SAMPLES, TOKENS
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, catalog_file
 from nextscale.infra.sql.catalog_file import write_catalog
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
+from nextscale.infra.tables.records import Part, TableRecord, save_record
 from tests.infra.example_tables import BAD, candidate, fill, put, rows
 
 
@@ -272,3 +274,37 @@ def test_a_damaged_table_does_not_keep_the_catalog_from_being_written(tmp_path: 
     [decisions] = [record for record in catalog.records(storage) if record.table == "decisions/d"]
     storage.write(decisions.path(0), b"This is not a Parquet file.")
     assert 'COMMENT ON VIEW "samples"' in Path(write_catalog(storage)).read_text()
+
+
+def write_decisions(storage: Storage, file: str, columns: dict[str, list]) -> None:
+    """Replace the table `decisions/d` by one file with these columns."""
+    table = pa.table({"sample_id": ["a"], **columns})
+    storage.write_rows(f"decisions/d/{file}", table)
+    record = TableRecord("decisions/d", file, "spec", "sample_id", (Part(file, 1, version=file),))
+    save_record(storage, record)
+
+
+def test_comments_are_reused_until_a_column_changes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    storage = Storage(str(tmp_path / "owner's"))
+    list_columns = Mock(wraps=catalog_file._list_columns)
+    monkeypatch.setattr(catalog_file, "_list_columns", list_columns)
+
+    def commented_columns() -> list[str]:
+        with duckdb.connect() as con:
+            con.execute(Path(write_catalog(storage)).read_text())
+            query = "FROM duckdb_columns() SELECT column_name WHERE comment IS NOT NULL"
+            return sorted(name for (name,) in rows(con, query))
+
+    write_decisions(storage, "first.pq", {"status": ["kept"]})
+    assert commented_columns() == ["dataset", "sample_id", "status"]
+    write_decisions(storage, "second.pq", {"status": ["rejected"]})
+    assert commented_columns() == ["dataset", "sample_id", "status"]
+    assert "second.pq" in storage.read("catalog.sql").decode()
+    assert list_columns.call_count == 1
+
+    # A comment on the column that has gone would be an error.
+    write_decisions(storage, "third.pq", {"repeats": [1]})
+    assert commented_columns() == ["dataset", "repeats", "sample_id"]
+    assert list_columns.call_count == 2

@@ -14,7 +14,7 @@ from PIL import Image, ImageEnhance, ImageOps
 
 from nextscale.infra.image.pixels import Pixels, decode, to_struct
 from nextscale.infra.schema import ERROR
-from nextscale.infra.sql.catalog import connect
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.operators.image.image_embedding import ImageEmbedding
 
@@ -116,7 +116,7 @@ def test_the_store_and_duckdb_read_half_precision(
     batch = carried(table([images[0], None]))
     rows = batch.select(["embedding"]).append_column("sample_id", pa.array(["a", "b"]))
     storage.write_part("part.parquet", rows, rows.schema, "sample_id")
-    with connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         lengths_and_norms = con.sql(
             f"SELECT len(embedding), list_sum(list_transform(embedding, lambda x: x * x)) "
             f"FROM read_parquet('{storage.path('part.parquet')}') ORDER BY sample_id"

@@ -17,7 +17,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from nextscale.infra.schema import DECISIONS, DUPLICATES, ERROR, SAMPLES, sample_id, uniform
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, load_record
 from nextscale.pipelines.decisions.balance import Balance
@@ -484,8 +484,8 @@ def test_small_sources_share_connections(
     rows = {f"s{number}": make_rows(1, 4, f"s{number}") for number in range(33)}
     config = Decide(rules=(Rule(name="best", top=0.5, by="clarity"),), balance=Balance(cap=5))
     monkeypatch.setattr("nextscale.pipelines.decisions.decide.ROWS_PER_TASK", rows_per_task)
-    connect = Mock(wraps=catalog.connect)
-    monkeypatch.setattr(catalog, "connect", connect)
+    connect = Mock(wraps=databases.borrow)
+    monkeypatch.setattr(databases, "borrow", connect)
 
     in_tasks = decided(tmp_path / "tasks", rows, config, per_part=4)
     # The driver has one connection. Cut-offs, fingerprints and decisions each need a pass of tasks.

@@ -8,7 +8,7 @@ import pytest
 
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DUPLICATES
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.sql.queries import scan
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
@@ -122,7 +122,7 @@ def test_the_snapshot_includes_duplicates_and_captions(curated: ImageRecipe) -> 
     assert rules(storage, "mixed") == duplicate_rules
 
     # The SQL of each snapshot reproduces its stored table.
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         for snapshot, record in ((scored, score_record), (captioned, caption_record)):
             failures = prepare_cuts(con, storage, snapshot.parts, snapshot.config)
             sql = decisions_sql(storage, snapshot.parts, snapshot.config, failures)

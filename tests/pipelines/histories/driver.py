@@ -2,26 +2,23 @@
 
 import hashlib
 import io
-import itertools
 import json
 import os
 import re
 import signal
 import tarfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr, redirect_stdout
 from functools import cache
 from pathlib import Path
 from unittest.mock import patch
 
-import duckdb
 import pyarrow as pa
 import pyarrow.parquet as pq
 
 import nextscale
 from nextscale.infra.sequence.segments import Text
-from nextscale.infra.sql import catalog
-from nextscale.infra.sql.queries import KEEP_TRY
+from nextscale.infra.sql import catalog, databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import forgotten
 from nextscale.infra.tables.records import load_record
@@ -64,22 +61,6 @@ _MODEL = {"hidden_size": 8, "intermediate_size": 8, "num_layers": 1}
 _MODEL |= {"num_heads": 1, "num_kv_heads": 1, "head_dim": 8}
 
 
-def _connect_quickly(real_connect: Callable) -> Callable:
-    """Return a `catalog.connect` that attaches an empty database, as opening one takes 50 ms."""
-    numbers = itertools.count()
-    shared = duckdb.connect(config={"threads": 1, **KEEP_TRY})
-
-    def connect(storage, *limits, views=True, **options):
-        if views:
-            return real_connect(storage, *limits, **options)
-        name = f"database_{next(numbers)}"
-        connection = shared.cursor()
-        connection.execute(f"ATTACH ':memory:' AS {name}; USE {name}")
-        return connection
-
-    return connect
-
-
 @contextmanager
 def small_limits() -> Iterator[None]:
     """Give a dozen rows several parts and shards, and skip work that cannot change results."""
@@ -90,11 +71,9 @@ def small_limits() -> Iterator[None]:
         (write_shards, "PACKS_PER_SHARD", 2),
         (session, "MIN_SECONDS", float("inf")),
         (session, "has_local_gpus", lambda: False),
-        (catalog, "machine_limits", lambda: ("1GB", 1)),
-        (catalog, "connect", _connect_quickly(catalog.connect)),
+        (databases, "machine_limits", lambda: ("1GB", 1)),
         (run, "loss_lines", lambda recipe: [""]),
         (text, "identity", cache(text.identity)),
-        (cli, "create_commands", cache(cli.create_commands)),
         (os, "fsync", lambda descriptor: None),
     )
     with ExitStack() as stack:
@@ -318,7 +297,7 @@ class Driver:
         queries["given"] = "SELECT sample_id, caption FROM samples"
         if load_record(self.storage, f"held_out/{DATASET}"):
             queries["held_out"] = f"FROM held_out {own}"
-        with catalog.connect(self.storage, views=False) as con:
+        with databases.borrow(self.storage) as con:
             for view in catalog.make_views(self.storage, " ".join(queries.values())):
                 con.execute(view.statement)
             views = {

@@ -7,7 +7,7 @@ from typing import Any
 import pyarrow as pa
 
 from nextscale.infra.schema import CAPTIONS
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables import records
 from nextscale.infra.tables.records import Part, TableRecord
@@ -22,7 +22,7 @@ def section(storage: Storage, rows: list[dict[str, Any]]) -> CaptionSection:
     part = Part("v/part-00000.parquet", len(rows))
     record = TableRecord("captions/d", "f", "r", "sample_id", (part,))
     records.finish(storage, record, {}, (), time.time())
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         return caption_section(con, storage, record)
 
 

@@ -8,7 +8,7 @@ import pyarrow as pa
 import pytest
 
 from nextscale.infra.errors import ConfigError
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.sql.queries import scan
 from nextscale.pipelines.decisions.balance import Balance
 from nextscale.pipelines.decisions.decide import Decide, Decision, decide
@@ -113,7 +113,7 @@ def test_predicted_counts_equal_the_counts_of_a_real_run(
     # Predicting the outcome must not create or delete any file of the workspace.
     files = sorted(Path(curated.workspace).rglob("*"))
     config = change_rules(replace(snapshot.config, balance=balance), changes)
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         outcome = count_outcome(con, snapshot, config)
     assert sorted(Path(curated.workspace).rglob("*")) == files
 
@@ -123,7 +123,7 @@ def test_predicted_counts_equal_the_counts_of_a_real_run(
     # The prediction ends at the step "selected", so later steps are cut off.
     steps = steps[: [name for name, _ in steps].index("selected") + 1]
     assert [step for step in outcome.steps(config.rules) if step[0] != "with repeats"] == steps
-    with catalog.connect(storage, views=False) as con:
+    with databases.borrow(storage) as con:
         if config.balance is not None:
             counts = topics(con, decided(storage, dataset, curated.sources))
             assert {t.topic: t.passed for t in counts} == outcome.passed

@@ -10,7 +10,7 @@ import pytest
 from nextscale.infra.errors import ConfigError
 from nextscale.infra.schema import DECISIONS, TOKENS
 from nextscale.infra.sequence.segments import Counts
-from nextscale.infra.sql import catalog
+from nextscale.infra.sql import databases
 from nextscale.infra.store.storage import Storage
 from nextscale.infra.tables.records import Part, TableRecord, save_record
 from nextscale.packing.cost import Coefficients, cost
@@ -104,7 +104,7 @@ def test_repeats_and_totals_equal_a_computation_in_python(tmp_path, num_stages):
         usable = [row["error"] is None and row["task"] in (tasks or (row["task"],)) for row in rows]
 
         # The table only lists documents whose repeats differ from the default. Parts have 17 rows.
-        with catalog.connect(storage, views=False) as con:
+        with databases.borrow(storage) as con:
             create_repeats_table(con, storage, component, 0)
             listed_repeats = con.sql(
                 "SELECT 17 * part + token_row, 3 * repeats FROM repeats_0"
