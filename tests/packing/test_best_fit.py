@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from nextscale.packing.best_fit import best_fit, pack_window
+from nextscale.packing.best_fit import MAX_CARRIES, MAX_EMPTIED, best_fit, pack_window
 
 CAPACITY = 1_000
 items = st.lists(st.tuples(st.integers(0, CAPACITY), st.integers(1, CAPACITY)), min_size=1)
@@ -108,3 +108,19 @@ def test_compiled_code_gives_the_same_bins(monkeypatch: pytest.MonkeyPatch) -> N
     interpreted = best_fit(first, second, CAPACITY)
     monkeypatch.setattr("nextscale.packing.best_fit.MIN_COMPILED", 0)
     assert np.array_equal(best_fit(first, second, CAPACITY), interpreted)
+
+
+def test_only_badly_filled_bins_with_recent_items_are_emptied() -> None:
+    # Each item needs its own bin. A bin is full if either size reaches 99% of the capacity.
+    first = np.array([990, 989, 600, 600, 600])
+    second = np.array([600, 989, 990, 600, 600])
+    num_carries = np.array([0, 0, 0, MAX_CARRIES - 1, MAX_CARRIES], np.int8)
+    bins = pack_window(first, second, CAPACITY, num_carries, is_last=False)
+    assert bins.tolist() == [0, -1, 1, -1, 2]
+
+
+def test_only_the_last_bins_of_a_window_are_emptied() -> None:
+    # Each item needs its own bin, and fills it badly.
+    sizes = np.full(3 + MAX_EMPTIED, 600)
+    bins = pack_window(sizes, sizes, CAPACITY, np.zeros(len(sizes), np.int8), is_last=False)
+    assert bins.tolist() == [0, 1, 2, *[-1] * MAX_EMPTIED]

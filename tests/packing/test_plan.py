@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from nextscale.packing.best_fit import MAX_CARRIES
 from nextscale.packing.blend import blend
 from nextscale.packing.plan import MANIFEST, plan_windows
 from nextscale.packing.strategies import Packing, Strategy
@@ -150,6 +151,25 @@ def test_documents_of_badly_filled_packs_move_to_the_next_window() -> None:
     assert num_packs([600] * 1_000) == 1_000
 
 
+def test_a_document_moves_to_later_windows_only_a_limited_number_of_times() -> None:
+    # Each window adds one short document, so no pack ever becomes full.
+    packing = Packing("fixed_length", 1_000, window=1)
+    packed = planned([table_of([(10, 1.0, 0)] * 10)], packing, float("inf"))
+
+    # A pack is closed when its first document has moved `MAX_CARRIES` times.
+    expected = [row // (MAX_CARRIES + 1) for row in range(10)]
+    assert packed.sort_by("extra")["pack"].to_pylist() == expected
+
+
+@pytest.mark.parametrize("window", [1, 2, 4, 7, 14])
+def test_padded_batches_continue_across_windows(window: int) -> None:
+    packing = Packing("batch_padding", 1_000, batch_size=3, window=window)
+    packed = planned([table_of([(10, 1.0, 0)] * 14)], packing, float("inf"))
+    packed = packed.sort_by("extra")
+    assert packed["extra"].to_pylist() == list(range(14))
+    assert packed["pack"].to_pylist() == [row // 3 for row in range(14)]
+
+
 def test_components_are_spread_evenly_over_packs() -> None:
     rng = np.random.default_rng(0)
     # Each of the four windows has the same number of documents of each component.
@@ -267,3 +287,11 @@ def test_a_document_with_an_invalid_cost_or_too_many_tokens_raises_an_error() ->
     ):
         with pytest.raises(ValueError, match=message):
             list(plan_windows([table_of([(5, 1.0, 0), row])], packing, 400.0))
+
+
+def test_a_document_may_have_from_one_token_to_the_token_cap() -> None:
+    packing = Packing("fixed_length", 100)
+    [packed] = plan_windows([manifest([1, 100], [1.0, 1.0])], packing, 400.0)
+    assert packed["pack"].to_pylist() == [0, 1]
+    with pytest.raises(ValueError, match="document d0 has 0 tokens"):
+        list(plan_windows([manifest([0], [1.0])], packing, 400.0))
