@@ -32,6 +32,13 @@ def test_a_noise_rate_of_zero_gives_the_plain_encoding() -> None:
     assert not encoded.sampled.any()
 
 
+def test_sampling_from_a_single_candidate_gives_the_plain_encoding() -> None:
+    quantizer, features, ids = noisy(1)
+    encoded = encode(quantizer, features, GRIDS, ids, Correction(rate=1, top_k=1))
+    assert encoded.sampled.all()
+    assert np.array_equal(encoded.input_codes, quantizer.encode(features, GRIDS).numpy())
+
+
 def test_the_rate_is_the_share_of_sampled_codes_and_fewer_codes_change() -> None:
     quantizer, features, ids = noisy(8)
     encoded = encode(
@@ -160,7 +167,16 @@ def test_input_codes_reconstruct_no_worse_than_target_codes(
     assert errors["input"] <= errors["target"]
 
 
-@pytest.mark.parametrize("wrong", [{"rate": 1.5}, {"top_k": 0}, {"temperature": 0.0}])
+@pytest.mark.parametrize(
+    "wrong",
+    [
+        {"rate": 1.5},
+        {"top_k": 0},
+        {"temperature": 0.0},
+        {"max_flipped": -0.1},
+        {"max_flipped": 1.1},
+    ],
+)
 def test_impossible_settings_are_rejected(wrong: dict[str, float]) -> None:
     # The message names the invalid setting.
     with pytest.raises(ConfigError, match=next(iter(wrong))):

@@ -105,6 +105,14 @@ def test_later_scales_correct_flipped_bits():
     assert corrected_error < 0.8 * uncorrected_error
 
 
+def test_no_bits_are_flipped_if_max_flipped_is_zero():
+    schedule = Mosaic.schedules.nearest(1, 1, 128)
+    correction = Correction(rate=1, max_flipped=0)
+    encoded = extract(Mosaic().load(CPU), [seeded_image(128, 128)], ["a"], schedule, correction)
+    assert encoded.sampled.all()
+    assert np.array_equal(encoded.input_codes, encoded.target_codes)
+
+
 def test_a_tokenizer_with_other_schedules_has_another_id():
     # This subclass has the same name as `Mosaic`, and differs only in its schedules.
     other_tokenizer = type("Mosaic", (Mosaic,), {"schedules": Schedules({64: [square(1, 4)]})})()
