@@ -4,12 +4,23 @@ from collections import Counter
 from fractions import Fraction
 from typing import Any
 
+import pyarrow as pa
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from nextscale.infra.errors import ConfigError
-from nextscale.pipelines.decisions.balance import Balance, check_topics, quotas, target_repeats
+from nextscale.infra.schema import uniform
+from nextscale.infra.sql.queries import connect_in_memory
+from nextscale.pipelines.decisions.balance import (
+    Balance,
+    absent_topics,
+    check_topics,
+    prepare_quota,
+    quotas,
+    repeats_sql,
+    target_repeats,
+)
 
 TOPICS = ("human", "landscape", "food", "o'hare")
 
@@ -22,6 +33,8 @@ TOPICS = ("human", "landscape", "food", "o'hare")
         ({"temperature": 0.5}, "temperature is 0.5"),
         ({"temperature": float("nan")}, "temperature is nan"),
         ({"cap": 0}, "cap is 0"),
+        ({"share": 1.5}, "share is 1.5"),
+        ({"share": 0.5, "cap": 5}, "share and cap exclude each other"),
         ({"target": {"a": -0.1}}, "target: a is -0.1"),
         ({"target": {"a": 0.8, "b": 0.3}}, "target: the sum of the fractions is 1.1"),
         ({"target": {"a": 0.8}, "max_repeats": 0}, "max_repeats is 0"),
@@ -113,6 +126,49 @@ def test_the_scarcest_topic_limits_the_rows_of_all_other_topics() -> None:
         "food": 0,
         "o'hare": 0,
     }
+
+
+def test_a_temperature_flattens_the_topic_sizes_that_the_keep_rates_leave() -> None:
+    counts = {"human": 3_600, "landscape": 100, "food": 400, "o'hare": 50}
+    balance = Balance(keep_rates={"human": 0.25, "o'hare": 0.0}, temperature=2.0)
+    sizes = {topic: quota.rate * counts[topic] for topic, quota in quotas(balance, counts).items()}
+    # The rates leave 900, 100 and 400 rows, whose square roots are in the ratio 3 : 1 : 2.
+    assert sizes == pytest.approx({"human": 300, "landscape": 100, "food": 200, "o'hare": 0})
+
+
+def select_repeats(balance: Balance, ids_by_topic: dict[str, list[str]]) -> dict[str, int]:
+    """Return the repeats that the SQL queries of balancing give to each id."""
+    rows = [
+        {"topic": topic, "sample_id": id_} for topic, ids in ids_by_topic.items() for id_ in ids
+    ]
+    with connect_in_memory() as con:
+        con.register("passed", pa.Table.from_pylist(rows))
+        prepare_quota(con, "FROM passed", balance)
+        assert absent_topics(con, balance) == []
+        sql = f"SELECT sample_id, {repeats_sql(balance)} FROM passed LEFT JOIN quota USING (topic)"
+        return dict(con.execute(sql).fetchall())
+
+
+def test_keep_rates_and_the_cap_keep_the_rows_with_the_lowest_random_numbers() -> None:
+    balance = Balance(keep_rates={"food": 0.25}, cap=15, seed=3)
+    food_ids = [f"food {number}" for number in range(40)]
+    human_ids = [f"human {number}" for number in range(40)]
+    kept_ids = [id_ for id_ in food_ids if uniform(id_, 3) < 0.25]
+    assert 0 < len(kept_ids) < 15
+    kept_ids += sorted(human_ids, key=lambda id_: uniform(id_, 3))[:15]
+
+    repeats = select_repeats(balance, {"food": food_ids, "human": human_ids})
+    assert repeats == {id_: int(id_ in kept_ids) for id_ in food_ids + human_ids}
+
+
+def test_a_share_is_rounded_up_and_removes_rows_from_the_largest_topic() -> None:
+    food_ids = [f"food {number}" for number in range(3)]
+    human_ids = [f"human {number}" for number in range(18)]
+    # Half of the 21 rows is rounded up to 11 rows.
+    kept_ids = food_ids + sorted(human_ids, key=lambda id_: uniform(id_, 0))[:8]
+
+    repeats = select_repeats(Balance(share=0.5), {"food": food_ids, "human": human_ids})
+    assert repeats == {id_: int(id_ in kept_ids) for id_ in food_ids + human_ids}
 
 
 def test_a_balance_with_an_unknown_topic_is_refused() -> None:
