@@ -19,7 +19,8 @@ from nextscale.pipelines.engine.job import make_job
 from nextscale.pipelines.engine.phase import Phase
 from nextscale.pipelines.engine.phase_spec import InputPart
 from nextscale.pipelines.engine.pool import Pool, Retry
-from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST
+from nextscale.pipelines.engine.reuse import split_part
+from nextscale.pipelines.engine.row_inputs import FILE_VERSION, INPUT_DIGEST, path_of, row_versions
 from nextscale.pipelines.engine.table import materialize
 from nextscale.pipelines.engine.workers import UnitWorker
 
@@ -192,6 +193,100 @@ def test_failed_rows_are_computed_again_only_by_a_retry(update: Any, tmp_path: P
     assert [part.num_failed for part in retried.parts] == [2, 0]
     assert retried.fingerprint == update(storage, more_files)[0].fingerprint
     assert retried.version != record.version
+
+
+def test_only_rows_that_have_failed_in_this_phase_count_as_retried(
+    update: Any, tmp_path: Path
+) -> None:
+    storage = Storage(str(tmp_path))
+    files = {"0": File(1, "a"), "2": File(1, "b"), "4": File(1, "c", "bad")}
+    update(storage, files, broken=["0"])
+
+    # Row 4 has failed in an earlier phase, and row 6 is new.
+    phase = Phase("t", "id", SCHEMA, Files(files | {"6": File(1, "d")}), 2, (Read(),), Pool(), ())
+    split = split_part(make_job(storage, phase, Retry()), 0)
+    assert split.retried.to_pylist() == ["0"]
+    assert split.rows["id"].to_pylist() == ["0", "6"]
+
+
+def test_the_version_of_a_row_covers_its_content_and_the_operators(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+
+    def compute_versions(files: dict[str, File], **spec: int) -> list[int]:
+        phase = Phase("t", "id", SCHEMA, Files(files), 1, (Read(),), Pool(), (), spec)
+        return row_versions(storage, materialize(storage, phase), 0).to_pylist()
+
+    # Both files get a new version, but only the content of the second file changes.
+    old_versions = compute_versions({"0": File(1, "a"), "2": File(1, "b")})
+    files = {"0": File(2, "a"), "2": File(2, "c")}
+    new_versions = compute_versions(files)
+    assert new_versions[0] == old_versions[0]
+    assert new_versions[1] != old_versions[1]
+
+    # With another setting, the same inputs may give other values.
+    assert set(compute_versions(files, threshold=1)).isdisjoint(new_versions)
+
+
+def test_rows_without_stored_digests_have_the_version_zero(update: Any, tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    record, _ = update(storage, {"0": File(1, "a"), "2": File(1, "b")})
+    storage.remove(path_of(record.path(0)))
+    assert row_versions(storage, record, 0).to_pylist() == [0, 0]
+
+
+@dataclass(frozen=True)
+class Slices(Files):
+    """The slices of one source part. Each slice is a string of one-digit ids."""
+
+    slices: tuple[str, ...] = ()
+
+    def part(self, number: int) -> InputPart:
+        # A change in any slice makes all slices outdated.
+        return InputPart(f"s/0/{number}of{len(self.slices)}", self.slices)
+
+    def _in(self, part: int) -> dict[str, File]:
+        return {name: self.files[name] for name in self.slices[part]}
+
+
+def update_slices(storage: Storage, *slices: str) -> tuple[TableRecord, list[str]]:
+    """Update a table of `Slices`, check its rows, and return its record and the computed ids."""
+    files = {name: File(1, f"content {name}") for name in "".join(slices)}
+    operator = Read()
+    phase = Phase("t", "id", SCHEMA, Slices(files, slices), len(slices), (operator,), Pool(), ())
+    record = materialize(storage, phase)
+    for part, names in enumerate(slices):
+        values = storage.read_table(record.path(part))["v"].to_pylist()
+        assert values == [f"content {name}" for name in names]
+    return record, sorted(operator.seen)
+
+
+@pytest.mark.parametrize(
+    ("old_slices", "new_slices", "computed_ids"),
+    [
+        pytest.param(("01", "23"), ("012", "34"), ["4"], id="moved"),
+        pytest.param(("01", "23"), ("23", "01"), [], id="swapped"),
+        pytest.param(("01", ""), ("01",), [], id="merged"),
+        pytest.param(("0123",), ("02", "13"), [], id="divided"),
+    ],
+)
+def test_a_row_is_reused_in_another_slice(
+    tmp_path: Path,
+    old_slices: tuple[str, ...],
+    new_slices: tuple[str, ...],
+    computed_ids: list[str],
+) -> None:
+    storage = Storage(str(tmp_path))
+    update_slices(storage, *old_slices)
+    assert update_slices(storage, *new_slices)[1] == computed_ids
+
+
+def test_an_outdated_part_keeps_its_file_unless_its_rows_change(tmp_path: Path) -> None:
+    storage = Storage(str(tmp_path))
+    old_record, _ = update_slices(storage, "01", "23")
+    new_record, _ = update_slices(storage, "01", "2")
+    assert new_record.parts[0].fingerprint != old_record.parts[0].fingerprint
+    assert new_record.path(0) == old_record.path(0)
+    assert new_record.path(1) != old_record.path(1)
 
 
 def test_a_retry_skips_rejected_rows(tmp_path: Path) -> None:
