@@ -96,6 +96,15 @@ def test_the_most_specific_name_wins_and_a_whole_path_means_one_file(put, worksp
     )
 
 
+def test_a_name_with_its_extension_wins_over_its_stem(tmp_path):
+    rows = [{"file_name": name, "caption": name} for name in ("1", "1.jpg", "2.jpg", "2")]
+    source = Storage(str(tmp_path / "source"))
+    for name, data in {"1.jpg": b"a", "a/2.jpg": b"b", "t.jsonl": lines(*rows)}.items():
+        source.write(name, data)
+    samples = joined(source.root, tmp_path / "workspace", {"path": "t.jsonl"})
+    assert captions(samples) == {"1.jpg": "1.jpg", "a/2.jpg": "2.jpg"}
+
+
 @pytest.mark.parametrize("kind", ["folder", "webdataset"])
 def test_a_name_of_several_samples_is_an_error_in_any_row(put, workspace, kind):
     files = {"a/7.jpg": b"a", "b/7.jpg": b"b"}
