@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Lock, Thread
+from threading import Condition, Thread
 
 ROBOTS = b"User-agent: *\nDisallow: /closed/\n\nUser-agent: nextscale\nDisallow: /no-ai/\n"
 
@@ -21,9 +21,10 @@ class Server(ThreadingHTTPServer):
         self.requests = Counter[str]()
         self.redirects: dict[str, str] = {}  # the target by path
         self.robots: bytes | int = ROBOTS  # or an HTTP status
-        self.lock = Lock()
+        self.lock = Condition()
         self.active = 0
         self.most_active = 0
+        self.min_overlap = 1  # Requests for `/busy` wait until `most_active` reaches this number.
         self.recent: list[float] = []  # times of answers to `/few-at-once`
 
     @property
@@ -35,6 +36,8 @@ class Server(ThreadingHTTPServer):
         with self.lock:
             self.active += 1
             self.most_active = max(self.active, self.most_active)
+            self.lock.notify_all()
+            self.lock.wait_for(lambda: self.most_active >= self.min_overlap, timeout=60)
         time.sleep(0.05)
         with self.lock:
             self.active -= 1

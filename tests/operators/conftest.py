@@ -1,5 +1,6 @@
 """A scripted chat endpoint on localhost, and one with a real model."""
 
+import asyncio
 import json
 import os
 import socket
@@ -8,7 +9,7 @@ import sys
 import threading
 import time
 import urllib.request
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -17,7 +18,7 @@ from typing import Any
 import pytest
 
 from nextscale.infra.store.storage import Storage
-from nextscale.operators.vlm import concurrency
+from nextscale.operators.vlm import chat_completions, concurrency
 from nextscale.operators.vlm.stored_answers import StoredAnswers, use_answers
 
 Reply = tuple[int, dict[str, str], bytes]
@@ -38,6 +39,7 @@ class ChatServer:
     paths: list[str] = field(default_factory=list)
     most_at_once: int = 0
     open_now: int = 0
+    num_hanging: int = 0  # `quick_timeouts` resets this when the hanging requests time out.
     lock: threading.Lock = field(default_factory=threading.Lock)
     end: threading.Event = field(default_factory=threading.Event)
 
@@ -93,6 +95,7 @@ def chat_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ChatServer]:
                 reply = state.default(body)
             with state.lock:
                 state.open_now -= 1
+                state.num_hanging += reply is None
             self.reply(reply)
 
         def reply(self, reply: Reply | None) -> None:
@@ -122,6 +125,33 @@ def chat_server(monkeypatch: pytest.MonkeyPatch) -> Iterator[ChatServer]:
     server.shutdown()
     server.server_close()
     thread.join()
+
+
+@pytest.fixture
+def quick_timeouts(chat_server: ChatServer, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Advance the client's clock by an hour whenever all of its open requests hang.
+
+    Hanging requests then time out at once, and all other requests can have a long timeout.
+    """
+    checked = chat_completions.checked
+    open_requests: set[asyncio.Task[Any]] = set()
+    skipped_s = 0
+
+    async def skip_waiting(client: Any, response: Awaitable[Any]) -> Any:
+        nonlocal skipped_s
+        request = asyncio.create_task(checked(client, response))
+        open_requests.add(request)
+        while not request.done():
+            with chat_server.lock:
+                if chat_server.num_hanging == len(open_requests):
+                    chat_server.num_hanging = 0
+                    skipped_s += 3600
+            await asyncio.wait([request], timeout=0.01)
+        open_requests.remove(request)
+        return request.result()
+
+    monkeypatch.setattr(chat_completions, "checked", skip_waiting)
+    monkeypatch.setattr(asyncio.BaseEventLoop, "time", lambda _: time.monotonic() + skipped_s)
 
 
 SPECIAL_TOKENS = (

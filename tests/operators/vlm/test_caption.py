@@ -168,6 +168,7 @@ def test_the_seed_is_omitted_if_it_is_none(chat_server: Any) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("quick_timeouts")
 def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
     """The width of an image selects the server's reply, and None makes the server hang."""
 
@@ -187,7 +188,7 @@ def test_a_failed_request_fails_only_its_row(chat_server: Any) -> None:
     # The rows have the widths 30 to 35, then no image, and then an earlier error.
     images = [noise(0), *(noise(0, 20, width) for width in range(31, 36)), None, noise(1)]
     batch = rows(images, errors=[None] * 7 + [FAILED])
-    result = endpoint(chat_server, max_retries=1, timeout_s=2.0)(batch)
+    result = endpoint(chat_server, max_retries=1)(batch)
     assert error_types(result) == [
         None,
         "http_400",
@@ -527,11 +528,12 @@ def test_long_metadata_is_cut(chat_server: Any) -> None:
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("quick_timeouts")
 def test_a_rerun_reports_the_latency_of_the_stored_answer(chat_server: Any, tmp_path: Path) -> None:
     # The first request hangs until it times out.
     chat_server.replies = [None]
     batch = rows([noise(i) for i in range(3)])
-    caption = endpoint(chat_server, timeout_s=3.0, max_retries=0)
+    caption = endpoint(chat_server, max_retries=0)
     with use_answers(StoredAnswers(Storage(str(tmp_path)), "responses")):
         first, second, third = (caption(batch) for _ in range(3))
     assert error_types(first).count("timeout") == 1

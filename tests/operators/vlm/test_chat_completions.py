@@ -1,9 +1,11 @@
 """The chat client against real servers: failures of every kind, and `transformers serve`."""
 
 import asyncio
+import itertools
 import socket
 import threading
 import time
+from collections import deque
 from pathlib import Path
 from typing import Any
 
@@ -42,6 +44,13 @@ def free_port() -> int:
     with socket.socket() as listener:
         listener.bind(("127.0.0.1", 0))
         return int(listener.getsockname()[1])
+
+
+def wait_for_overlap(server: Any, num_requests: int) -> None:
+    """Wait until the server has had this number of requests at once, or a minute has passed."""
+    deadline_s = time.monotonic() + 60
+    while server.most_at_once < num_requests and time.monotonic() < deadline_s:
+        time.sleep(0.01)
 
 
 def test_a_request_is_posted_to_the_chat_endpoint_and_returns_its_answer(chat_server: Any) -> None:
@@ -83,10 +92,17 @@ def test_retry_after_is_respected(chat_server: Any) -> None:
 
 
 @pytest.mark.integration
-def test_a_hanging_endpoint_times_out(chat_server: Any) -> None:
-    # The reply None makes the server hang. The first call succeeds on its retry.
+@pytest.mark.usefixtures("quick_timeouts")
+def test_a_request_that_hangs_once_is_retried(chat_server: Any) -> None:
+    # The reply None makes the server hang.
     chat_server.replies = [None]
-    assert ask(chat_server, timeout_s=3.0) == [HARBOUR]
+    assert ask(chat_server) == [HARBOUR]
+    assert len(chat_server.requests) == 2
+
+
+@pytest.mark.integration
+def test_a_hanging_endpoint_times_out(chat_server: Any) -> None:
+    # The reply None makes the server hang.
     chat_server.default = lambda body: None
     assert failure(chat_server, timeout_s=0.3, max_retries=0) == (
         "timeout",
@@ -169,7 +185,12 @@ def test_latency_excludes_failed_attempts(chat_server: Any) -> None:
 
 
 def test_concurrency_is_limited_and_answers_keep_their_keys(chat_server: Any) -> None:
+    request_numbers = itertools.count(1)
+
     def slow(body: dict[str, Any]) -> Any:
+        # The first two answers raise the client's limit from 1 to 3.
+        if next(request_numbers) > 2:
+            wait_for_overlap(chat_server, 3)
         time.sleep(0.05)
         return chat_server.answer(body["messages"][0]["content"])
 
@@ -335,19 +356,39 @@ def test_transformers_serve_captions_images(qwen: tuple[str, str]) -> None:
 def test_concurrency_adapts_to_a_server_that_answers_one_request_at_a_time(
     chat_server: Any,
 ) -> None:
-    """All 16 requests at once would need 3.2 s, and the server completes abandoned ones."""
     lock = threading.Lock()
+    request_numbers = itertools.count(1)
 
     def in_turn(body: dict[str, Any]) -> Any:
+        # The first answer raises the client's limit from 1 to 2.
+        if next(request_numbers) == 2:
+            wait_for_overlap(chat_server, 2)
         with lock:
-            time.sleep(0.2)
+            time.sleep(0.05)
         return chat_server.answer("A quiet grey harbour.")
 
     chat_server.default = in_turn
-    assert ask(chat_server, 16, timeout_s=2.5, max_retries=0) == [HARBOUR] * 16
+    assert ask(chat_server, 16, max_retries=0) == [HARBOUR] * 16
 
-    # The limit grows from 1, but stays below the 12 requests of 0.2 s that fit into the timeout.
+    # The limit grows from 1, so the 16 requests are not sent at once.
     assert 1 < chat_server.most_at_once < 12
+
+
+def test_no_request_times_out_in_the_queue_of_a_server_that_answers_one_at_a_time() -> None:
+    """The server is simulated. An answer takes 0.2 s, so 12 answers fit into the timeout."""
+    limit = AdaptiveLimit("http://serial", 16, timeout_s=2.5)
+    sent_times_s = deque[float]()
+    now_s = 0.0
+    limits = []
+    for _ in range(100):
+        while len(sent_times_s) < limit.limit:
+            sent_times_s.append(now_s)
+        now_s += 0.2
+        latency_s = now_s - sent_times_s.popleft()
+        assert latency_s < 2.5
+        limit.observe(latency_s)
+        limits.append(limit.limit)
+    assert 1 < max(limits) < 12
 
 
 # An overload halves the limit, and answers of 60 s no longer raise it.

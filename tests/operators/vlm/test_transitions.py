@@ -282,6 +282,7 @@ def test_a_transition_in_another_language_fails_the_language_check(server: Any) 
 
 
 @pytest.mark.integration
+@pytest.mark.usefixtures("quick_timeouts")
 def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     """The width of the first frame selects the server's reply, and None makes the server hang."""
     server.default = lambda body: {
@@ -296,7 +297,7 @@ def test_a_failed_request_fails_only_its_clip(server: Any) -> None:
     clips: list[Any] = [clip(frame(0, w), frame(1), frame(2)) for w in range(30, 35)]
     clips += [clip(frame(0), b"no image"), clip(frame(0), None), clip(frame(3), frame(4))]
     batch = rows(clips, errors=[None] * 7 + [FAILED])
-    result = endpoint(server, max_retries=1, timeout_s=2.0)(batch)
+    result = endpoint(server, max_retries=1)(batch)
     assert error_types(result) == [
         None,
         "http_400",

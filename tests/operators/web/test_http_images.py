@@ -77,12 +77,23 @@ def download(*urls: str, **options: Any) -> list[Download]:
     ],
 )
 def test_each_server_behaviour_gives_its_status_and_number_of_requests(
-    server: Server, path: str, status: str, http_status: int | None, requests: int
+    server: Server,
+    monkeypatch: pytest.MonkeyPatch,
+    path: str,
+    status: str,
+    http_status: int | None,
+    requests: int,
 ) -> None:
     """Transient failures take 1 + 2 retries, and a redirect loop takes 1 + 5 redirects."""
+
+    def skip_waiting(_: asyncio.BaseEventLoop) -> float:
+        """Advance the client's clock past its timeout when the server receives the request."""
+        return time.monotonic() + 60 * server.requests[path]
+
+    if status == "timeout":
+        monkeypatch.setattr(asyncio.BaseEventLoop, "time", skip_waiting)
     started_s = time.monotonic()
-    timeout_s = 3 if status == "timeout" else 30  # A busy machine must not cause a timeout.
-    [result] = download(server.url + path, max_bytes=1_000_000, timeout_s=timeout_s)
+    [result] = download(server.url + path, max_bytes=1_000_000)
     assert (result.status, result.http_status) == (status, http_status)
     assert server.requests[path] == requests
     # Encoding raises if a field contains a lone surrogate.
@@ -94,7 +105,8 @@ def test_each_server_behaviour_gives_its_status_and_number_of_requests(
 
 
 def test_requests_to_a_host_are_limited(server: Server) -> None:
-    # The server takes 50 ms for each of these paths, so the requests overlap.
+    # The server waits for three requests. It then takes 50 ms, in which a fourth could arrive.
+    server.min_overlap = 3
     urls = [f"{server.url}/busy{number}" for number in range(12)]
     assert {result.status for result in download(*urls, per_host=3)} == {"ok"}
     assert server.most_active == 3
