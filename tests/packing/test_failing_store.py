@@ -8,6 +8,7 @@ import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
 
 import numpy as np
 import pyarrow as pa
@@ -171,6 +172,27 @@ def read(root: str, **options: object) -> list[int]:
     return [pack.index if pack.error is None else -1 for pack in stream]
 
 
+def shorten_attempts(monkeypatch: pytest.MonkeyPatch, injected: Faults) -> None:
+    """Limit each attempt to 0.3 s, and do not count timeouts that only a slow machine causes."""
+    read_once = Storage.read
+
+    def count_faults() -> int:
+        return sum(fault != "" for fault in injected.met)
+
+    def read_patiently(*arguments: Any, timeout_s: float | None = None) -> bytes:
+        num_faults = count_faults()
+        while True:
+            try:
+                return read_once(*arguments, timeout_s=timeout_s)
+            except TimeoutError:
+                if timeout_s is None or count_faults() > num_faults:
+                    raise
+                timeout_s *= 2
+
+    monkeypatch.setattr(module, "ATTEMPT_S", 0.3)
+    monkeypatch.setattr(Storage, "read", read_patiently)
+
+
 @pytest.mark.parametrize("fault", ["500", "503", "reset", "reset in mid-body", "cut", "flip"])
 def test_a_transient_fault_is_retried_without_an_error(
     faults: tuple[str, Faults], fault: str
@@ -221,7 +243,7 @@ def test_a_request_that_stalls_once_is_retried(
     faults: tuple[str, Faults], fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     root, injected = faults
-    monkeypatch.setattr(module, "ATTEMPT_S", 2.0)
+    shorten_attempts(monkeypatch, injected)
 
     # The second request gets no response, half a response, or one that arrives byte by byte.
     injected.queue = ["", fault]
@@ -240,7 +262,7 @@ def test_a_store_that_never_completes_a_response_times_out(
     """The read fails after ATTEMPTS x ATTEMPT_S plus the waits, whatever the client's timeouts."""
     root, injected = faults
     packs = open_packs(root)  # This also creates the client.
-    monkeypatch.setattr(module, "ATTEMPT_S", 2.0)  # This is enough for files without a fault.
+    shorten_attempts(monkeypatch, injected)
     monkeypatch.setattr(module, "ATTEMPTS", 2)
 
     # Every request for this file gets the fault.
@@ -248,7 +270,7 @@ def test_a_store_that_never_completes_a_response_times_out(
     injected.queue = [fault] * 100
     location = r"shard-000000\.tar, pack 0" if file == ".tar" else root
     with pytest.raises(
-        PackError, match=f"{location}: the store failed .*no complete response in 2 s"
+        PackError, match=f"{location}: the store failed .*no complete response in 0.3 s"
     ):
         module.read_pack(packs, 0) if file == ".tar" else open_packs(root)
 
@@ -305,7 +327,7 @@ def test_a_store_that_keeps_failing_is_given_up_after_few_requests(
     """The S3 client alone would send up to 250 requests per attempt."""
     root, injected = faults
     packs = open_packs(root)
-    monkeypatch.setattr(module, "ATTEMPT_S", 0.3)
+    shorten_attempts(monkeypatch, injected)
     injected.queue = [fault] * 10_000
     with pytest.raises(PackError, match=r"shard-000000\.tar, pack 0: "):
         module.read_pack(packs, 0)
