@@ -34,19 +34,35 @@ def test_the_tasks_of_srun_train_together(config, write_recipe, log_of, tmp_path
 
 SLOW_THEN_HANGING = """
 import sys, threading, time
+from pathlib import Path
 from nextscale.infra.config import load
 from nextscale.infra.training import watchdog
 from nextscale.trainer.config import TrainConfig
 from nextscale.trainer.train import train
 
 watchdog._TIMEOUT_S, watchdog._FIRST_TIME_FACTOR = 3, 100
+marker = Path(sys.argv[1]).with_name("clock runs")
+
+class PausedTimer(threading.Timer):
+    # The timers of both ranks only run while the marker exists, so normal steps may be slow.
+    def run(self):
+        elapsed_s = 0
+        while not self.finished.wait(0.05):
+            elapsed_s += 0.05 * marker.exists()
+            if elapsed_s > self.interval:
+                self.function(*self.args)
+
+threading.Timer = PausedTimer
 
 def draw_slowly(checkpoint):
+    marker.touch()
     time.sleep(8)
+    marker.unlink()
     return {}
 
 def hang(entry, steps):
     if entry.step == 5:
+        marker.touch()
         threading.Event().wait()
 
 train(load(TrainConfig, sys.argv[1]), hang, on_checkpoint=draw_slowly)
