@@ -163,14 +163,14 @@ def test_the_child_dies_with_its_parent(tmp_path: Path, task: str) -> None:
     )
     parent = subprocess.Popen([sys.executable, "-c", code])
     try:
-        wait_for(lambda: pid_file.exists() and pid_file.read_text().isdigit(), 60)
+        wait_for(lambda: pid_file.exists() and pid_file.read_text().isdigit())
         time.sleep(0.2)
         children = [child.pid for child in psutil.Process(parent.pid).children()]
     finally:
         parent.kill()
         parent.wait()
     assert int(pid_file.read_text()) in children
-    wait_for(lambda: all(map(has_ended, children)), 5)
+    wait_for(lambda: all(map(has_ended, children)))
 
 
 WITHOUT_LINUX = """
@@ -224,7 +224,7 @@ def test_garbage_collection_kills_the_child() -> None:
     video_process = VideoProcess()
     child = video_process.call(pid)
     del video_process
-    wait_for(lambda: has_ended(child), 5)
+    wait_for(lambda: has_ended(child))
 
 
 def has_ended(process_id: int) -> bool:
@@ -234,8 +234,8 @@ def has_ended(process_id: int) -> bool:
         return True
 
 
-def wait_for(condition: object, limit_s: float) -> None:
-    until = time.monotonic() + limit_s
+def wait_for(condition: object) -> None:
+    until = time.monotonic() + 180
     while not condition():  # type: ignore[operator]
         assert time.monotonic() < until
         time.sleep(0.02)

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections import Counter
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -172,7 +173,9 @@ def test_an_exception_is_raised_when_its_result_is_due(workers: int) -> None:
     assert list(results) == []
 
 
-def test_closing_ends_the_threads_and_cancels_pending_calls() -> None:
+def test_closing_ends_the_threads_and_cancels_pending_calls(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     started_calls = list[int]()
     release = threading.Event()
 
@@ -181,11 +184,17 @@ def test_closing_ends_the_threads_and_cancels_pending_calls() -> None:
         if number:
             assert release.wait(30)
 
+    shutdown = ThreadPoolExecutor.shutdown
+
+    def release_and_shut_down(pool: ThreadPoolExecutor, wait: bool) -> None:
+        threading.Timer(0.05, release.set).start()
+        shutdown(pool, wait)
+
     results = prefetch(make, 0, 1_000, 2)
     next(results)
     assert len(own_threads()) == 2
     # The running calls are released while `close` waits for them.
-    threading.Timer(0.3, release.set).start()
+    monkeypatch.setattr(ThreadPoolExecutor, "shutdown", release_and_shut_down)
     results.close()  # type: ignore[attr-defined]
     assert own_threads() == []
     # Call 0 has returned, and each of the two threads may have blocked in one more call.

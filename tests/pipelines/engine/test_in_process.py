@@ -74,7 +74,7 @@ def test_long_work_moves_to_ray_and_has_the_same_bytes(tmp_path, monkeypatch):
     def run(name):
         log = tmp_path / f"{name}.log"
         storage = Storage(str(tmp_path / name))
-        phase = replace(make_phase(log, workers=2), operators=(HashWithModel(str(log), 0.0),))
+        phase = replace(make_phase(log, workers=2), operators=(HashWithModel(str(log)),))
         with this_process(), lazy_session(num_cpus=2):
             record = run_phase(storage, phase)
             assert session.uses_ray() == (name == "moved")  # Ray stays for later work.
@@ -162,7 +162,7 @@ def check_progress(tmp_path, monkeypatch):
         Path(f"{log}.seen").touch()
 
     monkeypatch.setattr(UnitProgress, "add", note)
-    phase = replace(make_phase(log, unit_rows=13), operators=(WaitForProgress(str(log), 0.0),))
+    phase = replace(make_phase(log, unit_rows=13), operators=(WaitForProgress(str(log)),))
     run_phase(Storage(str(tmp_path)), phase)
     return shown
 
@@ -206,7 +206,7 @@ def test_a_phase_uses_one_thread_per_library_and_restores_settings_and_caches(tm
     log = tmp_path / "log"
     with threadpool_limits(2, "blas"), lazy_session():
         original_settings = settings()
-        phase = replace(make_phase(log), operators=(LoadAndNote(str(log), 0.0),))
+        phase = replace(make_phase(log), operators=(LoadAndNote(str(log)),))
         run_phase(Storage(str(tmp_path)), phase)
         # The operator notes the thread counts of PyTorch, OpenCV, Arrow and BLAS.
         assert (LoadAndNote.noted, settings()) == ([[1, 1, 1, 1]], original_settings)

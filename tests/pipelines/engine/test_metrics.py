@@ -9,6 +9,7 @@ import re
 import shutil
 import socket
 import subprocess
+import threading
 import time
 import urllib.parse
 import urllib.request
@@ -179,7 +180,15 @@ def test_prometheus_shows_what_a_phase_has_counted(prometheus):
 
 def test_a_phase_is_not_silent_during_a_long_unit(capsys):
     # The last line was printed 21 s ago, which exceeds `MAX_SILENCE_S` (20 s).
-    with repeat(Progress("scores/a", 9, printed_s=time.monotonic() - 21).remind, 0.01):
-        time.sleep(0.1)
-    # `remind` runs every 0.01 s, but prints only once.
+    progress = Progress("scores/a", 9, printed_s=time.monotonic() - 21)
+    reminders = threading.Semaphore(0)
+
+    def remind():
+        progress.remind()
+        reminders.release()
+
+    with repeat(remind, 0.01):
+        for _ in range(3):
+            assert reminders.acquire(timeout=60)
+    # `remind` has run at least three times, but prints only once.
     assert capsys.readouterr().err.count("0/9 rows  (running for") == 1

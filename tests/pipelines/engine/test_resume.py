@@ -48,18 +48,20 @@ class Ids:
 
 @dataclass(frozen=True)
 class Hash:
-    """Logs each row with the id of the process, after a pause."""
+    """Logs each row with the id of the process."""
 
     reads: ClassVar[tuple[str, ...]] = ("id", "error")
     writes: ClassVar[pa.Schema] = pa.schema([SCHEMA.field("h")])
-    not_in_output: ClassVar[tuple[str, ...]] = ("log", "pause_s", "poison")
+    not_in_output: ClassVar[tuple[str, ...]] = ("log", "pause_file", "poison")
     log: str
-    pause_s: float
+    # While this file exists, the operator pauses if the log has 5 rows or more.
+    pause_file: str = ""
     poison: bool = False
 
     def __call__(self, batch: pa.Table) -> pa.Table:
         ids = batch["id"].to_pylist()
-        time.sleep(self.pause_s)
+        while os.path.exists(self.pause_file) and computed(Path(self.log)).total() >= 5:
+            time.sleep(0.05)
         is_poison = self.poison and hashlib.md5(b"0/5").hexdigest() in ids
         if is_poison and not batch["error"][0].is_valid:
             os._exit(1)
@@ -70,7 +72,7 @@ class Hash:
 
 
 def make_phase(
-    log: Path, pause_s: float = 0.0, poison: bool = False, unit_rows: int = 2, **pool: Any
+    log: Path, pause_file: str = "", poison: bool = False, unit_rows: int = 2, **pool: Any
 ) -> Phase:
     return Phase(
         table="scores/numbers/hash",
@@ -78,7 +80,7 @@ def make_phase(
         schema=SCHEMA,
         input=Ids(),
         num_parts=3,
-        operators=(Hash(str(log), pause_s, poison),),
+        operators=(Hash(str(log), pause_file, poison),),
         pool=Pool(batch_rows=1, unit_rows=unit_rows, **{"workers": 1} | pool),
         inputs=(),
     )
@@ -135,14 +137,17 @@ def test_a_killed_actor_repeats_at_most_one_unit(tmp_path: Path) -> None:
     log = tmp_path / "log"
     storage = Storage(str(tmp_path / "ws"))
     log.touch()
+    pause_file = tmp_path / "pause"
+    pause_file.touch()
 
     def kill() -> None:
         # Each line of the log starts with the id of the process that computed the row.
         os.kill(int(log.read_text().split()[0]), signal.SIGKILL)
+        pause_file.unlink()
 
-    # Kill a worker once 5 rows have been computed.
+    # Kill a worker once 5 rows have been computed. The phase cannot end before that.
     with after(lambda: computed(log).total() >= 5, kill):
-        run_phase(storage, make_phase(log, workers=2, num_gpus=1, pause_s=0.3))
+        run_phase(storage, make_phase(log, workers=2, num_gpus=1, pause_file=str(pause_file)))
     # The phase has 22 rows. Only the worker's current unit of 2 rows is repeated.
     assert computed(log).total() <= 22 + 2
     assert len(processes(log)) >= 2

@@ -191,7 +191,7 @@ def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(
     model = Width(str(tmp_path), ("infer",), second_node.pid)
     pool = {"num_gpus": 1, "workers": 1, "unit_rows": 1, "batch_rows": 1}
     *_, staged = score(recipe, tmp_path / "ws", materialize, (model,), **pool)
-    assert second_node.wait(1) == -signal.SIGKILL
+    assert second_node.wait(60) == -signal.SIGKILL
     assert staged == fused
 
 

@@ -132,7 +132,7 @@ def test_threads_share_a_model_until_its_phase_ends(phase, tmp_path):
         storage = Storage(str(tmp_path / str(num_cpus)))
         with lazy_session(num_cpus=num_cpus):
             weights = weakref.ref(load_weights())
-            run_phase(storage, replace(phase, operators=(Project("", 0.0),)))
+            run_phase(storage, replace(phase, operators=(Project(""),)))
             # The phase has freed the cached model.
             assert weights() is None
         return content(storage)

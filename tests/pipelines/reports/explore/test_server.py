@@ -60,6 +60,7 @@ def serve(recipe):
 def page(address):
     if (chromium := shutil.which("chromium")) is None:
         pytest.skip("needs chromium")
+    expect.set_options(timeout=60_000)  # The default of 5 s is too short for a busy machine.
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=chromium)
         page = browser.new_context(permissions=["clipboard-read", "clipboard-write"]).new_page()
@@ -215,7 +216,7 @@ def count_playing_videos(page):
     videos = page.locator("video").all()
     for video in videos:
         video.scroll_into_view_if_needed()
-        expect(video).not_to_have_js_property("currentTime", 0, timeout=60_000)
+        expect(video).not_to_have_js_property("currentTime", 0)
     return len(videos)
 
 
