@@ -212,7 +212,7 @@ def parts_of(storage):
     }
 
 
-@pytest.mark.nightly
+@pytest.mark.integration
 @pytest.mark.parametrize("seed", SEEDS)
 def test_any_history_ends_like_a_fresh_dataset(seed, tmp_path, rows_of, changes):
     history = History(tmp_path / "texts", seed)

@@ -479,7 +479,7 @@ def test_chats_have_loss_on_the_response_only_and_reuse_the_codes(encoded):
     assert pictures_in(packed("sft")) == {0, 1, 2, 4, 5, 10, 11, 12}
 
 
-@pytest.mark.nightly
+@pytest.mark.integration
 def test_no_held_out_image_is_trained_on_in_any_component():
     """Images 0 to 19 are shared by four datasets, in which they have different roles."""
     write_photos(range(20))

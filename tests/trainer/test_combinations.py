@@ -6,6 +6,7 @@ from typing import get_args, get_type_hints
 import pytest
 
 from nextscale.trainer.config import ModelConfig, TrainConfig
+from tests.tiers import nightly_except
 from tests.trainer.combinations import VALUES, Row, check_row, train_rows, write_inputs
 
 # At each stage, Muon also trains all weights in fp32 and resumes on another number of ranks.
@@ -27,6 +28,8 @@ TABLE = [
     Row("muon", 3, "fp32", "all", "bitwise", "shared", (1, 2)),
     Row("muon", 3, "bf16", "new", "bitwise", "codebook", (2, 1)),
 ]
+# These rows share one launch of two ranks, and have each value of all other settings.
+IN_EVERY_RUN = [row for row in TABLE if row.ranks == (2, 1)]
 
 
 def test_the_table_covers_all_pairs_of_setting_values():
@@ -41,14 +44,15 @@ def test_the_table_covers_all_pairs_of_setting_values():
 
 
 @pytest.fixture(scope="module")
-def table_runs(tmp_path_factory):
+def table_runs(request, tmp_path_factory):
+    """A folder with the training runs of all rows whose tests are selected."""
+    tests = [test for test in request.session.items if "table_runs" in test.fixturenames]
     folder = tmp_path_factory.mktemp("combinations")
     write_inputs(folder)
-    train_rows(folder, TABLE)
+    train_rows(folder, [test.callspec.params["row"] for test in tests])
     return folder
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("row", TABLE, ids=str)
+@pytest.mark.parametrize("row", nightly_except(TABLE, *IN_EVERY_RUN), ids=str)
 def test_weights_and_log_equal_those_of_a_plain_loop(table_runs, row):
     check_row(table_runs, row)

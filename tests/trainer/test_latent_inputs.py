@@ -21,7 +21,7 @@ from nextscale.trainer.train import train
 CALIBRATION = read_calibration(bundled_calibration(32))
 
 
-@pytest.mark.nightly
+@pytest.mark.integration
 def test_all_zero_stages_train_resume_and_export_the_same_model(config, write_packs, tmp_path):
     packs = write_packs(tmp_path / "bits", bitwise=True)
     # The bitwise packs have 16 codes, which are 4 bits.

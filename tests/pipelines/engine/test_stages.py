@@ -181,7 +181,6 @@ def test_killing_a_process_of_each_stage_does_not_change_the_bytes(recipe, tmp_p
     assert "busy: prepare " in capsys.readouterr().out
 
 
-@pytest.mark.nightly
 def test_killing_a_cpu_node_with_prepared_units_does_not_change_the_bytes(
     recipe, tmp_path, second_node
 ):

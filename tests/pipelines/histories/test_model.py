@@ -13,6 +13,7 @@ from tests.pipelines.histories.media import create_image
 from tests.pipelines.histories.replay import History, replay
 from tests.pipelines.histories.scanner import find_in_file, scan
 from tests.processes import run_code
+from tests.tiers import nightly_except
 
 
 @pytest.mark.parametrize("seed", [0, 4, 7], ids=["images", "texts", "edits"])
@@ -210,8 +211,7 @@ TWO_STAGES = History(
 )
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("name", TAKEDOWNS)
+@pytest.mark.parametrize("name", nightly_except(TAKEDOWNS, "a file in other modalities"))
 def test_no_marker_of_a_forgotten_sample_remains(name, tmp_path):
     """After each `forget`, `replay` scans the files for the forgotten images and captions."""
     replay(TAKEDOWNS[name], tmp_path)

@@ -23,6 +23,7 @@ from nextscale.tokenize_offline.protocol import tokenizer_id
 from nextscale.tokenize_offline.testing import TokenizerTests
 from nextscale.tokenize_offline.tokenizers.latent import Latent, bundled_calibration
 from nextscale.tokenize_offline.tokenizers.nextscale import Nextscale
+from tests.tiers import nightly_except
 from tests.tokenize_offline.tokenizers.autoencoders import ARCHITECTURES, write_autoencoder
 
 CPU = torch.device("cpu")
@@ -43,8 +44,7 @@ def calibrated(model, images, path, bits=64):
     return replace(tokenizer, calibration=str(path))
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("name", ARCHITECTURES)
+@pytest.mark.parametrize("name", nightly_except(ARCHITECTURES, "stable_diffusion"))
 @torch.inference_mode()
 def test_codes_approximate_the_latents_of_diffusers(name, images, tmp_path):
     model = write_autoencoder(tmp_path / "pipeline/vae", name)

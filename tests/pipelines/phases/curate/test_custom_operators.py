@@ -162,7 +162,6 @@ def test_custom_scores_work_in_rules_gates_statistics_and_reports(
 RAY_JOB = json.dumps({"runtime_env": {"env_vars": {"AWS_REGION": "eu-north-1"}}})
 
 
-@pytest.mark.nightly
 @pytest.mark.usefixtures("second_node")
 def test_workers_of_two_nodes_receive_the_module(lab: Path, tmp_path: Path) -> None:
     """Another process joins the session, whose workers cannot import from the folder ``lab``."""
