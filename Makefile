@@ -10,6 +10,8 @@ SHELL := bash
 # The tests find their S3 server and Kubernetes here.
 export PATH := $(PATH):$(CURDIR)/.venv/seaweedfs/bin:$(CURDIR)/.venv/kubernetes/bin
 export PATH := $(PATH):$(CURDIR)/.venv/azurite/node_modules/.bin:$(CURDIR)/.venv/gcs-emulator/bin
+# Without bytecode, each of the tests' hundreds of processes would compile all modules again.
+unexport PYTHONDONTWRITEBYTECODE
 PACKAGE ?=
 # Three processes for two cores, because many tests wait for Ray or a server.
 TEST_OPTIONS ?= -n 3 --dist loadgroup --no-loadscope-reorder --durations 20
@@ -66,8 +68,8 @@ check: setup  ## formatting, lint and types; changes nothing
 test: setup  ## the fast tests, or those of one package: make test PACKAGE=packing
 	$(BIN)/pytest $(TEST_OPTIONS) -m 'not integration' tests/$(PACKAGE)
 
-test-integration: setup  ## tests with real components: Ray, servers, published models and the wheel
-	$(BIN)/pytest $(TEST_OPTIONS) -m 'integration and not nightly' tests/$(PACKAGE)
+test-integration: setup  ## slower tests, and those with Ray, servers or models; SLICE=N adds nightly ones
+	$(BIN)/pytest $(TEST_OPTIONS) -m $(if $(SLICE),integration --nightly-slice $(SLICE),'integration and not nightly') tests/$(PACKAGE)
 
 # vLLM for tests on a CPU. This environment sees .venv, and adds the pins that differ, without GPU kernels.
 GPU_PACKAGES := torch|triton|nvidia|cuda|nccl|nixl|flashinfer|tilelang|tokenspeed|humming|quack|z3|pynv
@@ -96,9 +98,12 @@ GPU_PACKAGES := torch|triton|nvidia|cuda|nccl|nixl|flashinfer|tilelang|tokenspee
 	micromamba create --quiet -y -p "$(CURDIR)/$(@D)" -c conda-forge kubernetes-server=1.34 kubernetes-client=1.34 etcd openssl
 	@touch $@
 
-COMPONENTS := vllm llama azurite gcs-emulator kubernetes
-test-nightly: setup $(COMPONENTS:%=.venv/%/.ready)  ## long tests, and heavy components that it installs with micromamba and npm
+.venv/energon/.ready: | $(READY)
 	$(INSTALL) --quiet megatron-energon
+	@mkdir -p $(@D) && touch $@
+
+COMPONENTS := vllm llama azurite gcs-emulator kubernetes energon
+test-nightly: setup $(COMPONENTS:%=.venv/%/.ready)  ## long tests, and heavy components that it installs with micromamba and npm
 	$(BIN)/pytest $(TEST_OPTIONS) -m nightly tests/$(PACKAGE)
 
 test-gpu: setup  ## compare all GPU code with the CPU on your GPU, and print a table for an issue

@@ -45,7 +45,6 @@ CAPTIONS = {
     "sklearn/datasets/images/china.jpg": "A Chinese palace behind trees.",
     "sklearn/datasets/images/flower.jpg": "A pink dahlia.",
 }
-INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
 
 # A busy machine must not fail a test.
 settings.register_profile(
@@ -143,30 +142,6 @@ def import_path(monkeypatch: pytest.MonkeyPatch) -> None:
 def messages() -> None:
     """Print the messages of nextscale as its command line does."""
     show_messages()
-
-
-@pytest.hookimpl(tryfirst=True)  # before `-m` selects tests
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Keep the tests of a file in one process, and those that share an expensive fixture.
-
-    These groups start first, so that all processes end at the same time.
-    """
-    groups = {}
-    for item in items:
-        fixtures = getattr(item, "fixturenames", ())
-        if INTEGRATION_FIXTURES.intersection(fixtures) or item.get_closest_marker("nightly"):
-            item.add_marker(pytest.mark.integration)
-        shared = [name for name in ("ray_session", "qwen", "demo_clips") if name in fixtures]
-        if "table_runs" in fixtures or hasattr(getattr(item, "module", None), "run_code"):
-            shared.append("processes")  # their server imports PyTorch and DeepSpeed once
-        groups[item] = shared[0] if shared else str(item.path)
-        item.add_marker(pytest.mark.xdist_group(groups[item]))
-    if "PYTEST_XDIST_WORKER" in os.environ:
-        items.sort(key=lambda item: groups[item] == str(item.path) and not _takes_long(item))
-
-
-def _takes_long(item: pytest.Item) -> bool:
-    return item.path.parent.name == "clusters" or item.path.name == "test_wheel.py"
 
 
 @pytest.hookimpl(tryfirst=True)

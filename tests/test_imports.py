@@ -148,7 +148,7 @@ def test_only_pipelines_the_lab_and_the_cluster_module_import_ray() -> None:
     assert "ray" not in loaded_packages(f"import {', '.join(names)}")
 
 
-@pytest.mark.nightly
+@pytest.mark.integration
 def test_importing_nextscale_does_not_change_global_state() -> None:
     """Other libraries are imported before the snapshot, because their effects are not ours."""
     libraries = {

@@ -1,9 +1,17 @@
-"""Assign tests to the tiers of CONTRIBUTING.md."""
+"""A plugin that assigns tests to the tiers of CONTRIBUTING.md, by marks and by measured time."""
 
-from collections.abc import Iterable
+from collections import Counter, defaultdict
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from typing import Any
 
 import pytest
+
+from tests.durations import QUICK_S, DurationRecorder, load_durations, name_of
+
+INTEGRATION_FIXTURES = {"ray_session", "siglip2", "smolvlm", "sd_vae"}  # Ray, or published models
+SLICE_S = 480.0  # CPU seconds of the nightly tests in one CI run, unless one case takes longer.
+UNMEASURED_NIGHTLY_S = 30.0  # Assumed for a case until its duration is stored.
+_SLICE = pytest.StashKey[str]()
 
 
 def nightly_except(values: Iterable[Any], *in_every_run: Any) -> list[Any]:
@@ -16,3 +24,116 @@ def nightly_except(values: Iterable[Any], *in_every_run: Any) -> list[Any]:
         )
         for value in values
     ]
+
+
+def is_nightly(item: pytest.Item) -> bool:
+    return item.get_closest_marker("nightly") is not None
+
+
+def is_integration(item: pytest.Item, durations: Mapping[str, float]) -> bool:
+    """Return whether a test is too heavy for `make test`, even without the mark `integration`."""
+    if is_nightly(item) or INTEGRATION_FIXTURES.intersection(getattr(item, "fixturenames", ())):
+        return True
+    is_slow = durations.get(name_of(item), 0.0) >= QUICK_S
+    return is_slow and not item.get_closest_marker("smoke")
+
+
+def expected_seconds(item: pytest.Item, durations: Mapping[str, float]) -> float:
+    """Return the CPU time of a case. Quick cases count as 0."""
+    return durations.get(name_of(item), UNMEASURED_NIGHTLY_S if is_nightly(item) else 0.0)
+
+
+def assign_slices(seconds: Iterable[float]) -> list[int]:
+    """Return the slice of each case. A case above `SLICE_S` is a slice of its own.
+
+    Neighbours stay together, because they often share fixtures.
+    """
+    slices: list[int] = []
+    index = 0
+    slice_s = 0.0
+    for case_s in seconds:
+        if slices and slice_s + case_s > SLICE_S:
+            index += 1
+            slice_s = 0.0
+        slice_s += case_s
+        slices.append(index)
+    return slices
+
+
+def select_slice(
+    items: Sequence[pytest.Item], durations: Mapping[str, float], day: int
+) -> tuple[list[pytest.Item], str]:
+    """Return all tests but the nightly ones of other days, and a description of this day's slice.
+
+    Consecutive days get consecutive slices, and the first one follows the last one.
+    """
+    nightly = [item for item in items if is_nightly(item)]
+    slices = assign_slices(expected_seconds(item, durations) for item in nightly)
+    num_slices = max(slices, default=0) + 1
+    todays_index = day % num_slices
+    chosen = {item for item, index in zip(nightly, slices, strict=True) if index == todays_index}
+
+    cases_by_file = Counter(item.location[0] for item in chosen)
+    files = ", ".join(f"{count} of {file}" for file, count in sorted(cases_by_file.items()))
+    description = f"nightly slice {todays_index} (of 0 to {num_slices - 1}): {files}"
+    return [item for item in items if item in chosen or not is_nightly(item)], description
+
+
+def group_of(item: pytest.Item) -> str:
+    """Return a name for the tests of one process: a file, or the users of an expensive fixture."""
+    fixtures = getattr(item, "fixturenames", ())
+    for name in ("ray_session", "qwen", "demo_clips"):
+        if name in fixtures:
+            return name
+    if "table_runs" in fixtures or hasattr(getattr(item, "module", None), "run_code"):
+        return "processes"  # Their server imports PyTorch and DeepSpeed once.
+    return str(item.path)
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--nightly-slice", type=int, help="Run only this slice of the nightly tests.")
+    parser.addoption("--store-durations", action="store_true", help="Update durations.json.")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    if config.getoption("store_durations"):
+        config.pluginmanager.register(DurationRecorder())
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection_modifyitems(
+    config: pytest.Config, items: list[pytest.Item]
+) -> Generator[None]:
+    """Mark the tests before `-m` selects them, and then start the longest groups first."""
+    durations = load_durations()
+    for item in items:
+        if is_integration(item, durations):
+            item.add_marker(pytest.mark.integration)
+        item.add_marker(pytest.mark.xdist_group(group_of(item)))
+
+    day = config.getoption("nightly_slice")
+    if day is not None:
+        items[:], description = select_slice(items, durations, day)
+        config.stash[_SLICE] = description
+        if hasattr(config, "workeroutput"):
+            config.workeroutput["nightly_slice"] = description
+    yield
+
+    if hasattr(config, "workeroutput"):  # All processes of xdist should end at the same time.
+        seconds: dict[str, float] = defaultdict(float)
+        for item in items:
+            seconds[group_of(item)] += expected_seconds(item, durations)
+        items.sort(key=lambda item: -seconds[group_of(item)])
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_testnodedown(node: Any) -> None:
+    """Take the slice's description from a worker of xdist, because only workers collect tests."""
+    description = getattr(node, "workeroutput", {}).get("nightly_slice")
+    if description:
+        node.config.stash[_SLICE] = description
+
+
+def pytest_terminal_summary(terminalreporter: Any, config: pytest.Config) -> None:
+    if _SLICE in config.stash:
+        terminalreporter.write_line(config.stash[_SLICE])

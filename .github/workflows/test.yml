@@ -28,7 +28,6 @@ jobs:
           key: models-${{ hashFiles('tests/conftest.py') }}
       - run: sudo apt-get update && sudo apt-get install -y prometheus
       - name: Make room for the CUDA build of PyTorch
-        if: github.event_name == 'schedule'
         run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet
       - uses: mamba-org/setup-micromamba@v2
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ github.event_name == 'schedule' && 'nightly' || '' }}

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from nextscale.infra.store.cloud import CloudClient
-from tests.clusters.servers import free_ports, is_listening, require, wait_until
+from tests.clusters.servers import free_ports, install_component, is_listening, require, wait_until
 
 AZURE_KEY = base64.b64encode(b"testing-secret").decode()
 GOOGLE_ACCOUNT = "testing@example.invalid"
@@ -39,6 +39,7 @@ def _serve(command: list[str], port: int, folder: Path, **variables: str) -> Ite
 @contextmanager
 def azurite(folder: Path) -> Iterator[str]:
     """Start Microsoft's emulator, and yield its URL."""
+    install_component("azurite")
     require("azurite-blob", "make .venv/azurite/.ready")
     from azure.storage.blob import BlobServiceClient
 
@@ -60,6 +61,7 @@ def azure_variables(url: str, key: str = AZURE_KEY) -> dict[str, str]:
 @contextmanager
 def google_emulator(folder: Path) -> Iterator[str]:
     """Start `google_server`, and yield its URL."""
+    install_component("gcs-emulator")
     require("gcp-storage-emulator", "make .venv/gcs-emulator/.ready")
     packages = Path(shutil.which("gcp-storage-emulator")).parents[1]
     [port] = free_ports(1)

@@ -1,16 +1,21 @@
 """What all real servers of these tests need. All of their traffic stays on this machine."""
 
+import fcntl
+import importlib
 import os
 import shutil
 import socket
+import subprocess
 import time
 from collections.abc import Callable
 from contextlib import ExitStack
+from pathlib import Path
 from typing import TypeVar
 
 import pytest
 
 T = TypeVar("T")
+ROOT = Path(__file__).parents[2]
 
 
 def unavailable(reason: str) -> None:
@@ -21,6 +26,19 @@ def unavailable(reason: str) -> None:
 def require(program: str, install: str) -> None:
     if not shutil.which(program):
         unavailable(f"needs {program}: {install}")
+
+
+def install_component(name: str) -> None:
+    """Let the Makefile install .venv/NAME if all servers must exist, as in `.ci/run`.
+
+    Most slices of the nightly tests need no component, so each one is installed at its first use.
+    """
+    if not os.environ.get("NEXTSCALE_REQUIRE_SERVERS"):
+        return
+    with open(ROOT / "Makefile") as makefile:
+        fcntl.flock(makefile, fcntl.LOCK_EX)  # Another process may need the same component.
+        subprocess.run(["make", "--silent", f".venv/{name}/.ready"], cwd=ROOT, check=True)
+    importlib.invalidate_caches()
 
 
 def require_root() -> None:

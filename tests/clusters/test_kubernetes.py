@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.clusters.servers import free_ports, require, wait_until
+from tests.clusters.servers import free_ports, install_component, require, wait_until
 
 pytestmark = pytest.mark.nightly
 
@@ -24,6 +24,7 @@ ADMIT = "create --namespace restricted --dry-run=server --validate=strict --outp
 @pytest.fixture(scope="module")
 def kubectl(tmp_path_factory):
     """A function that runs kubectl against a new server, which has the namespace `restricted`."""
+    install_component("kubernetes")
     require("kube-apiserver", "make .venv/kubernetes/.ready")
     folder = tmp_path_factory.mktemp("kubernetes")
     api_port, etcd_port, peer_port = free_ports(3)

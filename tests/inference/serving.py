@@ -12,11 +12,12 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from nextscale.infra.networks.hub import find_checkpoint
-from nextscale.tests.clusters.servers import free_ports, unavailable, wait_until
+from nextscale.tests.clusters.servers import free_ports, install_component, unavailable, wait_until
 
 
 def installed_program(component: str, name: str) -> Path:
     """Return a program that the Makefile has installed into .venv/COMPONENT, or skip the test."""
+    install_component(component)
     program = Path(sys.prefix, component, "bin", name)
     if not program.exists():
         unavailable(f"needs {component}: make test-nightly installs it")

@@ -16,6 +16,7 @@ from nextscale.infra.sequence.paper_schedules import ROWS
 from nextscale.packing.cost import Coefficients
 from nextscale.packing.members import Document
 from nextscale.packing.shards import shard_name, write_shard
+from tests.clusters.servers import install_component
 from tests.schedules import first_scales
 
 README = Path(__file__).parents[2] / "docs/guides/read-packs.md"
@@ -78,6 +79,7 @@ def test_the_webdataset_example_reads_every_document_of_every_pack(tmp_path: Pat
 def test_megatron_energon_prepares_and_reads_the_packs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    install_component("energon")
     energon = pytest.importorskip("megatron.energon")
     for shard in range(2):
         documents = [Document(f"{shard}", 0, "text", "s", (Text(np.arange(3)),))]

@@ -16,6 +16,7 @@ from tests.processes import run_code
 from tests.tiers import nightly_except
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("seed", [0, 4, 7], ids=["images", "texts", "edits"])
 def test_a_random_history_matches_the_model(seed, tmp_path):
     """`replay` compares the workspace with a reference model, and raises on a difference."""

@@ -1,0 +1,112 @@
+"""Tests reach their tier by measured time, and each one is run on some day."""
+
+import ast
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from tests.tiers import SLICE_S, assign_slices
+
+ROOT = Path(__file__).parents[1]
+EXAMPLE = """
+import subprocess, sys, time
+import pytest
+
+BUSY = "import time\\nwhile time.process_time() < 0.7: pass"
+
+@pytest.fixture(scope="module")
+def shared():
+    subprocess.run([sys.executable, "-c", BUSY])
+
+@pytest.mark.parametrize("case", range(20))
+def test_shares_a_fixture(shared, case):
+    pass
+
+def test_is_slow():
+    subprocess.run([sys.executable, "-c", BUSY])
+
+@pytest.mark.smoke
+def test_is_essential():
+    subprocess.run([sys.executable, "-c", BUSY])
+"""
+NIGHTLY = "import pytest\n@pytest.mark.nightly\ndef test_long():\n    pass\n"
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """A folder of tests with our tiers, but without our other fixtures."""
+    (tmp_path / "tests").mkdir()
+    for name in ("tiers.py", "durations.py"):
+        shutil.copy(ROOT / "tests" / name, tmp_path / "tests")
+    (tmp_path / "tests/durations.json").write_text("{}")
+    return tmp_path
+
+
+def run_pytest(project: Path, *options: str) -> str:
+    command = [sys.executable, "-m", "pytest", "-rp", "--disable-plugin-autoload"]
+    command += ["-p", "xdist", "-p", "tests.tiers", *options]
+    return subprocess.run(command, cwd=project, capture_output=True, text=True, check=True).stdout
+
+
+def passed_tests(output: str) -> set[str]:
+    return set(re.findall(r"^PASSED tests/(\S+?)(?:\[|@|$)", output, re.MULTILINE))
+
+
+def test_a_measured_slow_test_leaves_the_fast_tier(project: Path) -> None:
+    (project / "tests/test_a.py").write_text(EXAMPLE)
+    run_pytest(project, "--store-durations")
+    durations = json.loads((project / "tests/durations.json").read_text())
+    assert durations.keys() == {"test_a.py::test_is_slow", "test_a.py::test_is_essential"}
+
+    selected = run_pytest(project, "-m", "integration", "--collect-only", "-q")
+    assert re.findall(r"::(\w+)", selected) == ["test_is_slow"]
+
+
+def test_consecutive_days_run_each_nightly_test_once_and_name_it(project: Path) -> None:
+    (project / "tests/test_always.py").write_text("def test_short():\n    pass\n")
+    for name in "abc":
+        (project / f"tests/test_{name}.py").write_text(NIGHTLY)
+    shares = {"a": 0.6, "b": 0.3, "c": 0.6}
+    durations = {f"test_{name}.py::test_long": share * SLICE_S for name, share in shares.items()}
+    (project / "tests/durations.json").write_text(json.dumps(durations))
+
+    first = run_pytest(project, "--nightly-slice", "20000")
+    assert "nightly slice 0 (of 0 to 1): 1 of tests/test_a.py, 1 of tests/test_b.py" in first
+    always = "test_always.py::test_short"
+    assert passed_tests(first) == {always, "test_a.py::test_long", "test_b.py::test_long"}
+
+    # With xdist, only the workers collect tests, and they cannot print.
+    second = run_pytest(project, "--nightly-slice", "20001", "-n", "1")
+    assert "nightly slice 1 (of 0 to 1): 1 of tests/test_c.py" in second
+    assert passed_tests(second) == {always, "test_c.py::test_long"}
+
+
+@given(st.lists(st.integers(0, int(2 * SLICE_S))))
+def test_no_slice_is_empty_or_too_long(seconds: list[int]) -> None:
+    slices = assign_slices(seconds)
+    for index in range(max(slices, default=-1) + 1):
+        members = [case_s for case_s, own in zip(seconds, slices, strict=True) if own == index]
+        assert members
+        assert len(members) == 1 or sum(members) <= SLICE_S
+
+
+def test_each_invariant_has_a_test_in_every_run() -> None:
+    invariants = (ROOT / "ARCHITECTURE.md").read_text().partition("## Invariants")[2]
+    promises = (ROOT / "CONTRIBUTING.md").read_text().partition("### Promises")[2]
+    numbers = re.findall(r"^(\d+)\. ", invariants, re.MULTILINE)
+    assert numbers == re.findall(r"^\| (\d+)\. .*\(tests/", promises, re.MULTILINE)
+
+    for name, path in re.findall(r"\[(test_\w+)\]\((tests/\S+\.py)\)", promises):
+        statements = ast.parse((ROOT / path).read_text()).body
+        [test] = [node for node in statements if getattr(node, "name", "") == name]
+        assignments = [node for node in statements if isinstance(node, ast.Assign)]
+        file_marks = [node for node in assignments if ast.unparse(node).startswith("pytestmark")]
+        for mark in (*test.decorator_list, *file_marks):
+            assert "mark.nightly" not in ast.unparse(mark), name
