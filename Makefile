@@ -135,22 +135,14 @@ docs: site  ## build the documentation, and run the commands of its tutorial and
 
 bench: setup  ## a selection of the measurements of BENCHMARKS.md
 	$(BIN)/python -c "from nextscale.examples.demo.images import write_demo_source; write_demo_source('workspace/demo-photos')"
-	$(BIN)/python -m benchmarks.scoring workspace/demo-photos 5
 	$(BIN)/python -m benchmarks.models workspace/demo-photos 3
 	$(BIN)/python -m benchmarks.ray_overhead
-	$(BIN)/python -m benchmarks.object_store
 	$(BIN)/python -m benchmarks.decisions 100
 	$(BIN)/python -m benchmarks.duplicates_growth
-	$(BIN)/python -m benchmarks.what_if 10
 	$(BIN)/python -m benchmarks.extraction workspace/demo-photos
 	$(BIN)/python -m benchmarks.packing_strategies
-	$(BIN)/python -m benchmarks.planner --documents 1000000
 	$(BIN)/python -m benchmarks.packs_growth
-	$(BIN)/python -m benchmarks.reader
 	$(BIN)/python -m benchmarks.large_index
-	$(BIN)/python -m benchmarks.real_steps
-	$(BIN)/python -m benchmarks.combinations
-	$(BIN)/python -m benchmarks.loss_memory
 	$(BIN)/python -m benchmarks.training_work
 
 quality: setup  ## compare the starters' decisions with labels: make quality CHECKOUTS=FOLDER

@@ -19,18 +19,63 @@ from time import process_time
 from types import ModuleType
 from typing import Any
 
+import numpy as np
+import pyarrow as pa
 import torch
 from torch.utils.data import DataLoader
 
-from benchmarks.reader import NUM_CODES, write
+from nextscale.infra.sequence.paper_schedules import ROWS
+from nextscale.infra.sequence.segments import Image, Text, count
 from nextscale.infra.store.storage import Storage
-from nextscale.packing.members import MEMBERS, decode_documents
-from nextscale.packing.packs import open_packs
+from nextscale.packing.cost import flop_coefficients, qwen2_5
+from nextscale.packing.members import MEMBERS, Document, decode_documents
+from nextscale.packing.packs import PackMetadata, open_packs
 from nextscale.packing.reader import PackStream
+from nextscale.packing.shards import PACK_INDEX, PACKS_PER_SHARD, shard_name, write_shard
 from nextscale.pipelines.phases.pack.dataset_card import write_card
 from tests.packing.test_webdataset_recipe import read_example
+from tests.schedules import first_scales
 
+TOKENS_PER_PACK = 20_480
+NUM_CODES = 16_384
+NUM_SCALES = 16  # The images have level 512.
+END_OF_TEXT = 151_643
 Loader = Callable[[], Iterable[Any]]
+
+
+def draw_documents(rng: np.random.Generator, pack: int) -> list[Document]:
+    """Return as many documents with a random caption and random codes as fit into a pack."""
+    documents: list[Document] = []
+    num_tokens = 0
+    while True:
+        schedule = first_scales(int(rng.integers(len(ROWS))), NUM_SCALES)
+        codes = rng.integers(0, NUM_CODES, (2, schedule.num_codes), np.int32)
+        segments = (
+            Text(rng.integers(0, 150_000, 80, np.int32), loss=True),
+            Image(schedule, *codes),
+            Text(np.array([END_OF_TEXT], np.int32), loss=True),
+        )
+        num_tokens += count(segments).num_tokens
+        if num_tokens > TOKENS_PER_PACK:
+            return documents
+        documents.append(Document(f"{pack:016x}{len(documents):016x}", 0, "t2i", "drawn", segments))
+
+
+def write_packs(storage: Storage, num_packs: int) -> None:
+    """Write the shards, the index and the metadata of random packs."""
+    rng = np.random.default_rng(0)
+    coefficients = flop_coefficients(qwen2_5("7b"))
+    indexes = []
+    for number, start in enumerate(range(0, num_packs, PACKS_PER_SHARD)):
+        stop = min(start + PACKS_PER_SHARD, num_packs)
+        packs = ((pack, draw_documents(rng, pack)) for pack in range(start, stop))
+        with storage.writing(shard_name(number)) as file:
+            indexes.append(write_shard(file, shard_name(number), packs, coefficients, NUM_CODES))
+    storage.write_part("index.parquet", pa.concat_tables(indexes), PACK_INDEX, "pack")
+    metadata = PackMetadata(
+        "drawn", "drawn", NUM_CODES, 152_064, 512, "fixed_compute", TOKENS_PER_PACK, 0
+    )
+    storage.write("packs.json", metadata.to_json())
 
 
 def find_loaders(folder: str) -> dict[str, Loader]:
@@ -103,16 +148,16 @@ def main(num_packs: int = 256, rounds: int = 5) -> None:
     warnings.simplefilter("ignore")
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory(dir=".") as folder:
-        write(Storage(folder), num_packs, seed=0)
+        write_packs(Storage(folder), num_packs)
         loaders = find_loaders(folder)
         times: dict[str, list[float]] = {name: [] for name in loaders}
         for _ in range(rounds):
             for name, load in loaders.items():
                 start = process_time()
                 # A `Pack` creates its documents when they are accessed.
-                count = sum(getattr(pack, "documents", True) is not None for pack in load())
+                num_read = sum(getattr(pack, "documents", True) is not None for pack in load())
                 times[name].append((process_time() - start) / num_packs)
-                assert count == num_packs, f"{name} returned {count} packs"
+                assert num_read == num_packs, f"{name} returned {num_read} packs"
     for name, seconds in times.items():
         print(f"{name:<24} {1e3 * statistics.median(seconds):6.2f} ms per pack")
 

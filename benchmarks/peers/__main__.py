@@ -43,7 +43,6 @@ ROWS = {
         "texts",
         {"limit": "", "nextscale_duplicates": "", "datatrove_duplicates": "datatrove"},
     ),
-    "packs": ("packs", {"limit": "", "nextscale": "", "webdataset": ""}),
 }
 LABELS = {"limit": "physical limit", "nextscale_default": "nextscale, default scores"}
 

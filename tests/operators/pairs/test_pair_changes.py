@@ -1,4 +1,4 @@
-"""Known changes of a photograph. `benchmarks/pair_changes` measures the accuracy on many images."""
+"""Known changes of a photograph. `benchmarks.quality` measures the accuracy on real edits."""
 
 import cv2
 import numpy as np
