@@ -76,18 +76,18 @@ VALUES = {
 
 
 def write_tables(storage: Storage, parts: int) -> None:
-    con = catalog.connect(storage, views=False)
-    for part in range(parts):
-        # Hashes of numbers: uniform, and the same whatever the threads.
-        con.execute(
-            "CREATE OR REPLACE TEMP TABLE drawn AS SELECT i, "
-            + ", ".join(f"(hash(i, {k}) / 2.0**64) AS u{k}" for k in range(1, 5))
-            + f" FROM range({part * PART_ROWS}, {(part + 1) * PART_ROWS}) AS r(i)"
-        )
-        for table, schema in TABLES.items():
-            columns = ", ".join(f'{VALUES.get(n, "NULL")} AS "{n}"' for n in schema.names)
-            rows = con.sql(f"SELECT {columns} FROM drawn").to_arrow_table()
-            storage.write_part(f"{table}/part-{part:05d}.parquet", rows, schema, "sample_id")
+    with catalog.connect(storage, views=False) as con:
+        for part in range(parts):
+            # Hashes of numbers: uniform, and the same whatever the threads.
+            con.execute(
+                "CREATE OR REPLACE TEMP TABLE drawn AS SELECT i, "
+                + ", ".join(f"(hash(i, {k}) / 2.0**64) AS u{k}" for k in range(1, 5))
+                + f" FROM range({part * PART_ROWS}, {(part + 1) * PART_ROWS}) AS r(i)"
+            )
+            for table, schema in TABLES.items():
+                columns = ", ".join(f'{VALUES.get(n, "NULL")} AS "{n}"' for n in schema.names)
+                rows = con.sql(f"SELECT {columns} FROM drawn").to_arrow_table()
+                storage.write_part(f"{table}/part-{part:05d}.parquet", rows, schema, "sample_id")
 
 
 def records(parts: int) -> list[TableRecord]:
@@ -156,7 +156,7 @@ def main(parts: int = 100, folder: str = "") -> None:
         if len(storage.names("scores/web/models")) < parts:
             write_tables(storage, parts)
             print(f"tables written in {time.perf_counter() - start:.0f} s")
-        for part in (parts // 8, parts // 4, parts // 2, parts):
+        for part in sorted({max(1, parts // divisor) for divisor in (8, 4, 2, 1)}):
             storage.remove(f"decisions/first-{part}")
             bare = in_own_process("bare", part, storage.path())
             ours = in_own_process("decide", part, storage.path())

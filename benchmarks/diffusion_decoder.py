@@ -1,6 +1,6 @@
 """Does the diffusion decoder improve reconstructions of images that no network has seen?
 
-    python -m benchmarks.diffusion_decoder FOLDER ASSETS [key=value ...]
+    python -m benchmarks.diffusion_decoder FOLDER ASSETS [key=value ...] [--crops 400 48]
 
 ASSETS contains images/ and videos/. Crops of them are written to FOLDER: images to train the
 decoder for the bundled tokenizer, and images for the test, from photographs and videos that neither
@@ -8,10 +8,8 @@ has seen. ``key=value`` changes the training. The same command resumes all steps
 
 The test compares images with their reconstructions from the same codes, by the tokenizer's decoder
 and by the diffusion decoder. LPIPS 0.1 reads AlexNet, which torchvision downloads once; without a
-network connection, put ``alexnet-owt-7be5be79.pth`` into ``$TORCH_HOME/hub/checkpoints``. The
-second distance has the same formula, without weights fitted to human judgements, and the features
-of ResNet-18. The Fréchet distance is that of ResNet-18's pooled features of parts of 64 x 64
-pixels. FOLDER/decoder contains each image next to both reconstructions.
+network connection, put ``alexnet-owt-7be5be79.pth`` into ``$TORCH_HOME/hub/checkpoints``.
+FOLDER/decoder contains each image next to both reconstructions.
 
 BENCHMARKS.md uses these changes, where RESNET is model.safetensors of timm/resnet50.a1_in1k:
 
@@ -20,21 +18,16 @@ BENCHMARKS.md uses these changes, where RESNET is model.safetensors of timm/resn
     "perceptual={network: resnet50, weights: RESNET, weight: 0.2}"
 """
 
-import sys
+import argparse
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
 from pathlib import Path
-from typing import Any
 
 import av
 import numpy as np
-import timm
 import torch
-import torch.nn.functional as F
 import yaml
 from PIL import Image
-from torch import Tensor
-from torchmetrics.image.fid import FrechetInceptionDistance
 from torchmetrics.image.lpip import LearnedPerceptualImagePatchSimilarity
 
 from nextscale.infra import config
@@ -45,7 +38,6 @@ from nextscale.lab.diffusion.training import (
     TrainingImage,
     train_decoder,
 )
-from nextscale.lab.tokenizer_training.frechet import FeatureNetwork
 from nextscale.lab.tokenizer_training.images import NamedImage, random_crop, resize_to_schedule
 from nextscale.tokenize_offline import checkpoint, codes
 from nextscale.tokenize_offline.correction import Correction
@@ -55,13 +47,11 @@ from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 # COCO images that the bundled tokenizer was not trained on (tokenize_offline/weights/README.md).
 UNSEEN = "10014 10125 10229 10239 10309 10405 12062 12667 13004 14473 15517 15746 17182".split()
 TEST_VIDEOS = ("sea_1s.mp4", "driving_mjpeg.avi", "flower_bloom.mp4")
-NUM_CROPS = {"train": 400, "test": 48}
-PART = 64  # pixels
 
 
-def main(folder: Path, assets: Path, overrides: Sequence[str]) -> None:
+def main(folder: Path, assets: Path, overrides: Sequence[str], num_crops: dict[str, int]) -> None:
     if not (folder / "test").exists():
-        write_crops(assets, folder)
+        write_crops(assets, folder, num_crops)
     recipe, output = folder / "decoder.yaml", folder / "decoder"
     recipe.write_text(
         yaml.safe_dump(
@@ -86,7 +76,7 @@ def encode(tokenizer: Tokenizer, path: Path) -> TrainingImage:
     return TrainingImage(schedule, encoded.target_codes[0], rgb, "")
 
 
-def write_crops(assets: Path, folder: Path) -> None:
+def write_crops(assets: Path, folder: Path, num_crops: dict[str, int]) -> None:
     """Write crops of random zoom and shape as PNG, the same number of each image and video."""
     originals: dict[str, list[list[Pixels]]] = {"train": [], "test": []}
     for path in sorted((assets / "images").iterdir()):
@@ -99,7 +89,7 @@ def write_crops(assets: Path, folder: Path) -> None:
     for seed, (name, images) in enumerate(originals.items()):
         rng = np.random.default_rng(seed)
         (folder / name).mkdir(parents=True)
-        for number in range(NUM_CROPS[name]):
+        for number in range(num_crops[name]):
             choices = images[number % len(images)]
             rgb = choices[int(rng.integers(len(choices)))]
             size = [(256, 256), (224, 320), (320, 224)][int(rng.integers(3))]
@@ -123,11 +113,8 @@ def compare(test: Path, output: Path) -> None:
     """Print the mean quality of both decoders."""
     torch.set_num_threads(1)
     decoder = diffusion.load(output)
-    network = timm.create_model("resnet18.a1_in1k", pretrained=True, features_only=True).eval()
-    extract = partial(pooled, network)
     lpips = LearnedPerceptualImagePatchSimilarity("alex")
     quality: dict[str, list[list[float]]] = {}
-    distances: dict[str, Any] = {}
     for path in sorted(test.glob("*.png")):
         schedule, original = resize_to_schedule(NamedImage("", np.array(Image.open(path))), 256)
         plain = Correction(rate=0.0)
@@ -140,47 +127,25 @@ def compare(test: Path, output: Path) -> None:
         }
         Image.fromarray(np.hstack([original, *drawn.values()])).save(output / path.name)
         for name, rgb in drawn.items():
-            if name not in distances:
-                features = FeatureNetwork("resnet18", 512, extract)
-                distances[name] = FrechetInceptionDistance(features, normalize=True)
-            distances[name].update(parts(original), real=True)
-            distances[name].update(parts(rgb), real=False)
             scores = {
                 "PSNR": psnr_db(mse(original, rgb)),
                 "LPIPS": float(lpips(codes.to_unit([original]), codes.to_unit([rgb]))),
-                "ResNet-18 distance": perceptual(network, original, rgb),
             }
             quality.setdefault(name, []).append(list(scores.values()))
     first, second = (np.array(rows) for rows in quality.values())
     errors = (second - first).std(0, ddof=1) / len(first) ** 0.5
     for name, a, b, error in zip(scores, first.mean(0), second.mean(0), errors, strict=True):
         print(f"{name}: {a:.4f} -> {b:.4f}, difference {b - a:.4f} (standard error {error:.4f})")
-    print("Fréchet distance:", *(f"{float(d.compute()):.2f}" for d in distances.values()))
-
-
-def normalized(rgb: Tensor) -> Tensor:
-    mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]])[..., None, None]
-    return ((rgb + 1) / 2 - mean) / deviation
-
-
-def pooled(network: torch.nn.Module, pixels: Tensor) -> Tensor:
-    return network(normalized(pixels))[-1].mean((2, 3))
-
-
-def parts(rgb: Pixels) -> Tensor:
-    """Cut an image into parts of 64 x 64 pixels, [B, 3, 64, 64] in [-1, 1]."""
-    cut = codes.to_unit([rgb]).unfold(2, PART, PART).unfold(3, PART, PART)
-    return cut.permute(0, 2, 3, 1, 4, 5).reshape(-1, 3, PART, PART)
-
-
-def perceptual(network: torch.nn.Module, a: Pixels, b: Pixels) -> float:
-    """Return the squared distance of unit-length features, summed over five depths."""
-    total = 0.0
-    for features in network(normalized(codes.to_unit([a, b]))):
-        first, second = F.normalize(features, dim=1)
-        total += float((first - second).square().sum(0).mean())
-    return total
 
 
 if __name__ == "__main__":
-    main(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3:])
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("assets", type=Path)
+    parser.add_argument("overrides", nargs="*")
+    parser.add_argument("--crops", type=int, nargs=2, default=[400, 48], metavar=("TRAIN", "TEST"))
+    options = parser.parse_args()
+    crops_by_split = dict(zip(("train", "test"), options.crops, strict=True))
+    main(options.folder.resolve(), options.assets, options.overrides, crops_by_split)

@@ -1,21 +1,16 @@
-"""Perceptual duplicates: recall, and the time of the search among hashes.
+"""Create altered copies of images, and report how many the perceptual hash finds.
 
-    python -m benchmarks.duplicates recall FOLDER       # a folder of different images
-    python -m benchmarks.duplicates search FOLDER       # 0.5 to 4 million hashes
+    python -m benchmarks.duplicates FOLDER
 
-`recall` creates altered copies of every image and reports how many of them are found. `search`
-links uniform hashes, and hashes of random crops in eight orientations,
-whose bits are as uneven and dependent as those of real images.
+FOLDER contains different images.
 """
 
 import io
 import sys
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
-import cv2
 import numpy as np
 import pyarrow as pa
 from numpy.typing import NDArray
@@ -29,9 +24,8 @@ from nextscale.operators.image.perceptual_hash import (
     perceptual_hash,
 )
 from nextscale.operators.image.probe import Probe
-from nextscale.pipelines.decisions.duplicates.buckets import Hashes, find_linked_sets
+from nextscale.pipelines.decisions.duplicates.buckets import Hashes
 from nextscale.pipelines.decisions.duplicates.find import Perceptual
-from nextscale.pipelines.decisions.duplicates.hashes import HashSearch
 
 SHORT_SIDE = 768  # pixels of the images that are altered
 ORIGINAL = "the same file"
@@ -191,49 +185,5 @@ def recall(folder: str) -> None:
         print(f"radius {radius}: {near} of {total:,} pairs of different images")
 
 
-def hash_crops(images: list[Pixels], count: int) -> Hashes:
-    """Hash random crops of the images in eight orientations."""
-    rng = np.random.default_rng(0)
-    thumbnails = np.empty((count // 8, 32, 32, 3), np.uint8)
-    for thumbnail in thumbnails:
-        image = images[rng.integers(len(images))]
-        share, aspect = rng.uniform(0.15, 0.9), rng.uniform(0.7, 1.4)
-        h, w = image.shape[:2]
-        height, width = int(min(h, w * aspect) * share), int(min(w, h / aspect) * share)
-        top, left = rng.integers(0, h - height + 1), rng.integers(0, w - width + 1)
-        cut = image[top : top + height, left : left + width]
-        cv2.resize(cut, (32, 32), dst=thumbnail, interpolation=cv2.INTER_AREA)
-    hashes = []
-    for thumbnail in thumbnails:
-        for turns in range(4):
-            rotated = np.rot90(thumbnail, turns)
-            hashes.append(perceptual_hash(np.ascontiguousarray(rotated)))
-            hashes.append(perceptual_hash(np.ascontiguousarray(rotated[:, ::-1])))
-    return np.array(hashes, np.uint64)
-
-
-def search(folder: str, total: int = 4_000_000) -> None:
-    rng = np.random.default_rng(0)
-    kinds = {
-        "uniform": rng.integers(0, 2**64, total, dtype=np.uint64),
-        "crops of images": rng.permutation(hash_crops(read_images(folder, 256), total)),
-    }
-    print("| hashes | distinct | linked | largest component | CPU time |\n|---|---|---|---|---|")
-    for name, every in kinds.items():
-        for count in (total // 8, total // 4, total // 2, total):
-            hashes, started_s = np.unique(every[:count]), time.process_time()
-            rows = pa.table({"row": np.arange(len(hashes)), "key": hashes})
-            entries = HashSearch(4).create_entries(rows)
-            links = HashSearch(4).link(entries)
-            _, linked_sets = find_linked_sets(entries["row"].to_numpy()[links])
-            print(
-                f"| {name}, {count / 1e6:g} million | {len(hashes):,} | {len(linked_sets):,} | "
-                f"{np.bincount(linked_sets).max(initial=0):,} | "
-                f"{time.process_time() - started_s:.1f} s |",
-                flush=True,
-            )
-
-
 if __name__ == "__main__":
-    command, folder = sys.argv[1:]
-    {"recall": recall, "search": search}[command](folder)
+    recall(sys.argv[1])

@@ -1,21 +1,18 @@
-"""Codes of documents on one core: images/s, where the time goes, and the memory of a large image.
+"""Codes of documents on one core: images per second, and where the time goes.
 
     python -m benchmarks.extraction FOLDER [level] [rounds]
 
 The documents contain the images of the folder at ``level`` (256) in random order. If there are
 fewer than 128, each is used again as its mirror image. The operator receives 16, 64 or 128 of them
 at once. All rounds measure CPU time and alternate between these sizes. For comparison, `torch.mm`
-multiplies random matrices of the same sizes as the encoder's convolutions. The memory is measured
-in a process of its own.
+multiplies random matrices of the same sizes as the encoder's convolutions.
 """
 
 import statistics
 import sys
 from collections import defaultdict
 from collections.abc import Callable
-from dataclasses import replace
 from io import BytesIO
-from multiprocessing import get_context
 from pathlib import Path
 from time import process_time
 from typing import Any
@@ -29,8 +26,7 @@ from PIL import Image, ImageOps
 from nextscale.infra.schema import DOCUMENTS, ERROR_TYPE
 from nextscale.infra.sequence.paper_schedules import nearest_row
 from nextscale.operators.image.image_document import ImageText
-from nextscale.tokenize_offline import checkpoint, codes
-from nextscale.tokenize_offline.correction import Correction
+from nextscale.tokenize_offline import codes
 from nextscale.tokenize_offline.extract_codes import ExtractCodes
 from nextscale.tokenize_offline.model.tokenizer import Tokenizer
 
@@ -57,10 +53,6 @@ def main(folder: str, level: int = 256, rounds: int = 5) -> None:
         cells = [f"{spent * 1e3:.1f} ({spent / total:.0%})" for spent in times.values()]
         print(f"| {size} | {1 / total:.1f} | " + " | ".join(cells) + " |")
     print(f"the encoder's matrix products alone: {statistics.median(products) * 1e3:.1f} ms")
-    for memory_level, num_codes in ((256, 4096), (1024, 4096), (1024, 32_768)):
-        with get_context("spawn").Pool(1) as pool:
-            before, after = pool.apply(peak_memory, (memory_level, num_codes))
-        print(f"level {memory_level}, {num_codes} codes: {before} MB loaded, at most {after} MB")
 
 
 def measure(operator: ExtractCodes, documents: pa.Table, size: int) -> dict[str, float]:
@@ -117,27 +109,6 @@ def multiply(sizes: list[tuple[int, int, int]]) -> float:
         for left, right in pairs:
             torch.mm(left, right)
     return (process_time() - start) / 20
-
-
-def peak_memory(level: int, num_codes: int) -> tuple[int, int]:
-    """Most MB of this process before and after one square picture of this level was tokenised.
-
-    The network has the carried one's shape and so many codes, with random weights.
-    """
-    torch.set_num_threads(1)
-    row = nearest_row(1, 1)
-    size = row.image_size(level)
-    noise = torch.randint(0, 256, (*size, 3), dtype=torch.uint8).numpy()
-    tokenizer = Tokenizer(replace(checkpoint.read_settings(), num_codes=num_codes))
-    before = high_water_mb()
-    codes.extract(tokenizer, [noise], ["noise"], row.at(level), Correction())
-    return before, high_water_mb()
-
-
-def high_water_mb() -> int:
-    """Most memory that this process has had (getrusage counts its parent's as well)."""
-    status = Path("/proc/self/status").read_text()
-    return int(status.partition("VmHWM:")[2].split()[0]) // 1024
 
 
 def read(folder: Path, level: int) -> pa.Table:

@@ -1,25 +1,27 @@
 """CPU time, memory and bytes of `forget` for one sample of a large workspace.
 
-    python -m benchmarks.forget FOLDER [rows] [packs] [CHECKOUT ...]
+    python -m benchmarks.forget FOLDER [ROWS] [--packs]
 
-The workspace is that of `large_workspace`. With `packs`, its tokens have codes and are packed. Each
-CHECKOUT is a folder that contains another version of nextscale. Every run has its own copy of the
-workspace and its own process, without Ray. The times do not include imports.
+The workspace is that of `large_workspace`. With `--packs`, its tokens have codes and are packed.
+Every run has its own copy of the workspace and its own process, without Ray. The times do not
+include imports.
 """
 
+import argparse
+import multiprocessing
 import os
 import shutil
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import redirect_stdout
 from pathlib import Path
 from typing import Any
 
 
-def measure(recipe: str, *options: str) -> None:
-    """Remove a sample with the nextscale of this process."""
+def measure(recipe: str, *options: str) -> str:
+    """Remove a sample in this process, and return a line with the costs."""
     import nextscale.pipelines.workspace.forget.forget  # noqa: F401
     from nextscale.pipelines.commands.cli import main
     from nextscale.pipelines.engine import tasks
@@ -46,7 +48,7 @@ def measure(recipe: str, *options: str) -> None:
     read, written = (now - earlier for now, earlier in zip(_megabytes(), before, strict=True))
     # Unlike `getrusage`, this does not include the process that has built the workspace.
     peak_mb = int(Path("/proc/self/status").read_text().split("VmHWM:")[1].split()[0]) / 1e3
-    print(
+    return (
         f"{total_s:.1f} CPU s (driver {total_s - tasks_s[0]:.1f}, tasks {tasks_s[0]:.1f}), "
         f"{read:,.0f} MB read, {written:,.0f} MB written, peak {peak_mb:,.0f} MB"
     )
@@ -57,7 +59,8 @@ def _megabytes() -> tuple[float, float]:
     return int(counters["rchar"]) / 1e6, int(counters["wchar"]) / 1e6
 
 
-def main(folder: Path, num_rows: int, with_packs: bool, checkouts: list[str]) -> None:
+def main(folder: Path, num_rows: int, *, with_packs: bool) -> None:
+    # The measured processes import this module too, and must not count these imports as memory.
     from benchmarks.large_workspace import build
     from nextscale.infra.sql import catalog
     from nextscale.infra.tables.names import Tables
@@ -77,20 +80,22 @@ def main(folder: Path, num_rows: int, with_packs: bool, checkouts: list[str]) ->
             "SELECT key FROM samples WHERE sample_id = "
             "(SELECT sample_ids[1] FROM tokens WHERE error IS NULL LIMIT 1)"
         ).fetchall()
-    this, copy = str(Path(__file__).parents[2]), folder / "copy"
-    for checkout, options in [(this, []), (this, ["--verify"]), *((c, []) for c in checkouts)]:
+    copy = folder / "copy"
+    arguments = [str(folder / "recipe.yaml"), f"workspace={copy}", "--where", f"key = '{key}'"]
+    for options in ([], ["--verify"]):
         shutil.copytree(recipe.workspace, copy, symlinks=True, copy_function=os.link)
-        print(checkout, *options, end=": ", flush=True)
-        arguments = [str(folder / "recipe.yaml"), f"workspace={copy}", "--where", f"key = '{key}'"]
-        command = [sys.executable, "-P", __file__, "measure", *arguments, *options]
-        subprocess.run(command, env=os.environ | {"PYTHONPATH": checkout}, check=True)
+        with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as process:
+            costs = process.submit(measure, *arguments, *options).result()
+        print(f"{' '.join(['forget', *options])}: {costs}")
         shutil.rmtree(copy)
 
 
 if __name__ == "__main__":
-    if sys.argv[1] == "measure":
-        measure(*sys.argv[2:])
-    else:
-        rows, *others = sys.argv[2:] or ["1000000"]
-        checkouts = [name for name in others if name != "packs"]
-        main(Path(sys.argv[1]).absolute(), int(rows), "packs" in others, checkouts)
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("rows", type=int, nargs="?", default=1_000_000)
+    parser.add_argument("--packs", action="store_true")
+    settings = parser.parse_args()
+    main(settings.folder.absolute(), settings.rows, with_packs=settings.packs)

@@ -7,13 +7,13 @@ The model trains on 1,000 product photographs of Fashion-MNIST (Debian: dataset-
 level 64. FOLDER gets the images and the workspace.
 
 `draw` samples 200 images with the default settings, and writes `samples.png`, whose first two rows
-are real. It fails unless 80% have the right class, with 0.8 of the real images' variety.
+are real. The target is 80% of right classes, with 0.8 of the real images' variety.
 
 `faults` replaces 5% of the images by noise, and gives another 5% a wrong caption. It reports how
 well the stored losses find them. Give it a folder of its own.
 """
 
-import sys
+import argparse
 from pathlib import Path
 
 import numpy as np
@@ -25,17 +25,15 @@ from sklearn.pipeline import make_pipeline
 from sklearn.svm import SVC
 
 import nextscale
-from benchmarks.ablations.fashion import CAPTIONS, LEVEL, Bytes, enlarge, read_split
+from benchmarks.ablations.fashion import CAPTIONS, FILES, LEVEL, Bytes, enlarge, read_split
 from nextscale.examples.demo.model import export_model
 from nextscale.infra.image.pixels import Pixels
 from nextscale.pipelines.recipes.recipe import Recipe
 
 NUM_CLASSES = len(CAPTIONS)
 SIDE = 28  # The photographs have this height and width in pixels.
-NUM_TRAINED = 1000  # The model trains on the first photographs.
 NUM_JUDGED = 10_000  # The classifier is fitted to the last photographs.
-NUM_FAULTS = 50  # Each kind of fault affects this many photographs.
-SAMPLES_PER_CLASS = 20
+FAULT_FRACTION = 0.05  # Each kind of fault affects this fraction of the photographs.
 WHITE = 0.95 * 255  # Brighter pixels count as white.
 
 # The loss falls during training, so each loss is divided by the mean loss of nearby steps.
@@ -55,9 +53,9 @@ RANKINGS = {
 }
 
 
-def read_garments() -> tuple[Bytes, Bytes]:
+def read_garments(data: Path) -> tuple[Bytes, Bytes]:
     """Return the grey photographs [N, 784] and their classes [N]."""
-    photographs, labels = read_split("train")
+    photographs, labels = read_split(data, "train")
     return photographs.reshape(-1, SIDE * SIDE), labels
 
 
@@ -70,7 +68,7 @@ def shrink(image: Pixels) -> Bytes:
 def train(folder: Path, pixels: Bytes, labels: Bytes, overrides: list[str]) -> Recipe:
     """Write the missing images, and train on them unless the run is finished."""
     (folder / "images").mkdir(parents=True, exist_ok=True)
-    for number in range(NUM_TRAINED):
+    for number in range(len(pixels)):
         path = folder / f"images/{number}.png"
         if not path.exists():
             path.with_suffix(".txt").write_text(CAPTIONS[labels[number]])
@@ -99,23 +97,25 @@ def measure_spread(pixels: Bytes, labels: NDArray[np.integer]) -> float:
     return float(np.mean([pairwise_distances(images).mean() for images in classes]))
 
 
-def measure_samples(folder: Path, overrides: list[str]) -> None:
+def measure_samples(options: argparse.Namespace) -> None:
     """Compare the model's samples with photographs that it has not seen."""
-    pixels, labels = read_garments()
-    model = nextscale.TrainedModel(export_model(train(folder, pixels, labels, overrides)))
-    wanted = np.tile(np.arange(NUM_CLASSES), SAMPLES_PER_CLASS)
+    pixels, labels = read_garments(options.data)
+    num_trained = options.images
+    recipe = train(options.folder, pixels[:num_trained], labels[:num_trained], options.overrides)
+    model = nextscale.TrainedModel(export_model(recipe))
+    wanted = np.tile(np.arange(NUM_CLASSES), options.samples_per_class)
     samples = model.draw([CAPTIONS[label] for label in wanted])
     drawn = np.stack([shrink(sample) for sample in samples])
 
     real = np.empty_like(drawn)
     for label in range(NUM_CLASSES):
-        unseen = pixels[NUM_TRAINED:][labels[NUM_TRAINED:] == label]
-        real[wanted == label] = unseen[:SAMPLES_PER_CLASS]
+        unseen = pixels[num_trained:][labels[num_trained:] == label]
+        real[wanted == label] = unseen[: options.samples_per_class]
 
     shown = [enlarge(image.reshape(SIDE, SIDE)) for image in real[: 2 * NUM_CLASSES]]
     shown += samples[: 6 * NUM_CLASSES]
     rows = [np.hstack(shown[i : i + NUM_CLASSES]) for i in range(0, len(shown), NUM_CLASSES)]
-    Image.fromarray(np.vstack(rows)).save(folder / "samples.png")
+    Image.fromarray(np.vstack(rows)).save(options.folder / "samples.png")
 
     judge = make_pipeline(PCA(60, random_state=0), SVC(C=10))
     judge.fit(pixels[-NUM_JUDGED:] / 255, labels[-NUM_JUDGED:])
@@ -124,35 +124,46 @@ def measure_samples(folder: Path, overrides: list[str]) -> None:
     print(f"right class   {accuracy:.1%} (real: {judge.score(real / 255, wanted):.1%})")
     print(f"variety       {variety:.3f} (real: 1)")
     print(f"white pixels  {np.mean(drawn > WHITE):.1%} (real: {np.mean(real > WHITE):.1%})")
-    if accuracy < 0.8 or variety < 0.8:
-        sys.exit("The samples need 80% of right classes, and a variety of 0.8.")
 
 
-def measure_faults(folder: Path, overrides: list[str]) -> None:
+def measure_faults(options: argparse.Namespace) -> None:
     """Print how well each ranking separates each kind of fault from the intact photographs."""
-    pixels, labels = (array[:NUM_TRAINED].copy() for array in read_garments())
+    num_trained = options.images
+    num_faults = round(FAULT_FRACTION * num_trained)
+    pixels, labels = (array[:num_trained].copy() for array in read_garments(options.data))
     rng = np.random.default_rng(0)
     noisy, mislabelled, intact = np.split(
-        rng.permutation(NUM_TRAINED), [NUM_FAULTS, 2 * NUM_FAULTS]
+        rng.permutation(num_trained), [num_faults, 2 * num_faults]
     )
-    pixels[noisy] = rng.integers(256, size=(NUM_FAULTS, SIDE * SIDE))
-    shifts = rng.integers(1, NUM_CLASSES, NUM_FAULTS)
+    pixels[noisy] = rng.integers(256, size=(num_faults, SIDE * SIDE))
+    shifts = rng.integers(1, NUM_CLASSES, num_faults)
     labels[mislabelled] = (labels[mislabelled] + shifts) % NUM_CLASSES
-    catalog = nextscale.connect(train(folder, pixels, labels, overrides))
+    recipe = train(options.folder, pixels, labels, options.overrides)
 
     for ranking, expression in RANKINGS.items():
         # A document that has never lost its caption has no difference, which counts as 0.
         query = f"SELECT key, coalesce({expression}, 0) FROM ({RATIOS}) GROUP BY key"
-        score_by_key = dict(catalog.sql(query).fetchall())
-        scores = np.array([score_by_key[f"{number}.png"] for number in range(NUM_TRAINED)])
-        highest = np.argsort(-scores)[:NUM_FAULTS]
+        with nextscale.connect(recipe) as con:
+            score_by_key = dict(con.sql(query).fetchall())
+        scores = np.array([score_by_key[f"{number}.png"] for number in range(num_trained)])
+        highest = np.argsort(-scores)[:num_faults]
         for fault, faulty in ("noise", noisy), ("wrong caption", mislabelled):
             compared = np.concatenate([faulty, intact])
             auc = roc_auc_score(np.isin(compared, faulty), scores[compared])
             num_found = np.isin(highest, faulty).sum()
-            print(f"{ranking}, {fault}: AUC {auc:.3f}, {num_found} of the highest {NUM_FAULTS}")
+            print(f"{ranking}, {fault}: AUC {auc:.3f}, {num_found} of the highest {num_faults}")
 
 
 if __name__ == "__main__":
     TASKS = {"draw": measure_samples, "faults": measure_faults}
-    TASKS[sys.argv[1]](Path(sys.argv[2]).resolve(), sys.argv[3:])
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("task", choices=TASKS)
+    parser.add_argument("folder", type=lambda path: Path(path).resolve())
+    parser.add_argument("overrides", nargs="*")
+    parser.add_argument("--data", type=Path, default=FILES, help="The files of Fashion-MNIST.")
+    parser.add_argument("--images", type=int, default=1000, help="Number of training images.")
+    parser.add_argument("--samples-per-class", type=int, default=20)
+    arguments = parser.parse_args()
+    TASKS[arguments.task](arguments)

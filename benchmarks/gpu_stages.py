@@ -2,9 +2,10 @@
 
     python -m benchmarks.gpu_stages decode     # real JPEGs of 3 megapixels, on 2 cores
     python -m benchmarks.gpu_stages nodes      # slow preparation, 12 CPUs on two nodes
-    python -m benchmarks.gpu_stages memory     # a device that is ten times too slow
     python -m benchmarks.gpu_stages index      # 64 tars on S3 with 50 ms of latency
     python -m benchmarks.gpu_stages real       # SigLIP 2 and codes on this machine's GPUs
+
+A number after the name sets the number of images or tars.
 
 The simulated device only waits. Busy shares count from its first to its last batch.
 """
@@ -12,7 +13,6 @@ The simulated device only waits. Busy shares count from its first to its last ba
 import io
 import logging
 import os
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -24,7 +24,6 @@ from pathlib import Path
 from unittest.mock import patch
 
 import numpy as np
-import psutil
 import pyarrow as pa
 import ray
 from PIL import Image
@@ -91,15 +90,15 @@ def busy_fraction(folder: Path, name: str, device: Device, unit_rows: int = 256)
     with patch.object(on_ray, "_staged_dataset", dataset):
         started_s = time.time()
         flow.score(recipe, recipe.sources[0], samples)
-    starts, ends = np.loadtxt(device.log).T
+    starts, ends = np.loadtxt(device.log, ndmin=2).T
     share = (ends - starts).sum() / (ends.max() - starts.min())
     whole = (ends - starts).sum() / (time.time() - started_s)
     print(f"{name:<8} busy {share:.0%}, and {whole:.0%} with the start and the end of the phase")
     return float(share)
 
 
-def measure_decoding(folder: Path) -> None:
-    file = write_images(folder / "images", 2048, (2000, 1500))
+def measure_decoding(folder: Path, num_images: int = 2048) -> None:
+    file = write_images(folder / "images", num_images, (2000, 1500))
     started_s = time.process_time()
     for _ in range(50):
         resize_crop(decode(file, 512).rgb, 224, 224)
@@ -110,8 +109,8 @@ def measure_decoding(folder: Path) -> None:
             busy_fraction(folder, name, Device("", 0.7 * image_s), 64)
 
 
-def measure_nodes(folder: Path) -> None:
-    write_images(folder / "images", 3072, (64, 64))
+def measure_nodes(folder: Path, num_images: int = 3072) -> None:
+    write_images(folder / "images", num_images, (64, 64))
     with session(num_cpus=4):
         del os.environ["RAY_OVERRIDE_RESOURCES"]
         address = ray.get_runtime_context().gcs_address
@@ -129,26 +128,10 @@ def measure_nodes(folder: Path) -> None:
                 node.terminate()
 
 
-def measure_memory(folder: Path) -> None:
-    write_images(folder / "images", 4096, (224, 224))  # 616 MB of inputs, and the store has 512
-    with session(num_cpus=2):
-        work = threading.Thread(
-            target=busy_fraction, args=(folder, "stages", Device("", 0.012), 64)
-        )
-        work.start()
-        while work.is_alive():
-            work.join(8)
-            children = psutil.Process().children(recursive=True)
-            size = sum(child.memory_full_info().pss for child in children if child.is_running())
-            used = shutil.disk_usage("/dev/shm").used
-            spilled = len([*Path("/tmp/ray/session_latest").glob("ray_spilled_objects*/*")])
-            print(f"processes {size / 1e6:,.0f} MB, store {used / 1e6:.0f} MB, spilled {spilled}")
-
-
-def measure_real(folder: Path) -> None:
+def measure_real(folder: Path, num_images: int = 8192) -> None:
     """The last line of each phase states how busy the GPUs were."""
     del os.environ["RAY_OVERRIDE_RESOURCES"]
-    write_images(folder / "images", 8192, (2000, 1500))
+    write_images(folder / "images", num_images, (2000, 1500))
     source = {"name": "images", "kind": "folder", "path": str(folder / "images")}
     tree = {"dataset": "a", "workspace": str(folder / "ws"), "sources": [source], "tokenize": {}}
     tree |= {"encoder": {"model": SIGLIP2, "batch_rows": 64}, "documents": {"text": ["{key}"]}}
@@ -156,7 +139,7 @@ def measure_real(folder: Path) -> None:
     run(build_recipe(tree))
 
 
-def measure_indexing(_: Path) -> None:
+def measure_indexing(_: Path, num_tars: int = 64) -> None:
     import s3fs
     from moto.moto_server import werkzeug_app as moto
     from werkzeug.serving import make_server
@@ -180,7 +163,7 @@ def measure_indexing(_: Path) -> None:
             member.size = 600_000
             tar.addfile(member, io.BytesIO(bytes(member.size)))
     store.mkdir("bucket")
-    store.pipe({f"bucket/tars/{number:02}.tar": archive.getvalue() for number in range(64)})
+    store.pipe({f"bucket/tars/{number:02}.tar": archive.getvalue() for number in range(num_tars)})
     seconds = {}
     with session(num_cpus=8):
         for name, workers in ("warm", None), ("one", 1), ("all", None):
@@ -200,9 +183,8 @@ if __name__ == "__main__":
     cases = {
         "decode": measure_decoding,
         "nodes": measure_nodes,
-        "memory": measure_memory,
         "index": measure_indexing,
         "real": measure_real,
     }
     with tempfile.TemporaryDirectory() as temporary:
-        cases[sys.argv[1]](Path(temporary))
+        cases[sys.argv[1]](Path(temporary), *map(int, sys.argv[2:]))

@@ -1,18 +1,15 @@
 """Build a workspace with millions of synthetic rows, for benchmarks of steps that read all rows.
 
-    python -m benchmarks.large_workspace FOLDER [rows ...]
-
 A real run on a few photographs is the template. The rows of its samples, scores, captions,
 documents and tokens are repeated with new ids, in parts of the real sizes. Duplicates and decisions
 are really computed. Samples refer to the photographs, so that pages have thumbnails. Documents have
 a tiny image, and tokens have no codes unless ``with_codes`` is set.
 
-Each number adds rows in new parts, as new files of a source do: `1000000 10000` grows by 1%.
+Each addition has new parts, as new files of a source do: `[1000000, 10000]` grows by 1%.
 FOLDER/recipe.yaml is the recipe for commands that only read. A run would replace the tables.
 """
 
 import io
-import sys
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -247,7 +244,3 @@ def _set(rows: pa.Table, **columns: object) -> pa.Table:
             values = pa.array(values, field.type)
         rows = rows.set_column(rows.column_names.index(name), field, values.cast(field.type))
     return rows
-
-
-if __name__ == "__main__":
-    build(Path(sys.argv[1]).absolute(), [*map(int, sys.argv[2:])] or [1_000_000])

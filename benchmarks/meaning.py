@@ -110,7 +110,8 @@ def measure_defects(folder: str, count: str = "200") -> None:
 def stored_embeddings(recipe) -> tuple[list[str], np.ndarray]:
     """Return the files in the order of their names, and their embeddings."""
     sql = "SELECT key, embedding FROM samples JOIN scores_embeddings USING (sample_id) ORDER BY key"
-    keys, vectors = zip(*nextscale.connect(recipe).sql(sql).fetchall(), strict=True)
+    with nextscale.connect(recipe) as con:
+        keys, vectors = zip(*con.sql(sql).fetchall(), strict=True)
     return [f"{recipe.sources[0].path}/{key}" for key in keys], np.array(vectors, np.float32)
 
 
@@ -185,14 +186,16 @@ def write_synthetic(storage, phase, real: np.ndarray, num_rows: int) -> TableRec
     schema = SAMPLES if phase is None else phase.schema
     table = "samples/synthetic" if phase is None else phase.table
     for first in range(0, num_rows, PART_ROWS):
-        rng, ids = np.random.default_rng(first), [f"{first + n:032x}" for n in range(PART_ROWS)]
-        columns = {field.name: pa.nulls(PART_ROWS, field.type) for field in schema}
+        rng = np.random.default_rng(first)
+        size = min(PART_ROWS, num_rows - first)
+        ids = [f"{first + n:032x}" for n in range(size)]
+        columns = {field.name: pa.nulls(size, field.type) for field in schema}
         columns["sample_id"] = pa.array(ids)
         if phase is not None:
-            noise = rng.standard_normal((PART_ROWS, len(spread)), np.float32) @ spread
-            vectors = real[rng.integers(len(real), size=PART_ROWS)] + noise
+            noise = rng.standard_normal((size, len(spread)), np.float32) @ spread
+            vectors = real[rng.integers(len(real), size=size)] + noise
             vectors /= np.linalg.norm(vectors, axis=1, keepdims=True)
-            offsets = pa.array(np.arange(PART_ROWS + 1) * real.shape[1], pa.int32())
+            offsets = pa.array(np.arange(size + 1) * real.shape[1], pa.int32())
             columns["embedding"] = pa.ListArray.from_arrays(offsets, vectors.astype("f2").ravel())
         writer = WholeTable(storage, table, "synthetic", schema, "sample_id")
         parts.append(writer.write(f"synthetic/{len(parts):05}", lambda c=columns: pa.table(c)))

@@ -1,13 +1,13 @@
 """Scoring with the carried models on one core: where the time goes, and what the batches cost.
 
-    python -m benchmarks.models FOLDER [rounds]
+    python -m benchmarks.models FOLDER [rounds] [--encoder MODEL]
 
 A model operator is held to its bare network: the same batches of random pixels, prepared before the
 clock. What is missing to 1 is preparing pictures (resize, normalise) and Arrow. CPU time.
 """
 
+import argparse
 import statistics
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from time import process_time
@@ -28,6 +28,7 @@ from nextscale.operators.image.perceptual_hash import PerceptualHash
 from nextscale.operators.image.probe import Probe
 from nextscale.operators.image.topics import Topics
 from nextscale.operators.models import mobilenets
+from nextscale.operators.models.image_features import ImageFeatures
 
 BATCH_ROWS = 32
 SIDE = 224
@@ -39,10 +40,10 @@ def seconds(work: Callable[[], object]) -> float:
     return process_time() - start
 
 
-def main(folder: str, rounds: int = 5) -> None:
+def main(folder: Path, rounds: int, encoder: str | None) -> None:
     cv2.setNumThreads(1)
     torch.set_num_threads(1)
-    batches = read(Path(folder))
+    batches = read(folder)
     num_pictures = sum(map(len, batches))
     print(f"{num_pictures} pictures, one core, median of {rounds} rounds")
     probed = [Probe()(batch) for batch in batches]
@@ -53,6 +54,8 @@ def main(folder: str, rounds: int = 5) -> None:
     }
     operators = [PerceptualHash(), Clarity(), Borders(), Colour()]
     models = [Aesthetics(), Topics(), ImageEmbedding()]
+    if encoder:
+        models.append(ImageFeatures(encoder))
     for operator in [*operators, *models]:
         parts[type(operator).__name__] = lambda of=operator: [of(batch) for batch in probed]  # type: ignore[misc]
         operator(probed[0])
@@ -88,7 +91,7 @@ def read(folder: Path) -> list[pa.Table]:
         except pixels.DecodeError:
             continue
         files.append(path.read_bytes())
-    files = (files * BATCH_ROWS)[: max(len(files) // BATCH_ROWS, 2) * BATCH_ROWS]
+    files = (files * BATCH_ROWS)[: max(len(files) // BATCH_ROWS, 1) * BATCH_ROWS]
     return [
         pa.table(
             {
@@ -101,11 +104,18 @@ def read(folder: Path) -> list[pa.Table]:
 
 
 def forward(network: nn.Module, rows: int) -> None:
-    pictures = torch.rand(16, 3, SIDE, SIDE)
+    pictures = torch.randint(256, (16, SIDE, SIDE, 3), dtype=torch.uint8)
     with torch.inference_mode():
         for _ in range(rows // 16):
             network(pictures)
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], *map(int, sys.argv[2:3]))
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("rounds", type=int, nargs="?", default=5)
+    parser.add_argument("--encoder", help="Also measure this encoder, such as SigLIP 2.")
+    options = parser.parse_args()
+    main(options.folder, options.rounds, options.encoder)

@@ -1,17 +1,15 @@
-"""What the motion rules call 256 cases of known motion, by method of flow, and real clips.
+"""Classify 256 cases of known motion by both motion rules, with each method of optical flow.
 
-    python -m benchmarks.motion [FOLDER_OF_CLIPS [LARGE_WEIGHTS]]
+    python -m benchmarks.motion [--methods raft_small dis farneback] [--seeds NUMBER]
 
-The cases are the half ``report`` of tests/motion_cases.py: thresholds were chosen on the other
-half, with other seeds and photographs. Confusion matrices of both rules with raft_small, from both
-pairs of frames and from the pair 2 s apart alone; accuracy and CPU time of one core per pair, by
-method (raft_large on the first seeds only); then the class of each candidate of each clip.
+The cases are the half ``report`` of tests/motion_cases.py. Thresholds were chosen on the other
+half, with other seeds and photographs. The confusion matrices are computed from both pairs of
+frames, and from only the pair that is 2 s apart. Times are CPU times of one core.
 """
 
+import argparse
 import os
-import sys
 from collections.abc import Sequence
-from pathlib import Path
 from time import process_time
 
 os.environ.setdefault("OMP_NUM_THREADS", "1")
@@ -20,14 +18,10 @@ import cv2
 import numpy as np
 import torch
 
-from nextscale.infra.video.decode import probe, read_frames
-from nextscale.infra.video.file import VideoFile
 from nextscale.operators.video.flow.motion_classes import CLASSES, MotionRule
 from nextscale.operators.video.flow.motion_statistics import Pair, Statistics, measure
 from nextscale.operators.video.flow.optical_flow import Flow
-from tests.motion_cases import ACROSS_S, KINDS, SHORT_S, Case, cases
-
-EVERY_S, MOST_S, FEW = 2.0, 40.0, 4
+from tests.motion_cases import ACROSS_S, HALVES, KINDS, SHORT_S, Case, cases
 
 Pairs = tuple[Pair | None, Pair | None]
 
@@ -77,52 +71,21 @@ def of_cases(made: Sequence[Case], flow: Flow) -> None:
             print(f"  {case.kind} {case.seed} is called {verdict.class_}: {verdict.evidence}")
 
 
-def of_clip(folder: Path, name: str, flow: Flow) -> None:
-    """One candidate every 2 s of the first 40 s."""
-    file = VideoFile(str(folder), name)
-    end = min(probe(file).duration_s or MOST_S, MOST_S)
-    frames = read_frames(file, list(np.arange(0, end, EVERY_S)), 256, SHORT_S, 256)
-    rule, before = MotionRule(), None
-    print(f"\n{name}")
-    for frame in frames:
-        if frame.rgb is None or frame.timestamp_s is None:
-            print(f"  not decoded: {frame.error}")
-            continue
-        short = across = None
-        if frame.partner is not None and (frame.partner_s or 0) > frame.timestamp_s:
-            gap = (frame.partner_s or 0) - frame.timestamp_s
-            short = pair_of(frame.rgb, frame.partner, gap, flow)
-        if before is not None and before.rgb is not None:
-            across = pair_of(before.rgb, frame.rgb, frame.timestamp_s - before.timestamp_s, flow)
-        verdict = rule.classify(short, across)
-        print(f"  {frame.timestamp_s:6.2f} s  {verdict.class_:7} {verdict.evidence}")
-        before = frame
-
-
-def pair_of(first: np.ndarray, second: np.ndarray, gap_s: float, flow: Flow) -> Pair:
-    one = flow.resize(first)
-    two = flow.resize(second, one.shape[:2])
-    (field,) = flow.flow([(one, two)])
-    assert field is not None
-    return Pair(one, two, field, gap_s)
-
-
 def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--methods", nargs="+", default=["raft_small", "dis", "farneback"])
+    parser.add_argument("--seeds", type=int, help="Number of cases per kind. [default: all]")
+    options = parser.parse_args()
+
     torch.set_num_threads(1)
     cv2.setNumThreads(1)
-    made = cases("report")
-    print(f"{len(made)} cases of {len(KINDS)} kinds")
-    for method in ("raft_small", "dis", "farneback"):
-        of_cases(made, Flow(method=method))
-    if len(sys.argv) > 2:
-        first = sorted({case.seed for case in made})[:FEW]
-        few = [case for case in made if case.seed in first]
-        of_cases(few, Flow(method="raft_small"))
-        of_cases(few, Flow(method="raft_large", weights=sys.argv[2]))
-    if len(sys.argv) > 1:
-        folder = Path(sys.argv[1])
-        for path in sorted(folder.iterdir()):
-            of_clip(folder, path.name, Flow())
+    _, seeds = HALVES["report"]
+    rendered = cases("report", seeds=seeds[: options.seeds])
+    print(f"{len(rendered)} cases of {len(KINDS)} kinds")
+    for method in options.methods:
+        of_cases(rendered, Flow(method=method))
 
 
 if __name__ == "__main__":

@@ -1,9 +1,9 @@
 """CPU time of the steps that create packs, in a first run and after 1% of new documents.
 
-    python -m benchmarks.packs_growth [documents] [--shards] [--folder FOLDER]
+    python -m benchmarks.packs_growth [documents] [--shards] [--hold-out 0.0001] [--folder FOLDER]
 
 The tables are synthetic, with parts of the real sizes: a caption and an image in each document, and
-0.01% of them held out. Without ``--shards``, images have no codes and shards are not written. Tasks
+some of them held out. Without ``--shards``, images have no codes and shards are not written. Tasks
 run in a second process, so that the driver's time includes sending them. Requests are the reads and
 writes of `Storage`, with 4 for a Parquet file; they lack those of DuckDB. FOLDER keeps the tables.
 """
@@ -39,7 +39,7 @@ from nextscale.pipelines.phases.pack import write_packs, write_shards
 from nextscale.pipelines.phases.pack.held_out import HeldOutTable, Split, validation_packs
 from nextscale.pipelines.phases.pack.spec import PackComponent
 
-SOURCE_ROWS, TOKEN_ROWS, HOLD_OUT = 100_000, 2_048, 0.0001
+SOURCE_ROWS, TOKEN_ROWS = 100_000, 2_048
 SCHEDULE = parse_schedule("1x1 2x2 3x3 4x4 5x5 6x6 7x7 8x8 10x10 12x12 14x14 16x16")
 SCORES = pa.schema([("sample_id", pa.string()), ("sha256", pa.string())])
 METADATA = {
@@ -138,7 +138,7 @@ def measure(name: str, step: Callable[[Storage], TableRecord], storage: Storage)
     return record
 
 
-def run(folder: str, with_shards: bool, pool: ProcessPoolExecutor) -> None:
+def run(folder: str, with_shards: bool, hold_out: float, pool: ProcessPoolExecutor) -> None:
     def each_in_pool(work: Callable[..., Any], arguments: Iterable[Any]) -> Iterator[Any]:
         for values in arguments:
             result, counts = pool.submit(run_task, work, values).result()
@@ -158,7 +158,7 @@ def run(folder: str, with_shards: bool, pool: ProcessPoolExecutor) -> None:
     first, grown = pickle.loads(Path(folder, "records").read_bytes())
     for name, records in (("first run", first), ("1% more", grown)):
         tokens = records.pop("tokens/web-256")
-        split = Split("web", tuple(records.values()), HOLD_OUT)
+        split = Split("web", tuple(records.values()), hold_out)
         table = HeldOutTable.from_splits("held_out/web", (split,))
         held_out = measure(f"{name}: held out", table.materialize, storage)
         component = PackComponent("web", tokens, decisions=(records["decisions/web"],))
@@ -174,6 +174,7 @@ def main() -> None:
     parser = argparse.ArgumentParser()
     parser.add_argument("documents", type=int, nargs="?", default=1_000_000)
     parser.add_argument("--shards", action="store_true")
+    parser.add_argument("--hold-out", type=float, default=0.0001, help="Fraction of the documents.")
     parser.add_argument("--folder")
     args = parser.parse_args()
     context = multiprocessing.get_context("spawn")
@@ -184,7 +185,7 @@ def main() -> None:
         folder = args.folder or temporary
         if not Path(folder, "records").exists():
             pool.submit(write_tables, folder, args.documents, args.shards).result()
-        run(folder, args.shards, pool)
+        run(folder, args.shards, args.hold_out, pool)
 
 
 if __name__ == "__main__":

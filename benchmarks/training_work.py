@@ -1,10 +1,11 @@
 """What training asks of an H100 and of its host, counted on the `meta` device.
 
-    python -m benchmarks.training_work
+    python -m benchmarks.training_work [--models 1.5B 7B] [--layers 28]
 
 The MFU is an upper limit, since the optimizer and communication are left out.
 """
 
+import argparse
 import importlib
 import json
 import logging
@@ -53,10 +54,11 @@ class Step(NamedTuple):
     peak_bytes: int  # with the optimizer's state
 
 
-def paper_recipe(size: str, **changes) -> TrainConfig:
+def paper_recipe(size: str, num_layers: int = 28, **changes) -> TrainConfig:
     """Return the built-in recipe of pre-training, as it is applied on a GPU."""
     recipe = load(TrainConfig, Path(built_in.__file__).with_name("train_pretrain_256.yaml"))
-    return replace(recipe, model=MODELS[size], precision="bf16", **changes)
+    model = replace(MODELS[size], num_layers=num_layers)
+    return replace(recipe, model=model, precision="bf16", **changes)
 
 
 def full_pack(level: int, max_tokens: int = 20_480):
@@ -169,12 +171,20 @@ def log_seconds(num_ranks: int, num_labels: int = 10) -> float:
 
 
 def main() -> None:
-    before, peak = start_bytes(paper_recipe("7B"))
-    print(f"7B starts with {peak / 1e9:.1f} GB on the host, {before / 1e9:.1f} of them before")
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--models", nargs="+", choices=MODELS, default=list(MODELS))
+    parser.add_argument("--layers", type=int, default=28)
+    options = parser.parse_args()
+
+    size = options.models[-1]
+    before, peak = start_bytes(paper_recipe(size, options.layers))
+    print(f"{size} starts with {peak / 1e9:.1f} GB on the host, {before / 1e9:.1f} of them before")
     print(f"log of a step on 1,024 ranks: {log_seconds(1024) * 1e3:.1f} ms")
     print("| model | settings | ranks | recomputed layers | memory | highest MFU |")
     logging.getLogger("torch._higher_order_ops.wrap").setLevel(logging.ERROR)
-    for size in MODELS:
+    for size in options.models:
         for changes, num_ranks in (
             ({"recompute": True, "compile": False}, 64),
             ({"compile": False}, 64),
@@ -182,7 +192,7 @@ def main() -> None:
             ({}, 64),
             ({"recompute": False}, 64),
         ):
-            step = count_step(paper_recipe(size, **changes), num_ranks)
+            step = count_step(paper_recipe(size, options.layers, **changes), num_ranks)
             print(
                 f"| {size} | {changes or 'built-in'} | {num_ranks} | {step.num_recomputed} | "
                 f"{step.peak_bytes / 1e9:.0f} GB | {step.mfu:.1%} |"

@@ -1,10 +1,11 @@
 """Do self-correction, scale reweighting and topic resampling help a small model?
 
-    python -m benchmarks.ablations [EXPERIMENT ...]
+    python -m benchmarks.ablations [EXPERIMENT ...] [key=value ...] [--data FOLDER] [--shapes 6500]
 
 Each experiment is a YAML file of `nextscale compare` in this folder. All results are stored in
 workspace/ablations, so the same command resumes. Delete that folder after changing the images, the
-codes or the judge. The benchmark needs Debian's package dataset-fashion-mnist.
+codes or the judge. The benchmark needs Debian's package dataset-fashion-mnist, or its files in
+FOLDER. ``key=value`` changes all experiments.
 
 The plan:
 
@@ -16,7 +17,9 @@ The plan:
   worse, and the samples look no worse.
 """
 
+import argparse
 import sys
+from functools import partial
 from pathlib import Path
 
 import nextscale
@@ -27,17 +30,26 @@ EXPERIMENTS = ("latent", "shapes", "resampling", "accumulated", "residual")
 FIGURE = fashion.FOLDER / "ablations.png"
 
 
-def main(names: list[str]) -> None:
+def main() -> None:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("arguments", nargs="*", metavar="EXPERIMENT or key=value")
+    parser.add_argument("--data", type=Path, default=fashion.FILES)
+    parser.add_argument("--shapes", type=int, default=sources.NUM_SHAPES)
+    options = parser.parse_args()
+    overrides = [argument for argument in options.arguments if "=" in argument]
+    names = [argument for argument in options.arguments if "=" not in argument]
     for name in set(names).difference(EXPERIMENTS):
         sys.exit(f"unknown experiment `{name}`: choose from {', '.join(EXPERIMENTS)}")
 
-    sources.write_source("garments", sources.garment_examples)
-    sources.write_source("shapes", sources.shape_examples)
-    fashion.write_judge()
+    sources.write_source("garments", partial(sources.garment_examples, options.data))
+    sources.write_source("shapes", partial(sources.shape_examples, options.shapes))
+    fashion.write_judge(options.data)
 
     experiments = {}
     for name in names or EXPERIMENTS:
-        results = nextscale.compare(Path(__file__).with_name(f"{name}.yaml"))
+        results = nextscale.compare(Path(__file__).with_name(f"{name}.yaml"), overrides)
         for arm in results.arms:
             # Noise would act as augmentation if a model read an image twice.
             assert results.epochs(arm.name) <= 1, f"{arm.name} repeats images: lower `tokens`"
@@ -51,4 +63,4 @@ def main(names: list[str]) -> None:
 
 if __name__ == "__main__":
     show_messages()
-    main(sys.argv[1:])
+    main()

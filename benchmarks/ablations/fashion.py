@@ -40,12 +40,12 @@ SIDE = 16  # The judge sees images with this side, which the codes of level 64 c
 
 
 @cache
-def read_split(split: str) -> tuple[Bytes, Bytes]:
+def read_split(data: Path, split: str) -> tuple[Bytes, Bytes]:
     """Return the grey photographs [N, 28, 28] and the classes [N] of "train" or "t10k"."""
-    if not FILES.is_dir():
-        sys.exit(f"{FILES} does not exist: run `apt-get install dataset-fashion-mnist`")
-    images = gzip.decompress((FILES / f"{split}-images-idx3-ubyte.gz").read_bytes())
-    labels = gzip.decompress((FILES / f"{split}-labels-idx1-ubyte.gz").read_bytes())
+    if not data.is_dir():
+        sys.exit(f"{data} does not exist: run `apt-get install dataset-fashion-mnist`")
+    images = gzip.decompress((data / f"{split}-images-idx3-ubyte.gz").read_bytes())
+    labels = gzip.decompress((data / f"{split}-labels-idx1-ubyte.gz").read_bytes())
     pixels = np.frombuffer(images, np.uint8, offset=16).reshape(-1, 28, 28)
     return pixels, np.frombuffer(labels, np.uint8, offset=8)
 
@@ -75,12 +75,12 @@ def _new_judge() -> nn.Sequential:
     )
 
 
-def write_judge() -> None:
+def write_judge(data: Path) -> None:
     """Fit the classifier to the test split, which no compared model sees, unless it is stored."""
     if _JUDGE_FILE.exists():
         return
 
-    photographs, labels = read_split("t10k")
+    photographs, labels = read_split(data, "t10k")
     inputs = _shrink([enlarge(photograph) for photograph in photographs])
     targets = torch.tensor(labels).long()
     torch.manual_seed(0)

@@ -4,6 +4,7 @@ import io
 import random
 from collections.abc import Callable, Iterator
 from itertools import islice
+from pathlib import Path
 
 import webdataset
 from PIL import Image
@@ -21,15 +22,15 @@ Examples = Iterator[tuple[Pixels, str]]
 """Images [64, 64, 3] with their captions."""
 
 
-def garment_examples() -> Examples:
+def garment_examples(data: Path) -> Examples:
     """Yield the 60,000 photographs of Fashion-MNIST's training split."""
-    for photograph, label in zip(*fashion.read_split("train"), strict=True):
+    for photograph, label in zip(*fashion.read_split(data, "train"), strict=True):
         yield fashion.enlarge(photograph), fashion.CAPTIONS[label]
 
 
-def shape_examples() -> Examples:
+def shape_examples(num_shapes: int = NUM_SHAPES) -> Examples:
     """Yield the shapes of `make demo-model`, each with its own offset and size."""
-    for number in range(NUM_SHAPES):
+    for number in range(num_shapes):
         rng = random.Random(number)
         scene = rng.choice(shapes.SCENES)
         image, _ = resize_crop(shapes.draw(scene, rng), fashion.LEVEL, fashion.LEVEL)

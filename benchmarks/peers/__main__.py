@@ -1,6 +1,6 @@
 """Compare nextscale with other tools, which process the same files, and print one table.
 
-    python -m benchmarks.peers [ROW ...] [--rounds 5] [--scale 1]
+    python -m benchmarks.peers [ROW ...] [--rounds 5] [--scale 1] [--without-peers]
 
 Each tool is installed in its own environment, `workspace/peers/NAME`. The tools take turns, so that
 a busy machine slows all of them. Speeds are items per second of CPU time, summed over all processes
@@ -59,6 +59,9 @@ def main() -> None:
     parser.add_argument("rows", nargs="*", metavar="ROW", help=", ".join(ROWS))
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--scale", type=float, default=1, help="share of the data")
+    parser.add_argument(
+        "--without-peers", action="store_true", help="Do not install and run the other tools."
+    )
     arguments = parser.parse_args()
     ENVIRONMENTS.mkdir(parents=True, exist_ok=True)
     if unknown := [row for row in arguments.rows if row not in ROWS]:
@@ -67,12 +70,14 @@ def main() -> None:
     print("| work | tool | per second and core | ratio to the limit | peak MiB | kept |")
     print("|---|---|---|---|---|---|")
     for row in arguments.rows or ROWS:
-        compare(row, arguments.rounds, arguments.scale)
+        compare(row, arguments.rounds, arguments.scale, with_peers=not arguments.without_peers)
 
 
-def compare(row: str, rounds: int, scale: float) -> None:
+def compare(row: str, rounds: int, scale: float, *, with_peers: bool) -> None:
     """Run the programs of a row in turn, and print its lines of the table."""
     module, programs = ROWS[row]
+    if not with_peers:
+        programs = {function: name for function, name in programs.items() if not name}
     pythons = {function: install(name) for function, name in programs.items()}
     with tempfile.TemporaryDirectory(dir=ENVIRONMENTS) as temporary:
         folder = Path(temporary, "data")
