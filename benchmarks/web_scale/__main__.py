@@ -8,7 +8,8 @@ PHOTOS is a folder of JPEG files. WORK keeps the results of each run, which is n
 - Web images measure the work on pixels. The difference between two runs leaves out the start.
 - Units without rows measure the driver, whose time in a small session is mostly polling.
 
-CPU times cover all processes, including Ray's. The networks' speeds on a GPU are assumptions.
+With only one size of images, the start of a run counts as work on its rows, so the plan is too
+high. CPU times cover all processes, including Ray's. The speeds of a GPU are assumptions.
 """
 
 import argparse
@@ -37,6 +38,7 @@ KEPT_STEPS = ("captions", "caption_decisions", "documents", "tokens", "packs")
 GROWTH = {"perceptual": 20, "cropped": 2}
 DIMENSIONS = 768
 Run = dict[str, Any]
+EMPTY_RUN: Run = {"funnel": {"seen": 0, "kept": 0}, "steps": {}}
 
 
 class Step(NamedTuple):
@@ -68,21 +70,24 @@ def run_starter(folder: Path, num_rows: int, photos: Path | None = None) -> Run:
     return json.loads((folder / "costs.json").read_text(encoding="utf-8"))
 
 
-def measure_driver(work: Path) -> dict[str, float]:
+def measure_driver(work: Path, num_rows: int) -> dict[str, float]:
     """Return the driver's CPU seconds per row for phases with GPUs ("gpu") and without ("ray")."""
     path = work / "driver.json"
     if not path.exists():
         seconds = {}
+        millions = str(num_rows / 1e6)
         for kind in ("ray", "gpu"):
-            command = [sys.executable, "-m", "benchmarks.driver_simulation", kind, "0.5"]
+            command = [sys.executable, "-m", "benchmarks.driver_simulation", kind, millions]
             output = subprocess.check_output(command, text=True)
             seconds[kind] = float(output.partition("per million:")[2].split()[0]) / 1e6
         path.write_text(json.dumps(seconds), encoding="utf-8")
     return json.loads(path.read_text(encoding="utf-8"))
 
 
-def per_row(small: Run, large: Run, step: str, amount: str) -> float:
+def per_row(runs: list[Run], step: str, amount: str) -> float:
     """Return how much of an amount each additional row of a step has cost."""
+    small = runs[0] if len(runs) > 1 else EMPTY_RUN
+    large = runs[-1]
     counted = "kept" if step in KEPT_STEPS else "seen"
     num_rows = large["funnel"][counted] - small["funnel"][counted]
     difference = large["steps"][step].get(amount, 0) - small["steps"].get(step, {}).get(amount, 0)
@@ -104,20 +109,20 @@ def plan_step(name: str, web: list[Run], tiny: list[Run], driver_s: dict[str, fl
     """Extrapolate a step to `IMAGES`."""
     num_rows = IMAGES * (KEPT_FRACTION if name in KEPT_STEPS else 1)
     runs = web if name in ("scores", "documents", "tokens") else tiny
-    row_cpu_s = GROWTH.get(name, 1) * per_row(*runs, name, "cpu_s")
+    row_cpu_s = GROWTH.get(name, 1) * per_row(runs, name, "cpu_s")
     if name == "cropped":
         row_cpu_s += time_search()
-    row_driver_s = per_row(*tiny, name, "driver_s")
+    row_driver_s = per_row(tiny, name, "driver_s")
     if name in PHASES:
         row_driver_s = driver_s["gpu" if name in GPU_SECONDS else "ray"]
-    row_requests = per_row(*tiny, name, "requests") + per_row(*web, name, "source_requests")
+    row_requests = per_row(tiny, name, "requests") + per_row(web, name, "source_requests")
     return Step(
         cpu_s=num_rows * row_cpu_s,
         driver_s=num_rows * row_driver_s,
-        feeding_s=num_rows * per_row(*web, name, "device_s"),
+        feeding_s=num_rows * per_row(web, name, "device_s"),
         gpu_s=num_rows * GPU_SECONDS.get(name, 0),
         requests=num_rows * row_requests,
-        size_bytes=num_rows * per_row(*(web if name == "packs" else runs), name, "bytes"),
+        size_bytes=num_rows * per_row(web if name == "packs" else runs, name, "bytes"),
     )
 
 
@@ -163,14 +168,15 @@ def main() -> None:
     )
     parser.add_argument("photos", type=Path)
     parser.add_argument("work", type=Path)
-    parser.add_argument("--tiny-rows", type=int, nargs=2, default=[30_000, 1_000_000])
-    parser.add_argument("--web-rows", type=int, nargs=2, default=[500, 3500])
+    parser.add_argument("--tiny-rows", type=int, nargs="+", default=[30_000, 1_000_000])
+    parser.add_argument("--web-rows", type=int, nargs="+", default=[500, 3500])
+    parser.add_argument("--driver-rows", type=int, default=500_000)
     options = parser.parse_args()
 
     work = options.work
     tiny = [run_starter(work / f"tiny-{rows}", rows) for rows in options.tiny_rows]
     web = [run_starter(work / f"web-{rows}", rows, options.photos) for rows in options.web_rows]
-    driver_s = measure_driver(work)
+    driver_s = measure_driver(work, options.driver_rows)
     print_growth(tiny)
     print_plan({name: plan_step(name, web, tiny, driver_s) for name in tiny[-1]["steps"]})
 

@@ -97,7 +97,7 @@ def write_recipe(folder: Path, *, is_tiny: bool) -> Path:
         "workspace: workspace/": f"workspace: {folder}/workspace/",
         "collage < 0.3": "collage < 0.9",  # The stub's prompts are all equally likely.
         "\nencoder:": "\nencoder:\n  batch_rows: 32",
-        "tokenize: {operator: {": "tokenize: {operator: {batch_rows: 8, ",
+        "tokenize: {}": "tokenize: {operator: {batch_rows: 8}}",
     }
     if is_tiny:
         replacements |= {">= 256": ">= 64", "level: 256": "level: 64"}

@@ -33,6 +33,8 @@ _REQUESTS = {"read": 1, "writing": 1, "open": 2, "read_table": 2, "names": 1, "e
 def for_web_images() -> None:
     """Replace only the networks. Their inputs are prepared and sent as in a real run."""
     ImageFeatures._load = lambda _, is_text, *__: _encode_texts if is_text else _encode_pixels
+    # The check would load the text tokenizer again for each set of prompts.
+    ImageFeatures._load_checked = lambda encoder, *, is_text: encoder._load(is_text)
     Latent.prepare = lambda _: None
     Latent.load = lambda tokenizer, _: SimpleNamespace(codebook=tokenizer.load_codebook())
     calibrate_tokenizer.check_calibration = lambda *_: None
@@ -45,6 +47,7 @@ def for_tiny_images() -> None:
     """Also skip OCR and the networks' inputs, which would enlarge each tiny image."""
     for_web_images()
     ImageFeatures.preprocess = lambda _, batch: batch["file_bytes"].to_pylist()
+    ImageFeatures._tokenize = lambda _, texts: np.zeros((len(texts), 64), np.int64)
     ImageFeatures.infer = _append_embeddings
     signature.Signature.__call__ = lambda operator, batch: append_rows(
         batch, operator.writes, [{"signature": 0.0}] * len(batch)
