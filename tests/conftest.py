@@ -16,10 +16,12 @@ import textwrap
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
 
+import psutil
 import pyarrow as pa
 import pytest
 from hypothesis import HealthCheck, settings
@@ -240,7 +242,16 @@ def ray_session(s3_server: str) -> Iterator[None]:
         with cluster.session(num_cpus=4):
             patch.delenv("RAY_OVERRIDE_RESOURCES")
             patch.delenv(STORE_WAIT)  # for tests of stores that do not answer
+            _stop_log_monitor()
             yield
+
+
+def _stop_log_monitor() -> None:
+    """End Ray's process that forwards logs. We read none, and it would take 5% of a core."""
+    for process in psutil.Process().children():
+        with suppress(psutil.Error):
+            if any(word.endswith("log_monitor.py") for word in process.cmdline()):
+                process.kill()
 
 
 @pytest.fixture(scope="session")

@@ -1,5 +1,6 @@
 """Each benchmark runs to its end at a tiny size, and pages only cite benchmarks that exist."""
 
+import gzip
 import json
 import os
 import random
@@ -48,6 +49,12 @@ class Case(NamedTuple):
 
 
 CASES = {
+    "ablations": Case(
+        "ablations latent tokens=1800 seeds=2 'variants={baseline: {}, other: {train.seed: 9}}'"
+        " 'changes={hold_out: 0.1, train.warmup_steps: 0, evaluate.num_images: 10}'"
+        " --data <fashion_mnist> --shapes 30",
+        r"\| latent \| baseline \| # ± # \| # ± # \|(?s:.*)The figure is",
+    ),
     "aesthetics": Case(
         "aesthetics <checkouts>",
         r"rank correlation with 2 ratings +-?# +-?#(?s:.*)change if dark +-?# +-?#",
@@ -94,6 +101,17 @@ CASES = {
     ),
     "frame_classes": Case(
         "frame_classes --dis-first --seeds 1", r"not tuned on +DIS first 16 cases, \d+ errors"
+    ),
+    "garments-draw": Case(
+        "garments draw work train.steps=1 train.warmup_steps=0"
+        " --data <fashion_mnist> --images 8 --samples-per-class 2",
+        r"right class +#% \(real: 100\.0%\)\nvariety +# ",
+        needs=("sd_vae",),
+    ),
+    "garments-faults": Case(
+        "garments faults work train.steps=8 train.warmup_steps=0 tokenizer=nextscale"
+        " --data <fashion_mnist> --images 20",
+        r"with minus without caption, wrong caption: AUC #, \d of the highest 1",
     ),
     "gpu_stages-decode": Case("gpu_stages decode 2", r"fused +busy #%(?s:.*)stages +busy #%"),
     "gpu_stages-index": Case("gpu_stages index 2", r"one worker # s, all # s: # times as fast"),
@@ -142,8 +160,48 @@ CASES = {
         "peers text-quality text-duplicates --rounds 1 --scale 0.005 --without-peers",
         r"\| text-quality \| nextscale (?s:.*)\| text-duplicates \| nextscale (\| # ){4}\|",
     ),
+    "quality-crawls": Case(
+        "quality <checkouts> work --only crawls",
+        r"no filter: junk among the kept \| 1 of 2 (?s:.*)starter: good pairs lost \| \d of 1 ",
+        needs=("siglip2",),
+    ),
+    "quality-edits": Case(
+        "quality <checkouts> work --only edits",
+        r"`unchanged` edits rejected \| 1 of 1 (?s:.*)aligned: export \| \d of \d",
+        needs=("siglip2",),
+    ),
+    "quality-events": Case(
+        "quality <checkouts> work --only events --no-captions",
+        r"start and result shown: by motion \| \d of 1 ",
+        needs=("siglip2",),
+    ),
+    "quality-images": Case(
+        "quality <checkouts> work --only images",
+        r"good images lost \| \d of 2 (?s:.*)swapped captions rejected \| \d of 2 ",
+        needs=("siglip2",),
+    ),
+    "quality-videos": Case(
+        "quality <checkouts> work --only videos --no-captions",
+        r"`good` seconds kept \| \d of 3 ",
+        needs=("siglip2",),
+    ),
+    "ray_overhead": Case("ray_overhead 2000 1", r"2,000 images of 128(?s:.*)\nratio +#"),
     "self_correction": Case(
         "self_correction '' <jpegs> 64", r"4 photographs at level 64(?s:.*)# dB  default"
+    ),
+    "small_runs": Case(
+        "small_runs <jpegs> --images 2 --repeats 1",
+        r"curate of 2 images: # s\npack of 2 images: # s\nstatus: # s",
+        needs=("siglip2", "smolvlm"),
+    ),
+    "training_work": Case(
+        "training_work --models 1.5B --layers 1",
+        r"\| 1\.5B \| built-in \| 64 \| 0 \| # GB \| #% \|(?s:.*)1\.5B, loss: # GB",
+    ),
+    "web_scale": Case(
+        "web_scale <jpegs> work --tiny-rows 100 --web-rows 8 --driver-rows 100000",
+        r"\| 1 of 1 \| 0 \| 5 \|(?s:.*)\| `packs` \|(?s:.*)1,000 cores and 64 GPUs need # hours",
+        needs=("siglip2", "sd_vae"),
     ),
 }
 WITHOUT_CASE = {
@@ -247,6 +305,25 @@ def packed_shapes(folder: Path) -> str:
     overrides += ["hold_out=0", "documents.level=64", "tokenize.operator.level=64"]
     nextscale.open("demo_model", overrides).pack()
     return shlex.join(overrides)
+
+
+@pytest.fixture
+def fashion_mnist(folder: Path) -> Path:
+    """Files in the format of Fashion-MNIST. Each of the ten classes is a pattern with noise."""
+    rng = np.random.default_rng(0)
+    cells = rng.integers(200, size=(10, 4, 4), dtype=np.uint8)
+    patterns = cells.repeat(7, axis=1).repeat(7, axis=2)
+    labels = np.arange(100, dtype=np.uint8) % 10
+    data = folder / "fashion-mnist"
+    data.mkdir()
+    for split in ("train", "t10k"):
+        images = patterns[labels] + rng.integers(50, size=(len(labels), 28, 28), dtype=np.uint8)
+        # The readers skip the headers, so zeros suffice.
+        image_file = gzip.compress(bytes(16) + images.tobytes())
+        label_file = gzip.compress(bytes(8) + labels.tobytes())
+        (data / f"{split}-images-idx3-ubyte.gz").write_bytes(image_file)
+        (data / f"{split}-labels-idx1-ubyte.gz").write_bytes(label_file)
+    return data
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ from types import ModuleType
 
 from nextscale.infra.networks.memory import release_models
 
-MIN_SECONDS = 20.0  # Twice the startup time of Ray and a PyTorch worker (see BENCHMARKS.md).
+MIN_SECONDS = 20.0  # Twice the startup time of Ray and a PyTorch worker.
 WAIT_S = 600.0  # How long to wait for the nodes of a cluster by default.
 
 

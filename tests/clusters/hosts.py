@@ -70,6 +70,7 @@ class Hosts:
             role = f"--head --port={RAY_PORT} --num-cpus=0 --include-dashboard=false"
         line = f"{sys.executable} -m ray.scripts.scripts start --block {role}"
         line += f" --object-store-memory={100 << 20} --node-ip-address={self.addresses[host]}"
+        line += " --include-log-monitor=false"
         variables = {"RAY_TMPDIR": str(self.folder), "RAY_AUTH_MODE": "disabled"}
         variables |= {"RAY_USAGE_STATS_ENABLED": "0", "RAY_worker_niceness": "0"}
         variables |= {"HOME": str(self.folder / host), "PYTHONUNBUFFERED": "1"}

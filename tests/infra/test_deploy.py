@@ -19,7 +19,7 @@ DEPLOY = Path(__file__).parents[2] / "infra/deploy"
 @pytest.fixture(scope="module")
 def ray_job_schema(assets):
     with gzip.open(assets / "kuberay/ray.io_rayjobs.yaml.gz") as file:
-        definition = yaml.safe_load(file)
+        definition = yaml.load(file, yaml.CSafeLoader)  # The default loader needs seconds.
     [version] = [v for v in definition["spec"]["versions"] if v["name"] == "v1"]
     return _forbid_unknown_fields(version["schema"]["openAPIV3Schema"])
 

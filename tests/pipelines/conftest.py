@@ -141,6 +141,7 @@ def second_node(ray_session: None, tmp_path: Path) -> Iterator[subprocess.Popen[
     address = ray.get_runtime_context().gcs_address
     command = [sys.executable, "-m", "ray.scripts.scripts", "start", "--address", address]
     options = ["--num-cpus=4", f"--object-store-memory={100 << 20}", "--block"]
+    options.append("--include-log-monitor=false")
     with (tmp_path / "node.log").open("w") as log:
         node = subprocess.Popen([*command, *options], stdout=log, stderr=log)
     try:

@@ -154,7 +154,8 @@ def test_jsonl_and_parquet_rows_become_tokens_with_loss_on_responses(
     assert content(storage, TABLES) == content(local.storage, TABLES)
     # Each of the 5 kinds of tables has a part for each of the 3 files.
     assert sum(map(len, content(storage, TABLES).values())) == 3 * 5
-    tokens = materialize(storage, phase)
+    with this_process():  # Each of Ray's workers would import PyTorch.
+        tokens = materialize(storage, phase)
 
     # Another run does not compute anything, and every table is complete.
     earlier_runs = storage.names("runs")

@@ -199,7 +199,8 @@ def test_ray_gives_the_same_tables_and_the_documents_become_tokens(
     [phase] = token_phases(recipe, curate(recipe))
     # Without Ray and with other units, the bytes are equal.
     assert content(recipe.storage) == content(storage)
-    tokens = materialize(recipe.storage, phase)
+    with this_process():  # Each of Ray's workers would import PyTorch.
+        tokens = materialize(recipe.storage, phase)
     # All five kept pages are tokenized without an error.
     assert (sum(part.num_rows for part in tokens.parts), tokens.num_failed) == (5, 0)
 
