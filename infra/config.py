@@ -106,10 +106,13 @@ def read(path: str | Path, overrides: Overrides = ()) -> dict[str, Any]:
     return tree
 
 
-@lru_cache(maxsize=512)  # Each section of each recipe needs them.
 def field_types(cls: type, *, with_annotations: bool = True) -> Mapping[str, Any]:
     """Return the type of each field of a dataclass, by default with its `Annotated` extras."""
-    return typing.get_type_hints(cls, include_extras=with_annotations)
+    return _cached_type_hints(cls, include_extras=with_annotations)
+
+
+# Each section of each recipe needs the types of its fields.
+_cached_type_hints = lru_cache(maxsize=512)(typing.get_type_hints)
 
 
 def build(cls: type[T], tree: Mapping[str, Any], place: str = "") -> T:

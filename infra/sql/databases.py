@@ -53,7 +53,7 @@ def open_database(
     folder = tempfile.gettempdir() if file == ":memory:" else os.path.dirname(file)
     # Two databases with one folder would overwrite each other's spilled data.
     spill_folder = f"{folder}/nextscale-{uuid.uuid4().hex}"
-    limits = {"memory_limit": memory_limit, "threads": threads}
+    limits: dict[str, Any] = {"memory_limit": memory_limit, "threads": threads}
     connection = duckdb.connect(file, config={**limits, "temp_directory": spill_folder, **KEEP_TRY})
     if not storage.is_local:
         connection.register_filesystem(client or _default_client(storage))

@@ -285,7 +285,7 @@ def _load_processor(folder: Path) -> Any:
     # images, the processor of its predecessor gives the same tensors.
     if config.model_type == "smolvlm":
         return transformers.Idefics3Processor.from_pretrained(folder, trust_remote_code=False)
-    return transformers.AutoProcessor.from_pretrained(folder, trust_remote_code=False)  # type: ignore[no-untyped-call]
+    return transformers.AutoProcessor.from_pretrained(folder, trust_remote_code=False)
 
 
 def check_model(parameters: RequestParameters) -> None:
