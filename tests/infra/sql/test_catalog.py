@@ -268,11 +268,18 @@ def test_saved_views_of_two_workspaces_work_side_by_side(tmp_path: Path) -> None
         assert rows(con, f"SELECT count(*) FROM {joined}") == [(6,)]
 
 
-def test_a_damaged_table_does_not_keep_the_catalog_from_being_written(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "content",
+    [b"This is not a Parquet file.", b"PAR1" + bytes(16) + b"\x10\0\0\0PAR1"],
+    ids=["text", "empty footer"],
+)
+def test_a_damaged_table_does_not_keep_the_catalog_from_being_written(
+    tmp_path: Path, content: bytes
+) -> None:
     storage = Storage(str(tmp_path))
     fill(storage)
     [decisions] = [record for record in catalog.records(storage) if record.table == "decisions/d"]
-    storage.write(decisions.path(0), b"This is not a Parquet file.")
+    storage.write(decisions.path(0), content)
     assert 'COMMENT ON VIEW "samples"' in Path(write_catalog(storage)).read_text()
 
 
